@@ -1,5 +1,5 @@
-//! The plugin is a static program at a fixed address: it is started for every attach, and
-//! moving itself to where it was put would cost it page faults in each.
+//! Links the plugin as a static, non-PIE binary. It is started for every attach, and relocating
+//! itself would cost page faults each time.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
@@ -7,8 +7,8 @@ fn main() {
         std::env::var(name).is_ok_and(|found| found.split(',').any(|one| one == value))
     };
     if is("CARGO_CFG_TARGET_OS", "linux") {
-        // Code and constants in one piece: to map another one, and to find its pages one by one,
-        // costs every start as well.
+        // Put code and read-only data in one segment. Mapping a second one and faulting in its
+        // pages would slow down every start too.
         println!("cargo:rustc-link-arg-bins=-Wl,-z,noseparate-code");
     }
     let gnu = is("CARGO_CFG_TARGET_OS", "linux") && is("CARGO_CFG_TARGET_ENV", "gnu");

@@ -1,4 +1,4 @@
-//! The weft agent: the daemon, and the commands that talk to it.
+//! The weft agent binary: the daemon and its command-line client.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -7,7 +7,7 @@ use weft_agent::cli::{self, Hooks};
 use weft_agent::daemon;
 
 fn main() -> ExitCode {
-    // Here and not in the library, which would be compiled anew for each commit.
+    // Read here rather than in the library, which would otherwise be recompiled for every commit.
     let commit = option_env!("WEFT_COMMIT").filter(|commit| !commit.is_empty());
     let hooks = Hooks { daemon: daemon::run, cleanup: daemon::cleanup, lab, commit };
     cli::run(std::env::args_os(), hooks)

@@ -1,4 +1,4 @@
-//! The real binary: exit codes and closed pipes.
+//! Tests of the real binary: exit codes and closed pipes.
 
 use std::process::{Command, Stdio};
 
@@ -9,7 +9,7 @@ fn agent(args: &[&str]) -> Command {
 }
 
 #[test]
-fn a_wrong_configuration_ends_with_64_and_one_sentence_each() {
+fn invalid_configuration_exits_with_64_and_one_line_per_error() {
     let out = agent(&["--mtu", "x"]).env("WEAVE_CONN_LIMIT", "y").output().unwrap();
     assert_eq!(out.status.code(), Some(64));
     let text = String::from_utf8(out.stderr).unwrap();
@@ -32,7 +32,7 @@ fn status_without_an_agent_is_broken_and_says_what_to_do() {
 }
 
 #[test]
-fn a_closed_pipe_is_no_failure() {
+fn a_closed_pipe_is_not_an_error() {
     for args in [&["config"][..], &["version"], &["--help"], &["config", "-o", "json"]] {
         let mut child = agent(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         drop(child.stdout.take());
@@ -43,7 +43,7 @@ fn a_closed_pipe_is_no_failure() {
 }
 
 #[test]
-fn watching_ends_when_nobody_reads() {
+fn watch_exits_when_stdout_is_closed() {
     let mut child = agent(&["status", "--watch"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

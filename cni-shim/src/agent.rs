@@ -1,4 +1,4 @@
-//! What the shim asks of the agent, and what its answers mean to a runtime.
+//! Client for the agent's API, and the mapping of its responses to CNI errors.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,78 +13,78 @@ use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::{CniError, Conf, code};
 use weft_proto::names;
 
-use crate::http::{HttpError, Request, Response, Target, exchange, segment};
+use crate::http::{HttpError, Request, Response, Target, encode_segment, exchange};
 
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
-/// An agent that is being restarted is back within this.
-const RESTART_PATIENCE: Duration = Duration::from_secs(5);
-/// DEL does not wait longer: it can do without the agent.
-const DEL_PATIENCE: Duration = Duration::from_secs(2);
-const CHECK_PATIENCE: Duration = Duration::from_secs(5);
-const GC_PATIENCE: Duration = Duration::from_secs(25);
-/// What the answer may take beyond the time the agent was given.
-const MARGIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a restarting agent to come back.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Short, because DEL can complete without the agent.
+const DEL_TIMEOUT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const GC_TIMEOUT: Duration = Duration::from_secs(25);
+/// Extra time for the response, beyond the time that the agent is allowed to wait.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
-/// The agent of this node.
+/// Client for this node's agent.
 #[derive(Debug)]
 pub(crate) struct Agent {
     address: String,
     run_dir: PathBuf,
-    /// Trace headers of the runtime, passed on.
+    /// The runtime's tracing headers, which are forwarded to the agent.
     trace: Vec<(&'static str, String)>,
 }
 
-/// Why the agent did not do it.
+/// An error from a request to the agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentError {
-    /// No answer from it.
+    /// The agent did not respond.
     #[error("the weft agent on this node does not answer at {address} ({error})")]
     Unreachable {
-        /// Where it was asked.
+        /// The address that was tried.
         address: String,
-        /// What happened.
+        /// The underlying error.
         error: HttpError,
     },
-    /// It answered with an error.
+    /// The agent responded with an error.
     #[error("{}", .error.message)]
-    Refused {
+    Rejected {
         /// HTTP status.
         status: u16,
-        /// Its words.
+        /// The error from the response body.
         error: ApiError,
     },
-    /// It wants a token that we could not read.
+    /// The agent rejected the token, or the plugin could not read it.
     #[error("the weft agent refused the token of {path}{why}")]
     Token {
         /// Token file.
         path: String,
-        /// Why it could not be read, if it could not.
+        /// Why the file could not be read. Empty if it was read.
         why: String,
-        /// There was no such file when the agent was asked.
+        /// True if the file did not exist when the request was sent.
         missing: bool,
     },
 }
 
 impl AgentError {
-    /// It did not answer, or has yet to learn what there is.
-    pub(crate) fn is_away(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Refused { status: 503, .. })
+    /// Returns true if the agent did not respond, or has not loaded its state yet.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Rejected { status: 503, .. })
     }
 
-    /// Nobody listens, or who did has stopped, or its token was not there yet: as while it is being
-    /// restarted.
-    fn is_gone(&self) -> bool {
+    /// Returns true for the errors that occur during a restart: nothing is listening, the agent
+    /// closed the connection, or its token did not exist yet.
+    fn is_restarting(&self) -> bool {
         match self {
             Self::Unreachable { error, .. } => {
                 matches!(error, HttpError::Refused | HttpError::HungUp)
             }
             Self::Token { missing, .. } => *missing,
-            Self::Refused { .. } => false,
+            Self::Rejected { .. } => false,
         }
     }
 
-    fn not_found(&self) -> bool {
-        matches!(self, Self::Refused { status: 404, .. })
+    fn is_not_found(&self) -> bool {
+        matches!(self, Self::Rejected { status: 404, .. })
     }
 }
 
@@ -100,14 +100,14 @@ impl From<AgentError> for CniError {
                 "is its pod running? kubectl -n kube-system get pods -l name=weft -o wide",
             ),
             AgentError::Token { why, .. } => {
-                let code = if why.is_empty() { code::REFUSED } else { code::IO };
+                let code = if why.is_empty() { code::REJECTED } else { code::IO };
                 Self::new(code, msg).details(
                     "runDir of the configuration must be RUN_DIR of the agent, as the host sees it",
                 )
             }
-            AgentError::Refused { status, error } => {
-                let again = status == 503 || error.retry_after_ms.is_some();
-                Self::new(if again { code::TRY_AGAIN } else { code::REFUSED }, msg)
+            AgentError::Rejected { status, error } => {
+                let retryable = status == 503 || error.retry_after_ms.is_some();
+                Self::new(if retryable { code::TRY_AGAIN } else { code::REJECTED }, msg)
                     .details(format!("agent: {} (HTTP {status})", error.error))
             }
         }
@@ -115,7 +115,7 @@ impl From<AgentError> for CniError {
 }
 
 impl Agent {
-    /// From configuration and environment.
+    /// Creates a client from the CNI configuration and the environment.
     pub(crate) fn new(conf: &Conf, get: impl Fn(&str) -> Option<String>) -> Self {
         let from_env = || {
             ["WEAVE_HTTP_ADDR", "HTTP_ADDR"].into_iter().find_map(&get).filter(|a| !a.is_empty())
@@ -137,72 +137,73 @@ impl Agent {
         }
     }
 
-    /// Addresses for an attachment. Waits for an agent that is being restarted, also one that
-    /// stops over the request (asked again, it gives the same answer), and lets the agent wait
-    /// for an address, all within `ADD_PATIENCE`.
+    /// Requests addresses for an attachment. Retries while the agent restarts, even if it exits
+    /// during the request, which is idempotent. The agent may also wait for a free address. All of
+    /// this is bounded by `ADD_TIMEOUT`.
     pub(crate) fn attach(&self, mut request: AttachRequest) -> Result<Attachment, AgentError> {
         let start = Instant::now();
-        let mut pause = Duration::from_millis(20);
-        let mut gone = None;
+        let mut backoff = Duration::from_millis(20);
+        let mut down_since = None;
         loop {
-            let left = names::ADD_PATIENCE.saturating_sub(start.elapsed());
-            let wait = left.saturating_sub(MARGIN * 2);
+            let left = names::ADD_TIMEOUT.saturating_sub(start.elapsed());
+            let wait = left.saturating_sub(RESPONSE_MARGIN * 2);
             request.wait_ms = Some(u64::try_from(wait.as_millis()).unwrap_or(0));
-            let answer = self.ask("POST", "/v1/attachments", &request, wait + MARGIN);
-            if !answer.as_ref().is_err_and(AgentError::is_gone) {
-                return self.decode(&answer?);
+            let result = self.request("POST", "/v1/attachments", &request, wait + RESPONSE_MARGIN);
+            if !result.as_ref().is_err_and(AgentError::is_restarting) {
+                return self.decode(&result?);
             }
-            let patience =
-                RESTART_PATIENCE.saturating_sub(gone.get_or_insert_with(Instant::now).elapsed());
-            if pause >= patience.min(wait) {
-                return self.decode(&answer?);
+            let timeout = RESTART_TIMEOUT
+                .saturating_sub(down_since.get_or_insert_with(Instant::now).elapsed());
+            if backoff >= timeout.min(wait) {
+                return self.decode(&result?);
             }
-            sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(500));
+            sleep(backoff);
+            backoff = (backoff * 2).min(Duration::from_millis(500));
         }
     }
 
-    /// Frees an attachment; an unknown one is free already.
+    /// Releases an attachment. An unknown attachment counts as released.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), AgentError> {
-        match self.ask("DELETE", &path(key), &(), DEL_PATIENCE) {
-            Err(error) if !error.not_found() => Err(error),
+        match self.request("DELETE", &attachment_path(key), &(), DEL_TIMEOUT) {
+            Err(error) if !error.is_not_found() => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// The lease of an attachment, if there is one; who cannot say is [`AgentError::is_away`].
+    /// Returns the attachment's lease, if it has one. If the agent cannot tell, the error satisfies
+    /// [`AgentError::is_unavailable`].
     pub(crate) fn attachment(&self, key: &AttachmentKey) -> Result<Option<LeaseInfo>, AgentError> {
-        match self.ask("GET", &path(key), &(), CHECK_PATIENCE) {
-            Err(error) if error.not_found() => Ok(None),
-            answer => self.decode(&answer?).map(Some),
+        match self.request("GET", &attachment_path(key), &(), CHECK_TIMEOUT) {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => self.decode(&result?).map(Some),
         }
     }
 
-    /// Can ADD be served? Within what STATUS may take.
+    /// Queries whether the agent can serve an ADD, within the time limit for STATUS.
     pub(crate) fn ready(&self) -> Result<Readiness, AgentError> {
-        // Some of the 200 ms is for starting and ending the process.
-        let patience = names::STATUS_PATIENCE.saturating_sub(Duration::from_millis(40));
-        let response = self.send("GET", "/v1/ready", &[], None, patience)?;
-        // Ready or not, whatever the status says, the body tells.
-        serde_json::from_slice(&response.body).map_err(|_| self.unclear(&response))
+        // Leave part of the 200 ms for process startup and exit.
+        let timeout = names::CNI_STATUS_TIMEOUT.saturating_sub(Duration::from_millis(40));
+        let response = self.send("GET", "/v1/ready", &[], None, timeout)?;
+        // The body reports readiness regardless of the HTTP status.
+        serde_json::from_slice(&response.body).map_err(|_| self.error_from(&response))
     }
 
-    /// Of one network, keeps only these attachments.
+    /// Releases all attachments of `network` except those in `keep`.
     pub(crate) fn gc(
         &self,
         network: &str,
         keep: Vec<AttachmentKey>,
     ) -> Result<GcReply, AgentError> {
         let request = GcRequest { keep, network: Some(network.to_owned()) };
-        self.decode(&self.ask("POST", "/v1/gc", &request, GC_PATIENCE)?)
+        self.decode(&self.request("POST", "/v1/gc", &request, GC_TIMEOUT)?)
     }
 
-    fn ask(
+    fn request(
         &self,
         method: &str,
         path: &str,
         body: &impl serde::Serialize,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Response, AgentError> {
         let body = if method == "POST" {
             serde_json::to_vec(body).unwrap_or_default()
@@ -210,14 +211,15 @@ impl Agent {
             Vec::new()
         };
         let token = self.token();
-        // Without a token file the agent probably never ran; its silence tells that better.
-        let told = token.as_deref().ok().filter(|_| method != "GET");
-        let response = self.send(method, path, &body, told, patience)?;
+        // Without a token file the agent probably never ran. Send the request anyway, because a
+        // connection error shows that more clearly.
+        let credential = token.as_deref().ok().filter(|_| method != "GET");
+        let response = self.send(method, path, &body, credential, timeout)?;
         match response.status {
             200..=299 => Ok(response),
             401 | 403 => {
                 let path = self.run_dir.join(names::TOKEN_FILE).display().to_string();
-                // As it was before the request: it may be there by now.
+                // Use the result from before the request, because the file may exist by now.
                 let (why, missing) = match token {
                     Ok(_) => (String::new(), false),
                     Err(error) => (
@@ -227,7 +229,7 @@ impl Agent {
                 };
                 Err(AgentError::Token { path, why, missing })
             }
-            _ => Err(self.unclear(&response)),
+            _ => Err(self.error_from(&response)),
         }
     }
 
@@ -237,14 +239,14 @@ impl Agent {
         path: &str,
         body: &[u8],
         token: Option<&str>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Response, AgentError> {
         let mut headers = self.trace.clone();
         headers.extend(token.map(|token| (TOKEN_HEADER, token.to_owned())));
         let request = Request { method, path, headers: &headers, body };
         let socket = self.run_dir.join(names::SOCKET_FILE);
         let target = Target { socket: &socket, address: &self.address };
-        exchange(target, &request, CONNECT_PATIENCE, patience).map_err(|error| {
+        exchange(target, &request, CONNECT_TIMEOUT, timeout).map_err(|error| {
             let address =
                 if socket.exists() { socket.display().to_string() } else { self.address.clone() };
             AgentError::Unreachable { address, error }
@@ -266,8 +268,8 @@ impl Agent {
         })
     }
 
-    /// An answer that is an error, or not understood.
-    fn unclear(&self, response: &Response) -> AgentError {
+    /// Converts an error response, or one that cannot be parsed, into an error.
+    fn error_from(&self, response: &Response) -> AgentError {
         let error = serde_json::from_slice(&response.body).unwrap_or_else(|_| ApiError {
             error: "unclear".to_owned(),
             message: format!(
@@ -282,17 +284,17 @@ impl Agent {
             ),
             retry_after_ms: None,
         });
-        AgentError::Refused { status: response.status, error }
+        AgentError::Rejected { status: response.status, error }
     }
 }
 
-/// Run directory of the configuration, or the usual one.
+/// Returns the configured run directory, or the default.
 pub(crate) fn run_dir(conf: &Conf) -> PathBuf {
     PathBuf::from(conf.run_dir.as_deref().unwrap_or(names::RUN_DIR))
 }
 
-fn path(key: &AttachmentKey) -> String {
-    format!("/v1/attachments/{}/{}", segment(&key.container_id), segment(&key.ifname))
+fn attachment_path(key: &AttachmentKey) -> String {
+    format!("/v1/attachments/{}/{}", encode_segment(&key.container_id), encode_segment(&key.ifname))
 }
 
 fn is_header_value(text: &str) -> bool {
@@ -303,22 +305,22 @@ fn is_header_value(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn refused(status: u16, retry_after_ms: Option<u64>) -> CniError {
+    fn rejected(status: u16, retry_after_ms: Option<u64>) -> CniError {
         let error = ApiError { error: "x".into(), message: "a sentence".into(), retry_after_ms };
-        AgentError::Refused { status, error }.into()
+        AgentError::Rejected { status, error }.into()
     }
 
     #[test]
-    fn codes() {
-        assert_eq!(refused(503, None).code, code::TRY_AGAIN);
-        assert_eq!(refused(500, Some(10)).code, code::TRY_AGAIN);
-        assert_eq!(refused(409, None).code, code::REFUSED);
-        assert_eq!(refused(503, None).msg, "a sentence");
+    fn agent_errors_map_to_cni_codes() {
+        assert_eq!(rejected(503, None).code, code::TRY_AGAIN);
+        assert_eq!(rejected(500, Some(10)).code, code::TRY_AGAIN);
+        assert_eq!(rejected(409, None).code, code::REJECTED);
+        assert_eq!(rejected(503, None).msg, "a sentence");
         let token = |why: &str| {
             let (path, why) = ("/x".into(), why.into());
             CniError::from(AgentError::Token { path, why, missing: false })
         };
-        assert_eq!(token("").code, code::REFUSED);
+        assert_eq!(token("").code, code::REJECTED);
         assert_eq!(token(", no").code, code::IO);
         let down = AgentError::Unreachable { address: "a".into(), error: HttpError::Refused };
         assert_eq!(CniError::from(down).code, code::TRY_AGAIN);

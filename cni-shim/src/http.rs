@@ -1,5 +1,5 @@
-//! As much HTTP/1.1 as one request to the local agent needs: every wait and
-//! every length is bounded.
+//! A minimal HTTP/1.1 client for a single request to the local agent. All waits and lengths are
+//! bounded.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,12 +13,12 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, soc
 use nix::unistd::geteuid;
 use weft_proto::ports;
 
-/// Largest answer read.
+/// Maximum size of a response body.
 const MAX_BODY: usize = 1 << 20;
-/// Largest head (status line and headers) read.
+/// Maximum size of the status line and headers.
 const MAX_HEAD: usize = 16 << 10;
 
-/// One request.
+/// An HTTP request.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
     /// `GET`, `POST`, `DELETE`.
@@ -31,7 +31,7 @@ pub(crate) struct Request<'a> {
     pub body: &'a [u8],
 }
 
-/// One answer.
+/// An HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     /// Status code.
@@ -40,28 +40,28 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// Why there is no answer.
+/// The reason why no response was received.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// Nobody listens there.
+    /// Nothing is listening at the address.
     #[error("connection refused")]
     Refused,
-    /// Who listened there has stopped over it.
+    /// The server closed the connection without responding.
     #[error("it hung up without an answer")]
     HungUp,
-    /// Somebody listens there who is not root.
+    /// The listening process belongs to a user other than root.
     #[error("the port is owned by uid {0}, not root; refusing to use it")]
     ForeignOwner(u32),
-    /// No answer in time.
+    /// No response arrived in time.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    /// The address is not one.
+    /// The address is invalid.
     #[error("{0:?} is not an address:port")]
     Address(String),
     /// The connection broke.
     #[error("{0}")]
     Io(io::Error),
-    /// The answer is not HTTP, or too long.
+    /// The response is not HTTP, or is too long.
     #[error("the answer is not what an agent says: {0}")]
     Malformed(&'static str),
 }
@@ -69,9 +69,9 @@ pub enum HttpError {
 /// Where the agent listens.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target<'a> {
-    /// Its socket file.
+    /// Path of its Unix socket.
     pub socket: &'a Path,
-    /// `address:port`, of an agent that could make no socket file.
+    /// `address:port`, used if the agent could not create its Unix socket.
     pub address: &'a str,
 }
 
@@ -81,20 +81,21 @@ enum Stream {
 }
 
 impl Stream {
-    fn open(socket: &Path, address: SocketAddr, patience: Duration) -> Result<Self, HttpError> {
-        let io = |error| HttpError::of(error, patience);
+    fn open(socket: &Path, address: SocketAddr, timeout: Duration) -> Result<Self, HttpError> {
+        let io = |error| HttpError::from_io(error, timeout);
         match connect_unix(socket) {
             Ok(stream) => {
                 stream.set_nonblocking(false).map_err(io)?;
                 return Ok(Self::Unix(stream));
             }
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ENAMETOOLONG) => {}
-            // The agent is away, and its port may be anybody's.
+            // Do not fall back to TCP: the agent is not responding, and any process may hold its
+            // port.
             Err(Errno::EAGAIN) => return Err(HttpError::Refused),
             Err(error) => return Err(io(error.into())),
         }
-        let stream = TcpStream::connect_timeout(&address, patience).map_err(io)?;
-        if let Some(user) = ports::stranger_at(&stream, geteuid().as_raw()).map_err(io)? {
+        let stream = TcpStream::connect_timeout(&address, timeout).map_err(io)?;
+        if let Some(user) = ports::untrusted_peer_uid(&stream, geteuid().as_raw()).map_err(io)? {
             return Err(HttpError::ForeignOwner(user));
         }
         stream.set_nodelay(true).map_err(io)?;
@@ -128,7 +129,7 @@ impl Stream {
     }
 }
 
-/// Without waiting: a full queue is a refusal, too.
+/// Connects without blocking. A full accept queue counts as a refused connection.
 fn connect_unix(path: &Path) -> Result<UnixStream, Errno> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
@@ -137,34 +138,34 @@ fn connect_unix(path: &Path) -> Result<UnixStream, Errno> {
 }
 
 impl HttpError {
-    fn of(error: io::Error, patience: Duration) -> Self {
+    fn from_io(error: io::Error, timeout: Duration) -> Self {
         match error.kind() {
             ErrorKind::ConnectionRefused => Self::Refused,
             ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => Self::HungUp,
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => Self::Timeout(patience),
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => Self::Timeout(timeout),
             _ => Self::Io(error),
         }
     }
 }
 
-/// Sends a request and reads the answer, all within `patience`.
+/// Sends a request and reads the response, all within `timeout`.
 pub(crate) fn exchange(
     target: Target<'_>,
     request: &Request<'_>,
-    connect_patience: Duration,
-    patience: Duration,
+    connect_timeout: Duration,
+    timeout: Duration,
 ) -> Result<Response, HttpError> {
-    let deadline = Instant::now() + patience;
-    let io = |error| HttpError::of(error, patience);
+    let deadline = Instant::now() + timeout;
+    let io = |error| HttpError::from_io(error, timeout);
     let address = resolve(target.address)?;
-    let mut stream = Stream::open(target.socket, address, connect_patience.min(patience))?;
+    let mut stream = Stream::open(target.socket, address, connect_timeout.min(timeout))?;
     let bytes = encode(address, request);
-    stream.write(&bytes, remaining(deadline, patience)?).map_err(io)?;
+    stream.write(&bytes, remaining(deadline, timeout)?).map_err(io)?;
     let mut buffer = Vec::with_capacity(4096);
     let mut chunk = [0_u8; 4096];
     loop {
-        // The deadline is for the whole answer, so it is set anew before each read.
-        let read = match stream.read(&mut chunk, remaining(deadline, patience)?) {
+        // The deadline covers the whole response, so the read timeout is recomputed for each read.
+        let read = match stream.read(&mut chunk, remaining(deadline, timeout)?) {
             Ok(read) => read,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(io(error)),
@@ -184,7 +185,8 @@ fn resolve(address: &str) -> Result<SocketAddr, HttpError> {
         return Ok(target);
     }
     let bad = || HttpError::Address(address.to_owned());
-    // Names other than localhost would need a resolver; ":6784" is a habit of Go programs.
+    // Names other than localhost would need a resolver. `:6784` is the Go convention for an
+    // address.
     let text = match address.strip_prefix("localhost:").or_else(|| address.strip_prefix(':')) {
         Some(port) => format!("127.0.0.1:{port}"),
         None => return Err(bad()),
@@ -193,12 +195,13 @@ fn resolve(address: &str) -> Result<SocketAddr, HttpError> {
     text.parse().map_err(|_| bad())
 }
 
-fn remaining(deadline: Instant, patience: Duration) -> Result<Duration, HttpError> {
+fn remaining(deadline: Instant, timeout: Duration) -> Result<Duration, HttpError> {
     let left = deadline.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(HttpError::Timeout(patience)) } else { Ok(left) }
+    if left.is_zero() { Err(HttpError::Timeout(timeout)) } else { Ok(left) }
 }
 
-/// The agent takes a Host that is an address or `localhost`, not all that [`resolve`] takes.
+/// Serializes the request. `Host` is the resolved address, because the agent accepts only an IP
+/// address or `localhost` there, not every form that [`resolve`] accepts.
 fn encode(host: SocketAddr, request: &Request<'_>) -> Vec<u8> {
     let mut head = format!(
         "{} {} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\nContent-Length: {}\r\n",
@@ -224,7 +227,8 @@ enum Framing {
     Close,
 }
 
-/// The answer in `buffer`, if it is complete (`closed`: nothing more will come).
+/// Parses the response in `buffer`. Returns `None` if it is incomplete. `closed` is true if no more
+/// data will arrive.
 pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError> {
     let Some(end) = buffer.windows(4).position(|w| w == b"\r\n\r\n") else {
         if closed || buffer.len() > MAX_HEAD {
@@ -296,7 +300,7 @@ fn dechunk(mut rest: &[u8]) -> Result<Option<Vec<u8>>, HttpError> {
 }
 
 /// Percent-encodes one segment of a path.
-pub fn segment(text: &str) -> String {
+pub fn encode_segment(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
@@ -317,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn three_framings() {
+    fn all_three_body_framings_are_parsed() {
         let fixed = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
         assert_eq!(body(fixed, false).unwrap(), b"ok");
         assert_eq!(body(&fixed[..fixed.len() - 1], false), None);
@@ -338,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_named() {
+    fn malformed_responses_are_rejected() {
         for text in [
             "SSH-2.0\r\n\r\n",
             "HTTP/1.1 abc\r\n\r\n",
@@ -359,12 +363,12 @@ mod tests {
                 && resolve(":1").is_ok()
         );
         assert!(resolve("example.org:1").is_err() && resolve("").is_err());
-        assert_eq!(segment("eth0-ü/."), "eth0-%C3%BC%2F.");
+        assert_eq!(encode_segment("eth0-ü/."), "eth0-%C3%BC%2F.");
     }
 
-    /// The agent turns away a Host that is neither an address nor localhost.
+    /// The agent rejects a `Host` that is neither an IP address nor localhost.
     #[test]
-    fn the_host_is_the_address_asked() {
+    fn the_host_header_is_the_resolved_address() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         for given in [format!(":{}", at.port()), format!("localhost:{}", at.port()), at.to_string()]
@@ -379,8 +383,8 @@ mod tests {
                 });
                 let target = Target { socket: Path::new("/nobody/there"), address: &given };
                 let request = Request { method: "GET", path: "/", headers: &[], body: &[] };
-                let patience = Duration::from_secs(10);
-                exchange(target, &request, patience, patience).unwrap();
+                let timeout = Duration::from_secs(10);
+                exchange(target, &request, timeout, timeout).unwrap();
                 agent.join().unwrap()
             });
             assert!(head.contains(&format!("\r\nHost: {at}\r\n")), "{given}: {head}");

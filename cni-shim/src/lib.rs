@@ -1,13 +1,13 @@
-//! The weft CNI plugin: what a container runtime runs to attach a container to
-//! the network, and to detach it. One process per call, no runtime; one thread, and beside it
-//! another that works ahead of an ADD (`verbs/ahead.rs`).
+//! The weft CNI plugin, which a container runtime executes to attach a container to the network or
+//! detach it. Each call is one process without an async runtime. It is single-threaded, except for
+//! a helper thread that starts the slow steps of an ADD early (`verbs/early_setup.rs`).
 
 mod agent;
-mod bare;
 mod http;
 mod net;
 mod netns;
-mod note;
+mod release_marker;
+mod startup;
 mod verbs;
 
 use std::ffi::OsStr;
@@ -17,11 +17,11 @@ use std::time::Instant;
 
 // For the fuzz targets.
 #[doc(hidden)]
-pub use http::{HttpError, Response, parse, segment};
+pub use http::{HttpError, Response, encode_segment, parse};
 #[doc(hidden)]
 pub use net::view;
 
-use verbs::{Begun, loopback};
+use verbs::{EarlySetup, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};
 
 /// A GC list of ten thousand attachments is about 1 MiB.
@@ -29,36 +29,36 @@ const MAX_INPUT: u64 = 16 << 20;
 
 const SUCCESS: u8 = 0;
 const FAILURE: u8 = 1;
-/// What a Rust program ends with after a panic.
-const PANICKED: u8 = 101;
+/// Exit code of a Rust program after a panic.
+const PANIC_EXIT_CODE: u8 = 101;
 
-/// The whole program, from its arguments (its own name first) to its exit code. Before the call
-/// comes what the Rust runtime would have seen to: the standard streams are open, a reader that
-/// is gone is an error and no signal, and a panic ends here.
+/// Runs the plugin with these arguments (`argv[0]` first) and returns the exit code. Also does what
+/// the Rust runtime would: it makes sure that the standard streams are open, ignores `SIGPIPE`, and
+/// catches panics.
 pub fn run(arguments: &[&OsStr]) -> u8 {
-    if bare::prepare().is_err() {
+    if startup::prepare().is_err() {
         return FAILURE;
     }
-    std::panic::catch_unwind(|| answer(arguments)).unwrap_or(PANICKED)
+    std::panic::catch_unwind(|| handle_call(arguments)).unwrap_or(PANIC_EXIT_CODE)
 }
 
-/// Reads the call from the environment and standard input, does it, answers on
-/// standard output (CNI spec, section 2). The exit code.
-fn answer(arguments: &[&OsStr]) -> u8 {
+/// Reads the call from the environment and standard input, executes it, and writes the result to
+/// standard output (CNI spec, section 2). Returns the exit code.
+fn handle_call(arguments: &[&OsStr]) -> u8 {
     let start = Instant::now();
     let get = |name: &str| std::env::var(name).ok();
-    // A person who tries the plugin by hand has no standard input to give.
-    let word = arguments.get(1).copied().and_then(OsStr::to_str);
+    // A user who runs the plugin manually provides no standard input.
+    let argument = arguments.get(1).copied().and_then(OsStr::to_str);
     if get("CNI_COMMAND").is_none()
-        && word.is_some_and(|word| word.trim_start_matches('-') == "version")
+        && argument.is_some_and(|argument| argument.trim_start_matches('-') == "version")
     {
         return print(&format!("weft CNI plugin {}\n", env!("CARGO_PKG_VERSION")), SUCCESS);
     }
     let env = Env::read(get);
-    let as_loopback = called_as(arguments, loopback::NAME);
-    // The slowest step of an ADD needs no configuration: it is begun before there is one.
-    let begun = match &env {
-        Ok(env) if env.command == Command::Add && !as_loopback => Some(Begun::new(env)),
+    let as_loopback = is_called_as(arguments, loopback::NAME);
+    // The slowest step of an ADD needs no configuration, so start it before that is read.
+    let early = match &env {
+        Ok(env) if env.command == Command::Add && !as_loopback => Some(EarlySetup::new(env)),
         _ => None,
     };
     let mut input = Vec::new();
@@ -69,14 +69,15 @@ fn answer(arguments: &[&OsStr]) -> u8 {
             code::DECODE,
             format!("standard input is longer than {MAX_INPUT} bytes"),
         )),
-        Ok(_) => env.and_then(|env| call(&env, as_loopback, begun, &input, &get, start)),
+        Ok(_) => env.and_then(|env| dispatch(&env, as_loopback, early, &input, &get, start)),
     };
     match result {
         Ok(text) => print(&text, SUCCESS),
         Err(error) => {
             let version = Conf::version_text(&input)
                 .unwrap_or_else(|| SpecVersion::LATEST.as_str().to_owned());
-            // On standard output alone: runtimes log that, and standard error beside it.
+            // Print only to standard output. Runtimes log both streams, so the error would appear
+            // twice.
             print(&format!("{}\n", error.to_json(&version)), FAILURE)
         }
     }
@@ -86,15 +87,15 @@ fn print(text: &str, code: u8) -> u8 {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => code,
-        // Whoever called is gone and would not know what was attached.
+        // The caller is gone and would not know what was attached.
         Err(_) => FAILURE,
     }
 }
 
-fn call(
+fn dispatch(
     env: &Env,
     as_loopback: bool,
-    begun: Option<Begun>,
+    early: Option<EarlySetup>,
     input: &[u8],
     get: &dyn Fn(&str) -> Option<String>,
     start: Instant,
@@ -107,8 +108,9 @@ fn call(
         _ => Conf::parse(input)?,
     };
     let result =
-        if as_loopback { loopback::run(env, &conf) } else { verbs::run(env, &conf, get, begun) };
-    // For an agent that may not load its fast path. If this fails, the agent asks again.
+        if as_loopback { loopback::run(env, &conf) } else { verbs::run(env, &conf, get, early) };
+    // Load the fast path for an agent that is not permitted to. If this fails, the agent requests
+    // it again.
     let _ = weft_netlink::bpf::serve(&agent::run_dir(&conf));
     if let Some(path) = &conf.log_file {
         let outcome = match &result {
@@ -123,13 +125,13 @@ fn call(
     result
 }
 
-/// One program can be several plugins, by the name of its file.
-fn called_as(arguments: &[&OsStr], name: &str) -> bool {
+/// Returns true if the binary was invoked as `name`. One binary serves as several plugins.
+fn is_called_as(arguments: &[&OsStr], name: &str) -> bool {
     let own = arguments.first().map(Path::new);
     own.and_then(Path::file_name).is_some_and(|file| file == name)
 }
 
-/// A log that cannot be written must not stop a pod.
+/// Appends a line to the log file. A failure must not prevent the pod from starting.
 fn log(path: &str, line: &str) {
     let file = std::fs::OpenOptions::new().append(true).create(true).open(path);
     let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -1,16 +1,15 @@
-//! The program `weft`.
+//! The `weft` CNI plugin binary.
 //!
-//! It does without the Rust runtime's start, which makes a stack for signals, and another one for
-//! the thread that works ahead: sixteen system calls of an attach, six of which map memory or
-//! unmap it.
+//! It skips the Rust runtime's startup code, which allocates an alternate signal stack for the main
+//! thread and another for the helper thread. That saves sixteen system calls per attach, six of
+//! which map or unmap memory.
 
 #![no_main]
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 
-/// A process of two milliseconds should not spend a tenth of them on mapping and unmapping
-/// pages, as musl's allocator does.
+/// musl's allocator would spend 10% of this process's 2 ms on mapping and unmapping pages.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
@@ -20,7 +19,8 @@ static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 extern "C" fn main(count: c_int, arguments: *const *const c_char) -> c_int {
     let arguments: Vec<&OsStr> = (0..usize::try_from(count).unwrap_or(0))
         .map(|at| {
-            // SAFETY: there are so many, all of them strings that stay until the end.
+            // SAFETY: `arguments` has `count` entries, each a C string that lives until the process
+            // exits.
             let argument = unsafe { CStr::from_ptr(*arguments.add(at)) };
             OsStr::from_bytes(argument.to_bytes())
         })

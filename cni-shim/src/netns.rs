@@ -1,4 +1,5 @@
-//! Network namespaces. Each thread has its own: entering one moves no other thread.
+//! Network namespace handling. The namespace is per thread, so entering one affects no other
+//! thread.
 
 use std::fs::File;
 use std::io;
@@ -13,38 +14,40 @@ use weft_proto::cni::{CniError, code};
 
 use crate::net::KernelError;
 
-/// The container's namespace, and the way back.
+/// Handles to the container's network namespace and to the host's.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
-    inside: File,
-    home: File,
+    container: File,
+    host: File,
     path: String,
 }
 
-/// Linux has it since 4.10. In `libc` it is of a type that musl's `ioctl` does not take.
+/// Available since Linux 4.10. The constant in `libc` has a type that musl's `ioctl` does not
+/// accept.
 const SIOCGSKNS: u16 = 0x894c;
 
 #[allow(unsafe_code, reason = "nix does not know this request")]
-fn is_network(namespace: &File) -> bool {
+fn is_netns(namespace: &File) -> bool {
     // SAFETY: the request has no argument.
     let kind = unsafe { ioctl(namespace.as_raw_fd(), NS_GET_NSTYPE) };
     kind == CloneFlags::CLONE_NEWNET.bits()
 }
 
-/// The namespace of this thread, by way of a socket. On the way through `/proc` the kernel would
-/// make five entries for this thread alone, and remove them when the process ends.
+/// Opens this thread's network namespace through a socket. Going through `/proc` would make the
+/// kernel create five entries for this thread, and remove them at exit.
 #[allow(unsafe_code, reason = "nix does not know this request")]
-fn own() -> Result<File, Errno> {
+fn open_current() -> Result<File, Errno> {
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     // SAFETY: the request has no argument.
-    let number = unsafe { ioctl(socket.as_raw_fd(), SIOCGSKNS.into()) };
-    let number = Errno::result(number)?;
-    // SAFETY: the kernel has just opened it, for nobody else.
-    Ok(unsafe { File::from_raw_fd(number) })
+    let fd = unsafe { ioctl(socket.as_raw_fd(), SIOCGSKNS.into()) };
+    let fd = Errno::result(fd)?;
+    // SAFETY: the kernel has just opened this descriptor, and nothing else owns it.
+    Ok(unsafe { File::from_raw_fd(fd) })
 }
 
 impl Sandbox {
-    /// Opens the namespace at `path`. Code 8 if it is none, or the node's own.
+    /// Opens the namespace at `path`. Fails with CNI error code 8 if that is not a network
+    /// namespace, or is the node's own.
     pub(crate) fn open(path: &str) -> Result<Self, CniError> {
         let bad = |error: &dyn std::fmt::Display| {
             CniError::new(
@@ -53,18 +56,18 @@ impl Sandbox {
             )
             .details("the container may be gone already")
         };
-        let inside = File::open(path).map_err(|error| bad(&error))?;
-        if !is_network(&inside) {
+        let container = File::open(path).map_err(|error| bad(&error))?;
+        if !is_netns(&container) {
             return Err(bad(&"it is no network namespace"));
         }
-        let home = own().map_err(|errno| KernelError {
+        let host = open_current().map_err(|errno| KernelError {
             what: "open the node's own network namespace".to_owned(),
             errno,
             reason: None,
         })?;
         let (a, b) = (
-            inside.metadata().map_err(|error| bad(&error))?,
-            home.metadata().map_err(|error| bad(&error))?,
+            container.metadata().map_err(|error| bad(&error))?,
+            host.metadata().map_err(|error| bad(&error))?,
         );
         if (a.dev(), a.ino()) == (b.dev(), b.ino()) {
             return Err(CniError::new(
@@ -73,15 +76,15 @@ impl Sandbox {
             )
             .details("weft attaches containers that have a network namespace of their own"));
         }
-        Ok(Self { inside, home, path: path.to_owned() })
+        Ok(Self { container, host, path: path.to_owned() })
     }
 
-    /// For IFLA_NET_NS_FD.
+    /// Returns the descriptor for `IFLA_NET_NS_FD`.
     pub(crate) fn fd(&self) -> RawFd {
-        self.inside.as_raw_fd()
+        self.container.as_raw_fd()
     }
 
-    /// Runs `work` inside. What it opens there stays there.
+    /// Runs `work` in the container's namespace. Sockets that it opens stay in that namespace.
     pub(crate) fn run<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T, CniError> {
         let failed = |what: &str, error: &dyn std::fmt::Display| {
             CniError::new(
@@ -89,10 +92,10 @@ impl Sandbox {
                 format!("{what} network namespace {:?}: {error}", self.path),
             )
         };
-        setns(self.inside.as_fd(), CloneFlags::CLONE_NEWNET)
+        setns(self.container.as_fd(), CloneFlags::CLONE_NEWNET)
             .map_err(|error| failed("cannot enter", &error))?;
         let result = work();
-        setns(self.home.as_fd(), CloneFlags::CLONE_NEWNET)
+        setns(self.host.as_fd(), CloneFlags::CLONE_NEWNET)
             .map_err(|error| failed("cannot come back from", &error))?;
         result.map_err(|error| failed("in", &error))
     }

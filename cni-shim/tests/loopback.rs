@@ -1,4 +1,4 @@
-//! The same program under the name `loopback`.
+//! Tests for the binary when it is invoked as `loopback`.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -31,7 +31,7 @@ impl Pod {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// As containerd calls it.
+    /// Calls the plugin as containerd does.
     fn call(&self, verb: &str, netns: &str) -> Output {
         let conf = json!({"cniVersion": "0.3.1", "name": "cni-loopback", "type": "loopback"});
         let mut child = Command::new(self.directory.path().join("loopback"))
@@ -69,7 +69,7 @@ fn lo_comes_up_without_an_agent() {
     assert_eq!(result["ips"][0]["address"], "127.0.0.1/8");
     assert!(pod.ip(&["-n", &pod.name, "-o", "link", "show", "lo"]).contains(",UP"));
     assert!(pod.call("CHECK", &netns).status.success());
-    // A namespace that is gone is as good as one that was left.
+    // DEL succeeds even if the namespace is gone.
     assert!(pod.call("DEL", "").status.success());
     assert!(!pod.call("ADD", "/run/netns/nowhere").status.success());
 }

@@ -1,4 +1,4 @@
-//! The plugin, verb by verb, on a real kernel.
+//! Tests for each CNI verb against a real kernel.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -54,7 +54,7 @@ fn results_of_every_version() {
 }
 
 #[test]
-fn pods_reach_each_other_and_the_host_end_is_as_designed() {
+fn pods_reach_each_other_and_the_host_veth_is_configured() {
     let mut node = Node::new();
     node.state().dual_stack = true;
     let (a, b) = (node.pod(), node.pod());
@@ -102,12 +102,12 @@ fn pods_reach_each_other_and_the_host_end_is_as_designed() {
         assert!(inside.contains(text), "{text}: {inside}");
     }
     assert!(inside.contains("fd00:77::2/128 scope global nodad"), "{inside}");
-    // The kernel's own may come later than the pod's first packet.
+    // The kernel's own local route may appear only after the pod's first packet.
     let own = sh(&format!("ip -n {b} -6 route show table local proto 117"));
     assert!(own.contains("local fd00:77::2 dev eth0"), "{own}");
 }
 
-/// Some nodes are set up so that a new link neither forwards nor has IPv6.
+/// Some nodes disable forwarding and IPv6 on new links by default.
 #[test]
 fn pods_are_reached_on_a_hardened_node() {
     let mut node = Node::new();
@@ -125,7 +125,7 @@ fn pods_are_reached_on_a_hardened_node() {
 }
 
 #[test]
-fn an_address_that_the_node_has_lost_stops_no_pod() {
+fn add_succeeds_if_the_node_has_lost_its_source_address() {
     let mut node = Node::new();
     node.state().dual_stack = true;
     let lost = json!(["10.47.255.253", "fd00:77::fffd"]);
@@ -138,9 +138,9 @@ fn an_address_that_the_node_has_lost_stops_no_pod() {
     }
 }
 
-/// Without one, glibc takes the pod for one without IPv6, and does not find `::1` for `localhost`.
+/// Without one, glibc assumes that the pod has no IPv6, and does not resolve `localhost` to `::1`.
 #[test]
-fn a_pod_has_a_link_local_address_even_without_another_of_ipv6() {
+fn an_ipv4_only_pod_has_an_ipv6_link_local_address() {
     let mut node = Node::new();
     let pod = node.pod();
     node.add("a", &pod).ok();
@@ -149,9 +149,9 @@ fn a_pod_has_a_link_local_address_even_without_another_of_ipv6() {
     });
 }
 
-/// gVisor takes it off, and reads the packets past the kernel, which is not to answer them.
+/// gVisor removes the address and reads packets directly, so the kernel must not respond to them.
 #[test]
-fn an_ipv6_address_that_is_taken_off_is_not_the_kernels_any_more() {
+fn a_removed_ipv6_address_is_no_longer_local() {
     let mut node = Node::new();
     node.state().dual_stack = true;
     let pod = node.pod();
@@ -167,14 +167,14 @@ fn add_and_del_are_idempotent() {
     let mut node = Node::new();
     let pod = node.pod();
     let first = node.add("a", &pod).ok();
-    // The kernel notes a moment later that the other end is up as well.
+    // The kernel reports the carrier a moment after both ends are up.
     let mut kernel = String::new();
     eventually("a carrier", || {
         kernel = node.kernel();
         kernel.contains("state UP") && !kernel.contains("linkdown")
     });
     assert_eq!(node.add("a", &pod).ok(), first);
-    // Whatever was lost since is put back.
+    // A repeated ADD restores whatever was lost in the meantime.
     node.sh("ip route del 10.32.0.1");
     sh(&format!("ip -n {pod} route del default"));
     assert_eq!(node.add("a", &pod).ok(), first);
@@ -188,7 +188,7 @@ fn add_and_del_are_idempotent() {
 }
 
 #[test]
-fn a_repeated_add_that_fails_takes_nothing_from_a_pod_that_runs() {
+fn a_failed_repeated_add_does_not_affect_a_running_pod() {
     let mut node = Node::new();
     let pod = node.pod();
     node.add("a", &pod).ok();
@@ -198,16 +198,17 @@ fn a_repeated_add_that_fails_takes_nothing_from_a_pod_that_runs() {
 }
 
 #[test]
-fn left_overs_are_replaced_and_foreign_interfaces_are_not() {
+fn leftovers_are_replaced_and_foreign_interfaces_are_not() {
     let mut node = Node::new();
     let pod = node.pod();
     node.add("a", &pod).ok();
-    // Freed, the device still to be removed; the same sandbox gets a new address.
+    // The lease is freed but the interface still exists. The same sandbox gets a new address.
     node.del("a").ok();
     let result = node.add("a", &pod).ok();
     assert_eq!(result["ips"][0]["address"], "10.32.0.2/32");
     pings(&node.namespace, "10.32.0.2");
-    // Another container id in the same namespace: in use, then left over.
+    // Another container ID in the same namespace: first while the interface is in use, then as a
+    // leftover.
     node.add("b", &pod).fails(101);
     assert_eq!(node.state().leases.len(), 1);
     pings(&node.namespace, "10.32.0.2");
@@ -247,7 +248,7 @@ fn a_failed_add_leaves_nothing() {
     }
     node.state().override_with.clear();
     node.add("a", &pod).conf("mtu", json!(9000)).fails(7);
-    // The last step fails: everything else was made already.
+    // The last step fails, after everything else has been created.
     sh(&format!("ip -n {pod} link set lo up; ip -n {pod} route add 10.32.0.0/12 dev lo"));
     let routes = json!({"routes": [{"dst": "10.32.0.0/12"}]});
     let error = node.add("a", &pod).conf("ipam", routes).fails(102);
@@ -260,18 +261,19 @@ fn a_failed_add_leaves_nothing() {
 }
 
 #[test]
-fn the_agents_refusals_reach_the_runtime() {
+fn the_agents_rejections_reach_the_runtime() {
     let mut node = Node::new();
     let pod = node.pod();
     let full = "no free address in 10.32.1.0/28";
-    let refusal = json!({"error": "exhausted", "message": full, "retry_after_ms": 1000});
-    node.state().refuse = Some((503, refusal));
+    let rejection = json!({"error": "exhausted", "message": full, "retry_after_ms": 1000});
+    node.state().forced_response = Some((503, rejection));
     assert_eq!(node.add("a", &pod).fails(11)["msg"], full);
-    node.state().refuse = Some((409, json!({"error": "conflict", "message": "port 80 is taken"})));
+    node.state().forced_response =
+        Some((409, json!({"error": "conflict", "message": "port 80 is taken"})));
     node.add("a", &pod).fails(100);
-    node.state().refuse = Some((200, json!("unexpected")));
+    node.state().forced_response = Some((200, json!("unexpected")));
     node.add("a", &pod).fails(11);
-    node.state().refuse = None;
+    node.state().forced_response = None;
     std::fs::write(node.run_dir.join("token"), "wrong").unwrap();
     node.add("a", &pod).fails(100);
     std::fs::remove_file(node.run_dir.join("token")).unwrap();
@@ -281,7 +283,7 @@ fn the_agents_refusals_reach_the_runtime() {
 }
 
 #[test]
-fn del_without_the_agent_leaves_nothing_but_a_note() {
+fn del_without_the_agent_leaves_only_a_release_marker() {
     let mut node = Node::new();
     node.state().dual_stack = true;
     let clean = node.kernel();
@@ -292,7 +294,7 @@ fn del_without_the_agent_leaves_nothing_but_a_note() {
     node.stop_agent();
     node.del("a").netns(&a).ok();
     node.del("a").ok();
-    // Its namespace took the pair along.
+    // Deleting the namespace also deletes the pair.
     sh(&format!("ip netns del {b}"));
     eventually("the pair is gone", || !node.kernel().contains(&host_ifname("b", "eth0")));
     node.del("b").ok();
@@ -301,13 +303,13 @@ fn del_without_the_agent_leaves_nothing_but_a_note() {
     assert!(!rest.contains("fd00:77::1 ") && !rest.contains("fd00:77::2 "), "{rest}");
     pings(&node.namespace, "10.32.0.3");
 
-    let note = node.run_dir.join("released").join(format!("{}.json", host_ifname("a", "eth0")));
-    let text: Value = serde_json::from_slice(&std::fs::read(&note).unwrap()).unwrap();
+    let marker = node.run_dir.join("released").join(format!("{}.json", host_ifname("a", "eth0")));
+    let text: Value = serde_json::from_slice(&std::fs::read(&marker).unwrap()).unwrap();
     assert_eq!(text, json!({"container_id": "a", "ifname": "eth0"}));
-    // A new ADD makes the note untrue.
+    // A new ADD removes the marker.
     node.start_agent();
     node.add("a", &a).ok();
-    assert!(!note.exists());
+    assert!(!marker.exists());
     node.stop_agent();
     node.del("a").ok();
     node.del("keep").ok();
@@ -332,7 +334,7 @@ fn second_interfaces() {
     node.add("peer", &peer).ok();
     node.add("a", &pod).ok();
     node.call("ADD").key("a", "net1").netns(&pod).ok();
-    // Both addresses answer, each by its own interface.
+    // Both addresses respond, each through its own interface.
     for address in ["10.32.0.2", "10.32.0.3"] {
         pings(&peer, address);
     }
@@ -340,7 +342,7 @@ fn second_interfaces() {
     let table = sh(&format!("ip -n {pod} rule"));
     assert!(table.contains("from 10.32.0.3 lookup"), "{table}");
 
-    // Behind another network's default route: the range, not the default.
+    // If another network has the default route, weft routes only the pod CIDR.
     sh(&format!("ip -n {foreign} link add eth0 type veth peer name x"));
     sh(&format!("ip -n {foreign} link set eth0 up; ip -n {foreign} link set x up"));
     sh(&format!("ip -n {foreign} addr add 192.0.2.2/24 dev eth0"));
@@ -354,9 +356,9 @@ fn second_interfaces() {
     check.conf("prevResult", result).ok();
 }
 
-/// Multus does so for `default-route` of a pod's other network.
+/// Multus removes it if another network of the pod has `default-route`.
 #[test]
-fn the_pod_network_stays_when_the_default_route_goes() {
+fn the_pod_cidr_stays_routed_when_the_default_route_is_removed() {
     let mut node = Node::new();
     node.state().dual_stack = true;
     let pod = node.pod();
@@ -365,7 +367,7 @@ fn the_pod_network_stays_when_the_default_route_goes() {
     for to in ["10.47.255.254", "fd00:77::fffe"] {
         pings(&pod, to);
     }
-    // The node speaks to it from an address that it has a route to.
+    // The node uses a source address that the pod has a route to.
     for to in ["10.32.0.1", "fd00:77::1"] {
         pings(&node.namespace, to);
     }
@@ -458,7 +460,7 @@ fn check_sees_what_is_missing() {
         sh(&format!("ip {damage}"));
         check().fails(103);
         node.del("a").ok();
-        // Anew: the address must be the same for the same result.
+        // Recreate the attachment. The address must stay the same for the result to match.
         sh(&format!("ip -n {} link del {name}", node.namespace));
         node.state()
             .leases
@@ -469,8 +471,9 @@ fn check_sees_what_is_missing() {
     }
     node.state().leases.clear();
     check().fails(103);
-    // An agent that cannot say is none that says no: a runtime would make the pod anew.
-    node.state().refuse = Some((503, json!({"error": "not_ready", "message": "starting"})));
+    // An unavailable agent must not fail the check, or the runtime would recreate the pod.
+    node.state().forced_response =
+        Some((503, json!({"error": "not_ready", "message": "starting"})));
     check().ok();
     node.stop_agent();
     let check =
@@ -481,15 +484,15 @@ fn check_sees_what_is_missing() {
 }
 
 #[test]
-fn del_needs_no_sound_configuration() {
+fn del_succeeds_with_an_invalid_configuration() {
     let mut node = Node::new();
     let pod = node.pod();
     node.add("a", &pod).ok();
     let ports = json!([{"hostPort": 80, "containerPort": 80, "hostIP": "localhost"}]);
-    let refused = json!({"portMappings": ports});
-    node.add("b", &pod).conf("runtimeConfig", refused.clone()).fails(6);
-    node.del("b").conf("runtimeConfig", refused.clone()).ok();
-    node.del("a").conf("runtimeConfig", refused).ok();
+    let invalid = json!({"portMappings": ports});
+    node.add("b", &pod).conf("runtimeConfig", invalid.clone()).fails(6);
+    node.del("b").conf("runtimeConfig", invalid.clone()).ok();
+    node.del("a").conf("runtimeConfig", invalid).ok();
     assert!(node.state().leases.is_empty());
 }
 
@@ -499,13 +502,13 @@ fn status_gc_and_version() {
     node.call("STATUS").conf("cniVersion", json!("1.0.0")).fails(1);
     node.state().ready =
         Some(json!({"ready": false, "connectivity": true, "reasons": ["range full", "add one"]}));
-    let error = node.refused(50);
+    let error = node.wait_status_error(50);
     assert_eq!((&error["msg"], &error["details"]), (&json!("range full"), &json!("add one")));
     node.state().ready = Some(json!({"ready": false, "connectivity": false}));
-    node.refused(51);
+    node.wait_status_error(51);
     let passing = json!({"ready": false, "connectivity": false, "passing": true});
     node.state().ready = Some(passing);
-    node.refused(51);
+    node.wait_status_error(51);
 
     node.call("GC").fails(7);
     let list = json!([{"containerID": "a", "ifname": "eth0"}]);
@@ -525,20 +528,20 @@ fn status_gc_and_version() {
     node.call("STATUS").fails(50);
     node.call("GC").conf("cni.dev/attachments", list).fails(11);
     for version in VERSIONS {
-        let answer = node.call("VERSION").conf("cniVersion", json!(version)).ok();
-        assert_eq!(answer, json!({"cniVersion": version, "supportedVersions": VERSIONS}));
+        let response = node.call("VERSION").conf("cniVersion", json!(version)).ok();
+        assert_eq!(response, json!({"cniVersion": version, "supportedVersions": VERSIONS}));
     }
     assert!(node.call("VERSION").output_with(b"").status.success());
 }
 
-/// The kubelet would call the Node NotReady, and Kubernetes would evict its pods.
+/// Otherwise the kubelet would mark the Node NotReady, and Kubernetes would evict its pods.
 #[test]
-fn a_node_that_has_served_pods_stays_ready_whatever_becomes_of_its_agent() {
+fn a_node_that_has_served_pods_stays_ready_without_its_agent() {
     let mut node = Node::new();
-    node.accepted();
-    let note = node.run_dir.join(READY_FILE);
+    node.wait_status_ok();
+    let marker = node.run_dir.join(READY_FILE);
     let long_ago = SystemTime::now() - Duration::from_secs(86_400);
-    std::fs::File::open(&note).unwrap().set_modified(long_ago).unwrap();
+    std::fs::File::open(&marker).unwrap().set_modified(long_ago).unwrap();
     for passing in [true, false] {
         let unready = json!({"ready": false, "connectivity": false, "passing": passing});
         node.state().ready = Some(unready);
@@ -547,13 +550,13 @@ fn a_node_that_has_served_pods_stays_ready_whatever_becomes_of_its_agent() {
     node.stop_agent();
     node.call("STATUS").ok();
     // As after a reboot.
-    std::fs::remove_file(&note).unwrap();
+    std::fs::remove_file(&marker).unwrap();
     node.call("STATUS").fails(50);
 }
 
-/// RUN_DIR may have been full, or emptied by somebody.
+/// `RUN_DIR` may have been full, or emptied by other software.
 #[test]
-fn pods_that_run_tell_that_the_node_has_served_some() {
+fn running_pods_make_status_succeed_without_the_ready_marker() {
     let mut node = Node::new();
     let pod = node.pod();
     node.add("a", &pod).ok();

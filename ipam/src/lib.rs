@@ -1,9 +1,8 @@
-//! Block ledger and local leases of weft: pure.
+//! weft's IPAM logic: the block ledger and the per-node lease table. Does no I/O.
 //!
-//! [`ledger`] is the replicated state machine that says which node owns which
-//! part of the ranges; [`leases`] is what one node does with the parts it
-//! owns. Neither knows a clock, a socket or a runtime: time comes in with the
-//! call, so both replay exactly.
+//! [`ledger`] is the replicated state machine that records which node owns which block of the
+//! ranges. [`leases`] allocates addresses from the blocks that one node owns. Neither uses a clock,
+//! a socket or a runtime: the caller passes in the time, so both replay deterministically.
 
 pub mod leases;
 pub mod ledger;
@@ -11,4 +10,4 @@ mod net;
 
 pub use leases::LeaseTable;
 pub use ledger::Ledger;
-pub use net::{block_len, is_reserved, usable, usable_in};
+pub use net::{block_prefix_len, is_reserved, usable_count, usable_count_in};

@@ -1,26 +1,27 @@
-//! Arithmetic on prefixes, the same for both families.
+//! Prefix arithmetic that is shared by IPv4 and IPv6.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use weft_proto::Family;
 
-/// Host bits of a block are three eighths of the range's, at most this many.
+/// Maximum number of host bits in a block. Up to this limit, a block has 3/8 of its range's host
+/// bits.
 const MAX_BLOCK_BITS: u8 = 6;
 
-/// An aligned prefix as numbers: family, first address, host bits.
+/// An aligned prefix in numeric form: family, first address and number of host bits.
 ///
-/// Ordered by family, then address, then size, as [`IpNet`] is.
+/// Ordered by family, then address, then size, like [`IpNet`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Span {
     pub(crate) family: Family,
     pub(crate) start: u128,
-    /// Host bits: the span holds `1 << bits` addresses.
+    /// Number of host bits. The span contains `1 << bits` addresses.
     pub(crate) bits: u8,
 }
 
-/// The low `bits` bits set.
-fn low(bits: u8) -> u128 {
+/// Returns a mask with the low `bits` bits set.
+fn low_mask(bits: u8) -> u128 {
     match bits {
         0 => 0,
         1..=127 => (1 << bits) - 1,
@@ -28,70 +29,70 @@ fn low(bits: u8) -> u128 {
     }
 }
 
-/// Family and number of an address.
-pub(crate) fn number(address: IpAddr) -> (Family, u128) {
+/// Converts an address to its family and numeric value.
+pub(crate) fn to_number(address: IpAddr) -> (Family, u128) {
     match address {
         IpAddr::V4(a) => (Family::V4, u128::from(a.to_bits())),
         IpAddr::V6(a) => (Family::V6, a.to_bits()),
     }
 }
 
-/// The address of a number. IPv4 numbers never exceed 32 bits here.
-pub(crate) fn address(family: Family, number: u128) -> IpAddr {
+/// Converts a numeric value to an address. IPv4 values never exceed 32 bits here.
+pub(crate) fn from_number(family: Family, number: u128) -> IpAddr {
     match family {
-        Family::V4 => IpAddr::V4(Ipv4Addr::from_bits((number & low(32)) as u32)),
+        Family::V4 => IpAddr::V4(Ipv4Addr::from_bits((number & low_mask(32)) as u32)),
         Family::V6 => IpAddr::V6(Ipv6Addr::from_bits(number)),
     }
 }
 
 impl Span {
-    /// The span of a prefix; host bits of the address are dropped.
+    /// Converts a prefix to a span, clearing the host bits of its address.
     pub(crate) fn of(net: &IpNet) -> Self {
-        let (family, start) = number(net.network());
+        let (family, start) = to_number(net.network());
         Self { family, start, bits: net.max_prefix_len() - net.prefix_len() }
     }
 
-    /// The aligned span of `bits` host bits around an address.
-    pub(crate) fn around(family: Family, number: u128, bits: u8) -> Self {
-        Self { family, start: number & !low(bits), bits }
+    /// Returns the aligned span with `bits` host bits that contains an address.
+    pub(crate) fn containing(family: Family, number: u128, bits: u8) -> Self {
+        Self { family, start: number & !low_mask(bits), bits }
     }
 
     pub(crate) fn net(self) -> IpNet {
         let width = self.family.bits();
         let length = width - self.bits.min(width);
-        let address = address(self.family, self.start);
+        let address = from_number(self.family, self.start);
         IpNet::new(address, length).unwrap_or_else(|_| IpNet::from(address))
     }
 
     pub(crate) fn last(self) -> u128 {
-        self.start | low(self.bits)
+        self.start | low_mask(self.bits)
     }
 
-    /// Number of addresses; a whole IPv6 Internet counts one short.
+    /// Returns the number of addresses. Saturates for `::/0`, where the result is one too low.
     pub(crate) fn size(self) -> u128 {
-        low(self.bits).saturating_add(1)
+        low_mask(self.bits).saturating_add(1)
     }
 
-    /// First and last address for hosts, if it is taken for a subnet: of an IPv4 one, the
-    /// network and broadcast address are not used.
-    pub(crate) fn hosts(self) -> (u128, u128) {
-        let ends = u128::from(self.family == Family::V4 && self.bits > 1);
-        (self.start + ends, self.last() - ends)
+    /// Returns the first and last host address when the span is used as a subnet. For IPv4, this
+    /// excludes the network and broadcast addresses.
+    pub(crate) fn host_range(self) -> (u128, u128) {
+        let skip = u128::from(self.family == Family::V4 && self.bits > 1);
+        (self.start + skip, self.last() - skip)
     }
 
-    pub(crate) fn has(self, family: Family, number: u128) -> bool {
+    pub(crate) fn has_address(self, family: Family, number: u128) -> bool {
         self.family == family && self.start <= number && number <= self.last()
     }
 
     pub(crate) fn contains(self, other: Self) -> bool {
-        self.bits >= other.bits && self.has(other.family, other.start)
+        self.bits >= other.bits && self.has_address(other.family, other.start)
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.contains(other) || other.contains(self)
     }
 
-    /// What is left of `self` when `part`, which it contains, is taken out.
+    /// Returns the spans that remain after removing `part`, which `self` must contain.
     pub(crate) fn without(self, part: Self) -> Vec<Self> {
         let mut rest = Vec::new();
         let mut current = self;
@@ -107,21 +108,21 @@ impl Span {
         rest
     }
 
-    /// The first aligned span of `bits` host bits inside `first..=last`.
+    /// Returns the first aligned span with `bits` host bits inside `first..=last`.
     pub(crate) fn first_in(family: Family, first: u128, last: u128, bits: u8) -> Option<Self> {
-        let start = first.checked_add(low(bits))? & !low(bits);
+        let start = first.checked_add(low_mask(bits))? & !low_mask(bits);
         let span = Self { family, start, bits };
         (start >= first && span.last() <= last).then_some(span)
     }
 
-    /// The last aligned span of `bits` host bits inside `first..=last`.
+    /// Returns the last aligned span with `bits` host bits inside `first..=last`.
     pub(crate) fn last_in(family: Family, first: u128, last: u128, bits: u8) -> Option<Self> {
-        let start = last.checked_sub(low(bits))? & !low(bits);
+        let start = last.checked_sub(low_mask(bits))? & !low_mask(bits);
         let span = Self { family, start, bits };
         (start >= first && span.last() <= last).then_some(span)
     }
 
-    /// The largest aligned span inside `first..=last`, the lowest of several.
+    /// Returns the largest aligned span inside `first..=last`. Ties go to the lowest address.
     pub(crate) fn largest_in(family: Family, first: u128, last: u128) -> Option<Self> {
         let length = last.checked_sub(first)?.saturating_add(1);
         let mut bits = length.ilog2() as u8;
@@ -134,51 +135,51 @@ impl Span {
     }
 }
 
-/// True if the address part of the prefix has no bits beyond the prefix.
+/// Returns true if the prefix's address has no host bits set.
 pub(crate) fn is_aligned(net: &IpNet) -> bool {
     net.addr() == net.network()
 }
 
-/// Prefix length of the standard block of a range: /26 in a /16 or wider,
-/// /28 in a /20, /29 in a /24, /31 in a /28.
-pub fn block_len(range: &IpNet) -> u8 {
+/// Returns the prefix length of a range's standard block: /26 in a /16 or wider, /28 in a /20, /29
+/// in a /24, /31 in a /28.
+pub fn block_prefix_len(range: &IpNet) -> u8 {
     range.max_prefix_len() - block_bits(Span::of(range))
 }
 
-/// Host bits of the standard block of a range.
+/// Returns the number of host bits in a range's standard block.
 pub(crate) fn block_bits(range: Span) -> u8 {
     (u16::from(range.bits) * 3 / 8).min(u16::from(MAX_BLOCK_BITS)) as u8
 }
 
-/// True if `address` can never be leased: network and broadcast address of an
-/// IPv4 range, first address (subnet-router anycast) of an IPv6 range.
+/// Returns true if `address` can never be leased. This applies to the network and broadcast
+/// addresses of an IPv4 range, and to the first (subnet-router anycast) address of an IPv6 range.
 pub fn is_reserved(ranges: &[IpNet], address: IpAddr) -> bool {
-    let (family, number) = number(address);
-    ranges.iter().map(Span::of).any(|range| reserves(range, family, number))
+    let (family, number) = to_number(address);
+    ranges.iter().map(Span::of).any(|range| is_reserved_in(range, family, number))
 }
 
-fn reserves(range: Span, family: Family, number: u128) -> bool {
+fn is_reserved_in(range: Span, family: Family, number: u128) -> bool {
     range.family == family
         && range.bits > 1
         && (number == range.start || (family == Family::V4 && number == range.last()))
 }
 
-/// Addresses of a range that can be leased.
-pub fn usable(range: &IpNet) -> u128 {
-    usable_in(std::slice::from_ref(range), range)
+/// Returns the number of addresses in a range that can be leased.
+pub fn usable_count(range: &IpNet) -> u128 {
+    usable_count_in(std::slice::from_ref(range), range)
 }
 
-/// Addresses of `part` that can be leased in a cluster with these ranges.
-pub fn usable_in(ranges: &[IpNet], part: &IpNet) -> u128 {
-    usable_span(ranges, Span::of(part))
+/// Returns the number of addresses in `part` that can be leased in a cluster with these ranges.
+pub fn usable_count_in(ranges: &[IpNet], part: &IpNet) -> u128 {
+    usable_in_span(ranges, Span::of(part))
 }
 
-pub(crate) fn usable_span(ranges: &[IpNet], part: Span) -> u128 {
+pub(crate) fn usable_in_span(ranges: &[IpNet], part: Span) -> u128 {
     let mut ends = Vec::new();
     for range in ranges.iter().map(Span::of) {
         for end in [range.start, range.last()] {
-            if reserves(range, range.family, end)
-                && part.has(range.family, end)
+            if is_reserved_in(range, range.family, end)
+                && part.has_address(range.family, end)
                 && !ends.contains(&end)
             {
                 ends.push(end);
@@ -208,7 +209,7 @@ mod tests {
             ("fd00::/48", 122),
             ("fd00::/120", 125),
         ] {
-            assert_eq!(block_len(&net(range)), length, "{range}");
+            assert_eq!(block_prefix_len(&net(range)), length, "{range}");
         }
     }
 
@@ -218,9 +219,9 @@ mod tests {
         let reserved = |text: &str| is_reserved(&ranges, text.parse().unwrap());
         assert!(reserved("10.32.1.0") && reserved("10.32.1.15") && reserved("fd00::"));
         assert!(!reserved("10.32.1.1") && !reserved("fd00::ff") && !reserved("10.32.2.0"));
-        assert_eq!((usable(&ranges[0]), usable(&ranges[1])), (14, 255));
-        assert_eq!(usable_in(&ranges, &net("10.32.1.0/32")), 0);
-        assert_eq!(usable_in(&ranges, &net("10.32.1.14/31")), 1);
+        assert_eq!((usable_count(&ranges[0]), usable_count(&ranges[1])), (14, 255));
+        assert_eq!(usable_count_in(&ranges, &net("10.32.1.0/32")), 0);
+        assert_eq!(usable_count_in(&ranges, &net("10.32.1.14/31")), 1);
     }
 
     #[test]
@@ -243,7 +244,7 @@ mod tests {
         for (subnet, first, last) in
             [("0.0.0.8/30", 9, 10), ("0.0.0.8/31", 8, 9), ("0.0.0.8/32", 8, 8), ("::8/126", 8, 11)]
         {
-            assert_eq!(Span::of(&net(subnet)).hosts(), (first, last), "{subnet}");
+            assert_eq!(Span::of(&net(subnet)).host_range(), (first, last), "{subnet}");
         }
     }
 }

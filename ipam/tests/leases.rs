@@ -1,4 +1,4 @@
-//! The lease table against sets of addresses.
+//! Tests the lease table, both directly and against a model based on sets of addresses.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod common;
@@ -12,7 +12,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use weft_ipam::leases::{AllocError, ClaimError, Held};
-use weft_ipam::{LeaseTable, is_reserved, usable_in};
+use weft_ipam::{LeaseTable, is_reserved, usable_count_in};
 use weft_proto::Family::{V4, V6};
 use weft_proto::attachment::AttachmentKey;
 
@@ -27,24 +27,24 @@ fn table(ranges: &[&str], blocks: &[&str]) -> LeaseTable {
 }
 
 #[test]
-fn freed_addresses_come_back_last_and_oldest_first() {
+fn freed_addresses_are_reused_last_and_oldest_first() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/29"]);
     let first: Vec<_> = (1..=3).map(|n| t.allocate(&key(n), V4, None, 0).unwrap()).collect();
     assert_eq!(first, [ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3")]);
     t.release(&key(2), 10);
     t.release(&key(1), 20);
-    assert_eq!((t.free(V4), t.ready(V4, 109), t.ready(V4, 110)), (6, 4, 5));
+    assert_eq!((t.free_count(V4), t.cooled_count(V4, 109), t.cooled_count(V4, 110)), (6, 4, 5));
     let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), V4, None, 30).unwrap()).collect();
-    let want = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
-    assert_eq!(order, want.map(ip));
+    let expected = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
+    assert_eq!(order, expected.map(ip));
     assert_eq!(t.allocate(&key(10), V4, None, 30), Err(AllocError::Full));
-    // The same question, the same answer; another family, another address.
+    // Allocation is idempotent within a family, but another family needs its own address.
     assert_eq!(t.allocate(&key(4), V4, None, 99), Ok(ip("10.0.0.4")));
     assert_eq!(t.allocate(&key(4), V6, None, 99), Err(AllocError::Full));
 }
 
 #[test]
-fn what_an_earlier_life_freed_comes_back_last() {
+fn addresses_freed_in_a_previous_run_are_reused_last() {
     let mut before = table(&["10.0.0.0/24"], &["10.0.0.0/29"]);
     for n in 1..=3 {
         before.allocate(&key(n), V4, None, 0).unwrap();
@@ -56,45 +56,46 @@ fn what_an_earlier_life_freed_comes_back_last() {
 
     let mut t = LeaseTable::new(100);
     for (address, at_ms) in &freed {
-        t.remember_freed(*address, *at_ms);
+        t.restore_freed(*address, *at_ms);
     }
     t.adopt(&key(3), ip("10.0.0.3")).unwrap();
-    // Whether they are still own is not known yet: nothing is given out.
+    // The node's blocks are not known yet, so nothing is allocated.
     assert_eq!(t.allocate(&key(4), V4, None, 30), Err(AllocError::Full));
     assert_eq!(t.freed(), freed);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.0/29"]));
-    assert_eq!((t.free(V4), t.ready(V4, 109)), (6, 4));
+    assert_eq!((t.free_count(V4), t.cooled_count(V4, 109)), (6, 4));
     let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), V4, None, 30).unwrap()).collect();
-    let want = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
-    assert_eq!(order, want.map(ip));
+    let expected = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
+    assert_eq!(order, expected.map(ip));
     assert_eq!(t.freed(), []);
 
-    // What has gone to another node in the meantime is none of ours; it may come back.
+    // An address that has since moved to another node is not allocated, but is still tracked
+    // because it may come back.
     let mut t = LeaseTable::new(100);
-    t.remember_freed(ip("10.0.0.2"), 10);
+    t.restore_freed(ip("10.0.0.2"), 10);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/29"]));
     assert_eq!(t.freed(), [(ip("10.0.0.2"), 10)]);
     assert_eq!(t.allocate(&key(1), V4, None, 30), Ok(ip("10.0.0.8")));
 }
 
 #[test]
-fn what_cools_down_does_so_also_while_its_block_is_away() {
+fn cooldown_continues_while_the_block_is_not_owned() {
     let range = nets(&["10.0.0.0/24"]);
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/30"]);
     for n in 1..=3 {
         t.allocate(&key(n), V4, None, 0).unwrap();
     }
     t.release(&key(1), 50);
-    // The block is lost, with a pod in it, and is back a moment later.
+    // The node loses a block that has a pod in it, and regains it shortly afterward.
     t.set_blocks(&range, &[]);
     t.release(&key(2), 60);
     assert_eq!(t.freed(), [(ip("10.0.0.8"), 50), (ip("10.0.0.9"), 60)]);
     t.set_blocks(&range, &nets(&["10.0.0.8/30"]));
-    assert_eq!((t.free(V4), t.ready(V4, 149)), (3, 1));
+    assert_eq!((t.free_count(V4), t.cooled_count(V4, 149)), (3, 1));
     let order: Vec<_> = (4..=6).map(|n| t.allocate(&key(n), V4, None, 70).unwrap()).collect();
     assert_eq!(order, ["10.0.0.11", "10.0.0.8", "10.0.0.9"].map(ip));
 
-    // Handed over, and refused by the ledger after the block had gone and come back.
+    // The ledger rejects a transfer, and the block is lost and regained in the meantime.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/31"]);
     t.allocate(&key(1), V4, None, 0).unwrap();
     t.release(&key(1), 50);
@@ -104,7 +105,7 @@ fn what_cools_down_does_so_also_while_its_block_is_away() {
     t.set_blocks(&range, &nets(&["10.0.0.8/31"]));
     assert_eq!(t.allocate(&key(2), V4, None, 60), Ok(ip("10.0.0.9")));
 
-    // Nothing is kept in mind for longer than it matters.
+    // Addresses outside the node's blocks are only tracked until their cooldown ends.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/31"]);
     for n in 1..=2 {
         t.allocate(&key(n), V4, None, 0).unwrap();
@@ -127,7 +128,7 @@ fn a_clock_that_jumps_back_keeps_the_order() {
 }
 
 #[test]
-fn what_was_freed_by_a_clock_that_was_ahead_cools_down() {
+fn cooldown_restarts_after_a_clock_that_was_ahead_is_corrected() {
     let year = 365 * 24 * 3_600_000;
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/29", "10.0.0.33/32"]);
     let single = Some(net("10.0.0.33/32"));
@@ -138,21 +139,21 @@ fn what_was_freed_by_a_clock_that_was_ahead_cools_down() {
     for n in [3, 2, 1] {
         t.release(&key(n), year);
     }
-    // A moment later the clock is right.
-    assert_eq!((t.surplus(V4, 1_000), t.ready(V4, 1_000)), (None, 6));
-    assert_eq!((t.surplus(V4, 1_099), t.ready(V4, 1_099)), (None, 6));
-    assert_eq!((t.surplus(V4, 1_100), t.ready(V4, 1_100)), (single, 9));
+    // Shortly afterward, the clock is corrected.
+    assert_eq!((t.pick_surplus(V4, 1_000), t.cooled_count(V4, 1_000)), (None, 6));
+    assert_eq!((t.pick_surplus(V4, 1_099), t.cooled_count(V4, 1_099)), (None, 6));
+    assert_eq!((t.pick_surplus(V4, 1_100), t.cooled_count(V4, 1_100)), (single, 9));
     let order = ["10.0.0.33", "10.0.0.9", "10.0.0.8"].map(ip);
     assert_eq!(t.freed(), order.map(|address| (address, 1_000)));
 
-    // The same for what a journal says, and for what is on its way to another node.
+    // The same applies to addresses restored from the journal, and to withheld addresses.
     let mut t = LeaseTable::new(100);
-    t.remember_freed(ip("10.0.0.8"), year);
+    t.restore_freed(ip("10.0.0.8"), year);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/31"]));
     t.withhold(net("10.0.0.8/32")).unwrap();
     t.allocate(&key(1), V4, None, 1_000).unwrap();
     t.unwithhold(net("10.0.0.8/32"));
-    assert_eq!((t.ready(V4, 1_099), t.ready(V4, 1_100)), (0, 1));
+    assert_eq!((t.cooled_count(V4, 1_099), t.cooled_count(V4, 1_100)), (0, 1));
 }
 
 #[test]
@@ -190,9 +191,9 @@ fn claiming_and_adopting() {
 
     assert_eq!(t.adopt(&key(3), ip("10.0.0.3")), Err(Held { by: key(1) }));
     assert_eq!(t.adopt(&key(3), ip("10.0.0.77")), Ok(()));
-    assert_eq!(t.foreign(), [(key(3), ip("10.0.0.77"))]);
+    assert_eq!(t.foreign_leases(), [(key(3), ip("10.0.0.77"))]);
     assert_eq!(t.release(&key(3), 0), [ip("10.0.0.77")]);
-    assert_eq!((t.free(V4), t.owned(V4), t.len()), (4, 7, 1));
+    assert_eq!((t.free_count(V4), t.owned_count(V4), t.len()), (4, 7, 1));
 }
 
 #[test]
@@ -204,24 +205,24 @@ fn leases_survive_the_loss_of_their_block() {
     let lost = t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.0/29"]));
     assert_eq!(lost, [(key(1), ip("10.0.0.9"))]);
     assert_eq!(t.holder(ip("10.0.0.9")), Some(&key(1)));
-    // Back again: still leased, not handed out a second time.
+    // The block is regained. The address is still leased and is not allocated twice.
     assert_eq!(t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/29"])), []);
-    assert_eq!(t.free(V4), 7);
+    assert_eq!(t.free_count(V4), 7);
     assert_eq!(t.claim(&key(3), ip("10.0.0.9"), 9), Err(ClaimError::Held { by: key(1) }));
 }
 
 #[test]
 fn donations() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/28", "10.0.0.64/26"]);
-    // 15 + 64 are free: half is 39, so a /27, from the top.
-    assert_eq!(t.donation(V4, None), Some(net("10.0.0.96/27")));
+    // 15 + 64 addresses are free. Half of that is 39, so the donation is the highest /27.
+    assert_eq!(t.pick_donation(V4, None), Some(net("10.0.0.96/27")));
     t.withhold(net("10.0.0.96/27")).unwrap();
     assert!(t.withhold(net("10.0.0.96/28")).is_err());
-    assert_eq!(t.donation(V4, None), Some(net("10.0.0.80/28")));
-    assert_eq!(t.donation(V6, None), None);
-    assert_eq!(t.donation(V4, Some(ip("10.0.0.5"))), Some(net("10.0.0.5/32")));
-    for no in ["10.0.0.0", "10.0.0.96", "10.0.0.200", "fd00::1"] {
-        assert_eq!(t.donation(V4, Some(ip(no))), None, "{no}");
+    assert_eq!(t.pick_donation(V4, None), Some(net("10.0.0.80/28")));
+    assert_eq!(t.pick_donation(V6, None), None);
+    assert_eq!(t.pick_donation(V4, Some(ip("10.0.0.5"))), Some(net("10.0.0.5/32")));
+    for unavailable in ["10.0.0.0", "10.0.0.96", "10.0.0.200", "fd00::1"] {
+        assert_eq!(t.pick_donation(V4, Some(ip(unavailable))), None, "{unavailable}");
     }
     assert_eq!(t.idle_blocks(), nets(&["10.0.0.0/28"]));
     t.unwithhold(net("10.0.0.96/27"));
@@ -230,58 +231,60 @@ fn donations() {
     assert_eq!(t.idle_blocks(), nets(&["10.0.0.64/26"]));
     assert!(t.withhold(net("10.0.0.0/29")).is_err());
     t.release(&key(1), 50);
-    assert!(t.cooling(net("10.0.0.0/28"), 149) && !t.cooling(net("10.0.0.0/28"), 150));
+    assert!(
+        t.is_cooling_down(net("10.0.0.0/28"), 149) && !t.is_cooling_down(net("10.0.0.0/28"), 150)
+    );
 
-    // A part never used goes before one that was.
+    // A never-used prefix is preferred over a previously used one.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/30"]);
     t.claim(&key(1), ip("10.0.0.10"), 0).unwrap();
     t.release(&key(1), 0);
-    assert_eq!(t.donation(V4, None), Some(net("10.0.0.8/31")));
+    assert_eq!(t.pick_donation(V4, None), Some(net("10.0.0.8/31")));
 
-    // The last address may go, the useless one never.
+    // The last usable address can be donated, but a reserved address alone cannot.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/31"]);
-    assert_eq!(t.donation(V4, None), Some(net("10.0.0.0/31")));
+    assert_eq!(t.pick_donation(V4, None), Some(net("10.0.0.0/31")));
     t.allocate(&key(1), V4, None, 0).unwrap();
-    assert_eq!(t.donation(V4, None), None);
+    assert_eq!(t.pick_donation(V4, None), None);
 }
 
 #[test]
-fn idle_fragments_go_back_and_a_whole_block_stays() {
+fn idle_fragments_are_returned_but_one_block_is_kept() {
     // Standard blocks are /29.
     let blocks = ["10.0.0.8/29", "10.0.0.16/29", "10.0.0.24/30", "10.0.0.33/32"];
     let (single, four) = (Some(net("10.0.0.33/32")), Some(net("10.0.0.24/30")));
     let mut t = table(&["10.0.0.0/24"], &blocks);
-    assert_eq!((t.surplus(V4, 0), t.surplus(V6, 0)), (single, None));
-    // Not what is leased, cools down, or is promised.
+    assert_eq!((t.pick_surplus(V4, 0), t.pick_surplus(V6, 0)), (single, None));
+    // Leased, cooling and withheld fragments are not returned.
     t.claim(&key(1), ip("10.0.0.33"), 0).unwrap();
-    assert_eq!(t.surplus(V4, 0), four);
+    assert_eq!(t.pick_surplus(V4, 0), four);
     t.release(&key(1), 50);
-    assert_eq!((t.surplus(V4, 149), t.surplus(V4, 150)), (four, single));
+    assert_eq!((t.pick_surplus(V4, 149), t.pick_surplus(V4, 150)), (four, single));
     t.withhold(net("10.0.0.33/32")).unwrap();
-    assert_eq!(t.surplus(V4, 150), four);
+    assert_eq!(t.pick_surplus(V4, 150), four);
     t.withhold(net("10.0.0.24/30")).unwrap();
-    assert_eq!(t.surplus(V4, 150), None, "whole blocks stay");
+    assert_eq!(t.pick_surplus(V4, 150), None, "whole blocks stay");
 
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/29", "10.0.0.33/32"]);
-    assert_eq!(t.surplus(V4, 0), single);
+    assert_eq!(t.pick_surplus(V4, 0), single);
     t.allocate(&key(1), V4, None, 0).unwrap();
-    assert_eq!(t.surplus(V4, 0), None, "of the eight that stay it is one");
+    assert_eq!(t.pick_surplus(V4, 0), None, "of the eight that stay it is one");
     t.release(&key(1), 50);
-    assert_eq!((t.surplus(V4, 149), t.surplus(V4, 150)), (None, single), "it cools down");
-    // Of several ranges the one with the larger blocks says how many stay.
+    assert_eq!((t.pick_surplus(V4, 149), t.pick_surplus(V4, 150)), (None, single), "it cools down");
+    // With several ranges, the largest block size determines how many addresses are kept.
     let mut t = table(&["10.0.0.0/24", "10.1.0.0/16"], &["10.0.0.8/29", "10.0.0.33/32"]);
-    assert_eq!(t.surplus(V4, 0), None);
+    assert_eq!(t.pick_surplus(V4, 0), None);
 }
 
 #[test]
-fn vast_blocks_cost_nothing() {
+fn huge_blocks_are_handled_efficiently() {
     let mut t = table(&["10.0.0.0/8", "fd00::/48"], &["10.0.0.0/8", "fd00::/48"]);
     assert_eq!(t.allocate(&key(1), V6, None, 0), Ok(ip("fd00::1")));
     assert_eq!(t.allocate(&key(1), V4, None, 0), Ok(ip("10.0.0.1")));
-    assert_eq!(t.free(V6), u64::MAX);
-    assert_eq!(t.free(V4), (1 << 24) - 3);
-    assert_eq!(t.donation(V4, None), Some(net("10.192.0.0/10")));
-    assert_eq!(t.donation(V6, None).map(|p| p.prefix_len()), Some(50));
+    assert_eq!(t.free_count(V6), u64::MAX);
+    assert_eq!(t.free_count(V4), (1 << 24) - 3);
+    assert_eq!(t.pick_donation(V4, None), Some(net("10.192.0.0/10")));
+    assert_eq!(t.pick_donation(V6, None).map(|p| p.prefix_len()), Some(50));
 }
 
 #[derive(Debug, Clone)]
@@ -313,24 +316,24 @@ fn step() -> impl Strategy<Value = Step> {
 
 const RANGE: &str = "10.0.0.0/27";
 
-/// What each address is, one by one.
+/// Reference model that tracks each address individually.
 #[derive(Default)]
 struct Model {
     blocks: Vec<IpNet>,
     held: BTreeMap<IpAddr, AttachmentKey>,
     withheld: BTreeSet<IpNet>,
-    /// Order in which addresses were freed; nothing cools down in so short a time.
+    /// Order in which addresses were freed. The test is too short for any cooldown to end.
     freed: BTreeMap<IpAddr, u64>,
 }
 
 impl Model {
-    fn own(&self, address: IpAddr) -> bool {
+    fn owns(&self, address: IpAddr) -> bool {
         self.blocks.iter().any(|block| block.contains(&address))
     }
 
     fn free(&self) -> Vec<IpAddr> {
         let free = |a: &IpAddr| {
-            self.own(*a)
+            self.owns(*a)
                 && !is_reserved(&nets(&[RANGE]), *a)
                 && !self.held.contains_key(a)
                 && !self.withheld.iter().any(|net| net.contains(a))
@@ -338,7 +341,7 @@ impl Model {
         addresses(&net(RANGE)).into_iter().filter(free).collect()
     }
 
-    /// Never used first, then oldest freed.
+    /// Returns the next address to allocate: never-used ones first, then the least recently freed.
     fn next(&self, within: Option<IpNet>) -> Option<IpAddr> {
         let fits = |a: &IpAddr| match within {
             None => true,
@@ -370,18 +373,18 @@ fn check(table: &LeaseTable, model: &Model) {
     listed.sort();
     assert_eq!(listed, model.held.clone().into_iter().collect::<Vec<_>>());
     let free = model.free();
-    assert_eq!(table.free(V4), free.len() as u64);
-    let owned: u128 = model.blocks.iter().map(|block| usable_in(&range, block)).sum();
-    assert_eq!(u128::from(table.owned(V4)), owned);
+    assert_eq!(table.free_count(V4), free.len() as u64);
+    let owned: u128 = model.blocks.iter().map(|block| usable_count_in(&range, block)).sum();
+    assert_eq!(u128::from(table.owned_count(V4)), owned);
     assert_eq!(
         table.withheld().collect::<Vec<_>>(),
         model.withheld.iter().copied().collect::<Vec<_>>()
     );
 
-    let given = table.donation(V4, None);
+    let given = table.pick_donation(V4, None);
     assert_eq!(given.is_none(), free.is_empty());
     if let Some(part) = given {
-        let count = usable_in(&range, &part) as usize;
+        let count = usable_count_in(&range, &part) as usize;
         assert!(count >= 1 && count <= (free.len() / 2).max(1), "{part} of {free:?}");
         for address in addresses(&part) {
             assert!(is_reserved(&range, address) || free.contains(&address));
@@ -396,7 +399,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn like_sets_of_addresses(steps in vec(step(), 0..120)) {
+    fn lease_table_matches_the_model(steps in vec(step(), 0..120)) {
         let range = nets(&[RANGE]);
         let all = addresses(&range[0]);
         let quarters: Vec<IpNet> = range[0].subnets(30).unwrap().collect();
@@ -424,25 +427,25 @@ proptest! {
                 }
                 Step::Claim(n, index) => {
                     let address = *index.get(&all);
-                    let fair = model.free().contains(&address)
+                    let allowed = model.free().contains(&address)
                         || model.held.get(&address) == Some(&key(n));
-                    prop_assert_eq!(table.claim(&key(n), address, serial).is_ok(), fair);
-                    if fair {
+                    prop_assert_eq!(table.claim(&key(n), address, serial).is_ok(), allowed);
+                    if allowed {
                         model.hold(address, key(n));
                     }
                 }
                 Step::Adopt(n, index) => {
                     let address = *index.get(&all);
-                    let fair = model.held.get(&address).is_none_or(|k| *k == key(n));
-                    prop_assert_eq!(table.adopt(&key(n), address).is_ok(), fair);
-                    if fair {
+                    let allowed = model.held.get(&address).is_none_or(|k| *k == key(n));
+                    prop_assert_eq!(table.adopt(&key(n), address).is_ok(), allowed);
+                    if allowed {
                         model.hold(address, key(n));
                     }
                 }
                 Step::Release(n) => {
                     for address in table.release(&key(n), serial) {
                         prop_assert_eq!(model.held.get(&address), Some(&key(n)));
-                        // Several at once keep their order.
+                        // Addresses that are released together keep their order.
                         let place = model.freed.len() as u64;
                         model.release(address, serial * 1_000 + place);
                     }
@@ -460,17 +463,17 @@ proptest! {
                     let blocks: BTreeSet<_> = list.iter().map(|i| *i.get(&quarters)).collect();
                     model.blocks = blocks.into_iter().collect();
                     let lost = table.set_blocks(&range, &model.blocks);
-                    let want: Vec<_> = model
+                    let expected: Vec<_> = model
                         .held
                         .iter()
-                        .filter(|(a, _)| !model.own(**a))
+                        .filter(|(a, _)| !model.owns(**a))
                         .map(|(a, k)| (k.clone(), *a))
                         .collect();
-                    prop_assert_eq!(lost, want);
+                    prop_assert_eq!(lost, expected);
                 }
                 Step::Donate(address) => {
                     let address = address.map(|i| *i.get(&all));
-                    if let Some(prefix) = table.donation(V4, address) {
+                    if let Some(prefix) = table.pick_donation(V4, address) {
                         table.withhold(prefix).unwrap();
                         model.withheld.insert(prefix);
                     } else if let Some(address) = address {

@@ -1,4 +1,4 @@
-//! Random commands against a model that knows nothing but single addresses.
+//! Applies random commands and compares the ledger with a model that tracks individual addresses.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod common;
@@ -12,19 +12,19 @@ use proptest::prelude::*;
 use weft_ipam::{Ledger, is_reserved};
 use weft_proto::Family;
 use weft_proto::id::{NodeId, RequestId};
-use weft_proto::ledger::{Command, Op, Outcome, Refusal};
+use weft_proto::ledger::{Command, Op, Outcome, Rejection};
 
 const RANGES: &[&str] = &["10.0.0.0/27", "10.0.0.64/29", "fd00::/124"];
-const REST: u64 = 50;
+const QUARANTINE_MS: u64 = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Free,
     Owned(NodeId),
-    Resting(NodeId, u64),
+    Quarantined(NodeId, u64),
 }
 
-/// Every address by itself; changed only by what answers say was done.
+/// The state of each address. It is updated only from the outcomes that the ledger reports.
 struct Model {
     space: BTreeMap<IpAddr, State>,
     members: Vec<NodeId>,
@@ -37,17 +37,17 @@ impl Model {
         Self { space, members: Vec::new(), clock: 0 }
     }
 
-    fn usable_free(&self, family: Family) -> bool {
+    fn has_usable_free(&self, family: Family) -> bool {
         let ranges = nets(RANGES);
         self.space.iter().any(|(a, state)| {
             Family::of(*a) == family && *state == State::Free && !is_reserved(&ranges, *a)
         })
     }
 
-    fn tick(&mut self, at_ms: u64) {
+    fn advance_clock(&mut self, at_ms: u64) {
         self.clock = self.clock.max(at_ms);
         for state in self.space.values_mut() {
-            if matches!(state, State::Resting(_, until) if *until <= self.clock) {
+            if matches!(state, State::Quarantined(_, until) if *until <= self.clock) {
                 *state = State::Free;
             }
         }
@@ -63,9 +63,9 @@ impl Model {
             (Op::Evict { node }, Outcome::Done) => {
                 assert!(self.members.contains(node));
                 self.members.retain(|member| member != node);
-                let until = self.clock + REST;
+                let until = self.clock + QUARANTINE_MS;
                 for state in self.space.values_mut().filter(|s| **s == State::Owned(*node)) {
-                    *state = State::Resting(*node, until);
+                    *state = State::Quarantined(*node, until);
                 }
             }
             (Op::Release { node, prefixes }, Outcome::Done) => {
@@ -89,7 +89,10 @@ impl Model {
                         let old = self.space.insert(address, State::Owned(*node));
                         match (op, old) {
                             (_, Some(State::Free)) => {}
-                            (Op::Claim { .. }, Some(State::Owned(n) | State::Resting(n, _))) => {
+                            (
+                                Op::Claim { .. },
+                                Some(State::Owned(n) | State::Quarantined(n, _)),
+                            ) => {
                                 assert_eq!(n, *node);
                             }
                             other => panic!("{address} given although {other:?}"),
@@ -97,33 +100,33 @@ impl Model {
                     }
                 }
             }
-            (Op::Acquire { ipv6, .. }, Outcome::Refused(Refusal::Exhausted { .. })) => {
+            (Op::Acquire { ipv6, .. }, Outcome::Rejected(Rejection::Exhausted { .. })) => {
                 assert!(
-                    !self.usable_free(Family::from_flag(*ipv6)),
+                    !self.has_usable_free(Family::from_flag(*ipv6)),
                     "refused although addresses are free"
                 );
             }
-            (Op::Claim { node, address }, Outcome::Refused(refusal)) => {
+            (Op::Claim { node, address }, Outcome::Rejected(rejection)) => {
                 let state = self.space.get(address);
-                let fair = match refusal {
-                    Refusal::NotOwner { owner, .. } => {
+                let justified = match rejection {
+                    Rejection::NotOwner { owner, .. } => {
                         matches!(state, Some(State::Owned(n)) if Some(*n) == *owner && n != node)
                     }
-                    Refusal::Quarantined { until_ms, .. } => {
-                        matches!(state, Some(State::Resting(n, u)) if u == until_ms && n != node)
+                    Rejection::Quarantined { until_ms, .. } => {
+                        matches!(state, Some(State::Quarantined(n, u)) if u == until_ms && n != node)
                     }
-                    Refusal::OutOfRange { .. } => {
+                    Rejection::OutOfRange { .. } => {
                         state.is_none() || is_reserved(&nets(RANGES), *address)
                     }
-                    Refusal::UnknownNode { .. } => !self.members.contains(node),
+                    Rejection::UnknownNode { .. } => !self.members.contains(node),
                     _ => false,
                 };
-                assert!(fair, "{address} is {state:?}, refused as {refusal}");
+                assert!(justified, "{address} is {state:?}, refused as {rejection}");
             }
-            (_, Outcome::Refused(Refusal::Exhausted { .. } | Refusal::Stale(_))) => {
+            (_, Outcome::Rejected(Rejection::Exhausted { .. } | Rejection::Stale(_))) => {
                 panic!("{op:?}: {outcome:?}")
             }
-            (_, Outcome::Refused(_)) => {}
+            (_, Outcome::Rejected(_)) => {}
             other => panic!("{other:?}"),
         }
     }
@@ -135,10 +138,10 @@ impl Model {
             match state {
                 State::Free => counts[0][Family::of(*address) as usize] += 1,
                 State::Owned(owner) => drop(expected.insert(*address, *owner)),
-                State::Resting(..) => counts[1][Family::of(*address) as usize] += 1,
+                State::Quarantined(..) => counts[1][Family::of(*address) as usize] += 1,
             }
         }
-        // Counted over blocks: an address in two blocks would show.
+        // Collect by block, so that an address in two blocks is detected.
         let mut owned = Vec::new();
         for block in ledger.blocks() {
             owned.extend(addresses(&block.prefix).into_iter().map(|a| (a, block.owner)));
@@ -153,21 +156,23 @@ impl Model {
             assert_eq!(ledger.unowned(family), counts[0][family as usize]);
             assert_eq!(ledger.quarantined(family), counts[1][family as usize]);
         }
-        let resting = self.space.iter().filter_map(|(address, state)| match state {
-            State::Resting(former, until_ms) => Some((*address, *former, *until_ms)),
+        let quarantined = self.space.iter().filter_map(|(address, state)| match state {
+            State::Quarantined(former, until_ms) => Some((*address, *former, *until_ms)),
             _ => None,
         });
-        let told = ledger.quarantine().flat_map(|rest| {
-            addresses(&rest.prefix).into_iter().map(move |a| (a, rest.former, rest.until_ms))
+        let reported = ledger.quarantined_prefixes().flat_map(|entry| {
+            addresses(&entry.prefix)
+                .into_iter()
+                .map(move |a| (a, entry.former_owner, entry.until_ms))
         });
-        assert_eq!(told.collect::<Vec<_>>(), resting.collect::<Vec<_>>());
+        assert_eq!(reported.collect::<Vec<_>>(), quarantined.collect::<Vec<_>>());
         let mut members = self.members.clone();
         members.sort();
         assert_eq!(ledger.members().map(|(node, _)| node).collect::<Vec<_>>(), members);
     }
 }
 
-/// A choice to be made concrete against the ledger as it is then.
+/// A randomly generated command, which `to_op` converts to an `Op`.
 #[derive(Debug, Clone)]
 enum Choice {
     Join(u8),
@@ -195,7 +200,7 @@ fn any_index() -> impl Strategy<Value = prop::sample::Index> {
     any::<prop::sample::Index>()
 }
 
-fn concrete(choice: &Choice) -> Op {
+fn to_op(choice: &Choice) -> Op {
     let all: Vec<_> = nets(RANGES).iter().flat_map(addresses).collect();
     let part = |index: &prop::sample::Index, bits: u8| {
         let address = *index.get(&all);
@@ -223,19 +228,20 @@ fn concrete(choice: &Choice) -> Op {
 
 fn commands(choices: &[(Choice, u64)]) -> Vec<Command> {
     let mut now = 1_000;
-    let found = Op::Found { cluster: CLUSTER, ranges: nets(RANGES), quarantine_ms: REST };
-    let joins = (1..=3).map(|n| concrete(&Choice::Join(n)));
-    let ops = choices.iter().map(|(choice, pause)| (concrete(choice), *pause));
-    std::iter::once(found)
+    let bootstrap =
+        Op::Bootstrap { cluster: CLUSTER, ranges: nets(RANGES), quarantine_ms: QUARANTINE_MS };
+    let joins = (1..=3).map(|n| to_op(&Choice::Join(n)));
+    let ops = choices.iter().map(|(choice, delay_ms)| (to_op(choice), *delay_ms));
+    std::iter::once(bootstrap)
         .chain(joins)
         .map(|op| (op, 0))
         .chain(ops)
         .zip(1u64..)
-        .map(|((op, pause), seq)| {
-            now += pause;
-            // Several askers, so that several windows are in play.
-            let asker = node(0xe0 + (seq % 3) as u8);
-            Command { request: RequestId { node: asker, session: 1, seq }, at_ms: now, op }
+        .map(|((op, delay_ms), seq)| {
+            now += delay_ms;
+            // Use several requesters to exercise several request windows.
+            let requester = node(0xe0 + (seq % 3) as u8);
+            Command { request: RequestId { node: requester, session: 1, seq }, at_ms: now, op }
         })
         .collect()
 }
@@ -244,15 +250,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn no_address_twice_and_none_lost(choices in vec((choice(), 0..20u64), 0..120)) {
-        let mut log = Log::founded(&["10.99.0.0/24"], 0);
+    fn no_address_is_owned_twice_or_lost(choices in vec((choice(), 0..20u64), 0..120)) {
+        let mut log = Log::bootstrapped(&["10.99.0.0/24"], 0);
         log.ledger = Ledger::new();
         let mut model = Model::new();
         for command in commands(&choices) {
             let op = command.op.clone();
-            model.tick(command.at_ms);
+            model.advance_clock(command.at_ms);
             let outcome = log.apply(command);
-            if !matches!(op, Op::Found { .. }) {
+            if !matches!(op, Op::Bootstrap { .. }) {
                 model.step(&op, &outcome);
             }
             model.check(&log.ledger);
@@ -260,9 +266,9 @@ proptest! {
         prop_assert_eq!(Ledger::decode(&log.ledger.encode()), Ok(log.ledger.clone()));
     }
 
-    /// Copies share much of what they have in common.
+    /// Clones share much of their state through copy-on-write.
     #[test]
-    fn a_copy_stays_as_it_was(choices in vec((choice(), 0..20u64), 1..60)) {
+    fn clone_is_unaffected_by_later_commands(choices in vec((choice(), 0..20u64), 1..60)) {
         let (mut ledger, mut copies) = (Ledger::new(), Vec::new());
         for (position, command) in (1u64..).zip(&commands(&choices)) {
             copies.push((ledger.clone(), ledger.encode()));
@@ -282,24 +288,24 @@ proptest! {
         let (mut plain, mut repeated) = (Ledger::new(), Ledger::new());
         let mut outcomes = Vec::new();
         let mut position = 0;
-        for (place, command) in commands.iter().enumerate() {
+        for (step, command) in commands.iter().enumerate() {
             position += 1;
             let outcome = plain.apply(position, Some(command)).unwrap();
             prop_assert_eq!(&repeated.apply(position, Some(command)).unwrap(), &outcome);
             outcomes.push(outcome);
-            for index in replays.get(place).into_iter().flatten() {
+            for index in replays.get(step).into_iter().flatten() {
                 position += 1;
                 let old = index.index(outcomes.len());
                 plain.apply(position, None).unwrap();
-                let answer = repeated.apply(position, Some(&commands[old])).unwrap();
-                prop_assert_eq!(&answer, &outcomes[old]);
+                let replayed = repeated.apply(position, Some(&commands[old])).unwrap();
+                prop_assert_eq!(&replayed, &outcomes[old]);
             }
             prop_assert_eq!(&plain, &repeated);
         }
     }
 
     #[test]
-    fn a_restored_replica_goes_on_as_the_others(
+    fn restored_replica_behaves_like_the_original(
         choices in vec((choice(), 0..20u64), 1..60),
         cut in any_index(),
     ) {

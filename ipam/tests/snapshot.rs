@@ -1,4 +1,4 @@
-//! The ledger as bytes: frozen, and never trusted.
+//! Tests that the snapshot format is frozen and that decoding validates its input.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod common;
@@ -13,14 +13,14 @@ use weft_proto::id::RequestId;
 use weft_proto::ledger::{Command, Op};
 use weft_proto::wire::limit_of;
 
-/// A ledger with something in every field.
+/// Returns a ledger in which every field is populated.
 fn sample() -> Ledger {
     let mut log = Log::with_nodes(&["10.0.0.0/24", "fd00::/120"], 500, 3);
     log.acquire(1, 2);
     log.claim(2, "10.0.0.77");
     log.claim(3, "fd00::9");
-    let give = Op::Transfer { from: node(1), to: node(2), prefix: net("10.0.0.4/32") };
-    log.run(give);
+    let transfer = Op::Transfer { from: node(1), to: node(2), prefix: net("10.0.0.4/32") };
+    log.run(transfer);
     log.run(Op::Evict { node: node(3) });
     log.run(Op::Grow { range: net("10.0.0.0/23") });
     log.claim(2, "10.9.9.9");
@@ -68,7 +68,7 @@ fn the_format_is_frozen() {
 }
 
 #[test]
-fn the_frame_reader_knows_the_limit() {
+fn frame_limit_matches_the_snapshot_limit() {
     assert_eq!(limit_of(SnapshotV1::KIND), SnapshotV1::LIMIT);
 }
 
@@ -76,7 +76,7 @@ fn snapshot() -> SnapshotV1 {
     Frame::from_bytes(&sample().encode()).unwrap().decode().unwrap()
 }
 
-fn refused(change: impl FnOnce(&mut SnapshotV1)) -> String {
+fn decode_error(change: impl FnOnce(&mut SnapshotV1)) -> String {
     let mut snapshot = snapshot();
     change(&mut snapshot);
     let bytes = Frame::new(&snapshot).unwrap().to_bytes();
@@ -84,34 +84,34 @@ fn refused(change: impl FnOnce(&mut SnapshotV1)) -> String {
 }
 
 #[test]
-fn what_is_no_ledger_is_refused() {
+fn invalid_snapshots_are_rejected() {
     let cases = [
-        ("cluster", refused(|s| s.cluster = None)),
-        ("held twice", refused(|s| s.owned[1].0 = net("10.0.0.0/31"))),
-        ("order", refused(|s| s.owned.reverse())),
-        ("owner", refused(|s| s.owned[0].1 = 9)),
-        ("position", refused(|s| s.owned[0].2 = 99)),
-        ("part of a range", refused(|s| s.owned[0].0 = net("9.0.0.0/29"))),
-        ("part of a range", refused(|s| s.owned[0].0 = net("10.0.0.1/31"))),
-        ("held twice", refused(|s| s.resting[0].0 = s.owned[0].0)),
-        ("rested", refused(|s| s.resting[0].2 = 7)),
-        ("overlap", refused(|s| s.ranges.insert(0, net("10.0.0.0/16")))),
-        ("between", refused(|s| s.ranges[0] = net("10.0.0.0/31"))),
-        ("two members", refused(|s| s.members[1].1 = s.members[0].1.clone())),
-        ("order", refused(|s| s.members.reverse())),
-        ("name", refused(|s| s.members[0].1 = String::new())),
-        ("order", refused(|s| s.windows.reverse())),
-        ("order", refused(|s| s.windows[1].done.reverse())),
-        ("order", refused(|s| s.windows[0].done.iter_mut().for_each(|d| d.0 += 500))),
+        ("cluster", decode_error(|s| s.cluster = None)),
+        ("held twice", decode_error(|s| s.owned[1].0 = net("10.0.0.0/31"))),
+        ("order", decode_error(|s| s.owned.reverse())),
+        ("owner", decode_error(|s| s.owned[0].1 = 9)),
+        ("position", decode_error(|s| s.owned[0].2 = 99)),
+        ("part of a range", decode_error(|s| s.owned[0].0 = net("9.0.0.0/29"))),
+        ("part of a range", decode_error(|s| s.owned[0].0 = net("10.0.0.1/31"))),
+        ("held twice", decode_error(|s| s.quarantined[0].0 = s.owned[0].0)),
+        ("rested", decode_error(|s| s.quarantined[0].2 = 7)),
+        ("overlap", decode_error(|s| s.ranges.insert(0, net("10.0.0.0/16")))),
+        ("between", decode_error(|s| s.ranges[0] = net("10.0.0.0/31"))),
+        ("two members", decode_error(|s| s.members[1].1 = s.members[0].1.clone())),
+        ("order", decode_error(|s| s.members.reverse())),
+        ("name", decode_error(|s| s.members[0].1 = String::new())),
+        ("order", decode_error(|s| s.windows.reverse())),
+        ("order", decode_error(|s| s.windows[1].done.reverse())),
+        ("order", decode_error(|s| s.windows[0].done.iter_mut().for_each(|d| d.0 += 500))),
     ];
-    for (place, (word, message)) in cases.iter().enumerate() {
-        assert!(message.contains(word) || message.contains("order"), "case {place}: {message}");
+    for (position, (word, message)) in cases.iter().enumerate() {
+        assert!(message.contains(word) || message.contains("order"), "case {position}: {message}");
     }
 }
 
 #[test]
 fn a_large_cluster_fits() {
-    let mut log = Log::founded(&["10.0.0.0/8"], 0);
+    let mut log = Log::bootstrapped(&["10.0.0.0/8"], 0);
     let mut position = log.ledger.head().index;
     for number in 0..5_000u32 {
         let mut id = [0; 16];
@@ -121,9 +121,9 @@ fn a_large_cluster_fits() {
         let join =
             Op::Join { node, name: format!("node-{number}.example.org"), ranges, replace: false };
         let acquire = Op::Acquire { node, ipv6: false, count: 16 };
-        // Looking for room apart from all others is the slow part: one node in four.
-        let wanted = if number % 4 == 0 { 2 } else { 1 };
-        for (op, seq) in [join, acquire].into_iter().take(wanted).zip(1..) {
+        // Finding a block far from all others is slow, so only one node in four acquires blocks.
+        let op_count = if number % 4 == 0 { 2 } else { 1 };
+        for (op, seq) in [join, acquire].into_iter().take(op_count).zip(1..) {
             position += 1;
             let request = RequestId { node, session: 1, seq };
             log.ledger.apply(position, Some(&Command { request, at_ms: 1, op })).unwrap();
@@ -136,14 +136,14 @@ fn a_large_cluster_fits() {
 }
 
 #[test]
-fn stored_answers_give_way_to_the_limit() {
+fn cached_outcomes_are_dropped_to_fit_the_size_limit() {
     let mut log = Log::with_nodes(&["10.0.0.0/8"], 0, 1);
     log.acquire(1, 3);
     let ledger = &mut log.ledger;
     let name = "a name with blanks ".repeat(13);
-    for asker in 0..600u16 {
+    for requester in 0..600u16 {
         let mut id = [9; 16];
-        id[..2].copy_from_slice(&asker.to_be_bytes());
+        id[..2].copy_from_slice(&requester.to_be_bytes());
         for seq in 1..=64 {
             let request = RequestId { node: weft_proto::id::NodeId(id), session: 1, seq };
             let op = Op::Join { node: node(1), name: name.clone(), ranges: vec![], replace: false };
@@ -156,15 +156,15 @@ fn stored_answers_give_way_to_the_limit() {
     assert_eq!(restored.cluster(), Some(CLUSTER));
 }
 
-/// What must hold of any ledger, seen from outside.
-fn sound(ledger: &Ledger) {
+/// Asserts the invariants of a ledger through its public API.
+fn assert_invariants(ledger: &Ledger) {
     let mut seen = std::collections::BTreeSet::new();
     let blocks = ledger.blocks().map(|block| {
         assert!(ledger.member(block.owner).is_some());
         assert!(block.epoch >= 1 && block.epoch <= ledger.head().index);
         block.prefix
     });
-    for prefix in blocks.chain(ledger.quarantine().map(|resting| resting.prefix)) {
+    for prefix in blocks.chain(ledger.quarantined_prefixes().map(|entry| entry.prefix)) {
         assert_eq!(prefix, prefix.trunc());
         assert!(ledger.ranges().iter().any(|range| range.contains(&prefix)));
         if prefix.max_prefix_len() - prefix.prefix_len() <= 12 {
@@ -178,29 +178,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn changed_bytes_never_make_a_wrong_ledger(
+    fn corrupted_bytes_never_decode_to_an_invalid_ledger(
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         cut in prop::option::weighted(0.2, any::<prop::sample::Index>()),
     ) {
         let mut bytes = sample().encode();
         for (index, byte) in changes {
-            let place = index.index(bytes.len());
-            bytes[place] = byte;
+            let position = index.index(bytes.len());
+            bytes[position] = byte;
         }
         if let Some(cut) = cut {
             bytes.truncate(cut.index(bytes.len()));
         }
         if let Ok(ledger) = Ledger::decode(&bytes) {
-            sound(&ledger);
+            assert_invariants(&ledger);
         }
     }
 
     #[test]
-    fn garbage_is_refused(payload in vec(any::<u8>(), 0..300)) {
+    fn garbage_is_rejected(payload in vec(any::<u8>(), 0..300)) {
         prop_assert!(Ledger::decode(&payload).is_err());
         let frame = Frame { kind: SnapshotV1::KIND, version: SnapshotV1::VERSION, payload };
         if let Ok(ledger) = Ledger::decode(&frame.to_bytes()) {
-            sound(&ledger);
+            assert_invariants(&ledger);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! JSON under `/v1` of the agent's local HTTP endpoint.
+//! JSON types of the agent's local HTTP API under `/v1`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,35 +16,35 @@ pub mod reason;
 pub mod takeover;
 pub use cluster::{ClusterStatus, NodeSummary};
 pub use policy::{
-    PolicyDirection, PolicyPod, PolicyProblem, PolicyRefusedPort, PolicySource, PolicyStatus,
+    PolicyDeniedPort, PolicyDirection, PolicyPod, PolicyProblem, PolicySource, PolicyStatus,
     PolicyTable,
 };
 pub use reason::Reason;
 pub use takeover::{NodeTakeover, OldPod, Stage, TakeoverRequest};
 
-/// Header that carries the local token on requests that change something.
+/// Header that carries the local API token on mutating requests.
 pub const TOKEN_HEADER: &str = "x-weft-token";
 
-/// `POST /v1/attachments`: give this attachment its addresses. Idempotent per key.
-/// When it answers, anti-spoofing, host ports and isolation are in the kernel.
+/// Body of `POST /v1/attachments`, which allocates addresses for an attachment. Idempotent per key.
+/// When the agent responds, the anti-spoofing, host port and isolation rules are in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRequest {
-    /// Who.
+    /// Identifies the attachment.
     #[serde(flatten)]
     pub key: AttachmentKey,
-    /// `CNI_NETNS`, for reports.
+    /// `CNI_NETNS`, used in reports.
     #[serde(default)]
     pub netns: String,
-    /// `K8S_POD_NAMESPACE`/`K8S_POD_NAME` and what else CNI_ARGS said.
+    /// The contents of `CNI_ARGS`, such as `K8S_POD_NAMESPACE` and `K8S_POD_NAME`.
     #[serde(default)]
     pub args: BTreeMap<String, String>,
     /// Host ports of this attachment.
     #[serde(default)]
     pub port_mappings: Vec<PortMapping>,
-    /// How long the agent may wait for an address, milliseconds; bounded by the agent.
+    /// How long the agent may wait for an address, in milliseconds. The agent caps this value.
     #[serde(default)]
     pub wait_ms: Option<u64>,
-    /// `name` of the network's configuration.
+    /// The `name` in the CNI network configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
 }
@@ -53,14 +53,14 @@ pub struct AttachRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortMapping {
-    /// On the node.
+    /// Port on the node.
     pub host_port: u16,
-    /// In the pod.
+    /// Port in the pod.
     pub container_port: u16,
     /// `tcp`, `udp` or `sctp`.
     #[serde(default = "tcp")]
     pub protocol: String,
-    /// Only on this address of the node.
+    /// Restricts the mapping to this address of the node.
     #[serde(default, rename = "hostIP", skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
 }
@@ -69,148 +69,151 @@ fn tcp() -> String {
     "tcp".to_owned()
 }
 
-/// What the shim needs to wire the attachment.
+/// The information that the CNI plugin needs to set up an attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// Who.
+    /// Identifies the attachment.
     #[serde(flatten)]
     pub key: AttachmentKey,
-    /// Host end of the veth: [`crate::names::host_ifname`].
+    /// Name of the host-side veth; see [`crate::names::host_ifname`].
     pub host_ifname: String,
     /// MAC of the pod's interface.
     pub mac: String,
     /// Addresses, at most one per family.
     pub addresses: Vec<IpAddr>,
-    /// The bridge. Plugins of the version before refuse an answer without it, and do nothing with
-    /// it: the next version leaves it out.
+    /// Name of the bridge. The previous version of the plugin requires this field but does not use
+    /// it. The next version omits it.
     #[serde(default)]
     pub bridge: String,
-    /// MAC of the host end, which is the bridge's: what the pod's gateway resolves to.
+    /// MAC of the pod's gateway. The host-side veth and the bridge both have this MAC.
     pub gateway_mac: String,
     /// MTU of the pod's interface.
     pub mtu: u32,
-    /// The pod network: what a second interface gets a route for.
+    /// The pod CIDRs. A secondary interface gets routes to them.
     pub ranges: Vec<IpNet>,
-    /// As [`Self::bridge`].
+    /// Kept for compatibility only, like [`Self::bridge`].
     #[serde(default)]
     pub hairpin: bool,
     /// True if this key already had its addresses before this request.
     pub existing: bool,
-    /// The node's own addresses in the pod network, at most one of each family: what it sends to
-    /// the pod from.
+    /// The node's own overlay addresses, at most one per family. The node uses them as source
+    /// addresses toward the pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<IpAddr>,
 }
 
-/// `GET /v1/attachments`: all leases of this node.
+/// One lease in the response to `GET /v1/attachments`, which lists all leases of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseInfo {
-    /// Who.
+    /// Identifies the attachment.
     #[serde(flatten)]
     pub key: AttachmentKey,
-    /// Its addresses.
+    /// The leased addresses.
     pub addresses: Vec<IpAddr>,
-    /// `namespace/name`.
+    /// The pod as `namespace/name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
-    /// Uid of the pod, if the runtime gave one: a pod made again has another.
+    /// UID of the pod, if the runtime passed one. A recreated pod has a different UID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
-    /// Since when, Unix milliseconds.
+    /// Start of the lease, in Unix milliseconds.
     pub since_ms: u64,
-    /// Host end of the veth, empty for leases without one (the node's own address, claims over HTTP).
+    /// Name of the host-side veth. Empty for leases without one (the node's own address, and claims
+    /// made over HTTP).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub host_ifname: String,
     /// Host ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub port_mappings: Vec<PortMapping>,
-    /// [`AttachRequest::network`].
+    /// See [`AttachRequest::network`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
 }
 
-/// `POST /v1/gc`: of one network, keep only these attachments.
+/// Body of `POST /v1/gc`, which releases all attachments of one network except those listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRequest {
-    /// The runtime's list.
+    /// The attachments that the runtime considers valid.
     pub keep: Vec<AttachmentKey>,
-    /// Which network it is of: [`AttachRequest::network`]. Without it nothing ends.
+    /// The network to collect; see [`AttachRequest::network`]. If absent, nothing is released.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
 }
 
-/// Answer to [`GcRequest`].
+/// Response to [`GcRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GcReply {
-    /// Leases given up.
+    /// The attachments whose leases were released.
     pub released: Vec<AttachmentKey>,
 }
 
-/// `GET /v1/ready`: can this node serve ADD?
+/// Response to `GET /v1/ready`, which reports whether this node can serve a CNI ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
-    /// ADD would be served now, if only an address is free.
+    /// An ADD would succeed now, provided that an address is free.
     pub ready: bool,
-    /// Existing pods have their network.
+    /// Existing pods have network connectivity.
     pub connectivity: bool,
-    /// Not ready, but what is missing comes by itself, as after a start.
+    /// The node is not ready, but will become ready without intervention, as during startup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub passing: bool,
-    /// If not: why, and what to do.
+    #[serde(rename = "passing")]
+    pub transient: bool,
+    /// Why the node is not ready, and what to do about it.
     #[serde(default)]
     pub reasons: Vec<String>,
 }
 
-/// Body of every error under `/v1`.
+/// Body of every error response under `/v1`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
-    /// Stable word: `exhausted`, `not_ready`, `not_found`, `bad_request`,
-    /// `forbidden`, `conflict`, `internal`.
+    /// Stable error code: `exhausted`, `not_ready`, `not_found`, `bad_request`, `forbidden`,
+    /// `conflict` or `internal`.
     pub error: String,
-    /// What failed, on what, and what to do next.
+    /// Describes what failed and what to do next.
     pub message: String,
-    /// Try again after this many milliseconds, if that can help.
+    /// Delay before a retry, in milliseconds. Absent if retrying cannot help.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
 }
 
-/// How well something is. Exit codes 0, 1, 2 of `agent status`.
+/// The health of a node or the severity of a condition. Maps to the exit codes 0, 1 and 2 of `agent
+/// status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// Nothing to do. Conditions that are well are notes.
+    /// No action is needed. Conditions with this health are informational.
     #[default]
     Ok,
-    /// Works, but look at it.
+    /// Working, but needs attention.
     Degraded,
-    /// Does not work.
+    /// Not working.
     Broken,
 }
 
-/// One thing an operator should know: what is wrong, and what to do.
+/// A problem that an operator should know about, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// How bad.
+    /// Severity.
     pub health: Health,
-    /// Why, in one word.
+    /// Machine-readable reason.
     pub reason: Reason,
-    /// What is wrong.
+    /// Describes what is wrong.
     pub message: String,
-    /// What to do next; commands are between backticks.
+    /// Describes what to do next. Commands are enclosed in backticks.
     pub hint: String,
-    /// What it is about, where its message names several: nodes, machines.
+    /// The subjects (nodes or machines) of a condition whose message lists several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub about: Vec<String>,
-    /// When it began, as RFC 3339 says it, by the clock of the node.
+    /// Start time in RFC 3339 format, by the node's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
-    /// Seconds since then.
+    /// Seconds since the start time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_s: Option<u64>,
 }
 
 impl Condition {
-    /// What an operator should know.
+    /// Creates a condition without subjects or a start time.
     pub fn new(
         health: Health,
         reason: Reason,
@@ -228,7 +231,8 @@ impl Condition {
         }
     }
 
-    /// Names what it is about. It lasts as long as it is about one of them, however its text changes.
+    /// Sets the subjects. The condition counts as ongoing while it still affects any of them, even
+    /// if its text changes.
     #[must_use]
     pub fn about(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.about = subjects.into_iter().map(Into::into).collect();
@@ -236,164 +240,165 @@ impl Condition {
     }
 }
 
-/// `GET /v1/status`: the whole state of this node.
+/// Response to `GET /v1/status`: the complete state of this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Worst of the conditions.
+    /// The worst health of any condition.
     pub health: Health,
-    /// What is not as it should be.
+    /// Current conditions.
     pub conditions: Vec<Condition>,
-    /// This node.
+    /// Identity and addresses of this node.
     pub node: NodeStatus,
-    /// Its connections and members.
+    /// Mesh connections and members.
     pub mesh: MeshStatus,
     /// Ledger and voters.
     pub consensus: ConsensusStatus,
-    /// Addresses.
+    /// Address allocation.
     pub ipam: IpamStatus,
     /// Kernel objects.
     pub dataplane: DataplaneStatus,
     /// Probes through the overlay.
     #[serde(default)]
     pub overlay: OverlayStatus,
-    /// Encryption of pods' packets between nodes; absent where it is off.
+    /// Encryption of pod traffic between nodes. Absent if encryption is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionStatus>,
-    /// Network policy; absent where it is not enforced.
+    /// Network policy. Absent if it is not enforced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// The API server; absent where there is none.
+    /// Connection to the Kubernetes API server. Absent if there is no API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesStatus>,
 }
 
-/// Encryption of pods' packets between nodes.
+/// The state of encryption for pod traffic between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EncryptionStatus {
     /// `prefer` or `require`.
     pub mode: String,
-    /// Nodes that answer and have pods' addresses.
+    /// Number of responsive peers that own pod addresses.
     pub peers: usize,
-    /// Those of them with an encrypted tunnel.
+    /// Number of those peers that have an encrypted tunnel.
     pub encrypted: usize,
 }
 
 impl EncryptionStatus {
-    /// True if no packet for a pod of another node leaves this one in the clear.
-    pub fn is_whole(&self) -> bool {
+    /// Returns true if no packet to a pod on another node leaves this node unencrypted.
+    pub fn is_fully_encrypted(&self) -> bool {
         self.mode == "require" || self.encrypted == self.peers
     }
 }
 
-/// What this node has to do with the API server.
+/// The state of this node's connection to the Kubernetes API server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KubernetesStatus {
-    /// Its address, as configured.
+    /// The configured address of the API server.
     pub server: String,
-    /// The endpoint that the last connection was made to, if the address itself did
-    /// not answer.
+    /// The fallback endpoint used for the last connection, if the configured address did not
+    /// respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
-    /// The last request was answered.
+    /// Whether the last request got a response.
     pub reachable: bool,
-    /// Seconds since it became so.
+    /// Seconds since `reachable` last changed.
     pub since_s: u64,
-    /// Seconds since the last answer; absent if there was none yet.
+    /// Seconds since the last response. Absent if there has been none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_answer_s: Option<u64>,
-    /// Name of the node that founded the cluster, as far as known.
+    /// Name of the node that bootstrapped the cluster, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub founder: Option<String>,
-    /// What the last failed request said.
+    #[serde(rename = "founder")]
+    pub bootstrapper: Option<String>,
+    /// Error of the last failed request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// Seconds since then.
+    /// Seconds since the last failed request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error_s: Option<u64>,
-    /// Requests made, by verb, resource and code (`-`: no answer).
+    /// Request counts by verb, resource and status code.
     #[serde(default)]
     pub requests: Vec<KubernetesRequests>,
 }
 
-/// How often a request was made.
+/// The number of API server requests with one verb, resource and status code.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KubernetesRequests {
     /// `get`, `list`, `patch`, ….
     pub verb: String,
     /// `nodes`, `secrets`, ….
     pub resource: String,
-    /// HTTP status, or `-` without an answer.
+    /// HTTP status code, or `-` if there was no response.
     pub code: String,
-    /// So often.
+    /// Number of requests.
     pub count: u64,
 }
 
-/// This node.
+/// The identity and addresses of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Identity.
+    /// Node ID.
     pub id: String,
-    /// Name.
+    /// Node name.
     pub name: String,
     /// Software version.
     pub version: String,
-    /// Cluster id, empty before founding.
+    /// Cluster ID. Empty before bootstrap.
     pub cluster: String,
-    /// Seconds since start.
+    /// Seconds since the agent started.
     pub uptime_s: u64,
     /// Underlay addresses.
     pub underlay: Vec<IpAddr>,
-    /// Own overlay addresses (the bridge's).
+    /// The node's own overlay addresses, which are on the bridge.
     pub overlay: Vec<IpAddr>,
 }
 
-/// Mesh.
+/// The state of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MeshStatus {
     /// True if a cluster key is set.
     pub keyed: bool,
     /// Configured peer addresses.
     pub targets: Vec<String>,
-    /// Connections, also those being tried.
+    /// Connections, including connection attempts.
     pub connections: Vec<ConnectionStatus>,
-    /// Members, also the dead, without this node.
+    /// All members except this node, including dead ones.
     pub members: Vec<MemberStatus>,
     /// Named counters (`handshake_wrong_key`, `frame_too_long`, …).
     pub counters: BTreeMap<String, u64>,
 }
 
-/// One connection.
+/// The state of one mesh connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionStatus {
     /// Remote address.
     pub address: SocketAddr,
-    /// We dialled.
+    /// True if this node initiated the connection.
     pub outbound: bool,
-    /// `connecting`, `established`, `retrying`, `failed`: Weave's words.
+    /// `connecting`, `established`, `retrying` or `failed`, as in Weave Net.
     pub state: String,
-    /// Peer id, once known.
+    /// Peer ID, once known.
     pub node: Option<String>,
     /// Peer name, once known.
     pub name: Option<String>,
-    /// Error text, next try.
+    /// The last error and the time of the next attempt.
     pub info: String,
     /// Smoothed round-trip time in microseconds.
     pub rtt_us: Option<u64>,
 }
 
 impl ConnectionStatus {
-    /// True if it can be used: not while it is being made, nor after it was refused.
+    /// Returns true if the connection is usable, meaning neither in progress nor rejected.
     pub fn is_established(&self) -> bool {
         self.state == "established"
     }
 }
 
-/// One member.
+/// The state of one mesh member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Identity.
+    /// Node ID.
     pub id: String,
-    /// Name.
+    /// Node name.
     pub name: String,
     /// `alive`, `suspect`, `dead`.
     pub state: String,
@@ -401,173 +406,175 @@ pub struct MemberStatus {
     pub underlay: Vec<IpAddr>,
     /// Overlay addresses.
     pub overlay: Vec<IpAddr>,
-    /// Blocks it owns, by the ledger.
+    /// Number of blocks that the member owns, according to the ledger.
     pub blocks: usize,
-    /// Addresses in use, by its record.
+    /// Number of addresses in use, according to the member's node record.
     pub leases: u32,
     /// Software version.
     pub version: String,
-    /// Ledger position it told.
+    /// Ledger position that the member last reported.
     pub ledger_index: u64,
-    /// Round-trip time of the last probe through the overlay, microseconds.
+    /// Round-trip time of the last overlay probe, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay_rtt_us: Option<u64>,
-    /// Whether probes through the overlay come back; absent while not known.
+    /// Whether overlay probes get replies. Absent while unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay_ok: Option<bool>,
-    /// Whether there is an encrypted tunnel to it; absent where encryption is off, where it owns no
-    /// blocks, and while it is dead.
+    /// Whether there is an encrypted tunnel to the member. Absent if encryption is off, or if the
+    /// member owns no blocks or is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
-    /// Name of the node through which packets to its pods go, if the direct tunnel fails.
+    /// Name of the node that relays packets to the member's pods, if the direct tunnel has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
-    /// Whether its kernel answers through the tunnel while its agent is silent. True means that its
-    /// pods are still connected. Absent while its agent answers, and until the first check.
+    /// Whether the member's kernel responds through the tunnel while its agent does not. True means
+    /// that its pods are still connected. Absent while its agent responds, and until the first
+    /// check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_answers: Option<bool>,
 }
 
 impl MemberStatus {
-    /// True if it answers. A suspect is neither alive nor dead.
+    /// Returns true if the member responds. A suspect member is neither alive nor dead.
     pub fn is_alive(&self) -> bool {
         self.state == "alive"
     }
 
-    /// True if it has not answered, nor refuted its death, in time.
+    /// Returns true if the member neither responded nor refuted the suspicion in time.
     pub fn is_dead(&self) -> bool {
         self.state == "dead"
     }
 }
 
-/// Ledger and voters.
+/// The state of the ledger and its voters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ConsensusStatus {
     /// `founding`, `voter`, `leader`, `follower`.
     pub role: String,
-    /// Why it waits, if it waits (no majority of founders, no quorum, …).
+    /// What consensus is waiting for, if anything (a majority of the bootstrap nodes, a quorum, …).
     pub waiting: Option<String>,
-    /// What helps against that, where the reason tells it.
+    /// How to resolve `waiting`, if a fix is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// Leader's name or id, if known.
+    /// Name or ID of the leader, if known.
     pub leader: Option<String>,
-    /// Term.
+    /// Current Raft term.
     pub term: u64,
-    /// Voters by name (or seat), with whether they are reachable from here.
+    /// The voters by name (or seat), and whether this node can reach them.
     pub voters: Vec<VoterStatus>,
     /// Last applied index of this replica.
     pub applied: u64,
-    /// A command can be committed, as far as this node knows.
+    /// Whether a command can be committed, as far as this node knows.
     pub quorum: bool,
 }
 
-/// A voter.
+/// The state of one voter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterStatus {
-    /// Seat.
+    /// The voter's seat (its Raft ID).
     pub seat: String,
     /// Node name, if known.
     pub name: Option<String>,
-    /// Reachable.
+    /// Whether this node can reach the voter.
     pub alive: bool,
 }
 
-/// Addresses. Numbers of them are of IPv4 where there is a range of it: a sum with IPv6 would hide
-/// that IPv4 runs out.
+/// The state of address allocation. If there is an IPv4 range, the counts cover only IPv4, because
+/// a sum with IPv6 would hide IPv4 exhaustion.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct IpamStatus {
-    /// Weave's words: `idle`, `awaiting consensus (…)`, `ready`, `waiting for IP(s) to become available`, ….
+    /// State in Weave Net's terms: `idle`, `awaiting consensus (…)`, `ready`, `waiting for IP(s) to
+    /// become available`, ….
     pub state: String,
-    /// The ranges.
+    /// The cluster's ranges.
     pub ranges: Vec<IpNet>,
-    /// Usable addresses of the ranges.
+    /// Number of usable addresses in the ranges.
     pub usable: u64,
-    /// Own blocks.
+    /// This node's blocks.
     pub blocks: Vec<IpNet>,
-    /// Addresses in own blocks that can be leased.
+    /// Number of leasable addresses in this node's blocks.
     pub owned: u64,
-    /// Leases here.
+    /// Number of leases on this node.
     pub leases: usize,
     /// Requests waiting for an address.
     pub waiting: Vec<String>,
-    /// Owner (name or id) -> addresses, for the whole cluster.
+    /// Address counts for every owner in the cluster.
     pub owners: Vec<OwnerStatus>,
-    /// Free in the ledger (owned by nobody).
+    /// Number of addresses that no node owns.
     pub unowned: u64,
-    /// Resting after an eviction.
+    /// Number of addresses in quarantine after an eviction.
     pub quarantined: u64,
-    /// The same numbers of IPv6, where there is a range of either family.
+    /// The same counts for IPv6, if the cluster has ranges of both families.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<FamilyStatus>,
 }
 
-/// Addresses of one family, as in [`IpamStatus`].
+/// The address counts of one family, as in [`IpamStatus`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FamilyStatus {
-    /// Usable addresses of the ranges.
+    /// Number of usable addresses in the ranges.
     pub usable: u64,
-    /// Addresses in own blocks that can be leased.
+    /// Number of leasable addresses in this node's blocks.
     pub owned: u64,
-    /// Free in the ledger (owned by nobody).
+    /// Number of addresses that no node owns.
     pub unowned: u64,
-    /// Resting after an eviction.
+    /// Number of addresses in quarantine after an eviction.
     pub quarantined: u64,
 }
 
-/// One owner of addresses.
+/// The address counts of one node that owns blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerStatus {
-    /// Identity.
+    /// Node ID.
     pub id: String,
-    /// Name.
+    /// Node name.
     pub name: String,
-    /// Addresses in its blocks.
+    /// Number of addresses in the node's blocks.
     pub addresses: u64,
-    /// Blocks.
+    /// Number of blocks.
     pub blocks: usize,
-    /// Leases, as it told.
+    /// Number of leases that the node last reported.
     pub leases: u32,
-    /// Reachable.
+    /// Whether the node is reachable.
     pub alive: bool,
 }
 
-/// Kernel objects.
+/// The state of the kernel objects that the agent manages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DataplaneStatus {
-    /// The last look found everything in place (after repairs).
+    /// Whether everything was in place after the last reconcile pass, including its repairs.
     pub in_sync: bool,
     /// Overlay MTU.
     pub mtu: u32,
-    /// Where the MTU comes from.
+    /// How the MTU was determined.
     pub mtu_source: String,
-    /// Encap routes.
+    /// Number of encap routes.
     pub routes: usize,
-    /// Pods wired.
+    /// Number of attached pods.
     pub pods: usize,
-    /// Changes made to the kernel since start, after the first pass.
+    /// Number of changes made to the kernel since startup, excluding the first pass.
     pub repairs: u64,
     /// What was last repaired, and when.
     pub last_repair: Option<String>,
-    /// Changes that the kernel refused, with its reason.
+    /// Changes that the kernel rejected, with its error.
     pub errors: Vec<String>,
-    /// Whether established flows skip the host's network stack, and why not.
+    /// Whether established flows bypass the host's network stack, and if not, why.
     #[serde(default)]
     pub fast_path: String,
 }
 
-/// Probes through the overlay.
+/// The results of overlay probes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OverlayStatus {
-    /// Named counters of probes: `sent`, `answered`, `lost`, ….
+    /// Named probe counters: `sent`, `answered`, `lost`, ….
     pub counters: BTreeMap<String, u64>,
-    /// Peers that can be judged and answer small and large probes.
+    /// Number of peers that can be assessed and reply to both small and large probes.
     pub peers_ok: usize,
-    /// Peers that answer no probe.
+    /// Number of peers that reply to no probes.
     pub peers_lost: usize,
-    /// Peers that answer only small probes.
+    /// Number of peers that reply only to small probes.
     pub peers_large_lost: usize,
-    /// Peers that are reached through a third node.
+    /// Number of peers that are reached through a third node.
     #[serde(default)]
     pub peers_detoured: usize,
 }

@@ -1,4 +1,4 @@
-//! Attachments: one interface of one sandbox, and how a veth carries its facts.
+//! Attachments (one interface of one sandbox), and the veth alias that stores their metadata.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{format_mac, parse_mac};
 
-/// What CNI calls an attachment: (container id, interface name).
+/// Identifies a CNI attachment by container ID and interface name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttachmentKey {
     /// `CNI_CONTAINERID`.
@@ -21,57 +21,59 @@ impl std::fmt::Display for AttachmentKey {
     }
 }
 
-/// Longest IFLA_IFALIAS the kernel keeps (IFALIASZ - 1).
-pub const ALIAS_MAX: usize = 255;
+/// Maximum length of `IFLA_IFALIAS` (`IFALIASZ - 1`).
+pub const MAX_ALIAS_LEN: usize = 255;
 const ALIAS_TAG: &str = "weft1";
-/// Begins the last word of an alias whose interface another network has wired.
-const ORIGIN: &str = "was=";
-/// Ends a pod's name of which only the beginning may be known. No name has it.
-pub const CUT: char = '…';
+/// Prefix of the last word of an alias, if the previous CNI plugin created the interface.
+const ORIGIN_PREFIX: &str = "was=";
+/// Appended to a pod name that may have been truncated. It never occurs in a real name.
+pub const TRUNCATION_MARK: char = '…';
 
-/// How another network had wired an interface that weft has taken over.
+/// How the previous CNI plugin had set up an interface that weft has migrated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The host end, as that network called it.
+    /// Original name of the host-side veth.
     pub host_ifname: String,
-    /// The bridge that it was a port of; empty if it was routed.
+    /// The bridge that the veth was attached to. Empty if it was routed.
     pub bridge: String,
-    /// MAC of the pod's end: not the one that [`pod_mac`](crate::names::pod_mac) would give.
+    /// MAC of the pod's interface, which differs from the result of
+    /// [`pod_mac`](crate::names::pod_mac).
     pub mac: [u8; 6],
 }
 
 impl Origin {
     fn to_text(&self) -> String {
         let Self { host_ifname, bridge, mac } = self;
-        format!("{ORIGIN}{host_ifname},{bridge},{}", format_mac(*mac))
+        format!("{ORIGIN_PREFIX}{host_ifname},{bridge},{}", format_mac(*mac))
     }
 
-    fn parse(word: &str) -> Option<Self> {
-        let mut parts = word.strip_prefix(ORIGIN)?.split(',');
+    fn parse(sanitize: &str) -> Option<Self> {
+        let mut parts = sanitize.strip_prefix(ORIGIN_PREFIX)?.split(',');
         let (host_ifname, bridge) = (parts.next()?.to_owned(), parts.next()?.to_owned());
         Some(Self { host_ifname, bridge, mac: parse_mac(parts.next()?)? })
     }
 }
 
-/// What the host veth's alias says, so that a lost lease store can be rebuilt
-/// from the kernel: `weft1 CONTAINER IFNAME ADDR[,ADDR] [NAMESPACE/POD [UID]] [was=…]`.
+/// The contents of a host-side veth's alias, from which a lost lease store can be rebuilt. The
+/// format is `weft1 CONTAINER IFNAME ADDR[,ADDR] [NAMESPACE/POD [UID]] [was=…]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alias {
-    /// Attachment.
+    /// Identifies the attachment.
     pub key: AttachmentKey,
-    /// Its addresses.
+    /// The attachment's addresses.
     pub addresses: Vec<IpAddr>,
-    /// `namespace/name` of the pod. Where there was no room for all of it, it ends with [`CUT`].
+    /// `namespace/name` of the pod. Ends with [`TRUNCATION_MARK`] if it did not fit.
     pub pod: Option<String>,
-    /// Uid of the pod. Interfaces of earlier versions lack it where the name took all the room.
+    /// UID of the pod. Missing on interfaces from earlier versions if the name used up all the
+    /// space.
     pub uid: Option<String>,
-    /// Set where another network has made the interface.
+    /// Set if the previous CNI plugin created the interface.
     pub origin: Option<Origin>,
 }
 
 impl Alias {
-    /// The alias text; `None` if even without the pod's name it does not fit
-    /// (a container id over about 180 bytes).
+    /// Formats the alias. Returns `None` if it does not fit even without the pod's name, which
+    /// takes a container ID of more than about 180 bytes.
     pub fn to_text(&self) -> Option<String> {
         let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         let mut text = format!(
@@ -81,21 +83,19 @@ impl Alias {
             addresses.join(",")
         );
         let origin = self.origin.as_ref().map(|origin| format!(" {}", origin.to_text()));
-        let most = ALIAS_MAX - origin.as_ref().map_or(0, String::len).min(ALIAS_MAX);
-        if text.len() > most {
+        let max_len = MAX_ALIAS_LEN - origin.as_ref().map_or(0, String::len).min(MAX_ALIAS_LEN);
+        if text.len() > max_len {
             return None;
         }
-        let word = |text: &str| text.chars().filter(char::is_ascii_graphic).collect::<String>();
-        let pod = self.pod.as_deref().map(word).unwrap_or_default();
-        // By its uid a pod is found without the end of its name, but not without its namespace.
-        let least = pod.find('/').map_or(1, |slash| slash + 2).min(pod.len());
-        let uid = self
-            .uid
-            .as_deref()
-            .map(word)
-            .filter(|uid| !uid.is_empty() && text.len() + 1 + least + 1 + uid.len() <= most);
+        let sanitize = |text: &str| text.chars().filter(char::is_ascii_graphic).collect::<String>();
+        let pod = self.pod.as_deref().map(sanitize).unwrap_or_default();
+        // The UID can identify a pod whose name is truncated, but only together with the namespace.
+        let min_pod_len = pod.find('/').map_or(1, |slash| slash + 2).min(pod.len());
+        let uid = self.uid.as_deref().map(sanitize).filter(|uid| {
+            !uid.is_empty() && text.len() + 1 + min_pod_len + 1 + uid.len() <= max_len
+        });
         let taken = text.len() + 1 + uid.as_ref().map_or(0, |uid| 1 + uid.len());
-        let pod = &pod[..pod.len().min(most.saturating_sub(taken))];
+        let pod = &pod[..pod.len().min(max_len.saturating_sub(taken))];
         if !pod.is_empty() {
             text.extend([" ", pod]);
             if let Some(uid) = uid {
@@ -106,10 +106,12 @@ impl Alias {
         Some(text)
     }
 
-    /// Reads an alias; `None` for anything that is not ours.
+    /// Parses an alias. Returns `None` if weft did not write it.
     pub fn parse(text: &str) -> Option<Self> {
         let (rest, origin) = match text.rsplit_once(' ') {
-            Some((rest, last)) if last.starts_with(ORIGIN) => (rest, Some(Origin::parse(last)?)),
+            Some((rest, last)) if last.starts_with(ORIGIN_PREFIX) => {
+                (rest, Some(Origin::parse(last)?))
+            }
             _ => (text, None),
         };
         let mut words = rest.split(' ');
@@ -121,11 +123,11 @@ impl Alias {
         let addresses =
             words.next()?.split(',').map(str::parse).collect::<Result<Vec<_>, _>>().ok()?;
         let mut pod = words.next().filter(|w| !w.is_empty()).map(str::to_owned);
-        // There may have been more of it.
-        if text.len() == ALIAS_MAX
+        // The alias has the maximum length, so the name may have been truncated.
+        if text.len() == MAX_ALIAS_LEN
             && let Some(pod) = &mut pod
         {
-            pod.push(CUT);
+            pod.push(TRUNCATION_MARK);
         }
         let uid = words.next().filter(|w| !w.is_empty()).map(str::to_owned);
         Some(Self { key: AttachmentKey { container_id, ifname }, addresses, pod, uid, origin })
@@ -147,18 +149,20 @@ mod tests {
             origin: None,
         };
         let text = alias.to_text().unwrap();
-        assert_eq!(text.len(), ALIAS_MAX);
+        assert_eq!(text.len(), MAX_ALIAS_LEN);
         let back = Alias::parse(&text).unwrap();
         assert_eq!(
             (&back.key, &back.addresses, &back.uid),
             (&alias.key, &alias.addresses, &alias.uid)
         );
-        let known = |alias: &Alias| alias.pod.clone().unwrap().strip_suffix(CUT).map(str::to_owned);
+        let known = |alias: &Alias| {
+            alias.pod.clone().unwrap().strip_suffix(TRUNCATION_MARK).map(str::to_owned)
+        };
         assert!(known(&back).is_some_and(|known| name.starts_with(&known)), "{back:?}");
         assert_eq!(back.to_text(), Some(text));
-        // As earlier versions wrote it: all the room was for the name.
+        // Earlier versions used all the space for the name.
         let start = format!("weft1 {} eth0 10.32.0.1 {name}", alias.key.container_id);
-        let early = Alias::parse(&start[..ALIAS_MAX]).unwrap();
+        let early = Alias::parse(&start[..MAX_ALIAS_LEN]).unwrap();
         assert!(known(&early).is_some_and(|known| name.starts_with(&known)) && early.uid.is_none());
         let short = Alias { pod: Some("default/p".into()), ..alias.clone() };
         assert_eq!(Alias::parse(&short.to_text().unwrap()), Some(short));
@@ -169,19 +173,22 @@ mod tests {
             let taken = Alias { pod, uid, origin: Some(origin.clone()), ..alias.clone() };
             let text = taken.to_text().unwrap();
             let back = Alias::parse(&text).unwrap();
-            assert!(text.len() <= ALIAS_MAX && back.origin == taken.origin, "{text}");
+            assert!(text.len() <= MAX_ALIAS_LEN && back.origin == taken.origin, "{text}");
             assert_eq!((back.pod.is_some(), back.uid), (taken.pod.is_some(), taken.uid));
         }
-        let of = |length| Alias {
+        let with_id_len = |length| Alias {
             key: AttachmentKey { container_id: "a".repeat(length), ..alias.key.clone() },
             ..alias.clone()
         };
-        assert_eq!(of(300).to_text(), None);
-        // What has no room is left out whole, first the uid.
+        assert_eq!(with_id_len(300).to_text(), None);
+        // Fields that do not fit are omitted entirely, starting with the UID.
         for length in 190..230 {
-            let Some(text) = of(length).to_text() else { continue };
+            let Some(text) = with_id_len(length).to_text() else { continue };
             let back = Alias::parse(&text).unwrap();
-            assert_eq!((back.key, back.addresses), (of(length).key, alias.addresses.clone()));
+            assert_eq!(
+                (back.key, back.addresses),
+                (with_id_len(length).key, alias.addresses.clone())
+            );
             assert!(back.uid.is_none_or(|uid| uid == "1d2c"), "{text}");
         }
     }

@@ -1,6 +1,6 @@
-//! The checksum of IP, ICMP and UDP, for packets that weft writes itself.
+//! The Internet checksum (IP, ICMP, UDP), for packets that weft builds itself.
 
-/// RFC 1071. Only the last part may have an odd length.
+/// Computes the RFC 1071 checksum over `parts`. Only the last part may have an odd length.
 pub fn checksum(parts: &[&[u8]]) -> u16 {
     let word = |pair: &[u8]| u64::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     let mut sum: u64 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_that_of_the_standard() {
+    fn matches_rfc_1071() {
         assert_eq!(checksum(&[&[0, 1, 0xf2, 3], &[0xf4, 0xf5, 0xf6, 0xf7]]), !0xddf2);
         assert_eq!(checksum(&[&[1, 2, 3]]), !0x0402);
     }

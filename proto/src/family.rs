@@ -1,11 +1,11 @@
-//! The two families of addresses.
+//! IP address families.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// IPv4 or IPv6. Formats that are frozen have a flag `ipv6` in its place: see [`Self::from_flag`].
+/// IPv4 or IPv6. Frozen formats use a boolean `ipv6` instead; see [`Self::from_flag`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// IPv4.
@@ -15,15 +15,15 @@ pub enum Family {
 }
 
 impl Family {
-    /// Both.
+    /// Both families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// That of an address.
+    /// Returns the family of an address.
     pub const fn of(address: IpAddr) -> Self {
         Self::from_flag(address.is_ipv6())
     }
 
-    /// That of a network.
+    /// Returns the family of a network.
     pub const fn of_net(net: &IpNet) -> Self {
         match net {
             IpNet::V4(_) => Self::V4,
@@ -31,25 +31,25 @@ impl Family {
         }
     }
 
-    /// What a flag `ipv6` says.
+    /// Converts an `ipv6` flag to a family.
     pub const fn from_flag(ipv6: bool) -> Self {
         if ipv6 { Self::V6 } else { Self::V4 }
     }
 
-    /// The flag.
+    /// Returns true for IPv6.
     pub const fn is_ipv6(self) -> bool {
         matches!(self, Self::V6)
     }
 
-    /// Its number in the kernel: `AF_INET` or `AF_INET6`, in netfilter `NFPROTO_…`.
-    pub const fn number(self) -> u8 {
+    /// Returns `AF_INET` or `AF_INET6`, which equal netfilter's `NFPROTO_IPV4` and `NFPROTO_IPV6`.
+    pub const fn af_number(self) -> u8 {
         match self {
             Self::V4 => 2,
             Self::V6 => 10,
         }
     }
 
-    /// Its version of IP: 4 or 6.
+    /// Returns the IP version, 4 or 6.
     pub const fn version(self) -> u8 {
         match self {
             Self::V4 => 4,
@@ -57,7 +57,7 @@ impl Family {
         }
     }
 
-    /// Bits of an address.
+    /// Returns the length of an address in bits.
     pub const fn bits(self) -> u8 {
         match self {
             Self::V4 => 32,
@@ -65,12 +65,12 @@ impl Family {
         }
     }
 
-    /// Bytes of an address.
+    /// Returns the length of an address in bytes.
     pub const fn address_len(self) -> usize {
         self.bits() as usize / 8
     }
 
-    /// The address that stands for none or any.
+    /// Returns the unspecified address, `0.0.0.0` or `::`.
     pub const fn unspecified(self) -> IpAddr {
         match self {
             Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),

@@ -1,4 +1,4 @@
-//! Frames: how every message travels, on a QUIC stream, in a datagram, on disk.
+//! The frame format of all messages, whether on a QUIC stream, in a datagram or on disk.
 //!
 //! ```text
 //!  0      2      4       5       6        8            12
@@ -6,102 +6,103 @@
 //! | "WF" | kind | vers. | flags | zero   | length u32 | payload
 //! +------+------+-------+-------+--------+------------+---------
 //! ```
-//! All integers big-endian. The payload is bincode of the frozen struct that
-//! (kind, version) names; bincode cannot add a field, so a new field is a new
-//! version beside the old one. Kinds this build does not know are skipped.
+//! All integers are big-endian. The payload is the bincode encoding of the frozen struct that
+//! (kind, version) identifies. bincode cannot add fields, so a new field needs a new version next
+//! to the old one. Unknown kinds are skipped.
 
 use bincode::Options;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Bytes before the payload.
-pub const HEADER: usize = 12;
-/// No frame is longer than this, whatever its kind.
+/// Length of the frame header in bytes.
+pub const HEADER_LEN: usize = 12;
+/// Maximum payload length of a frame of any kind.
 pub const MAX_PAYLOAD: usize = 8 << 20;
 const MAGIC: [u8; 2] = *b"WF";
 
-/// A message type that can travel in a frame.
+/// A message type that can be encoded in a frame.
 pub trait Message: Serialize + DeserializeOwned {
-    /// Number of the kind, unique for all time.
+    /// Number that identifies the kind. It is never reused.
     const KIND: u16;
     /// Version of the payload's layout.
     const VERSION: u8;
-    /// Longest payload of this kind in bytes, at most [`MAX_PAYLOAD`].
+    /// Maximum payload length of this kind in bytes, at most [`MAX_PAYLOAD`].
     const LIMIT: usize;
-    /// Name in logs and errors.
+    /// Name used in logs and errors.
     const NAME: &'static str;
 }
 
-/// One frame, payload still encoded.
+/// A frame whose payload is still encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What the payload is.
+    /// Message kind.
     pub kind: u16,
-    /// Layout of the payload.
+    /// Version of the payload's layout.
     pub version: u8,
-    /// bincode of the struct (kind, version) names.
+    /// The bincode encoding of the struct that `kind` and `version` identify.
     pub payload: Vec<u8>,
 }
 
-/// What is wrong with bytes that claim to be a frame.
+/// The reason why a frame could not be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The first two bytes are not ours: another protocol, or garbage.
+    /// The magic bytes are wrong, so the data is another protocol or garbage.
     #[error("not a weft frame (starts with {0:02x?})")]
     Magic([u8; 2]),
-    /// The header announces more than is ever sent.
+    /// The length in the header exceeds the limit for the kind.
     #[error("frame of kind {kind} announces {length} bytes, the limit is {limit}")]
     TooLong {
         /// Kind in the header.
         kind: u16,
         /// Length in the header.
         length: usize,
-        /// Longest accepted.
+        /// Maximum accepted length.
         limit: usize,
     },
-    /// Fewer bytes than the header announces.
+    /// There are fewer bytes than the header declares.
     #[error("frame cut short: {have} bytes of {want}")]
     Short {
-        /// Bytes there.
+        /// Number of bytes present.
         have: usize,
-        /// Bytes announced.
+        /// Number of bytes expected.
         want: usize,
     },
-    /// Bytes after the end of a single frame.
+    /// There are bytes after the end of a single frame.
     #[error("{0} bytes after the frame")]
     Trailing(usize),
-    /// Another kind or version than the one asked for.
+    /// The kind or version is not the expected one.
     #[error(
         "expected {name} (kind {want_kind} version {want_version}), got kind {kind} version {version}"
     )]
     Unexpected {
-        /// What was asked for.
+        /// Name of the expected message.
         name: &'static str,
-        /// Its kind.
+        /// Expected kind.
         want_kind: u16,
-        /// Its version.
+        /// Expected version.
         want_version: u8,
         /// Kind received.
         kind: u16,
         /// Version received.
         version: u8,
     },
-    /// The payload is not the struct it claims to be.
+    /// The payload is not a valid encoding of the message.
     #[error("{name} does not decode: {why}")]
     Payload {
-        /// The struct.
+        /// Name of the message.
         name: &'static str,
-        /// What the decoder said.
+        /// The bincode error.
         why: String,
     },
 }
 
-/// The one bincode dialect of weft: little-endian varints, no trailing bytes, a limit.
+/// Returns the bincode options that weft uses everywhere: little-endian varints, no trailing bytes
+/// and a size limit.
 fn codec(limit: usize) -> impl Options {
     bincode::DefaultOptions::new().with_limit(limit as u64).reject_trailing_bytes()
 }
 
 impl Frame {
-    /// Encodes a message. Fails only for a message over its kind's limit.
+    /// Encodes a message. Fails only if it exceeds the limit for its kind.
     pub fn new<M: Message>(message: &M) -> Result<Self, FrameError> {
         let payload = codec(M::LIMIT)
             .serialize(message)
@@ -109,7 +110,7 @@ impl Frame {
         Ok(Self { kind: M::KIND, version: M::VERSION, payload })
     }
 
-    /// True if this frame holds an `M`.
+    /// Returns true if this frame contains an `M`.
     pub fn is<M: Message>(&self) -> bool {
         self.kind == M::KIND && self.version == M::VERSION
     }
@@ -137,23 +138,23 @@ impl Frame {
             .map_err(|e| FrameError::Payload { name: M::NAME, why: e.to_string() })
     }
 
-    /// What goes before the payload.
-    pub fn header(&self) -> [u8; HEADER] {
+    /// Returns the encoded header.
+    pub fn header(&self) -> [u8; HEADER_LEN] {
         let [m0, m1] = MAGIC;
         let [k0, k1] = self.kind.to_be_bytes();
         let [l0, l1, l2, l3] = (self.payload.len() as u32).to_be_bytes();
         [m0, m1, k0, k1, self.version, 0, 0, 0, l0, l1, l2, l3]
     }
 
-    /// Header and payload, ready to send.
+    /// Returns the header and the payload, ready to send.
     pub fn to_bytes(&self) -> Vec<u8> {
         [&self.header()[..], &self.payload].concat()
     }
 
-    /// Reads exactly one frame that fills `bytes`.
+    /// Parses `bytes` as exactly one frame.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some((head, rest)) = bytes.split_first_chunk::<HEADER>() else {
-            return Err(FrameError::Short { have: bytes.len(), want: HEADER });
+        let Some((head, rest)) = bytes.split_first_chunk::<HEADER_LEN>() else {
+            return Err(FrameError::Short { have: bytes.len(), want: HEADER_LEN });
         };
         let header = Header::parse(head)?;
         match rest.len().checked_sub(header.length) {
@@ -164,21 +165,21 @@ impl Frame {
     }
 }
 
-/// A parsed header: how much to read next, known to be within limits.
+/// A parsed header whose payload length has been checked against the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// Kind of the payload.
     pub kind: u16,
     /// Version of the payload.
     pub version: u8,
-    /// Bytes of payload that follow.
+    /// Length of the payload that follows, in bytes.
     pub length: usize,
 }
 
 impl Header {
-    /// Parses a header and checks its length against the limit of its kind,
-    /// before anything of that length is allocated.
-    pub fn parse(head: &[u8; HEADER]) -> Result<Self, FrameError> {
+    /// Parses a header and checks the length against the limit for its kind, before any payload
+    /// buffer is allocated.
+    pub fn parse(head: &[u8; HEADER_LEN]) -> Result<Self, FrameError> {
         let [m0, m1, k0, k1, version, _, _, _, l0, l1, l2, l3] = *head;
         if [m0, m1] != MAGIC {
             return Err(FrameError::Magic([m0, m1]));
@@ -192,7 +193,7 @@ impl Header {
         Ok(Self { kind, version, length })
     }
 
-    /// The frame, once the payload has been read.
+    /// Combines the header and its payload into a frame.
     pub fn with_payload(self, payload: Vec<u8>) -> Frame {
         Frame { kind: self.kind, version: self.version, payload }
     }

@@ -1,11 +1,11 @@
-//! Identifiers: nodes, clusters, voters, requests.
+//! Identifiers of nodes, clusters, voters and requests.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An identifier was not 32 hexadecimal digits.
+/// Error returned when an identifier is not 32 hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an identifier: expected 32 hexadecimal digits")]
 pub struct BadId(pub String);
@@ -17,7 +17,8 @@ macro_rules! id128 {
         pub struct $name(pub [u8; 16]);
 
         impl $name {
-            /// The first eight hexadecimal digits: enough to tell two apart on a screen.
+            /// Returns the first eight hexadecimal digits, which are enough to distinguish IDs on
+            /// screen.
             pub fn short(&self) -> String {
                 let [a, b, c, d, ..] = self.0;
                 format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
@@ -50,7 +51,7 @@ macro_rules! id128 {
             }
         }
 
-        // Text where people read it (JSON), sixteen plain bytes on the wire.
+        // Serialize as hex text in human-readable formats (JSON), and as 16 raw bytes on the wire.
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 if s.is_human_readable() {
@@ -75,42 +76,41 @@ macro_rules! id128 {
 }
 
 id128! {
-    /// A node: the first 16 bytes of SHA-256 over its Ed25519 public key.
-    /// A node that lost its state directory is a new node.
+    /// Identifies a node: the first 16 bytes of the SHA-256 hash of its Ed25519 public key. A node
+    /// that has lost its state directory is a new node.
     NodeId
 }
 id128! {
-    /// A cluster: random, drawn once at founding, never changed.
+    /// Identifies a cluster. Generated randomly at bootstrap and never changed.
     ClusterId
 }
 id128! {
-    /// A seat among the voters of the ledger.
+    /// The Raft ID of a voter, also called its *seat*.
     ///
-    /// For founding members it is derived from the founding address, so that
-    /// all of them name the same seats before they have ever talked; for later
-    /// voters it is their [`NodeId`]. A voter that lost its disk never sits in
-    /// its old seat again.
+    /// For bootstrap nodes, it is derived from their address in the bootstrap list, so that they
+    /// all compute the same seats before they first communicate. For later voters, it is their
+    /// [`NodeId`]. A voter that has lost its disk never reuses its old seat.
     RaftId
 }
 id128! {
-    /// What a set of founders agrees on before there is a cluster: the hash of
-    /// the sorted founding addresses (or of the founding ConfigMap's uid).
-    FoundingId
+    /// Identifies a bootstrap attempt before a cluster exists. It is the hash of the sorted
+    /// addresses of the bootstrap nodes, or of the bootstrap ConfigMap's UID.
+    BootstrapId
 }
 
-/// Names one request for all time, so that a retry is never a second request.
+/// Uniquely identifies a request, so that a retry is never executed twice.
 ///
-/// `session` is drawn (Unix milliseconds at agent start) so that it grows from
-/// one life of the agent to the next; `seq` counts within a session.
+/// `session` is the agent's start time in Unix milliseconds, so it increases with each run of the
+/// agent. `seq` counts within a session.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct RequestId {
-    /// The node that asks.
+    /// The requesting node.
     pub node: NodeId,
-    /// The life of the agent that asks.
+    /// The session of the requesting agent.
     pub session: u64,
-    /// Number of the request in that life, from 1.
+    /// Sequence number within the session, starting at 1.
     pub seq: u64,
 }
 

@@ -1,8 +1,8 @@
-//! Commands of the block ledger: what consensus agrees on, version 1.
+//! Version 1 of the block ledger's commands, which consensus replicates.
 //!
-//! These types are written to disk (the consensus log) and to the wire. They
-//! are frozen: a change is a new variant at the end of an enum, never a new
-//! field. Their meaning is in crate `weft-ipam`.
+//! These types are written to disk (the consensus log) and to the wire, so they are frozen. To
+//! change them, add a variant at the end of an enum; never add a field. The crate `weft-ipam`
+//! implements their semantics.
 
 use std::net::IpAddr;
 
@@ -11,79 +11,82 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId, RequestId};
 
-/// One entry of the replicated log. Deterministic: time comes in with it.
+/// One entry of the replicated log. It carries its own timestamp, so applying it is deterministic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Who asks, and which of its requests this is; a replay has the same.
+    /// Identifies the requester and the request. A retry has the same ID.
     pub request: RequestId,
-    /// The leader's clock, Unix milliseconds. The ledger never lets time run back.
+    /// The leader's clock, in Unix milliseconds. The ledger's own clock never goes backward.
     pub at_ms: u64,
-    /// What is asked.
+    /// The requested operation.
     pub op: Op,
 }
 
-/// What can be asked of the ledger.
+/// An operation on the ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// First command of every cluster.
-    Found {
-        /// Drawn by the founder.
+    /// Creates the cluster. This is the first command of every ledger.
+    #[serde(rename = "Found")]
+    Bootstrap {
+        /// Generated randomly by the bootstrap node.
         cluster: ClusterId,
-        /// Ranges to allocate from, at most one overlap-free set per family.
+        /// The ranges to allocate from. Ranges of the same family must not overlap.
         ranges: Vec<IpNet>,
-        /// How long freed blocks of an evicted node rest before reuse.
+        /// How long the blocks of an evicted node stay in quarantine before reuse.
         quarantine_ms: u64,
     },
-    /// A node enters, or a known node confirms itself. Refused with the ranges
-    /// of the cluster if `ranges` differ, or if a live other node has the name.
+    /// Adds a node, or confirms an existing member. Rejected if `ranges` differ from the cluster's
+    /// (the rejection lists them), or if another live node has the name.
     Join {
-        /// Who.
+        /// The joining node.
         node: NodeId,
         /// Node name, unique in the cluster.
         name: String,
-        /// The ranges it was configured with.
+        /// The ranges that the node is configured with.
         ranges: Vec<IpNet>,
-        /// Evict the previous holder of the name first (the leader sets this
-        /// only when that node is known to be dead).
+        /// Evicts the previous holder of the name first. The leader sets this only if that node is
+        /// known to be dead.
         replace: bool,
     },
-    /// `count` more blocks of a family for `node`; fewer if fewer are free.
+    /// Assigns `count` more blocks of a family to `node`, or fewer if not enough are free.
     Acquire {
         /// New owner.
         node: NodeId,
-        /// True for IPv6; its bytes are in logs, so it cannot become a [`crate::Family`].
+        /// True for IPv6. The encoding is stored in logs, so this cannot become a
+        /// [`crate::Family`].
         ipv6: bool,
-        /// Whole blocks asked for, 1 to 256.
+        /// Number of whole blocks requested, from 1 to 256.
         count: u32,
     },
-    /// One given address for `node`: granted if free or already its own. A node claims its own
-    /// overlay address, one asked for over HTTP, or that of a living pod whose block it lost.
+    /// Assigns a specific address to `node`, if it is free or the node already owns it. A node
+    /// claims its own overlay address, an address requested over HTTP, or the address of a running
+    /// pod whose block it lost.
     Claim {
         /// New owner.
         node: NodeId,
         /// The address.
         address: IpAddr,
     },
-    /// `node` gives prefixes back; free for others at once (it no longer uses them). It does so
+    /// Returns prefixes that `node` no longer uses, which become free immediately. A node does this
     /// when it leaves the cluster, and with idle fragments.
     Release {
-        /// Present owner.
+        /// Current owner.
         node: NodeId,
-        /// Parts of its blocks.
+        /// Parts of the owner's blocks.
         prefixes: Vec<IpNet>,
     },
-    /// `from` hands a part of its blocks to `to`.
+    /// Transfers part of `from`'s blocks to `to`.
     Transfer {
-        /// Present owner.
+        /// Current owner.
         from: NodeId,
         /// New owner.
         to: NodeId,
-        /// A part of one of its blocks.
+        /// Part of one of the current owner's blocks.
         prefix: IpNet,
     },
-    /// `node` is gone for good: its blocks rest in quarantine, then are free.
+    /// Permanently removes `node`. Its blocks are quarantined and then freed.
     Evict {
-        /// Who.
+        /// The node to remove.
         node: NodeId,
     },
     /// Adds a range, or widens one to a prefix that contains it.
@@ -98,100 +101,104 @@ pub enum Op {
 pub struct Block {
     /// Aligned part of a range.
     pub prefix: IpNet,
-    /// Who may allocate from it.
+    /// The node that may allocate from the block.
     pub owner: NodeId,
-    /// Log index of the command that made this owner the owner.
+    /// Log index of the command that assigned the block to this owner.
     pub epoch: u64,
 }
 
-/// Answer of the ledger to one command; the same for every replay of it.
+/// The result of one command. Every retry of the command gets the same outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done (Found, Release, Evict, Grow).
+    /// `Bootstrap`, `Release`, `Evict` or `Grow` succeeded.
     Done,
-    /// Join: the node is a member of this cluster.
+    /// `Join` succeeded: the node is a member of this cluster.
     Joined {
         /// The cluster.
         cluster: ClusterId,
     },
-    /// Acquire, Claim, Transfer: these blocks now belong to the (new) owner.
+    /// `Acquire`, `Claim` or `Transfer` succeeded: these blocks now belong to the (new) owner.
     Granted(Vec<Block>),
-    /// Nothing was changed, and why.
-    Refused(Refusal),
+    /// The command was rejected and changed nothing.
+    #[serde(rename = "Refused")]
+    Rejected(Rejection),
 }
 
-/// Why the ledger changed nothing.
+/// The reason why the ledger rejected a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
-    /// A second Found, of another cluster.
+pub enum Rejection {
+    /// A second `Bootstrap`, for a different cluster.
     #[error("this ledger already belongs to cluster {cluster}")]
-    AlreadyFounded {
+    #[serde(rename = "AlreadyFounded")]
+    AlreadyBootstrapped {
         /// The cluster.
         cluster: ClusterId,
     },
-    /// Anything before Found.
+    /// Any command before `Bootstrap`.
     #[error("the cluster is not founded yet")]
-    NotFounded,
-    /// Join with other ranges.
-    #[error("IPALLOC_RANGE differs: the cluster uses {}, this node was given {}; set the same value on every node, or grow the range with `agent grow`", list(.cluster), list(.given))]
+    #[serde(rename = "NotFounded")]
+    NotBootstrapped,
+    /// A `Join` with different ranges.
+    #[error("IPALLOC_RANGE differs: the cluster uses {}, this node was given {}; set the same value on every node, or grow the range with `agent grow`", format_ranges(.cluster), format_ranges(.given))]
     RangeDiffers {
-        /// What the cluster uses.
+        /// The cluster's ranges.
         cluster: Vec<IpNet>,
-        /// What the node brought.
+        /// The joining node's ranges.
         given: Vec<IpNet>,
     },
-    /// Join with a name another node has.
+    /// A `Join` with the name of another node.
     #[error(
         "node name `{name}` belongs to node {holder}; two machines must not share a name: set NODE_NAME, or remove the old one with `agent rmpeer {name}`"
     )]
     NameTaken {
         /// The name.
         name: String,
-        /// Who has it.
+        /// The node that has the name.
         holder: NodeId,
     },
     /// The node is not a member (it never joined, or was evicted).
     #[error("node {node} is not a member of the cluster (evicted, or never joined)")]
     UnknownNode {
-        /// Who.
+        /// The unknown node.
         node: NodeId,
     },
-    /// No free block is left; others may have spare addresses to hand over.
-    #[error("no free block is left in {}", list(.ranges))]
+    /// No free block is left. Other nodes may have spare addresses to donate.
+    #[error("no free block is left in {}", format_ranges(.ranges))]
     Exhausted {
-        /// The ranges asked.
+        /// The ranges that were searched.
         ranges: Vec<IpNet>,
     },
-    /// The address or prefix is not (wholly) the one who gives or asks for it.
+    /// The address or prefix is not entirely owned by the node that claims, releases or transfers
+    /// it.
     #[error("{prefix} belongs to {}", owner_text(.owner))]
     NotOwner {
-        /// What was asked for.
+        /// The requested prefix.
         prefix: IpNet,
-        /// Its owner, if any.
+        /// The actual owner, if any.
         owner: Option<NodeId>,
     },
-    /// The address or prefix rests after the eviction of its owner.
+    /// The address or prefix is in quarantine after its owner was evicted.
     #[error("{prefix} rests in quarantine until {until_ms} ms (Unix time)")]
     Quarantined {
-        /// What was asked for.
+        /// The requested prefix.
         prefix: IpNet,
-        /// When it is free again, Unix milliseconds.
+        /// End of the quarantine, in Unix milliseconds.
         until_ms: u64,
     },
     /// The address or range does not fit the cluster's ranges.
-    #[error("{prefix} does not fit the cluster's ranges {}: {why}", list(.ranges))]
+    #[error("{prefix} does not fit the cluster's ranges {}: {why}", format_ranges(.ranges))]
     OutOfRange {
-        /// What was asked for.
+        /// The requested prefix.
         prefix: IpNet,
         /// The cluster's ranges.
         ranges: Vec<IpNet>,
-        /// What does not fit.
+        /// Explains the mismatch.
         why: String,
     },
-    /// A request older than the ones already answered for this node.
+    /// The request is older than those whose outcomes are cached for its node.
     #[error("request {}/{} of node {} was answered long ago", .0.session, .0.seq, .0.node)]
     Stale(RequestId),
-    /// A command that makes no sense (no ranges, count of zero, name too long).
+    /// The command is invalid (no ranges, a count of zero, a name that is too long).
     #[error("bad request: {0}")]
     Bad(String),
 }
@@ -200,7 +207,7 @@ fn owner_text(owner: &Option<NodeId>) -> String {
     owner.map_or_else(|| "nobody".to_owned(), |node| format!("node {node}"))
 }
 
-/// Networks as `IPALLOC_RANGE` has them.
-pub fn list(nets: &[IpNet]) -> String {
+/// Formats networks as a comma-separated list, as in `IPALLOC_RANGE`.
+pub fn format_ranges(nets: &[IpNet]) -> String {
     nets.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

@@ -1,8 +1,8 @@
-//! Wire messages, codec, HTTP API types, names, ports and limits of weft.
+//! weft's wire messages, codec, HTTP API types, names, ports and limits.
 //!
-//! Everything two binaries (or two nodes) must agree on lives here, and only here.
-//! Pure: no runtime, no clock, no socket. [`ports`] alone asks the kernel, for agent and
-//! plugin, which share no other crate.
+//! This crate is the single definition of everything that two binaries or two nodes must agree on.
+//! It uses no runtime, clock or socket. The exception is [`ports`], which queries the kernel; it
+//! lives here because the agent and the plugin both need it.
 
 pub mod api;
 pub mod attachment;

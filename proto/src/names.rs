@@ -1,120 +1,128 @@
-//! Names, numbers and limits that more than one part must know.
+//! Names, numbers and limits that are shared between components.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::Family;
 
-/// QUIC port of the mesh (UDP), Weave's control port number.
+/// UDP port of the QUIC mesh. Same number as Weave Net's control port.
 pub const MESH_PORT: u16 = 6783;
-/// VXLAN port (UDP), Weave's fast data path port number.
+/// UDP port of VXLAN. Same number as Weave Net's fast datapath port.
 pub const VXLAN_PORT: u16 = 6784;
-/// Echo of overlay probes (UDP), bound to the node's own overlay address only.
+/// UDP port that echoes overlay probes. It is bound only to the node's own overlay address.
 pub const PROBE_PORT: u16 = 6785;
 /// UDP port of WireGuard between the nodes.
 pub const ENCRYPTION_PORT: u16 = 6786;
-/// Where the agent serves IPAM to this node's shim.
+/// Address at which the agent serves IPAM to this node's CNI plugin.
 pub const HTTP_ADDR: &str = "127.0.0.1:6784";
-/// Where the agent serves Prometheus metrics.
+/// Address at which the agent serves Prometheus metrics.
 pub const METRICS_ADDR: &str = "[::]:6782";
 /// ALPN protocol of the mesh.
 pub const ALPN: &[u8] = b"weft/1";
-/// The overlay's one VXLAN network identifier (24 bits; "weft" has none of its own).
+/// The overlay's only VXLAN network identifier (24 bits). weft has no assigned value.
 pub const VNI: u32 = 6784;
-/// The same for packets on a detour, on their way to the node that relays them.
+/// VNI of packets on a detour while they travel to the relay node.
 pub const RELAY_VNI: u32 = 6785;
-/// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can tell them
-/// from traffic; and a full queue of this node is not taken for a broken path.
+/// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can
+/// distinguish probes from other traffic. It also keeps a full local queue from being mistaken for
+/// a broken path.
 pub const PROBE_PRIORITY: u32 = 7;
 
-/// Pod network when `IPALLOC_RANGE` is not set.
+/// Pod CIDR when `IPALLOC_RANGE` is not set.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
-/// Default state directory: identity, consensus log, ledger replica. Survives reboots.
+/// Default state directory, which holds the identity, the consensus log and the ledger replica. It
+/// survives reboots.
 pub const STATE_DIR: &str = "/var/lib/weft";
-/// Default run directory: leases, token. Vanishes with a reboot, as pods do.
+/// Default run directory, which holds the leases and the token. Like the pods, it does not survive
+/// a reboot.
 pub const RUN_DIR: &str = "/run/weft";
-/// Lease store, below the run directory.
+/// File name of the lease store, in the run directory.
 pub const LEASES_FILE: &str = "leases.json";
-/// Local API token, below the run directory (mode 0600, 64 hex digits and a newline).
+/// File name of the local API token, in the run directory (mode 0600, 64 hex digits and a newline).
 pub const TOKEN_FILE: &str = "token";
-/// Unix socket of the local API, below the run directory (mode 0600): the shim's way.
+/// Unix socket of the local API, in the run directory (mode 0600). The CNI plugin connects to it.
 pub const SOCKET_FILE: &str = "agent.sock";
-/// Below the run directory: made by the shim when the agent last called itself ready.
+/// Marker file in the run directory. The CNI plugin writes it when the agent reports that it is
+/// ready.
 pub const READY_FILE: &str = "ready";
-/// Directory below the run directory where the shim leaves a note of a DEL
-/// that the agent was not there to hear.
+/// Subdirectory of the run directory in which the CNI plugin records each DEL that arrived while
+/// the agent was down.
 pub const RELEASED_DIR: &str = "released";
-/// Below the run directory: eBPF programs that the agent may not load itself, for the plugin.
+/// File in the run directory with the eBPF programs that the agent lacks permission to load, so
+/// that the CNI plugin loads them.
 pub const BPF_REQUEST_FILE: &str = "bpf.request";
-/// Beside it: the socket that takes them from the plugin, once they are loaded.
+/// Socket in the run directory over which the CNI plugin passes the loaded programs to the agent.
 pub const BPF_SOCKET_FILE: &str = "bpf.sock";
 
-/// The bridge: it holds the node's own overlay addresses, and has no ports.
+/// Name of the bridge, which holds the node's own overlay addresses and has no ports.
 pub const BRIDGE: &str = "weft";
-/// The VXLAN device.
+/// Name of the VXLAN device.
 pub const VXLAN: &str = "weft-vx";
-/// The WireGuard device. Not `weft…`: rules that keep pods from the tunnels' port go by that, and
-/// what was decrypted comes from this device.
+/// Name of the WireGuard device. It must not start with `weft`: the rules that block pods from the
+/// tunnel port match that prefix, and decrypted packets arrive on this device.
 pub const WIREGUARD: &str = "wg-weft";
-/// First letters of the host end of every pod's veth.
+/// Name prefix of every host-side veth.
 pub const VETH_PREFIX: &str = "weft";
-/// Device group of all host ends: rules know by it what comes from pods.
+/// Device group of all host-side veths. Rules use it to match traffic from pods.
 pub const POD_GROUP: u32 = 0x7765_6601;
-/// Parameters of IPv4 that host ends have, by the kernel's number (`IPV4_DEVCONF_*`), and their
-/// values. The plugin sets them, and the agent looks whether they are still so.
-pub const POD_CONF: [(u16, u32); 3] = [
-    // Forwarding: hardened nodes have none on new links.
+/// IPv4 settings of host-side veths, as pairs of `IPV4_DEVCONF_*` index and value. The CNI plugin
+/// sets them, and the agent checks that they stay unchanged.
+pub const POD_DEVCONF: [(u16, u32); 3] = [
+    // `forwarding`: hardened nodes disable it on new links.
     (1, 1),
-    // `rp_filter`: the agent's rules know from whom packets may come, without a lookup for each.
+    // `rp_filter`: the agent's rules validate source addresses without a route lookup per packet.
     (8, 0),
-    // `arp_ignore`, whatever is asked for: whom the node answers, it notes as a neighbour, and a pod
-    // knows its gateway's MAC without asking.
+    // `arp_ignore`, for all requests: the node would create a neighbor entry for every sender that
+    // it replies to, and a pod knows its gateway's MAC without ARP.
     (19, 8),
 ];
-/// `route_localnet`, which is 1 only for pods with host ports: for those on 127.0.0.1.
-pub const POD_CONF_LOCALNET: u16 = 26;
-/// Our number in `rtm_protocol`, `nda_protocol`: "ours" for the reconciler.
+/// Index of `route_localnet`, which is 1 only for pods with host ports, so that host ports work on
+/// 127.0.0.1.
+pub const IPV4_DEVCONF_ROUTE_LOCALNET: u16 = 26;
+/// weft's value for `rtm_protocol` and `nda_protocol`. The reconciler uses it to recognize its own
+/// entries.
 pub const RT_PROTOCOL: u8 = 117;
 /// Routing table with the routes through the WireGuard device.
 pub const ENCRYPTION_TABLE: u32 = 6784;
-/// Priority of the routing rule that leads the tunnels' packets to that table, unless others have
-/// rules before that: then it is one less than the first of those.
-pub const ENCRYPTION_RULE: u32 = 117;
-/// nftables table, of the family `inet`.
+/// Priority of the routing rule that sends tunnel packets to that table. If other software has
+/// rules with a lower number, weft uses one less than the lowest of those.
+pub const ENCRYPTION_RULE_PRIORITY: u32 = 117;
+/// Name of the nftables table, in the `inet` family.
 pub const NFT_TABLE: &str = "weft";
 
-/// The gateway every pod sees (IPv4): link-local, the bridge's MAC behind a permanent neighbour.
-/// Host ends have that MAC as well.
+/// IPv4 gateway of every pod. It is link-local, and a permanent neighbor entry maps it to the
+/// bridge's MAC, which the host-side veths also have.
 pub const POD_GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
-/// The gateway every pod sees (IPv6).
+/// IPv6 gateway of every pod.
 pub const POD_GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x77, 0x6566, 0x7402);
 
-/// Lease holder of a node's own address, Weave's name for it.
+/// Holder ID of the lease for a node's own address. The name comes from Weave Net.
 pub const EXPOSE_ID: &str = "weave:expose";
 
 /// Bytes VXLAN adds on an IPv4 underlay: Ethernet 14, IPv4 20, UDP 8, VXLAN 8.
 pub const OVERHEAD4: u32 = 50;
 /// Bytes VXLAN adds on an IPv6 underlay.
 pub const OVERHEAD6: u32 = 70;
-/// Bytes WireGuard adds on an IPv4 underlay: IPv4 20, UDP 8, its own 32.
+/// Bytes WireGuard adds on an IPv4 underlay: IPv4 20, UDP 8, WireGuard 32.
 pub const ENCRYPTION_OVERHEAD4: u32 = 60;
 /// Bytes WireGuard adds on an IPv6 underlay.
 pub const ENCRYPTION_OVERHEAD6: u32 = 80;
-/// Smallest overlay MTU where pods or nodes use IPv6, which requires it (RFC 8200 section 5).
+/// Minimum overlay MTU if pods or nodes use IPv6 (RFC 8200 section 5).
 pub const MIN_MTU: u32 = 1280;
-/// Smallest overlay MTU elsewhere: what every host takes of IPv4 (RFC 791).
+/// Minimum overlay MTU otherwise: the size that every IPv4 host must accept (RFC 791).
 pub const MIN_MTU4: u32 = 576;
 
-/// How long the agent may let the shim wait for an address before it says "try again later".
-pub const ADD_PATIENCE: Duration = Duration::from_secs(20);
-/// No ADD is under way for longer than this: it has ended, or its plugin was killed.
-pub const ADD_OVER: Duration = ADD_PATIENCE.saturating_add(Duration::from_secs(5));
-/// How long CNI STATUS may take in all (runtimes poll it without a timeout of their own).
-pub const STATUS_PATIENCE: Duration = Duration::from_millis(200);
+/// How long the agent may keep the CNI plugin waiting for an address before it responds with "try
+/// again later".
+pub const ADD_TIMEOUT: Duration = Duration::from_secs(20);
+/// Upper bound on the duration of an ADD. After this time, it has finished or its plugin was
+/// killed.
+pub const MAX_ADD_DURATION: Duration = ADD_TIMEOUT.saturating_add(Duration::from_secs(5));
+/// Total timeout of CNI STATUS. Runtimes poll it without a timeout of their own.
+pub const CNI_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// FNV-1a, 64 bits: for names that must come out the same in every binary and
-/// need no secrecy. Every part ends with a byte of its own, so that parts
-/// cannot run together.
+/// Computes a 64-bit FNV-1a hash, for names that must be identical in every binary and need not be
+/// secret. Each part is followed by a separator byte, so that part boundaries affect the hash.
 pub fn fnv64(parts: &[&[u8]]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for part in parts {
@@ -125,9 +133,9 @@ pub fn fnv64(parts: &[&[u8]]) -> u64 {
     hash
 }
 
-/// Name of the host end of the veth of one attachment: `weft` and 11 base-32
-/// digits (55 bits) of a hash over container id and interface name. 15 bytes,
-/// the longest the kernel takes (IFNAMSIZ - 1).
+/// Returns the name of an attachment's host-side veth: `weft` followed by 11 base-32 digits (55
+/// bits) of a hash of the container ID and interface name. That is 15 bytes, the kernel's maximum
+/// (`IFNAMSIZ - 1`).
 pub fn host_ifname(container_id: &str, ifname: &str) -> String {
     const DIGITS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
     let mut hash = fnv64(&[container_id.as_bytes(), ifname.as_bytes()]);
@@ -139,7 +147,8 @@ pub fn host_ifname(container_id: &str, ifname: &str) -> String {
     name
 }
 
-/// True for a name [`host_ifname`] could have made (so not the bridge or the VXLAN device).
+/// Returns true if [`host_ifname`] could have produced `name`, which excludes the bridge and the
+/// VXLAN device.
 pub fn is_host_ifname(name: &str) -> bool {
     name.len() == 15
         && name
@@ -147,14 +156,14 @@ pub fn is_host_ifname(name: &str) -> bool {
             .is_some_and(|rest| rest.bytes().all(|b| matches!(b, b'a'..=b'z' | b'2'..=b'7')))
 }
 
-/// MAC of the bridge and of every host end, the gateway of all pods of a node: from the node's
-/// name, so that it survives everything but a change of name.
+/// Returns the MAC of the bridge and of every host-side veth, which is the gateway MAC of all pods
+/// on a node. It is derived from the node name, so it only changes if the name does.
 pub fn bridge_mac(node_name: &str) -> [u8; 6] {
     local_mac(0x0a, fnv64(&[b"bridge", node_name.as_bytes()]))
 }
 
-/// MAC of a pod's interface: from its address, so that a neighbour entry made
-/// before the interface is right.
+/// Returns the MAC of a pod's interface. It is derived from the address, so a neighbor entry can be
+/// created before the interface exists.
 pub fn pod_mac(address: IpAddr) -> [u8; 6] {
     match address {
         IpAddr::V4(v4) => {
@@ -165,14 +174,14 @@ pub fn pod_mac(address: IpAddr) -> [u8; 6] {
     }
 }
 
-/// MAC of a node's `weft-vx`, from its identity. One for all nodes would not
-/// do: the kernel drops a tunnelled frame whose source is its own address.
+/// Returns the MAC of a node's `weft-vx`, derived from its node ID. Nodes cannot share one MAC,
+/// because the kernel drops a tunneled frame whose source is the device's own MAC.
 pub fn vxlan_mac(node: &[u8; 16]) -> [u8; 6] {
     local_mac(0x0e, fnv64(&[b"vxlan", node]))
 }
 
-/// Gateway on `weft-vx` that stands for a VTEP: the VTEP's own address where
-/// IPv4 goes over IPv4, a link-local one made from it otherwise.
+/// Returns the gateway on `weft-vx` that represents a VTEP. For IPv4 over IPv4 it is the VTEP's
+/// address, and otherwise a link-local address derived from it.
 pub fn vxlan_gateway(vtep: IpAddr, route: Family) -> IpAddr {
     match vtep {
         IpAddr::V4(_) if route == Family::V4 => vtep,
@@ -181,8 +190,8 @@ pub fn vxlan_gateway(vtep: IpAddr, route: Family) -> IpAddr {
     }
 }
 
-/// The address that stands for a node behind NAT, whose own may be another node's as well. It is of
-/// 244.0.0.0/6, which is reserved, and is seen only inside encrypted packets.
+/// Returns the address that represents a node behind NAT, whose real address may not be unique. It
+/// is in the reserved range 244.0.0.0/6 and appears only inside encrypted packets.
 pub fn virtual_address(node: &[u8; 16]) -> IpAddr {
     let hash = fnv64(&[b"nat", node]);
     Ipv4Addr::from(244 << 24 | (hash >> 38) as u32).into()
@@ -197,12 +206,12 @@ fn local_mac(first: u8, hash: u64) -> [u8; 6] {
     [first, b[3], b[4], b[5], b[6], b[7]]
 }
 
-/// `0a:58:…`, the usual way of writing a MAC.
+/// Formats a MAC in the usual notation, `0a:58:…`.
 pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// Reads what [`format_mac`] writes, in either case.
+/// Parses the output of [`format_mac`], in upper or lower case.
 pub fn parse_mac(text: &str) -> Option<[u8; 6]> {
     let mut mac = [0; 6];
     let mut bytes = text.split(':');
@@ -217,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_names_fit_and_differ() {
+    fn host_ifnames_fit_and_are_distinct() {
         let name = host_ifname("0123456789abcdef", "eth0");
         assert_eq!(name.len(), 15);
         assert!(is_host_ifname(&name));

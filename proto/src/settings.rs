@@ -1,44 +1,43 @@
-//! Settings that several parts of the agent follow.
+//! Settings that several components of the agent share.
 
 use serde::{Deserialize, Serialize};
 
-/// Whether pods' packets to other nodes are encrypted.
+/// Whether pod traffic to other nodes is encrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum EncryptionMode {
-    /// No.
+    /// Never encrypt.
     #[default]
     Off,
-    /// Where the other node can do it as well; else they go in the clear.
+    /// Encrypt if the other node supports it, and otherwise send plaintext.
     Prefer,
-    /// Always; else they do not go.
+    /// Always encrypt, and drop traffic that cannot be encrypted.
     Require,
 }
 
-/// What a local pod may do whose labels are not known yet, in a direction in which a
-/// policy of its namespace or of the cluster could apply to it. Where none could, its
-/// labels do not matter.
+/// How to treat a local pod whose labels are not known yet, in a direction in which a namespace or
+/// cluster policy could apply to it. If no policy could apply, its labels do not matter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum UnknownPods {
-    /// Nothing.
+    /// Deny all traffic.
     #[default]
     Deny,
-    /// Everything.
+    /// Allow all traffic.
     Allow,
 }
 
-/// What becomes of the pods of another network on a node where weft starts.
+/// What happens to the pods of the previous CNI plugin on a node where weft starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Takeover {
-    /// The start waits until that network is gone, and its pods with it.
+    /// Startup waits until the previous plugin and its pods are gone.
     #[default]
     Off,
-    /// The same, and it is told what `On` would do.
+    /// Like `Off`, but also reports what `On` would do.
     Wait,
-    /// They are weft's from then on.
+    /// Migrates the pods to weft.
     On,
-    /// They go back to the network that they came from.
+    /// Returns the pods to the previous plugin.
     Undo,
-    /// They are weft's for good: what is left of that network is removed.
+    /// Makes the migration permanent and removes what is left of the previous plugin.
     Finish,
 }

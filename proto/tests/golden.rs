@@ -1,5 +1,5 @@
-//! Golden bytes: one value of every message and every ledger type. A change
-//! here is a change of the wire or of the log on disk, and breaks clusters.
+//! Golden encodings of every message and ledger type. A change here alters the wire format or the
+//! on-disk log, and breaks running clusters.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
@@ -9,13 +9,13 @@ use bincode::Options;
 use ipnet::IpNet;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use weft_proto::frame::{Frame, FrameError, HEADER, Header, MAX_PAYLOAD, Message};
-use weft_proto::id::{ClusterId, FoundingId, NodeId, RaftId, RequestId};
-use weft_proto::ledger::{Block, Command, Op, Outcome, Refusal};
+use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
+use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
+use weft_proto::ledger::{Block, Command, Op, Outcome, Rejection};
 use weft_proto::wire::v1::*;
 use weft_proto::wire::{KINDS, limit_of};
 
-const WHAT_TO_DO: &str = "nodes of the version before send and expect the old bytes. Leave the \
+const FAILURE_HINT: &str = "nodes of the version before send and expect the old bytes. Leave the \
     struct and its line as they are; put the changed one beside it with the next version number \
     (proto/src/wire/mod.rs), a line of its own, and a reader for both (ARCHITECTURE.md, Versions)";
 
@@ -30,7 +30,7 @@ fn nets() -> Vec<IpNet> {
 const NODE: NodeId = NodeId([0x11; 16]);
 const OTHER: NodeId = NodeId([0x22; 16]);
 const CLUSTER: ClusterId = ClusterId([0x33; 16]);
-const FOUNDING: FoundingId = FoundingId([0x44; 16]);
+const BOOTSTRAP_ID: BootstrapId = BootstrapId([0x44; 16]);
 const SEAT: RaftId = RaftId([0x55; 16]);
 const REQUEST: RequestId = RequestId { node: NODE, session: 1_700_000_000_000, seq: 300 };
 
@@ -76,7 +76,7 @@ fn block() -> Block {
 
 fn ops() -> Vec<Op> {
     vec![
-        Op::Found { cluster: CLUSTER, ranges: nets(), quarantine_ms: 600_000 },
+        Op::Bootstrap { cluster: CLUSTER, ranges: nets(), quarantine_ms: 600_000 },
         Op::Join { node: NODE, name: "a".into(), ranges: nets(), replace: true },
         Op::Acquire { node: NODE, ipv6: true, count: 2 },
         Op::Claim { node: NODE, address: "10.32.0.9".parse().unwrap() },
@@ -89,29 +89,29 @@ fn ops() -> Vec<Op> {
 
 fn outcomes() -> Vec<Outcome> {
     let prefix = net("10.32.0.9/32");
-    let refusals = [
-        Refusal::AlreadyFounded { cluster: CLUSTER },
-        Refusal::NotFounded,
-        Refusal::RangeDiffers { cluster: nets(), given: vec![net("10.0.0.0/8")] },
-        Refusal::NameTaken { name: "a".into(), holder: OTHER },
-        Refusal::UnknownNode { node: OTHER },
-        Refusal::Exhausted { ranges: nets() },
-        Refusal::NotOwner { prefix, owner: Some(OTHER) },
-        Refusal::Quarantined { prefix, until_ms: 1_700_000_000_000 },
-        Refusal::OutOfRange { prefix, ranges: nets(), why: "w".into() },
-        Refusal::Stale(REQUEST),
-        Refusal::Bad("b".into()),
+    let rejections = [
+        Rejection::AlreadyBootstrapped { cluster: CLUSTER },
+        Rejection::NotBootstrapped,
+        Rejection::RangeDiffers { cluster: nets(), given: vec![net("10.0.0.0/8")] },
+        Rejection::NameTaken { name: "a".into(), holder: OTHER },
+        Rejection::UnknownNode { node: OTHER },
+        Rejection::Exhausted { ranges: nets() },
+        Rejection::NotOwner { prefix, owner: Some(OTHER) },
+        Rejection::Quarantined { prefix, until_ms: 1_700_000_000_000 },
+        Rejection::OutOfRange { prefix, ranges: nets(), why: "w".into() },
+        Rejection::Stale(REQUEST),
+        Rejection::Bad("b".into()),
     ];
     let done =
         [Outcome::Done, Outcome::Joined { cluster: CLUSTER }, Outcome::Granted(vec![block()])];
-    done.into_iter().chain(refusals.map(Outcome::Refused)).collect()
+    done.into_iter().chain(rejections.map(Outcome::Rejected)).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Collects (name, bytes) of messages and checks that each reads back.
+/// Collects (name, bytes) of messages and checks that each one round-trips.
 #[derive(Default)]
 struct Golden(Vec<(String, String)>);
 
@@ -138,7 +138,7 @@ fn all() -> Vec<(String, String)> {
     let member_state =
         MemberState { node: OTHER, session: 5, rejoins: 1, incarnation: 300, down: true };
     let part = SyncPart {
-        of: 16,
+        leaf_count: 16,
         leaves: vec![0, 15],
         records: vec![(NODE, 5, 2)],
         member_states: vec![member_state],
@@ -161,35 +161,43 @@ fn all() -> Vec<(String, String)> {
     let entries = vec![None, Some(command)];
     golden.add("ledger_delta", &LedgerDelta { cluster: Some(CLUSTER), first: 10, entries });
     golden.add("ledger_snapshot", &LedgerSnapshot { head: head(), state: vec![9, 8] });
-    let raft =
-        Raft { founding: FOUNDING, from: SEAT, to: RaftId([0x77; 16]), kind: 2, body: vec![1] };
+    let raft = Raft {
+        bootstrap_id: BOOTSTRAP_ID,
+        from: SEAT,
+        to: RaftId([0x77; 16]),
+        kind: 2,
+        body: vec![1],
+    };
     golden.add("raft", &raft);
     golden.add("raft_reply", &RaftReply { body: vec![4, 5] });
-    golden.add("founding_ask", &FoundingAsk { founding: FOUNDING, members: vec!["n".into()] });
-    let state = FoundingState {
+    golden.add(
+        "founding_ask",
+        &BootstrapQuery { bootstrap_id: BOOTSTRAP_ID, members: vec!["n".into()] },
+    );
+    let state = BootstrapState {
         cluster: None,
-        initialised: true,
-        founding: FOUNDING,
+        initialized: true,
+        bootstrap_id: BOOTSTRAP_ID,
         members: vec!["n".into()],
         raft_id: Some(SEAT),
     };
     golden.add("founding_state", &state);
-    for (place, op) in ops().into_iter().enumerate() {
-        golden.add(&format!("propose_{place}"), &Propose { request: REQUEST, op, hops: 1 });
+    for (position, op) in ops().into_iter().enumerate() {
+        golden.add(&format!("propose_{position}"), &Propose { request: REQUEST, op, hops: 1 });
     }
-    for (place, outcome) in outcomes().into_iter().enumerate() {
-        golden.add(&format!("propose_reply_{place}"), &ProposeReply { index: 13, outcome });
+    for (position, outcome) in outcomes().into_iter().enumerate() {
+        golden.add(&format!("propose_reply_{position}"), &ProposeReply { index: 13, outcome });
     }
     let address = Some("10.32.0.9".parse().unwrap());
     golden.add("donate", &Donate { ipv6: false, address });
     golden.add("donate_given", &DonateReply::Given { prefix: net("fd00::8/125"), index: 14 });
     golden.add("donate_nothing", &DonateReply::Nothing { why: "w".into() });
     golden.add("echo", &Echo(vec![0xff]));
-    golden.add("holder_ask", &HolderAsk { address: "10.32.0.9".parse().unwrap() });
+    golden.add("holder_ask", &HolderQuery { address: "10.32.0.9".parse().unwrap() });
     let pod = HolderPod { namespace: "a".into(), name: "b".into(), uid: Some("c".into()) };
     golden.add("holder_pod", &HolderReply { pod: Some(pod) });
     golden.add("holder_nobody", &HolderReply { pod: None });
-    golden.add("tunnel_key_ask", &TunnelKeyAsk { nodes: vec![NODE, OTHER] });
+    golden.add("tunnel_key_ask", &TunnelKeyQuery { nodes: vec![NODE, OTHER] });
     let key = TunnelKey {
         identity: [0x88; 32],
         session: 1_700_000_000_000,
@@ -202,27 +210,27 @@ fn all() -> Vec<(String, String)> {
     golden.add("tunnel_keys", &TunnelKeys { keys: vec![key, none] });
     golden.add("tunnel_pause", &TunnelPause { seconds: 600 });
     golden.add("tunnel_port", &TunnelPort { port: 6784 });
-    golden.add("view_ask", &ViewAsk { json: b"{}".to_vec() });
+    golden.add("view_ask", &ViewQuery { json: b"{}".to_vec() });
     golden.add("view_reply", &ViewReply { json: b"{}".to_vec() });
     let (from, to) = (NodeId([1; 16]), NodeId([2; 16]));
     golden.add("relayed", &Relayed { from, to, packet: vec![1, 2, 3] });
     golden.add("dial_back", &DialBack);
     golden.add("dial_back_reply", &DialBackReply { reached: true });
-    golden.add("endpoint_ask", &EndpointAsk { nodes: vec![to] });
+    golden.add("endpoint_ask", &EndpointQuery { nodes: vec![to] });
     golden.add("endpoints", &Endpoints { found: vec![(to, ([203, 0, 113, 5], 6786).into())] });
-    golden.add("summary_ask", &SummaryAsk);
+    golden.add("summary_ask", &SummaryQuery);
     golden.add("summary", &Summary { json: b"{}".to_vec() });
-    golden.add("takeover_ask", &TakeoverAsk { wish: None });
+    golden.add("takeover_ask", &TakeoverQuery { action: None });
     for (name, wish) in [
-        ("takeover_on", TakeoverWish::On),
-        ("takeover_undo", TakeoverWish::Undo),
-        ("takeover_finish", TakeoverWish::Finish),
+        ("takeover_on", TakeoverAction::On),
+        ("takeover_undo", TakeoverAction::Undo),
+        ("takeover_finish", TakeoverAction::Finish),
     ] {
-        golden.add(name, &TakeoverAsk { wish: Some(wish) });
+        golden.add(name, &TakeoverQuery { action: Some(wish) });
     }
     golden.add("takeover_reply", &TakeoverReply { json: b"{}".to_vec() });
     golden.add("takeover_probe", &TakeoverProbe { json: b"{}".to_vec() });
-    golden.add("diagnose_ask", &DiagnoseAsk { json: b"{}".to_vec() });
+    golden.add("diagnose_ask", &DiagnoseQuery { json: b"{}".to_vec() });
     golden.add("diagnose_reply", &DiagnoseReply { json: b"{}".to_vec() });
     golden.0
 }
@@ -236,17 +244,17 @@ fn bytes_are_frozen() {
         .map(|(name, bytes)| (name.to_owned(), bytes.to_owned()))
         .collect();
     let all = all();
-    for (now, then) in all.iter().zip(&listed) {
-        assert_eq!(now, then, "the bytes of `{}` changed: {WHAT_TO_DO}", then.0);
+    for (actual, expected) in all.iter().zip(&listed) {
+        assert_eq!(actual, expected, "the bytes of `{}` changed: {FAILURE_HINT}", expected.0);
     }
     let names = |list: &[(String, String)]| list.iter().map(|(n, _)| n.clone()).collect::<Vec<_>>();
-    assert_eq!(names(&all), names(&listed), "a line for each, in order: {WHAT_TO_DO}");
+    assert_eq!(names(&all), names(&listed), "a line for each, in order: {FAILURE_HINT}");
 }
 
-/// What is written in one piece is read by builds that go through it one by one, and the other
-/// way round. 300 is a length of more than one byte.
+/// Bytes serialized as one string must be compatible with builds that serialize them element by
+/// element, in both directions. A length of 300 needs a multi-byte varint.
 #[test]
-fn bytes_in_one_piece_are_a_list_on_the_wire() {
+fn byte_strings_encode_like_lists() {
     let bytes: Vec<u8> = (0..300).map(|n| n as u8).collect();
     let frame = Frame::new(&Echo(bytes.clone())).unwrap();
     assert_eq!(frame.payload, bincode::DefaultOptions::new().serialize(&bytes).unwrap());
@@ -268,7 +276,7 @@ fn kinds_are_unique() {
     let kinds: BTreeSet<_> = KINDS.iter().map(|(kind, version, _)| (kind, version)).collect();
     assert_eq!(kinds.len(), KINDS.len());
     for (kind, _, name) in KINDS {
-        // One kind, one meaning, whatever the version.
+        // All versions of a kind must be the same message.
         let names: BTreeSet<_> = KINDS
             .iter()
             .filter(|(other, ..)| other == kind)
@@ -281,36 +289,36 @@ fn kinds_are_unique() {
     }
 }
 
-/// The version before may still send all that it knows. See `wire::ELSEWHERE`.
+/// The previous version may still send its full list of records. See `wire::ELSEWHERE`.
 #[test]
-fn a_kind_that_is_no_longer_known_ends_no_connection() {
+fn retired_kind_does_not_close_the_connection() {
     let all = Frame { kind: 20, version: 1, payload: vec![0; 2 << 20] };
     assert_eq!(Frame::from_bytes(&all.to_bytes()), Ok(all));
 }
 
 #[test]
-fn an_oversized_header_is_refused_before_anything_is_allocated() {
+fn oversized_header_is_rejected_before_allocating() {
     for (kind, length) in [(1u16, 4097u32), (4, 17), (33, u32::MAX), (999, 70_000)] {
-        let mut head = [0; HEADER];
+        let mut head = [0; HEADER_LEN];
         head[..2].copy_from_slice(b"WF");
         head[2..4].copy_from_slice(&kind.to_be_bytes());
         head[4] = 1;
         head[8..].copy_from_slice(&length.to_be_bytes());
-        let refused = FrameError::TooLong { kind, length: length as usize, limit: limit_of(kind) };
-        assert_eq!(Header::parse(&head), Err(refused.clone()));
-        assert_eq!(Frame::from_bytes(&head), Err(refused));
+        let error = FrameError::TooLong { kind, length: length as usize, limit: limit_of(kind) };
+        assert_eq!(Header::parse(&head), Err(error.clone()));
+        assert_eq!(Frame::from_bytes(&head), Err(error));
     }
 }
 
 #[test]
 fn a_claimed_length_inside_a_payload_allocates_nothing() {
-    // A vector of 2^60 bytes in a payload of ten.
+    // A 10-byte payload that claims a vector of 2^60 bytes.
     let payload = vec![0xfd, 0, 0, 0, 0, 0, 0, 0, 0x10, 7];
     let frame = Frame { kind: Swim::KIND, version: Swim::VERSION, payload };
     assert!(matches!(frame.decode::<Swim>(), Err(FrameError::Payload { .. })));
 }
 
-/// Decodes a payload as everything there is; what is read must write back.
+/// Decodes a payload as each message type. Whatever decodes must round-trip.
 fn decode_all(payload: &[u8]) {
     fn one<M: Message + PartialEq + Debug>(payload: &[u8]) {
         let frame = Frame { kind: M::KIND, version: M::VERSION, payload: payload.to_vec() };
@@ -335,21 +343,21 @@ fn decode_all(payload: &[u8]) {
     one::<LedgerSnapshot>(payload);
     one::<Raft>(payload);
     one::<RaftReply>(payload);
-    one::<FoundingAsk>(payload);
-    one::<FoundingState>(payload);
+    one::<BootstrapQuery>(payload);
+    one::<BootstrapState>(payload);
     one::<Propose>(payload);
     one::<ProposeReply>(payload);
     one::<Donate>(payload);
     one::<DonateReply>(payload);
     one::<Echo>(payload);
-    one::<HolderAsk>(payload);
+    one::<HolderQuery>(payload);
     one::<HolderReply>(payload);
-    one::<TunnelKeyAsk>(payload);
+    one::<TunnelKeyQuery>(payload);
     one::<TunnelKeys>(payload);
     one::<TunnelPause>(payload);
     one::<TunnelPort>(payload);
     one::<Relayed>(payload);
-    one::<EndpointAsk>(payload);
+    one::<EndpointQuery>(payload);
     one::<Endpoints>(payload);
 }
 
@@ -366,7 +374,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_messages_never_panic(
+    fn corrupted_messages_never_panic(
         which in any::<prop::sample::Index>(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         cut in prop::option::weighted(0.3, any::<prop::sample::Index>()),
@@ -377,29 +385,29 @@ proptest! {
             .map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).unwrap())
             .collect();
         for (index, byte) in changes {
-            let place = index.index(bytes.len());
-            bytes[place] = byte;
+            let position = index.index(bytes.len());
+            bytes[position] = byte;
         }
         if let Some(cut) = cut {
             bytes.truncate(cut.index(bytes.len()));
         }
         let _ = Frame::from_bytes(&bytes);
-        if bytes.len() > HEADER {
-            decode_all(&bytes[HEADER..]);
+        if bytes.len() > HEADER_LEN {
+            decode_all(&bytes[HEADER_LEN..]);
         }
     }
 }
 
 #[test]
-fn a_delta_of_empty_entries_does_not_fill_the_memory() {
-    // No cluster, first entry 0, four million entries of one byte each.
+fn delta_of_empty_entries_does_not_exhaust_memory() {
+    // No cluster, first index 0, and four million entries of one byte each.
     let mut payload = vec![0, 0, 252];
     payload.extend(4_000_000_u32.to_le_bytes());
     payload.resize(payload.len() + 4_000_000, 0);
     let frame = Frame { kind: 32, version: 1, payload };
     let error = frame.decode::<LedgerDelta>().unwrap_err();
     assert!(error.to_string().contains("65536 entries"), "{error}");
-    let entries = vec![None; LedgerDelta::MOST];
-    let most = LedgerDelta { cluster: None, first: 1, entries };
-    assert_eq!(Frame::new(&most).unwrap().decode::<LedgerDelta>(), Ok(most));
+    let entries = vec![None; LedgerDelta::MAX_ENTRIES];
+    let largest = LedgerDelta { cluster: None, first: 1, entries };
+    assert_eq!(Frame::new(&largest).unwrap().decode::<LedgerDelta>(), Ok(largest));
 }

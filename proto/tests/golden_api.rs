@@ -1,5 +1,6 @@
-//! What plugin and agent say to each other: for a moment after an upgrade, and for pods of
-//! before, they are of two versions. Fields may be added, with a default; no other change.
+//! Golden JSON exchanged by the CNI plugin and the agent. Their versions can differ briefly after
+//! an upgrade, and for pods created before it. The only allowed change is adding a field with a
+//! default.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fmt::Debug;
@@ -9,30 +10,31 @@ use serde::de::DeserializeOwned;
 use weft_proto::api::*;
 use weft_proto::attachment::{Alias, AttachmentKey};
 
-const WHAT_TO_DO: &str = "the plugin or the agent of the version before would not understand it: \
+const FAILURE_HINT: &str = "the plugin or the agent of the version before would not understand it: \
     keep the names, and give what is new a default (ARCHITECTURE.md, Versions)";
 
 fn key() -> AttachmentKey {
     AttachmentKey { container_id: "c1".into(), ifname: "eth0".into() }
 }
 
-/// Is written like this and read from this, also with more in it than is known here.
-fn frozen<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, text: &str) {
-    assert_eq!(serde_json::to_string(value).unwrap(), text, "{WHAT_TO_DO}");
-    assert_eq!(&serde_json::from_str::<T>(text).unwrap(), value, "{WHAT_TO_DO}");
+/// Asserts that `value` serializes to `text` and deserializes from it, even with an unknown field
+/// added.
+fn assert_frozen<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, text: &str) {
+    assert_eq!(serde_json::to_string(value).unwrap(), text, "{FAILURE_HINT}");
+    assert_eq!(&serde_json::from_str::<T>(text).unwrap(), value, "{FAILURE_HINT}");
     let more = format!("{},\"later\":[1]}}", &text[..text.len() - 1]);
-    assert_eq!(&serde_json::from_str::<T>(&more).unwrap(), value, "{WHAT_TO_DO}");
+    assert_eq!(&serde_json::from_str::<T>(&more).unwrap(), value, "{FAILURE_HINT}");
 }
 
 #[test]
-fn requests_and_answers_of_the_plugin() {
+fn plugin_requests_and_responses_are_frozen() {
     let port = PortMapping {
         host_port: 8080,
         container_port: 80,
         protocol: "tcp".into(),
         host_ip: Some("192.0.2.1".parse().unwrap()),
     };
-    frozen(
+    assert_frozen(
         &AttachRequest {
             key: key(),
             netns: "/var/run/netns/x".into(),
@@ -43,10 +45,10 @@ fn requests_and_answers_of_the_plugin() {
         },
         r#"{"container_id":"c1","ifname":"eth0","netns":"/var/run/netns/x","args":{"K8S_POD_NAME":"p"},"port_mappings":[{"hostPort":8080,"containerPort":80,"protocol":"tcp","hostIP":"192.0.2.1"}],"wait_ms":5,"network":"weft"}"#,
     );
-    let least: AttachRequest =
+    let minimal: AttachRequest =
         serde_json::from_str(r#"{"container_id":"c1","ifname":"eth0"}"#).unwrap();
-    assert_eq!((least.key, least.wait_ms, least.port_mappings), (key(), None, vec![]));
-    assert_eq!(least.network, None);
+    assert_eq!((minimal.key, minimal.wait_ms, minimal.port_mappings), (key(), None, vec![]));
+    assert_eq!(minimal.network, None);
     let attachment = Attachment {
         key: key(),
         host_ifname: "weft0123456789a".into(),
@@ -60,22 +62,22 @@ fn requests_and_answers_of_the_plugin() {
         existing: false,
         sources: vec!["10.47.255.254".parse().unwrap()],
     };
-    frozen(
+    assert_frozen(
         &attachment,
         r#"{"container_id":"c1","ifname":"eth0","host_ifname":"weft0123456789a","mac":"02:00:0a:20:00:05","addresses":["10.32.0.5"],"bridge":"weft","gateway_mac":"02:00:00:00:00:01","mtu":1450,"ranges":["10.32.0.0/12"],"hairpin":true,"existing":false,"sources":["10.47.255.254"]}"#,
     );
-    // While the node has no address of its own.
-    frozen(
+    // The node has no address of its own yet.
+    assert_frozen(
         &Attachment { sources: vec![], ..attachment },
         r#"{"container_id":"c1","ifname":"eth0","host_ifname":"weft0123456789a","mac":"02:00:0a:20:00:05","addresses":["10.32.0.5"],"bridge":"weft","gateway_mac":"02:00:00:00:00:01","mtu":1450,"ranges":["10.32.0.0/12"],"hairpin":true,"existing":false}"#,
     );
-    // As the next version says it.
-    let least: Attachment = serde_json::from_str(
+    // The format that the next version will send.
+    let minimal: Attachment = serde_json::from_str(
         r#"{"container_id":"c1","ifname":"eth0","host_ifname":"weft0123456789a","mac":"02:00:0a:20:00:05","addresses":["10.32.0.5"],"gateway_mac":"02:00:00:00:00:01","mtu":1450,"ranges":["10.32.0.0/12"],"existing":false}"#,
     )
     .unwrap();
-    assert_eq!((least.key, least.mtu), (key(), 1450));
-    frozen(
+    assert_eq!((minimal.key, minimal.mtu), (key(), 1450));
+    assert_frozen(
         &LeaseInfo {
             key: key(),
             addresses: vec!["10.32.0.5".parse().unwrap()],
@@ -88,36 +90,42 @@ fn requests_and_answers_of_the_plugin() {
         },
         r#"{"container_id":"c1","ifname":"eth0","addresses":["10.32.0.5"],"pod":"default/p","uid":"u","since_ms":7,"host_ifname":"weft0123456789a","port_mappings":[{"hostPort":8080,"containerPort":80,"protocol":"tcp","hostIP":"192.0.2.1"}],"network":"weft"}"#,
     );
-    frozen(
+    assert_frozen(
         &GcRequest { keep: vec![key()], network: Some("weft".into()) },
         r#"{"keep":[{"container_id":"c1","ifname":"eth0"}],"network":"weft"}"#,
     );
-    // As the plugin said it before it told networks apart.
-    frozen(
+    // The format from before the plugin distinguished between networks.
+    assert_frozen(
         &GcRequest { keep: vec![key()], network: None },
         r#"{"keep":[{"container_id":"c1","ifname":"eth0"}]}"#,
     );
-    frozen(
+    assert_frozen(
         &GcReply { released: vec![key()] },
         r#"{"released":[{"container_id":"c1","ifname":"eth0"}]}"#,
     );
-    frozen(
-        &Readiness { ready: false, connectivity: true, passing: false, reasons: vec!["r".into()] },
+    assert_frozen(
+        &Readiness {
+            ready: false,
+            connectivity: true,
+            transient: false,
+            reasons: vec!["r".into()],
+        },
         r#"{"ready":false,"connectivity":true,"reasons":["r"]}"#,
     );
-    frozen(
-        &Readiness { ready: false, connectivity: true, passing: true, reasons: vec![] },
+    assert_frozen(
+        &Readiness { ready: false, connectivity: true, transient: true, reasons: vec![] },
         r#"{"ready":false,"connectivity":true,"passing":true,"reasons":[]}"#,
     );
-    frozen(
+    assert_frozen(
         &ApiError { error: "exhausted".into(), message: "m".into(), retry_after_ms: Some(9) },
         r#"{"error":"exhausted","message":"m","retry_after_ms":9}"#,
     );
 }
 
-/// It outlives every version: a pod's interface keeps the alias it was made with.
+/// The alias format must work in all future versions, because a pod's interface keeps the alias it
+/// was created with.
 #[test]
-fn the_alias_of_an_interface() {
+fn interface_alias_format_is_frozen() {
     let alias = Alias {
         key: key(),
         addresses: vec!["10.32.0.5".parse().unwrap(), "fd00::5".parse().unwrap()],
@@ -126,8 +134,8 @@ fn the_alias_of_an_interface() {
         origin: None,
     };
     let text = "weft1 c1 eth0 10.32.0.5,fd00::5 default/p u";
-    assert_eq!(alias.to_text().as_deref(), Some(text), "{WHAT_TO_DO}");
-    assert_eq!(Alias::parse(text), Some(alias), "{WHAT_TO_DO}");
+    assert_eq!(alias.to_text().as_deref(), Some(text), "{FAILURE_HINT}");
+    assert_eq!(Alias::parse(text), Some(alias), "{FAILURE_HINT}");
     let later = Alias::parse("weft1 c1 eth0 10.32.0.5 default/p u more").unwrap();
     assert_eq!((later.key, later.uid.as_deref()), (key(), Some("u")));
 }

@@ -1,7 +1,7 @@
-//! What benchmarks gave when somebody last looked: the guard against getting slower.
+//! Recorded benchmark results, used to detect performance regressions.
 //!
-//! Kept are ratios and instruction counts, never times: they mean the same on the next
-//! machine. Each figure may be worse by its slack before it counts as a regression.
+//! The baseline stores ratios and instruction counts, because unlike times they are comparable
+//! across machines. A figure counts as a regression only if it is worse by more than its slack.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,31 +9,32 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-/// Which way is better.
+/// Direction in which a figure improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Better {
-    /// A ratio "theirs over ours".
+    /// For ratios of the reference to weft.
     Higher,
-    /// A ratio "ours over theirs", a count.
+    /// For ratios of weft to the reference, and for counts.
     Lower,
 }
 
-/// One figure.
+/// A benchmark result with its regression tolerance.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Figure {
-    /// As measured.
+    /// The measured value.
     pub value: f64,
-    /// Which way is better.
+    /// Direction in which the value improves.
     pub better: Better,
-    /// How much worse is still noise: 0.3 is 30 percent.
+    /// Relative degradation that still counts as noise: 0.3 means 30%.
     pub slack: f64,
 }
 
 impl Figure {
-    /// How much worse `now` is than this: 0.5 is half as much again; negative is better.
-    pub fn worse(&self, now: f64) -> f64 {
+    /// Returns how much worse `now` is than this figure: 0.5 means 50% worse, and a negative value
+    /// means better.
+    pub fn degradation(&self, now: f64) -> f64 {
         if now == self.value {
-            // Both may be zero, and a share of that is no number.
+            // Both may be zero, and 0 / 0 is NaN.
             return 0.0;
         }
         match self.better {
@@ -42,9 +43,10 @@ impl Figure {
         }
     }
 
-    /// Whether `now` is worse by more than noise. What could not be measured is.
+    /// Returns true if `now` is worse by more than the slack. A failed measurement (NaN) counts as
+    /// a regression.
     pub fn is_regression(&self, now: f64) -> bool {
-        let worse = self.worse(now);
+        let worse = self.degradation(now);
         worse.is_nan() || worse > self.slack
     }
 }
@@ -52,12 +54,12 @@ impl Figure {
 /// Figures by name.
 pub type Figures = BTreeMap<String, Figure>;
 
-/// The file, below the repository.
+/// Returns the path of the baseline file in the repository.
 pub fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("bench/baseline.json")
 }
 
-/// Reads a baseline.
+/// Parses a baseline file.
 pub fn parse(text: &str) -> Result<Figures> {
     let json: Value = serde_json::from_str(text)?;
     let entries = json.as_object().context("a baseline is an object of figures")?;
@@ -75,8 +77,8 @@ pub fn parse(text: &str) -> Result<Figures> {
     entries.iter().map(figure).collect()
 }
 
-/// The text of a baseline.
-pub fn text(figures: &Figures) -> String {
+/// Serializes a baseline as JSON.
+pub fn to_json(figures: &Figures) -> String {
     let entry = |figure: &Figure| {
         let better = if figure.better == Better::Higher { "higher" } else { "lower" };
         json!({ "value": figure.value, "better": better, "slack": figure.slack })
@@ -86,8 +88,9 @@ pub fn text(figures: &Figures) -> String {
     format!("{:#}\n", Value::Object(all))
 }
 
-/// The line of one figure, and whether it is as good as it was.
-pub fn judge(name: &str, before: Option<&Figure>, now: Option<&Figure>) -> (String, bool) {
+/// Compares a figure with its baseline. Returns the report line, and false if the figure regressed
+/// or was not measured.
+pub fn compare(name: &str, before: Option<&Figure>, now: Option<&Figure>) -> (String, bool) {
     let number = |value: f64| {
         if value.abs() < 1000.0 { format!("{value:.2}") } else { format!("{value:.0}") }
     };
@@ -98,7 +101,7 @@ pub fn judge(name: &str, before: Option<&Figure>, now: Option<&Figure>) -> (Stri
                 "{name:<38} was {:>10}, is {:>10}: {:>+6.1} % worse, {:.0} % allowed  {}",
                 number(before.value),
                 number(now.value),
-                before.worse(now.value) * 100.0,
+                before.degradation(now.value) * 100.0,
                 before.slack * 100.0,
                 if bad { "REGRESSED" } else { "ok" },
             );
@@ -123,7 +126,7 @@ mod tests {
     const COUNT: Figure = Figure { value: 1000.0, better: Better::Lower, slack: 0.05 };
 
     #[test]
-    fn worse_than_noise() {
+    fn only_degradation_beyond_the_slack_is_a_regression() {
         assert!(!RATIO.is_regression(6.0) && !RATIO.is_regression(60.0));
         assert!(!RATIO.is_regression(4.7) && RATIO.is_regression(4.5));
         assert!(!COUNT.is_regression(10.0) && !COUNT.is_regression(1040.0));
@@ -134,17 +137,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_no_success() {
-        assert!(!judge("r", Some(&RATIO), None).1);
-        assert!(judge("r", None, Some(&RATIO)).1);
-        let (line, ok) = judge("r", Some(&RATIO), Some(&Figure { value: 3.0, ..RATIO }));
+    fn missing_measurement_is_a_regression() {
+        assert!(!compare("r", Some(&RATIO), None).1);
+        assert!(compare("r", None, Some(&RATIO)).1);
+        let (line, ok) = compare("r", Some(&RATIO), Some(&Figure { value: 3.0, ..RATIO }));
         assert!(!ok && line.contains("+100.0 % worse"), "{line}");
     }
 
     #[test]
-    fn written_and_read() {
+    fn baseline_round_trips_through_json() {
         let figures = Figures::from([("a".to_owned(), RATIO), ("b".to_owned(), COUNT)]);
-        assert_eq!(parse(&text(&figures)).unwrap(), figures);
+        assert_eq!(parse(&to_json(&figures)).unwrap(), figures);
         for bad in ["[]", "{\"a\": {}}", "{\"a\": {\"value\": 1, \"slack\": 1, \"better\": \"\"}}"]
         {
             assert!(parse(bad).is_err(), "{bad}");

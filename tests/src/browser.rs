@@ -13,56 +13,62 @@ use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_testkit::TempDir;
 
-use crate::{PATIENCE, Result, wait_until};
+use crate::{Result, WAIT_TIMEOUT, wait_until};
 
-/// Chromium reads commands from descriptor 3 and answers on 4. It resolves no name, so it reaches
-/// nothing but the page; and root cannot have its sandbox.
-const START: &str = r#"exec chromium-headless-shell --remote-debugging-pipe --no-sandbox \
+/// Shell command that starts Chromium, which reads commands from fd 3 and responds on fd 4. Name
+/// resolution is disabled, so Chromium can reach only the web UI. The sandbox is disabled because
+/// it does not work as root.
+const LAUNCH_COMMAND: &str = r#"exec chromium-headless-shell --remote-debugging-pipe --no-sandbox \
     --disable-gpu --disable-background-networking --disable-dev-shm-usage --no-proxy-server \
     --host-resolver-rules='MAP * ~NOTFOUND, EXCLUDE 127.0.0.1' --user-data-dir="$HOME" \
     3<&0 4>&1 </dev/null >"$HOME/log" 2>&1"#;
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A browser with one tab. It ends on drop.
+/// A browser with one tab. The process is killed on drop.
 pub struct Browser {
     process: Child,
     commands: ChildStdin,
     messages: Receiver<Value>,
     last_id: u64,
     session: Option<String>,
-    /// Exceptions, and what the page's security policy has refused.
+    /// JavaScript exceptions and Content Security Policy violations.
     errors: Vec<String>,
     home: TempDir,
 }
 
 impl Browser {
-    /// Starts one that sees the loopback device of `netns`, in a window of 1100 by 760.
+    /// Starts a browser in `netns` with a window of 1100 by 760 pixels.
     pub fn start(netns: &Netns) -> Result<Self> {
         let home = TempDir::new();
         let mut command = Command::new("sh");
-        command.args(["-c", START]).env("HOME", &*home).env("TMPDIR", &*home).process_group(0);
+        command
+            .args(["-c", LAUNCH_COMMAND])
+            .env("HOME", &*home)
+            .env("TMPDIR", &*home)
+            .process_group(0);
         let mut process =
             netns.run(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())??;
         let commands = process.stdin.take().context("no pipe")?;
-        let answers = BufReader::new(process.stdout.take().context("no pipe")?);
-        let (tell, messages) = channel();
+        let responses = BufReader::new(process.stdout.take().context("no pipe")?);
+        let (sender, messages) = channel();
         std::thread::spawn(move || {
-            let all = answers.split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
-            all.map(|message| tell.send(message)).all(|sent| sent.is_ok())
+            let all =
+                responses.split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
+            all.map(|message| sender.send(message)).all(|sent| sent.is_ok())
         });
         let (last_id, session, errors) = (0, None, Vec::new());
-        let mut own = Self { process, commands, messages, last_id, session, errors, home };
-        let tab = own.call("Target.createTarget", json!({ "url": "about:blank" }))?;
+        let mut browser = Self { process, commands, messages, last_id, session, errors, home };
+        let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" }))?;
         let attach = json!({ "targetId": tab["targetId"], "flatten": true });
-        own.session =
-            own.call("Target.attachToTarget", attach)?["sessionId"].as_str().map(Into::into);
-        own.call("Runtime.enable", json!({}))?;
-        own.call("Log.enable", json!({}))?;
-        own.screen(1100, 760, "light")?;
-        Ok(own)
+        browser.session =
+            browser.call("Target.attachToTarget", attach)?["sessionId"].as_str().map(Into::into);
+        browser.call("Runtime.enable", json!({}))?;
+        browser.call("Log.enable", json!({}))?;
+        browser.set_screen(1100, 760, "light")?;
+        Ok(browser)
     }
 
-    /// Any command of the protocol.
+    /// Sends a DevTools protocol command and returns its result.
     pub fn call(&mut self, method: &str, params: Value) -> Result<Value> {
         self.last_id += 1;
         let mut command = json!({ "id": self.last_id, "method": method });
@@ -73,20 +79,20 @@ impl Browser {
         let log = || std::fs::read_to_string(self.home.join("log")).unwrap_or_default();
         self.commands.write_all(format!("{command}\0").as_bytes()).with_context(log)?;
         loop {
-            let mut message = self.messages.recv_timeout(ANSWER).with_context(log)?;
+            let mut message = self.messages.recv_timeout(RESPONSE_TIMEOUT).with_context(log)?;
             if message["id"] == self.last_id {
                 ensure!(message["error"].is_null(), "{method}: {}", message["error"]);
                 return Ok(message["result"].take());
             }
-            let refused = message["params"]["entry"]["source"] == "security";
-            if refused || message["method"] == "Runtime.exceptionThrown" {
+            let csp_violation = message["params"]["entry"]["source"] == "security";
+            if csp_violation || message["method"] == "Runtime.exceptionThrown" {
                 self.errors.push(message["params"].to_string());
             }
         }
     }
 
-    /// Size of the window, and `light` or `dark`.
-    pub fn screen(&mut self, width: u32, height: u32, scheme: &str) -> Result {
+    /// Sets the window size and the color scheme (`light` or `dark`).
+    pub fn set_screen(&mut self, width: u32, height: u32, scheme: &str) -> Result {
         let size =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", size)?;
@@ -94,14 +100,15 @@ impl Browser {
         self.call("Emulation.setEmulatedMedia", json!({ "features": features })).map(drop)
     }
 
-    /// Goes to an address.
+    /// Navigates to `url`.
     pub fn open(&mut self, url: &str) -> Result {
         let result = self.call("Page.navigate", json!({ "url": url }))?;
         ensure!(result["errorText"].is_null(), "{url}: {}", result["errorText"]);
         Ok(())
     }
 
-    /// The value of an expression, or of the promise that it is. Fails once the page has failed.
+    /// Evaluates a JavaScript expression, awaiting it if it is a promise. Fails if the page has
+    /// reported any error so far.
     pub fn eval(&mut self, expression: &str) -> Result<Value> {
         let params =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
@@ -113,7 +120,8 @@ impl Browser {
         Ok(result["result"]["value"].take())
     }
 
-    /// The visible text of each element that matches, with single blanks for all white space.
+    /// Returns the visible text of each matching element, with whitespace collapsed to single
+    /// spaces.
     pub fn texts(&mut self, selector: &str) -> Result<Vec<String>> {
         let all = format!("[...document.querySelectorAll({})]", json!(selector));
         let texts =
@@ -121,20 +129,20 @@ impl Browser {
         Ok(serde_json::from_value(texts)?)
     }
 
-    /// Waits until one element that matches shows all `parts`; how long that took.
+    /// Waits until a matching element contains all `parts`. Returns the time waited.
     pub fn wait_text(&mut self, selector: &str, parts: &[&str]) -> Result<Duration> {
-        wait_until(&format!("{parts:?} in `{selector}`"), PATIENCE, || {
+        wait_until(&format!("{parts:?} in `{selector}`"), WAIT_TIMEOUT, || {
             if self.texts(selector)?.iter().any(|text| parts.iter().all(|part| text.contains(part)))
             {
                 return Ok(true);
             }
-            // Reading costs the browser a layout, on processors that the agents need.
+            // Reading the text forces a layout, which takes CPU time from the agents.
             std::thread::sleep(Duration::from_millis(50));
             bail!("the page says: {:?}", self.texts("body")?)
         })
     }
 
-    /// Clicks with the mouse on the first element that matches and has this text.
+    /// Clicks the first matching element that contains `text`.
     pub fn click(&mut self, selector: &str, text: &str) -> Result {
         self.wait_text(selector, &[text])?;
         let middle = self.eval(&format!(
@@ -148,13 +156,13 @@ impl Browser {
         self.click_at(serde_json::from_value(middle)?)
     }
 
-    /// Clicks at a point of the window.
+    /// Clicks at the given window coordinates.
     pub fn click_at(&mut self, at: (f64, f64)) -> Result {
         self.mouse("mousePressed", at)?;
         self.mouse("mouseReleased", at)
     }
 
-    /// `mousePressed`, `mouseMoved` or `mouseReleased`, with the left button.
+    /// Sends a left-button mouse event: `mousePressed`, `mouseMoved` or `mouseReleased`.
     pub fn mouse(&mut self, kind: &str, (x, y): (f64, f64)) -> Result {
         let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 });
         self.call("Input.dispatchMouseEvent", event).map(drop)
@@ -181,8 +189,8 @@ impl Browser {
         self.call("Input.insertText", json!({ "text": text })).map(drop)
     }
 
-    /// The window as a PNG.
-    pub fn picture(&mut self) -> Result<Vec<u8>> {
+    /// Returns a PNG screenshot of the window.
+    pub fn screenshot(&mut self) -> Result<Vec<u8>> {
         self.eval("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")?;
         let base64 = self.call("Page.captureScreenshot", json!({}))?["data"].take();
         Ok(serde_json::from_value(

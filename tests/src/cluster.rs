@@ -1,4 +1,4 @@
-//! A cluster in namespaces, removed on drop.
+//! A test cluster in network namespaces, removed on drop.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,35 +7,35 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use weft_lab::agents::AgentSpec;
-use weft_lab::cleanup::{self, Entry};
+use weft_lab::cleanup::{self, LabEntry};
 use weft_lab::netns::{self, Netns};
 use weft_lab::topology::{Topology, prefix};
 
 use crate::apiserver::{ApiServer, objects};
-use crate::conditions::SOON;
+use crate::conditions::CONDITION_TIMEOUT;
 use crate::node::Node;
 use crate::pod::{Pod, wait_all_reach};
-use crate::{PATIENCE, binaries, manifest, wait_until};
+use crate::{WAIT_TIMEOUT, binaries, manifest, wait_until};
 
-/// Cluster key of every cluster, unless told otherwise.
+/// Default cluster key of test clusters.
 pub const KEY: &str = "a key for tests only";
-/// How long agents may take until ready.
-pub const READY: Duration = Duration::from_secs(30);
+/// Maximum time for an agent to become ready.
+pub const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-static CLUSTERS: AtomicUsize = AtomicUsize::new(0);
+static NEXT_CLUSTER_ID: AtomicUsize = AtomicUsize::new(0);
 
 /// Nodes in namespaces with their agents.
 #[derive(Debug)]
 pub struct Cluster {
     /// Names and addresses.
     pub plan: Topology,
-    // Before the entry: agents end before their namespaces go.
+    // Declared before `entry`, so that the agents are dropped before their namespaces.
     nodes: Vec<Node>,
     api: Option<ApiServer>,
-    entry: Entry,
+    entry: LabEntry,
 }
 
-/// What a cluster shall be.
+/// Configures and starts a [`Cluster`].
 #[derive(Debug)]
 pub struct Builder {
     nodes: usize,
@@ -51,7 +51,7 @@ pub struct Builder {
 }
 
 impl Cluster {
-    /// Three nodes with the default range, unless told otherwise.
+    /// Returns a builder that defaults to three nodes and the default pod CIDR.
     pub fn builder() -> Builder {
         Builder {
             nodes: 3,
@@ -67,53 +67,54 @@ impl Cluster {
         }
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counted from 1.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number - 1]
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counted from 1.
     pub fn node_mut(&mut self, number: usize) -> &mut Node {
         &mut self.nodes[number - 1]
     }
 
-    /// All nodes.
+    /// Returns all nodes.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The API server of a cluster made with [`Builder::kubernetes`].
+    /// Returns the API server of a cluster built with [`Builder::kubernetes`].
     pub fn api(&self) -> Result<&ApiServer> {
         self.api.as_ref().context("this cluster has no API server: Builder::kubernetes")
     }
 
-    /// To let it come back after an outage.
+    /// Returns the API server mutably, which is needed to resume it after an outage.
     pub fn api_mut(&mut self) -> Result<&mut ApiServer> {
         self.api.as_mut().context("this cluster has no API server: Builder::kubernetes")
     }
 
-    /// The namespace with the bridge between the nodes.
+    /// Returns the namespace of the bridge that connects the nodes.
     pub fn underlay(&self) -> Netns {
         Netns::named(&self.plan.underlay)
     }
 
-    /// Where the nodes keep their files.
+    /// Returns the directory that contains the nodes' files.
     pub fn directory(&self) -> &PathBuf {
         &self.entry.directory
     }
 
-    /// Where that lies which is executed.
-    pub fn programs(&self) -> PathBuf {
-        self.entry.programs()
+    /// Returns the directory for the nodes' executables.
+    pub fn exec_dir(&self) -> PathBuf {
+        self.entry.exec_dir()
     }
 
-    /// A node loses its power and gets it back: its agent, these `pods`, and all but its disk are gone.
+    /// Simulates a power cycle of a node. Its agent, the given `pods` and all other state are lost,
+    /// except for its disk.
     pub fn power_cut(&mut self, number: usize, pods: &[Netns]) -> Result<()> {
         let (underlay, plan) = (self.underlay(), self.plan.clone());
         let node = self.node_mut(number);
         node.kill9()?;
         pods.iter().try_for_each(Netns::delete)?;
-        // The cable first
+        // Remove the uplink first.
         underlay.ip(&format!("link del {}\n", node.plan.port))?;
         node.netns().delete()?;
         std::fs::remove_dir_all(node.spec().run_dir())?;
@@ -126,12 +127,12 @@ impl Cluster {
         node.netns().ip(&plan.node_links(&node.plan))
     }
 
-    /// Waits until all running agents can serve ADD; how long that took.
+    /// Waits until all running agents can serve ADD. Returns the time waited.
     pub fn wait_ready(&mut self) -> Result<Duration> {
         let start = Instant::now();
         for node in &mut self.nodes {
             if node.is_running() {
-                node.wait_ready(READY)?;
+                node.wait_ready(READY_TIMEOUT)?;
             }
         }
         Ok(start.elapsed())
@@ -141,8 +142,8 @@ impl Cluster {
     pub fn wait_one_ledger(&mut self) -> Result<Duration> {
         let running: Vec<_> =
             self.nodes.iter_mut().filter_map(|n| n.is_running().then_some(&*n)).collect();
-        // Who was cut off may wait for long before it dials again.
-        wait_until("one ledger on all nodes", SOON, || {
+        // A node that was partitioned may be in a long reconnect backoff.
+        wait_until("one ledger on all nodes", CONDITION_TIMEOUT, || {
             let mut seen = Vec::new();
             for node in &running {
                 let status = node.status()?;
@@ -174,12 +175,12 @@ impl Cluster {
         nodes.iter().map(|number| self.node(*number).add_pod()).collect()
     }
 
-    /// Every pod reaches every other; how long that took.
+    /// Waits until every pod can reach every other pod. Returns the time waited.
     pub fn assert_reachable(&self, pods: &[Pod]) -> Result<Duration> {
-        wait_all_reach(pods, PATIENCE)
+        wait_all_reach(pods, WAIT_TIMEOUT)
     }
 
-    /// No address is held by two pods.
+    /// Verifies that no two pods have the same address.
     pub fn assert_unique(&self, pods: &[Pod]) -> Result<()> {
         let mut seen = BTreeMap::new();
         for pod in pods {
@@ -192,50 +193,50 @@ impl Cluster {
 }
 
 impl Builder {
-    /// Number of nodes.
+    /// Sets the number of nodes.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// Only the first so many nodes are in everybody's `KUBE_PEERS`.
+    /// Lists only the `first` nodes in every agent's `KUBE_PEERS`.
     pub fn peers(mut self, first: usize) -> Self {
         self.peers = Some(first);
         self
     }
 
-    /// The network between the nodes, of IPv4 or IPv6.
+    /// Sets the underlay CIDR, IPv4 or IPv6.
     pub fn underlay(mut self, network: &str) -> Self {
         network.clone_into(&mut self.underlay);
         self
     }
 
-    /// Neither the nodes nor their pods have IPv4.
+    /// Makes both nodes and pods IPv6-only.
     pub fn without_ipv4(self) -> Self {
         self.underlay("fd00:99::/64").range("fd00:77::/48")
     }
 
-    /// `IPALLOC_RANGE`.
+    /// Sets `IPALLOC_RANGE`.
     pub fn range(mut self, range: &str) -> Self {
         range.clone_into(&mut self.range);
         self
     }
 
-    /// More environment for all agents.
+    /// Sets an environment variable for all agents.
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.env.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// More environment for one agent.
+    /// Sets an environment variable for one agent.
     pub fn node_env(mut self, number: usize, name: &str, value: &str) -> Self {
         self.node_env.entry(number).or_default().push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Agents live in Kubernetes: an API server for tests listens on the underlay,
-    /// has a Node for each of them, and says all that `KUBE_PEERS`, `NODE_IP` and
-    /// `PASSWORD` would, unless set after this.
+    /// Runs the agents in Kubernetes mode, with a fake API server on the underlay that has a Node
+    /// object for each node. The agents get from it what `KUBE_PEERS`, `NODE_IP` and `PASSWORD`
+    /// would provide, unless those are set after this call.
     pub fn kubernetes(mut self) -> Self {
         self.kubernetes = true;
         for name in ["KUBE_PEERS", "NODE_IP", "PASSWORD"] {
@@ -244,14 +245,14 @@ impl Builder {
         self
     }
 
-    /// Agents and plugins from this directory, as of another version; a node gets
-    /// others by [`Node::use_binaries`].
+    /// Uses the agent and plugin in `directory`, for example to test another version.
+    /// [`Node::use_binaries`] switches a single node.
     pub fn binaries(mut self, directory: &Path) -> Self {
         self.binaries = Some(directory.to_owned());
         self
     }
 
-    /// Starts no agent yet.
+    /// Does not start the agents.
     pub fn stopped(mut self) -> Self {
         self.start = false;
         self
@@ -263,24 +264,25 @@ impl Builder {
         self
     }
 
-    /// Builds it.
+    /// Creates the cluster.
     pub fn start(self) -> Result<Cluster> {
-        // A skip would look like a pass.
+        // Fail rather than skip, because a skipped test looks like a pass.
         netns::check_host().context("namespace tests do not run without root")?;
-        cleanup::reap()?;
-        let name = format!("t{}.{}", std::process::id(), CLUSTERS.fetch_add(1, Ordering::Relaxed));
+        cleanup::remove_orphans()?;
+        let name =
+            format!("t{}.{}", std::process::id(), NEXT_CLUSTER_ID.fetch_add(1, Ordering::Relaxed));
         let plan = Topology::new(&name, self.underlay.parse()?, self.nodes, 0)?;
         let (agent, shim) = match &self.binaries {
             Some(directory) => (directory.join("agent"), directory.join("weft")),
             None => (binaries::agent()?, binaries::shim()?),
         };
-        let entry = Entry::register(&name, false)?;
-        // From here on, dropping the cluster removes what was made.
+        let entry = LabEntry::register(&name, false)?;
+        // From here on, dropping the cluster removes everything created so far.
         let mut cluster = Cluster { nodes: Vec::new(), api: None, entry, plan };
         netns::build(&cluster.plan)?;
         let kubeconfig = cluster.entry.directory.join("kubeconfig");
         if self.kubernetes {
-            let api = api_server(&cluster.plan)?;
+            let api = start_api_server(&cluster.plan)?;
             api.write_kubeconfig(&kubeconfig)?;
             cluster.api = Some(api);
         }
@@ -304,7 +306,7 @@ impl Builder {
                 range: self.range.clone(),
                 log: directory.join("agent.log"),
                 directory,
-                programs: cluster.entry.programs().join(&node.name),
+                exec_dir: cluster.entry.exec_dir().join(&node.name),
                 env,
                 die_with_parent: true,
             };
@@ -323,14 +325,14 @@ impl Builder {
     }
 }
 
-/// An API server on the underlay, with a Node for each node. It allows what the
-/// manifest's rules allow.
-fn api_server(plan: &Topology) -> Result<ApiServer> {
+/// Starts an API server on the underlay, with a Node object for each node. It enforces the RBAC
+/// rules of the manifest.
+fn start_api_server(plan: &Topology) -> Result<ApiServer> {
     let api = ApiServer::builder()
         .netns(&Netns::named(&plan.underlay))
         .address((plan.gateway, 0).into())
         .token("a token for tests only")
-        .rights(&manifest::documents("deploy/daemonset.yaml")?)?
+        .rbac(&manifest::documents("deploy/daemonset.yaml")?)?
         .start()?;
     api.put(&objects::endpoints(api.address()))?;
     for node in &plan.nodes {
@@ -339,10 +341,10 @@ fn api_server(plan: &Topology) -> Result<ApiServer> {
     Ok(api)
 }
 
-/// `target/weft-logs/TEST`, so that a failed test leaves its logs.
+/// Returns `target/weft-logs/TEST`, where the logs are kept for debugging a failed test.
 fn log_directory(cluster: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?;
-    let target = own.ancestors().find(|path| path.ends_with("target"))?;
+    let current_exe = std::env::current_exe().ok()?;
+    let target = current_exe.ancestors().find(|path| path.ends_with("target"))?;
     let thread = std::thread::current();
     Some(target.join("weft-logs").join(thread.name().unwrap_or(cluster).replace("::", ".")))
 }

@@ -1,12 +1,12 @@
-//! One processor for what is measured.
+//! CPU pinning for benchmarks.
 
 use anyhow::{Context, Result};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
-/// Keeps this thread, and those it starts, on one processor. Clients and servers of what is
-/// measured in microseconds share it: the length of the path shows, and not how long
-/// another processor takes to wake up.
+/// Pins this thread, and the threads it spawns, to one CPU. With client and server on the same CPU,
+/// a microsecond-scale measurement reflects the length of the code path rather than the wakeup
+/// latency of another CPU.
 pub fn pin_to_cpu() -> Result<()> {
     let this = Pid::from_raw(0);
     let allowed = sched_getaffinity(this)?;

@@ -1,4 +1,4 @@
-//! UDP there and back in the background, every datagram accounted for.
+//! A background UDP echo flow that tracks every datagram.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::pinger::PingStats;
 use crate::pod::Pod;
 
-/// How long a receiver waits before it looks whether it shall stop.
-const STEP: Duration = Duration::from_millis(100);
-/// How long the last datagrams may be on their way.
-const LATE: Duration = Duration::from_secs(1);
-/// Bytes that wait to be read, as the kernel counts them: thousands of datagrams.
-const BUFFER: usize = 8 << 20;
+/// Read timeout after which a receiver checks its stop flag.
+const READ_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time to wait for the last datagrams in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Socket receive buffer size, in the kernel's accounting. Holds thousands of datagrams.
+const RECV_BUFFER_BYTES: usize = 8 << 20;
 
-/// A running flow: numbers, echoed by the other pod.
+/// A running flow of sequence numbers that the destination pod echoes.
 #[derive(Debug)]
 pub struct Datagrams {
     stop: Arc<AtomicBool>,
@@ -29,26 +29,26 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// Sends one every `period` from `from` to `to`.
+    /// Starts sending one datagram per `period` from `from` to `to`.
     pub fn start(from: &Pod, to: &Pod, period: Duration) -> Result<Self> {
         let bind = |pod: &Pod| -> Result<UdpSocket> {
             let at = SocketAddr::new(pod.address(), 0);
             let socket = pod.netns().run(|| UdpSocket::bind(at))??;
-            socket.set_read_timeout(Some(STEP))?;
-            // A reader that gets no processor for seconds must not look like a lost packet.
-            setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)?;
+            socket.set_read_timeout(Some(READ_TIMEOUT))?;
+            // A reader that is not scheduled for seconds must not cause apparent packet loss.
+            setsockopt(&socket, sockopt::RcvBufForce, &RECV_BUFFER_BYTES)?;
             Ok(socket)
         };
         let (client, server) = (bind(from)?, bind(to)?);
         client.connect(server.local_addr()?)?;
-        let (stop, gone) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        let (stop, drained) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let echo = std::thread::spawn({
-            let gone = Arc::clone(&gone);
+            let drained = Arc::clone(&drained);
             move || {
-                let mut word = [0; 8];
-                while !gone.load(Ordering::Relaxed) {
-                    if let Ok((length, from)) = server.recv_from(&mut word) {
-                        server.send_to(&word[..length], from)?;
+                let mut buffer = [0; 8];
+                while !drained.load(Ordering::Relaxed) {
+                    if let Ok((length, from)) = server.recv_from(&mut buffer) {
+                        server.send_to(&buffer[..length], from)?;
                     }
                 }
                 Ok(())
@@ -61,7 +61,7 @@ impl Datagrams {
                 let start = Instant::now();
                 let mut sent = 0_usize;
                 while !stop.load(Ordering::Relaxed) {
-                    // A send that fails at once is a lost one, too.
+                    // A failed send also counts as a lost datagram.
                     let _ = socket.send(&sent.to_le_bytes());
                     sent += 1;
                     let due = period * u32::try_from(sent).unwrap_or(u32::MAX);
@@ -74,29 +74,29 @@ impl Datagrams {
             let stop = Arc::clone(&stop);
             move || {
                 let mut seen = Vec::new();
-                let mut word = [0; 8];
-                // Waited for in vain: time without a processor does not count.
-                let mut quiet = Duration::ZERO;
-                while !stop.load(Ordering::Relaxed) || quiet < LATE {
-                    let Ok(8) = client.recv(&mut word) else {
-                        quiet += STEP;
+                let mut buffer = [0; 8];
+                // Sum of read timeouts, so that time spent descheduled does not count.
+                let mut idle = Duration::ZERO;
+                while !stop.load(Ordering::Relaxed) || idle < DRAIN_TIMEOUT {
+                    let Ok(8) = client.recv(&mut buffer) else {
+                        idle += READ_TIMEOUT;
                         continue;
                     };
-                    let number = usize::from_le_bytes(word);
+                    let number = usize::from_le_bytes(buffer);
                     if seen.len() <= number {
                         seen.resize(number + 1, false);
                     }
                     seen[number] = true;
-                    quiet = Duration::ZERO;
+                    idle = Duration::ZERO;
                 }
-                gone.store(true, Ordering::Relaxed);
+                drained.store(true, Ordering::Relaxed);
                 Ok(seen)
             }
         });
         Ok(Self { stop, sender, receiver, echo })
     }
 
-    /// Stops, and counts.
+    /// Stops the flow and returns the loss statistics.
     pub fn stop(self) -> Result<PingStats> {
         self.stop.store(true, Ordering::Relaxed);
         let sent = self.sender.join().map_err(|_| anyhow!("the sender panicked"))?;

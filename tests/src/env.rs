@@ -1,6 +1,6 @@
-//! Variables that tests and benchmarks heed.
+//! Environment variables of tests and benchmarks.
 
-/// The number in a variable, if there is one.
+/// Parses a variable as a number. Returns `None` if it is unset or invalid.
 pub fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok()?.parse().ok()
 }

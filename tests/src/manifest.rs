@@ -1,21 +1,21 @@
-//! The manifests in `deploy` and `examples`, as objects.
+//! Reads the manifests in `deploy` and `examples`.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-/// A file of this repository.
+/// Resolves a path relative to the repository root.
 pub fn path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-/// The text of a file of this repository.
+/// Reads a file of this repository.
 pub fn read(file: &str) -> Result<String> {
     std::fs::read_to_string(path(file)).with_context(|| format!("cannot read {file}"))
 }
 
-/// The objects in it.
+/// Parses a YAML file of this repository and returns its non-empty documents.
 pub fn documents(path: &str) -> Result<Vec<Value>> {
     let found: Vec<Value> = serde_saphyr::from_multiple(&read(path)?)?;
     Ok(found.into_iter().filter(|document| !document.is_null()).collect())

@@ -1,4 +1,4 @@
-//! One node of a cluster, and what can be done to it.
+//! A node of a test cluster, with operations to inspect it and inject faults.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use weft_proto::names::VXLAN;
 use weft_proto::names::is_host_ifname;
 
 use crate::pod::Pod;
-use crate::{PATIENCE, wait_until};
+use crate::{WAIT_TIMEOUT, wait_until};
 
-/// A node.
+/// A node: a network namespace and its agent.
 #[derive(Debug)]
 pub struct Node {
     /// Names and address.
@@ -43,8 +43,8 @@ impl Node {
         Self { plan, lab, underlay, shim, spec, agent: None, pods: Arc::default() }
     }
 
-    /// The node without its agent: pods can be attached while somebody else
-    /// holds the node and kills the agent.
+    /// Returns a handle to the node that does not own the agent. One thread can attach pods with it
+    /// while another holds the node and kills the agent.
     pub fn view(&self) -> Self {
         Self {
             plan: self.plan.clone(),
@@ -57,34 +57,33 @@ impl Node {
         }
     }
 
-    /// Its namespace.
+    /// Returns the node's network namespace.
     pub fn netns(&self) -> Netns {
         Netns::named(&self.plan.netns)
     }
 
-    /// How its agent is started; changes count from the next start.
+    /// Returns the agent's launch settings. Changes take effect at the next start.
     pub fn spec_mut(&mut self) -> &mut AgentSpec {
         &mut self.spec
     }
 
-    /// How its agent is started.
+    /// Returns the agent's launch settings.
     pub fn spec(&self) -> &AgentSpec {
         &self.spec
     }
 
-    /// The next start is of the agent in this directory, and pods from now on are
-    /// attached by the plugin there.
+    /// Uses the agent in `directory` from the next start, and the plugin there immediately.
     pub fn use_binaries(&mut self, directory: &Path) {
         self.spec.exe = directory.join("agent");
         self.use_shim(directory);
     }
 
-    /// Pods from now on are attached by the plugin in this directory.
+    /// Uses the plugin in `directory` to attach future pods.
     pub fn use_shim(&mut self, directory: &Path) {
         self.shim = directory.join("weft");
     }
 
-    /// Gets what another node has in its state directory, as when a disk is copied.
+    /// Copies another node's state directory to this node, as cloning a disk would.
     pub fn copy_state(&self, from: &Self) -> Result<()> {
         let to = self.spec.state_dir();
         std::fs::create_dir_all(&to)?;
@@ -97,65 +96,68 @@ impl Node {
         Ok(())
     }
 
-    /// The agent, if one was started.
+    /// Returns the agent. Fails if none was started.
     pub fn agent(&self) -> Result<&Agent> {
         self.agent.as_ref().with_context(|| format!("node {} has no agent", self.plan.name))
     }
 
-    /// Starts the agent. It dies with the calling thread: call it from the test's own.
+    /// Starts the agent. It is killed when the calling thread exits, so call this from the test's
+    /// main thread.
     pub fn start(&mut self) -> Result<()> {
         self.kill9()?;
         self.agent = Some(self.spec.clone().start()?);
         Ok(())
     }
 
-    /// Has an agent that has not ended.
+    /// Returns true if an agent was started and has not exited.
     pub fn is_running(&mut self) -> bool {
-        self.agent.as_mut().is_some_and(|agent| agent.ended().is_none())
+        self.agent.as_mut().is_some_and(|agent| agent.exit_status().is_none())
     }
 
-    /// `kill -9` of the agent.
+    /// Kills the agent with SIGKILL.
     pub fn kill9(&mut self) -> Result<()> {
         self.agent.as_mut().map_or(Ok(()), Agent::kill9)
     }
 
-    /// `kill -9`, start, wait until ready.
+    /// Kills the agent with SIGKILL, starts it again and waits until it is ready.
     pub fn restart(&mut self) -> Result<Duration> {
         self.start()?;
-        self.wait_ready(crate::cluster::READY)
+        self.wait_ready(crate::cluster::READY_TIMEOUT)
     }
 
-    /// SIGTERM, and waits for its end.
+    /// Sends SIGTERM to the agent and waits for it to exit.
     pub fn terminate(&mut self) -> Result<()> {
         match &mut self.agent {
-            Some(agent) => agent.terminate(PATIENCE).map(drop),
+            Some(agent) => agent.terminate(WAIT_TIMEOUT).map(drop),
             None => Ok(()),
         }
     }
 
-    /// Waits until the agent has ended by itself; its exit code.
-    pub fn wait_exit(&mut self, patience: Duration) -> Result<Option<i32>> {
+    /// Waits until the agent exits on its own, and returns its exit code.
+    pub fn wait_exit(&mut self, timeout: Duration) -> Result<Option<i32>> {
         let name = self.plan.name.clone();
         let Some(agent) = &mut self.agent else { bail!("node {name} has no agent") };
         let mut status = None;
-        let waited = wait_until(&format!("the end of agent {name}"), patience, || {
-            status = agent.ended();
+        let waited = wait_until(&format!("the end of agent {name}"), timeout, || {
+            status = agent.exit_status();
             Ok(status.is_some())
         });
         waited.with_context(|| agent.log_tail())?;
         Ok(status.and_then(|status| status.code()))
     }
 
-    /// SIGSTOP: alive for the kernel, dead for its peers. Waits until every thread has
-    /// stopped: the signal wakes one of them, and the others go on until that one has run.
+    /// Sends SIGSTOP, so the process still exists but peers consider it dead. Waits until all
+    /// threads have stopped: the signal wakes only one thread, and the others keep running until
+    /// that one is scheduled.
     pub fn freeze(&self) -> Result<()> {
         let agent = self.agent()?;
         agent.signal(Signal::SIGSTOP)?;
         let threads = format!("/proc/{}/task", agent.pid());
-        wait_until("every thread of the agent to stop", PATIENCE, || {
+        wait_until("every thread of the agent to stop", WAIT_TIMEOUT, || {
             for thread in std::fs::read_dir(&threads)? {
                 let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
-                // The name before the state may hold anything but this.
+                // The state follows the last `) `, because the thread name before it may contain
+                // any character.
                 if !stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')) {
                     return Ok(false);
                 }
@@ -165,50 +167,50 @@ impl Node {
         .map(drop)
     }
 
-    /// SIGCONT.
+    /// Resumes the agent with SIGCONT.
     pub fn thaw(&self) -> Result<()> {
         self.agent()?.signal(Signal::SIGCONT)
     }
 
-    /// Takes the node off the underlay.
+    /// Disconnects the node from the underlay.
     pub fn cut(&self) -> Result<()> {
         self.underlay.ip(&format!("link set {} down\n", self.plan.port))
     }
 
-    /// Puts it back.
+    /// Reconnects the node to the underlay.
     pub fn heal(&self) -> Result<()> {
         self.underlay.ip(&format!("link set {} up\n", self.plan.port))
     }
 
-    /// Runs a command in its namespace.
+    /// Runs a command in the node's namespace.
     pub fn exec(&self, argv: &[&str]) -> Result<String> {
         self.netns().exec(argv)
     }
 
-    /// `GET /v1/status`.
+    /// Returns the response to `GET /v1/status`.
     pub fn status(&self) -> Result<Status> {
         self.agent()?.status()
     }
 
-    /// How often the agent has counted something in the mesh whose name contains this.
-    pub fn counted(&self, about: &str) -> Result<u64> {
+    /// Returns the sum of the agent's mesh counters whose name contains `pattern`.
+    pub fn mesh_counter(&self, pattern: &str) -> Result<u64> {
         let counters = self.status()?.mesh.counters;
-        Ok(counters.iter().filter(|(name, _)| name.contains(about)).map(|(_, count)| count).sum())
+        Ok(counters.iter().filter(|(name, _)| name.contains(pattern)).map(|(_, count)| count).sum())
     }
 
-    /// Any request to the agent, with its token.
+    /// Sends an HTTP request to the agent, authenticated with its token.
     pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Result<http::Response> {
         self.agent()?.request(method, path, body)
     }
 
-    /// Waits until ADD can be served.
-    pub fn wait_ready(&mut self, patience: Duration) -> Result<Duration> {
+    /// Waits until the agent can serve ADD.
+    pub fn wait_ready(&mut self, timeout: Duration) -> Result<Duration> {
         let name = self.plan.name.clone();
         let Some(agent) = &mut self.agent else { bail!("node {name} has no agent") };
-        let mut ended = None;
-        let waited = wait_until(&format!("readiness of {name}"), patience, || {
-            ended = agent.ended();
-            if ended.is_some() {
+        let mut exit_status = None;
+        let waited = wait_until(&format!("readiness of {name}"), timeout, || {
+            exit_status = agent.exit_status();
+            if exit_status.is_some() {
                 return Ok(true);
             }
             let readiness = agent.readiness()?;
@@ -217,17 +219,17 @@ impl Node {
             }
             Ok(true)
         });
-        match (waited, ended) {
-            (Ok(took), None) => Ok(took),
+        match (waited, exit_status) {
+            (Ok(elapsed), None) => Ok(elapsed),
             (Ok(_), Some(status)) => bail!("agent {name} ended: {status}\n{}", agent.log_tail()),
             (Err(error), _) => Err(error.context(agent.log_tail())),
         }
     }
 
-    /// Waits for a line of the log that contains all of `parts`.
-    pub fn wait_log(&self, parts: &[&str], patience: Duration) -> Result<String> {
+    /// Waits for a log line that contains all `parts`, and returns it.
+    pub fn wait_log(&self, parts: &[&str], timeout: Duration) -> Result<String> {
         let mut found = None;
-        wait_until(&format!("{parts:?} in the log of {}", self.plan.name), patience, || {
+        wait_until(&format!("{parts:?} in the log of {}", self.plan.name), timeout, || {
             let log = self.log();
             found = log.lines().find(|l| parts.iter().all(|p| l.contains(p))).map(str::to_owned);
             Ok(found.is_some())
@@ -236,17 +238,17 @@ impl Node {
         found.context("no such line")
     }
 
-    /// The agent's log.
+    /// Returns the agent's log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.spec.log).unwrap_or_default()
     }
 
-    /// Its last lines.
+    /// Returns the last lines of the agent's log.
     pub fn log_tail(&self) -> String {
         self.agent.as_ref().map_or_else(String::new, Agent::log_tail)
     }
 
-    /// The shim, as this node's runtime would call it.
+    /// Returns the CNI plugin, set up as this node's container runtime would invoke it.
     pub fn shim(&self) -> Shim {
         Shim {
             exe: self.shim.clone(),
@@ -257,7 +259,7 @@ impl Node {
         }
     }
 
-    /// A sandbox: a namespace that is not attached yet.
+    /// Creates a sandbox: a network namespace that is not attached yet.
     pub fn sandbox(&self) -> Result<PodPlan> {
         let number = self.pods.fetch_add(1, Ordering::Relaxed) + 1;
         let plan = PodPlan::new(&self.lab, &self.plan.name, &number.to_string());
@@ -265,27 +267,28 @@ impl Node {
         Ok(plan)
     }
 
-    /// A sandbox, attached by the real shim.
+    /// Creates a sandbox and attaches it with the real plugin.
     pub fn add_pod(&self) -> Result<Pod> {
         Pod::attach(self.shim(), self.sandbox()?)
     }
 
-    /// Packets that the tunnel's device has sent, and received.
-    pub fn tunnelled(&self) -> Result<[u64; 2]> {
+    /// Returns the TX and RX packet counters of the VXLAN interface.
+    pub fn vxlan_packets(&self) -> Result<[u64; 2]> {
         let links: serde_json::Value =
             serde_json::from_str(&self.exec(&["ip", "-s", "-j", "link", "show", VXLAN])?)?;
-        let packets = |way| links[0]["stats64"][way]["packets"].as_u64().context("no counter");
+        let packets =
+            |direction| links[0]["stats64"][direction]["packets"].as_u64().context("no counter");
         Ok([packets("tx")?, packets("rx")?])
     }
 
-    /// Host ends of pods' veths.
+    /// Returns the names of the pods' host-side veths.
     pub fn veths(&self) -> Result<Vec<String>> {
-        self.host_ends(&["type", "veth"])
+        self.veths_matching(&["type", "veth"])
     }
 
-    /// Those of pods' host ends that `ip link show` lists with these words.
-    pub fn host_ends(&self, which: &[&str]) -> Result<Vec<String>> {
-        let links = self.exec(&[&["ip", "-o", "link", "show"][..], which].concat())?;
+    /// Returns the host-side veths that `ip link show` lists with the arguments `filter`.
+    pub fn veths_matching(&self, filter: &[&str]) -> Result<Vec<String>> {
+        let links = self.exec(&[&["ip", "-o", "link", "show"][..], filter].concat())?;
         Ok(links
             .lines()
             .filter_map(|line| line.split(": ").nth(1)?.split('@').next())
@@ -298,7 +301,7 @@ impl Node {
     pub fn wait_clean(&self, leases: usize, veths: usize) -> Result<Duration> {
         wait_until(
             &format!("{leases} leases and {veths} veths on {}", self.plan.name),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let (l, v) = (self.status()?.ipam.leases, self.veths()?);
                 if l != leases || v.len() != veths {

@@ -1,37 +1,37 @@
-//! Curves over the number of nodes, as SVG: both axes logarithmic, a colour and a mark per
-//! curve, every value written at its mark.
+//! Renders log-log SVG plots of values against the node count. Each curve has its own color, and
+//! each point has a marker labeled with its value.
 
 use std::fmt::Write as _;
 
-/// Pixels: the whole, and the area of the curves within it.
+/// Image size, and the bounds of the plot area within it, in pixels.
 const SIZE: (f64, f64) = (640.0, 400.0);
 const AREA: [f64; 4] = [80.0, 50.0, 470.0, 340.0];
-const COLOURS: [&str; 5] = ["#0b66c3", "#c3510b", "#2b8a3e", "#7b3fa0", "#666666"];
+const COLORS: [&str; 5] = ["#0b66c3", "#c3510b", "#2b8a3e", "#7b3fa0", "#666666"];
 
-/// One curve: its name, and (nodes, value).
+/// A named data series.
 #[derive(Debug)]
 pub struct Curve {
-    /// As the legend names it.
+    /// Label in the legend.
     pub name: &'static str,
-    /// Nodes, and the value at so many.
+    /// Pairs of node count and value.
     pub points: Vec<(f64, f64)>,
 }
 
-/// One picture.
+/// A plot of one or more curves.
 #[derive(Debug)]
 pub struct Plot {
-    /// Above the picture.
+    /// Heading above the plot.
     pub title: &'static str,
-    /// What is shown and its unit.
+    /// Label of the y axis, including the unit.
     pub value: &'static str,
-    /// One or more, of different names.
+    /// At least one curve. Names must be distinct.
     pub curves: Vec<Curve>,
-    /// A line that must not be crossed, and what it is called.
+    /// Value and label of a limit, drawn as a horizontal line.
     pub limit: Option<(f64, &'static str)>,
 }
 
-/// Three digits, without an exponent.
-pub fn short(value: f64) -> String {
+/// Formats a number with about three significant digits and no exponent.
+pub fn format_compact(value: f64) -> String {
     match value {
         v if v >= 1e6 => format!("{:.1}M", v / 1e6),
         v if v >= 10_000.0 => format!("{:.0}k", v / 1e3),
@@ -42,7 +42,7 @@ pub fn short(value: f64) -> String {
 }
 
 impl Plot {
-    /// The whole decades that hold all values.
+    /// Returns the exponents of the powers of ten that enclose all values.
     fn decades(values: impl Iterator<Item = f64> + Clone) -> (i32, i32) {
         let (low, high) = (values.clone().fold(f64::MAX, f64::min), values.fold(0.0, f64::max));
         #[allow(clippy::cast_possible_truncation, reason = "a logarithm")]
@@ -51,17 +51,17 @@ impl Plot {
         (low, (decade(high) + 1).max(low + 1))
     }
 
-    /// The picture.
+    /// Renders the plot as SVG.
     pub fn svg(&self) -> String {
         let points = || self.curves.iter().flat_map(|c| c.points.iter().copied());
         let limit = self.limit.map(|(value, _)| value);
         let (left, right) = Self::decades(points().map(|p| p.0));
         let (bottom, top) = Self::decades(points().map(|p| p.1.max(1e-3)).chain(limit));
-        let place = |value: f64, from: i32, to: i32| {
+        let fraction = |value: f64, from: i32, to: i32| {
             (value.max(1e-9).log10() - f64::from(from)) / f64::from(to - from)
         };
-        let x = |v: f64| AREA[0] + place(v, left, right) * (AREA[2] - AREA[0]);
-        let y = |v: f64| AREA[3] - place(v, bottom, top) * (AREA[3] - AREA[1]);
+        let x = |v: f64| AREA[0] + fraction(v, left, right) * (AREA[2] - AREA[0]);
+        let y = |v: f64| AREA[3] - fraction(v, bottom, top) * (AREA[3] - AREA[1]);
         let (width, height) = SIZE;
         let mut out = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -87,7 +87,7 @@ impl Plot {
                 AREA[1],
                 AREA[3],
                 AREA[3] + 18.0,
-                short_power(decade),
+                format_power_of_ten(decade),
             );
         }
         for decade in bottom..=top {
@@ -101,7 +101,7 @@ impl Plot {
                 AREA[2],
                 AREA[0] - 8.0,
                 y(v) + 4.0,
-                short_power(decade),
+                format_power_of_ten(decade),
             );
         }
         if let Some((value, name)) = self.limit {
@@ -117,29 +117,29 @@ impl Plot {
             );
         }
         for (number, curve) in self.curves.iter().enumerate() {
-            let colour = COLOURS[number % COLOURS.len()];
+            let color = COLORS[number % COLORS.len()];
             let line: Vec<_> =
                 curve.points.iter().map(|(n, v)| format!("{:.1},{:.1}", x(*n), y(*v))).collect();
             let _ = writeln!(
                 out,
-                "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>",
+                "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>",
                 line.join(" "),
             );
             for (n, v) in &curve.points {
                 let _ = writeln!(
                     out,
-                    "<circle cx=\"{0:.1}\" cy=\"{1:.1}\" r=\"4\" fill=\"{colour}\"/>\
-                     <text x=\"{0:.1}\" y=\"{2:.1}\" text-anchor=\"middle\" fill=\"{colour}\">{3}</text>",
+                    "<circle cx=\"{0:.1}\" cy=\"{1:.1}\" r=\"4\" fill=\"{color}\"/>\
+                     <text x=\"{0:.1}\" y=\"{2:.1}\" text-anchor=\"middle\" fill=\"{color}\">{3}</text>",
                     x(*n),
                     y(*v),
                     y(*v) - 8.0,
-                    short(*v),
+                    format_compact(*v),
                 );
             }
             let row = AREA[1] + 20.0 + 20.0 * f64::from(u32::try_from(number).unwrap_or(0));
             let _ = writeln!(
                 out,
-                "<path d=\"M{0} {1}h16\" stroke=\"{colour}\" stroke-width=\"3\"/>\
+                "<path d=\"M{0} {1}h16\" stroke=\"{color}\" stroke-width=\"3\"/>\
                  <text x=\"{2}\" y=\"{3}\">{4}</text>",
                 AREA[2] + 12.0,
                 row,
@@ -153,9 +153,9 @@ impl Plot {
     }
 }
 
-fn short_power(decade: i32) -> String {
+fn format_power_of_ten(decade: i32) -> String {
     match decade {
-        0.. => short(10f64.powi(decade)).replace(".00", "").replace(".0", ""),
+        0.. => format_compact(10f64.powi(decade)).replace(".00", "").replace(".0", ""),
         _ => format!("{}", 10f64.powi(decade)),
     }
 }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_inside_the_picture() {
+    fn every_point_is_inside_the_plot_area() {
         let curves = vec![Curve { name: "a", points: vec![(10.0, 0.4), (5000.0, 1900.0)] }];
         let plot = Plot { title: "t", value: "v (s)", curves, limit: Some((2000.0, "limit")) };
         let svg = plot.svg();
@@ -179,6 +179,6 @@ mod tests {
             assert!((AREA[1]..=AREA[3]).contains(&number("cy")), "{mark}");
         }
         assert!(svg.contains(">0.40<") && svg.contains(">1900<") && svg.contains(">limit<"));
-        assert_eq!([0, 3, 6].map(short_power), ["1", "1000", "1M"]);
+        assert_eq!([0, 3, 6].map(format_power_of_ten), ["1", "1000", "1M"]);
     }
 }

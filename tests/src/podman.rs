@@ -1,9 +1,8 @@
-//! podman with its CNI back end inside one node: a client nobody here wrote.
+//! Runs podman with its CNI backend on one node, to test against a third-party container runtime.
 //!
-//! Everything it writes is private to the node. It runs in the node's network
-//! namespace, and in a mount namespace of its own: on machines with both
-//! cgroup versions mounted crun refuses to start unless the second is out of
-//! sight, and containers need no cgroups here.
+//! All files that podman writes are private to the node. It runs in the node's network namespace
+//! and in its own mount namespace: if both cgroup v1 and v2 are mounted, crun does not start unless
+//! v2 is hidden, and these containers need no cgroups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +14,10 @@ use weft_lab::netns::Netns;
 
 use crate::{Node, wait_until};
 
-/// The only image, made of busybox.
+/// The only image. It contains busybox.
 pub const IMAGE: &str = "localhost/busybox:test";
 
-/// podman of one node.
+/// A podman installation on one node.
 #[derive(Debug)]
 pub struct Podman {
     directory: PathBuf,
@@ -27,19 +26,19 @@ pub struct Podman {
 }
 
 impl Podman {
-    /// Sets it up with the node's CNI directories, and the image imported.
+    /// Sets up podman with the node's CNI directories and imports the image.
     pub fn new(node: &Node) -> Result<Self> {
         let spec = node.spec();
         Self::with(
             node.netns(),
-            &spec.programs.join("podman"),
+            &spec.exec_dir.join("podman"),
             &spec.conf_dir(),
             &[spec.bin_dir(), "/usr/lib/cni".into()],
         )
     }
 
-    /// Sets it up with any CNI directories. Its own has at most 46 characters: podman refuses a
-    /// `runroot` of more than 50.
+    /// Sets up podman with the given CNI directories. `directory` may have at most 46 characters,
+    /// because podman rejects a `runroot` longer than 50.
     pub fn with(netns: Netns, directory: &Path, conf: &Path, plugins: &[PathBuf]) -> Result<Self> {
         for part in ["root", "run", "tmp"] {
             fs::create_dir_all(directory.join(part))?;
@@ -62,7 +61,7 @@ impl Podman {
             text(&directory.join("run")),
         );
         fs::write(directory.join("storage.conf"), storage)?;
-        let holder = hold_mounts(directory)?;
+        let holder = spawn_mount_namespace(directory)?;
         let podman = Self { directory: directory.to_path_buf(), netns, holder };
         let backend = podman.run(&["info", "--format", "{{.Host.NetworkBackend}}"])?;
         ensure!(backend == "cni", "this podman was built without CNI (its back end: {backend})");
@@ -77,18 +76,18 @@ impl Podman {
         fs::copy("/bin/busybox", root.join("bin/busybox"))
             .context("no /bin/busybox: install busybox-static")?;
         let tar = self.directory.join("image.tar");
-        let made =
+        let status =
             Command::new("tar").arg("-C").arg(&root).arg("-cf").arg(&tar).arg(".").status()?;
-        ensure!(made.success(), "tar failed: {made}");
+        ensure!(status.success(), "tar failed: {status}");
         self.run(&["import", &tar.display().to_string(), IMAGE]).map(drop)
     }
 
-    /// Runs podman; its standard output.
+    /// Runs podman and returns its stdout.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         Ok(String::from_utf8_lossy(&self.output(arguments)?.stdout).trim().to_owned())
     }
 
-    /// What a container has said, on both of its streams: agents log to standard error.
+    /// Returns a container's stdout and stderr. Agents log to stderr.
     pub fn logs(&self, name: &str) -> Result<String> {
         let output = self.output(&["logs", name])?;
         Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -132,7 +131,7 @@ impl Podman {
         self.run(&[&["exec", name, "/bin/busybox"], busybox].concat())
     }
 
-    /// The container's address.
+    /// Returns the container's address.
     pub fn address(&self, name: &str) -> Result<std::net::IpAddr> {
         let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let text = self.run(&["inspect", name, "--format", format])?;
@@ -147,15 +146,15 @@ impl Podman {
 
 impl Drop for Podman {
     fn drop(&mut self) {
-        // Containers are in namespaces of their own, which no cleanup finds.
+        // Containers have their own namespaces, which the cluster's cleanup does not find.
         let _ = self.run(&["rm", "-f", "-a", "-t", "0"]);
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
 }
 
-/// A mount namespace that lives as long as the returned process.
-fn hold_mounts(directory: &Path) -> Result<Child> {
+/// Creates a mount namespace that exists as long as the returned process runs.
+fn spawn_mount_namespace(directory: &Path) -> Result<Child> {
     let ready = directory.join("mounts-ready");
     let script = format!(
         "mount --make-rprivate /\n\

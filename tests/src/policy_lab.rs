@@ -1,5 +1,5 @@
-//! A cluster whose agents follow an API server: three nodes in namespaces, pods
-//! that are both API objects and namespaces attached by the real plugin.
+//! A three-node cluster for network policy tests, whose agents watch a fake API server. Each pod is
+//! both an API object and a namespace attached by the real plugin.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use ipnet::IpNet;
 use serde_json::Value;
 use weft_lab::netns::Netns;
-use weft_lab::pods::{Call, IFNAME};
+use weft_lab::pods::{CniCall, IFNAME};
 use weft_lab::topology::PodPlan;
 use weft_policy::state::Protocol;
 use weft_proto::api::PolicyStatus;
@@ -19,64 +19,65 @@ use crate::cluster::{Builder, Cluster};
 use crate::prober::{Cell, Expect, Prober};
 use crate::{Result, manifest, wait_until};
 
-/// Ports of the matrix.
+/// Destination ports of the connectivity matrix.
 pub const PORTS: [u16; 2] = [80, 81];
-/// How long agents may take until the kernel holds what the API server has.
-const CONVERGE: Duration = Duration::from_secs(60);
+/// Maximum time for the agents to program the API server's current state into the kernel.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pod of the lab.
 #[derive(Debug, Clone)]
 pub struct LabPod {
-    /// Node, from 1.
+    /// Node number, counted from 1.
     pub node: usize,
-    /// Its address.
+    /// The pod's first address.
     pub address: IpAddr,
-    /// The one of IPv6 beside it, where the pod network has both families.
+    /// The additional IPv6 address in a dual-stack cluster.
     pub address6: Option<IpAddr>,
-    /// Its namespace and container id.
+    /// The pod's namespace and container ID.
     pub plan: PodPlan,
-    /// Uid of its API object.
+    /// UID of the Pod object.
     pub uid: String,
-    /// Numbers at the prober, one per family; none for pods that are in no matrix.
-    pub stations: Vec<usize>,
+    /// The pod's endpoint indices in the prober, one per address family. Empty if the pod is not in
+    /// the connectivity matrix.
+    pub endpoints: Vec<usize>,
 }
 
 impl LabPod {
-    /// All its addresses, IPv4 first.
+    /// Returns all addresses of the pod, IPv4 first.
     pub fn addresses(&self) -> Vec<IpAddr> {
         [self.address].into_iter().chain(self.address6).collect()
     }
 }
 
-/// The cluster.
+/// A cluster with an API server and a connectivity prober.
 #[derive(Debug)]
 pub struct PolicyLab {
     /// Pods by `namespace/name`.
     pub pods: BTreeMap<String, LabPod>,
-    /// Tries all cells.
+    /// Probes the cells of the connectivity matrix.
     pub prober: Prober,
     /// Nodes and agents.
     pub cluster: Cluster,
-    /// What they follow.
+    /// The API server that the agents watch.
     pub api: ApiServer,
 }
 
-/// What went wrong in a matrix.
+/// A cell of the connectivity matrix whose result differs from the expectation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wrong {
-    /// `namespace/name` that opens.
+pub struct MatrixMismatch {
+    /// `namespace/name` of the client.
     pub from: String,
-    /// `namespace/name` that listens.
+    /// `namespace/name` of the server.
     pub to: String,
-    /// Addresses of both.
-    pub ends: (IpAddr, IpAddr),
+    /// Source and destination address.
+    pub addresses: (IpAddr, IpAddr),
     /// Protocol and port.
-    pub what: (Protocol, u16),
-    /// What really happened.
+    pub protocol_port: (Protocol, u16),
+    /// Whether the probe actually got through.
     pub reached: bool,
 }
 
-/// `status` of a pod that runs.
+/// Returns the `status` of the Pod object for a running pod.
 pub fn status(pod: &LabPod) -> Value {
     let ips: Vec<Value> =
         pod.addresses().iter().map(|ip| serde_json::json!({ "ip": ip.to_string() })).collect();
@@ -84,12 +85,12 @@ pub fn status(pod: &LabPod) -> Value {
 }
 
 impl PolicyLab {
-    /// Three nodes, no pods.
+    /// Starts three nodes without pods.
     pub fn start(change: impl FnOnce(Builder) -> Builder) -> Result<Self> {
         Self::with(ApiServer::builder(), change)
     }
 
-    /// The same, with an API server of another kind.
+    /// Like [`Self::start`], but with a customized API server.
     pub fn with(
         server: apiserver::Builder,
         change: impl FnOnce(Builder) -> Builder,
@@ -99,7 +100,7 @@ impl PolicyLab {
         let api = server
             .netns(&underlay)
             .address(SocketAddr::new(cluster.plan.gateway, 6443))
-            .rights(&manifest::documents("deploy/daemonset.yaml")?)?
+            .rbac(&manifest::documents("deploy/daemonset.yaml")?)?
             .start()
             .context("API server of the lab")?;
         let file = cluster.directory().join("kubeconfig");
@@ -115,20 +116,21 @@ impl PolicyLab {
         Ok(Self { pods: BTreeMap::new(), prober: Prober::new(&PORTS), cluster, api })
     }
 
-    /// Three namespaces x, y, z of three pods a, b, c, spread over the nodes, all
-    /// in the matrix. Each has its names as labels, and its ports have names.
-    pub fn nine(&mut self) -> Result {
-        for (s, space) in ["x", "y", "z"].into_iter().enumerate() {
-            self.api.put(&objects::namespace(space, &[("ns", space)]))?;
+    /// Creates namespaces x, y and z with pods a, b and c each, spreads the pods over the nodes and
+    /// adds them to the matrix. Namespaces and pods are labeled with their names, and the pods have
+    /// named ports.
+    pub fn add_nine_pods(&mut self) -> Result {
+        for (s, namespace) in ["x", "y", "z"].into_iter().enumerate() {
+            self.api.put(&objects::namespace(namespace, &[("ns", namespace)]))?;
             for (p, name) in ["a", "b", "c"].into_iter().enumerate() {
-                self.add(space, name, (s + p) % 3 + 1, &[("pod", name)])?;
+                self.add(namespace, name, (s + p) % 3 + 1, &[("pod", name)])?;
             }
         }
         Ok(())
     }
 
-    /// A pod as scheduler and kubelet make it: bound, attached, running; then in
-    /// the matrix.
+    /// Creates a pod as the scheduler and kubelet would (bind, attach, report as running), then
+    /// adds it to the matrix.
     pub fn add(
         &mut self,
         namespace: &str,
@@ -138,20 +140,25 @@ impl PolicyLab {
     ) -> Result<LabPod> {
         let uid = self.bind(namespace, name, node, labels)?;
         let pod = self.attach(namespace, name, node, &uid)?;
-        self.running(namespace, name, &pod)?;
-        self.enter(namespace, name, pod)
+        self.mark_running(namespace, name, &pod)?;
+        self.add_to_matrix(namespace, name, pod)
     }
 
-    /// Takes an attached pod into the matrix, in the place of the last one of its name.
-    pub fn enter(&mut self, namespace: &str, name: &str, mut pod: LabPod) -> Result<LabPod> {
+    /// Adds an attached pod to the matrix, replacing any earlier pod with the same name.
+    pub fn add_to_matrix(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        mut pod: LabPod,
+    ) -> Result<LabPod> {
         let key = format!("{namespace}/{name}");
         let netns = Netns::named(&pod.plan.netns);
-        let old = self.pods.get(&key).map(|old| old.stations.clone()).unwrap_or_default();
+        let old = self.pods.get(&key).map(|old| old.endpoints.clone()).unwrap_or_default();
         for (n, address) in pod.addresses().into_iter().enumerate() {
-            pod.stations.push(match old.get(n) {
-                Some(station) => {
-                    self.prober.replace(*station, &netns, address)?;
-                    *station
+            pod.endpoints.push(match old.get(n) {
+                Some(endpoint) => {
+                    self.prober.replace(*endpoint, &netns, address)?;
+                    *endpoint
                 }
                 None => self.prober.add(&netns, address)?,
             });
@@ -160,7 +167,7 @@ impl PolicyLab {
         Ok(pod)
     }
 
-    /// The API object of a pod that is scheduled; its uid.
+    /// Creates the API object of a scheduled pod and returns its UID.
     pub fn bind(
         &self,
         namespace: &str,
@@ -178,24 +185,24 @@ impl PolicyLab {
                 pod = pod.port(&name, *number, protocol);
             }
         }
-        // Two ports of one name differ from pod to pod.
+        // The named port `web` maps to different numbers on different pods.
         let web = if name == "c" { 81 } else { 80 };
         let object = self.api.put(&pod.port("web", web, "TCP").build())?;
         Ok(object["metadata"]["uid"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// ADD of a sandbox, with the words a kubelet's runtime says.
+    /// Runs CNI ADD for a new sandbox, with the `CNI_ARGS` that a Kubernetes runtime passes.
     pub fn attach(&self, namespace: &str, name: &str, node: usize, uid: &str) -> Result<LabPod> {
         let node_view = self.cluster.node(node);
         let plan = node_view.sandbox()?;
-        let answer = self.call("ADD", node, &plan, namespace, name, uid)?;
-        let answer = answer.ok(&format!("ADD of {namespace}/{name}"))?;
-        let addresses = answer.addresses();
+        let output = self.call("ADD", node, &plan, namespace, name, uid)?;
+        let output = output.ok(&format!("ADD of {namespace}/{name}"))?;
+        let addresses = output.addresses();
         let address = addresses.first().map(IpNet::addr);
-        let address = address.with_context(|| format!("no address in {}", answer.json))?;
+        let address = address.with_context(|| format!("no address in {}", output.json))?;
         let address6 = addresses.get(1).map(IpNet::addr);
-        let (uid, stations) = (uid.to_owned(), Vec::new());
-        Ok(LabPod { node, address, address6, plan, uid, stations })
+        let (uid, endpoints) = (uid.to_owned(), Vec::new());
+        Ok(LabPod { node, address, address6, plan, uid, endpoints })
     }
 
     fn call(
@@ -206,9 +213,9 @@ impl PolicyLab {
         namespace: &str,
         name: &str,
         uid: &str,
-    ) -> Result<weft_lab::pods::Answer> {
+    ) -> Result<weft_lab::pods::CniOutput> {
         let shim = self.cluster.node(node).shim();
-        shim.call(&Call {
+        shim.call(&CniCall {
             verb,
             container_id: &plan.container_id,
             ifname: IFNAME,
@@ -222,26 +229,26 @@ impl PolicyLab {
         })
     }
 
-    /// What a kubelet tells once the sandbox has its address.
-    pub fn running(&self, namespace: &str, name: &str, attached: &LabPod) -> Result {
+    /// Updates the pod's status as the kubelet does once the sandbox has an address.
+    pub fn mark_running(&self, namespace: &str, name: &str, attached: &LabPod) -> Result {
         let status = status(attached);
         self.api.edit("pods", namespace, name, |pod| pod["status"] = status)?;
         Ok(())
     }
 
-    /// DEL of a sandbox.
+    /// Runs CNI DEL and removes the sandbox.
     pub fn detach(&self, namespace: &str, name: &str, pod: &LabPod) -> Result {
         self.timed_detach(namespace, name, pod).map(drop)
     }
 
     /// Like [`Self::detach`]; returns how long the plugin ran.
     pub fn timed_detach(&self, namespace: &str, name: &str, pod: &LabPod) -> Result<Duration> {
-        let answer = self.call("DEL", pod.node, &pod.plan, namespace, name, &pod.uid)?.ok("DEL")?;
+        let output = self.call("DEL", pod.node, &pod.plan, namespace, name, &pod.uid)?.ok("DEL")?;
         Netns::named(&pod.plan.netns).delete()?;
-        Ok(answer.took)
+        Ok(output.elapsed)
     }
 
-    /// DEL, and the object goes.
+    /// Runs CNI DEL and deletes the API object.
     pub fn remove(&self, namespace: &str, name: &str, pod: &LabPod) -> Result {
         self.detach(namespace, name, pod)?;
         if self.api.get("pods", namespace, name)?.is_some() {
@@ -250,34 +257,35 @@ impl PolicyLab {
         Ok(())
     }
 
-    /// What a node says of policy.
+    /// Returns a node's policy status.
     pub fn policy(&self, node: usize) -> Result<PolicyStatus> {
         self.cluster.node(node).request("GET", "/v1/policy", b"")?.json()
     }
 
-    /// Waits until the kernels of all nodes with an agent hold what the API server
-    /// has now; how long that took.
+    /// Waits until nodes 1 to 3 have programmed the API server's current state into the kernel.
+    /// Returns the time waited.
     pub fn converge(&self) -> Result<Duration> {
         self.converge_on(&[1, 2, 3])
     }
 
-    /// The same, on some nodes.
+    /// Like [`Self::converge`], but only for the given nodes.
     pub fn converge_on(&self, nodes: &[usize]) -> Result<Duration> {
         let start = Instant::now();
         let revision = self.api.revision();
         for node in nodes {
-            let left = CONVERGE.saturating_sub(start.elapsed());
+            let left = CONVERGENCE_TIMEOUT.saturating_sub(start.elapsed());
             wait_until(&format!("policy of revision {revision} on n{node}"), left, || {
                 let policy = self.policy(*node)?;
                 let behind: Vec<_> = policy
                     .sources
                     .iter()
-                    // What is not served has no version.
+                    // A resource that is not served has version 0.
                     .filter(|s| !s.complete || (s.version != 0 && s.version < revision))
                     .map(|s| format!("{} at {}", s.name, s.version))
                     .collect();
                 if !behind.is_empty() {
-                    // A watch that saw no change of its own learns the version so.
+                    // A watch that has seen no event for its resource learns the current version
+                    // from a bookmark.
                     self.api.bookmark();
                     bail!("not yet: {}", behind.join(", "));
                 }
@@ -296,19 +304,19 @@ impl PolicyLab {
         Ok(start.elapsed())
     }
 
-    /// Tries all cells between the pods of the matrix. `expected` tells of source,
-    /// destination, protocol and port. What is not so; and how many cells there were.
+    /// Probes all cells of the matrix. `expected` gives the expected result for a source,
+    /// destination, protocol and port. Returns the mismatches and the total number of cells.
     pub fn compare(
         &mut self,
         expected: impl Fn(IpAddr, IpAddr, Protocol, u16) -> Expect,
-    ) -> Result<(Vec<Wrong>, usize)> {
+    ) -> Result<(Vec<MatrixMismatch>, usize)> {
         let mut names = BTreeMap::new();
         for (name, pod) in &self.pods {
-            for (station, address) in pod.stations.iter().zip(pod.addresses()) {
-                names.insert(*station, (name.clone(), address));
+            for (endpoint, address) in pod.endpoints.iter().zip(pod.addresses()) {
+                names.insert(*endpoint, (name.clone(), address));
             }
         }
-        let mut wanted = BTreeMap::new();
+        let mut expectations = BTreeMap::new();
         let cells: Vec<Cell> = self
             .prober
             .cells()
@@ -317,48 +325,48 @@ impl PolicyLab {
             .collect();
         for cell in &cells {
             let (from, to) = (names[&cell.from].1, names[&cell.to].1);
-            wanted.insert(*cell, expected(from, to, cell.protocol, cell.port));
+            expectations.insert(*cell, expected(from, to, cell.protocol, cell.port));
         }
-        let reached = self.prober.run(&cells, |cell| wanted[cell])?;
-        let wrong = reached
+        let reached = self.prober.run(&cells, |cell| expectations[cell])?;
+        let mismatches = reached
             .iter()
-            .filter(|(cell, reached)| match wanted[*cell] {
-                Expect::Through => !**reached,
-                Expect::Refused => **reached,
+            .filter(|(cell, reached)| match expectations[*cell] {
+                Expect::Allowed => !**reached,
+                Expect::Denied => **reached,
                 Expect::Either => false,
             })
-            .map(|(cell, reached)| Wrong {
+            .map(|(cell, reached)| MatrixMismatch {
                 from: names[&cell.from].0.clone(),
                 to: names[&cell.to].0.clone(),
-                ends: (names[&cell.from].1, names[&cell.to].1),
-                what: (cell.protocol, cell.port),
+                addresses: (names[&cell.from].1, names[&cell.to].1),
+                protocol_port: (cell.protocol, cell.port),
                 reached: *reached,
             })
             .collect();
-        Ok((wrong, cells.len()))
+        Ok((mismatches, cells.len()))
     }
 
-    /// What the agents of both ends say of a wrong cell.
-    pub fn explain(&self, wrong: &Wrong) -> String {
-        let protocol = match wrong.what.0 {
+    /// Returns how the agents of the source and destination nodes explain a mismatch.
+    pub fn explain(&self, mismatch: &MatrixMismatch) -> String {
+        let protocol = match mismatch.protocol_port.0 {
             Protocol::Tcp => "tcp",
             Protocol::Udp => "udp",
             Protocol::Sctp => "sctp",
         };
         let path = format!(
             "/v1/policy/explain?from={}&to={}&port={}&protocol={protocol}",
-            wrong.ends.0, wrong.ends.1, wrong.what.1
+            mismatch.addresses.0, mismatch.addresses.1, mismatch.protocol_port.1
         );
         let node = |name: &str| self.pods.get(name).map_or(1, |pod| pod.node);
-        let ask = |node: usize| {
-            let answer = self.cluster.node(node).request("GET", &path, b"");
-            let answer = answer.and_then(|answer| answer.json::<Value>());
-            match answer {
+        let query = |node: usize| {
+            let response = self.cluster.node(node).request("GET", &path, b"");
+            let response = response.and_then(|response| response.json::<Value>());
+            match response {
                 Ok(value) => value["text"].as_str().unwrap_or_default().to_owned(),
                 Err(error) => format!("{error:#}"),
             }
         };
-        let (from, to) = (node(&wrong.from), node(&wrong.to));
-        format!("n{from} says: {}\nn{to} says: {}", ask(from), ask(to))
+        let (from, to) = (node(&mismatch.from), node(&mismatch.to));
+        format!("n{from} says: {}\nn{to} says: {}", query(from), query(to))
     }
 }

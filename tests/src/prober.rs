@@ -1,15 +1,15 @@
-//! Who reaches whom, really: every cell of a matrix of pods, ports and protocols
-//! is tried with packets of its own, all at once.
+//! Measures actual connectivity: probes every cell of a matrix of pods, ports and protocols
+//! concurrently, each with its own packets.
 //!
-//! TCP connects, UDP wants an echo. SCTP is an INIT written by hand that must
-//! arrive: not every kernel speaks SCTP, but every kernel judges it. Each try has
-//! a source port that was not used before, so that no earlier connection answers
-//! for it. What is refused gets no answer; whatever arrives late nevertheless is
-//! remembered as a leak, because packets say which try they belong to.
+//! A TCP probe must connect, and a UDP probe must be echoed. An SCTP probe is a handcrafted INIT
+//! that must arrive, because every kernel can filter SCTP but not every kernel has an SCTP stack.
+//! Each probe uses a fresh source port, so that it cannot match an earlier conntrack entry. A
+//! denied probe gets no reply. Packets identify their probe, so one that arrives late is still
+//! recorded as a leak.
 //!
-//! On a busy machine a packet may wait, and a full queue loses it. So a round ends
-//! when no packet waits in any processor's queue, and what must get through is
-//! sent again, as TCP does by itself.
+//! On a busy machine, packets may be delayed, or dropped from a full queue. A round therefore ends
+//! only when all per-CPU backlog queues are empty, and probes that should be allowed are
+//! retransmitted (TCP does this itself).
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
@@ -27,24 +27,24 @@ use nix::sys::socket::{
 use weft_lab::netns::Netns;
 use weft_policy::state::Protocol;
 
-use crate::{PATIENCE, Result, sctp};
+use crate::{Result, WAIT_TIMEOUT, sctp};
 
-/// Nothing more is on its way when nothing came for so long: a packet from pod
-/// to pod takes less than a tenth of a millisecond here.
-const QUIET: Duration = Duration::from_millis(25);
-/// Others may send without end: their packets are not waited for longer.
-const BUSY: Duration = Duration::from_secs(1);
-/// What must get through is sent again after this.
-const AGAIN: Duration = Duration::from_millis(250);
-/// Source ports: below the ephemeral ones of nobody, above the ports probed.
-const FIRST_PORT: u16 = 2000;
+/// If nothing arrives for this long, no packets are in flight. Pod-to-pod latency is below 0.1 ms
+/// here.
+const QUIET_PERIOD: Duration = Duration::from_millis(25);
+/// Maximum wait for the backlog queues to drain, since other processes may keep sending.
+const BACKLOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between retransmissions of probes that should be allowed.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(250);
+/// First source port: above the probed ports and below the ephemeral range.
+const FIRST_SOURCE_PORT: u16 = 2000;
 
-/// One try.
+/// A cell of the connectivity matrix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cell {
-    /// Station that opens.
+    /// Index of the client endpoint.
     pub from: usize,
-    /// Station that listens.
+    /// Index of the server endpoint.
     pub to: usize,
     /// Protocol.
     pub protocol: Protocol,
@@ -52,29 +52,29 @@ pub struct Cell {
     pub port: u16,
 }
 
-/// What should become of a try.
+/// Expected result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
-    /// It is waited for.
-    Through,
-    /// It must not arrive, not even late.
-    Refused,
-    /// Rules change just now: either is right.
+    /// The probe must get through, and the prober waits for it.
+    Allowed,
+    /// The probe must not arrive, not even late.
+    Denied,
+    /// The rules are changing, so both results are valid.
     Either,
 }
 
-/// A pod that listens and opens, in one family.
+/// One address of a pod, acting as both client and server.
 #[derive(Debug)]
-struct Station {
+struct Endpoint {
     netns: Netns,
     address: IpAddr,
     tcp: Vec<TcpListener>,
     udp: Vec<UdpSocket>,
     raw: OwnedFd,
-    next: u16,
+    next_port: u16,
 }
 
-impl Station {
+impl Endpoint {
     fn open(netns: &Netns, address: IpAddr, ports: &[u16]) -> Result<Self> {
         let opened = netns.run(|| -> Result<_> {
             let mut tcp = Vec::new();
@@ -94,29 +94,29 @@ impl Station {
             Ok((tcp, udp, raw))
         })?;
         let (tcp, udp, raw) = opened.with_context(|| format!("station {}", netns.name()))?;
-        Ok(Self { netns: netns.clone(), address, tcp, udp, raw, next: FIRST_PORT })
+        Ok(Self { netns: netns.clone(), address, tcp, udp, raw, next_port: FIRST_SOURCE_PORT })
     }
 
-    fn port(&mut self) -> u16 {
-        let port = self.next;
-        self.next = port.checked_add(1).unwrap_or(FIRST_PORT);
+    fn allocate_port(&mut self) -> u16 {
+        let port = self.next_port;
+        self.next_port = port.checked_add(1).unwrap_or(FIRST_SOURCE_PORT);
         port
     }
 }
 
-/// Stations, and what was tried between them.
+/// Probes connectivity between a set of endpoints.
 #[derive(Debug)]
 pub struct Prober {
     ports: Vec<u16>,
-    stations: Vec<Station>,
+    endpoints: Vec<Endpoint>,
     round: u32,
-    /// Tries that were refused: none of them may arrive any more.
-    refused: HashSet<u64>,
+    /// Tokens of denied probes from earlier rounds, none of which may arrive later.
+    denied: HashSet<u64>,
     leaks: Vec<String>,
 }
 
-/// A try under way.
-struct Try {
+/// A probe in flight.
+struct Probe {
     cell: Cell,
     token: u64,
     source: u16,
@@ -125,9 +125,9 @@ struct Try {
     done: bool,
 }
 
-impl Try {
-    fn missing(&self) -> bool {
-        self.expect == Expect::Through && !self.done
+impl Probe {
+    fn is_pending(&self) -> bool {
+        self.expect == Expect::Allowed && !self.done
     }
 }
 
@@ -136,38 +136,40 @@ fn family(address: IpAddr) -> AddressFamily {
 }
 
 impl Prober {
-    /// Every station listens on all of `ports`.
+    /// Creates a prober whose endpoints listen on all `ports`.
     pub fn new(ports: &[u16]) -> Self {
         Self {
             ports: ports.to_vec(),
-            stations: Vec::new(),
+            endpoints: Vec::new(),
             round: 0,
-            refused: HashSet::new(),
+            denied: HashSet::new(),
             leaks: Vec::new(),
         }
     }
 
-    /// One more station; its number.
+    /// Adds an endpoint and returns its index.
     pub fn add(&mut self, netns: &Netns, address: IpAddr) -> Result<usize> {
-        self.stations.push(Station::open(netns, address, &self.ports)?);
-        Ok(self.stations.len() - 1)
+        self.endpoints.push(Endpoint::open(netns, address, &self.ports)?);
+        Ok(self.endpoints.len() - 1)
     }
 
-    /// The pod of a station was made again. Source ports go on: its address may be
-    /// the old one.
+    /// Replaces an endpoint whose pod was recreated. Source ports continue from the highest one in
+    /// use, because the pod may have its old address.
     pub fn replace(&mut self, at: usize, netns: &Netns, address: IpAddr) -> Result {
-        let next = self.stations.iter().map(|s| s.next).max().unwrap_or(FIRST_PORT);
-        self.stations[at] = Station::open(netns, address, &self.ports)?;
-        self.stations[at].next = next;
+        let next = self.endpoints.iter().map(|s| s.next_port).max().unwrap_or(FIRST_SOURCE_PORT);
+        self.endpoints[at] = Endpoint::open(netns, address, &self.ports)?;
+        self.endpoints[at].next_port = next;
         Ok(())
     }
 
-    /// All cells between all stations of one family, those to themselves included.
+    /// Returns the cells for all pairs of endpoints of the same address family, including each
+    /// endpoint with itself.
     pub fn cells(&self) -> Vec<Cell> {
         let mut cells = Vec::new();
-        for from in 0..self.stations.len() {
-            let v6 = self.stations[from].address.is_ipv6();
-            for to in (0..self.stations.len()).filter(|n| self.stations[*n].address.is_ipv6() == v6)
+        for from in 0..self.endpoints.len() {
+            let v6 = self.endpoints[from].address.is_ipv6();
+            for to in
+                (0..self.endpoints.len()).filter(|n| self.endpoints[*n].address.is_ipv6() == v6)
             {
                 for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
                     for port in &self.ports {
@@ -179,72 +181,79 @@ impl Prober {
         cells
     }
 
-    /// Tries all `cells` at once. Waits for those that must get through, and then
-    /// until nothing more comes. What got through, by cell.
+    /// Probes all `cells` concurrently. Waits for those that should be allowed, then until no more
+    /// packets arrive. Returns for each cell whether the probe got through.
     pub fn run(
         &mut self,
         cells: &[Cell],
         expected: impl Fn(&Cell) -> Expect,
     ) -> Result<BTreeMap<Cell, bool>> {
         self.round += 1;
-        let mut tries = self.open(cells, expected)?;
-        for one in &mut tries {
-            self.fire(one)?;
+        let mut probes = self.create_probes(cells, expected)?;
+        for probe in &mut probes {
+            self.send_probe(probe)?;
         }
         let start = Instant::now();
         let (mut last, mut sent) = (start, start);
-        while start.elapsed() < PATIENCE {
-            let missing = tries.iter().any(Try::missing);
-            // Refused packets, too, must be judged before rules change again.
+        while start.elapsed() < WAIT_TIMEOUT {
+            let pending = probes.iter().any(Probe::is_pending);
+            // Denied packets must also pass through the rules before the rules change again.
             let quiet = last.elapsed();
-            if !missing && (quiet >= QUIET && !packets_wait() || quiet >= BUSY) {
+            if !pending
+                && (quiet >= QUIET_PERIOD && !has_backlog() || quiet >= BACKLOG_DRAIN_TIMEOUT)
+            {
                 break;
             }
-            if missing && sent.elapsed() >= AGAIN {
+            if pending && sent.elapsed() >= RETRANSMIT_INTERVAL {
                 sent = Instant::now();
-                // TCP sends again by itself.
-                let again = |t: &&mut Try| t.missing() && t.cell.protocol != Protocol::Tcp;
-                for one in tries.iter_mut().filter(again) {
-                    self.fire(one)?;
+                // TCP retransmits on its own.
+                let needs_retransmit =
+                    |t: &&mut Probe| t.is_pending() && t.cell.protocol != Protocol::Tcp;
+                for probe in probes.iter_mut().filter(needs_retransmit) {
+                    self.send_probe(probe)?;
                 }
             }
-            if self.step(&mut tries, QUIET)? {
+            if self.poll_sockets(&mut probes, QUIET_PERIOD)? {
                 last = Instant::now();
             }
         }
-        let refused = tries.iter().filter(|t| !t.done && t.expect == Expect::Refused);
-        self.refused.extend(refused.map(|t| t.token));
+        let denied = probes.iter().filter(|t| !t.done && t.expect == Expect::Denied);
+        self.denied.extend(denied.map(|t| t.token));
         if let Some(leak) = self.leaks.first() {
             bail!("what was refused arrived late: {leak}");
         }
-        Ok(tries.into_iter().map(|t| (t.cell, t.done)).collect())
+        Ok(probes.into_iter().map(|t| (t.cell, t.done)).collect())
     }
 
-    /// Sockets for all tries, those of one station in one visit.
-    fn open(&mut self, cells: &[Cell], expected: impl Fn(&Cell) -> Expect) -> Result<Vec<Try>> {
+    /// Creates the probes and their sockets, entering each endpoint's namespace only once.
+    fn create_probes(
+        &mut self,
+        cells: &[Cell],
+        expected: impl Fn(&Cell) -> Expect,
+    ) -> Result<Vec<Probe>> {
         let round = u64::from(self.round) << 32;
-        let mut tries: Vec<Try> = cells
+        let mut probes: Vec<Probe> = cells
             .iter()
             .zip(0_u64..)
-            .map(|(cell, n)| Try {
+            .map(|(cell, n)| Probe {
                 cell: *cell,
                 token: round | n,
-                source: self.stations[cell.from].port(),
+                source: self.endpoints[cell.from].allocate_port(),
                 socket: None,
                 expect: expected(cell),
                 done: false,
             })
             .collect();
-        for (number, station) in self.stations.iter().enumerate() {
-            let own = tries.iter_mut().filter(|t| t.cell.from == number);
-            let wanted = own.filter(|t| t.cell.protocol != Protocol::Sctp).collect::<Vec<_>>();
-            if wanted.is_empty() {
+        for (number, endpoint) in self.endpoints.iter().enumerate() {
+            let own = probes.iter_mut().filter(|t| t.cell.from == number);
+            let need_socket = own.filter(|t| t.cell.protocol != Protocol::Sctp).collect::<Vec<_>>();
+            if need_socket.is_empty() {
                 continue;
             }
-            let address = station.address;
-            station.netns.run(move || -> Result {
-                for one in wanted {
-                    let kind = match one.cell.protocol {
+            let address = endpoint.address;
+            endpoint.netns.run(move || -> Result {
+                for probe in need_socket {
+                    let kind = match probe.cell.protocol {
                         Protocol::Tcp => SockType::Stream,
                         _ => SockType::Datagram,
                     };
@@ -255,63 +264,68 @@ impl Prober {
                         let linger = nix::libc::linger { l_onoff: 1, l_linger: 0 };
                         setsockopt(&fd, sockopt::Linger, &linger)?;
                     }
-                    let at = SockaddrStorage::from(SocketAddr::new(address, one.source));
+                    let at = SockaddrStorage::from(SocketAddr::new(address, probe.source));
                     bind(fd.as_raw_fd(), &at)
-                        .with_context(|| format!("source port {} of {address}", one.source))?;
-                    one.socket = Some(fd);
+                        .with_context(|| format!("source port {} of {address}", probe.source))?;
+                    probe.socket = Some(fd);
                 }
                 Ok(())
             })??;
         }
-        Ok(tries)
+        Ok(probes)
     }
 
-    fn fire(&self, one: &mut Try) -> Result {
-        let (from, to) = (&self.stations[one.cell.from], &self.stations[one.cell.to]);
-        let target = SockaddrStorage::from(SocketAddr::new(to.address, one.cell.port));
-        match (one.cell.protocol, &one.socket) {
+    fn send_probe(&self, probe: &mut Probe) -> Result {
+        let (from, to) = (&self.endpoints[probe.cell.from], &self.endpoints[probe.cell.to]);
+        let target = SockaddrStorage::from(SocketAddr::new(to.address, probe.cell.port));
+        match (probe.cell.protocol, &probe.socket) {
             (Protocol::Sctp, _) => {
-                let packet = sctp::init(one.source, one.cell.port, one.token);
+                let packet = sctp::init(probe.source, probe.cell.port, probe.token);
                 let target = SockaddrStorage::from(SocketAddr::new(to.address, 0));
-                refused_or(sendto(from.raw.as_raw_fd(), &packet, &target, MsgFlags::empty()))
+                ignore_drop_errors(sendto(
+                    from.raw.as_raw_fd(),
+                    &packet,
+                    &target,
+                    MsgFlags::empty(),
+                ))
             }
             (Protocol::Tcp, Some(fd)) => match connect(fd.as_raw_fd(), &target) {
                 Ok(()) => {
-                    one.done = true;
+                    probe.done = true;
                     Ok(())
                 }
                 Err(Errno::EINPROGRESS) => Ok(()),
-                Err(e) => bail!("TCP to {} port {}: {e}", to.address, one.cell.port),
+                Err(e) => bail!("TCP to {} port {}: {e}", to.address, probe.cell.port),
             },
             (Protocol::Udp, Some(fd)) => {
-                let payload = one.token.to_be_bytes();
-                refused_or(sendto(fd.as_raw_fd(), &payload, &target, MsgFlags::empty()))
+                let payload = probe.token.to_be_bytes();
+                ignore_drop_errors(sendto(fd.as_raw_fd(), &payload, &target, MsgFlags::empty()))
             }
             (_, None) => bail!("a try without a socket"),
         }
     }
 
-    /// Waits for something and takes it in; false if nothing came in time.
-    fn step(&mut self, tries: &mut [Try], patience: Duration) -> Result<bool> {
+    /// Waits for socket events and processes them. Returns false on timeout.
+    fn poll_sockets(&mut self, probes: &mut [Probe], timeout: Duration) -> Result<bool> {
         let waiting: Vec<usize> =
-            (0..tries.len()).filter(|n| !tries[*n].done && tries[*n].socket.is_some()).collect();
+            (0..probes.len()).filter(|n| !probes[*n].done && probes[*n].socket.is_some()).collect();
         let ready: Vec<bool> = {
             let mut fds = Vec::new();
             for n in &waiting {
-                if let Some(fd) = &tries[*n].socket {
-                    let tcp = tries[*n].cell.protocol == Protocol::Tcp;
+                if let Some(fd) = &probes[*n].socket {
+                    let tcp = probes[*n].cell.protocol == Protocol::Tcp;
                     let events = if tcp { PollFlags::POLLOUT } else { PollFlags::POLLIN };
                     fds.push(PollFd::new(fd.as_fd(), events));
                 }
             }
-            for station in &self.stations {
-                let tcp = station.tcp.iter().map(AsFd::as_fd);
-                let udp = station.udp.iter().map(AsFd::as_fd);
-                for fd in tcp.chain(udp).chain([station.raw.as_fd()]) {
+            for endpoint in &self.endpoints {
+                let tcp = endpoint.tcp.iter().map(AsFd::as_fd);
+                let udp = endpoint.udp.iter().map(AsFd::as_fd);
+                for fd in tcp.chain(udp).chain([endpoint.raw.as_fd()]) {
                     fds.push(PollFd::new(fd, PollFlags::POLLIN));
                 }
             }
-            let millis = u16::try_from(patience.as_millis()).unwrap_or(u16::MAX).max(1);
+            let millis = u16::try_from(timeout.as_millis()).unwrap_or(u16::MAX).max(1);
             match poll(&mut fds, PollTimeout::from(millis)) {
                 Ok(0) => return Ok(false),
                 Ok(_) | Err(Errno::EINTR) => {}
@@ -320,20 +334,20 @@ impl Prober {
             fds.iter().map(|fd| fd.any().unwrap_or(true)).collect()
         };
         for (n, _) in waiting.iter().zip(&ready).filter(|(_, ready)| **ready) {
-            answered(&mut tries[*n])?;
+            read_reply(&mut probes[*n])?;
         }
-        self.serve(tries)?;
+        self.serve(probes)?;
         Ok(true)
     }
 
-    /// Everything that waits at the listeners.
-    fn serve(&mut self, tries: &mut [Try]) -> Result {
+    /// Handles all connections and packets pending on the server sockets.
+    fn serve(&mut self, probes: &mut [Probe]) -> Result {
         let mut arrived = Vec::new();
-        for station in &self.stations {
-            for listener in &station.tcp {
+        for endpoint in &self.endpoints {
+            for listener in &endpoint.tcp {
                 while listener.accept().is_ok() {}
             }
-            for server in &station.udp {
+            for server in &endpoint.udp {
                 let mut buffer = [0; 64];
                 loop {
                     match server.recv_from(&mut buffer) {
@@ -348,20 +362,20 @@ impl Prober {
                 }
             }
             let mut buffer = [0; 256];
-            while let Ok(length) = recv(station.raw.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                let v6 = station.address.is_ipv6();
+            while let Ok(length) = recv(endpoint.raw.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+                let v6 = endpoint.address.is_ipv6();
                 if let Some(token) = sctp::token(&buffer[..length], v6) {
                     arrived.push((token, true));
                 }
             }
         }
         for (token, sctp) in arrived {
-            let current = tries.iter_mut().find(|one| one.token == token);
+            let current = probes.iter_mut().find(|probe| probe.token == token);
             match current {
-                // What should get through must also be answered; what should not
-                // must not even arrive.
-                Some(one) => one.done |= sctp || one.expect != Expect::Through,
-                None if self.refused.contains(&token) => {
+                // An allowed UDP probe succeeds only when its echo returns. For a denied probe,
+                // arriving at all counts as getting through.
+                Some(probe) => probe.done |= sctp || probe.expect != Expect::Allowed,
+                None if self.denied.contains(&token) => {
                     self.leaks.push(format!("round {}, try {}", token >> 32, token & 0xffff_ffff));
                 }
                 None => {}
@@ -371,19 +385,19 @@ impl Prober {
     }
 }
 
-/// Packets wait in a processor's queue, of whatever namespace. Kernels that do not
-/// tell how many have none.
-fn packets_wait() -> bool {
+/// Returns true if any CPU's backlog queue holds packets, from any namespace. Returns false on
+/// kernels that do not report the queue length.
+fn has_backlog() -> bool {
     let text = std::fs::read_to_string("/proc/net/softnet_stat").unwrap_or_default();
-    let waits = |line: &str| {
+    let is_nonempty = |line: &str| {
         let field = line.split_whitespace().nth(11);
         field.is_some_and(|field| u32::from_str_radix(field, 16).is_ok_and(|n| n > 0))
     };
-    text.lines().any(waits)
+    text.lines().any(is_nonempty)
 }
 
-/// Sending may be refused at once, with the errors a dropped packet gives its sender.
-fn refused_or(result: nix::Result<usize>) -> Result {
+/// Ignores the errors that a send returns when its packet is dropped locally.
+fn ignore_drop_errors(result: nix::Result<usize>) -> Result {
     match result {
         Ok(_) | Err(Errno::EPERM | Errno::EACCES | Errno::EHOSTUNREACH | Errno::ENETUNREACH) => {
             Ok(())
@@ -392,24 +406,24 @@ fn refused_or(result: nix::Result<usize>) -> Result {
     }
 }
 
-fn answered(one: &mut Try) -> Result {
-    let Some(fd) = &one.socket else { return Ok(()) };
-    if one.cell.protocol == Protocol::Tcp {
+fn read_reply(probe: &mut Probe) -> Result {
+    let Some(fd) = &probe.socket else { return Ok(()) };
+    if probe.cell.protocol == Protocol::Tcp {
         match getsockopt(fd, sockopt::SocketError)? {
-            0 => one.done = true,
-            // Told by somebody on the way that it is forbidden, or unreachable.
+            0 => probe.done = true,
+            // An ICMP error reported the destination as prohibited or unreachable.
             code => {
                 if Errno::from_raw(code) == Errno::ECONNREFUSED {
-                    bail!("{:?}: nobody listens", one.cell);
+                    bail!("{:?}: nobody listens", probe.cell);
                 }
-                one.socket = None;
+                probe.socket = None;
             }
         }
         return Ok(());
     }
     let mut buffer = [0; 64];
     while let Ok(length) = recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-        one.done |= buffer[..length] == one.token.to_be_bytes();
+        probe.done |= buffer[..length] == probe.token.to_be_bytes();
     }
     Ok(())
 }

@@ -1,22 +1,22 @@
-//! Ratios measured side by side, several times, and what is wanted of them.
+//! Ratios from repeated side-by-side measurements, and the thresholds that they must meet.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-/// What a ratio shall be.
+/// Threshold that a ratio must meet.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Wanted {
-    /// This or more.
+pub enum Threshold {
+    /// Inclusive lower bound.
     AtLeast(f64),
-    /// This or less.
+    /// Inclusive upper bound.
     AtMost(f64),
 }
 
-impl Wanted {
-    /// Whether a ratio is so.
-    pub fn holds(self, ratio: f64) -> bool {
+impl Threshold {
+    /// Returns true if `ratio` meets the threshold.
+    pub fn is_met_by(self, ratio: f64) -> bool {
         match self {
             Self::AtLeast(bound) => ratio >= bound,
             Self::AtMost(bound) => ratio <= bound,
@@ -24,7 +24,7 @@ impl Wanted {
     }
 }
 
-impl std::fmt::Display for Wanted {
+impl std::fmt::Display for Threshold {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::AtLeast(bound) => write!(f, ">= {bound}"),
@@ -33,32 +33,35 @@ impl std::fmt::Display for Wanted {
     }
 }
 
-/// One line of a benchmark's table.
+/// A row of a benchmark's result table.
 #[derive(Debug, Clone)]
 pub struct Ratio {
-    /// Short and stable: the baseline knows it by this.
+    /// Short, stable key of the ratio in the baseline.
     pub name: String,
-    /// In words: what over what.
+    /// Description of the numerator and denominator.
     pub what: String,
-    /// One per round.
+    /// The measured ratio of each round.
     pub rounds: Vec<f64>,
-    /// What it shall be.
-    pub wanted: Wanted,
-    /// How much worse than the baseline is still noise: 0.3 is 30 percent.
+    /// Threshold for the median.
+    pub threshold: Threshold,
+    /// Degradation relative to the baseline that still counts as noise: 0.3 means 30%.
     pub slack: f64,
 }
 
-/// The figures below which such shares of all lie (nearest); not a number of none.
-pub fn quantiles<const N: usize>(figures: impl Iterator<Item = f64>, shares: [f64; N]) -> [f64; N] {
+/// Returns the given quantiles (nearest rank), or NaN for an empty input.
+pub fn quantiles<const N: usize>(
+    figures: impl Iterator<Item = f64>,
+    fractions: [f64; N],
+) -> [f64; N] {
     let mut sorted: Vec<f64> = figures.collect();
     sorted.sort_by(f64::total_cmp);
     let last = sorted.len().saturating_sub(1);
-    shares.map(|share| {
-        sorted.get((last as f64 * share).round() as usize).copied().unwrap_or(f64::NAN)
+    fractions.map(|fraction| {
+        sorted.get((last as f64 * fraction).round() as usize).copied().unwrap_or(f64::NAN)
     })
 }
 
-/// The median of some figures; not a number of none.
+/// Returns the median, or NaN for an empty input.
 pub fn median(figures: &[f64]) -> f64 {
     let mut sorted = figures.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -71,27 +74,27 @@ pub fn median(figures: &[f64]) -> f64 {
 }
 
 impl Ratio {
-    /// What counts.
+    /// Returns the median of all rounds, which is the value that is checked.
     pub fn median(&self) -> f64 {
         median(&self.rounds)
     }
 
-    /// The smallest and the largest.
+    /// Returns the minimum and maximum of all rounds.
     pub fn range(&self) -> (f64, f64) {
         let fold = |f: fn(f64, f64) -> f64| self.rounds.iter().copied().fold(f64::NAN, f);
         (fold(f64::min), fold(f64::max))
     }
 
-    /// Whether it is as wanted.
+    /// Returns true if the median meets the threshold.
     pub fn is_ok(&self) -> bool {
-        self.wanted.holds(self.median())
+        self.threshold.is_met_by(self.median())
     }
 
     fn to_json(&self) -> Value {
         let (min, max) = self.range();
-        let (at_least, at_most) = match self.wanted {
-            Wanted::AtLeast(bound) => (Some(bound), None),
-            Wanted::AtMost(bound) => (None, Some(bound)),
+        let (at_least, at_most) = match self.threshold {
+            Threshold::AtLeast(bound) => (Some(bound), None),
+            Threshold::AtMost(bound) => (None, Some(bound)),
         };
         json!({
             "name": self.name, "what": self.what, "ok": self.is_ok(),
@@ -101,7 +104,7 @@ impl Ratio {
     }
 }
 
-/// Prints ratios as a table: what came out, what was wanted.
+/// Prints a table of the measured ratios and their thresholds.
 pub fn print(ratios: &[Ratio]) {
     println!("{:<66} {:>7} {:>16} {:>9}", "ratio", "median", "[min, max]", "wanted");
     for ratio in ratios {
@@ -111,20 +114,20 @@ pub fn print(ratios: &[Ratio]) {
             ratio.what,
             ratio.median(),
             format!("[{min:.2}, {max:.2}]"),
-            ratio.wanted.to_string(),
+            ratio.threshold.to_string(),
             if ratio.is_ok() { "ok" } else { "short" },
         );
     }
 }
 
-/// Where the figures of a benchmark are kept: `bench/NAME.json` in the target directory.
+/// Returns the path of a benchmark's results: `bench/NAME.json` in the target directory.
 pub fn path(name: &str) -> PathBuf {
-    let own = std::env::current_exe().unwrap_or_default();
-    let target = own.ancestors().find(|path| path.ends_with("target"));
+    let current_exe = std::env::current_exe().unwrap_or_default();
+    let target = current_exe.ancestors().find(|path| path.ends_with("target"));
     target.unwrap_or(Path::new("target")).join("bench").join(name).with_extension("json")
 }
 
-/// Writes figures, and says where.
+/// Writes the results as JSON and prints the path.
 pub fn save(path: &Path, figures: &Value) -> Result<()> {
     let failed = || format!("cannot write {}", path.display());
     if let Some(directory) = path.parent() {
@@ -136,7 +139,7 @@ pub fn save(path: &Path, figures: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Writes ratios, and absolute figures beside them that are only shown.
+/// Writes the ratios, together with absolute figures that are informational only.
 pub fn write(path: &Path, ratios: &[Ratio], figures: &Value) -> Result<()> {
     let ratios: Vec<Value> = ratios.iter().map(Ratio::to_json).collect();
     save(path, &json!({ "ratios": ratios, "figures": figures }))
@@ -147,19 +150,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_counts() {
+    fn threshold_applies_to_the_median() {
         let mut ratio = Ratio {
             name: "r".to_owned(),
             what: "a over b".to_owned(),
             rounds: vec![9.0, 1.0, 6.5],
-            wanted: Wanted::AtLeast(6.0),
+            threshold: Threshold::AtLeast(6.0),
             slack: 0.4,
         };
         assert!(ratio.is_ok() && ratio.range() == (1.0, 9.0));
         ratio.rounds.push(5.0);
         assert_eq!(ratio.median(), 5.75);
         assert!(!ratio.is_ok());
-        ratio.wanted = Wanted::AtMost(5.75);
+        ratio.threshold = Threshold::AtMost(5.75);
         assert!(ratio.is_ok());
         ratio.rounds.clear();
         assert!(!ratio.is_ok(), "nothing measured is not good");

@@ -1,4 +1,5 @@
-//! The reference plugins `bridge`, `host-local` and `portmap`, to be measured against.
+//! Runs the CNI reference plugins `bridge`, `host-local` and `portmap` for comparison in
+//! benchmarks.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
-use weft_lab::pods::{Answer, Call, IFNAME, Shim};
+use weft_lab::pods::{CniCall, CniOutput, IFNAME, Shim};
 
-const DIRECTORY: &str = "/usr/lib/cni";
+const PLUGIN_DIR: &str = "/usr/lib/cni";
 
 /// `bridge` with `host-local` in one node's namespace.
 #[derive(Debug, Clone)]
@@ -18,13 +19,13 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Its address files go below `directory`.
+    /// Configures the plugins. `host-local` stores its allocations under `directory`.
     pub fn new(netns: Netns, directory: &Path) -> Result<Self> {
-        let exe = PathBuf::from(DIRECTORY).join("bridge");
+        let exe = PathBuf::from(PLUGIN_DIR).join("bridge");
         for plugin in ["bridge", "host-local", "portmap"] {
             ensure!(
                 exe.with_file_name(plugin).is_file(),
-                "{DIRECTORY} has no {plugin}: install containernetworking-plugins"
+                "{PLUGIN_DIR} has no {plugin}: install containernetworking-plugins"
             );
         }
         let conf = json!({
@@ -50,14 +51,14 @@ impl Reference {
         Ok(Self { plugin, conf })
     }
 
-    /// One call; how long it took.
+    /// Invokes the plugin once and returns the time it took.
     pub fn call(&self, verb: &str, sandbox: &Netns) -> Result<Duration> {
-        Ok(execute(&self.plugin, verb, sandbox, self.conf.clone())?.took)
+        Ok(execute(&self.plugin, verb, sandbox, self.conf.clone())?.elapsed)
     }
 }
 
-fn execute(plugin: &Shim, verb: &str, sandbox: &Netns, conf: Value) -> Result<Answer> {
-    let answer = plugin.call(&Call {
+fn execute(plugin: &Shim, verb: &str, sandbox: &Netns, conf: Value) -> Result<CniOutput> {
+    let output = plugin.call(&CniCall {
         verb,
         container_id: sandbox.name(),
         ifname: IFNAME,
@@ -65,10 +66,10 @@ fn execute(plugin: &Shim, verb: &str, sandbox: &Netns, conf: Value) -> Result<An
         args: "",
         conf,
     })?;
-    answer.ok(&format!("{verb} by the reference plugin {}", plugin.exe.display()))
+    output.ok(&format!("{verb} by the reference plugin {}", plugin.exe.display()))
 }
 
-/// `bridge` with masquerading, then `portmap`: the usual chain for host ports.
+/// `bridge` with masquerading, followed by `portmap`: the usual plugin chain for host ports.
 #[derive(Debug, Clone)]
 pub struct PortChain {
     bridge: Reference,
@@ -76,7 +77,7 @@ pub struct PortChain {
 }
 
 impl PortChain {
-    /// Its address files go below `directory`.
+    /// Configures the chain. `host-local` stores its allocations under `directory`.
     pub fn new(netns: Netns, directory: &Path) -> Result<Self> {
         let mut bridge = Reference::new(netns, directory)?;
         bridge.conf["name"] = json!("reference-ports");
@@ -88,36 +89,36 @@ impl PortChain {
         Ok(Self { bridge, portmap })
     }
 
-    fn ports(&self, host_port: u16, before: &Value) -> Value {
+    fn portmap_conf(&self, host_port: u16, prev_result: &Value) -> Value {
         json!({
             "cniVersion": "1.0.0",
             "name": "reference-ports",
             "type": "portmap",
             "capabilities": {"portMappings": true},
             "runtimeConfig": { "portMappings": port_mappings(host_port) },
-            "prevResult": before,
+            "prevResult": prev_result,
         })
     }
 
-    /// Both plugins; how long they took together, and what there is to tell `del`.
+    /// Runs ADD for both plugins. Returns their total time and the result to pass to `del`.
     pub fn add(&self, sandbox: &Netns, host_port: u16) -> Result<(Duration, Value)> {
         let first = execute(&self.bridge.plugin, "ADD", sandbox, self.bridge.conf.clone())?;
-        let conf = self.ports(host_port, &first.json);
-        let then = execute(&self.portmap, "ADD", sandbox, conf)?;
-        Ok((first.took + then.took, then.json))
+        let conf = self.portmap_conf(host_port, &first.json);
+        let second = execute(&self.portmap, "ADD", sandbox, conf)?;
+        Ok((first.elapsed + second.elapsed, second.json))
     }
 
-    /// Both in reverse.
+    /// Runs DEL for both plugins in reverse order and returns their total time.
     pub fn del(&self, sandbox: &Netns, host_port: u16, result: &Value) -> Result<Duration> {
-        let conf = self.ports(host_port, result);
+        let conf = self.portmap_conf(host_port, result);
         let first = execute(&self.portmap, "DEL", sandbox, conf)?;
         let mut conf = self.bridge.conf.clone();
         conf["prevResult"] = result.clone();
-        Ok(first.took + execute(&self.bridge.plugin, "DEL", sandbox, conf)?.took)
+        Ok(first.elapsed + execute(&self.bridge.plugin, "DEL", sandbox, conf)?.elapsed)
     }
 }
 
-/// One host port, led to port 80.
+/// Returns `portMappings` that map `host_port` to container port 80.
 pub fn port_mappings(host_port: u16) -> Value {
     json!([{"hostPort": host_port, "containerPort": 80, "protocol": "tcp"}])
 }

@@ -1,16 +1,16 @@
-//! An SCTP INIT, written and read by hand (RFC 9260, 3.3.2).
+//! Builds and parses SCTP INIT packets (RFC 9260, section 3.3.2).
 
-/// Length of common header and INIT chunk.
-const LENGTH: usize = 12 + 20;
+/// Length of the common header plus the INIT chunk.
+const PACKET_LEN: usize = 12 + 20;
 
-/// An INIT that carries `token` in its initiate tag and its first sequence number.
-pub fn init(source: u16, destination: u16, token: u64) -> [u8; LENGTH] {
-    let mut packet = [0; LENGTH];
+/// Builds an INIT that carries `token` in its initiate tag and initial TSN.
+pub fn init(source: u16, destination: u16, token: u64) -> [u8; PACKET_LEN] {
+    let mut packet = [0; PACKET_LEN];
     packet[0..2].copy_from_slice(&source.to_be_bytes());
     packet[2..4].copy_from_slice(&destination.to_be_bytes());
     packet[12] = 1;
     packet[14..16].copy_from_slice(&20_u16.to_be_bytes());
-    // A tag of zero is not allowed; rounds count from 1.
+    // The initiate tag must not be zero. It holds the round number, which starts at 1.
     packet[16..24].copy_from_slice(&[
         (token >> 56) as u8,
         (token >> 48) as u8,
@@ -21,7 +21,7 @@ pub fn init(source: u16, destination: u16, token: u64) -> [u8; LENGTH] {
         0,
         0,
     ]);
-    // Streams out and in; then the sequence number.
+    // Number of outbound and inbound streams, then the initial TSN.
     packet[24..28].copy_from_slice(&[0, 1, 0, 1]);
     packet[28..32].copy_from_slice(&(token as u32).to_be_bytes());
     let sum = crc32c(&packet);
@@ -29,17 +29,17 @@ pub fn init(source: u16, destination: u16, token: u64) -> [u8; LENGTH] {
     packet
 }
 
-/// The token of an INIT, from a packet as a raw socket yields it: with its header
-/// if that is IPv4.
+/// Extracts the token from an INIT read from a raw socket, which includes the IP header only for
+/// IPv4.
 pub fn token(packet: &[u8], v6: bool) -> Option<u64> {
     let header = if v6 { 0 } else { usize::from(packet.first()? & 0xf) * 4 };
-    let sctp = packet.get(header..).filter(|rest| rest.len() >= LENGTH && rest[12] == 1)?;
+    let sctp = packet.get(header..).filter(|rest| rest.len() >= PACKET_LEN && rest[12] == 1)?;
     let high = u32::from_be_bytes(sctp[16..20].try_into().ok()?);
     let low = u32::from_be_bytes(sctp[28..32].try_into().ok()?);
     Some(u64::from(high) << 32 | u64::from(low))
 }
 
-/// The checksum of SCTP; what is wrong counts as invalid for connection tracking.
+/// Computes the SCTP checksum. Conntrack treats packets with a bad checksum as invalid.
 fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = u32::MAX;
     for byte in bytes {
@@ -56,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_that_of_the_standard() {
+    fn crc32c_matches_the_standard_check_value() {
         // The check value of CRC-32C.
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
     }
 
     #[test]
-    fn tokens_come_back() {
+    fn token_round_trips_through_an_init() {
         let mut packet = vec![0x45; 20];
         packet.extend(init(2000, 80, 0x0000_0007_0000_0123));
         assert_eq!(token(&packet, false), Some(0x0000_0007_0000_0123));

@@ -1,4 +1,4 @@
-//! Seeded chance: a failing run can be repeated.
+//! Seeded random numbers, so that a failing run can be reproduced.
 
 use crate::env;
 
@@ -7,7 +7,8 @@ use crate::env;
 pub struct SeededRng(u64);
 
 impl SeededRng {
-    /// Seeded by `WEFT_SEED`, else by chance. Prints the seed.
+    /// Creates a generator seeded from `WEFT_SEED`, or from the clock if that is unset. Prints the
+    /// seed.
     pub fn new(test: &str) -> Self {
         let seed = env::number("WEFT_SEED").unwrap_or_else(|| {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -17,18 +18,18 @@ impl SeededRng {
         Self(seed)
     }
 
-    /// With this seed.
+    /// Creates a generator with the given seed.
     pub fn seeded(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Another one, for another thread.
+    /// Derives an independent generator, for use on another thread.
     pub fn split(&mut self) -> Self {
-        Self(self.word())
+        Self(self.next_u64())
     }
 
-    /// Any number.
-    pub fn word(&mut self) -> u64 {
+    /// Returns a random `u64`.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -36,8 +37,8 @@ impl SeededRng {
         word ^ (word >> 31)
     }
 
-    /// A number below `end`.
+    /// Returns a random number in `0..end`.
     pub fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.word() % end.max(1) as u64).unwrap_or(0)
+        usize::try_from(self.next_u64() % end.max(1) as u64).unwrap_or(0)
     }
 }

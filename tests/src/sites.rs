@@ -1,5 +1,5 @@
-//! Nodes behind home routers: each site has the same private network, and its router lets in only
-//! answers.
+//! Places nodes behind NAT routers. All sites use the same private subnet, and each router lets in
+//! only replies.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,27 +8,28 @@ use weft_lab::netns::Netns;
 
 use crate::Cluster;
 
-/// What a router does with source ports.
+/// How a router's NAT assigns source ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ports {
-    /// It keeps them where it can, as most do.
-    Kept,
-    /// It chooses another for each destination: nobody can be told where to call.
+pub enum PortMapping {
+    /// Preserves the source port where possible, like most routers.
+    Preserved,
+    /// Picks a random port for each destination (symmetric NAT), so peers cannot learn which port
+    /// to dial.
     Random,
 }
 
-/// The router of a site. The cluster removes its namespace.
+/// The NAT router of a site. The cluster removes its namespace on drop.
 #[derive(Debug)]
 pub struct Router {
     netns: Netns,
-    /// The underlay's bridge stands for the internet, and this is its address.
+    /// Address of the underlay bridge, which plays the role of the internet.
     gateway: Ipv4Addr,
 }
 
 impl Router {
-    /// Moves nodes whose agents have not started behind a new router. It gets the address that the
-    /// first of them had.
-    pub fn before(cluster: &mut Cluster, nodes: &[usize], ports: Ports) -> Result<Self> {
+    /// Moves `nodes` behind a new router, which takes the first node's underlay address. Their
+    /// agents must not have been started.
+    pub fn in_front_of(cluster: &mut Cluster, nodes: &[usize], ports: PortMapping) -> Result<Self> {
         let (underlay, first) = (cluster.underlay(), cluster.node(nodes[0]).plan.clone());
         let IpAddr::V4(gateway) = cluster.plan.gateway else { bail!("NAT is for IPv4") };
         let netns = Netns::named(format!("{}router", first.netns));
@@ -46,7 +47,7 @@ impl Router {
             first.address
         ))?;
         netns.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
-        let random = if ports == Ports::Random { "fully-random" } else { "" };
+        let random = if ports == PortMapping::Random { "fully-random" } else { "" };
         netns.exec(&["nft", &format!(
             "table ip home {{ \
              chain out {{ type nat hook postrouting priority 100; oifname wan masquerade {random}; }}; \
@@ -66,7 +67,7 @@ impl Router {
         Ok(Self { netns, gateway })
     }
 
-    /// The ports of mesh and encryption lead to the first node.
+    /// Forwards the mesh and WireGuard ports to the first node.
     pub fn forward_ports(&self) -> Result<()> {
         let rules = "insert rule ip home through ct status dnat accept; \
              add chain ip home ports { type nat hook prerouting priority -100; }; \
@@ -74,15 +75,16 @@ impl Router {
         self.netns.exec(&["nft", rules]).map(drop)
     }
 
-    /// It forgets all connections, and keeps its address.
+    /// Simulates a router restart that flushes conntrack and keeps the public address.
     pub fn restart(&self) -> Result<()> {
         self.netns.exec(&["conntrack", "--flush"]).map(drop)
     }
 
-    /// It forgets all connections, and comes back as host `host` of the underlay.
+    /// Simulates a router restart that loses all NAT mappings and changes the last octet of the
+    /// public address to `host`.
     pub fn restart_as(&self, host: u8) -> Result<()> {
         let [a, b, c, _] = self.gateway.octets();
-        // With its address, masquerading ends the connections that had it.
+        // Removing the address also removes the masquerading conntrack entries that used it.
         self.netns.ip(&format!(
             "address flush dev wan\naddress add {a}.{b}.{c}.{host}/24 dev wan\n\
              route replace default via {}\n",

@@ -1,10 +1,10 @@
-//! Figures of benchmarks.
+//! Statistics helpers for benchmarks.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// The `percent`-th percentile (nearest rank); zero of nothing.
+/// Returns the `percent`-th percentile (nearest rank), or zero for an empty input.
 pub fn percentile(times: &[Duration], percent: usize) -> Duration {
     let mut sorted = times.to_vec();
     sorted.sort();
@@ -12,15 +12,15 @@ pub fn percentile(times: &[Duration], percent: usize) -> Duration {
     sorted.get(rank).copied().unwrap_or_default()
 }
 
-/// Milliseconds.
+/// Converts a duration to milliseconds.
 pub fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-/// Processor time that a process has had, in hundredths of a second.
-pub fn ticks(pid: i32) -> Result<u64> {
+/// Returns the CPU time (user plus system) that a process has used, in units of 10 ms.
+pub fn process_cpu_ticks(pid: i32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The second field is a file name in parentheses, and may hold anything.
+    // The second field is the command name in parentheses, which may contain any character.
     let (_, rest) = stat.rsplit_once(") ").context("stat")?;
     let fields: Vec<_> = rest.split(' ').collect();
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_members() {
+    fn percentiles_use_the_nearest_rank() {
         let times: Vec<_> = (1..=200).rev().map(Duration::from_millis).collect();
         assert_eq!(percentile(&times, 50), Duration::from_millis(100));
         assert_eq!(percentile(&times, 99), Duration::from_millis(198));

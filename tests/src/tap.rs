@@ -1,5 +1,5 @@
-//! Who listens on the wires between the nodes: what kinds of packets there are, and whether
-//! something that a pod has sent can be read.
+//! Captures underlay traffic to find out which protocols and ports are used, and whether pod
+//! payloads are visible in plaintext.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -15,33 +15,34 @@ use nix::sys::socket::{
 };
 use weft_lab::netns::Netns;
 
-/// Number of UDP among the IP protocols.
+/// IP protocol number of UDP.
 pub const UDP: u8 = 17;
 const TCP: u8 = 6;
-/// Bytes that wait to be read, as the kernel counts them.
-const BUFFER: usize = 64 << 20;
+/// Socket receive buffer size, in the kernel's accounting.
+const RECV_BUFFER_BYTES: usize = 64 << 20;
 
-/// IP protocol, and the lower one of its ports: clients have high ones. 0 where there is none.
-pub type Kind = (u8, u16);
+/// The IP protocol and the lower of the two ports, since clients use high ports. The port is 0 if
+/// the packet has none.
+pub type PacketKind = (u8, u16);
 
-/// It listens until it is stopped.
+/// A packet capture that runs until it is stopped.
 #[derive(Debug)]
 pub struct Tap {
     stop: Arc<AtomicBool>,
     marked: Arc<AtomicUsize>,
-    reader: JoinHandle<Result<BTreeSet<Kind>>>,
+    reader: JoinHandle<Result<BTreeSet<PacketKind>>>,
 }
 
 impl Tap {
-    /// At all devices of a namespace; `mark` is looked for in every frame.
+    /// Captures on all interfaces of a namespace and searches each frame for `mark`.
     pub fn start(netns: &Netns, mark: &[u8]) -> Result<Self> {
         let open = || {
             let all = SockProtocol::EthAll;
             socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all)
         };
         let raw = netns.run(open)??;
-        setsockopt(&raw, sockopt::RcvBufForce, &BUFFER)?;
-        // Only the safe wrapper around its calls.
+        setsockopt(&raw, sockopt::RcvBufForce, &RECV_BUFFER_BYTES)?;
+        // `UdpSocket` serves only as a safe wrapper for the socket calls.
         let wire = UdpSocket::from(raw);
         wire.set_read_timeout(Some(Duration::from_millis(50)))?;
         let (stop, marked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -50,7 +51,7 @@ impl Tap {
             move || {
                 let (mut kinds, mut frame) = (BTreeSet::new(), vec![0; 1 << 17]);
                 loop {
-                    // What has come before the end is read first.
+                    // Drain the frames that arrived before the stop request.
                     let last = stop.load(Ordering::Relaxed);
                     match wire.recv(&mut frame) {
                         Ok(length) => {
@@ -69,23 +70,24 @@ impl Tap {
         Ok(Self { stop, marked, reader })
     }
 
-    /// Frames with the mark so far.
+    /// Returns the number of frames so far that contained the mark.
     pub fn marked(&self) -> usize {
         self.marked.load(Ordering::Relaxed)
     }
 
-    /// Stops; the kinds of IPv4 packets, and how many frames had the mark.
-    pub fn stop(self) -> Result<(BTreeSet<Kind>, usize)> {
+    /// Stops the capture. Returns the kinds of IPv4 packets seen and the number of frames that
+    /// contained the mark.
+    pub fn stop(self) -> Result<(BTreeSet<PacketKind>, usize)> {
         self.stop.store(true, Ordering::Relaxed);
         let kinds = self.reader.join().map_err(|_| anyhow!("the reader panicked"))??;
         Ok((kinds, self.marked.load(Ordering::Relaxed)))
     }
 }
 
-/// The kind of an IPv4 packet in its frame.
-fn kind(frame: &[u8]) -> Option<Kind> {
-    const IPV4: [u8; 2] = [0x08, 0x00];
-    let packet = frame.get(12..)?.strip_prefix(&IPV4)?;
+/// Classifies the IPv4 packet in an Ethernet frame.
+fn kind(frame: &[u8]) -> Option<PacketKind> {
+    const ETH_P_IP: [u8; 2] = [0x08, 0x00];
+    let packet = frame.get(12..)?.strip_prefix(&ETH_P_IP)?;
     let protocol = *packet.get(9)?;
     let later_fragment = u16::from_be_bytes([packet[6], packet[7]]) & 0x1fff != 0;
     if later_fragment || ![TCP, UDP].contains(&protocol) {
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_is_known_by_the_port_of_its_service() {
+    fn packets_are_classified_by_the_server_port() {
         let frame = |protocol: u8, fragment: u8, ports: [u16; 2]| {
             let mut frame = vec![0; 12];
             frame.extend([0x08, 0x00, 0x45, 0, 0, 28, 0, 0, 0, fragment, 64, protocol]);

@@ -1,5 +1,5 @@
-//! Who sits on the path between two nodes: ends QUIC on both sides with a key of its
-//! own, and passes on what they say, word for word.
+//! A man-in-the-middle between two nodes. It terminates QUIC on both sides with its own key and
+//! forwards their messages unchanged.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use weft_lab::netns::Netns;
 use weft_proto::names;
 
-use crate::stranger::{Credentials, Trusting};
+use crate::rogue_peer::{AcceptAnyPeer, Credentials};
 
-impl ClientCertVerifier for Trusting {
+impl ClientCertVerifier for AcceptAnyPeer {
     fn root_hint_subjects(&self) -> &[rustls::DistinguishedName] {
         &[]
     }
@@ -58,14 +58,14 @@ impl ClientCertVerifier for Trusting {
     }
 }
 
-/// It works until it is dropped.
+/// The proxy. Runs until it is dropped.
 #[derive(Debug)]
-pub struct Middle {
+pub struct MitmProxy {
     runtime: Option<tokio::runtime::Runtime>,
-    passed: Arc<AtomicUsize>,
+    forwarded: Arc<AtomicUsize>,
 }
 
-impl Drop for Middle {
+impl Drop for MitmProxy {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -73,57 +73,57 @@ impl Drop for Middle {
     }
 }
 
-impl Middle {
-    /// In a namespace, at an address of it; who connects there is passed on to `to`.
+impl MitmProxy {
+    /// Listens on `at` in `netns` and forwards each connection to `to`.
     pub fn start(netns: &Netns, at: SocketAddr, to: SocketAddr) -> Result<Self> {
         let credentials = Credentials::new()?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let certified = Arc::clone(&credentials.certified);
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(Arc::new(Trusting))
+            .with_client_cert_verifier(Arc::new(AcceptAnyPeer))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified)));
         tls.alpn_protocols = vec![names::ALPN.to_vec()];
         let server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
-        let client = credentials.client()?;
+        let client = credentials.client_config()?;
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let socket = netns.run(|| std::net::UdpSocket::bind(at))??;
-        let inside = runtime.enter();
+        let guard = runtime.enter();
         let endpoint = quinn::Endpoint::new(
             quinn::EndpointConfig::default(),
             Some(server),
             socket,
             Arc::new(quinn::TokioRuntime),
         )?;
-        drop(inside);
-        let passed = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&passed);
+        drop(guard);
+        let forwarded = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&forwarded);
         runtime.spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
                 let (endpoint, client) = (endpoint.clone(), client.clone());
                 let count = Arc::clone(&count);
                 tokio::spawn(async move {
-                    let near = incoming.await?;
-                    let far = endpoint.connect_with(client, to, "weft")?.await?;
-                    let (mut answer, mut question) = near.accept_bi().await?;
-                    let (mut forth, mut back) = far.open_bi().await?;
-                    forth.write_all(&question.read_to_end(1 << 20).await?).await?;
-                    forth.finish()?;
-                    let said = back.read_to_end(1 << 20).await?;
-                    answer.write_all(&said).await?;
-                    answer.finish()?;
+                    let downstream = incoming.await?;
+                    let upstream = endpoint.connect_with(client, to, "weft")?.await?;
+                    let (mut to_client, mut from_client) = downstream.accept_bi().await?;
+                    let (mut to_server, mut from_server) = upstream.open_bi().await?;
+                    to_server.write_all(&from_client.read_to_end(1 << 20).await?).await?;
+                    to_server.finish()?;
+                    let response = from_server.read_to_end(1 << 20).await?;
+                    to_client.write_all(&response).await?;
+                    to_client.finish()?;
                     count.fetch_add(1, Ordering::SeqCst);
-                    near.closed().await;
+                    downstream.closed().await;
                     anyhow::Ok(()).context("passed on")
                 });
             }
         });
-        Ok(Self { runtime: Some(runtime), passed })
+        Ok(Self { runtime: Some(runtime), forwarded })
     }
 
-    /// Greetings that were passed on, and answered.
-    pub fn passed(&self) -> usize {
-        self.passed.load(Ordering::SeqCst)
+    /// Returns the number of Hello messages that were forwarded and got a response.
+    pub fn forwarded(&self) -> usize {
+        self.forwarded.load(Ordering::SeqCst)
     }
 }

@@ -1,41 +1,41 @@
-//! Waiting for conditions: the only way a test may wait.
+//! Polling for conditions, which is the only way a test may wait.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How long most tests wait: enough for a busy machine, and less than the 30 s between two looks of
-/// an agent at everything. What it has to notice at once may not wait for those.
-pub const PATIENCE: Duration = Duration::from_secs(25);
-const POLL: Duration = Duration::from_millis(20);
-/// Longer than one pause between two looks takes on a busy machine.
-const STALL: Duration = Duration::from_millis(200);
+/// Default timeout of tests. It is long enough for a busy machine, but shorter than the agent's 30
+/// s full resync interval, so that a resync cannot hide a missed event.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Upper bound on how long one sleep between polls takes on a busy machine.
+const STALL_THRESHOLD: Duration = Duration::from_millis(200);
 
-/// For how long the whole machine stood still, if a pause took so long: nobody could do anything.
-fn stalled(paused: Duration) -> Duration {
-    paused.saturating_sub(STALL)
+/// Returns how long the whole machine was stalled, given the actual duration of one sleep.
+fn stall_time(slept: Duration) -> Duration {
+    slept.saturating_sub(STALL_THRESHOLD)
 }
 
-/// Waits until `condition` is true; returns how long that took. An error of the
-/// condition counts as "not yet", and is shown if time runs out. Time in which the whole machine
-/// stood still does not count.
+/// Polls until `condition` returns true, and returns the time waited. An error from `condition`
+/// counts as false and is reported on timeout. Time during which the whole machine was stalled does
+/// not count toward the timeout.
 pub fn wait_until(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     mut condition: impl FnMut() -> Result<bool>,
 ) -> Result<Duration> {
-    let (start, mut lost) = (Instant::now(), Duration::ZERO);
+    let (start, mut stalled_for) = (Instant::now(), Duration::ZERO);
     loop {
         let last = condition();
         match last {
             Ok(true) => return Ok(start.elapsed()),
-            _ if start.elapsed() < patience + lost => {
-                let pause = Instant::now();
-                std::thread::sleep(POLL);
-                lost += stalled(pause.elapsed());
+            _ if start.elapsed() < timeout + stalled_for => {
+                let sleep_start = Instant::now();
+                std::thread::sleep(POLL_INTERVAL);
+                stalled_for += stall_time(sleep_start.elapsed());
             }
-            Ok(false) => bail!("waited {patience:?} in vain for: {what}"),
-            Err(error) => bail!("waited {patience:?} in vain for: {what}; last error: {error:#}"),
+            Ok(false) => bail!("waited {timeout:?} in vain for: {what}"),
+            Err(error) => bail!("waited {timeout:?} in vain for: {what}; last error: {error:#}"),
         }
     }
 }
@@ -53,8 +53,8 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_stands_still_uses_up_no_patience() {
-        assert_eq!(stalled(2 * POLL), Duration::ZERO);
-        assert_eq!(stalled(STALL + PATIENCE), PATIENCE);
+    fn machine_stall_does_not_count_toward_the_timeout() {
+        assert_eq!(stall_time(2 * POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall_time(STALL_THRESHOLD + WAIT_TIMEOUT), WAIT_TIMEOUT);
     }
 }

@@ -1,5 +1,5 @@
-//! What the HTTP endpoint asks of the agent. Implemented by the running daemon,
-//! and by a fake in tests of the endpoint.
+//! The interface between the HTTP API and the agent. The daemon implements it, and so does a fake
+//! in the API tests.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,22 +13,24 @@ use weft_proto::api::{
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::settings::Takeover;
 
-use crate::diagnose::{Order, Reply};
+use crate::diagnose::{NodeReply, RelayRequest};
 use futures_util::future::BoxFuture;
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
-use weft_policy::explain::{Explanation, Question};
+use weft_policy::explain::{ExplainQuery, Explanation};
 
-/// The agent, as seen from its HTTP endpoint. A dropped future gives up the
-/// request: nothing stays queued for a client that hung up.
+/// The agent operations that the HTTP API calls. Dropping a future cancels the request, so nothing
+/// stays queued for a client that has disconnected.
 pub trait Backend: Send + Sync + 'static {
-    /// Whole state, for every status page and the metrics.
+    /// Returns the full state of this node, for all status routes and the metrics.
     fn status(&self) -> Status;
-    /// How all nodes of the cluster are; before this one can ask others, it tells of itself.
+    /// Returns the status of all nodes in the cluster. An agent that cannot query its peers yet
+    /// reports only itself.
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(std::future::ready(ClusterStatus::new(vec![self.status().into()])))
     }
-    /// How far the node of this name is, or each of the cluster, on the way from another network to weft.
+    /// Returns the progress of the migration from the previous CNI plugin, for the named node or
+    /// for all nodes.
     fn takeover(
         &self,
         node: Option<String>,
@@ -36,96 +38,103 @@ pub trait Backend: Send + Sync + 'static {
         let _ = node;
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
-    /// Asks a node to go on, or back.
-    fn steer_takeover(
+    /// Requests a migration step (migrate, undo or finish) from a node.
+    fn request_takeover(
         &self,
         node: String,
-        wish: Takeover,
+        desired: Takeover,
     ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
-        let _ = wish;
+        let _ = desired;
         let why = format!("no agent of a node `{node}` is known here");
         Box::pin(std::future::ready(Err(BackendError::NotFound(why))))
     }
-    /// What the page asks; `None` while the agent starts.
+    /// Returns the data source of the web UI, or `None` while the agent is starting.
     fn observer(&self) -> Option<&dyn crate::ui::Observer> {
         None
     }
-    /// Passes a step of a diagnostic command on to nodes, and brings their answers.
-    fn diagnose(&self, order: Order) -> BoxFuture<'_, Result<Vec<Reply>, BackendError>> {
-        let _ = order;
+    /// Forwards one step of a diagnostic command to the selected nodes and returns their replies.
+    fn diagnose(
+        &self,
+        request: RelayRequest,
+    ) -> BoxFuture<'_, Result<Vec<NodeReply>, BackendError>> {
+        let _ = request;
         let why = "the agent is not up yet; `agent status` says what it waits for".to_owned();
         Box::pin(std::future::ready(Err(BackendError::NotReady(why))))
     }
-    /// Can ADD be served?
+    /// Reports whether a CNI ADD can be served.
     fn readiness(&self) -> Readiness;
-    /// Effective configuration, secrets removed.
+    /// Returns the effective configuration, without secrets.
     fn config(&self) -> serde_json::Value;
 
-    /// Which policies and rules decide about a connection.
-    fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
-        let _ = question;
+    /// Explains which policies and rules allow or deny a connection.
+    fn explain(&self, query: ExplainQuery) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+        let _ = query;
         Box::pin(std::future::ready(Err(BackendError::NotFound(NO_POLICY.to_owned()))))
     }
 
-    /// Shim: an attachment's addresses, with everything in the kernel that must
-    /// precede its first packet.
+    /// CNI ADD: allocates an attachment's addresses, and programs all kernel state that must exist
+    /// before its first packet.
     fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>>;
-    /// Shim: frees an attachment. `Ok(false)` if there was none.
+    /// CNI DEL: releases an attachment. Returns `Ok(false)` if it did not exist.
     fn detach(&self, key: AttachmentKey) -> BoxFuture<'_, Result<bool, BackendError>>;
-    /// Shim: is this attachment's lease here?
+    /// Returns the lease of an attachment, if this node has one. The plugin uses this.
     fn attachment(&self, key: &AttachmentKey) -> Option<LeaseInfo>;
-    /// False as long as those of an earlier life have not been read.
-    fn knows_leases(&self) -> bool {
+    /// Returns false until the leases of the previous run have been loaded.
+    fn has_loaded_leases(&self) -> bool {
         true
     }
-    /// Shim: CNI GC.
+    /// CNI GC: releases stale attachments.
     fn gc(&self, request: GcRequest) -> BoxFuture<'_, Result<GcReply, BackendError>>;
-    /// All leases of this node.
+    /// Returns all leases of this node.
     fn leases(&self) -> Vec<LeaseInfo>;
 
-    /// Weave: `POST /ip/{id}[/subnet]`. Any id; no interface goes with it.
+    /// Weave API `POST /ip/{id}[/subnet]`: allocates an address for an arbitrary ID. No interface
+    /// is created.
     fn allocate(
         &self,
         id: String,
         subnet: Option<IpNet>,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<IpNet, BackendError>>;
-    /// Weave: `GET /ip/{id}[/subnet]`.
+    /// Weave API `GET /ip/{id}[/subnet]`: returns the addresses of an ID.
     fn lookup(&self, id: &str, subnet: Option<IpNet>) -> Vec<IpNet>;
-    /// Weave: `PUT /ip/{id}/{ip}/{len}`.
+    /// Weave API `PUT /ip/{id}/{ip}/{len}`: claims a specific address for an ID.
     fn claim(
         &self,
         id: String,
         address: IpNet,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<(), BackendError>>;
-    /// Weave: `DELETE /ip/{id}`: 0 if it has no address. Those of pods' interfaces stay.
+    /// Weave API `DELETE /ip/{id}`: releases the addresses of an ID, except those of pod
+    /// interfaces. Returns 0 if the ID has no address.
     fn release(&self, id: &str) -> BoxFuture<'_, Result<usize, BackendError>>;
-    /// Weave: `DELETE /ip/{id}/{ip}`.
+    /// Weave API `DELETE /ip/{id}/{ip}`: releases one address of an ID.
     fn release_one(&self, id: &str, address: IpAddr) -> BoxFuture<'_, Result<(), BackendError>>;
-    /// Weave: `GET /ip`: id -> addresses.
-    fn owned(&self) -> BTreeMap<String, Vec<IpNet>>;
-    /// The default subnet (first range).
+    /// Weave API `GET /ip`: returns the addresses of every ID.
+    fn addresses_by_id(&self) -> BTreeMap<String, Vec<IpNet>>;
+    /// Returns the default subnet, which is the first range.
     fn default_subnet(&self) -> Option<IpNet>;
-    /// Weave: `GET /ring`: wait until blocks can be had.
-    fn prime(&self, patience: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
+    /// Weave API `GET /ring`: waits until this node has joined the cluster and can acquire blocks.
+    fn wait_until_joined(&self, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
 
-    /// Weave: `POST /connect`. Errors name the bad targets; good ones are added, and none is
-    /// replaced then.
+    /// Weave API `POST /connect`: adds connection targets. If some are invalid, the error names
+    /// them; the valid ones are still added, but `replace` is ignored.
     fn connect(&self, targets: Vec<String>, replace: bool) -> Result<(), BackendError>;
-    /// Weave: `POST /forget`.
+    /// Weave API `POST /forget`: removes connection targets.
     fn forget(&self, targets: Vec<String>);
-    /// Weave: `POST /expose/{ip}/{len}`: put the address on the bridge.
+    /// Weave API `POST /expose/{ip}/{len}`: assigns the address to the bridge.
     fn expose(&self, address: IpNet, skip_nat: bool) -> BoxFuture<'_, Result<(), BackendError>>;
-    /// Weave: `DELETE /peer`: leave the cluster, handing all blocks back.
+    /// Weave API `DELETE /peer`: leaves the cluster and releases all blocks.
     fn leave(&self) -> BoxFuture<'_, Result<(), BackendError>>;
-    /// Weave: `DELETE /peer/{name}`: evict a dead peer; addresses taken back.
-    /// Refused for a live peer unless `force`.
+    /// Weave API `DELETE /peer/{name}`: evicts a dead peer and returns the number of reclaimed
+    /// addresses. Fails for a live peer unless `force` is set.
     fn remove_peer(&self, name: String, force: bool) -> BoxFuture<'_, Result<u64, BackendError>>;
-    /// Founds the cluster's consensus again from this node's ledger, with the
-    /// operator's consent; the new ledger position. Refused while there is a quorum; and
-    /// unless `force`, while a voter that seems lost answers through the tunnel.
+    /// Rebuilds the quorum from this node's ledger and returns the new ledger position. The caller
+    /// must have the operator's confirmation.
+    ///
+    /// Fails while there is a quorum. Unless `force` is set, it also fails while an apparently lost
+    /// voter responds through the tunnel.
     fn recover(&self, force: bool) -> BoxFuture<'_, Result<u64, BackendError>>;
-    /// Add or widen a range.
+    /// Adds a range to the pod network, or widens an existing one.
     fn grow(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>>;
 }

@@ -1,12 +1,12 @@
-//! `POST /v1/diagnose`: for `agent test`, `trace`, `capture` and `report --all`. A POST also where
-//! nothing changes, so that it needs the token.
+//! `POST /v1/diagnose`, used by `agent test`, `trace`, `capture` and `report --all`. Read-only
+//! steps use POST too, so that they require the token.
 
 use axum::extract::{Request, State};
 
-use super::answer::Answer;
-use super::v1::{Shared, answer, read};
+use super::response::HandlerResult;
+use super::v1::{ApiState, json_result, read_json};
 
-pub(super) async fn relay(State(api): Shared, request: Request) -> Answer {
-    let order = read(&api, request, api.limits.max_list).await?;
-    Ok(answer(api.backend.diagnose(order).await))
+pub(super) async fn relay(State(api): ApiState, request: Request) -> HandlerResult {
+    let order = read_json(&api, request, api.limits.max_list_body).await?;
+    Ok(json_result(api.backend.diagnose(order).await))
 }

@@ -1,5 +1,6 @@
-//! What every request must pass before a route sees it: no strangers' web
-//! pages (Host, Origin), the token for changes, bounds, counting.
+//! Middleware that runs before every route. It blocks requests from foreign web pages (`Host` and
+//! `Origin` checks), requires the token for changes, enforces the request timeout and records
+//! metrics.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,90 +12,89 @@ use axum::middleware::Next;
 use axum::response::Response;
 use weft_proto::api::TOKEN_HEADER;
 
-use super::answer::error_for;
+use super::response::error_for_path;
 use super::routes::Api;
-use super::stats::{ApiStats, method_of, route_of};
+use super::stats::{ApiStats, method_label, route_label};
 use super::token::Token;
-use weft_config::Callers;
+use weft_config::ApiCallers;
 
-/// Why a request is turned away: a word for the counter, the code, a sentence.
-pub(super) struct Refusal(&'static str, StatusCode, pub(super) &'static str);
+/// The reason for rejecting a request: metric label, HTTP status and error message.
+pub(super) struct Rejection(&'static str, StatusCode, pub(super) &'static str);
 
-/// Counts a client that hung up before its answer.
-struct Watch<'a> {
+/// Counts a client that disconnects before it gets its response.
+struct DisconnectGuard<'a> {
     stats: &'a ApiStats,
     done: bool,
 }
 
-impl Drop for Watch<'_> {
+impl Drop for DisconnectGuard<'_> {
     fn drop(&mut self) {
         if !self.done {
-            self.stats.refused("hung_up");
+            self.stats.record_rejection("hung_up");
         }
     }
 }
 
-/// The checks, around all routes.
+/// Checks a request, runs its handler with a timeout, and records the outcome.
 pub(super) async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
     let start = Instant::now();
     let path = request.uri().path().to_owned();
     let method = request.method().clone();
-    let mut watch = Watch { stats: &api.stats, done: false };
-    let response = match check(&api, &request) {
-        Err(Refusal(reason, code, message)) => {
-            api.stats.refused(reason);
-            error_for(&path, code, "forbidden", message)
+    let mut disconnect = DisconnectGuard { stats: &api.stats, done: false };
+    let response = match authorize(&api, &request) {
+        Err(Rejection(reason, code, message)) => {
+            api.stats.record_rejection(reason);
+            error_for_path(&path, code, "forbidden", message)
         }
-        // Weave answers HEAD like any other wrong method; axum would run the GET.
-        Ok(()) if method == Method::HEAD => super::routes::wrong_method(&path),
-        Ok(()) => {
-            match tokio::time::timeout(api.limits.request_deadline, next.run(request)).await {
-                Ok(response) => response,
-                Err(_) => error_for(
-                    &path,
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "not_ready",
-                    "the request took too long and was given up",
-                ),
-            }
-        }
+        // Weave Net treats HEAD like any other unsupported method, but axum would run the GET
+        // handler.
+        Ok(()) if method == Method::HEAD => super::routes::method_not_allowed(&path),
+        Ok(()) => match tokio::time::timeout(api.limits.request_timeout, next.run(request)).await {
+            Ok(response) => response,
+            Err(_) => error_for_path(
+                &path,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "not_ready",
+                "the request took too long and was given up",
+            ),
+        },
     };
-    watch.done = true;
-    api.stats.answered(
-        route_of(&path),
-        method_of(&method),
+    disconnect.done = true;
+    api.stats.record_request(
+        route_label(&path),
+        method_label(&method),
         response.status().as_u16(),
         start.elapsed(),
     );
     response
 }
 
-fn check(api: &Api, request: &Request) -> Result<(), Refusal> {
-    let Some(local) = &api.local else { return Ok(()) };
+fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
+    let Some(local) = &api.auth else { return Ok(()) };
     check_host(request)?;
     if request.headers().contains_key(header::ORIGIN) {
-        return Err(Refusal(
+        return Err(Rejection(
             "origin",
             StatusCode::FORBIDDEN,
             "requests from web pages are refused",
         ));
     }
     let path = request.uri().path();
-    let reads = [Method::GET, Method::HEAD].contains(request.method());
-    let open = local.callers == Callers::Any && (path == "/ip" || path.starts_with("/ip/"));
+    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    let is_exempt = local.callers == ApiCallers::Any && (path == "/ip" || path.starts_with("/ip/"));
     let lists_pods = path == "/v1/takeover";
-    if reads && !lists_pods || open || has_token(&local.token, request) {
+    if is_read && !lists_pods || is_exempt || has_token(&local.token, request) {
         return Ok(());
     }
-    if reads {
-        return Err(Refusal(
+    if is_read {
+        return Err(Rejection(
             "token",
             StatusCode::FORBIDDEN,
             "this request lists the pods of all nodes and needs the local token: \
              send the content of the file `token` in the agent's RUN_DIR as header x-weft-token",
         ));
     }
-    Err(Refusal(
+    Err(Rejection(
         "token",
         StatusCode::FORBIDDEN,
         "this request changes something and needs the local token: \
@@ -102,21 +102,22 @@ fn check(api: &Api, request: &Request) -> Result<(), Refusal> {
     ))
 }
 
-/// A name that somebody else's DNS points at us (DNS rebinding) is not ours.
-pub(super) fn check_host(request: &Request) -> Result<(), Refusal> {
+/// Accepts only an IP address or `localhost` as the host. This prevents DNS rebinding, where an
+/// attacker's domain resolves to this machine.
+pub(super) fn check_host(request: &Request) -> Result<(), Rejection> {
     let mut hosts = request.headers().get_all(header::HOST).iter();
     let (first, second) = (hosts.next(), hosts.next());
     let missing = first.is_none() && request.version() != Version::HTTP_10;
     if missing || second.is_some() {
         let message = "one Host header is expected";
-        return Err(Refusal("host", StatusCode::BAD_REQUEST, message));
+        return Err(Rejection("host", StatusCode::BAD_REQUEST, message));
     }
     let target = request.uri().authority().map(|a| a.as_str().as_bytes());
-    let named = first.map(HeaderValue::as_bytes);
-    if [target, named].into_iter().flatten().all(is_local_host) {
+    let host_header = first.map(HeaderValue::as_bytes);
+    if [target, host_header].into_iter().flatten().all(is_local_host) {
         return Ok(());
     }
-    Err(Refusal(
+    Err(Rejection(
         "host",
         StatusCode::FORBIDDEN,
         "the Host header must be an IP address or localhost",
@@ -158,7 +159,7 @@ mod tests {
     use super::is_local_host;
 
     #[test]
-    fn only_names_of_this_machine_pass_as_host() {
+    fn only_ip_addresses_and_localhost_are_accepted_as_host() {
         for good in
             ["127.0.0.1", "127.0.0.1:6784", "[::1]:6784", "[::1]", "localhost", "LocalHost:1"]
         {

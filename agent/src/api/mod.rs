@@ -1,13 +1,13 @@
-//! The local HTTP endpoint: Weave's routes, JSON under `/v1`, metrics.
+//! The local HTTP API: Weave Net-compatible routes, JSON under `/v1`, and metrics.
 
-mod answer;
 pub mod backend;
 mod diagnose;
 mod guard;
-mod pending;
+mod pending_claims;
 mod policy;
-mod port;
+mod port_owner;
 mod probes;
+mod response;
 mod routes;
 mod server;
 mod socket;
@@ -19,40 +19,44 @@ mod weave;
 
 use std::time::Duration;
 
-pub use pending::Pending;
+pub use pending_claims::PendingClaims;
 #[cfg(test)]
-pub(crate) use port::port_of;
-pub(crate) use port::{agent_at, is_roots, stranger};
-pub(crate) use server::listen_for_browser;
-pub use server::{ApiOptions, serve, serve_readers};
-pub use socket::{SocketError, socket};
-pub use stats::{ApiStats, BUCKETS, Histogram, StatsSnapshot};
+pub(crate) use port_owner::listen_as_user;
+pub(crate) use port_owner::{find_running_agent, is_owned_by_root, untrusted_peer_uid};
+pub(crate) use server::serve_ui_proxy;
+pub use server::{ApiOptions, serve, serve_read_only};
+pub use socket::{SocketError, bind_socket};
+pub use stats::{ApiStats, Histogram, LATENCY_BUCKETS, StatsSnapshot};
 pub use token::Token;
-pub(crate) use token::is_secret;
-pub(crate) use v1::CONSENT;
+pub(crate) use token::constant_time_eq;
+pub(crate) use v1::RECOVER_CONFIRM_PARAM;
 
-/// Bounds of what one client can take.
+/// Limits on the resources that clients can consume.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// For the head of a request, from its first byte or the connection's start.
+    /// Timeout for reading the request headers, counted from their first byte or from the start of
+    /// the connection.
     pub header_timeout: Duration,
-    /// For the body of a request.
+    /// Timeout for reading the request body.
     pub body_timeout: Duration,
-    /// Longest body.
+    /// Maximum size of a request body, in bytes.
     pub max_body: usize,
-    /// Longest body with a list: an attachment to keep takes about 100 bytes, a host port 60.
-    pub max_list: usize,
-    /// Connections to a port at one time; more are closed at once.
+    /// Maximum size of a request body that contains a list, in bytes. Each attachment in a GC
+    /// request takes about 100 bytes, and each host port about 60.
+    pub max_list_body: usize,
+    /// Maximum number of concurrent connections to a TCP port. Further connections are closed
+    /// immediately.
     pub max_connections: usize,
-    /// The same for the socket file, which only root reaches. Many plugins may wait there, and one
-    /// whose connection is closed takes the agent for one that is being restarted.
-    pub max_on_socket: usize,
-    /// For any request in all.
-    pub request_deadline: Duration,
-    /// Longest life of a connection.
-    pub connection_age: Duration,
-    /// For requests in flight when the agent stops.
-    pub grace: Duration,
+    /// Maximum number of concurrent connections to the Unix socket, which only root can reach. Many
+    /// plugin processes may be waiting there, and a plugin whose connection is closed assumes that
+    /// the agent is restarting.
+    pub max_socket_connections: usize,
+    /// Overall timeout for any request.
+    pub request_timeout: Duration,
+    /// Maximum lifetime of a connection.
+    pub max_connection_age: Duration,
+    /// Time that in-flight requests get to finish when the agent stops.
+    pub shutdown_grace: Duration,
 }
 
 impl Default for Limits {
@@ -61,12 +65,12 @@ impl Default for Limits {
             header_timeout: Duration::from_secs(5),
             body_timeout: Duration::from_secs(5),
             max_body: 64 * 1024,
-            max_list: 2 << 20,
+            max_list_body: 2 << 20,
             max_connections: 256,
-            max_on_socket: 4096,
-            request_deadline: Duration::from_secs(70),
-            connection_age: Duration::from_secs(600),
-            grace: Duration::from_secs(2),
+            max_socket_connections: 4096,
+            request_timeout: Duration::from_secs(70),
+            max_connection_age: Duration::from_secs(600),
+            shutdown_grace: Duration::from_secs(2),
         }
     }
 }

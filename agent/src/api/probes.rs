@@ -1,4 +1,4 @@
-//! Probes, status pages, metrics: everything that only reads.
+//! The read-only routes: health probes, status pages and metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,44 +10,45 @@ use tokio::time::timeout;
 use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health};
 
-use super::answer::{failure, json, later, metrics as metrics_answer, ok};
-use super::routes::{Api, not_found, query};
+use super::response::{json, metrics as metrics_response, ok, plain_error, unavailable};
+use super::routes::{Api, not_found, query_param};
 use crate::status::{flows, metrics, report, weave};
 
-/// Flows must not cost a scrape the other metrics: Prometheus waits ten seconds.
-const FLOWS_PATIENCE: Duration = Duration::from_secs(6);
+/// Shorter than Prometheus's scrape timeout of 10 s, so that slow flow collection does not make a
+/// scrape lose the other metrics.
+const FLOW_METRICS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// [`readyz`] and the plugin's STATUS do not count these: a Node would be not ready for them, and the
-/// pods that run there be given up.
-fn keeps_pods_from_starting(condition: &Condition) -> bool {
+/// Returns true if the condition prevents new pods from starting. [`readyz`] and CNI STATUS ignore
+/// these conditions, because the Node would become NotReady and its running pods would be evicted.
+fn blocks_new_pods(condition: &Condition) -> bool {
     condition.health == Health::Broken && condition.reason.has(Property::StopsPods)
 }
 
-/// The process answers.
+/// Liveness probe: succeeds whenever the process responds.
 pub(super) async fn healthz() -> Response {
     ok("ok\n")
 }
 
-/// ADD would be served, if only an address is free.
+/// Succeeds if a CNI ADD would be served, provided that an address is free.
 pub(super) async fn readyz(State(api): State<Arc<Api>>) -> Response {
     let readiness = api.backend.readiness();
     if readiness.ready {
         return ok("ok\n");
     }
     let reasons = readiness.reasons.join("\n");
-    later(if reasons.is_empty() { "not ready yet" } else { &reasons })
+    unavailable(if reasons.is_empty() { "not ready yet" } else { &reasons })
 }
 
-/// Weave's `GET /status`: the same text, and 503 as long as no pod can be
-/// served, since it is what readiness probes ask.
+/// Weave API `GET /status`. Returns the same text as Weave Net, but with status 503 while no pod
+/// can be served, because readiness probes use this route.
 pub(super) async fn status(State(api): State<Arc<Api>>) -> Response {
     let status = api.backend.status();
     let text = weave::overview(&status);
-    let hindered = status.conditions.iter().any(keeps_pods_from_starting);
-    if !hindered && api.backend.readiness().ready { ok(text) } else { later(text.trim_end()) }
+    let blocked = status.conditions.iter().any(blocks_new_pods);
+    if !blocked && api.backend.readiness().ready { ok(text) } else { unavailable(text.trim_end()) }
 }
 
-/// Weave's `GET /status/…`.
+/// Weave API `GET /status/…`.
 pub(super) async fn status_part(State(api): State<Arc<Api>>, Path(part): Path<String>) -> Response {
     let status = api.backend.status();
     match part.as_str() {
@@ -59,23 +60,23 @@ pub(super) async fn status_part(State(api): State<Arc<Api>>, Path(part): Path<St
     }
 }
 
-/// Weave's `GET /report`, its JSON form.
+/// Weave API `GET /report`. Only the JSON format is supported.
 pub(super) async fn full_report(
     State(api): State<Arc<Api>>,
     headers: HeaderMap,
     RawQuery(raw): RawQuery,
 ) -> Response {
-    if query(raw.as_deref(), "format").is_some() {
-        return failure(
+    if query_param(raw.as_deref(), "format").is_some() {
+        return plain_error(
             StatusCode::BAD_REQUEST,
             "Go templates are not supported: ask for JSON (Accept: application/json) \
              and pick from it, for example with jq",
         );
     }
-    // Weave insists on the header; a JSON document is the only thing to be had here.
+    // Weave Net requires the `Accept` header. It is optional here, because JSON is the only format.
     let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepts.is_some_and(|a| !a.contains("json") && !a.contains("*/*")) {
-        return failure(StatusCode::NOT_ACCEPTABLE, "the report is application/json");
+        return plain_error(StatusCode::NOT_ACCEPTABLE, "the report is application/json");
     }
     let status = api.backend.status();
     json(
@@ -89,16 +90,16 @@ pub(super) async fn full_report(
     )
 }
 
-/// Prometheus.
+/// `GET /metrics`, in the Prometheus text format.
 pub(super) async fn prometheus(State(api): State<Arc<Api>>) -> Response {
     let process = metrics::Process::read();
     let mut text = metrics::render(&api.backend.status(), &api.stats.snapshot(), process.as_ref());
     if let Some(observer) = api.backend.observer()
-        && let Ok(Some(found)) = timeout(FLOWS_PATIENCE, observer.flows_for_metrics()).await
+        && let Ok(Some(found)) = timeout(FLOW_METRICS_TIMEOUT, observer.flows_for_metrics()).await
     {
         text.push_str(&flows::metrics(&found));
     }
-    metrics_answer(text)
+    metrics_response(text)
 }
 
 #[cfg(test)]
@@ -108,19 +109,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_that_can_start_no_pods_stops_a_rollout() {
-        let hinders = |health, reason: Reason| {
+    fn conditions_that_block_new_pods_fail_the_readiness_probe() {
+        let blocks = |health, reason: Reason| {
             let (message, hint) = (String::new(), String::new());
-            keeps_pods_from_starting(&Condition::new(health, reason, message, hint))
+            blocks_new_pods(&Condition::new(health, reason, message, hint))
         };
-        let found = Reason::ALL.iter().filter(|reason| hinders(Health::Broken, (*reason).clone()));
+        let found = Reason::ALL.iter().filter(|reason| blocks(Health::Broken, (*reason).clone()));
         assert_eq!(
             found.map(Reason::as_str).collect::<Vec<_>>(),
             ["ForeignDevice", "CniInstall", "PolicyRefused", "NotJoined"]
         );
-        assert!(!hinders(Health::Degraded, Reason::ForeignDevice), "only the tunnel is another's");
+        assert!(!blocks(Health::Degraded, Reason::ForeignDevice), "only the tunnel is another's");
         assert!(
-            !hinders(Health::Broken, Reason::NoOwnAddress),
+            !blocks(Health::Broken, Reason::NoOwnAddress),
             "addresses may be all that is missing"
         );
     }

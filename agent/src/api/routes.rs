@@ -1,4 +1,4 @@
-//! Which path goes where, on which listener.
+//! The routing table of each listener, and helpers for parsing requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,46 +10,47 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::{Router, middleware};
 
-use super::answer::{error_for, text};
 use super::backend::Backend;
 use super::guard::guard;
-use super::pending::Pending;
+use super::pending_claims::PendingClaims;
+use super::response::{error_for_path, text};
 use super::stats::ApiStats;
 use super::token::Token;
 use super::{Limits, policy, probes, v1, weave};
 use weft_cluster::leases::BackendError;
-use weft_config::Callers;
+use weft_config::ApiCallers;
 
-/// What handlers work with.
+/// State that all handlers share.
 pub(super) struct Api {
     pub(super) backend: Arc<dyn Backend>,
-    /// Set on the local listener, whose callers are checked; the others only read.
-    pub(super) local: Option<Local>,
+    /// Set for the local listener, which authorizes its callers. The other listeners are read-only.
+    pub(super) auth: Option<LocalAuth>,
     pub(super) limits: Limits,
     pub(super) stats: Arc<ApiStats>,
-    /// Claims that go on after their callers were answered.
-    pub(super) pending: Arc<Pending>,
+    /// Address claims that are being retried in the background.
+    pub(super) pending: Arc<PendingClaims>,
 }
 
-/// Who may change things.
-pub(super) struct Local {
+/// Authorization settings of the local listener.
+pub(super) struct LocalAuth {
     pub(super) token: Token,
-    pub(super) callers: Callers,
+    pub(super) callers: ApiCallers,
 }
 
 impl Api {
     pub(super) fn new(
         backend: Arc<dyn Backend>,
-        local: Option<Local>,
+        auth: Option<LocalAuth>,
         limits: Limits,
         stats: Arc<ApiStats>,
     ) -> Self {
-        Self { backend, local, limits, stats, pending: Arc::default() }
+        Self { backend, auth, limits, stats, pending: Arc::default() }
     }
 
-    /// Fails while the agent starts: "none" would be taken for the truth.
-    pub(super) fn knows_leases(&self) -> Result<(), BackendError> {
-        if self.backend.knows_leases() {
+    /// Fails until the leases are loaded, because a client would mistake an empty result for the
+    /// real state.
+    pub(super) fn require_leases(&self) -> Result<(), BackendError> {
+        if self.backend.has_loaded_leases() {
             return Ok(());
         }
         let why = "the agent is starting and has not read its leases yet; `agent status` says what \
@@ -57,25 +58,25 @@ impl Api {
         Err(BackendError::NotReady(why.to_owned()))
     }
 
-    /// Reads a body of at most `longest` bytes, in time.
-    pub(super) async fn body(
+    /// Reads a request body of at most `max_len` bytes, subject to the body timeout.
+    pub(super) async fn read_body(
         &self,
         body: Body,
-        longest: usize,
+        max_len: usize,
     ) -> Result<Vec<u8>, (StatusCode, String)> {
         let limits = self.limits;
-        // What announces itself as too long need not be waited for.
-        let too_long = body.size_hint().lower() > longest as u64;
+        // Do not wait for a body whose declared length already exceeds the limit.
+        let too_long = body.size_hint().lower() > max_len as u64;
         let body = if too_long { Body::empty() } else { body };
-        match tokio::time::timeout(limits.body_timeout, to_bytes(body, longest)).await {
+        match tokio::time::timeout(limits.body_timeout, to_bytes(body, max_len)).await {
             Ok(Ok(bytes)) if !too_long => Ok(bytes.to_vec()),
             Ok(_) => {
-                self.stats.refused("body");
-                let message = format!("the body is longer than {longest} bytes or broke off");
+                self.stats.record_rejection("body");
+                let message = format!("the body is longer than {max_len} bytes or broke off");
                 Err((StatusCode::PAYLOAD_TOO_LARGE, message))
             }
             Err(_) => {
-                self.stats.refused("body");
+                self.stats.record_rejection("body");
                 let message = format!("the body did not arrive within {:?}", limits.body_timeout);
                 Err((StatusCode::REQUEST_TIMEOUT, message))
             }
@@ -83,7 +84,7 @@ impl Api {
     }
 }
 
-fn reading() -> Router<Arc<Api>> {
+fn read_only_routes() -> Router<Arc<Api>> {
     Router::new()
         .route("/status", get(probes::status))
         .route("/status/{part}", get(probes::status_part))
@@ -94,18 +95,20 @@ fn reading() -> Router<Arc<Api>> {
         .merge(super::ui::routes())
 }
 
-fn finish(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {
+fn finalize_router(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {
     router
         .fallback(|uri: Uri| async move { not_found(uri.path()) })
-        .method_not_allowed_fallback(|uri: Uri| async move { wrong_method(uri.path()) })
-        // A broken handler is one failed request, not a dead agent: see `panics`.
+        .method_not_allowed_fallback(|uri: Uri| async move { method_not_allowed(uri.path()) })
+        // A handler that panics fails only its own connection, not the whole agent: see
+        // `weft_host::panics`.
         .layer(from_fn_with_state(Arc::clone(&api), guard))
-        .layer(middleware::map_response(close_refused))
+        .layer(middleware::map_response(close_if_body_unread))
         .with_state(api)
 }
 
-/// A connection whose request was not read to its end cannot carry another.
-async fn close_refused(mut response: Response) -> Response {
+/// Closes the connection if the request body was not read completely, because the connection cannot
+/// be reused then.
+async fn close_if_body_unread(mut response: Response) -> Response {
     let code = response.status();
     if code == StatusCode::PAYLOAD_TOO_LARGE || code == StatusCode::REQUEST_TIMEOUT {
         let close = axum::http::HeaderValue::from_static("close");
@@ -114,19 +117,19 @@ async fn close_refused(mut response: Response) -> Response {
     response
 }
 
-/// The read-only listener.
+/// Returns the router for the read-only status listener.
 pub(super) fn read_only(api: Arc<Api>) -> Router {
-    finish(reading(), api)
+    finalize_router(read_only_routes(), api)
 }
 
-/// The metrics listener.
+/// Returns the router for the metrics listener.
 pub(super) fn metrics_only(api: Arc<Api>) -> Router {
-    finish(Router::new().route("/metrics", get(probes::prometheus)), api)
+    finalize_router(Router::new().route("/metrics", get(probes::prometheus)), api)
 }
 
-/// The local listener.
+/// Returns the router for the local listener, which has all routes.
 pub(super) fn all(api: Arc<Api>) -> Router {
-    let router = reading()
+    let router = read_only_routes()
         .route("/ip", get(weave::owned))
         .route("/ip/{id}", post(weave::allocate).get(weave::lookup).delete(weave::release))
         .route("/ip/{id}/{ip}", delete(weave::release_one))
@@ -148,7 +151,7 @@ pub(super) fn all(api: Arc<Api>) -> Router {
         .route("/v1/ready", get(v1::ready))
         .route("/v1/status", get(v1::status))
         .route("/v1/cluster", get(v1::cluster))
-        .route("/v1/takeover", get(v1::takeover).post(v1::steer_takeover))
+        .route("/v1/takeover", get(v1::takeover).post(v1::request_takeover))
         .route("/v1/config", get(v1::config))
         .route("/v1/policy", get(policy::status))
         .route("/v1/policy/explain", get(policy::explain))
@@ -156,46 +159,46 @@ pub(super) fn all(api: Arc<Api>) -> Router {
         .route("/v1/ranges", post(v1::grow))
         .route("/v1/diagnose", post(super::diagnose::relay))
         .route("/v1/recover", post(v1::recover));
-    finish(router, api)
+    finalize_router(router, api)
 }
 
-/// 404, in Go's words where Weave's callers may look for them.
+/// Returns a 404 response with the text of Go's HTTP server, which Weave Net clients may match.
 pub(super) fn not_found(path: &str) -> Response {
-    error_for(path, StatusCode::NOT_FOUND, "not_found", "404 page not found")
+    error_for_path(path, StatusCode::NOT_FOUND, "not_found", "404 page not found")
 }
 
-/// 405.
-pub(super) fn wrong_method(path: &str) -> Response {
+/// Returns a 405 response.
+pub(super) fn method_not_allowed(path: &str) -> Response {
     if path.starts_with("/v1/") {
         let code = StatusCode::METHOD_NOT_ALLOWED;
-        return error_for(path, code, "bad_request", "this route does not know this method");
+        return error_for_path(path, code, "bad_request", "this route does not know this method");
     }
     text(StatusCode::METHOD_NOT_ALLOWED, "").into_response()
 }
 
-/// All values of a form field, from urlencoded text.
-pub(super) fn values(raw: &str, name: &str) -> Vec<String> {
+/// Returns all values of the field `name` in URL-encoded text.
+pub(super) fn form_values(raw: &str, name: &str) -> Vec<String> {
     raw.split('&')
         .filter_map(|pair| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(key) == name).then(|| decode(value))
+            (url_decode(key) == name).then(|| url_decode(value))
         })
         .collect()
 }
 
-/// First value of a query parameter.
-pub(super) fn query(raw: Option<&str>, name: &str) -> Option<String> {
-    values(raw.unwrap_or_default(), name).into_iter().next()
+/// Returns the first value of a query parameter.
+pub(super) fn query_param(raw: Option<&str>, name: &str) -> Option<String> {
+    form_values(raw.unwrap_or_default(), name).into_iter().next()
 }
 
-fn decode(text: &str) -> String {
+fn url_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
         let hex = |range: std::ops::Range<usize>| {
             let digits = tail.get(range).and_then(|d| std::str::from_utf8(d).ok())?;
-            let good = digits.bytes().all(|b| b.is_ascii_hexdigit());
-            good.then(|| u8::from_str_radix(digits, 16).ok()).flatten()
+            let is_hex = digits.bytes().all(|b| b.is_ascii_hexdigit());
+            is_hex.then(|| u8::from_str_radix(digits, 16).ok()).flatten()
         };
         let (byte, used) = match (first, hex(0..2)) {
             (b'%', Some(byte)) => (byte, 2),
@@ -208,19 +211,19 @@ fn decode(text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// How long a caller of Weave's routes is kept waiting: `?wait=`, in seconds
-/// or with a unit, at most a minute.
-pub(super) fn patience(raw: Option<&str>) -> Result<Duration, String> {
-    const USUAL: Duration = Duration::from_secs(10);
-    const MOST: Duration = Duration::from_secs(60);
-    let Some(text) = query(raw, "wait") else { return Ok(USUAL) };
+/// Parses the `?wait=` parameter, which says how long a Weave API request may block. The value is a
+/// number of seconds or a duration with a unit, and is capped at one minute.
+pub(super) fn parse_wait(raw: Option<&str>) -> Result<Duration, String> {
+    const DEFAULT_WAIT: Duration = Duration::from_secs(10);
+    const MAX_WAIT: Duration = Duration::from_secs(60);
+    let Some(text) = query_param(raw, "wait") else { return Ok(DEFAULT_WAIT) };
     let parsed = match text.parse::<u64>() {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
-        Err(_) => weft_config::duration(&text).ok(),
+        Err(_) => weft_config::parse_duration(&text).ok(),
     };
     let wait = parsed
         .ok_or_else(|| "wait: expected seconds or a duration, for example 5 or 500ms".to_owned())?;
-    Ok(wait.min(MOST))
+    Ok(wait.min(MAX_WAIT))
 }
 
 #[cfg(test)]
@@ -229,26 +232,29 @@ mod unit {
 
     #[test]
     fn form_values_are_decoded() {
-        assert_eq!(values("peer=a&x=1&peer=b%3A6783&peer=c+d", "peer"), ["a", "b:6783", "c d"]);
-        assert_eq!(values("p%65er=%zz%4", "peer"), ["%zz%4"]);
-        assert!(values("", "peer").is_empty());
-        assert_eq!(query(Some("skipNAT"), "skipNAT"), Some(String::new()));
+        assert_eq!(
+            form_values("peer=a&x=1&peer=b%3A6783&peer=c+d", "peer"),
+            ["a", "b:6783", "c d"]
+        );
+        assert_eq!(form_values("p%65er=%zz%4", "peer"), ["%zz%4"]);
+        assert!(form_values("", "peer").is_empty());
+        assert_eq!(query_param(Some("skipNAT"), "skipNAT"), Some(String::new()));
     }
 
     #[test]
     fn a_wait_has_a_default_and_a_limit() {
-        assert_eq!(patience(None), Ok(Duration::from_secs(10)));
-        assert_eq!(patience(Some("wait=3")), Ok(Duration::from_secs(3)));
-        assert_eq!(patience(Some("wait=250ms")), Ok(Duration::from_millis(250)));
-        assert_eq!(patience(Some("wait=9999")), Ok(Duration::from_secs(60)));
-        assert!(patience(Some("wait=-1")).is_err());
+        assert_eq!(parse_wait(None), Ok(Duration::from_secs(10)));
+        assert_eq!(parse_wait(Some("wait=3")), Ok(Duration::from_secs(3)));
+        assert_eq!(parse_wait(Some("wait=250ms")), Ok(Duration::from_millis(250)));
+        assert_eq!(parse_wait(Some("wait=9999")), Ok(Duration::from_secs(60)));
+        assert!(parse_wait(Some("wait=-1")).is_err());
     }
 
     proptest::proptest! {
         #[test]
         fn decoding_never_panics(text in "\\PC{0,40}|[%+&=0-9a-f]{0,40}") {
-            let _ = values(&text, "peer");
-            let _ = patience(Some(&text));
+            let _ = form_values(&text, "peer");
+            let _ = parse_wait(Some(&text));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Listeners: bounded connections, bounded time for heads, bounded life.
+//! HTTP listeners, with limits on the number of connections, the time to send the headers and the
+//! lifetime of a connection.
 
 use std::future::Future;
 use std::io;
@@ -16,66 +17,66 @@ use tokio::task::JoinSet;
 
 use super::Limits;
 use super::backend::Backend;
-use super::pending::Pending;
-use super::routes::{self, Api, Local};
+use super::pending_claims::PendingClaims;
+use super::routes::{self, Api, LocalAuth};
 use super::stats::ApiStats;
 use super::token::Token;
-use weft_config::Callers;
+use weft_config::ApiCallers;
 use weft_host::machine::spawn_in;
-use weft_host::panics::contained;
+use weft_host::panics::contain_panic;
 use weft_host::rate_limit::LogSampler;
 
-/// Most header lines of a request.
+/// Maximum number of header lines in a request.
 const MAX_HEADERS: usize = 64;
-/// Most bytes of a request's head.
-const MAX_HEAD: usize = 16 * 1024;
-/// After an accept that failed for want of something (file descriptors).
-const BREATH: Duration = Duration::from_millis(100);
+/// Maximum size of the request line and headers, in bytes.
+const MAX_HEADER_BYTES: usize = 16 * 1024;
+/// Delay after `accept` fails, for example because file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What the local API needs besides the agent.
+/// Settings and shared state of the local API.
 #[derive(Debug, Clone)]
 pub struct ApiOptions {
-    /// Whoever has it may change things.
+    /// The token that authorizes changes.
     pub token: Token,
-    /// Who may use `/ip` without it.
-    pub callers: Callers,
-    /// Bounds.
+    /// Which callers may use `/ip` without the token.
+    pub callers: ApiCallers,
+    /// Resource limits.
     pub limits: Limits,
-    /// Counters, shared with the other listeners.
+    /// Request metrics, shared with the other listeners.
     pub stats: Arc<ApiStats>,
-    /// Claims whose callers were answered, shared as well.
-    pub pending: Arc<Pending>,
+    /// Claims that are being retried in the background, also shared with the other listeners.
+    pub pending: Arc<PendingClaims>,
 }
 
-/// Where connections come from.
-pub(super) trait Source: Send {
-    /// A connection.
+/// A source of incoming connections.
+pub(super) trait Acceptor: Send {
+    /// The connection type.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-    /// The next one.
-    fn next(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+    /// Accepts the next connection.
+    fn next_connection(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 }
 
-impl Source for TcpListener {
+impl Acceptor for TcpListener {
     type Stream = TcpStream;
 
-    async fn next(&self) -> io::Result<TcpStream> {
+    async fn next_connection(&self) -> io::Result<TcpStream> {
         let (stream, _) = self.accept().await?;
         let _ = stream.set_nodelay(true);
         Ok(stream)
     }
 }
 
-impl Source for UnixListener {
+impl Acceptor for UnixListener {
     type Stream = UnixStream;
 
-    async fn next(&self) -> io::Result<UnixStream> {
+    async fn next_connection(&self) -> io::Result<UnixStream> {
         Ok(self.accept().await?.0)
     }
 }
 
-/// Serves everything on `HTTP_ADDR` and on the socket file, or on what there is of them,
-/// until `shutdown` completes. Both have the same routes, checks and bounds, but for the number of
-/// connections.
+/// Serves all routes on `HTTP_ADDR` and on the Unix socket, whichever are given, until `shutdown`
+/// completes. Both listeners have the same routes, checks and limits, except for the maximum number
+/// of connections.
 pub async fn serve(
     listener: Option<TcpListener>,
     socket: Option<UnixListener>,
@@ -84,10 +85,10 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) {
     let ApiOptions { token, callers, limits, stats, pending } = options;
-    // The same one each time.
+    // Every caller passes the same instance, so it does not matter if it is already set.
     let _ = stats.pending.set(Arc::clone(&pending));
-    let local = Some(Local { token, callers });
-    let api = Api { pending, ..Api::new(backend, local, limits, Arc::clone(&stats)) };
+    let auth = Some(LocalAuth { token, callers });
+    let api = Api { pending, ..Api::new(backend, auth, limits, Arc::clone(&stats)) };
     let api = Arc::new(api);
     let router = routes::all(api);
     let (stop, stopping) = watch::channel(());
@@ -97,14 +98,14 @@ pub async fn serve(
     let tcp = async {
         if let Some(listener) = listener {
             let stopped = stopped(stopping.clone());
-            listen(listener, router.clone(), limits, Arc::clone(&stats), stopped).await;
+            accept_loop(listener, router.clone(), limits, Arc::clone(&stats), stopped).await;
         }
     };
     let unix = async {
         if let Some(socket) = socket {
-            let limits = Limits { max_connections: limits.max_on_socket, ..limits };
+            let limits = Limits { max_connections: limits.max_socket_connections, ..limits };
             let stopped = stopped(stopping.clone());
-            listen(socket, router.clone(), limits, Arc::clone(&stats), stopped).await;
+            accept_loop(socket, router.clone(), limits, Arc::clone(&stats), stopped).await;
         }
     };
     let end = async {
@@ -114,33 +115,33 @@ pub async fn serve(
     tokio::join!(tcp, unix, end);
 }
 
-/// Serves who only reads until `shutdown` completes: every such route, as on `STATUS_ADDR`, or
-/// `/metrics` alone, as on `METRICS_ADDR`.
-pub async fn serve_readers(
+/// Serves a read-only listener until `shutdown` completes: all read-only routes if `all_routes` is
+/// set (`STATUS_ADDR`), otherwise only `/metrics` (`METRICS_ADDR`).
+pub async fn serve_read_only(
     listener: TcpListener,
     backend: Arc<dyn Backend>,
-    every_route: bool,
+    all_routes: bool,
     limits: Limits,
     stats: Arc<ApiStats>,
     shutdown: impl Future<Output = ()> + Send,
 ) {
     let api = Arc::new(Api::new(backend, None, limits, Arc::clone(&stats)));
-    let router = if every_route { routes::read_only(api) } else { routes::metrics_only(api) };
-    listen(listener, router, limits, stats, shutdown).await;
+    let router = if all_routes { routes::read_only(api) } else { routes::metrics_only(api) };
+    accept_loop(listener, router, limits, stats, shutdown).await;
 }
 
 /// Serves the routes of `agent ui` until `shutdown` completes.
-pub(crate) async fn listen_for_browser(
+pub(crate) async fn serve_ui_proxy(
     listener: TcpListener,
     router: Router,
     limits: Limits,
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    listen(listener, router, limits, Arc::default(), shutdown).await;
+    accept_loop(listener, router, limits, Arc::default(), shutdown).await;
 }
 
-async fn listen(
-    listener: impl Source,
+async fn accept_loop(
+    listener: impl Acceptor,
     router: Router,
     limits: Limits,
     stats: Arc<ApiStats>,
@@ -149,63 +150,63 @@ async fn listen(
     let slots = Arc::new(Semaphore::new(limits.max_connections));
     let (stop, stopping) = watch::channel(false);
     let mut connections = JoinSet::new();
-    let mut told = LogSampler::default();
+    let mut log_sampler = LogSampler::default();
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
         let accepted = tokio::select! {
             () = &mut shutdown => break,
             Some(_) = connections.join_next() => continue,
-            accepted = listener.next() => accepted,
+            accepted = listener.next_connection() => accepted,
         };
         let stream = match accepted {
             Ok(stream) => stream,
             Err(error) => {
-                if let Some(times) = told.add(1, Instant::now()) {
+                if let Some(times) = log_sampler.add(1, Instant::now()) {
                     tracing::warn!(times, %error, "cannot accept an HTTP connection");
                 }
-                tokio::time::sleep(BREATH).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
-            stats.refused("connections");
+            stats.record_rejection("connections");
             continue;
         };
-        let work = connection(stream, router.clone(), limits, stopping.clone());
+        let work = serve_connection(stream, router.clone(), limits, stopping.clone());
         let stats = Arc::clone(&stats);
         spawn_in(
             &mut connections,
-            contained(async move {
-                let open = Open::new(&stats);
+            contain_panic(async move {
+                let open = ConnectionGuard::new(&stats);
                 work.await;
                 drop((open, slot));
             }),
         );
     }
-    // Nobody new; who is being served gets a moment, then all are dropped.
+    // Stop accepting connections, give in-flight requests a grace period, then drop them.
     drop(listener);
     stop.send_replace(true);
-    let rest = async { while connections.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(limits.grace, rest).await;
+    let drain = async { while connections.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(limits.shutdown_grace, drain).await;
 }
 
-/// Counts a connection as open, however it ends.
-struct Open<'a>(&'a ApiStats);
+/// Counts a connection as open until this guard is dropped, however the connection ends.
+struct ConnectionGuard<'a>(&'a ApiStats);
 
-impl<'a> Open<'a> {
+impl<'a> ConnectionGuard<'a> {
     fn new(stats: &'a ApiStats) -> Self {
-        stats.opened();
+        stats.connection_opened();
         Self(stats)
     }
 }
 
-impl Drop for Open<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        self.0.closed();
+        self.0.connection_closed();
     }
 }
 
-pub(super) async fn connection(
+pub(super) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     router: Router,
     limits: Limits,
@@ -215,19 +216,19 @@ pub(super) async fn connection(
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
         .max_headers(MAX_HEADERS)
-        .max_buf_size(MAX_HEAD)
+        .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     let mut served = std::pin::pin!(served);
-    // Also for a client that never reads its answer: nobody keeps a slot for ever.
-    let old = tokio::time::sleep(limits.connection_age);
+    // The age limit also frees the slot of a client that never reads its response.
+    let expired = tokio::time::sleep(limits.max_connection_age);
     let done = tokio::select! {
         _ = &mut served => true,
         _ = stopping.wait_for(|stop| *stop) => false,
-        () = old => false,
+        () = expired => false,
     };
     if !done {
         served.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(limits.grace, served).await;
+        let _ = tokio::time::timeout(limits.shutdown_grace, served).await;
     }
 }
 
@@ -237,32 +238,32 @@ mod tests {
 
     use super::*;
 
-    /// There are no file descriptors left.
-    struct Full(Arc<AtomicUsize>);
+    /// A listener whose `accept` always fails with `EMFILE`.
+    struct OutOfFds(Arc<AtomicUsize>);
 
-    impl Source for Full {
+    impl Acceptor for OutOfFds {
         type Stream = TcpStream;
 
-        async fn next(&self) -> io::Result<TcpStream> {
+        async fn next_connection(&self) -> io::Result<TcpStream> {
             self.0.fetch_add(1, Ordering::Relaxed);
             Err(io::Error::from_raw_os_error(nix::libc::EMFILE))
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_without_file_descriptors_fills_no_log() {
+    async fn accept_errors_do_not_flood_the_log() {
         let (tries, lines): (Arc<AtomicUsize>, Arc<AtomicUsize>) = Default::default();
-        let told = Arc::clone(&lines);
+        let logged = Arc::clone(&lines);
         let log = tracing_subscriber::fmt().with_writer(move || {
-            told.fetch_add(1, Ordering::Relaxed);
+            logged.fetch_add(1, Ordering::Relaxed);
             io::sink()
         });
         let _log = tracing::subscriber::set_default(log.finish());
         let minute = tokio::time::sleep(Duration::from_secs(60));
-        let source = Full(Arc::clone(&tries));
-        listen(source, Router::new(), Limits::default(), Arc::default(), minute).await;
+        let source = OutOfFds(Arc::clone(&tries));
+        accept_loop(source, Router::new(), Limits::default(), Arc::default(), minute).await;
         assert!(tries.load(Ordering::Relaxed) > 500);
-        // The clock of the log does not stand still, as that of the runtime does.
+        // The log's rate limit uses the real clock, which is not paused like the runtime's clock.
         assert!((1..=12).contains(&lines.load(Ordering::Relaxed)), "{lines:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! The local API's socket file: the shim's way to it. Connecting to it costs a tenth of
-//! what TCP does on loopback, and only root gets through to it.
+//! The Unix socket of the local API, which the CNI plugin uses. Connecting to it costs a tenth as
+//! much as a loopback TCP connection, and only root has access.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -11,7 +11,7 @@ use weft_proto::names::SOCKET_FILE;
 
 use weft_host::files;
 
-/// There is no socket file.
+/// The Unix socket could not be created.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {}: {source}; is RUN_DIR writable, and its path shorter than 90 bytes?", .path.display())]
 pub struct SocketError {
@@ -19,25 +19,27 @@ pub struct SocketError {
     source: io::Error,
 }
 
-/// Listens on the socket file of a run directory, in place of one that an earlier agent
-/// left: whoever asks meanwhile finds the one or the other. The file outlives the agent:
-/// who connects to it then is refused, and does not turn to a port that may be anybody's.
-pub fn socket(run_dir: &Path) -> Result<UnixListener, SocketError> {
+/// Listens on the Unix socket in `run_dir`. The socket file of a previous agent is replaced
+/// atomically, so a client always finds one of the two.
+///
+/// The file outlives the agent. A client then gets "connection refused" and does not fall back to
+/// the TCP port, which any process may have bound.
+pub fn bind_socket(run_dir: &Path) -> Result<UnixListener, SocketError> {
     let path = run_dir.join(SOCKET_FILE);
-    let fresh = run_dir.join(format!("{SOCKET_FILE}.new"));
+    let temp_path = run_dir.join(format!("{SOCKET_FILE}.new"));
     let listen = || {
-        files::private_dir(run_dir)?;
-        match fs::remove_file(&fresh) {
+        files::create_private_dir(run_dir)?;
+        match fs::remove_file(&temp_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let listener = UnixListener::bind(&fresh)?;
-        fs::set_permissions(&fresh, Permissions::from_mode(files::PRIVATE))?;
-        fs::rename(&fresh, &path)?;
+        let listener = UnixListener::bind(&temp_path)?;
+        fs::set_permissions(&temp_path, Permissions::from_mode(files::PRIVATE_MODE))?;
+        fs::rename(&temp_path, &path)?;
         Ok(listener)
     };
     listen().map_err(|source| {
-        // Where there is one, the plugin asks nowhere else.
+        // Remove any stale socket file: while one exists, the plugin does not fall back to TCP.
         let _ = fs::remove_file(&path);
         SocketError { path: path.clone(), source }
     })
@@ -53,11 +55,11 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[tokio::test]
-    async fn it_is_private_and_takes_the_place_of_an_earlier_one() {
+    async fn socket_is_private_and_replaces_the_previous_one() {
         let dir = TempDir::new();
         let run = dir.join("run");
-        let earlier = socket(&run).unwrap();
-        let listener = socket(&run).unwrap();
+        let earlier = bind_socket(&run).unwrap();
+        let listener = bind_socket(&run).unwrap();
         let path = run.join(SOCKET_FILE);
         let meta = fs::metadata(&path).unwrap();
         assert!(meta.file_type().is_socket());
@@ -72,8 +74,8 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         let names: Vec<_> = fs::read_dir(&run).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names, [SOCKET_FILE]);
-        // A path that no socket can have is an error that says so.
-        let long = socket(&dir.join("x".repeat(120))).unwrap_err().to_string();
+        // If the path is too long for a socket, the error points to `RUN_DIR`.
+        let long = bind_socket(&dir.join("x".repeat(120))).unwrap_err().to_string();
         assert!(long.contains("RUN_DIR"), "{long}");
     }
 }

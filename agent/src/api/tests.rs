@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{Fake, Server};
+use fake::{FakeBackend, Server};
 use serde_json::Value;
 use tokio::net::UnixStream;
 use weft_proto::api::ApiError;
 use weft_proto::names::SOCKET_FILE;
 
-use super::{ApiOptions, ApiStats, Limits, Token, serve, serve_readers, socket};
-use weft_config::Callers;
+use super::{ApiOptions, ApiStats, Limits, Token, bind_socket, serve, serve_read_only};
+use weft_config::ApiCallers;
 use weft_testkit::TempDir;
 
 #[tokio::test]
 async fn changes_need_the_token() {
-    let server = Server::start(Callers::Token).await;
+    let server = Server::start(ApiCallers::Token).await;
     let changes = [
         ("POST", "/ip/a"),
         ("POST", "/ip/a/10.32.0.0/24"),
@@ -54,12 +54,12 @@ async fn changes_need_the_token() {
     let reply =
         server.send("POST", "/ip/a", &format!("Authorization: Bearer {token}\r\n"), "").await;
     assert_eq!(reply.code, 200);
-    assert_eq!(server.stats.snapshot().refused["token"], 80);
+    assert_eq!(server.stats.snapshot().rejected["token"], 80);
 }
 
 #[tokio::test]
 async fn any_caller_may_use_ip_routes_if_so_configured() {
-    let server = Server::start(Callers::Any).await;
+    let server = Server::start(ApiCallers::Any).await;
     assert_eq!(server.send("POST", "/ip/a", "", "").await.code, 200);
     assert_eq!(server.send("DELETE", "/ip/a", "", "").await.code, 204);
     assert_eq!(server.send("DELETE", "/peer/dead", "", "").await.code, 403);
@@ -67,8 +67,8 @@ async fn any_caller_may_use_ip_routes_if_so_configured() {
 }
 
 #[tokio::test]
-async fn web_pages_are_kept_out() {
-    let server = Server::start(Callers::Any).await;
+async fn requests_from_web_pages_are_rejected() {
+    let server = Server::start(ApiCallers::Any).await;
     for host in ["evil.example", "evil.example:6784", "127.0.0.1.evil.example", ""] {
         let head = format!("GET /status HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         assert_eq!(server.raw(head.as_bytes()).await.code, 403, "{host}");
@@ -90,32 +90,33 @@ async fn web_pages_are_kept_out() {
 }
 
 #[tokio::test]
-async fn slow_heads_and_slow_bodies_are_cut_off() {
+async fn slow_headers_and_slow_bodies_time_out() {
     let limits = Limits {
         header_timeout: Duration::from_millis(100),
         body_timeout: Duration::from_millis(100),
         ..Limits::default()
     };
-    let server = Server::with(Callers::Any, limits).await;
-    // Half a head, or nothing at all, and then silence: the server ends it.
+    let server = Server::with(ApiCallers::Any, limits).await;
+    // The client sends nothing, or incomplete headers, and then stalls: the server closes the
+    // connection.
     for start in ["", "GET /status HTTP/1.1\r\nHost: 127.0.0.1\r\nX-A: "] {
-        let answer = server.until_closed(start.as_bytes()).await;
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 408"), "{answer}");
+        let response = server.until_closed(start.as_bytes()).await;
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 408"), "{response}");
     }
-    // A connection kept alive and not used again.
+    // A keep-alive connection that is never reused.
     let whole = "GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n";
     assert!(server.until_closed(whole.as_bytes()).await.starts_with("HTTP/1.1 200"));
     let half = "POST /connect HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 10\r\n";
     let half = format!("{half}x-weft-token: {}\r\n\r\npeer", server.token.reveal());
-    let answer = server.until_closed(half.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+    let response = server.until_closed(half.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
     assert!(server.fake.calls().is_empty());
     assert_eq!(server.send("GET", "/healthz", "", "").await.code, 200);
 }
 
 #[tokio::test]
-async fn large_bodies_and_heads_are_refused() {
-    let server = Server::start(Callers::Any).await;
+async fn oversized_bodies_and_headers_are_rejected() {
+    let server = Server::start(ApiCallers::Any).await;
     let body = "x".repeat(64 * 1024 + 1);
     for path in ["/v1/ranges", "/connect", "/forget"] {
         assert_eq!(server.call("POST", path, &body).await.code, 413, "{path}");
@@ -124,12 +125,12 @@ async fn large_bodies_and_heads_are_refused() {
     for path in ["/v1/attachments", "/v1/gc"] {
         assert_eq!(server.call("POST", path, &body).await.code, 413, "{path}");
     }
-    // Every attachment of a node that is fuller than any.
+    // A GC request with more attachments than any real node has.
     let keys: Vec<_> =
         (0..20_000).map(|n| format!(r#"{{"container_id":"{n:064}","ifname":"eth0"}}"#)).collect();
     let keep = format!(r#"{{"keep":[{}]}}"#, keys.join(","));
     assert_eq!(server.call("POST", "/v1/gc", &keep).await.code, 200, "{}", keep.len());
-    // A container that publishes very many ports.
+    // A container with a very large number of host ports.
     let port = |n| format!(r#"{{"hostPort":{n},"containerPort":{n},"protocol":"udp"}}"#);
     let ports: Vec<_> = (10_000..30_000).map(port).collect();
     let ports = ports.join(",");
@@ -137,13 +138,13 @@ async fn large_bodies_and_heads_are_refused() {
     let reply = server.call("POST", "/v1/attachments", &attach).await;
     assert_eq!(reply.code, 200, "{}", reply.body);
     assert_eq!(server.fake.calls().len(), 1);
-    // Announced and never sent.
+    // A huge body that is declared but never sent.
     let head = format!(
         "POST /v1/gc HTTP/1.1\r\nHost: 127.0.0.1\r\nx-weft-token: {}\r\nContent-Length: 99999999999\r\n\r\n",
         server.token.reveal()
     );
-    let answer = server.until_closed(head.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let response = server.until_closed(head.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 413"), "{response}");
     let long = format!("GET /{} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n", "a".repeat(20_000));
     assert!(matches!(server.raw(long.as_bytes()).await.code, 0 | 414 | 431));
     let many = "X: y\r\n".repeat(100);
@@ -157,58 +158,59 @@ async fn large_bodies_and_heads_are_refused() {
 #[tokio::test]
 async fn too_many_connections_are_closed_at_once() {
     let limits = Limits { max_connections: 2, ..Limits::default() };
-    let server = Server::with(Callers::Any, limits).await;
+    let server = Server::with(ApiCallers::Any, limits).await;
     let first = server.connect().await;
     let second = server.connect().await;
     fake::eventually(|| server.stats.snapshot().connections == 2).await;
     assert_eq!(server.until_closed(b"").await, "");
-    assert_eq!(server.stats.snapshot().refused["connections"], 1);
+    assert_eq!(server.stats.snapshot().rejected["connections"], 1);
     drop((first, second));
     fake::eventually(|| server.stats.snapshot().connections == 0).await;
     assert_eq!(server.send("GET", "/healthz", "", "").await.code, 200);
 }
 
-/// Each plugin has one until its answer, however many pods start.
+/// Each plugin process holds a connection until it gets its response, and any number of pods may
+/// start at once.
 #[tokio::test]
-async fn the_socket_file_takes_more_connections_than_a_port() {
+async fn unix_socket_accepts_more_connections_than_the_tcp_port() {
     let dir = TempDir::new();
-    let listener = socket(&dir).unwrap();
+    let listener = bind_socket(&dir).unwrap();
     let stats = Arc::new(ApiStats::default());
     let options = ApiOptions {
         token: Token::random().unwrap(),
-        callers: Callers::Token,
+        callers: ApiCallers::Token,
         limits: Limits { max_connections: 1, ..Limits::default() },
         stats: Arc::clone(&stats),
         pending: Arc::default(),
     };
-    let agent = Arc::new(Fake::default());
+    let agent = Arc::new(FakeBackend::default());
     tokio::spawn(serve(None, Some(listener), agent, options, std::future::pending()));
     let mut plugins = Vec::new();
     for _ in 0..3 {
         plugins.push(UnixStream::connect(dir.join(SOCKET_FILE)).await.unwrap());
     }
     fake::eventually(|| stats.snapshot().connections == 3).await;
-    assert!(stats.snapshot().refused.is_empty());
+    assert!(stats.snapshot().rejected.is_empty());
 }
 
 #[tokio::test]
-async fn a_client_that_hangs_up_is_forgotten_at_once() {
-    let server = Server::start(Callers::Any).await;
+async fn client_disconnect_cancels_the_request() {
+    let server = Server::start(ApiCallers::Any).await;
     let body = r#"{"container_id":"hang","ifname":"eth0"}"#;
     for (method, path, body) in
         [("POST", "/ip/hang", ""), ("GET", "/ring?wait=60", ""), ("POST", "/v1/attachments", body)]
     {
-        let stream = server.begin(method, path, body).await;
+        let stream = server.start_request(method, path, body).await;
         fake::eventually(|| server.fake.waiting() == 1).await;
         drop(stream);
         fake::eventually(|| server.fake.waiting() == 0).await;
     }
-    fake::eventually(|| server.stats.snapshot().refused.get("hung_up") == Some(&3)).await;
+    fake::eventually(|| server.stats.snapshot().rejected.get("hung_up") == Some(&3)).await;
 }
 
 #[tokio::test]
 async fn waits_are_bounded() {
-    let server = Server::start(Callers::Any).await;
+    let server = Server::start(ApiCallers::Any).await;
     for (method, path) in [
         ("POST", "/ip/hang?wait=10ms"),
         ("POST", "/ip/hang/10.32.0.0/24?wait=10ms"),
@@ -229,9 +231,9 @@ async fn waits_are_bounded() {
 }
 
 #[tokio::test]
-async fn a_request_that_runs_too_long_is_given_up() {
-    let limits = Limits { request_deadline: Duration::from_millis(50), ..Limits::default() };
-    let server = Server::with(Callers::Any, limits).await;
+async fn slow_request_is_canceled_at_the_request_timeout() {
+    let limits = Limits { request_timeout: Duration::from_millis(50), ..Limits::default() };
+    let server = Server::with(ApiCallers::Any, limits).await;
     let reply = server.call("POST", "/ip/hang?wait=60", "").await;
     assert_eq!(reply.code, 503);
     assert_eq!(server.fake.waiting(), 0);
@@ -239,7 +241,7 @@ async fn a_request_that_runs_too_long_is_given_up() {
 
 #[tokio::test]
 async fn attachments() {
-    let server = Server::start(Callers::Token).await;
+    let server = Server::start(ApiCallers::Token).await;
     let body = r#"{"container_id":"c1","ifname":"eth0","wait_ms":9999999}"#;
     let reply = server.call("POST", "/v1/attachments", body).await;
     assert_eq!(reply.code, 200, "{}", reply.body);
@@ -248,7 +250,7 @@ async fn attachments() {
     assert_eq!(server.fake.calls(), ["attach c1/eth0 wait 20000"]);
     let again = server.call("GET", "/v1/attachments/c1/eth0", "").await;
     assert_eq!(again.code, 200);
-    // An id with a slash, percent-encoded.
+    // A percent-encoded ID that contains a slash.
     let odd = server.call("GET", "/v1/attachments/a%2Fb%20c/eth0", "").await;
     assert_eq!((odd.code, odd.body.contains("a/b c/eth0")), (404, true), "{}", odd.body);
     assert_eq!(server.call("GET", "/v1/attachments/%ff/eth0", "").await.code, 400);
@@ -274,8 +276,8 @@ async fn attachments() {
 }
 
 #[tokio::test]
-async fn who_has_not_read_its_leases_does_not_say_that_there_are_none() {
-    let server = Server::start(Callers::Token).await;
+async fn lease_queries_return_503_until_the_leases_are_loaded() {
+    let server = Server::start(ApiCallers::Token).await;
     server.fake.starting.store(true, Ordering::Relaxed);
     for path in ["/v1/attachments", "/v1/attachments/c1/eth0"] {
         let reply = server.call("GET", path, "").await;
@@ -290,9 +292,9 @@ async fn who_has_not_read_its_leases_does_not_say_that_there_are_none() {
 }
 
 #[tokio::test]
-async fn backend_errors_have_their_codes() {
-    let server = Server::start(Callers::Token).await;
-    for (id, code, word) in [
+async fn backend_errors_map_to_status_codes() {
+    let server = Server::start(ApiCallers::Token).await;
+    for (id, code, kind) in [
         ("exhausted", 503, "exhausted"),
         ("notready", 503, "not_ready"),
         ("notfound", 404, "not_found"),
@@ -302,14 +304,14 @@ async fn backend_errors_have_their_codes() {
     ] {
         let body = format!(r#"{{"container_id":"{id}","ifname":"eth0"}}"#);
         let reply = server.call("POST", "/v1/attachments", &body).await;
-        assert_eq!((reply.code, reply.error().as_str()), (code, word));
+        assert_eq!((reply.code, reply.error().as_str()), (code, kind));
         assert_eq!(reply.header("retry-after").is_some(), code == 503);
     }
 }
 
 #[tokio::test]
-async fn v1_rest() {
-    let server = Server::start(Callers::Token).await;
+async fn other_v1_routes() {
+    let server = Server::start(ApiCallers::Token).await;
     let ready: Value =
         serde_json::from_str(&server.call("GET", "/v1/ready", "").await.body).unwrap();
     assert_eq!(ready["ready"], true);
@@ -341,11 +343,11 @@ async fn v1_rest() {
 }
 
 #[tokio::test]
-async fn other_listeners_only_read() {
-    let fake = Arc::new(Fake::default());
+async fn status_and_metrics_listeners_are_read_only() {
+    let fake = Arc::new(FakeBackend::default());
     let status =
         Server::listen(Arc::clone(&fake), |listener, backend, limits, stats, stop| async move {
-            serve_readers(listener, backend, true, limits, stats, stop).await;
+            serve_read_only(listener, backend, true, limits, stats, stop).await;
         })
         .await;
     for path in ["/status", "/status/ipam", "/report", "/metrics", "/healthz", "/readyz"] {
@@ -357,10 +359,10 @@ async fn other_listeners_only_read() {
     }
     let metrics =
         Server::listen(Arc::clone(&fake), |listener, backend, limits, stats, stop| async move {
-            serve_readers(listener, backend, false, limits, stats, stop).await;
+            serve_read_only(listener, backend, false, limits, stats, stop).await;
         })
         .await;
-    // Scraped by name from elsewhere.
+    // Prometheus scrapes from another machine, by host name.
     let head = b"GET /metrics HTTP/1.1\r\nHost: node-1.example:6782\r\nConnection: close\r\n\r\n";
     let reply = metrics.raw(head).await;
     assert_eq!(reply.code, 200);
@@ -372,10 +374,10 @@ async fn other_listeners_only_read() {
 }
 
 #[tokio::test]
-async fn shutdown_ends_service() {
-    let mut server = Server::start(Callers::Any).await;
+async fn shutdown_cancels_requests_and_closes_the_listener() {
+    let mut server = Server::start(ApiCallers::Any).await;
     let _idle = server.connect().await;
-    let hanging = server.begin("POST", "/ip/hang?wait=60", "").await;
+    let hanging = server.start_request("POST", "/ip/hang?wait=60", "").await;
     fake::eventually(|| server.fake.waiting() == 1).await;
     server.stop().await;
     assert_eq!(server.fake.waiting(), 0);

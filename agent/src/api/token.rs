@@ -1,4 +1,4 @@
-//! The local token: what tells root's own tools from other local processes.
+//! The local API token, which distinguishes root's tools from other local processes.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,7 @@ use weft_proto::names::TOKEN_FILE;
 
 use weft_host::files;
 
-const DIGITS: usize = 64;
+const TOKEN_HEX_DIGITS: usize = 64;
 
 /// A secret of 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,17 +23,17 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// A fresh one.
+    /// Generates a random token.
     pub fn random() -> io::Result<Self> {
-        let mut bytes = [0_u8; DIGITS / 2];
+        let mut bytes = [0_u8; TOKEN_HEX_DIGITS / 2];
         SystemRandom::new()
             .fill(&mut bytes)
             .map_err(|_| io::Error::other("the kernel gives no random bytes"))?;
         Ok(Self(bytes.iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 
-    /// The token of this run directory. It stays the same as long as the file
-    /// is sound; a damaged one, or one that others could read, is replaced.
+    /// Loads the token from `run_dir`, or creates one. The token stays the same while its file is
+    /// valid. A file that is corrupt, or that other users could read, gets a new token.
     pub fn load_or_create(run_dir: &Path) -> io::Result<Self> {
         let path = run_dir.join(TOKEN_FILE);
         let private = fs::symlink_metadata(&path).is_ok_and(|meta| {
@@ -49,8 +49,8 @@ impl Token {
         Ok(token)
     }
 
-    /// Puts it back if somebody has removed its file: clients read it there.
-    pub fn keep(&self, run_dir: &Path) -> io::Result<()> {
+    /// Rewrites the token file if it has been deleted, because clients read the token from there.
+    pub fn restore_if_missing(&self, run_dir: &Path) -> io::Result<()> {
         match fs::symlink_metadata(run_dir.join(TOKEN_FILE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => self.store(run_dir),
             other => other.map(drop),
@@ -58,16 +58,16 @@ impl Token {
     }
 
     fn store(&self, run_dir: &Path) -> io::Result<()> {
-        files::private_dir(run_dir)?;
+        files::create_private_dir(run_dir)?;
         let text = format!("{}\n", self.0);
-        files::replace(&run_dir.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE)
+        files::replace(&run_dir.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE_MODE)
     }
 
-    /// Reads the token of a run directory, as a client does.
+    /// Reads the token from `run_dir`, as a client does.
     pub fn load(run_dir: &Path) -> io::Result<Self> {
         let text = fs::read_to_string(run_dir.join(TOKEN_FILE))?;
         let text = text.trim_end();
-        if text.len() != DIGITS || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        if text.len() != TOKEN_HEX_DIGITS || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "not a token: 64 hexadecimal digits are expected",
@@ -76,19 +76,19 @@ impl Token {
         Ok(Self(text.to_owned()))
     }
 
-    /// For the header of a request.
+    /// Returns the secret, for use in a request header.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// True if this is the token.
+    /// Returns true if `given` equals the token. The comparison takes constant time.
     pub fn matches(&self, given: &[u8]) -> bool {
-        is_secret(self.0.as_bytes(), given)
+        constant_time_eq(self.0.as_bytes(), given)
     }
 }
 
-/// Compares in a time that does not depend on where the first difference is.
-pub(crate) fn is_secret(secret: &[u8], given: &[u8]) -> bool {
+/// Compares two byte strings in a time that does not depend on where they first differ.
+pub(crate) fn constant_time_eq(secret: &[u8], given: &[u8]) -> bool {
     let mut difference = u8::from(secret.len() != given.len());
     for (index, byte) in secret.iter().enumerate() {
         difference |= byte ^ given.get(index).copied().unwrap_or(0);
@@ -106,7 +106,7 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn token_is_made_kept_and_replaced_when_it_leaked() {
+    fn token_is_created_reused_and_replaced_if_leaked() {
         let dir = TempDir::new();
         let run = dir.join("run");
         let first = Token::load_or_create(&run).unwrap();
@@ -118,7 +118,7 @@ mod tests {
         let second = Token::load_or_create(&run).unwrap();
         assert_ne!(second, first);
         fs::remove_dir_all(&run).unwrap();
-        second.keep(&run).unwrap();
+        second.restore_if_missing(&run).unwrap();
         assert_eq!(Token::load_or_create(&run).unwrap(), second);
         fs::write(&path, "short").unwrap();
         assert!(Token::load(&run).is_err());

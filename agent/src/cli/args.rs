@@ -1,5 +1,5 @@
-//! The command line. Flags of the daemon are made from the table of
-//! variables, so that neither can have what the other lacks.
+//! Command-line definition. The daemon's flags are generated from the table of environment
+//! variables, so every variable has a flag and vice versa.
 
 use std::ffi::OsString;
 
@@ -9,12 +9,12 @@ use clap::{
 
 use weft_config::{Flags, VARS};
 
-/// Names of variables that commands talking to a running agent need.
+/// The variables that client commands need to find the running agent.
 const CLIENT_VARS: &[&str] = &["HTTP_ADDR", "RUN_DIR"];
-/// Commands that take every variable as a flag.
-const CONFIGURED: &[&str] = &["run", "config", "takeover", "cleanup"];
+/// The commands that accept every variable as a flag.
+const FULL_CONFIG_COMMANDS: &[&str] = &["run", "config", "takeover", "cleanup"];
 
-/// The container network for Kubernetes clusters without a cloud network.
+/// Node agent and CLI of weft, a CNI plugin for Kubernetes clusters on your own machines
 #[derive(Debug, Parser)]
 #[command(name = "agent", version, display_name = "weft")]
 pub(super) struct Cli {
@@ -22,222 +22,264 @@ pub(super) struct Cli {
     pub(super) command: Option<Cmd>,
 }
 
-/// How to print.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text
     #[default]
     Text,
-    /// For machines.
+    /// JSON, for scripts
     Json,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct OutputArg {
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub(super) output: Output,
 }
 
-/// Part of the status.
+/// A section of the status output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Part {
+pub(super) enum StatusSection {
+    /// The nodes that this node knows
     Peers,
+    /// This node's connections to its peers
     Connections,
+    /// IP address allocation: which node owns how many addresses
     Ipam,
+    /// The addresses that this node dials to find peers
     Targets,
-    /// What isolates the pods of this node
+    /// The network policies that isolate this node's pods
     Policy,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cmd {
-    /// Is this node's network healthy, and if not, what to do (exit code 0 ok, 1 degraded, 2 broken)
+    /// Show whether this node's network is healthy, and what to do if it is not
+    ///
+    /// Exit code: 0 OK, 1 degraded, 2 broken.
     Status {
-        /// Only this part (those that Weave had: in its layout)
-        part: Option<Part>,
-        /// All nodes of the cluster, a line for each, the worst first; the exit code is the worst one's
+        /// Show only this section (all but `policy` use Weave Net's layout)
+        part: Option<StatusSection>,
+        /// Show every node, one per line, worst first; the worst node sets the exit code
         #[arg(short, long, conflicts_with = "part")]
         all: bool,
-        /// Again every two seconds, until Ctrl-C
+        /// Refresh every 2 seconds until interrupted
         #[arg(short, long)]
         watch: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// What a condition means and what to do, as `PeerDead`; without a name: all there are
+    /// Explain a condition, such as `PeerDead`, and how to resolve it
     Explain {
-        /// The word after `!` in `agent status`
+        /// Condition name, as shown after `!` in `agent status`; omit it to list all conditions
         reason: Option<String>,
     },
-    /// Send packets from every node to every other, to pods, services and DNS (exit code 0 passed, 1 failed, 2 not tested)
+    /// Test connectivity from every node to the other nodes, pods, services and DNS
+    ///
+    /// Exit code: 0 passed, 1 failed, 2 could not test.
     Test(super::diagnose::TestArgs),
-    /// The way of a connection, hop by hop, and what decides (exit code 0 it passes, 1 stopped, 2 not known)
+    /// Trace a connection hop by hop, with the routes and policies that apply to it
+    ///
+    /// Example: `agent trace shop/front shop/db 5432`
+    ///
+    /// Exit code: 0 the connection passes, 1 it is blocked, 2 unknown.
     Trace(super::diagnose::TraceArgs),
-    /// The packets of a pod, as a pcapng file on standard output
+    /// Capture a pod's packets and write them to stdout in pcapng format
+    ///
+    /// Example: `agent capture shop/db --port 5432 | tcpdump -nr -`
+    ///
+    /// For a pod on another node, only the packet headers are captured.
     Capture(super::diagnose::CaptureArgs),
-    /// Run the daemon
+    /// Run the agent daemon
     Run,
-    /// Everything this node knows, as one JSON document; with --all, an archive of all nodes
+    /// Print this node's full state as JSON, or with --all write a support archive of all nodes
+    ///
+    /// Example: `agent report --all > weft-report.tar.gz`
     Report {
         #[command(flatten)]
         archive: super::diagnose::ReportArgs,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Effective configuration and where each value came from
+    /// Show the effective configuration and the source of each value
     Config {
-        /// Always ask the running agent, even if this environment sets something else
+        /// Always show the running agent's configuration, even if your environment sets other
+        /// values
         #[arg(long)]
         running: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Leases of this node
+    /// List the IP addresses allocated on this node, and the pods that use them
     Ps {
-        /// Only these: pods (NAME or NAMESPACE/NAME), or container ids and how they begin
+        /// Show only these pods (NAME or NAMESPACE/NAME) or containers (ID or ID prefix)
         names: Vec<String>,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Who talks to whom: connections by pod and service, with bytes and rates, and what was refused
+    /// Show traffic flows by pod and service, with byte counts, rates and policy denials
     Flows(super::flows::FlowsArgs),
-    /// Serve a page that shows the whole network, and print its address
+    /// Serve the web UI for the whole cluster on localhost, and print its URL
     Ui(super::ui::UiArgs),
-    /// Network policy: why is a connection allowed or refused?
+    /// Find out why network policy allows or denies a connection
     Policy {
         #[command(subcommand)]
         ask: PolicyCmd,
     },
-    /// Evict dead nodes: their blocks can be reused
+    /// Evict dead nodes from the cluster, so that their IP addresses can be reused
+    ///
+    /// Run it once, on any other node. The addresses become available after QUARANTINE.
     Rmpeer {
-        /// Names or identities of the nodes
+        /// Names or IDs of the nodes to evict
         #[arg(required = true)]
         names: Vec<String>,
-        /// Also if it is alive
+        /// Evict a node even if it is alive; this cuts off its pods and can cause duplicate
+        /// addresses
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Connect to more peers
+    /// Add peers for this node to connect to, until the agent restarts
     Connect {
-        /// HOST or HOST:PORT
+        /// Peer addresses, as HOST or HOST:PORT
         #[arg(required = true)]
         targets: Vec<String>,
-        /// These peers and no others
+        /// Replace the current list of peers instead of adding to it
         #[arg(long)]
         replace: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Stop connecting to peers
+    /// Stop dialing peers, until the agent restarts; established connections stay open
     Forget {
-        /// As given to connect
+        /// Peer addresses, as they were given to `agent connect`
         #[arg(required = true)]
         targets: Vec<String>,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Add a range to the pod network, or widen one, for the whole cluster
+    /// Add a CIDR to the cluster's pod network, or widen an existing one
+    ///
+    /// Run it once, on any node. It cannot be undone.
     Grow {
-        /// Network in CIDR form, which no host, node or service uses: it cannot be taken back
+        /// New or wider CIDR, such as 10.64.0.0/12; no host, node or service may use an address in
+        /// it
         range: String,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Found consensus again from this node, when most voters are lost for good; first shows what that means
+    /// Rebuild the quorum from this node after most voters are permanently lost
+    ///
+    /// Without --yes, it only explains the consequences and exits with code 1. Run it on one node
+    /// only.
     Recover {
-        /// Do it: the voters that cannot be reached are lost
+        /// Perform the recovery, confirming that the unreachable voters are permanently lost
         #[arg(long)]
         yes: bool,
-        /// Also if one of them answers through the tunnel
+        /// Proceed even if an unreachable voter still responds through the tunnel
         #[arg(long, requires = "yes")]
         force: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// From flannel, Canal or Weave Net to weft with running pods, one node after another; without
-    /// nodes: what would happen on this machine
+    /// Migrate running pods from flannel, Canal or Weave Net to weft, one node at a time
+    ///
+    /// Typical order: --check, then --all, then delete the previous CNI plugin, then --finish
+    /// --all.
+    ///
+    /// Without node names, --all or --check, it only shows what a migration would do on this
+    /// machine.
     Takeover {
-        /// Names of nodes
+        /// Names of the nodes to act on
         nodes: Vec<String>,
-        /// All nodes of the cluster
+        /// Act on all nodes of the cluster
         #[arg(short, long, conflicts_with = "nodes")]
         all: bool,
-        /// Only say what would happen, and what is in the way, on all nodes or on these (exit code 1:
-        /// something is)
+        /// Dry run on all nodes, or on the named ones: show the plan and any blockers (exit code 1
+        /// if blocked)
         #[arg(long)]
         check: bool,
-        /// Back: give the pods to the network that they came from
+        /// Roll back: return the pods to the previous CNI plugin
         #[arg(long, conflicts_with = "check")]
         undo: bool,
-        /// At the end: remove what that network has left
+        /// Last step, after all nodes have migrated: remove what the previous CNI plugin left
+        /// behind
         #[arg(long, conflicts_with_all = ["check", "undo"])]
         finish: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Remove everything weft put on this machine; the agent must be stopped
+    /// Remove everything that weft created on this machine; stop the agent first
     Cleanup {
-        /// Then wait to be stopped: for a DaemonSet, whose pods must not end
+        /// After cleaning up, wait for SIGTERM or SIGINT instead of exiting (for use in a
+        /// DaemonSet)
         #[arg(long)]
         stay: bool,
         #[command(flatten)]
         output: OutputArg,
     },
-    /// Version of this program
+    /// Print the version
     Version {
         #[command(flatten)]
         output: OutputArg,
     },
-    /// A whole network in namespaces of this machine: see `agent lab --help`
+    /// Run a test cluster in network namespaces on this machine; see `agent lab --help`
     #[command(disable_help_flag = true)]
     Lab {
-        /// Passed on
+        /// Arguments for the lab
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
 }
 
-/// `agent policy …`.
+/// Subcommands of `agent policy`.
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyCmd {
-    /// Which policy and rule decides, on both ends (exit code 0 allowed, 1 refused, 2 not known)
+    /// Show which policy and rule allow or deny a connection, at its source and its destination
+    ///
+    /// Example: `agent policy explain shop/front shop/db 5432`
+    ///
+    /// Exit code: 0 allowed, 1 denied, 2 unknown.
     Explain {
-        /// Who opens the connection: namespace/pod, or an address
+        /// Source of the connection: NAMESPACE/POD or an IP address
         from: String,
-        /// To whom: namespace/pod, or an address
+        /// Destination of the connection: NAMESPACE/POD or an IP address
         to: String,
-        /// PORT or PORT/PROTOCOL, by number or by the container port's name: 80, 53/udp, http
+        /// Destination port as PORT or PORT/PROTOCOL, by number or container port name: 80, 53/udp,
+        /// http
         port: String,
         #[command(flatten)]
         output: OutputArg,
     },
 }
 
-/// The whole command, with the flags of the variables.
+/// Builds the complete clap command, including the flags that are generated from the variables.
 pub(super) fn command() -> Command {
-    let mut command = with_vars(Cli::command(), |_| true)
+    let mut command = with_config_flags(Cli::command(), |_| true)
         .after_help("Without a command: the daemon, as with `run`; but on a terminal where nothing is configured, this help. Every flag can be given as the environment variable of its name; `agent config` shows what is in effect.");
     let clients =
         ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows", "ui"];
     for name in clients.iter().chain(super::diagnose::COMMANDS) {
-        command =
-            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
+        command = command
+            .mut_subcommand(name, |sub| with_config_flags(sub, |var| CLIENT_VARS.contains(&var)));
     }
     command = command.mut_subcommand("policy", |policy| {
-        policy.mut_subcommand("explain", |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)))
+        policy.mut_subcommand("explain", |sub| {
+            with_config_flags(sub, |var| CLIENT_VARS.contains(&var))
+        })
     });
-    for name in CONFIGURED {
-        command = command.mut_subcommand(name, |sub| with_vars(sub, |_| true));
+    for name in FULL_CONFIG_COMMANDS {
+        command = command.mut_subcommand(name, |sub| with_config_flags(sub, |_| true));
     }
     command
 }
 
-fn with_vars(mut command: Command, wanted: impl Fn(&str) -> bool) -> Command {
-    for var in VARS.iter().filter(|v| wanted(v.name)) {
-        let mut help = format!("{}: {}", var.help, var.form);
+fn with_config_flags(mut command: Command, include: impl Fn(&str) -> bool) -> Command {
+    for var in VARS.iter().filter(|v| include(v.name)) {
+        let mut help = format!("{}: {}", var.help, var.format);
         if !var.default.is_empty() {
             help.push_str(&format!(" [default: {}]", var.default));
         }
@@ -251,28 +293,30 @@ fn with_vars(mut command: Command, wanted: impl Fn(&str) -> bool) -> Command {
                 .help(help)
                 .help_heading("Configuration")
                 .hide(var.without_effect.is_some())
-                // `--peer -x` is a wrong value, to be named as such.
+                // Take `-x` in `--peer -x` as the value, so that the error reports an invalid
+                // value.
                 .allow_hyphen_values(true),
         );
     }
     command
 }
 
-/// Reads a command line.
+/// Parses a command line.
 pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<(Cli, Flags), clap::Error> {
     let matches = command().try_get_matches_from(args)?;
     let mut flags = Flags::new();
-    collect(&matches, &mut flags);
-    // Flags before and after the command's name both count; the later wins.
-    let mut at = &matches;
-    while let Some((_, sub)) = at.subcommand() {
-        collect(sub, &mut flags);
-        at = sub;
+    collect_flags(&matches, &mut flags);
+    // Flags may come before or after the subcommand. If a flag appears in both places, the later
+    // one wins.
+    let mut current = &matches;
+    while let Some((_, sub)) = current.subcommand() {
+        collect_flags(sub, &mut flags);
+        current = sub;
     }
     Ok((Cli::from_arg_matches(&matches)?, flags))
 }
 
-fn collect(matches: &ArgMatches, flags: &mut Flags) {
+fn collect_flags(matches: &ArgMatches, flags: &mut Flags) {
     for var in VARS {
         if let Ok(Some(value)) = matches.try_get_one::<String>(var.name) {
             flags.insert(var.name, value.clone());

@@ -1,4 +1,4 @@
-//! A small blocking HTTP client for the agent of this machine.
+//! A small blocking HTTP client for the local agent.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,33 +13,33 @@ use weft_proto::names::SOCKET_FILE;
 use crate::api::{self, Token};
 use weft_config::Endpoint;
 
-const CONNECT: Duration = Duration::from_secs(2);
-/// A loopback address answers at once, or a firewall drops what goes there.
-const CONNECT_HERE: Duration = Duration::from_millis(500);
-/// Longer than the agent lets any of these requests take.
-const ANSWER: Duration = Duration::from_secs(40);
-/// A report of thousands of nodes is a few megabytes.
-const LONGEST: u64 = 256 * 1024 * 1024;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A loopback connection succeeds immediately unless a firewall drops its packets.
+const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Longer than the agent's own timeout for any request that this client sends.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Generous: a report for thousands of nodes is a few megabytes.
+const MAX_RESPONSE_BYTES: u64 = 256 * 1024 * 1024;
 
-/// Why there is no answer to show.
+/// The reason why a request to the agent failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClientError {
-    /// Nobody listens, or nobody answers.
+    /// Nothing is listening, or there was no response.
     #[error(
         "the agent at {address} does not answer ({cause}): is it running on this machine? \
          `kubectl -n kube-system get pod -l name=weft -o wide` finds its pod; `describe pod` shows how \
          it ended, `logs --previous` its last words. Without the API server: `crictl ps -a --name weft`, \
          `crictl logs ID`; without Kubernetes: `journalctl -u weft`. HTTP_ADDR says where to ask"
     )]
-    Silent { address: SocketAddr, cause: io::Error },
-    /// Something else listens there.
+    Unreachable { address: SocketAddr, cause: io::Error },
+    /// The response is not what an agent sends, so another program may be listening.
     #[error(
-        "{address} does not speak as an agent does ({what}): does another program listen there?"
+        "{address} does not speak as an agent does ({detail}): does another program listen there?"
     )]
-    Strange { address: SocketAddr, what: String },
-    /// The agent said no.
+    InvalidResponse { address: SocketAddr, detail: String },
+    /// The agent returned an error.
     #[error("{message}")]
-    Refused { code: u16, message: String },
+    Rejected { code: u16, message: String },
     /// The token could not be read.
     #[error(
         "cannot read {path} ({cause}): this command needs the agent's token, \
@@ -48,7 +48,7 @@ pub(super) enum ClientError {
     Token { path: String, cause: io::Error },
 }
 
-/// The agent of this machine.
+/// A client for the agent on this machine.
 #[derive(Clone)]
 pub(super) struct Client {
     endpoint: Endpoint,
@@ -59,33 +59,33 @@ impl Client {
         Self { endpoint }
     }
 
-    /// Where the agent is asked.
+    /// Returns the agent's TCP address.
     pub(super) fn address(&self) -> SocketAddr {
         self.endpoint.http_addr
     }
 
-    /// Reads.
+    /// Sends a GET request without the token.
     pub(super) fn get(&self, path: &str) -> Result<String, ClientError> {
         self.request("GET", path, "", None)
     }
 
-    /// Reads JSON.
+    /// Sends a GET request without the token and parses the JSON response.
     pub(super) fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let body = self.get(path)?;
-        serde_json::from_str(&body).map_err(|error| self.strange(error.to_string()))
+        serde_json::from_str(&body).map_err(|error| self.invalid_response(error.to_string()))
     }
 
-    /// Reads JSON from a route that needs the token.
+    /// Sends a GET request with the token and parses the JSON response.
     pub(super) fn get_json_with_token<T: DeserializeOwned>(
         &self,
         path: &str,
     ) -> Result<T, ClientError> {
-        let body = self.change("GET", path, "")?;
-        serde_json::from_str(&body).map_err(|error| self.strange(error.to_string()))
+        let body = self.send_with_token("GET", path, "")?;
+        serde_json::from_str(&body).map_err(|error| self.invalid_response(error.to_string()))
     }
 
-    /// Changes something, with the token.
-    pub(super) fn change(
+    /// Sends a request with the token, which all routes that modify state require.
+    pub(super) fn send_with_token(
         &self,
         method: &str,
         path: &str,
@@ -99,36 +99,38 @@ impl Client {
         self.request(method, path, body, Some(&token))
     }
 
-    fn strange(&self, what: impl Into<String>) -> ClientError {
-        ClientError::Strange { address: self.endpoint.http_addr, what: what.into() }
+    fn invalid_response(&self, detail: impl Into<String>) -> ClientError {
+        ClientError::InvalidResponse { address: self.endpoint.http_addr, detail: detail.into() }
     }
 
-    /// While an agent is away, its port may be anybody's: who is not root gets no request, for
-    /// its answer would be taken for the agent's. The token goes to the socket file, and to the
-    /// port only where there is none.
-    fn connect(&self, secret: bool) -> io::Result<Box<dyn Connection>> {
+    /// Connects to the agent. While the agent is down, any process can bind its TCP port, so no
+    /// request is sent to a port that is not owned by root: the response would be mistaken for the
+    /// agent's. A request with the token goes to the Unix socket, and to the TCP port only if there
+    /// is no socket file.
+    fn connect(&self, with_token: bool) -> io::Result<Box<dyn Connection>> {
         let Endpoint { http_addr, run_dir } = &self.endpoint;
-        if secret {
-            match socket(run_dir) {
-                Err(e) if has_none(&e) => {}
+        if with_token {
+            match connect_unix(run_dir) {
+                Err(e) if is_socket_missing(&e) => {}
                 other => return other,
             }
         }
-        let patience = if http_addr.ip().is_loopback() { CONNECT_HERE } else { CONNECT };
-        let stream = match TcpStream::connect_timeout(http_addr, patience) {
+        let timeout =
+            if http_addr.ip().is_loopback() { LOOPBACK_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        let stream = match TcpStream::connect_timeout(http_addr, timeout) {
             Ok(stream) => stream,
-            // Nothing blocks the way to the socket file, which the plugin uses as well.
-            Err(error) => return socket(run_dir).map_err(|_| error),
+            // A firewall cannot block the Unix socket, which the plugin uses too.
+            Err(error) => return connect_unix(run_dir).map_err(|_| error),
         };
-        if let Some(user) = api::stranger(&stream)? {
-            // The agent may be up without it.
-            return socket(run_dir).map_err(|_| {
+        if let Some(user) = api::untrusted_peer_uid(&stream)? {
+            // The agent may be running without its TCP port.
+            return connect_unix(run_dir).map_err(|_| {
                 let why = format!("the port is owned by uid {user}, not root; refusing to use it");
                 io::Error::other(why)
             });
         }
-        stream.set_read_timeout(Some(ANSWER))?;
-        stream.set_write_timeout(Some(CONNECT))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
@@ -141,11 +143,12 @@ impl Client {
         token: Option<&Token>,
     ) -> Result<String, ClientError> {
         let address = self.endpoint.http_addr;
-        let answer = self
+        let response = self
             .connect(token.is_some())
-            .and_then(|stream| exchange(stream, address, method, path, body, token))
-            .map_err(|cause| ClientError::Silent { address, cause })?;
-        let (code, body) = parse(&answer).map_err(|what| self.strange(what))?;
+            .and_then(|stream| round_trip(stream, address, method, path, body, token))
+            .map_err(|cause| ClientError::Unreachable { address, cause })?;
+        let (code, body) =
+            parse_response(&response).map_err(|detail| self.invalid_response(detail))?;
         if (200..300).contains(&code) {
             return Ok(body);
         }
@@ -154,23 +157,23 @@ impl Client {
             (Err(_), "") => format!("the agent answered {code} to {method} {path}"),
             (Err(_), text) => text.to_owned(),
         };
-        Err(ClientError::Refused { code, message })
+        Err(ClientError::Rejected { code, message })
     }
 }
 
-/// A connection, whatever it goes through.
+/// A connection over TCP or the Unix socket.
 trait Connection: Read + Write {}
 
 impl<T: Read + Write> Connection for T {}
 
-fn socket(run_dir: &Path) -> io::Result<Box<dyn Connection>> {
+fn connect_unix(run_dir: &Path) -> io::Result<Box<dyn Connection>> {
     let stream = UnixStream::connect(run_dir.join(SOCKET_FILE))?;
-    stream.set_read_timeout(Some(ANSWER))?;
-    stream.set_write_timeout(Some(CONNECT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
     Ok(Box::new(stream))
 }
 
-fn exchange(
+fn round_trip(
     mut stream: Box<dyn Connection>,
     address: SocketAddr,
     method: &str,
@@ -185,23 +188,24 @@ fn exchange(
         body.len()
     );
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(LONGEST).read_to_end(&mut answer)?;
-    if answer.is_empty() {
+    let mut response = Vec::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
+    if response.is_empty() {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// There is no socket file, or its path is longer than one can be.
-fn has_none(error: &io::Error) -> bool {
+/// Returns true if the error means that there is no socket file, or that its path is too long for a
+/// Unix socket.
+fn is_socket_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidInput)
 }
 
-/// Status code and body of an answer that ends with its connection.
-fn parse(answer: &[u8]) -> Result<(u16, String), String> {
-    let text = std::str::from_utf8(answer).map_err(|_| "not text")?;
+/// Returns the status code and body of a response that was read until the connection closed.
+fn parse_response(response: &[u8]) -> Result<(u16, String), String> {
+    let text = std::str::from_utf8(response).map_err(|_| "not text")?;
     let (head, body) = text.split_once("\r\n\r\n").ok_or("no end of the head")?;
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
@@ -222,11 +226,11 @@ fn parse(answer: &[u8]) -> Result<(u16, String), String> {
     Ok((code, body.to_owned()))
 }
 
-/// A text as one segment of a path, or as one value of a form.
-pub(super) fn encode(text: &str) -> String {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b'~');
+/// Percent-encodes text for use as a path segment or a form value.
+pub(super) fn url_encode(text: &str) -> String {
+    let is_unreserved = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b'~');
     text.bytes()
-        .map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
+        .map(|b| if is_unreserved(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
         .collect()
 }
 
@@ -236,10 +240,10 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn answers_are_parsed_or_refused() {
+    fn responses_are_parsed_or_rejected() {
         let good = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-        assert_eq!(parse(good), Ok((200, "ok".to_owned())));
-        assert_eq!(parse(b"HTTP/1.0 404 x\r\n\r\n"), Ok((404, String::new())));
+        assert_eq!(parse_response(good), Ok((200, "ok".to_owned())));
+        assert_eq!(parse_response(b"HTTP/1.0 404 x\r\n\r\n"), Ok((404, String::new())));
         for bad in [
             &b""[..],
             b"SSH-2.0-x\r\n\r\n",
@@ -248,18 +252,18 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok",
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
         ] {
-            assert!(parse(bad).is_err(), "{}", String::from_utf8_lossy(bad));
+            assert!(parse_response(bad).is_err(), "{}", String::from_utf8_lossy(bad));
         }
     }
 
     #[test]
     fn names_are_encoded() {
-        assert_eq!(encode("node-1.x_y"), "node-1.x_y");
-        assert_eq!(encode("a/b c&é"), "a%2Fb%20c%26%C3%A9");
+        assert_eq!(url_encode("node-1.x_y"), "node-1.x_y");
+        assert_eq!(url_encode("a/b c&é"), "a%2Fb%20c%26%C3%A9");
     }
 
     #[test]
-    fn the_token_goes_to_the_socket_file() {
+    fn the_token_is_sent_over_the_unix_socket() {
         use std::os::unix::net::UnixListener;
         let dir = TempDir::new();
         Token::load_or_create(&dir).unwrap();
@@ -276,17 +280,18 @@ mod tests {
                 stream.write_all(b"HTTP/1.1 200 OK\r\n\r\ndone").unwrap();
                 String::from_utf8_lossy(&head[..read]).into_owned()
             });
-            assert_eq!(client.change("DELETE", "/peer/x", "").unwrap(), "done");
+            assert_eq!(client.send_with_token("DELETE", "/peer/x", "").unwrap(), "done");
             agent.join().unwrap()
         });
         assert!(head.contains(TOKEN_HEADER), "{head}");
         drop(listener);
-        // The agent is away: whoever has the port is not asked.
-        let error = client.change("DELETE", "/peer/x", "").unwrap_err();
-        assert!(matches!(error, ClientError::Silent { .. }), "{error}");
+        // The agent is down: the process that owns the TCP port must not get the request.
+        let error = client.send_with_token("DELETE", "/peer/x", "").unwrap_err();
+        assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
         assert_eq!(port.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        // Nor is who is not root, where nothing is secret: what it says could be a trap.
-        let port = api::port_of(65534);
+        // A port that is not owned by root gets no request even without the token, because its
+        // response could be malicious.
+        let port = api::listen_as_user(65534);
         let http_addr = port.local_addr().unwrap();
         let client = Client::new(Endpoint { http_addr, run_dir: dir.to_path_buf() });
         let error = client.get("/v1/status").unwrap_err().to_string();
@@ -295,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_with_what_to_do() {
+    fn connection_errors_say_what_to_do() {
         let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
         let client = Client::new(Endpoint { http_addr: address, run_dir: "/nonexistent".into() });
         let text = client.get("/v1/status").unwrap_err().to_string();
@@ -303,7 +308,7 @@ mod tests {
             text.contains("127.0.0.1:1 does not answer") && text.contains("HTTP_ADDR"),
             "{text}"
         );
-        let text = client.change("DELETE", "/peer/x", "").unwrap_err().to_string();
+        let text = client.send_with_token("DELETE", "/peer/x", "").unwrap_err().to_string();
         assert!(text.contains("/nonexistent/token") && text.contains("root"), "{text}");
     }
 }

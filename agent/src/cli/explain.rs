@@ -1,62 +1,64 @@
-//! `agent explain`: what the page on conditions says of one, also where there is no browser.
+//! `agent explain`: prints a section of `docs/conditions.md`, so that no browser is needed.
 
 use std::process::ExitCode;
 
-use super::out::{Out, complain};
+use super::out::{Printer, print_stderr};
 
-/// The page itself, so that the two never differ.
-static PAGE: &str = include_str!("../../../docs/conditions.md");
+/// The documentation is embedded, so that the command and the docs never differ.
+static CONDITIONS_DOC: &str = include_str!("../../../docs/conditions.md");
 
-/// `agent explain [REASON]`: without one, all that there are.
+/// Runs `agent explain [REASON]`. Without a reason, lists all conditions.
 pub(super) fn explain(reason: Option<&str>) -> std::io::Result<ExitCode> {
     let Some(reason) = reason else {
-        let all: String = reasons(PAGE).map(|reason| format!("{reason}\n")).collect();
-        return Out::default().text(&all).map(|()| ExitCode::SUCCESS);
+        let all: String = reasons(CONDITIONS_DOC).map(|reason| format!("{reason}\n")).collect();
+        return Printer::default().print(&all).map(|()| ExitCode::SUCCESS);
     };
-    if let Some(text) = section(PAGE, reason) {
-        return Out::default().text(&plain(text)).map(|()| ExitCode::SUCCESS);
+    if let Some(text) = section(CONDITIONS_DOC, reason) {
+        return Printer::default().print(&to_plain_text(text)).map(|()| ExitCode::SUCCESS);
     }
-    let like: Vec<&str> = reasons(PAGE)
+    let similar: Vec<&str> = reasons(CONDITIONS_DOC)
         .filter(|known| known.to_ascii_lowercase().contains(&reason.to_ascii_lowercase()))
         .collect();
-    complain(&match like.as_slice() {
+    print_stderr(&match similar.as_slice() {
         [] => format!("agent: there is no condition `{reason}`; `agent explain` lists them all"),
-        like => {
-            format!("agent: there is no condition `{reason}`; did you mean {}?", like.join(", "))
+        similar => {
+            format!("agent: there is no condition `{reason}`; did you mean {}?", similar.join(", "))
         }
     });
-    Ok(ExitCode::from(super::USAGE))
+    Ok(ExitCode::from(super::EX_USAGE))
 }
 
-/// What the page says of one condition, as plain text.
+/// Returns the documentation of one condition as plain text.
 pub(crate) fn explanation(reason: &str) -> Option<String> {
-    section(PAGE, reason).map(plain)
+    section(CONDITIONS_DOC, reason).map(to_plain_text)
 }
 
-fn reasons(page: &str) -> impl Iterator<Item = &str> {
-    page.lines().filter_map(|line| line.strip_prefix("### ")).map(str::trim)
+fn reasons(doc: &str) -> impl Iterator<Item = &str> {
+    doc.lines().filter_map(|line| line.strip_prefix("### ")).map(str::trim)
 }
 
-/// The text below a heading, up to the next one; letters of any case.
-fn section<'a>(page: &'a str, reason: &str) -> Option<&'a str> {
+/// Returns the section for `reason`, from its heading to the next heading. The match is
+/// case-insensitive.
+fn section<'a>(doc: &'a str, reason: &str) -> Option<&'a str> {
     let heading = |line: &str| {
         line.strip_prefix("### ").is_some_and(|name| name.trim().eq_ignore_ascii_case(reason))
     };
-    let mut at = 0;
+    let mut offset = 0;
     let mut found = None;
-    for line in page.split_inclusive('\n') {
+    for line in doc.split_inclusive('\n') {
         match found {
-            None if heading(line) => found = Some(at),
-            Some(start) if line.starts_with("##") => return page.get(start..at),
+            None if heading(line) => found = Some(offset),
+            Some(start) if line.starts_with("##") => return doc.get(start..offset),
             _ => {}
         }
-        at += line.len();
+        offset += line.len();
     }
-    found.and_then(|start| page.get(start..))
+    found.and_then(|start| doc.get(start..))
 }
 
-/// Markdown as a console shows it best: links keep their words only, headings their name.
-fn plain(section: &str) -> String {
+/// Converts Markdown to plain text for a terminal: links keep only their text, and headings only
+/// their title.
+fn to_plain_text(section: &str) -> String {
     let mut text = String::new();
     let mut rest = section.trim_start_matches("### ").trim_end();
     while let Some(open) = rest.find('[') {
@@ -67,7 +69,7 @@ fn plain(section: &str) -> String {
         });
         text.push_str(before);
         match end {
-            // No line end within the words: it is no link then, but a bracket.
+            // Link text cannot span paragraphs. If it does, the bracket is a literal one.
             Some((middle, close)) if !link[..middle].contains("\n\n") => {
                 text.push_str(&link[1..middle]);
                 rest = &link[close..];
@@ -90,19 +92,19 @@ mod tests {
         ```sh\nagent rmpeer [n1]\n```\n\n### NoQuorum\n\nNo **majority**.\n\n## Others\n\ntext\n";
 
     #[test]
-    fn one_section_of_the_page() {
-        let text = plain(section(SAMPLE, "peerdead").unwrap());
+    fn extracts_one_section_as_plain_text() {
+        let text = to_plain_text(section(SAMPLE, "peerdead").unwrap());
         assert_eq!(text, "PeerDead\n\nA node is silent.\n\n```sh\nagent rmpeer [n1]\n```");
-        assert_eq!(plain(section(SAMPLE, "NoQuorum").unwrap()), "NoQuorum\n\nNo majority.");
+        assert_eq!(to_plain_text(section(SAMPLE, "NoQuorum").unwrap()), "NoQuorum\n\nNo majority.");
         assert_eq!(section(SAMPLE, "Peer"), None);
         assert_eq!(reasons(SAMPLE).collect::<Vec<_>>(), ["PeerDead", "NoQuorum"]);
     }
 
     #[test]
-    fn the_page_explains_itself() {
-        assert!(reasons(PAGE).count() > 50);
-        for reason in reasons(PAGE) {
-            let text = plain(section(PAGE, reason).unwrap());
+    fn every_documented_condition_has_an_explanation() {
+        assert!(reasons(CONDITIONS_DOC).count() > 50);
+        for reason in reasons(CONDITIONS_DOC) {
+            let text = to_plain_text(section(CONDITIONS_DOC, reason).unwrap());
             assert!(text.len() > reason.len() + 40, "{reason} is not explained");
         }
     }

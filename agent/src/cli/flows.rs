@@ -1,4 +1,4 @@
-//! `agent flows`: who talks to whom.
+//! `agent flows`: lists the traffic flows of pods.
 
 use std::process::ExitCode;
 
@@ -6,24 +6,24 @@ use clap::Args;
 use weft_proto::api::flows::{Flows, MAX_FLOWS};
 
 use super::args::{Output, OutputArg};
-use super::client::{Client, encode};
-use super::out::Out;
+use super::client::{Client, url_encode};
+use super::out::Printer;
 use crate::status::flows::render;
 
 #[derive(Debug, Args)]
 pub(super) struct FlowsArgs {
-    /// Only flows of these pods: how NAME or NAMESPACE/NAME begins, or an address
+    /// Show only the flows of matching pods: a prefix of NAME or NAMESPACE/NAME, or an IP address
     pod: Option<String>,
-    /// Of all nodes, in clusters of up to 64
+    /// Show the flows of all nodes (in clusters of up to 64 nodes)
     #[arg(short, long)]
     all: bool,
-    /// Of this node instead of the one that is asked
+    /// Show the flows of the named node instead of the local one
     #[arg(long, conflicts_with = "all")]
     node: Option<String>,
-    /// Only what network policy has refused within ten minutes
+    /// Show only traffic that network policy denied in the last 10 minutes
     #[arg(long)]
     refused: bool,
-    /// At most so many, up to 2000
+    /// Maximum number of flows to show, up to 2000
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=MAX_FLOWS as u64))]
     limit: u64,
     #[command(flatten)]
@@ -32,13 +32,13 @@ pub(super) struct FlowsArgs {
 
 pub(super) fn flows(client: &Client, args: &FlowsArgs) -> anyhow::Result<ExitCode> {
     let FlowsArgs { pod, all, node, refused, limit, output } = args;
-    let [pod, node] = [pod, node].map(|text| encode(text.as_deref().unwrap_or_default()));
+    let [pod, node] = [pod, node].map(|text| url_encode(text.as_deref().unwrap_or_default()));
     let path = format!("/v1/flows?pod={pod}&node={node}&all={all}&refused={refused}&limit={limit}");
-    let json = client.change("GET", &path, "")?;
+    let json = client.send_with_token("GET", &path, "")?;
     let text = match output.output {
         Output::Json => format!("{:#}", json.parse::<serde_json::Value>()?),
         Output::Text => render(&serde_json::from_str::<Flows>(&json)?),
     };
-    Out::default().text(&text)?;
+    Printer::default().print(&text)?;
     Ok(ExitCode::SUCCESS)
 }

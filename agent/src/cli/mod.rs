@@ -1,5 +1,5 @@
-//! The command line: the daemon without a command, and commands that talk to
-//! the running agent over its local HTTP endpoint.
+//! The command line. Without a subcommand it runs the daemon; most subcommands call the running
+//! agent's local HTTP API.
 
 mod args;
 mod client;
@@ -30,46 +30,46 @@ pub use args::Output;
 use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
 pub(crate) use explain::explanation;
-use out::{Out, complain};
+use out::{Printer, print_stderr};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
 
-/// Exit code for a wrong command line or configuration (sysexits.h EX_USAGE).
-const USAGE: u8 = 64;
+/// Exit code for an invalid command line or configuration, as in `sysexits.h`.
+const EX_USAGE: u8 = 64;
 
-/// What `agent cleanup` did.
+/// The result of `agent cleanup`.
 #[derive(Debug, Default)]
-pub struct Cleaned {
-    /// What was removed, one item each.
+pub struct CleanupReport {
+    /// One entry for each thing that was removed.
     pub removed: Vec<String>,
-    /// What is left, and the command that ends it.
+    /// One entry for each thing that remains, with the command that removes it.
     pub left: Vec<String>,
 }
 
-/// What the command line starts but does not do itself.
+/// Entry points that the command line calls but does not implement.
 #[derive(Clone, Copy)]
 pub struct Hooks {
-    /// Runs the agent until it is told to stop.
+    /// Runs the daemon until it is stopped.
     pub daemon: fn(Config) -> anyhow::Result<()>,
-    /// Removes everything weft put on this machine; no agent runs.
-    pub cleanup: fn(&Config) -> anyhow::Result<Cleaned>,
-    /// `agent lab`, with the arguments after `lab`.
+    /// Removes everything that weft created on this machine. Called only if no agent is running.
+    pub cleanup: fn(&Config) -> anyhow::Result<CleanupReport>,
+    /// Runs `agent lab` with the arguments that follow `lab`.
     pub lab: fn(Vec<OsString>) -> anyhow::Result<ExitCode>,
-    /// The commit that the program was built from, where it is a release.
+    /// The commit that the binary was built from, if it is a release build.
     pub commit: Option<&'static str>,
 }
 
-/// Runs a command line to its end. The first argument is the program's name.
+/// Runs a command line and returns its exit code. The first argument is the program name.
 pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     match args::parse(args) {
         Ok((cli, flags)) => dispatch(cli, &flags, &ProcessEnv, hooks),
         Err(error) => {
-            // Help goes to standard output and is no failure.
+            // clap reports help as an error, but help goes to stdout and exits with success.
             let text = error.render().to_string();
             if error.use_stderr() {
-                complain(text.trim_end());
-                ExitCode::from(USAGE)
+                print_stderr(text.trim_end());
+                ExitCode::from(EX_USAGE)
             } else {
-                finish(Out::default().text(&text).map(|()| ExitCode::SUCCESS))
+                into_exit_code(Printer::default().print(&text).map(|()| ExitCode::SUCCESS))
             }
         }
     }
@@ -77,98 +77,103 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
 
 fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
     match cli.command {
-        None if std::io::stdin().is_terminal() && is_curious(env, flags) => {
-            complain(&args::command().render_help().to_string());
-            complain("Nothing was started. To run the daemon with its defaults: agent run");
-            ExitCode::from(USAGE)
+        None if std::io::stdin().is_terminal() && is_unconfigured(env, flags) => {
+            print_stderr(&args::command().render_help().to_string());
+            print_stderr("Nothing was started. To run the daemon with its defaults: agent run");
+            ExitCode::from(EX_USAGE)
         }
         None | Some(Cmd::Run) => daemon(env, flags, hooks),
-        Some(Cmd::Explain { reason }) => finish(explain::explain(reason.as_deref())),
-        Some(Cmd::Lab { args }) => finish((hooks.lab)(args)),
-        Some(Cmd::Version { output }) => finish(version(hooks.commit, output.output)),
+        Some(Cmd::Explain { reason }) => into_exit_code(explain::explain(reason.as_deref())),
+        Some(Cmd::Lab { args }) => into_exit_code((hooks.lab)(args)),
+        Some(Cmd::Version { output }) => into_exit_code(version(hooks.commit, output.output)),
         Some(Cmd::Config { running: false, output }) => match Config::parse(env, flags) {
-            Ok(config) => finish(show_config(&running_config::report(&config), output.output)),
-            Err(errors) => refuse(&errors),
+            Ok(config) => {
+                into_exit_code(show_config(&running_config::report(&config), output.output))
+            }
+            Err(errors) => report_config_errors(&errors),
         },
-        Some(Cmd::Takeover { nodes, all: false, check: false, undo, finish: ends, output })
+        Some(Cmd::Takeover { nodes, all: false, check: false, undo, finish: finalize, output })
             if nodes.is_empty() =>
         {
-            if undo || ends {
-                complain("agent: which nodes? Name them, or say --all");
-                return ExitCode::from(USAGE);
+            if undo || finalize {
+                print_stderr("agent: which nodes? Name them, or say --all");
+                return ExitCode::from(EX_USAGE);
             }
             match Config::parse(env, flags) {
                 Ok(mut config) => {
                     running_config::adopt_discovered(&mut config);
-                    finish(report_takeover(&config, output.output))
+                    into_exit_code(report_takeover(&config, output.output))
                 }
-                Err(errors) => refuse(&errors),
+                Err(errors) => report_config_errors(&errors),
             }
         }
         Some(Cmd::Cleanup { stay, output }) => match Config::parse(env, flags) {
-            Ok(config) => finish(cleanup(&config, output.output, stay, hooks)),
-            Err(errors) => refuse(&errors),
+            Ok(config) => into_exit_code(cleanup(&config, output.output, stay, hooks)),
+            Err(errors) => report_config_errors(&errors),
         },
         Some(command) => match Config::endpoint(env, flags) {
-            Ok(endpoint) => ask(command, &Client::new(endpoint)),
-            Err(errors) => refuse(&errors),
+            Ok(endpoint) => run_client_command(command, &Client::new(endpoint)),
+            Err(errors) => report_config_errors(&errors),
         },
     }
 }
 
-/// True for who typed the program's name to see what it does: a daemon would found a cluster.
-fn is_curious(env: &dyn Env, flags: &Flags) -> bool {
-    // The shell sets these by itself.
-    let own = |name: &&str| !matches!(*name, "HOSTNAME" | "RUST_LOG" | "KUBECONFIG");
+/// Returns true if nothing is configured. The user probably typed the program name to see what it
+/// does, and starting the daemon would bootstrap a cluster.
+fn is_unconfigured(env: &dyn Env, flags: &Flags) -> bool {
+    // Shells commonly have these variables set for other reasons.
+    let is_weft_var = |name: &&str| !matches!(*name, "HOSTNAME" | "RUST_LOG" | "KUBECONFIG");
     let mut names = VARS.iter().flat_map(|var| std::iter::once(&var.name).chain(var.aliases));
-    flags.is_empty() && !names.any(|name| own(name) && env.get(name).is_some())
+    flags.is_empty() && !names.any(|name| is_weft_var(name) && env.get(name).is_some())
 }
 
-fn ask(command: Cmd, client: &Client) -> ExitCode {
+fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
     match command {
         Cmd::Status { all: true, watch, output, .. } => {
-            finish(remote::cluster(client, watch, output.output))
+            into_exit_code(remote::cluster(client, watch, output.output))
         }
         Cmd::Status { part, watch, output, .. } => {
-            finish(remote::status(client, part, watch, output.output))
+            into_exit_code(remote::status(client, part, watch, output.output))
         }
         Cmd::Report { archive, .. } if archive.is_archive() => diagnose::report(client, &archive),
-        Cmd::Report { .. } => finish(remote::report(client)),
+        Cmd::Report { .. } => into_exit_code(remote::report(client)),
         Cmd::Test(args) => diagnose::test(client, &args),
         Cmd::Trace(args) => diagnose::trace(client, &args),
         Cmd::Capture(args) => diagnose::capture(client, &args),
-        Cmd::Config { output, .. } => finish(remote::config(client, output.output)),
-        Cmd::Ps { names, output } => finish(remote::ps(client, &names, output.output)),
-        Cmd::Flows(args) => finish(flows::flows(client, &args)),
-        Cmd::Ui(args) => finish(ui::ui(client, &args)),
+        Cmd::Config { output, .. } => into_exit_code(remote::config(client, output.output)),
+        Cmd::Ps { names, output } => into_exit_code(remote::ps(client, &names, output.output)),
+        Cmd::Flows(args) => into_exit_code(flows::flows(client, &args)),
+        Cmd::Ui(args) => into_exit_code(ui::ui(client, &args)),
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {
-            finish(remote::explain(client, &from, &to, &port, output.output))
+            into_exit_code(remote::explain(client, &from, &to, &port, output.output))
         }
         Cmd::Rmpeer { names, force, output } => {
-            finish(remote::rmpeer(client, &names, force, output.output))
+            into_exit_code(remote::rmpeer(client, &names, force, output.output))
         }
         Cmd::Connect { targets, replace, output } => {
-            finish(remote::connect(client, &targets, replace, output.output))
+            into_exit_code(remote::connect(client, &targets, replace, output.output))
         }
-        Cmd::Forget { targets, output } => finish(remote::forget(client, &targets, output.output)),
-        Cmd::Grow { range, output } => finish(remote::grow(client, &range, output.output)),
+        Cmd::Forget { targets, output } => {
+            into_exit_code(remote::forget(client, &targets, output.output))
+        }
+        Cmd::Grow { range, output } => into_exit_code(remote::grow(client, &range, output.output)),
         Cmd::Recover { yes, force, output } => {
-            finish(recover::recover(client, yes, force, output.output))
+            into_exit_code(recover::recover(client, yes, force, output.output))
         }
-        Cmd::Takeover { nodes, check, undo, finish: ends, output, .. } => {
+        Cmd::Takeover { nodes, check, undo, finish: finalize, output, .. } => {
             let (nodes, output) = (nodes.into_iter().collect_tree(), output.output);
-            let wish = match (undo, ends) {
+            let desired = match (undo, finalize) {
                 (true, _) => Takeover::Undo,
                 (_, true) => Takeover::Finish,
                 _ => Takeover::On,
             };
             if check {
-                finish(takeover::check(client, &nodes, output))
+                into_exit_code(takeover::check(client, &nodes, output))
             } else {
-                finish(takeover::go(client, &nodes, wish, output))
+                into_exit_code(takeover::run(client, &nodes, desired, output))
             }
         }
-        // Handled before an agent is looked for.
+        // `dispatch` handles these commands, which need no running agent.
         Cmd::Run
         | Cmd::Explain { .. }
         | Cmd::Cleanup { .. }
@@ -178,10 +183,10 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
 }
 
 fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow::Result<ExitCode> {
-    if let Some(place) = crate::api::agent_at(config.http_addr, &config.run_dir) {
-        anyhow::bail!("an agent answers at {place}: stop it first, it would put everything back");
+    if let Some(address) = crate::api::find_running_agent(config.http_addr, &config.run_dir) {
+        anyhow::bail!("an agent answers at {address}: stop it first, it would put everything back");
     }
-    let Cleaned { removed, left } = (hooks.cleanup)(config)?;
+    let CleanupReport { removed, left } = (hooks.cleanup)(config)?;
     let text = match output {
         Output::Json => json!({ "removed": removed, "left": left }).to_string(),
         Output::Text if removed.is_empty() && left.is_empty() => "nothing to remove".to_owned(),
@@ -190,9 +195,10 @@ fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow:
             removed.chain(left.iter().map(|item| format!("left: {item}\n"))).collect()
         }
     };
-    Out::default().text(&text)?;
+    Printer::default().print(&text)?;
     if stay {
-        // As the first process of a container it gets only signals it waits for.
+        // As PID 1 of a container, the process receives only the signals that it explicitly waits
+        // for.
         let mut stop = SigSet::empty();
         stop.add(Signal::SIGTERM);
         stop.add(Signal::SIGINT);
@@ -202,50 +208,50 @@ fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow:
     Ok(ExitCode::SUCCESS)
 }
 
-/// Exit code 1 if something is in the way.
+/// Prints what a migration would do on this machine. The exit code is 1 if something blocks it.
 fn report_takeover(config: &Config, output: Output) -> anyhow::Result<ExitCode> {
-    let found = crate::takeover::report(config)?;
+    let report = crate::takeover::report(config)?;
     let text = match output {
-        Output::Json => serde_json::to_string_pretty(&found)?,
-        Output::Text => found.to_string(),
+        Output::Json => serde_json::to_string_pretty(&report)?,
+        Output::Text => report.to_string(),
     };
-    Out::default().text(&text)?;
-    Ok(if found.obstacles.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Printer::default().print(&text)?;
+    Ok(if report.obstacles.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn finish<E: Into<anyhow::Error>>(result: Result<ExitCode, E>) -> ExitCode {
+fn into_exit_code<E: Into<anyhow::Error>>(result: Result<ExitCode, E>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        complain(&format!("agent: {:#}", error.into()));
+        print_stderr(&format!("agent: {:#}", error.into()));
         ExitCode::FAILURE
     })
 }
 
-fn refuse(errors: &ConfigErrors) -> ExitCode {
+fn report_config_errors(errors: &ConfigErrors) -> ExitCode {
     for error in &errors.0 {
-        complain(&format!("agent: {error}"));
+        print_stderr(&format!("agent: {error}"));
     }
-    ExitCode::from(USAGE)
+    ExitCode::from(EX_USAGE)
 }
 
 fn daemon(env: &dyn Env, flags: &Flags, hooks: Hooks) -> ExitCode {
     let config = match Config::parse(env, flags) {
         Ok(config) => config,
-        Err(errors) => return refuse(&errors),
+        Err(errors) => return report_config_errors(&errors),
     };
     init_log(&config);
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    finish((hooks.daemon)(config).map(|()| ExitCode::SUCCESS))
+    into_exit_code((hooks.daemon)(config).map(|()| ExitCode::SUCCESS))
 }
 
 fn init_log(config: &Config) {
-    let to = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
+    let layer = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
     let filtered = tracing_subscriber::registry().with(config.log_targets());
-    // A second subscriber in one process (the lab) is no reason to stop.
+    // Ignore the error if this process already has a subscriber, as in the lab.
     let _ = match config.log_format {
-        LogFormat::Text => filtered.with(to).try_init(),
-        LogFormat::Json => filtered.with(to.json().flatten_event(true)).try_init(),
+        LogFormat::Text => filtered.with(layer).try_init(),
+        LogFormat::Json => filtered.with(layer.json().flatten_event(true)).try_init(),
     };
 }
 
@@ -255,7 +261,7 @@ fn version(commit: Option<&str>, output: Output) -> std::io::Result<ExitCode> {
         Output::Text => format!("weft {version} ({})", commit.unwrap_or("not a release")),
         Output::Json => json!({ "name": "weft", "version": version, "commit": commit }).to_string(),
     };
-    Out::default().text(&text).map(|()| ExitCode::SUCCESS)
+    Printer::default().print(&text).map(|()| ExitCode::SUCCESS)
 }
 
 fn show_config(report: &serde_json::Value, output: Output) -> std::io::Result<ExitCode> {
@@ -263,16 +269,18 @@ fn show_config(report: &serde_json::Value, output: Output) -> std::io::Result<Ex
         Output::Json => format!("{report:#}"),
         Output::Text => config_text(report),
     };
-    Out::default().text(&text).map(|()| ExitCode::SUCCESS)
+    Printer::default().print(&text).map(|()| ExitCode::SUCCESS)
 }
 
-/// From the report and not from [`Config`], so that a running agent's is shown the same way.
+/// Formats a configuration report. It takes the JSON report rather than a [`Config`], so that a
+/// running agent's configuration is shown in the same way.
 fn config_text(report: &serde_json::Value) -> String {
     let mut text = String::new();
     let empty = Vec::new();
     let values = report["values"].as_array().unwrap_or(&empty);
     let length = |value: &serde_json::Value| value["value"].as_str().unwrap_or_default().len();
-    // One long list of peers must not push everything else to the right.
+    // Ignore long values, such as a list of peers, so that they do not push the other columns to
+    // the right.
     let width = values.iter().map(length).filter(|len| *len <= 48).max().unwrap_or(0);
     for value in values {
         let source = match &value["source"] {
@@ -284,7 +292,7 @@ fn config_text(report: &serde_json::Value) -> String {
         };
         let note = match (value["without_effect"].as_str(), value["fingerprint"].as_str()) {
             (Some(why), _) => format!("  (without effect: {why})"),
-            (_, Some(named)) => format!("  (fingerprint {named})"),
+            (_, Some(fingerprint)) => format!("  (fingerprint {fingerprint})"),
             _ => String::new(),
         };
         text.push_str(&format!(

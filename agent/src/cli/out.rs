@@ -1,27 +1,27 @@
-//! Writing to standard output without falling over a closed pipe.
+//! Output helpers that tolerate a closed pipe.
 
 use std::io::{self, IsTerminal, Write};
 
-/// Standard output. A reader that went away (`agent status | head -1`) is not
-/// an error and not a panic; the rest of the text is dropped.
+/// Writes to stdout. If the reader has closed the pipe (`agent status | head -1`), the remaining
+/// output is discarded without an error or a panic.
 #[derive(Debug, Default)]
-pub(super) struct Out {
+pub(super) struct Printer {
     closed: bool,
 }
 
-impl Out {
-    /// Writes a text, with a line end if it has none.
-    pub(super) fn text(&mut self, text: &str) -> io::Result<()> {
+impl Printer {
+    /// Writes `text`, and adds a newline if it does not end with one.
+    pub(super) fn print(&mut self, text: &str) -> io::Result<()> {
         if self.closed || text.is_empty() {
             return Ok(());
         }
         let end = if text.ends_with('\n') { "" } else { "\n" };
         let mut stdout = io::stdout().lock();
-        let done = stdout
+        let result = stdout
             .write_all(text.as_bytes())
             .and_then(|()| stdout.write_all(end.as_bytes()))
             .and_then(|()| stdout.flush());
-        match done {
+        match result {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 self.closed = true;
                 Ok(())
@@ -30,20 +30,20 @@ impl Out {
         }
     }
 
-    /// The reader went away.
-    pub(super) fn closed(&self) -> bool {
+    /// Returns true if the reader has closed the pipe.
+    pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
 }
 
-/// Colours are for people who look at a terminal and did not ask for none.
-pub(super) fn colour() -> bool {
+/// Returns true if stdout is a terminal and color is not disabled by `NO_COLOR` or `TERM=dumb`.
+pub(super) fn use_color() -> bool {
     io::stdout().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
         && std::env::var_os("TERM").is_none_or(|v| v != "dumb")
 }
 
-/// One line to standard error; nowhere to complain if that fails.
-pub(super) fn complain(text: &str) {
+/// Writes one line to stderr. Errors are ignored, because there is nowhere left to report them.
+pub(super) fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }

@@ -1,4 +1,4 @@
-//! Commands that ask the running agent.
+//! Commands that call the running agent.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,18 +6,18 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
 
-use super::args::{Output, Part};
-use super::client::{Client, ClientError, encode};
-use super::out::{Out, colour, complain};
+use super::args::{Output, StatusSection};
+use super::client::{Client, ClientError, url_encode};
+use super::out::{Printer, print_stderr, use_color};
 use crate::status::{View, cluster, policy, screen, weave};
-use weft_host::text::clean;
+use weft_host::text::sanitize;
 
-/// Between two screens of `--watch`.
-const AGAIN: Duration = Duration::from_secs(2);
-/// Cursor home, clear to the end.
-const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+/// Interval between refreshes with `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// ANSI sequence that moves the cursor home and clears the screen.
+const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 
-/// What monitors rely on.
+/// Maps health to an exit code. Monitoring systems rely on these values.
 fn exit_code(health: Health) -> ExitCode {
     ExitCode::from(match health {
         Health::Ok => 0,
@@ -29,84 +29,91 @@ fn exit_code(health: Health) -> ExitCode {
 /// `agent status`.
 pub(super) fn status(
     client: &Client,
-    part: Option<Part>,
+    part: Option<StatusSection>,
     watch: bool,
     output: Output,
 ) -> std::io::Result<ExitCode> {
-    screens(watch, output, |colour| match client.get_json::<Status>("/v1/status") {
-        Ok(status) => (status.health, show_status(&status, part, output, colour)),
-        Err(error) => (Health::Broken, silent(client, &error, output)),
+    print_status(watch, output, |color| match client.get_json::<Status>("/v1/status") {
+        Ok(status) => (status.health, format_status(&status, part, output, color)),
+        Err(error) => (Health::Broken, format_unreachable(client, &error, output)),
     })
 }
 
 /// `agent status --all`.
 pub(super) fn cluster(client: &Client, watch: bool, output: Output) -> std::io::Result<ExitCode> {
-    screens(watch, output, |colour| match client.get_json::<ClusterStatus>("/v1/cluster") {
+    print_status(watch, output, |color| match client.get_json::<ClusterStatus>("/v1/cluster") {
         Ok(status) => {
             let text = match output {
                 Output::Json => format!("{:#}", json!(status)),
-                Output::Text => cluster::render(&status, View::of_output(colour)),
+                Output::Text => cluster::render(&status, View::for_stdout(color)),
             };
             (status.health, text)
         }
-        Err(error) => (Health::Broken, silent(client, &error, output)),
+        Err(error) => (Health::Broken, format_unreachable(client, &error, output)),
     })
 }
 
-/// Prints what there is to see, once or again and again.
-fn screens(
+/// Prints the output of `render` once, or repeatedly if `watch` is set.
+fn print_status(
     watch: bool,
     output: Output,
-    look: impl Fn(bool) -> (Health, String),
+    render: impl Fn(bool) -> (Health, String),
 ) -> std::io::Result<ExitCode> {
-    let mut out = Out::default();
+    let mut out = Printer::default();
     loop {
-        let colour = colour();
-        let (health, text) = look(colour);
-        if watch && colour && output == Output::Text {
-            out.text(&format!("{CLEAR}{text}"))?;
+        let color = use_color();
+        let (health, text) = render(color);
+        if watch && color && output == Output::Text {
+            out.print(&format!("{CLEAR_SCREEN}{text}"))?;
         } else {
-            out.text(&text)?;
+            out.print(&text)?;
         }
-        if !watch || out.closed() {
+        if !watch || out.is_closed() {
             return Ok(exit_code(health));
         }
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
-fn show_status(status: &Status, part: Option<Part>, output: Output, colour: bool) -> String {
+fn format_status(
+    status: &Status,
+    part: Option<StatusSection>,
+    output: Output,
+    color: bool,
+) -> String {
     if output == Output::Json {
         let value = match part {
             None => json!(status),
-            Some(Part::Peers) => json!(status.mesh.members),
-            Some(Part::Connections) => json!(status.mesh.connections),
-            Some(Part::Ipam) => json!(status.ipam),
-            Some(Part::Targets) => json!(status.mesh.targets),
-            Some(Part::Policy) => json!(status.policy),
+            Some(StatusSection::Peers) => json!(status.mesh.members),
+            Some(StatusSection::Connections) => json!(status.mesh.connections),
+            Some(StatusSection::Ipam) => json!(status.ipam),
+            Some(StatusSection::Targets) => json!(status.mesh.targets),
+            Some(StatusSection::Policy) => json!(status.policy),
         };
         return format!("{value:#}");
     }
     match part {
-        None => screen::render(status, View::of_output(colour)),
-        Some(Part::Peers) => weave::peers(status),
-        Some(Part::Connections) => weave::connections(status),
-        Some(Part::Ipam) => weave::ipam(status),
-        Some(Part::Targets) => weave::targets(status),
-        Some(Part::Policy) => policy::render(status.policy.as_ref()),
+        None => screen::render(status, View::for_stdout(color)),
+        Some(StatusSection::Peers) => weave::peers(status),
+        Some(StatusSection::Connections) => weave::connections(status),
+        Some(StatusSection::Ipam) => weave::ipam(status),
+        Some(StatusSection::Targets) => weave::targets(status),
+        Some(StatusSection::Policy) => policy::render(status.policy.as_ref()),
     }
 }
 
-/// An agent that does not answer is the worst state there is; it is shown in
-/// the same place and form as any other.
-fn silent(client: &Client, error: &ClientError, output: Output) -> String {
+/// Formats a failed status request as a `Broken` status. An unreachable agent is the worst state,
+/// so it is shown in the same place and format as any other state.
+fn format_unreachable(client: &Client, error: &ClientError, output: Output) -> String {
     let condition = match error {
-        ClientError::Silent { cause, .. } => screen::silent(&cause.to_string()),
-        other => screen::silent(&other.to_string()),
+        ClientError::Unreachable { cause, .. } => {
+            screen::agent_silent_condition(&cause.to_string())
+        }
+        other => screen::agent_silent_condition(&other.to_string()),
     };
     if output == Output::Text {
         let address = client.address().to_string();
-        return screen::render_silent(&address, &condition, View::of_output(colour()));
+        return screen::render_agent_silent(&address, &condition, View::for_stdout(use_color()));
     }
     format!("{:#}", json!({ "health": Health::Broken, "conditions": [condition] }))
 }
@@ -122,32 +129,32 @@ pub(super) fn explain(
     let (port, protocol) = port.split_once('/').unwrap_or((port, ""));
     let path = format!(
         "/v1/policy/explain?from={}&to={}&port={}&protocol={}",
-        encode(from),
-        encode(to),
-        encode(port),
-        encode(protocol)
+        url_encode(from),
+        url_encode(to),
+        url_encode(port),
+        url_encode(protocol)
     );
-    let answer: Value = match client.get_json(&path) {
-        Ok(answer) => answer,
+    let response: Value = match client.get_json(&path) {
+        Ok(response) => response,
         Err(error) => {
-            complain(&error.to_string());
-            let misasked = matches!(error, ClientError::Refused { code: 400, .. });
-            return Ok(ExitCode::from(if misasked { super::USAGE } else { 2 }));
+            print_stderr(&error.to_string());
+            let is_bad_request = matches!(error, ClientError::Rejected { code: 400, .. });
+            return Ok(ExitCode::from(if is_bad_request { super::EX_USAGE } else { 2 }));
         }
     };
     let text = match output {
-        Output::Text => answer["text"].as_str().unwrap_or_default().to_owned(),
-        Output::Json => format!("{answer:#}"),
+        Output::Text => response["text"].as_str().unwrap_or_default().to_owned(),
+        Output::Json => format!("{response:#}"),
     };
-    Out::default().text(&text)?;
-    let code = if answer["unknown"] == true { 2 } else { u8::from(answer["allowed"] != true) };
+    Printer::default().print(&text)?;
+    let code = if response["unknown"] == true { 2 } else { u8::from(response["allowed"] != true) };
     Ok(ExitCode::from(code))
 }
 
-/// `agent report`: a document for machines either way.
+/// `agent report`. The output is always JSON.
 pub(super) fn report(client: &Client) -> anyhow::Result<ExitCode> {
     let report: Value = client.get_json("/report")?;
-    Ok(Out::default().text(&format!("{report:#}")).map(|()| ExitCode::SUCCESS)?)
+    Ok(Printer::default().print(&format!("{report:#}")).map(|()| ExitCode::SUCCESS)?)
 }
 
 /// `agent config --running`.
@@ -158,24 +165,25 @@ pub(super) fn config(client: &Client, output: Output) -> anyhow::Result<ExitCode
 /// `agent ps`.
 pub(super) fn ps(client: &Client, names: &[String], output: Output) -> anyhow::Result<ExitCode> {
     let mut leases: Vec<LeaseInfo> = client.get_json("/v1/attachments")?;
-    let unknown = names.iter().filter(|name| !leases.iter().any(|lease| is_of(lease, name)));
+    let unknown = names.iter().filter(|name| !leases.iter().any(|lease| matches_name(lease, name)));
     let unknown: Vec<&str> = unknown.map(String::as_str).collect();
-    leases.retain(|lease| names.is_empty() || names.iter().any(|name| is_of(lease, name)));
+    leases.retain(|lease| names.is_empty() || names.iter().any(|name| matches_name(lease, name)));
     let text = match output {
         Output::Json => format!("{:#}", json!(leases)),
         Output::Text => lease_table(&leases),
     };
-    Out::default().text(&text)?;
+    Printer::default().print(&text)?;
     if unknown.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
     let unknown = unknown.join(", ");
-    complain(&format!("agent: not on this node: {unknown}; `agent ps` lists all that are"));
+    print_stderr(&format!("agent: not on this node: {unknown}; `agent ps` lists all that are"));
     Ok(ExitCode::FAILURE)
 }
 
-/// True for the name of its pod, with or without the namespace, and for how its id begins.
-fn is_of(lease: &LeaseInfo, name: &str) -> bool {
+/// Returns true if `name` is the lease's pod name, with or without the namespace, or a prefix of
+/// its container ID.
+fn matches_name(lease: &LeaseInfo, name: &str) -> bool {
     let pod = lease.pod.as_deref().unwrap_or_default();
     let short = pod.split_once('/').map(|(_, short)| short);
     lease.key.container_id.starts_with(name) || pod == name || short == Some(name)
@@ -186,30 +194,35 @@ fn lease_table(leases: &[LeaseInfo]) -> String {
     for lease in leases {
         let addresses: Vec<_> = lease.addresses.iter().map(ToString::to_string).collect();
         let id: String = lease.key.container_id.chars().take(12).collect();
-        // Ids with a meaning (`weave:expose`) are not cut.
-        let drawn = lease.key.container_id.bytes().all(|b| b.is_ascii_hexdigit());
-        let id = if drawn { &id } else { &lease.key.container_id };
+        // Only hexadecimal IDs are shortened. Meaningful ones, such as `weave:expose`, are shown in
+        // full.
+        let is_hex = lease.key.container_id.bytes().all(|b| b.is_ascii_hexdigit());
+        let id = if is_hex { &id } else { &lease.key.container_id };
         let ifname = if lease.key.ifname.is_empty() { "-" } else { &lease.key.ifname };
         rows.push([
-            clean(id),
-            clean(ifname),
+            sanitize(id),
+            sanitize(ifname),
             addresses.join(","),
-            clean(lease.pod.as_deref().unwrap_or("-")),
-            clean(if lease.host_ifname.is_empty() { "-" } else { &lease.host_ifname }),
+            sanitize(lease.pod.as_deref().unwrap_or("-")),
+            sanitize(if lease.host_ifname.is_empty() { "-" } else { &lease.host_ifname }),
         ]);
     }
-    screen::columns(&rows)
+    screen::format_columns(&rows)
 }
 
-pub(super) fn changed(text: String, value: &Value, output: Output) -> anyhow::Result<ExitCode> {
+pub(super) fn print_result(
+    text: String,
+    value: &Value,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
     let text = match output {
         Output::Text => text,
         Output::Json => value.to_string(),
     };
-    Ok(Out::default().text(&text).map(|()| ExitCode::SUCCESS)?)
+    Ok(Printer::default().print(&text).map(|()| ExitCode::SUCCESS)?)
 }
 
-/// `agent rmpeer`. One that is refused does not keep the others.
+/// `agent rmpeer`. A failure for one node does not stop the removal of the others.
 pub(super) fn rmpeer(
     client: &Client,
     names: &[String],
@@ -218,27 +231,32 @@ pub(super) fn rmpeer(
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for name in names {
-        if let Err(error) = remove(client, name, force, output) {
-            complain(&format!("agent: {error:#}"));
+        if let Err(error) = remove_peer(client, name, force, output) {
+            print_stderr(&format!("agent: {error:#}"));
             code = ExitCode::FAILURE;
         }
     }
     Ok(code)
 }
 
-fn remove(client: &Client, name: &str, force: bool, output: Output) -> anyhow::Result<ExitCode> {
-    let path = format!("/v1/peers/{}{}", encode(name), if force { "?force=true" } else { "" });
-    let answer: Value = serde_json::from_str(&client.change("DELETE", &path, "")?)?;
+fn remove_peer(
+    client: &Client,
+    name: &str,
+    force: bool,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
+    let path = format!("/v1/peers/{}{}", url_encode(name), if force { "?force=true" } else { "" });
+    let response: Value = serde_json::from_str(&client.send_with_token("DELETE", &path, "")?)?;
     let text = format!(
         "{name} is removed; its {} addresses can be reused once they have rested (QUARANTINE)",
-        answer["addresses"]
+        response["addresses"]
     );
-    changed(text, &answer, output)
+    print_result(text, &response, output)
 }
 
-fn form(targets: &[String], more: &str) -> String {
-    let peers = targets.iter().map(|target| format!("peer={}&", encode(target)));
-    peers.chain([more.to_owned()]).collect()
+fn peers_form(targets: &[String], extra: &str) -> String {
+    let peers = targets.iter().map(|target| format!("peer={}&", url_encode(target)));
+    peers.chain([extra.to_owned()]).collect()
 }
 
 /// `agent connect`.
@@ -248,9 +266,13 @@ pub(super) fn connect(
     replace: bool,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    client.change("POST", "/connect", &form(targets, &format!("replace={replace}")))?;
+    client.send_with_token(
+        "POST",
+        "/connect",
+        &peers_form(targets, &format!("replace={replace}")),
+    )?;
     let text = format!("calling {}; see `agent status connections`", targets.join(", "));
-    changed(text, &json!({ "targets": targets }), output)
+    print_result(text, &json!({ "targets": targets }), output)
 }
 
 /// `agent forget`.
@@ -259,19 +281,19 @@ pub(super) fn forget(
     targets: &[String],
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    client.change("POST", "/forget", &form(targets, ""))?;
+    client.send_with_token("POST", "/forget", &peers_form(targets, ""))?;
     let text = format!(
         "{} will not be called again; connections stay. `agent status targets` lists who is called",
         targets.join(", ")
     );
-    changed(text, &json!({ "targets": targets }), output)
+    print_result(text, &json!({ "targets": targets }), output)
 }
 
 /// `agent grow`.
 pub(super) fn grow(client: &Client, range: &str, output: Output) -> anyhow::Result<ExitCode> {
     let body = json!({ "range": range });
-    client.change("POST", "/v1/ranges", &body.to_string())?;
-    changed(format!("{range} is part of the pod network now"), &body, output)
+    client.send_with_token("POST", "/v1/ranges", &body.to_string())?;
+    print_result(format!("{range} is part of the pod network now"), &body, output)
 }
 
 #[cfg(test)]
@@ -287,22 +309,22 @@ mod tests {
     }
 
     #[test]
-    fn every_part_in_both_forms() {
+    fn every_section_renders_as_text_and_json() {
         let status = sample::status();
         for part in [
             None,
-            Some(Part::Peers),
-            Some(Part::Connections),
-            Some(Part::Ipam),
-            Some(Part::Targets),
-            Some(Part::Policy),
+            Some(StatusSection::Peers),
+            Some(StatusSection::Connections),
+            Some(StatusSection::Ipam),
+            Some(StatusSection::Targets),
+            Some(StatusSection::Policy),
         ] {
-            let json = show_status(&status, part, Output::Json, true);
+            let json = format_status(&status, part, Output::Json, true);
             assert!(serde_json::from_str::<Value>(&json).is_ok());
-            let text = show_status(&status, part, Output::Text, false);
+            let text = format_status(&status, part, Output::Text, false);
             assert!(!text.is_empty() && !text.contains('\u{1b}'), "{part:?}");
         }
-        assert!(show_status(&status, None, Output::Text, true).contains('\u{1b}'));
+        assert!(format_status(&status, None, Output::Text, true).contains('\u{1b}'));
     }
 
     #[test]

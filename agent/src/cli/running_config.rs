@@ -7,11 +7,11 @@ use weft_proto::names::TOKEN_FILE;
 
 use super::client::Client;
 
-/// Variables that shells set for other purposes, and those that only say where the agent is.
+/// Variables that shells set for other purposes, and those that only locate the agent.
 const IGNORED_SOURCES: [&str; 7] =
     ["HOSTNAME", "RUST_LOG", "KUBECONFIG", "HTTP_ADDR", "RUN_DIR", "--http-addr", "--run-dir"];
 
-/// Returns the report of the agent on this machine, if one answers.
+/// Returns the configuration report of the local agent, if it responds.
 fn fetch(config: &Config) -> Option<Value> {
     if !config.run_dir.join(TOKEN_FILE).exists() {
         return None;
@@ -20,11 +20,11 @@ fn fetch(config: &Config) -> Option<Value> {
     Client::new(endpoint).get_json("/v1/config").ok()
 }
 
-/// Returns the running agent's report, unless the caller's settings differ from it. The caller then
-/// wants to check those settings, and gets their report.
+/// Returns the running agent's configuration report, unless the caller's settings differ from it.
+/// In that case the caller presumably wants to check those settings, and gets a report of them.
 pub(super) fn report(config: &Config) -> Value {
     let own = config.report(config.password.first().map(|key| weft_config::fingerprint(key)));
-    fetch(config).filter(|running| agrees(&own, running)).unwrap_or(own)
+    fetch(config).filter(|running| is_subset_of(&own, running)).unwrap_or(own)
 }
 
 /// Copies the pod CIDR and the uplink address that the running agent has discovered.
@@ -53,8 +53,8 @@ fn entry<'a>(report: &'a Value, name: &str) -> Option<&'a Value> {
     items(report, "values").find(|entry| entry["name"] == name)
 }
 
-/// Returns true if everything that `own` sets, and every warning about it, is in `running` too.
-fn agrees(own: &Value, running: &Value) -> bool {
+/// Returns true if every setting that `own` makes, and every warning in it, is also in `running`.
+fn is_subset_of(own: &Value, running: &Value) -> bool {
     let is_set = |entry: &&Value| {
         let source = entry["source"]["env"].as_str().or(entry["source"]["flag"].as_str());
         source.is_some_and(|source| !IGNORED_SOURCES.contains(&source))

@@ -1,4 +1,5 @@
-//! `agent takeover` for nodes of the cluster: says what would happen, or does it, one node after another.
+//! `agent takeover` for the nodes of a cluster: shows what a migration would do, or migrates the
+//! nodes one at a time.
 
 mod notes;
 mod progress;
@@ -16,129 +17,135 @@ use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
 
 use super::args::Output;
-use super::client::{Client, ClientError, encode};
-use super::out::{Out, complain};
-use progress::{Progress, old_agents, plan, progress};
-use screen::{change, command, table};
+use super::client::{Client, ClientError, url_encode};
+use super::out::{Printer, print_stderr};
+use progress::{Progress, check_old_agents, evaluate_step, plan_order};
+use screen::{describe_step, table, takeover_command};
 use ticker::Ticker;
 
-/// For a node to get where it is to go. It starts anew on the way, and so may the agent that is asked.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// For an agent that is just starting.
-const ANSWER: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_millis(500);
-/// Each poll asks all nodes.
+/// Time for a node to complete a migration step. Its agent restarts during the step, and the local
+/// agent may too.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time to wait for an agent that is still starting.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Longer than [`POLL_INTERVAL`], because each poll queries all nodes.
 const OLD_AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const ASKING: &str = "asking the agents of all nodes";
+const QUERYING_MESSAGE: &str = "asking the agents of all nodes";
 
-/// Nodes that an operator has named; none: all of the cluster.
-pub(super) type Names = BTreeSet<String>;
+/// The nodes that the operator selected. An empty set means all nodes.
+pub(super) type NodeNames = BTreeSet<String>;
 
-/// A node at which it ended.
-struct Stop {
+/// The node at which the command stopped, and why.
+struct StepFailure {
     node: String,
-    why: String,
-    /// What helps; empty if `why` says it.
-    help: String,
+    message: String,
+    /// What the operator can do. Empty if `message` already says so.
+    hint: String,
 }
 
-/// `agent takeover --check`. Exit code 1 if something is in the way.
-pub(super) fn check(client: &Client, names: &Names, output: Output) -> anyhow::Result<ExitCode> {
+/// `agent takeover --check`. The exit code is 1 if something blocks the migration.
+pub(super) fn check(
+    client: &Client,
+    names: &NodeNames,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
     let mut nodes = fetch_progress(client)?;
-    refuse_unknown(&nodes, names)?;
+    ensure_nodes_exist(&nodes, names)?;
     nodes.retain(|node| names.is_empty() || names.contains(&node.name));
     let text = match output {
         Output::Json => format!("{:#}", json!({ "nodes": nodes })),
         Output::Text => table(&nodes),
     };
-    Out::default().text(&text)?;
-    let free = |node: &NodeTakeover| node.stage.is_some() && node.obstacles.is_empty();
-    Ok(if nodes.iter().all(free) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Printer::default().print(&text)?;
+    let is_unblocked = |node: &NodeTakeover| node.stage.is_some() && node.obstacles.is_empty();
+    Ok(if nodes.iter().all(is_unblocked) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Brings nodes to where they are to go. Exit code 1 if it had to stop.
-pub(super) fn go(
+/// Runs a migration step on the selected nodes, one at a time. The exit code is 1 if the command
+/// had to stop early.
+pub(super) fn run(
     client: &Client,
-    names: &Names,
-    wish: Takeover,
+    names: &NodeNames,
+    desired: Takeover,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     let nodes = fetch_progress(client)?;
-    refuse_unknown(&nodes, names)?;
-    let mut say = |text: String| match output {
-        Output::Text => Out::default().text(&text),
+    ensure_nodes_exist(&nodes, names)?;
+    let mut print = |text: String| match output {
+        Output::Text => Printer::default().print(&text),
         Output::Json => Ok(()),
     };
     if nodes.iter().any(|node| !node.notes.is_empty()) {
-        say(notes::lines(&nodes))?;
+        print(notes::lines(&nodes))?;
     }
-    let order = plan(&nodes, names, wish).map_err(anyhow::Error::msg)?;
-    if wish == Takeover::Finish {
+    let order = plan_order(&nodes, names, desired).map_err(anyhow::Error::msg)?;
+    if desired == Takeover::Finish {
         await_old_agents(client, nodes.clone(), names)?;
     }
-    let (mut done, mut deferred, mut stopped) = (Vec::new(), Vec::new(), None);
+    let (mut done, mut deferred, mut failure) = (Vec::new(), Vec::new(), None);
     for node in order {
-        match bring(client, &node.name, wish, &mut say) {
+        match run_step(client, &node.name, desired, &mut print) {
             Ok(None) => done.push(node.name.clone()),
             Ok(Some(before)) => deferred.push(before),
             Err(stop) => {
-                stopped = Some(stop);
+                failure = Some(stop);
                 break;
             }
         }
     }
     for node in deferred {
-        if stopped.is_some() {
+        if failure.is_some() {
             break;
         }
         let ticker = Ticker::start(format!("{}: verifying", node.name));
-        match settle(client, &node, wish, false, &ticker) {
+        match await_step(client, &node, desired, false, &ticker) {
             Ok(_) => {
-                let _ = say(format!("{}  verified", node.name));
+                let _ = print(format!("{}  verified", node.name));
                 done.push(node.name);
             }
-            Err(stop) => stopped = Some(stop),
+            Err(stop) => failure = Some(stop),
         }
     }
-    let code = if stopped.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    let code = if failure.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     if output == Output::Json {
-        let stopped = stopped
-            .map(|stop| json!({ "node": stop.node, "message": stop.why, "hint": stop.help }));
-        Out::default().text(&json!({ "done": done, "stopped": stopped }).to_string())?;
+        let failure = failure
+            .map(|stop| json!({ "node": stop.node, "message": stop.message, "hint": stop.hint }));
+        Printer::default().print(&json!({ "done": done, "stopped": failure }).to_string())?;
         return Ok(code);
     }
-    if let Some(Stop { node, why, help }) = stopped {
-        let help = if help.is_empty() { String::new() } else { format!("\n  {help}") };
+    if let Some(StepFailure { node, message: why, hint }) = failure {
+        let hint = if hint.is_empty() { String::new() } else { format!("\n  {hint}") };
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        complain(&format!(
-            "agent: stopped at {node}: {why}{help}\nthen go on: {}",
-            command(&names, wish)
+        print_stderr(&format!(
+            "agent: stopped at {node}: {why}{hint}\nthen go on: {}",
+            takeover_command(&names, desired)
         ));
-    } else if let Some(next) = screen::next(&fetch_progress(client)?) {
-        say(next)?;
+    } else if let Some(next) = screen::next_step_hint(&fetch_progress(client)?) {
+        print(next)?;
     }
     Ok(code)
 }
 
-/// Returns once the old network's agent has stopped on all selected nodes. Fails as soon as one is
-/// known to run.
+/// Waits until the previous CNI plugin's agent has stopped on all selected nodes. Fails as soon as
+/// one is known to be running.
 fn await_old_agents(
     client: &Client,
     mut nodes: Vec<NodeTakeover>,
-    names: &Names,
+    names: &NodeNames,
 ) -> anyhow::Result<()> {
-    let (start, ticker) = (Instant::now(), Ticker::start(ASKING));
-    while let Some(why) = old_agents(&nodes, names).map_err(anyhow::Error::msg)? {
-        anyhow::ensure!(start.elapsed() < PATIENCE, "nothing was removed: {why}");
+    let (start, ticker) = (Instant::now(), Ticker::start(QUERYING_MESSAGE));
+    while let Some(why) = check_old_agents(&nodes, names).map_err(anyhow::Error::msg)? {
+        anyhow::ensure!(start.elapsed() < STEP_TIMEOUT, "nothing was removed: {why}");
         ticker.update(why);
         sleep(OLD_AGENT_POLL_INTERVAL);
-        nodes = patiently(|| client.get_json_with_token("/v1/takeover"))?;
+        nodes = with_retries(|| client.get_json_with_token("/v1/takeover"))?;
     }
     Ok(())
 }
 
-fn refuse_unknown(nodes: &[NodeTakeover], names: &Names) -> anyhow::Result<()> {
-    let known: Names = nodes.iter().map(|node| node.name.clone()).collect_tree();
+fn ensure_nodes_exist(nodes: &[NodeTakeover], names: &NodeNames) -> anyhow::Result<()> {
+    let known: NodeNames = nodes.iter().map(|node| node.name.clone()).collect_tree();
     let unknown: Vec<&str> = names.difference(&known).map(String::as_str).collect();
     anyhow::ensure!(
         unknown.is_empty(),
@@ -149,122 +156,131 @@ fn refuse_unknown(nodes: &[NodeTakeover], names: &Names) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// All nodes, also if the agent that is asked has just started anew.
+/// Fetches the migration state of all nodes, retrying if the local agent has just restarted.
 fn fetch_progress(client: &Client) -> Result<Vec<NodeTakeover>, ClientError> {
-    let _ticker = Ticker::start(ASKING);
-    patiently(|| client.get_json_with_token("/v1/takeover"))
+    let _ticker = Ticker::start(QUERYING_MESSAGE);
+    with_retries(|| client.get_json_with_token("/v1/takeover"))
 }
 
-/// One node as it is now; an error if nobody knows.
-fn see(client: &Client, name: &str) -> Result<NodeTakeover, ClientError> {
+/// Fetches the current migration state of one node. Fails if that state is unknown.
+fn fetch_node(client: &Client, name: &str) -> Result<NodeTakeover, ClientError> {
     let nodes: Vec<NodeTakeover> =
-        client.get_json_with_token(&format!("/v1/takeover?node={}", encode(name)))?;
-    let silent = |code, message| Err(ClientError::Refused { code, message });
+        client.get_json_with_token(&format!("/v1/takeover?node={}", url_encode(name)))?;
+    let error = |code, message| Err(ClientError::Rejected { code, message });
     match nodes.into_iter().next() {
-        None => silent(404, "its agent does not answer".to_owned()),
+        None => error(404, "its agent does not answer".to_owned()),
         Some(NodeTakeover { stage: None, problem: Some(problem), obstacles, .. }) => {
-            // Time does not help against an older version or a missing cluster key.
-            let lasts = problem.reason == Reason::OlderVersion || !obstacles.is_empty();
-            let code = if lasts { 409 } else { 503 };
-            silent(code, format!("{}; {}", problem.message, problem.hint))
+            // Retrying does not help with an older version or a missing cluster key.
+            let is_permanent = problem.reason == Reason::OlderVersion || !obstacles.is_empty();
+            let code = if is_permanent { 409 } else { 503 };
+            error(code, format!("{}; {}", problem.message, problem.hint))
         }
         Some(node) => Ok(node),
     }
 }
 
-/// Tries again what may only fail because an agent is just starting: that of this machine, or the node's.
-fn patiently<T>(ask: impl Fn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+/// Retries a request after errors that may only mean that the local agent, or the target node's
+/// agent, is still starting.
+fn with_retries<T>(request: impl Fn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     let start = Instant::now();
     loop {
-        match ask() {
+        match request() {
             Err(
-                ClientError::Silent { .. }
-                | ClientError::Strange { .. }
-                | ClientError::Refused { code: 404 | 503, .. },
-            ) if start.elapsed() < ANSWER => sleep(AGAIN),
+                ClientError::Unreachable { .. }
+                | ClientError::InvalidResponse { .. }
+                | ClientError::Rejected { code: 404 | 503, .. },
+            ) if start.elapsed() < AGENT_START_TIMEOUT => sleep(POLL_INTERVAL),
             other => return other,
         }
     }
 }
 
-/// Asks a node to take the step, and waits until it has. If the node can only be verified after the
-/// others have followed, returns its state before the step.
-fn bring(
+/// Requests a step from a node and waits until it is complete. If the node can only be verified
+/// after the other nodes have followed, returns its state before the step.
+fn run_step(
     client: &Client,
     node: &str,
-    wish: Takeover,
-    say: &mut impl FnMut(String) -> std::io::Result<()>,
-) -> Result<Option<NodeTakeover>, Stop> {
+    desired: Takeover,
+    print: &mut impl FnMut(String) -> std::io::Result<()>,
+) -> Result<Option<NodeTakeover>, StepFailure> {
     let failed = |error: ClientError| {
-        // A refusal says itself what to do.
-        let refused = matches!(error, ClientError::Refused { code: 400 | 409, .. });
-        let help = if refused { String::new() } else { screen::status_of(node) };
-        Stop { node: node.to_owned(), why: error.to_string(), help }
+        // The message of a rejection already says what to do.
+        let rejected = matches!(error, ClientError::Rejected { code: 400 | 409, .. });
+        let hint = if rejected { String::new() } else { screen::status_hint(node) };
+        StepFailure { node: node.to_owned(), message: error.to_string(), hint }
     };
     let start = Instant::now();
     let ticker = Ticker::start(format!("{node}: asking its agent"));
-    // Pods come and go: which of them answer right before.
-    let before = patiently(|| see(client, node)).map_err(failed)?;
-    let request = json!(TakeoverRequest { node: node.to_owned(), wish }).to_string();
-    patiently(|| client.change("POST", "/v1/takeover", &request)).map_err(failed)?;
-    let settled = settle(client, &before, wish, true, &ticker)?;
+    // Pods come and go, so record which of them respond immediately before the step.
+    let before = with_retries(|| fetch_node(client, node)).map_err(failed)?;
+    let request = json!(TakeoverRequest { node: node.to_owned(), desired }).to_string();
+    with_retries(|| client.send_with_token("POST", "/v1/takeover", &request)).map_err(failed)?;
+    let verified = await_step(client, &before, desired, true, &ticker)?;
     drop(ticker);
-    let note = if settled { "" } else { "; not verified yet" };
-    let _ = say(format!("{node}  {}{note}", change(&before, wish, start.elapsed().as_secs())));
-    Ok((!settled).then_some(before))
+    let note = if verified { "" } else { "; not verified yet" };
+    let _ = print(format!(
+        "{node}  {}{note}",
+        describe_step(&before, desired, start.elapsed().as_secs())
+    ));
+    Ok((!verified).then_some(before))
 }
 
-/// Waits until a node that was asked is there. With `alone`, it is enough if only other nodes are missing:
-/// then the answer is false.
-fn settle(
+/// Waits until a node has completed the requested step. With `may_defer`, returns false if the node
+/// is only waiting for other nodes to follow.
+fn await_step(
     client: &Client,
     before: &NodeTakeover,
-    wish: Takeover,
-    alone: bool,
+    desired: Takeover,
+    may_defer: bool,
     ticker: &Ticker,
-) -> Result<bool, Stop> {
+) -> Result<bool, StepFailure> {
     let (start, node) = (Instant::now(), before.name.clone());
     loop {
-        let (why, help) = match see(client, &node).map(|now| progress(before, &now, wish)) {
-            Ok(Progress::There) => return Ok(true),
-            Ok(Progress::Founding) if alone => return Ok(false),
-            Ok(Progress::Founding) => {
-                let why = "it waits for more nodes, to found the cluster with them";
-                (why.to_owned(), String::new())
-            }
-            // An undo is the emergency exit: it does not stop while nodes are left to go back.
-            Ok(Progress::CutOff(_)) if alone && wish == Takeover::Undo => return Ok(false),
-            Ok(Progress::CutOff(why)) if wish == Takeover::On => {
-                let undo = command(&[node.as_str()], Takeover::Undo);
-                (why, format!("to restore its connectivity, go back: {undo}"))
-            }
-            Ok(Progress::CutOff(why)) => (why, String::new()),
-            Ok(Progress::Not { why, help }) => (why, help),
-            Ok(Progress::Elsewhere(other)) => {
-                let why = format!("somebody else has asked it for `{other}` meanwhile");
-                return Err(Stop { node, why, help: String::new() });
-            }
-            // Each step restarts the agent, so the long advice for a dead one would mislead.
-            Err(ClientError::Silent { .. } | ClientError::Refused { code: 404 | 503, .. })
-                if start.elapsed() < ANSWER =>
-            {
-                ("its agent is restarting".to_owned(), String::new())
-            }
-            Err(error) => (error.to_string(), String::new()),
-        };
-        let advice = if help.is_empty() { String::new() } else { format!("; {help}") };
+        let (why, hint) =
+            match fetch_node(client, &node).map(|now| evaluate_step(before, &now, desired)) {
+                Ok(Progress::Done) => return Ok(true),
+                Ok(Progress::Bootstrapping) if may_defer => return Ok(false),
+                Ok(Progress::Bootstrapping) => {
+                    let why = "it waits for more nodes, to found the cluster with them";
+                    (why.to_owned(), String::new())
+                }
+                // An undo is the emergency exit, so it does not stop while other nodes still have to
+                // roll back.
+                Ok(Progress::PathsUnverified(_)) if may_defer && desired == Takeover::Undo => {
+                    return Ok(false);
+                }
+                Ok(Progress::PathsUnverified(why)) if desired == Takeover::On => {
+                    let undo = takeover_command(&[node.as_str()], Takeover::Undo);
+                    (why, format!("to restore its connectivity, go back: {undo}"))
+                }
+                Ok(Progress::PathsUnverified(why)) => (why, String::new()),
+                Ok(Progress::Pending { message: why, hint }) => (why, hint),
+                Ok(Progress::Superseded(other)) => {
+                    let why = format!("somebody else has asked it for `{other}` meanwhile");
+                    return Err(StepFailure { node, message: why, hint: String::new() });
+                }
+                // Each step restarts the agent, so the long advice for a dead agent would be
+                // misleading.
+                Err(
+                    ClientError::Unreachable { .. } | ClientError::Rejected { code: 404 | 503, .. },
+                ) if start.elapsed() < AGENT_START_TIMEOUT => {
+                    ("its agent is restarting".to_owned(), String::new())
+                }
+                Err(error) => (error.to_string(), String::new()),
+            };
+        let advice = if hint.is_empty() { String::new() } else { format!("; {hint}") };
         ticker.update(format!("{node}: {why}{advice}"));
-        if start.elapsed() > PATIENCE {
-            let help = if help.is_empty() { screen::status_of(&node) } else { help };
-            return Err(Stop { node, why, help });
+        if start.elapsed() > STEP_TIMEOUT {
+            let hint = if hint.is_empty() { screen::status_hint(&node) } else { hint };
+            return Err(StepFailure { node, message: why, hint });
         }
-        sleep(AGAIN);
+        sleep(POLL_INTERVAL);
     }
 }
 
-/// Whose the pods are at the end.
-fn goal(wish: Takeover) -> Stage {
-    match wish {
+/// Returns the stage that a node is in after the step.
+fn target_stage(desired: Takeover) -> Stage {
+    match desired {
         Takeover::Finish => Stage::None,
         Takeover::On => Stage::Over,
         Takeover::Off | Takeover::Wait | Takeover::Undo => Stage::Before,

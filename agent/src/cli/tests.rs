@@ -5,12 +5,12 @@ use crate::api::tests::fake::Server;
 use weft_config::{MapEnv, VARS};
 use weft_testkit::TempDir;
 
-fn words(line: &str) -> Vec<OsString> {
+fn split_args(line: &str) -> Vec<OsString> {
     line.split(' ').map(OsString::from).collect()
 }
 
 fn parse(line: &str) -> (Cli, Flags) {
-    args::parse(words(line)).unwrap_or_else(|e| panic!("{line}: {e}"))
+    args::parse(split_args(line)).unwrap_or_else(|e| panic!("{line}: {e}"))
 }
 
 static STARTED: AtomicUsize = AtomicUsize::new(0);
@@ -22,7 +22,7 @@ fn hooks() -> Hooks {
             STARTED.fetch_add(1, Ordering::SeqCst);
             Ok(())
         },
-        cleanup: |_| Ok(Cleaned::default()),
+        cleanup: |_| Ok(CleanupReport::default()),
         lab: |args| Ok(ExitCode::from(u8::try_from(args.len()).unwrap())),
         commit: None,
     }
@@ -34,7 +34,7 @@ fn dispatch_line(line: &str, env: &MapEnv) -> ExitCode {
 }
 
 #[test]
-fn the_command_is_sound_and_has_a_flag_for_each_variable() {
+fn the_command_is_valid_and_has_a_flag_for_each_variable() {
     args::command().debug_assert();
     for var in VARS {
         for command in ["agent", "agent config"] {
@@ -89,7 +89,7 @@ fn commands_parse() {
         "agent --no-such 1",
         "agent status -o xml",
     ] {
-        assert!(args::parse(words(line)).is_err(), "{line}");
+        assert!(args::parse(split_args(line)).is_err(), "{line}");
     }
 }
 
@@ -102,24 +102,26 @@ fn the_lab_gets_its_arguments_untouched() {
 #[test]
 fn daemon_starts_only_with_a_good_configuration() {
     let env = MapEnv::new([("MTU", "1400")]);
-    assert_eq!(dispatch_line("agent --mtu x", &env), ExitCode::from(USAGE));
+    assert_eq!(dispatch_line("agent --mtu x", &env), ExitCode::from(EX_USAGE));
     assert_eq!(STARTED.load(Ordering::SeqCst), 0);
     assert_eq!(dispatch_line("agent --conn-limit 5", &env), ExitCode::SUCCESS);
     assert_eq!(STARTED.load(Ordering::SeqCst), 1);
 }
 
 #[test]
-fn who_configures_nothing_is_only_curious() {
-    let curious = |env: &[(&'static str, &'static str)], line: &str| {
-        is_curious(&MapEnv::new(env.iter().copied()), &parse(line).1)
+fn detects_an_invocation_without_any_configuration() {
+    let unconfigured = |env: &[(&'static str, &'static str)], line: &str| {
+        is_unconfigured(&MapEnv::new(env.iter().copied()), &parse(line).1)
     };
-    assert!(curious(&[], "agent") && curious(&[("HOSTNAME", "n1")], "agent"));
-    assert!(!curious(&[("KUBE_PEERS", "a b")], "agent") && !curious(&[], "agent --mtu 1400"));
-    assert!(!curious(&[("WEAVE_MTU", "1400")], "agent"));
+    assert!(unconfigured(&[], "agent") && unconfigured(&[("HOSTNAME", "n1")], "agent"));
+    assert!(
+        !unconfigured(&[("KUBE_PEERS", "a b")], "agent") && !unconfigured(&[], "agent --mtu 1400")
+    );
+    assert!(!unconfigured(&[("WEAVE_MTU", "1400")], "agent"));
 }
 
 #[test]
-fn a_silent_agent_is_broken() {
+fn an_unreachable_agent_is_reported_as_broken() {
     let env = MapEnv::new([("HTTP_ADDR", "127.0.0.1:1"), ("RUN_DIR", "/nonexistent")]);
     assert_eq!(dispatch_line("agent status", &env), ExitCode::from(2));
     assert_eq!(dispatch_line("agent status -o json", &env), ExitCode::from(2));
@@ -127,20 +129,20 @@ fn a_silent_agent_is_broken() {
     assert_eq!(dispatch_line("agent rmpeer x", &env), ExitCode::FAILURE);
     assert_eq!(dispatch_line("agent cleanup", &env), ExitCode::SUCCESS);
     let wrong = MapEnv::new([("HTTP_ADDR", "nowhere")]);
-    assert_eq!(dispatch_line("agent status", &wrong), ExitCode::from(USAGE));
-    // What the daemon would refuse does not keep a client from asking.
-    let odd = MapEnv::new([("HTTP_ADDR", "127.0.0.1:1"), ("MTU", "x")]);
-    assert_eq!(dispatch_line("agent status", &odd), ExitCode::from(2));
+    assert_eq!(dispatch_line("agent status", &wrong), ExitCode::from(EX_USAGE));
+    // A setting that the daemon would reject does not prevent client commands from running.
+    let invalid_mtu = MapEnv::new([("HTTP_ADDR", "127.0.0.1:1"), ("MTU", "x")]);
+    assert_eq!(dispatch_line("agent status", &invalid_mtu), ExitCode::from(2));
 }
 
 #[test]
-fn a_cleanup_waits_for_the_agent_and_for_nobody_else() {
+fn cleanup_is_blocked_by_a_running_agent_but_not_by_a_foreign_listener() {
     let dir = TempDir::new();
-    let port = crate::api::port_of(65534);
+    let port = crate::api::listen_as_user(65534);
     let (http, run_dir) = (port.local_addr().unwrap().to_string(), dir.display().to_string());
     let env = MapEnv::new([("HTTP_ADDR", http.as_str()), ("RUN_DIR", run_dir.as_str())]);
     assert_eq!(dispatch_line("agent cleanup", &env), ExitCode::SUCCESS);
-    // One that has another port, or none.
+    // An agent that has a different TCP port, or none.
     drop(port);
     let _agent = std::os::unix::net::UnixListener::bind(dir.join("agent.sock")).unwrap();
     assert_eq!(dispatch_line("agent cleanup", &env), ExitCode::FAILURE);
@@ -161,7 +163,7 @@ fn config_text_names_sources() {
 }
 
 /// Runs command lines against a fake agent on loopback.
-async fn against(server: &Server, lines: &[(&'static str, u8)]) {
+async fn assert_exit_codes(server: &Server, lines: &[(&'static str, u8)]) {
     let run_dir = TempDir::new();
     std::fs::write(run_dir.join("token"), server.token.reveal()).unwrap();
     let (http, dir) = (server.address.to_string(), run_dir.display().to_string());
@@ -175,12 +177,12 @@ async fn against(server: &Server, lines: &[(&'static str, u8)]) {
 
 #[tokio::test]
 async fn commands_against_an_agent() {
-    let server = Server::start(weft_config::Callers::Token).await;
-    // Of the pod default/web.
+    let server = Server::start(weft_config::ApiCallers::Token).await;
+    // The fake backend assigns this lease to the pod default/web.
     let attach = r#"{"container_id":"0123abcd","ifname":"eth0"}"#;
     assert_eq!(server.call("POST", "/v1/attachments", attach).await.code, 200);
     server.fake.calls();
-    against(
+    assert_exit_codes(
         &server,
         &[
             ("agent status", 0),
@@ -194,8 +196,8 @@ async fn commands_against_an_agent() {
             ("agent policy explain a/x b/y 81/udp", 1),
             ("agent policy explain a/x nobody/y 81", 2),
             ("agent policy explain a/x b/y sql", 0),
-            ("agent policy explain x b/y 80 -o json", USAGE),
-            ("agent policy explain a/x b/y 0", USAGE),
+            ("agent policy explain x b/y 80 -o json", EX_USAGE),
+            ("agent policy explain a/x b/y 0", EX_USAGE),
             ("agent rmpeer dead", 0),
             ("agent rmpeer live", 1),
             ("agent rmpeer live --force", 0),
@@ -211,12 +213,12 @@ async fn commands_against_an_agent() {
             ("agent forget n3 nobody", 0),
             ("agent grow 10.96.0.0/16", 0),
             ("agent grow 10.96.0.1/16", 1),
-            // Whatever root has there, it may be the agent.
+            // Any listener that root owns may be the agent.
             ("agent cleanup", 1),
         ],
     )
     .await;
-    // One name that nobody has does not keep the others.
+    // An unknown name does not prevent the removal of the other nodes.
     assert_eq!(server.stats.snapshot().requests[&("/v1/peers", "DELETE", 200)], 3);
     assert_eq!(
         server.fake.calls(),
@@ -229,6 +231,10 @@ async fn commands_against_an_agent() {
     );
     for health in [1, 2] {
         server.fake.health.store(health.into(), Ordering::SeqCst);
-        against(&server, &[("agent status", health), ("agent status ipam -o json", health)]).await;
+        assert_exit_codes(
+            &server,
+            &[("agent status", health), ("agent status ipam -o json", health)],
+        )
+        .await;
     }
 }

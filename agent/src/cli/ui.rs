@@ -1,6 +1,7 @@
-//! `agent ui`: a port for a browser. It passes the page's requests on to the agent, with the token.
+//! `agent ui`: a local HTTP proxy for a browser. It forwards the web UI's requests to the agent and
+//! adds the token.
 //!
-//! Every user of the machine can reach that port, so each path begins with a random key.
+//! Every user on the machine can reach the proxy's port, so every path starts with a random key.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
@@ -18,15 +19,15 @@ use tokio::sync::oneshot;
 use weft_host::machine;
 
 use super::client::{Client, ClientError};
-use super::out::Out;
+use super::out::Printer;
 use crate::api::{self, Limits};
 
 #[derive(Debug, Args)]
 pub(super) struct UiArgs {
-    /// On 127.0.0.1; without it, any that is free
+    /// Port to listen on, at 127.0.0.1; by default, any free port
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
-    /// End when standard input does: for `kubectl exec -i` and `ssh`, which send no signal
+    /// Exit when stdin is closed (for `kubectl exec -i` and `ssh`, which send no signal)
     #[arg(long)]
     until_eof: bool,
 }
@@ -36,16 +37,16 @@ struct Proxy {
     key: String,
 }
 
-/// Serves until it is ended.
+/// Serves the web UI until the process is stopped or, with `--until-eof`, stdin is closed.
 pub(super) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
-    // Says at once if there is no agent, or no right to its token.
-    client.change("GET", "/healthz", "")?;
-    let (ended, end) = oneshot::channel::<()>();
-    let mut ended = Some(ended);
-    if let Some(ended) = ended.take_if(|_| args.until_eof) {
+    // Fail early if no agent is running or its token is not readable.
+    client.send_with_token("GET", "/healthz", "")?;
+    let (stop_tx, stop_rx) = oneshot::channel::<()>();
+    let mut stop_tx = Some(stop_tx);
+    if let Some(stop_tx) = stop_tx.take_if(|_| args.until_eof) {
         std::thread::spawn(move || {
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            drop(ended);
+            drop(stop_tx);
         });
     }
     let key = format!("{:032x}", rand::random::<u128>());
@@ -57,36 +58,37 @@ pub(super) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
         let listener = TcpListener::bind(address)
             .await
             .with_context(|| format!("cannot listen on {address}; choose another --port"))?;
-        Out::default().text(&format!("http://{}/{}/ui", listener.local_addr()?, proxy.key))?;
+        Printer::default().print(&format!("http://{}/{}/ui", listener.local_addr()?, proxy.key))?;
         let router = Router::new().fallback(get(forward)).with_state(proxy);
-        let end = Box::pin(async { drop(end.await) });
-        api::listen_for_browser(listener, router, Limits::default(), end).await;
+        let stop_rx = Box::pin(async { drop(stop_rx.await) });
+        api::serve_ui_proxy(listener, router, Limits::default(), stop_rx).await;
         Ok(ExitCode::SUCCESS)
     });
-    // A request may still wait for the agent.
+    // Do not block on a request that is still waiting for the agent.
     runtime.shutdown_background();
     served
 }
 
-/// What to ask the agent, if `uri` has the key and is one of the page's.
-fn target(key: &str, uri: &Uri) -> Option<String> {
+/// Returns the path and query to request from the agent, if `uri` has the key and is one of the web
+/// UI's paths.
+fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
     let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
-    let has_key = api::is_secret(key.as_bytes(), given.as_bytes());
+    let has_key = api::constant_time_eq(key.as_bytes(), given.as_bytes());
     let query = uri.query().unwrap_or_default();
     (has_key && api::ui::PATHS.contains(&path)).then(|| format!("{path}?{query}"))
 }
 
 async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
-    let mut response = match target(&proxy.key, &uri) {
+    let mut response = match upstream_path(&proxy.key, &uri) {
         None => (StatusCode::NOT_FOUND, "open the address that `agent ui` has printed\n")
             .into_response(),
         Some(path) if path.starts_with("/ui?") => api::ui::page_response(),
         Some(path) => {
-            let kind =
+            let content_type =
                 if path.starts_with("/v1/explain?") { "text/plain" } else { "application/json" };
-            match machine::blocking(move || proxy.client.change("GET", &path, "")).await {
-                Ok(Ok(body)) => ([(header::CONTENT_TYPE, kind)], body).into_response(),
-                Ok(Err(ClientError::Refused { code, message })) => {
+            match machine::blocking(move || proxy.client.send_with_token("GET", &path, "")).await {
+                Ok(Ok(body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
+                Ok(Err(ClientError::Rejected { code, message })) => {
                     let code = StatusCode::from_u16(code).unwrap_or(StatusCode::BAD_GATEWAY);
                     (code, message).into_response()
                 }
@@ -95,7 +97,7 @@ async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
             }
         }
     };
-    api::ui::private(&mut response);
+    api::ui::add_security_headers(&mut response);
     response
 }
 
@@ -104,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_pages_requests_with_the_key_are_passed_on() {
-        let target = |uri: &str| target("abcd", &uri.parse().unwrap());
+    fn only_ui_requests_with_the_key_are_forwarded() {
+        let target = |uri: &str| upstream_path("abcd", &uri.parse().unwrap());
         assert_eq!(target("/abcd/v1/flows?pod=a%2Fb").as_deref(), Some("/v1/flows?pod=a%2Fb"));
         for other in [
             "/",

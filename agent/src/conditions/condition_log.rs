@@ -1,4 +1,4 @@
-//! Conditions go into the log, in the words of `agent status`.
+//! Logs conditions, with the same wording as `agent status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,20 +13,24 @@ use weft_host::rate_limit::LogDedup;
 use weft_host::{aligned_timer, lock};
 use weft_mesh::net::PeerNet;
 
-/// Between two looks at the conditions. What a start goes through is mostly over by the first.
-const LOOK: Duration = Duration::from_secs(10);
-/// Or so long for each member: to find them, a node goes through all of these.
-const EACH: Duration = Duration::from_millis(20);
+/// Minimum interval between two checks. Most startup conditions have cleared by the first check.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Scales the interval with the cluster size, because each check iterates over all members.
+const CHECK_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
-/// For ever. What the daemon's own loops find, [`App::condition`] has logged already. The next life
-/// of the agent learns from here since when conditions hold.
+/// Periodically logs condition changes and persists the conditions' start times for the next agent
+/// run. Skips those from the daemon's own loops, which [`App::condition`] has already logged. Never
+/// returns.
 pub(crate) async fn run(app: Arc<App>) {
-    let mut log = Log::default();
+    let mut log = ConditionLog::default();
     loop {
         let members = u32::try_from(app.mesh.view().members.len()).unwrap_or(u32::MAX);
-        aligned_timer::wait(LOOK.max(EACH.saturating_mul(members))).await;
+        aligned_timer::wait(
+            MIN_CHECK_INTERVAL.max(CHECK_INTERVAL_PER_MEMBER.saturating_mul(members)),
+        )
+        .await;
         let mut found = app.build_status().conditions;
-        app.health.findings.keep();
+        app.health.tracker.persist();
         {
             let own = lock(&app.health.conditions);
             let own: BTreeSet<&Reason> = own.values().map(|c| &c.reason).collect_tree();
@@ -34,7 +38,7 @@ pub(crate) async fn run(app: Arc<App>) {
                 |reason: &Reason| reason.has(Property::LoggedWhenFound) || own.contains(reason);
             found.retain(|c| c.health != Health::Ok && !logged(&c.reason));
         }
-        for (reason, text) in log.news(&found, Instant::now()) {
+        for (reason, text) in log.changes(&found, Instant::now()) {
             match text {
                 Some(text) => tracing::warn!(reason = reason.as_str(), "{text}"),
                 None => tracing::info!(reason = reason.as_str(), "resolved"),
@@ -44,33 +48,33 @@ pub(crate) async fn run(app: Arc<App>) {
 }
 
 #[derive(Default)]
-struct Log {
-    said: LogDedup,
-    /// Reasons that held at the last look.
-    held: BTreeSet<Reason>,
+struct ConditionLog {
+    dedup: LogDedup,
+    /// Reasons that were active at the last check.
+    active: BTreeSet<Reason>,
 }
 
-impl Log {
-    /// What is to be logged now: reasons with their text, or without one if they are over. Of
-    /// several conditions with one reason the first counts.
-    fn news(&mut self, found: &[Condition], now: Instant) -> Vec<(Reason, Option<String>)> {
+impl ConditionLog {
+    /// Returns the entries to log now: each reason with its text, or with `None` if it is resolved.
+    /// If several conditions share a reason, the first is used.
+    fn changes(&mut self, found: &[Condition], now: Instant) -> Vec<(Reason, Option<String>)> {
         let mut first = BTreeMap::new();
         for condition in found {
             first.entry(condition.reason.clone()).or_insert(condition);
         }
-        let held = std::mem::replace(&mut self.held, first.keys().cloned().collect_tree());
-        let over = held.into_iter().filter(|reason| !first.contains_key(reason));
-        let mut news: Vec<_> = over
-            .filter(|reason| self.said.over(reason.as_str()))
+        let previous = std::mem::replace(&mut self.active, first.keys().cloned().collect_tree());
+        let resolved = previous.into_iter().filter(|reason| !first.contains_key(reason));
+        let mut changes: Vec<_> = resolved
+            .filter(|reason| self.dedup.resolve(reason.as_str()))
             .map(|reason| (reason, None))
             .collect();
         for (reason, condition) in first {
             let text = format!("{}; {}", condition.message, condition.hint);
-            if self.said.is_news(reason.as_str(), &text, now) {
-                news.push((reason, Some(text)));
+            if self.dedup.should_log(reason.as_str(), &text, now) {
+                changes.push((reason, Some(text)));
             }
         }
-        news
+        changes
     }
 }
 
@@ -86,21 +90,21 @@ mod tests {
             Condition::new(Health::Degraded, reason, message, "look there")
         };
         let line = |reason: Reason, text: Option<&str>| (reason, text.map(str::to_owned));
-        let mut log = Log::default();
+        let mut log = ConditionLog::default();
         let both = [
             found(Reason::PeerDead, "n3"),
             found(Reason::DataPath, "n2 (for 9s)"),
             found(Reason::DataPath, "n4"),
         ];
-        let begun = [
+        let raised = [
             line(Reason::DataPath, Some("n2 (for 9s); look there")),
             line(Reason::PeerDead, Some("n3; look there")),
         ];
-        assert_eq!(log.news(&both, at(0)), begun);
+        assert_eq!(log.changes(&both, at(0)), raised);
         let older = [found(Reason::PeerDead, "n3"), found(Reason::DataPath, "n2 (for 19s)")];
-        assert!(log.news(&older, at(10)).is_empty(), "it only gets older");
-        assert_eq!(log.news(&older[..1], at(20)), [line(Reason::DataPath, None)]);
-        assert_eq!(log.news(&[], at(30)), [line(Reason::PeerDead, None)]);
-        assert!(log.news(&[], at(40)).is_empty());
+        assert!(log.changes(&older, at(10)).is_empty(), "it only gets older");
+        assert_eq!(log.changes(&older[..1], at(20)), [line(Reason::DataPath, None)]);
+        assert_eq!(log.changes(&[], at(30)), [line(Reason::PeerDead, None)]);
+        assert!(log.changes(&[], at(40)).is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! What is remembered of conditions beside what holds now: since when each does, and the fingerprint
-//! of the cluster key for those who have to compare it.
+//! State kept between evaluations of the conditions: when each condition started, and the cluster
+//! key's fingerprint, which operators compare between nodes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,83 +9,84 @@ use std::time::{Duration, Instant};
 
 use weft_proto::api::Condition;
 
-use crate::status::{History, Kept};
+use crate::status::{History, SavedHistory};
 use weft_host::machine::now_ms;
 use weft_host::{files, lock};
 
-/// File in RUN_DIR, which is gone after a reboot, as are most conditions.
-const FILE: &str = "conditions.json";
+/// Name of the file in `RUN_DIR`. A reboot clears that directory, and most conditions too.
+const HISTORY_FILE: &str = "conditions.json";
 
-/// See above.
-pub(crate) struct Findings {
+/// Tracks the start times of conditions and caches the cluster key's fingerprint.
+pub(crate) struct ConditionTracker {
     history: Mutex<History>,
     file: PathBuf,
-    /// The file has something of matters that held.
-    kept: AtomicBool,
-    prints: Arc<Mutex<Print>>,
+    /// Whether the file may still list conditions.
+    file_has_entries: AtomicBool,
+    fingerprint_cache: Arc<Mutex<FingerprintCache>>,
 }
 
-/// Fingerprint of a key. It is slow to compute, on purpose.
+/// Cached fingerprint of a key. Computing it is deliberately slow.
 #[derive(Default)]
-struct Print {
+struct FingerprintCache {
     key: String,
-    print: Option<String>,
+    fingerprint: Option<String>,
 }
 
-impl Findings {
-    /// With what an earlier life has left in `run_dir`.
+impl ConditionTracker {
+    /// Loads the history that a previous agent run saved in `run_dir`.
     pub(crate) fn open(run_dir: &Path) -> Self {
-        let file = run_dir.join(FILE);
-        let kept: Option<Kept> = files::read_json_or_none(&file, "conditions begin anew");
-        let known = kept.zip(boot());
-        let history =
-            known.map(|(kept, (boot, up))| History::recall(kept, Instant::now(), &boot, up));
+        let file = run_dir.join(HISTORY_FILE);
+        let saved: Option<SavedHistory> = files::read_json_or_none(&file, "conditions begin anew");
+        let known = saved.zip(boot_id_and_uptime());
+        let history = known
+            .map(|(saved, (boot, uptime))| History::restore(saved, Instant::now(), &boot, uptime));
         Self {
             history: Mutex::new(history.unwrap_or_default()),
-            kept: AtomicBool::new(file.exists()),
+            file_has_entries: AtomicBool::new(file.exists()),
             file,
-            prints: Arc::default(),
+            fingerprint_cache: Arc::default(),
         }
     }
 
-    /// Writes into each condition when it began.
-    pub(crate) fn date(&self, conditions: &mut [Condition]) {
-        lock(&self.history).date(conditions, Instant::now(), now_ms());
+    /// Sets the start time of each condition.
+    pub(crate) fn set_start_times(&self, conditions: &mut [Condition]) {
+        lock(&self.history).set_start_times(conditions, Instant::now(), now_ms());
     }
 
-    /// Leaves for the next life what holds now. Without it, conditions only look younger.
-    pub(crate) fn keep(&self) {
-        let Some((boot, up)) = boot() else { return };
-        let now = lock(&self.history).keep(Instant::now(), &boot, up);
-        if !now.is_empty() || self.kept.load(Ordering::Relaxed) {
-            self.kept.store(!now.is_empty(), Ordering::Relaxed);
-            let _ = files::replace_json(&self.file, &now);
+    /// Saves the active conditions for the next agent run. Errors are ignored: the conditions then
+    /// merely appear more recent.
+    pub(crate) fn persist(&self) {
+        let Some((boot, uptime)) = boot_id_and_uptime() else { return };
+        let snapshot = lock(&self.history).save(Instant::now(), &boot, uptime);
+        if !snapshot.is_empty() || self.file_has_entries.load(Ordering::Relaxed) {
+            self.file_has_entries.store(!snapshot.is_empty(), Ordering::Relaxed);
+            let _ = files::replace_json(&self.file, &snapshot);
         }
     }
 
-    /// That of this key, once it is computed.
+    /// Returns the fingerprint of `key`, or `None` while it is being computed in the background.
     pub(crate) fn fingerprint(&self, key: &str) -> Option<String> {
-        let mut known = lock(&self.prints);
-        if known.key != key {
-            *known = Print { key: key.to_owned(), print: None };
-            let (key, prints) = (key.to_owned(), Arc::clone(&self.prints));
+        let mut cache = lock(&self.fingerprint_cache);
+        if cache.key != key {
+            *cache = FingerprintCache { key: key.to_owned(), fingerprint: None };
+            let (key, shared) = (key.to_owned(), Arc::clone(&self.fingerprint_cache));
             tokio::task::spawn_blocking(move || {
-                let print = weft_config::fingerprint(&key);
-                let mut known = lock(&prints);
-                if known.key == key {
-                    known.print = Some(print);
+                let fingerprint = weft_config::fingerprint(&key);
+                let mut cache = lock(&shared);
+                if cache.key == key {
+                    cache.fingerprint = Some(fingerprint);
                 }
             });
         }
-        known.print.clone()
+        cache.fingerprint.clone()
     }
 }
 
-/// Which boot of the machine this is, and how long ago it was.
-fn boot() -> Option<(String, Duration)> {
+/// Returns the machine's boot id and uptime.
+fn boot_id_and_uptime() -> Option<(String, Duration)> {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let up = fs::read_to_string("/proc/uptime").ok()?;
-    let seconds: f64 = up.split_whitespace().next()?.parse().ok()?;
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let seconds: f64 = uptime.split_whitespace().next()?.parse().ok()?;
     Some((id.trim().to_owned(), Duration::try_from_secs_f64(seconds).ok()?))
 }
 
@@ -97,38 +98,38 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn the_next_life_knows_when_a_condition_began() {
+    fn condition_start_time_survives_a_restart() {
         let dir = TempDir::new();
         let dead = || [Condition::new(Health::Degraded, Reason::PeerDead, "n3", "").about(["n3"])];
-        let first = Findings::open(&dir);
-        first.keep();
-        assert!(!dir.join(FILE).exists(), "a node that is well writes nothing");
-        let begun = Instant::now() - Duration::from_secs(40);
-        lock(&first.history).date(&mut dead(), begun, now_ms());
-        first.keep();
-        let since = |all: &Findings| {
+        let first = ConditionTracker::open(&dir);
+        first.persist();
+        assert!(!dir.join(HISTORY_FILE).exists(), "a node that is well writes nothing");
+        let started = Instant::now() - Duration::from_secs(40);
+        lock(&first.history).set_start_times(&mut dead(), started, now_ms());
+        first.persist();
+        let since = |all: &ConditionTracker| {
             let mut found = dead();
-            all.date(&mut found);
+            all.set_start_times(&mut found);
             found[0].since_s.unwrap()
         };
-        // Kept in whole seconds.
-        let age = since(&Findings::open(&dir));
+        // The file stores whole seconds.
+        let age = since(&ConditionTracker::open(&dir));
         assert!((40..=60).contains(&age), "{age} s");
-        fs::write(dir.join(FILE), "{").unwrap();
-        assert_eq!(since(&Findings::open(&dir)), 0);
+        fs::write(dir.join(HISTORY_FILE), "{").unwrap();
+        assert_eq!(since(&ConditionTracker::open(&dir)), 0);
     }
 
     #[tokio::test]
     async fn a_fingerprint_is_computed_once() {
-        let findings = Findings::open(&TempDir::new());
-        assert_eq!(findings.fingerprint("a key"), None, "that takes a moment");
-        let print = loop {
-            match findings.fingerprint("a key") {
-                Some(print) => break print,
+        let tracker = ConditionTracker::open(&TempDir::new());
+        assert_eq!(tracker.fingerprint("a key"), None, "that takes a moment");
+        let fingerprint = loop {
+            match tracker.fingerprint("a key") {
+                Some(fingerprint) => break fingerprint,
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
-        assert_eq!(print, weft_config::fingerprint("a key"));
-        assert_eq!(findings.fingerprint("another"), None);
+        assert_eq!(fingerprint, weft_config::fingerprint("a key"));
+        assert_eq!(tracker.fingerprint("another"), None);
     }
 }

@@ -1,94 +1,105 @@
-//! Members of the cluster that do not answer.
+//! Conditions about cluster members that do not respond.
 
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 
-use super::{Here, NAMED, removal};
-use weft_host::text::{count, first_of};
+use super::{MAX_LISTED_NODES, NodeContext, removal_command};
+use weft_host::text::{join_first, pluralize};
 
-/// Members of the cluster that do not answer. Others can be neither missed nor removed.
-pub(crate) fn silent<'a>(members: &'a [MemberStatus], ledger: &Ledger) -> Vec<&'a MemberStatus> {
+/// Returns the ledger members that the mesh considers dead. Non-members are skipped, because they
+/// are neither expected to respond nor removable.
+pub(crate) fn unresponsive_members<'a>(
+    members: &'a [MemberStatus],
+    ledger: &Ledger,
+) -> Vec<&'a MemberStatus> {
     let known = |m: &MemberStatus| m.id.parse().is_ok_and(|node| ledger.member(node).is_some());
     members.iter().filter(|m| m.is_dead() && known(m)).collect()
 }
 
-/// Those that do not answer, and what else is known of them.
-pub(crate) struct Silent<'a> {
-    /// For longer than a start of an agent takes.
-    pub(crate) missed: Vec<&'a MemberStatus>,
-    /// For some seconds.
-    pub(crate) just_now: Vec<&'a MemberStatus>,
-    /// They answer, but are refused for their settings: names.
-    pub(crate) refused: Vec<String>,
-    /// There is a quorum, so that members can be removed.
-    pub(crate) decides: bool,
+/// The unresponsive members, with the context needed to report them.
+pub(crate) struct UnresponsiveMembers<'a> {
+    /// Members that have been unresponsive for longer than an agent takes to start.
+    pub(crate) missing: Vec<&'a MemberStatus>,
+    /// Members that have been unresponsive for only a few seconds.
+    pub(crate) recent: Vec<&'a MemberStatus>,
+    /// Names of members that respond but are rejected because of their settings.
+    pub(crate) rejected: Vec<String>,
+    /// Whether there is a quorum, which removing a member requires.
+    pub(crate) has_quorum: bool,
 }
 
-fn names(members: &[&MemberStatus]) -> Vec<String> {
+fn sorted_names(members: &[&MemberStatus]) -> Vec<String> {
     let mut names: Vec<String> = members.iter().map(|member| member.name.clone()).collect();
     names.sort_unstable();
     names
 }
 
-impl Silent<'_> {
-    /// One condition for all that are missed.
-    pub(crate) fn dead(&self, here: &Here<'_>) -> Option<Condition> {
-        let names = names(&self.missed);
+impl UnresponsiveMembers<'_> {
+    /// Returns a single `PeerDead` condition for all missing members.
+    pub(crate) fn dead_condition(&self, context: &NodeContext<'_>) -> Option<Condition> {
+        let names = sorted_names(&self.missing);
         let first = names.first()?;
-        let blocks = count(self.missed.iter().map(|member| member.blocks).sum::<usize>(), "block");
+        let blocks =
+            pluralize(self.missing.iter().map(|member| member.blocks).sum::<usize>(), "block");
         let mut message = if names.len() == 1 {
             format!("node {first} does not answer; it owns {blocks}")
         } else {
-            let listed = first_of(names.iter(), NAMED);
+            let listed = join_first(names.iter(), MAX_LISTED_NODES);
             format!("nodes {listed} do not answer; they own {blocks}")
         };
         let running = self.names_where(|kernel| kernel == Some(true));
         if !running.is_empty() {
             message.push_str(&format!(
                 ". Only the agent is silent on {}: the kernel answers, so pods there keep their network",
-                first_of(running.iter(), NAMED)
+                join_first(running.iter(), MAX_LISTED_NODES)
             ));
         }
         // A node that reaches no other node cannot tell which side is cut off.
         let unreachable = self.names_where(|kernel| kernel == Some(false));
         if !unreachable.is_empty() {
-            let cause = if here.alone && running.is_empty() {
+            let cause = if context.isolated && running.is_empty() {
                 "The machine is off or cut off, or this node is"
             } else {
                 "The machine is off or cut off"
             };
-            let listed = first_of(unreachable.iter(), NAMED);
+            let listed = join_first(unreachable.iter(), MAX_LISTED_NODES);
             message.push_str(&format!(". No answer from the kernel of {listed} either. {cause}"));
         }
-        let hint = self.hint(&names, first, here);
+        let hint = self.hint(&names, first, context);
         Some(Condition::new(Health::Degraded, Reason::PeerDead, message, hint).about(names))
     }
 
-    /// Returns the names of the missed members whose kernel check matches.
+    /// Returns the names of the missing members whose kernel check result matches.
     fn names_where(&self, matches: impl Fn(Option<bool>) -> bool) -> Vec<String> {
-        let matching = self.missed.iter().filter(|member| matches(member.kernel_answers));
-        names(&matching.copied().collect::<Vec<_>>())
+        let matching = self.missing.iter().filter(|member| matches(member.kernel_answers));
+        sorted_names(&matching.copied().collect::<Vec<_>>())
     }
 
-    fn hint(&self, names: &[String], first: &str, here: &Here<'_>) -> String {
-        let port = here.port;
-        if names.iter().all(|name| self.refused.contains(name)) {
-            // They run, and to remove them would not help.
+    fn hint(&self, names: &[String], first: &str, context: &NodeContext<'_>) -> String {
+        let port = context.port;
+        if names.iter().all(|name| self.rejected.contains(name)) {
+            // These members are running, so removing them would not help.
             return "their settings keep them out: see `PeerRefused`".to_owned();
         }
         let one = names.len() == 1;
         let removable = self.names_where(|kernel| kernel != Some(true));
         let removal = match &removable[..] {
             [] => "do not remove a node whose pods still run".to_owned(),
-            _ if !self.decides => "nodes can be removed again once there is a quorum".to_owned(),
+            _ if !self.has_quorum => "nodes can be removed again once there is a quorum".to_owned(),
             [name] => {
                 let subject = if one { "it" } else { name.as_str() };
-                format!("if {subject} is gone for good: {}", removal(name, here.kubernetes))
+                format!(
+                    "if {subject} is gone for good: {}",
+                    removal_command(name, context.kubernetes)
+                )
             }
-            _ => format!("for each that is gone for good: {}", removal("NAME", here.kubernetes)),
+            _ => format!(
+                "for each that is gone for good: {}",
+                removal_command("NAME", context.kubernetes)
+            ),
         };
-        match (here.alone && removable.len() == names.len(), one) {
-            // With two nodes it may well be this one that is cut off.
+        match (context.isolated && removable.len() == names.len(), one) {
+            // In a two-node cluster, this node may be the one that is cut off.
             (true, true) => format!(
                 "no other node answers: check this node's own network first; then check that the \
                  agent of {first} runs, and that UDP {port} is open to it; {removal}"
@@ -106,12 +117,13 @@ impl Silent<'_> {
         }
     }
 
-    /// A note on those that have just fallen silent: an agent that restarts is back within seconds.
-    pub(crate) fn gone(&self) -> Option<Condition> {
-        let names = names(&self.just_now);
+    /// Returns an informational condition for members that have only just stopped responding. A
+    /// restarting agent is back within seconds.
+    pub(crate) fn silent_condition(&self) -> Option<Condition> {
+        let names = sorted_names(&self.recent);
         let verb = if names.len() == 1 { "does" } else { "do" };
         (!names.is_empty()).then(|| {
-            let message = format!("{} {verb} not answer at the moment", first_of(names.iter(), NAMED));
+            let message = format!("{} {verb} not answer at the moment", join_first(names.iter(), MAX_LISTED_NODES));
             let hint = "nothing yet: agents restart within seconds. If it stays so, `PeerDead` says \
                         what to do";
             Condition::new(Health::Ok, Reason::PeerSilent, message, hint).about(names)

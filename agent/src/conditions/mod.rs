@@ -1,14 +1,15 @@
-//! What an operator should know, from facts about this node and its cluster: pure.
+//! Derives the conditions shown to operators from facts about this node and its cluster. Pure
+//! functions.
 //!
-//! "OK" is only where nobody is needed. What is wrong somewhere else, or mends itself, is a note:
-//! a condition whose health is OK.
+//! Health is OK only if no operator action is needed. A problem on another machine, or one that
+//! resolves itself, is reported as an informational condition, whose health is OK.
 
 mod cluster;
 pub(crate) mod condition_log;
 pub(crate) mod history;
 mod members;
 pub(crate) mod readiness;
-mod refusals;
+mod rejections;
 pub(crate) mod settings;
 mod severity;
 mod supply;
@@ -20,76 +21,81 @@ use weft_proto::api::{Condition, ConsensusStatus, Health, IpamStatus, Reason};
 use weft_proto::id::NodeId;
 
 use weft_cluster::leases::LeaseStats;
-use weft_mesh::Refusal;
+use weft_mesh::PeerRejection;
 
 pub(crate) use cluster::open_mesh;
-pub(crate) use members::{Silent, silent};
-pub(crate) use refusals::{HEARD, refused};
+pub(crate) use members::{UnresponsiveMembers, unresponsive_members};
+pub(crate) use rejections::{REJECTION_TTL, recent_rejection};
 pub(crate) use severity::escalate_cut_off;
 
-/// Nodes named in a condition; the rest is a number.
-pub(crate) const NAMED: usize = 5;
+/// Maximum number of nodes that a condition lists by name. The rest are only counted.
+pub(crate) const MAX_LISTED_NODES: usize = 5;
 
-/// This node, as far as others matter.
-pub(crate) struct Here<'a> {
-    /// It is a member of the cluster.
+/// Facts about this node and its relation to the cluster.
+pub(crate) struct NodeContext<'a> {
+    /// Whether this node is a member of the cluster.
     pub(crate) joined: bool,
-    /// Members of the cluster, this node included.
+    /// Number of cluster members, including this node.
     pub(crate) members: usize,
-    /// There are other nodes, and none of them answers.
-    pub(crate) alone: bool,
-    /// Another agent answers.
-    pub(crate) met: bool,
-    /// Port of the mesh.
+    /// Whether other nodes exist but none of them responds.
+    pub(crate) isolated: bool,
+    /// Whether at least one other agent responds.
+    pub(crate) has_live_peer: bool,
+    /// UDP port of the mesh.
     pub(crate) port: u16,
-    /// It has a cluster key; and its fingerprint, if that is known by now.
-    pub(crate) keyed: bool,
+    /// Whether this node has a cluster key.
+    pub(crate) has_key: bool,
+    /// Fingerprint of the cluster key, once it has been computed.
     pub(crate) fingerprint: Option<String>,
-    /// Members have Nodes in Kubernetes.
+    /// Whether members have Kubernetes Node objects.
     pub(crate) kubernetes: bool,
-    /// The name of a member of the cluster.
-    pub(crate) member: &'a dyn Fn(NodeId) -> Option<String>,
+    /// Looks up the name of a cluster member.
+    pub(crate) member_name: &'a dyn Fn(NodeId) -> Option<String>,
 }
 
-/// The command that removes a node for good. Kubernetes would go on counting on a Node that only weft
-/// has removed.
-pub(crate) fn removal(name: &str, kubernetes: bool) -> String {
+/// Returns the command that removes a node permanently. On Kubernetes it deletes the Node, because
+/// Kubernetes would keep relying on a Node that only weft has removed.
+pub(crate) fn removal_command(name: &str, kubernetes: bool) -> String {
     let command = if kubernetes { "kubectl delete node" } else { "agent rmpeer" };
     format!("`{command} {name}`")
 }
 
-/// Adds to the conditions of the parts what follows from refusals, consensus and leases; worst
-/// first.
-pub(crate) fn judge(
+/// Adds the conditions derived from rejected connections, consensus and leases to those that the
+/// components reported (`all`). Returns them sorted by severity, worst first.
+pub(crate) fn evaluate(
     mut all: Vec<Condition>,
-    here: &Here<'_>,
-    refusals: &[Refusal],
+    context: &NodeContext<'_>,
+    rejections: &[PeerRejection],
     consensus: &ConsensusStatus,
     stats: &LeaseStats,
     ipam: &IpamStatus,
 ) -> Vec<Condition> {
-    // `IdentityCopied` says the same as the refusal of a copy, and better.
+    // `IdentityCopied` already explains the rejection of a cloned node, in more detail.
     let duplicate = all.iter().any(|c| c.reason == Reason::IdentityCopied);
-    let decides = consensus.quorum && consensus.waiting.is_none();
-    all.extend(refusals::conditions(refusals, here, decides, duplicate));
-    all.extend(cluster::quorum(consensus, here, refused(refusals).is_some()));
-    all.extend(cluster::leaving(stats.leaving));
-    let unwritten = supply::unwritten(&mut all, stats);
+    let has_quorum = consensus.quorum && consensus.waiting.is_none();
+    all.extend(rejections::conditions(rejections, context, has_quorum, duplicate));
+    all.extend(cluster::quorum_condition(
+        consensus,
+        context,
+        recent_rejection(rejections).is_some(),
+    ));
+    all.extend(cluster::leaving_condition(stats.leaving));
+    let unwritten = supply::lease_write_condition(&mut all, stats);
     all.extend(unwritten);
-    all.extend(supply::addresses(stats, ipam, here.kubernetes));
-    // Two parts may have noticed the same full disk.
+    all.extend(supply::address_condition(stats, ipam, context.kubernetes));
+    // Two components may have reported the same full disk.
     let mut full = false;
     all.retain(|c| c.reason != Reason::StateDirUnwritable || !std::mem::replace(&mut full, true));
-    let outside = all.iter().any(|c| c.reason.has(Property::Outside));
-    // What keeps a node outside is as bad as that.
+    let not_joined = all.iter().any(|c| c.reason.has(Property::Outside));
+    // A condition that prevents joining ranks as high as not having joined.
     let weight = |c: &Condition| match c.health {
-        Health::Degraded if outside && c.reason.has(Property::KeepsOut) => Health::Broken,
-        // Its causes are only DEGRADED, and must still come first.
+        Health::Degraded if not_joined && c.reason.has(Property::KeepsOut) => Health::Broken,
+        // Its causes are only DEGRADED, but must still be listed before it.
         _ if c.reason == Reason::AddressWanted => Health::Degraded,
         health => health,
     };
-    let place = |c: &Condition| (Reverse(weight(c)), c.reason.rank());
-    all.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| a.reason.cmp(&b.reason)));
+    let sort_key = |c: &Condition| (Reverse(weight(c)), c.reason.rank());
+    all.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)).then_with(|| a.reason.cmp(&b.reason)));
     all
 }
 

@@ -1,103 +1,104 @@
-//! Whether a pod could start here now, and why not.
+//! Readiness: whether a pod could start on this node now, and if not, why.
 
 use weft_proto::api::{Health, Readiness, Reason};
 
-use crate::conditions::refused;
+use crate::conditions::recent_rejection;
 use crate::daemon::App;
-use crate::daemon::status::unwritable;
-use weft_cluster::leases::{ASKING, Gate, LeaseStats};
+use crate::daemon::status::run_dir_unwritable_message;
+use weft_cluster::leases::{AllocationGate, LeaseStats, VERIFYING_MESSAGE};
 use weft_dataplane::wireguard::WireGuardReport;
 use weft_host::lock;
-use weft_mesh::Refusal;
+use weft_mesh::PeerRejection;
 use weft_proto::settings::EncryptionMode;
 
 impl App {
     pub(crate) fn why_not_joined(&self) -> String {
-        not_joined(&self.mesh.refusals(), self.consensus.status().waiting)
+        not_joined(&self.mesh.rejections(), self.consensus.status().waiting)
     }
 
-    /// A used-up range is no reason: kubelet would leave the pods that run alone, too.
+    /// Computes this node's readiness. An exhausted range does not make the node unready: kubelet
+    /// would not act on the running pods either.
     pub(crate) fn build_readiness(&self) -> Readiness {
         let stats = self.ipam.stats();
-        let own = !self.own_addresses().is_empty();
+        let has_address = !self.own_addresses().is_empty();
         let data = self.dataplane.status();
-        let (mut refusals, mut awaited) = (Vec::new(), Vec::new());
+        let (mut blockers, mut pending) = (Vec::new(), Vec::new());
         match self.ipam.gate() {
-            Gate::Closed(why) => refusals.push(why),
-            Gate::Asking => awaited.push(ASKING.to_owned()),
-            Gate::Open if !own => {
-                // A member without an address of its own lacks addresses, not a cluster.
+            AllocationGate::Closed(why) => blockers.push(why),
+            AllocationGate::Verifying => pending.push(VERIFYING_MESSAGE.to_owned()),
+            AllocationGate::Open if !has_address => {
+                // A member without its own overlay address has joined; it is short of addresses.
                 let joined = self.consensus.ledger().member(self.me).is_some();
-                let lacks = stats.exhausted.clone().or_else(|| stats.blocked.clone());
-                awaited.push(lacks.filter(|_| joined).unwrap_or_else(|| self.why_not_joined()));
+                let shortage = stats.exhausted.clone().or_else(|| stats.blocked.clone());
+                pending.push(shortage.filter(|_| joined).unwrap_or_else(|| self.why_not_joined()));
             }
-            Gate::Open => {}
+            AllocationGate::Open => {}
         }
         if !data.in_sync {
             let why = data.errors.first().cloned();
-            awaited.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
+            pending.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
         }
-        let told = self.encrypting.report();
-        let cut_off = told.and_then(|told| cut_off(self.config.encryption, &told));
-        let connectivity = own && data.in_sync && cut_off.is_none();
-        if let Some((why, passes)) = cut_off {
-            (if passes { &mut awaited } else { &mut refusals }).push(why);
+        let report = self.encryption.report();
+        let cut_off = report.and_then(|report| encryption_blocker(self.config.encryption, &report));
+        let connectivity = has_address && data.in_sync && cut_off.is_none();
+        if let Some((why, transient)) = cut_off {
+            (if transient { &mut pending } else { &mut blockers }).push(why);
         }
-        refusals.extend(self.misplaced());
-        refusals.extend(self.broken(Reason::RunDirRemoved));
-        if stats.unwritten.is_none() {
-            awaited.extend(self.broken(Reason::RunDirUnwritable));
+        blockers.extend(self.cluster_mismatch());
+        blockers.extend(self.broken_message(Reason::RunDirRemoved));
+        if stats.write_error.is_none() {
+            pending.extend(self.broken_message(Reason::RunDirUnwritable));
         }
-        readiness(connectivity, refusals, awaited, &stats)
+        readiness(connectivity, blockers, pending, &stats)
     }
 
-    /// Why nothing new may start here although there are addresses: they are of a cluster
-    /// that this machine has left.
-    pub(crate) fn misplaced(&self) -> Option<String> {
-        self.broken(Reason::ClusterDiffers)
+    /// Returns why no new pod may start although addresses are free: they belong to a cluster that
+    /// this machine has left.
+    pub(crate) fn cluster_mismatch(&self) -> Option<String> {
+        self.broken_message(Reason::ClusterDiffers)
     }
 
-    /// What that condition says, if no pod can start for it.
-    fn broken(&self, reason: Reason) -> Option<String> {
+    /// Returns the message of the condition with `reason` if it is BROKEN, which stops new pods.
+    fn broken_message(&self, reason: Reason) -> Option<String> {
         let all = lock(&self.health.conditions);
         let found = all.get(&(reason, "")).filter(|c| c.health == Health::Broken);
         found.map(|c| c.message.clone())
     }
 }
 
-/// A refusal of long ago says nothing of now: who refused may be gone.
-fn not_joined(refusals: &[Refusal], waiting: Option<String>) -> String {
-    if let Some(refusal) = refused(refusals) {
-        return format!("{} refused this node: {}", refusal.address, refusal.message);
+/// Explains why this node has not joined. Old rejections are ignored: that peer may be gone.
+fn not_joined(rejections: &[PeerRejection], waiting: Option<String>) -> String {
+    if let Some(rejection) = recent_rejection(rejections) {
+        return format!("{} refused this node: {}", rejection.address, rejection.message);
     }
     waiting.unwrap_or_else(|| "this node is joining the cluster; try again in a moment".to_owned())
 }
 
-/// Where nothing may go in the clear, the pods of a node without a key reach no other node, also
-/// those that run. Why there is none, and whether that passes by itself.
-fn cut_off(mode: EncryptionMode, told: &WireGuardReport) -> Option<(String, bool)> {
-    if mode != EncryptionMode::Require || told.key.is_some() {
+/// Returns why this node has no WireGuard key although encryption is required, and whether the
+/// cause is transient. Without a key, even running pods reach no other node.
+fn encryption_blocker(mode: EncryptionMode, report: &WireGuardReport) -> Option<(String, bool)> {
+    if mode != EncryptionMode::Require || report.key.is_some() {
         return None;
     }
-    let why = told.conditions.first().map(|found| (found.message.clone(), false));
+    let why = report.conditions.first().map(|found| (found.message.clone(), false));
     Some(why.unwrap_or_else(|| ("encryption is not set up yet".to_owned(), true)))
 }
 
-/// `refusals` are for somebody to end. What is `awaited` comes by itself, and so does room on a
-/// disk, mostly: the agent tries again every few seconds.
+/// Builds the readiness report. `blockers` need an operator. `pending` reasons are transient, and
+/// so, usually, is a full disk: the agent retries every few seconds.
 fn readiness(
     connectivity: bool,
-    refusals: Vec<String>,
-    awaited: Vec<String>,
+    blockers: Vec<String>,
+    pending: Vec<String>,
     stats: &LeaseStats,
 ) -> Readiness {
-    let mut reasons = refusals;
+    let mut reasons = blockers;
     reasons.extend(stats.leaving.why().map(str::to_owned));
-    let refuses = !reasons.is_empty();
-    reasons.extend(awaited);
-    reasons.extend(stats.unwritten.as_deref().map(unwritable));
+    let blocked = !reasons.is_empty();
+    reasons.extend(pending);
+    reasons.extend(stats.write_error.as_deref().map(run_dir_unwritable_message));
     let ready = reasons.is_empty();
-    Readiness { ready, connectivity, passing: !ready && !refuses, reasons }
+    Readiness { ready, connectivity, transient: !ready && !blocked, reasons }
 }
 
 #[cfg(test)]
@@ -109,19 +110,19 @@ mod tests {
     use weft_dataplane::desired::condition;
 
     #[test]
-    fn a_full_disk_passes_and_a_refusal_does_not() {
-        let told = |refusals: &[&str], stats: &LeaseStats| {
-            let refusals = refusals.iter().map(ToString::to_string).collect();
-            let told = readiness(true, refusals, Vec::new(), stats);
-            assert_eq!(told.ready, told.reasons.is_empty());
-            (told.ready, told.passing)
+    fn a_full_disk_is_transient_and_a_blocker_is_not() {
+        let check = |blockers: &[&str], stats: &LeaseStats| {
+            let blockers = blockers.iter().map(ToString::to_string).collect();
+            let check = readiness(true, blockers, Vec::new(), stats);
+            assert_eq!(check.ready, check.reasons.is_empty());
+            (check.ready, check.transient)
         };
-        assert_eq!(told(&[], &LeaseStats::default()), (true, false));
-        let full = LeaseStats { unwritten: Some("no space".into()), ..LeaseStats::default() };
-        assert_eq!(told(&[], &full), (false, true));
-        assert_eq!(told(&["a copy"], &full), (false, false));
+        assert_eq!(check(&[], &LeaseStats::default()), (true, false));
+        let full = LeaseStats { write_error: Some("no space".into()), ..LeaseStats::default() };
+        assert_eq!(check(&[], &full), (false, true));
+        assert_eq!(check(&["a copy"], &full), (false, false));
         let leaving = LeaseStats { leaving: Leaving::Unsettled, ..full };
-        assert_eq!(told(&[], &leaving), (false, false));
+        assert_eq!(check(&[], &leaving), (false, false));
     }
 
     #[test]
@@ -129,20 +130,24 @@ mod tests {
         let why = condition(Reason::NoEncryption, "no WireGuard".to_owned(), "");
         let unable = WireGuardReport { conditions: vec![why], ..WireGuardReport::default() };
         assert_eq!(
-            cut_off(EncryptionMode::Require, &unable),
+            encryption_blocker(EncryptionMode::Require, &unable),
             Some(("no WireGuard".to_owned(), false))
         );
-        assert_eq!(cut_off(EncryptionMode::Prefer, &unable), None, "packets go in the clear");
-        let starting = cut_off(EncryptionMode::Require, &WireGuardReport::default());
-        assert!(starting.is_some_and(|(_, passes)| passes));
-        // Something about one peer, perhaps.
+        assert_eq!(
+            encryption_blocker(EncryptionMode::Prefer, &unable),
+            None,
+            "packets go in the clear"
+        );
+        let starting = encryption_blocker(EncryptionMode::Require, &WireGuardReport::default());
+        assert!(starting.is_some_and(|(_, transient)| transient));
+        // The condition may concern just one peer.
         let able = WireGuardReport { key: Some([1; 32]), ..unable };
-        assert_eq!(cut_off(EncryptionMode::Require, &able), None);
+        assert_eq!(encryption_blocker(EncryptionMode::Require, &able), None);
     }
 
     #[test]
-    fn who_refused_long_ago_is_no_reason() {
-        let refusal = |ago| Refusal {
+    fn an_old_rejection_is_not_given_as_the_reason() {
+        let refusal = |ago| PeerRejection {
             address: "192.0.2.9:6783".parse().unwrap(),
             by_us: false,
             code: 1,

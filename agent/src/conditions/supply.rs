@@ -1,29 +1,33 @@
-//! Whether pods get addresses, and whether leases can be written down.
+//! Conditions about address availability and about persisting leases.
 
 use weft_proto::api::{Condition, Health, IpamStatus, Reason};
 
-use super::removal;
+use super::removal_command;
 use crate::daemon::status::run_dir_unwritable;
 use weft_cluster::leases::LeaseStats;
 
-/// From this share of all addresses on, in percent, people should add some.
-const NEARLY: u64 = 95;
+/// Percentage of addresses in use at which operators are advised to add a range.
+const HIGH_USAGE_PERCENT: u64 = 95;
 
-/// Leases cannot be written down. Whoever looks after the files in RUN_DIR may have said so already,
-/// and better; or has only found out that there is little room.
-pub(crate) fn unwritten(all: &mut Vec<Condition>, stats: &LeaseStats) -> Option<Condition> {
-    let why = stats.unwritten.as_deref()?;
-    let of_run_dir =
+/// Returns a condition if leases cannot be written. If the `RUN_DIR` check has already raised a
+/// BROKEN condition, that more precise one is kept. A mere low-space warning is removed from `all`.
+pub(crate) fn lease_write_condition(
+    all: &mut Vec<Condition>,
+    stats: &LeaseStats,
+) -> Option<Condition> {
+    let why = stats.write_error.as_deref()?;
+    let is_run_dir =
         |c: &Condition| matches!(c.reason, Reason::RunDirRemoved | Reason::RunDirUnwritable);
-    if all.iter().any(|c| of_run_dir(c) && c.health == Health::Broken) {
+    if all.iter().any(|c| is_run_dir(c) && c.health == Health::Broken) {
         return None;
     }
-    all.retain(|c| !of_run_dir(c));
+    all.retain(|c| !is_run_dir(c));
     Some(run_dir_unwritable(why))
 }
 
-/// There is no address for a new pod, for good or for now; or there will soon be none.
-pub(crate) fn addresses(
+/// Returns a condition if no address is available for a new pod, permanently or temporarily, or if
+/// addresses are about to run out.
+pub(crate) fn address_condition(
     stats: &LeaseStats,
     ipam: &IpamStatus,
     kubernetes: bool,
@@ -37,7 +41,7 @@ pub(crate) fn addresses(
              has a clusterCIDR, that must hold it). Running pods are not affected",
         ));
     }
-    // Without a reason the next block is on its way.
+    // If nothing blocks the requests, the next block is about to be granted.
     if let Some(why) = stats.blocked.as_ref().filter(|_| !stats.waiting.is_empty()) {
         return Some(Condition::new(
             Health::Broken,
@@ -46,17 +50,17 @@ pub(crate) fn addresses(
             "see the conditions about quorum and peers, also on the voters",
         ));
     }
-    low(ipam, kubernetes)
+    low_addresses_condition(ipam, kubernetes)
 }
 
-/// Nearly all addresses of the cluster are in use. A pod has one of each family, so the smaller range
-/// counts.
-fn low(ipam: &IpamStatus, kubernetes: bool) -> Option<Condition> {
+/// Returns a condition if nearly all addresses in the cluster are in use. A pod needs one address
+/// of each family, so the family with fewer addresses is the limit.
+fn low_addresses_condition(ipam: &IpamStatus, kubernetes: bool) -> Option<Condition> {
     let leases = ipam.owners.iter().map(|owner| u64::from(owner.leases)).sum::<u64>();
     let ranges = [Some(ipam.usable), ipam.ipv6.map(|second| second.usable)];
     let usable = ranges.into_iter().flatten().filter(|usable| *usable > 0).min()?;
     let left = usable.saturating_sub(leases);
-    if u128::from(left) * 100 > u128::from(usable) * u128::from(100 - NEARLY) {
+    if u128::from(left) * 100 > u128::from(usable) * u128::from(100 - HIGH_USAGE_PERCENT) {
         return None;
     }
     let lost: Vec<&str> =
@@ -64,11 +68,11 @@ fn low(ipam: &IpamStatus, kubernetes: bool) -> Option<Condition> {
     let remove = match lost[..] {
         [] => String::new(),
         [one] => {
-            let command = removal(one, kubernetes);
+            let command = removal_command(one, kubernetes);
             format!(". If {one} is gone for good, that frees its own: {command}")
         }
         _ => {
-            let command = removal("NAME", kubernetes);
+            let command = removal_command("NAME", kubernetes);
             format!(". Nodes that are gone for good still have some: {command}")
         }
     };

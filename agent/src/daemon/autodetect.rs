@@ -1,16 +1,16 @@
-//! Fills in the settings that depend on the node or the cluster, before the rest of the start reads
-//! them: the pod CIDR and the address that `UPLINK` selects.
+//! Fills in the settings that depend on the node or the cluster, before the rest of the startup
+//! reads them: the pod CIDR and the address that `UPLINK` selects.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use weft_cluster::identity::seat;
+use weft_cluster::identity::node_key;
 use weft_config::Config;
 use weft_kube::Kube;
 
 use super::listeners::Listeners;
-use super::starting_backend::{StartingBackend, StartingServer, Waits};
+use super::starting_backend::{StartingBackend, StartingServer, StartupConditions};
 use crate::api::Token;
 use crate::kubernetes::{pod_cidr, show_wait};
 use crate::nodes::uplink;
@@ -34,15 +34,15 @@ pub(super) async fn complete_config(
         return Ok(true);
     }
     let token = Token::load_or_create(&config.run_dir)?;
-    // The listeners come first: they fail with a clear message if another agent has the store open.
+    // Open the listeners first: they fail with a clear message if another agent has the store open.
     let listeners = Listeners::open(config).await?;
-    let me = seat::identity(&config.state_dir)?.node();
+    let me = node_key::load_identity(&config.state_dir)?.node();
     let needs_pod_cidr =
         pod_cidr::is_automatic(config) && !pod_cidr::adopt_from_ledger(config, me).await?;
     if !needs_pod_cidr && uplink::apply(config).is_ok() {
         return Ok(true);
     }
-    let waits = Waits::default();
+    let waits = StartupConditions::default();
     let backend = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
     let server = StartingServer::open(backend, &listeners, &token)?;
     let detect = async {

@@ -1,5 +1,6 @@
-//! Whether STATE_DIR and RUN_DIR still take files: found out before it matters. A full disk hurts at
-//! the next pod, the next decision, or, worst, at the next start of the agent.
+//! Detects early that `STATE_DIR` or `RUN_DIR` is full or not writable. Otherwise a full disk would
+//! only show at the next pod, the next consensus decision or, worst of all, the next start of the
+//! agent.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,61 +14,69 @@ use weft_proto::api::{Condition, Health, Reason};
 use super::App;
 use weft_host::machine;
 
-/// Between two looks at what the file system says of itself, which costs no write.
-const LOOK: Duration = Duration::from_secs(10);
-/// Between two tries to write where there seems to be room: quotas and rights do not show otherwise.
-const TRY: Duration = Duration::from_secs(600);
-/// Bytes that STATE_DIR has to take: an agent that starts writes some files and opens its store.
-const STATE: usize = 512 * 1024;
-/// Bytes that RUN_DIR has to take: a few hundred leases.
-const RUN: usize = 64 * 1024;
-/// Where less is free, each look tries to write.
-const PLENTY: u64 = 16 << 20;
-/// The same in files that can still be made.
-const FILES: u64 = 100;
+/// Interval between `statvfs` checks, which write nothing.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between test writes while there seems to be enough space. Only a write reveals quotas
+/// and missing permissions.
+const WRITE_TEST_INTERVAL: Duration = Duration::from_secs(600);
+/// Size of the test write to `STATE_DIR`: a starting agent writes a few files and opens its store.
+const STATE_DIR_TEST_BYTES: usize = 512 * 1024;
+/// Size of the test write to `RUN_DIR`: enough for a few hundred leases.
+const RUN_DIR_TEST_BYTES: usize = 64 * 1024;
+/// With fewer free bytes than this, every check does a test write.
+const MIN_FREE_BYTES: u64 = 16 << 20;
+/// With fewer free inodes than this, every check does a test write.
+const MIN_FREE_INODES: u64 = 100;
 
-/// What a file system says of itself.
+/// The free space of a filesystem, as reported by `statvfs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DiskUsage {
     /// Bytes that root can still write.
     bytes: u64,
-    /// Files that can still be made; `None` where there is no limit.
-    files: Option<u64>,
+    /// Number of free inodes, or `None` if the filesystem has no inode limit.
+    inodes: Option<u64>,
     read_only: bool,
 }
 
 impl DiskUsage {
-    fn of(dir: &Path) -> Option<Self> {
-        let told = statvfs(dir).ok()?;
+    fn read(dir: &Path) -> Option<Self> {
+        let stats = statvfs(dir).ok()?;
         Some(Self {
-            bytes: told.blocks_free().saturating_mul(told.fragment_size()),
-            files: (told.files() > 0).then(|| told.files_free()),
-            read_only: told.flags().contains(FsFlags::ST_RDONLY),
+            bytes: stats.blocks_free().saturating_mul(stats.fragment_size()),
+            inodes: (stats.files() > 0).then(|| stats.files_free()),
+            read_only: stats.flags().contains(FsFlags::ST_RDONLY),
         })
     }
 
-    fn is_plenty(&self) -> bool {
-        !self.read_only && self.bytes >= PLENTY && self.files.is_none_or(|files| files >= FILES)
+    fn has_enough_space(&self) -> bool {
+        !self.read_only
+            && self.bytes >= MIN_FREE_BYTES
+            && self.inodes.is_none_or(|inodes| inodes >= MIN_FREE_INODES)
     }
 }
 
-/// Writes so many bytes, and takes them away again: most file systems never write them to the disk.
-fn try_room(dir: &Path, bytes: usize) -> io::Result<()> {
+/// Writes a file of this size and deletes it immediately. Most filesystems never flush such a file
+/// to the disk.
+fn test_write(dir: &Path, bytes: usize) -> io::Result<()> {
     let path = dir.join(".writable");
-    let tried = File::create(&path).and_then(|mut file| file.write_all(&vec![0x5a; bytes]));
-    // After a failure it would take the last free bytes.
+    let written = File::create(&path).and_then(|mut file| file.write_all(&vec![0x5a; bytes]));
+    // Remove the file even after a failed write, or it would occupy the last free bytes.
     let removed = fs::remove_file(&path);
-    tried.and(removed)
+    written.and(removed)
 }
 
-/// Why a directory takes no files, and which command shows it.
-fn trouble(dir: &Path, error: &io::Error, room: Option<DiskUsage>) -> (String, String) {
+/// Returns why a directory is not writable, and a hint with the command that shows the cause.
+fn describe_write_error(
+    dir: &Path,
+    error: &io::Error,
+    usage: Option<DiskUsage>,
+) -> (String, String) {
     let dir = dir.display();
     let full = [Errno::ENOSPC, Errno::EDQUOT].map(|errno| Some(errno as i32));
     if !full.contains(&error.raw_os_error()) {
         return (format!("{dir}: {error}"), format!("make it writable; see `findmnt -T {dir}`"));
     }
-    if room.and_then(|room| room.files).is_some_and(|files| files < FILES) {
+    if usage.and_then(|usage| usage.inodes).is_some_and(|inodes| inodes < MIN_FREE_INODES) {
         let what = "no more files fit on its disk, small as they may be";
         return (
             format!("{dir}: {what}: {error}"),
@@ -77,10 +86,11 @@ fn trouble(dir: &Path, error: &io::Error, room: Option<DiskUsage>) -> (String, S
     (format!("{dir}: its disk is full: {error}"), format!("free space there; see `df -h {dir}`"))
 }
 
-/// RUN_DIR is in memory, so each look tries to write.
-pub(crate) fn run_dir(dir: &Path) -> Option<Condition> {
-    let error = try_room(dir, RUN).err()?;
-    let (why, remedy) = trouble(dir, &error, DiskUsage::of(dir));
+/// Returns a condition if `RUN_DIR` is nearly full or not writable. It is in memory, so every check
+/// does a test write.
+pub(crate) fn check_run_dir(dir: &Path) -> Option<Condition> {
+    let error = test_write(dir, RUN_DIR_TEST_BYTES).err()?;
+    let (why, remedy) = describe_write_error(dir, &error, DiskUsage::read(dir));
     Some(Condition::new(
         Health::Degraded,
         Reason::RunDirUnwritable,
@@ -89,34 +99,38 @@ pub(crate) fn run_dir(dir: &Path) -> Option<Condition> {
     ))
 }
 
-/// When STATE_DIR was tried, and with what result.
+/// The time and result of the last test write to `STATE_DIR`.
 #[derive(Debug, Default)]
-struct State {
-    tried: Option<Instant>,
-    trouble: Option<(String, String)>,
+struct StateDirCheck {
+    last_test: Option<Instant>,
+    failure: Option<(String, String)>,
 }
 
-impl State {
-    fn is_due(&self, room: Option<DiskUsage>, now: Instant) -> bool {
-        let long_ago = self.tried.is_none_or(|at| now.saturating_duration_since(at) >= TRY);
-        long_ago || self.trouble.is_some() || !room.is_some_and(|room| room.is_plenty())
+impl StateDirCheck {
+    fn is_due(&self, usage: Option<DiskUsage>, now: Instant) -> bool {
+        let is_stale = self
+            .last_test
+            .is_none_or(|at| now.saturating_duration_since(at) >= WRITE_TEST_INTERVAL);
+        is_stale || self.failure.is_some() || !usage.is_some_and(|usage| usage.has_enough_space())
     }
 
     fn check(&mut self, dir: &Path, now: Instant) {
-        let room = DiskUsage::of(dir);
-        if self.is_due(room, now) {
-            self.tried = Some(now);
-            self.trouble = try_room(dir, STATE).err().map(|error| trouble(dir, &error, room));
+        let usage = DiskUsage::read(dir);
+        if self.is_due(usage, now) {
+            self.last_test = Some(now);
+            self.failure = test_write(dir, STATE_DIR_TEST_BYTES)
+                .err()
+                .map(|error| describe_write_error(dir, &error, usage));
         }
     }
 
     fn condition(&self) -> Option<Condition> {
-        let (why, remedy) = self.trouble.as_ref()?;
+        let (why, remedy) = self.failure.as_ref()?;
         Some(state_dir_unwritable(why, remedy))
     }
 }
 
-/// Whoever finds this out.
+/// Builds the `StateDirUnwritable` condition, for any component that fails to write there.
 pub(crate) fn state_dir_unwritable(why: &str, remedy: &str) -> Condition {
     Condition::new(
         Health::Degraded,
@@ -126,18 +140,19 @@ pub(crate) fn state_dir_unwritable(why: &str, remedy: &str) -> Condition {
     )
 }
 
-/// Watches STATE_DIR, for ever. Its disk may be slow, or not answer at all.
+/// Monitors `STATE_DIR` forever. The checks run on a blocking thread, because the disk may be slow
+/// or hang.
 pub(crate) async fn watch(app: &App) {
-    let mut state = State::default();
+    let mut state = StateDirCheck::default();
     loop {
         let dir = app.config.state_dir.clone();
-        let looked = machine::blocking(move || {
+        let checked = machine::blocking(move || {
             state.check(&dir, Instant::now());
             state
         });
-        state = looked.await.unwrap_or_default();
-        app.condition(Reason::StateDirUnwritable, state.condition());
-        tokio::time::sleep(LOOK).await;
+        state = checked.await.unwrap_or_default();
+        app.set_condition(Reason::StateDirUnwritable, state.condition());
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -148,53 +163,59 @@ mod tests {
     use super::*;
     use weft_testkit::TempDir;
 
-    const ROOM: DiskUsage = DiskUsage { bytes: PLENTY, files: Some(FILES), read_only: false };
+    const ENOUGH_SPACE: DiskUsage =
+        DiskUsage { bytes: MIN_FREE_BYTES, inodes: Some(MIN_FREE_INODES), read_only: false };
 
     #[test]
-    fn a_disk_with_room_is_left_alone() {
+    fn a_disk_with_enough_space_is_rarely_written_to() {
         let start = Instant::now();
-        let tried = |trouble: Option<(String, String)>| State { tried: Some(start), trouble };
-        let soon = start + LOOK;
-        assert!(State::default().is_due(Some(ROOM), soon));
-        assert!(!tried(None).is_due(Some(ROOM), soon));
-        assert!(tried(None).is_due(Some(ROOM), start + TRY), "a quota does not show");
-        assert!(tried(Some(Default::default())).is_due(Some(ROOM), soon), "is it over?");
-        for room in [
+        let tested =
+            |failure: Option<(String, String)>| StateDirCheck { last_test: Some(start), failure };
+        let soon = start + CHECK_INTERVAL;
+        assert!(StateDirCheck::default().is_due(Some(ENOUGH_SPACE), soon));
+        assert!(!tested(None).is_due(Some(ENOUGH_SPACE), soon));
+        assert!(
+            tested(None).is_due(Some(ENOUGH_SPACE), start + WRITE_TEST_INTERVAL),
+            "a quota does not show"
+        );
+        assert!(tested(Some(Default::default())).is_due(Some(ENOUGH_SPACE), soon), "is it over?");
+        for usage in [
             None,
-            Some(DiskUsage { bytes: PLENTY - 1, ..ROOM }),
-            Some(DiskUsage { files: Some(FILES - 1), ..ROOM }),
-            Some(DiskUsage { read_only: true, ..ROOM }),
+            Some(DiskUsage { bytes: MIN_FREE_BYTES - 1, ..ENOUGH_SPACE }),
+            Some(DiskUsage { inodes: Some(MIN_FREE_INODES - 1), ..ENOUGH_SPACE }),
+            Some(DiskUsage { read_only: true, ..ENOUGH_SPACE }),
         ] {
-            assert!(tried(None).is_due(room, soon), "{room:?}");
+            assert!(tested(None).is_due(usage, soon), "{usage:?}");
         }
-        let btrfs = DiskUsage { files: None, ..ROOM };
-        assert!(!tried(None).is_due(Some(btrfs), soon));
+        let btrfs = DiskUsage { inodes: None, ..ENOUGH_SPACE };
+        assert!(!tested(None).is_due(Some(btrfs), soon));
     }
 
     #[test]
-    fn what_is_tried_leaves_nothing_behind() {
+    fn test_writes_leave_no_files() {
         let dir = TempDir::new();
-        let mut state = State::default();
+        let mut state = StateDirCheck::default();
         state.check(&dir, Instant::now());
         assert_eq!(state.condition(), None);
-        assert_eq!((run_dir(&dir), fs::read_dir(&*dir).unwrap().count()), (None, 0));
-        assert!(DiskUsage::of(&dir).is_some());
-        // As with a directory that another user has: root may still do it.
+        assert_eq!((check_run_dir(&dir), fs::read_dir(&*dir).unwrap().count()), (None, 0));
+        assert!(DiskUsage::read(&dir).is_some());
+        // This acts like a directory that another user owns: only root can still write to it.
         fs::set_permissions(&*dir, fs::Permissions::from_mode(0o500)).unwrap();
-        state.check(&dir, Instant::now() + TRY);
+        state.check(&dir, Instant::now() + WRITE_TEST_INTERVAL);
         assert_eq!(state.condition().is_some(), !nix::unistd::geteuid().is_root());
     }
 
     #[test]
-    fn the_cause_is_named_with_the_command_that_shows_it() {
+    fn write_errors_name_the_cause_and_a_diagnostic_command() {
         let dir = Path::new("/var/lib/weft");
-        let told = |errno: Errno, room| trouble(dir, &io::Error::from(errno), Some(room));
-        let (why, remedy) = told(Errno::ENOSPC, ROOM);
+        let describe =
+            |errno: Errno, usage| describe_write_error(dir, &io::Error::from(errno), Some(usage));
+        let (why, remedy) = describe(Errno::ENOSPC, ENOUGH_SPACE);
         assert!(why.contains("disk is full"), "{why}");
         assert!(remedy.ends_with("`df -h /var/lib/weft`"), "{remedy}");
-        let (_, remedy) = told(Errno::ENOSPC, DiskUsage { files: Some(0), ..ROOM });
+        let (_, remedy) = describe(Errno::ENOSPC, DiskUsage { inodes: Some(0), ..ENOUGH_SPACE });
         assert!(remedy.ends_with("`df -i /var/lib/weft`"), "{remedy}");
-        let (why, remedy) = told(Errno::EROFS, ROOM);
+        let (why, remedy) = describe(Errno::EROFS, ENOUGH_SPACE);
         assert!(why.contains("Read-only") && remedy.contains("findmnt"), "{why}; {remedy}");
         let found = state_dir_unwritable(&why, &remedy);
         assert!(found.hint.contains("Do not restart"), "{}", found.hint);

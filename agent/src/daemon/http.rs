@@ -1,4 +1,4 @@
-//! Starts the HTTP endpoints.
+//! Starts the HTTP listeners.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{App, listeners};
 use crate::api;
 use crate::api::backend::Backend;
 
-/// Serves them in `tasks`.
+/// Spawns the tasks that serve all HTTP listeners.
 pub(crate) fn serve(
     tasks: &mut JoinSet<()>,
     app: &Arc<App>,
@@ -29,12 +29,18 @@ pub(crate) fn serve(
     };
     let (port, socket) = local;
     if port.is_none() {
-        machine::spawn_in(tasks, listeners::port_later(Arc::clone(app), options.clone()));
+        machine::spawn_in(
+            tasks,
+            listeners::serve_when_port_is_free(Arc::clone(app), options.clone()),
+        );
     }
     if socket.is_some() {
-        machine::spawn_in(tasks, listeners::socket_again(Arc::clone(app), options.clone()));
+        machine::spawn_in(
+            tasks,
+            listeners::recreate_socket_if_removed(Arc::clone(app), options.clone()),
+        );
     }
     let forever = std::future::pending();
     machine::spawn_in(tasks, api::serve(port, socket, backend, options, forever));
-    machine::spawn_in(tasks, listeners::for_readers(Arc::clone(app), limits, stats));
+    machine::spawn_in(tasks, listeners::serve_status_and_metrics(Arc::clone(app), limits, stats));
 }

@@ -1,4 +1,4 @@
-//! From ledger, mesh and leases to what the data plane shall do: pure.
+//! Pure functions that compute the data plane's intent from the ledger, the mesh and the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,26 +10,26 @@ use weft_proto::api::LeaseInfo;
 use weft_proto::id::NodeId;
 use weft_proto::names::pod_mac;
 
-use crate::nodes::peers::PeerBook;
+use crate::nodes::peers::PeerCache;
 use weft_dataplane::intent::{Intent, PeerIntent, PodIntent};
 
-/// Peers and their blocks, and the owners whose address is not known. `own` are this node's
-/// underlay addresses: two nodes need one family in common, not all of them the same.
+/// Returns the peers with their blocks, and the block owners whose address is not known. `own`
+/// holds this node's underlay addresses. Two nodes need only one address family in common.
 pub fn peers(
     ledger: &Ledger,
-    book: &PeerBook,
+    peer_cache: &PeerCache,
     me: NodeId,
     own: &[IpAddr],
 ) -> (BTreeMap<NodeId, PeerIntent>, BTreeSet<NodeId>) {
-    // Sorted, they need no lookup for every block: there may be thousands, and every change of the
-    // ledger comes here.
+    // Sorting by owner avoids a lookup for each block. There may be thousands of blocks, and this
+    // runs on every ledger change.
     let others = ledger.blocks().filter(|block| block.owner != me);
     let mut blocks: Vec<_> = others.map(|block| (block.owner, block.prefix)).collect();
     blocks.sort_unstable();
     let (mut peers, mut unknown) = (Vec::new(), Vec::new());
     for owned in blocks.chunk_by(|(one, _), (next, _)| one == next) {
         let Some((owner, _)) = owned.first() else { continue };
-        match book.address(*owner, own) {
+        match peer_cache.address(*owner, own) {
             Some(underlay) => {
                 let blocks = owned.iter().map(|(_, prefix)| *prefix).collect();
                 peers.push((*owner, PeerIntent { underlay, blocks, relay: None }));
@@ -40,7 +40,7 @@ pub fn peers(
     (peers.into_iter().collect(), unknown.into_iter().collect())
 }
 
-/// What the data plane shall do for a lease; nothing for one without an interface.
+/// Returns the intent for one lease, or `None` if the lease has no interface.
 pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
     let mac = pod_mac(*lease.addresses.first()?);
     (!lease.host_ifname.is_empty()).then(|| PodIntent {
@@ -51,7 +51,7 @@ pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
     })
 }
 
-/// The whole intent.
+/// Returns the full intent.
 pub fn intent<'a>(
     ledger: &Ledger,
     me: NodeId,
@@ -62,7 +62,14 @@ pub fn intent<'a>(
 ) -> Intent {
     let pods = leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect_tree();
     let blocks = ledger.blocks_of(me).map(|block| block.prefix).collect();
-    Intent { ranges: ledger.ranges().to_vec(), own, blocks, peers: peers.into(), pods, settling }
+    Intent {
+        ranges: ledger.ranges().to_vec(),
+        own_addresses: own,
+        blocks,
+        peers: peers.into(),
+        pods,
+        defer_removals: settling,
+    }
 }
 
 #[cfg(test)]
@@ -80,7 +87,7 @@ mod tests {
 
     fn ledger(blocks: &[u8]) -> Ledger {
         let ranges = vec!["10.32.0.0/24".parse().unwrap()];
-        let mut ops = vec![Op::Found {
+        let mut ops = vec![Op::Bootstrap {
             cluster: ClusterId([7; 16]),
             ranges: ranges.clone(),
             quarantine_ms: 1,
@@ -95,19 +102,20 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_the_others_whose_address_is_known() {
+    fn peers_are_the_other_block_owners_with_a_known_address() {
         let ledger = ledger(&[1, 2, 2, 3]);
         let two: IpAddr = "192.0.2.2".parse().unwrap();
-        let book = PeerBook::of([(node(2), vec!["2001:db8::2".parse().unwrap(), two])]);
+        let peer_cache =
+            PeerCache::in_memory([(node(2), vec!["2001:db8::2".parse().unwrap(), two])]);
         let own: [IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap());
-        let (found, unknown) = peers(&ledger, &book, node(1), &own);
+        let (found, unknown) = peers(&ledger, &peer_cache, node(1), &own);
         assert_eq!(unknown, BTreeSet::from([node(3)]), "the address of node 3 is not known");
         assert_eq!(found.keys().copied().collect::<Vec<_>>(), [node(2)]);
         assert_eq!(found[&node(2)].underlay, two);
         let blocks: Vec<_> = ledger.blocks_of(node(2)).map(|b| b.prefix).collect();
         assert_eq!(found[&node(2)].blocks, blocks);
-        // Who owns nothing needs no route.
-        let (found, unknown) = peers(&self::ledger(&[1, 2]), &book, node(1), &own);
+        // A node that owns no blocks needs no route.
+        let (found, unknown) = peers(&self::ledger(&[1, 2]), &peer_cache, node(1), &own);
         assert_eq!((found.len(), unknown.is_empty()), (1, true));
     }
 
@@ -116,9 +124,9 @@ mod tests {
         let [a4, a6, b4, b6, c6] =
             ["192.0.2.1", "2001:db8::1", "192.0.2.2", "2001:db8::2", "2001:db8::3"]
                 .map(|ip| ip.parse::<IpAddr>().unwrap());
-        let book = PeerBook::of([(node(2), vec![b4, b6]), (node(3), vec![c6])]);
+        let peer_cache = PeerCache::in_memory([(node(2), vec![b4, b6]), (node(3), vec![c6])]);
         let to = |own: &[IpAddr]| {
-            let (found, unknown) = peers(&ledger(&[2, 3]), &book, node(1), own);
+            let (found, unknown) = peers(&ledger(&[2, 3]), &peer_cache, node(1), own);
             (found.values().map(|peer| peer.underlay).collect::<Vec<_>>(), unknown.len())
         };
         assert_eq!(to(&[a4, a6]), (vec![b4, c6], 0));
@@ -128,10 +136,11 @@ mod tests {
         assert_eq!(to(&[]), (vec![b4, c6], 0), "its own are not known yet");
     }
 
-    /// Prints figures: what a change costs before the data plane hears of it.
+    /// Measures the cost of a ledger change before it reaches the data plane, and prints the
+    /// timings.
     #[test]
     #[ignore = "a measurement: cargo test -- --ignored --nocapture of_five_thousand"]
-    fn the_list_of_five_thousand() {
+    fn measure_peer_list_of_five_thousand_nodes() {
         let node = |n: u32| {
             let mut id = [7; 16];
             id[..4].copy_from_slice(&n.wrapping_mul(2_654_435_761).to_be_bytes());
@@ -141,24 +150,24 @@ mod tests {
         let ranges: Vec<ipnet::IpNet> = vec!["10.32.0.0/12".parse().unwrap()];
         let cluster = ClusterId([7; 16]);
         let mut ops =
-            vec![(node(0), Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 1 })];
+            vec![(node(0), Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 1 })];
         for n in 0..5000 {
             let (name, ranges) = (format!("node-{n}.compute.internal"), ranges.clone());
             ops.push((node(n), Op::Join { node: node(n), name, ranges, replace: false }));
             ops.push((node(n), Op::Acquire { node: node(n), ipv6: false, count: 1 }));
         }
-        for ((who, op), seq) in ops.into_iter().zip(1..) {
-            let request = RequestId { node: who, session: 1, seq };
+        for ((proposer, op), seq) in ops.into_iter().zip(1..) {
+            let request = RequestId { node: proposer, session: 1, seq };
             ledger.apply(seq, Some(&Command { request, at_ms: seq, op })).unwrap();
         }
         let address = |n: u32| IpAddr::from(std::net::Ipv4Addr::from(0xc612_0000 + n));
-        let book = PeerBook::of((0..5000).map(|n| (node(n), vec![address(n)])));
+        let peer_cache = PeerCache::in_memory((0..5000).map(|n| (node(n), vec![address(n)])));
         let median = |what: &str, run: &dyn Fn()| {
             let mut times: Vec<_> = (0..21)
                 .map(|_| {
-                    let begun = std::time::Instant::now();
+                    let start = std::time::Instant::now();
                     run();
-                    begun.elapsed()
+                    start.elapsed()
                 })
                 .collect();
             times.sort();
@@ -166,7 +175,7 @@ mod tests {
         };
         median("the ledger copied", &|| drop(std::hint::black_box(ledger.clone())));
         median("the list of peers", &|| {
-            let (found, unknown) = peers(&ledger, &book, node(0), &[address(5000)]);
+            let (found, unknown) = peers(&ledger, &peer_cache, node(0), &[address(5000)]);
             assert_eq!((found.len(), unknown.len()), (4999, 0));
         });
     }
@@ -186,12 +195,12 @@ mod tests {
         let leases = [lease("a", "wefta", "10.32.0.2"), lease("weave:expose", "", "10.32.0.3")];
         let own = vec!["10.32.0.3".parse().unwrap()];
         let ledger = ledger(&[1, 2]);
-        let made = intent(&ledger, node(1), BTreeMap::new(), own.clone(), leases.iter(), true);
-        assert_eq!(made.pods.len(), 1);
-        let pod = &made.pods[&leases[0].key];
+        let built = intent(&ledger, node(1), BTreeMap::new(), own.clone(), leases.iter(), true);
+        assert_eq!(built.pods.len(), 1);
+        let pod = &built.pods[&leases[0].key];
         assert_eq!((pod.mac, pod.host_ifname.as_str()), (pod_mac(leases[0].addresses[0]), "wefta"));
-        assert_eq!((made.own, made.settling, made.ranges.len()), (own, true, 1));
+        assert_eq!((built.own_addresses, built.defer_removals, built.ranges.len()), (own, true, 1));
         let blocks: Vec<_> = ledger.blocks_of(node(1)).map(|b| b.prefix).collect();
-        assert_eq!((made.blocks, blocks.len()), (blocks, 1));
+        assert_eq!((built.blocks, blocks.len()), (blocks, 1));
     }
 }

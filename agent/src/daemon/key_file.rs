@@ -1,5 +1,5 @@
-//! The cluster key while the agent runs: `PASSWORD_FILE` is read again and again, so that the key can
-//! be changed, and the log names the one that this node proves.
+//! Rereads `PASSWORD_FILE` periodically, so that the cluster key can be rotated while the agent
+//! runs, and logs the fingerprint of the key that this node authenticates with.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,69 +7,76 @@ use std::time::{Duration, Instant};
 
 use super::App;
 use crate::conditions::settings::comment_as_key;
-use weft_config::{ProcessEnv, accepted, key_file, member_only_key, remarks};
+use weft_config::{ProcessEnv, accepted_keys, key_warnings, member_only_key, read_key_file};
 use weft_host::machine;
 use weft_host::rate_limit::LogDedup;
 use weft_proto::api::Reason;
 
-/// How often.
-const LOOK: Duration = Duration::from_secs(10);
-/// A fingerprint takes its time.
-const SOON: Duration = Duration::from_millis(500);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// Poll interval while the fingerprint, which is slow to compute, is not ready yet.
+const FINGERPRINT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl App {
     /// Replaces the cluster keys while the agent runs.
     pub(crate) fn set_cluster_keys(&self, keys: &[String]) {
-        self.mesh.set_keys(&accepted(keys), member_only_key(keys));
-        self.condition(Reason::CommentAsKey, comment_as_key(keys));
+        self.mesh.set_keys(&accepted_keys(keys), member_only_key(keys));
+        self.set_condition(Reason::CommentAsKey, comment_as_key(keys));
     }
 }
 
-/// For ever.
+/// Reloads the key file and logs each new fingerprint. Runs forever.
 pub(crate) async fn follow(app: Arc<App>) {
-    let mut file = app.config.password_file.clone().map(|path| Followed {
+    let mut file = app.config.password_file.clone().map(|path| KeyFile {
         path,
-        known: app.config.password.clone(),
-        said: LogDedup::default(),
+        keys: app.config.password.clone(),
+        log_dedup: LogDedup::default(),
     });
-    let mut named = None;
+    let mut logged = None;
     loop {
-        // From a file, a variable or the Secret.
+        // The key may come from a file, an environment variable or the Secret.
         let key = app.mesh.key();
-        let name = key.as_ref().and_then(|key| app.health.findings.fingerprint(key));
-        if let Some(name) = name.as_ref().filter(|_| name != named) {
-            tracing::info!("fingerprint of the cluster key: {name}");
-            named = Some(name.clone());
+        let fingerprint = key.as_ref().and_then(|key| app.health.tracker.fingerprint(key));
+        if let Some(fingerprint) = fingerprint.as_ref().filter(|_| fingerprint != logged) {
+            tracing::info!("fingerprint of the cluster key: {fingerprint}");
+            logged = Some(fingerprint.clone());
         }
-        tokio::time::sleep(if key.is_some() == name.is_some() { LOOK } else { SOON }).await;
+        tokio::time::sleep(if key.is_some() == fingerprint.is_some() {
+            RELOAD_INTERVAL
+        } else {
+            FINGERPRINT_POLL_INTERVAL
+        })
+        .await;
         if let Some(file) = &mut file {
             file.reload(&app).await;
         }
     }
 }
 
-/// A file that is gone, empty or unreadable, for a moment say, changes nothing.
-struct Followed {
+/// The key file and its last valid contents. If the file is missing, empty or unreadable, even
+/// briefly, the keys stay unchanged.
+struct KeyFile {
     path: PathBuf,
-    known: Vec<String>,
-    said: LogDedup,
+    keys: Vec<String>,
+    log_dedup: LogDedup,
 }
 
-impl Followed {
+impl KeyFile {
     async fn reload(&mut self, app: &App) {
         let path = self.path.clone();
-        let read = machine::blocking(move || key_file(&ProcessEnv, &path)).await;
+        let read = machine::blocking(move || read_key_file(&ProcessEnv, &path)).await;
         match read.unwrap_or_else(|e| Err(e.to_string())) {
             Ok(keys) => {
-                self.said.all_over();
-                if keys != self.known {
+                self.log_dedup.resolve_all();
+                if keys != self.keys {
                     tracing::info!(keys = keys.len(), "the cluster key has changed in its file");
-                    remarks(&keys).iter().for_each(|why| tracing::warn!("PASSWORD_FILE: {why}"));
+                    key_warnings(&keys)
+                        .iter()
+                        .for_each(|why| tracing::warn!("PASSWORD_FILE: {why}"));
                     app.set_cluster_keys(&keys);
-                    self.known = keys;
+                    self.keys = keys;
                 }
             }
-            Err(why) if self.said.is_news("PASSWORD_FILE", &why, Instant::now()) => {
+            Err(why) if self.log_dedup.should_log("PASSWORD_FILE", &why, Instant::now()) => {
                 let file = self.path.display();
                 tracing::warn!("PASSWORD_FILE {file}: {why}; the cluster key stays as it was");
             }

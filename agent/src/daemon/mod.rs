@@ -1,9 +1,9 @@
-//! The running daemon: the parts, and how they are wired.
+//! The daemon: its components, and how they are connected.
 //!
 //! ```text
 //! ledger ──► lease table ──► leases ─┐
-//! mesh view ──► book of peers ───────┼──► Intent ──► data plane
-//! HTTP (shim, CLI, Weave's callers) ─┘
+//! mesh view ──► peer cache ──────────┼──► Intent ──► data plane
+//! HTTP (plugin, CLI, Weave clients) ─┘
 //! ```
 
 pub mod archived_state;
@@ -38,7 +38,7 @@ use weft_proto::ledger::{Op, Outcome};
 
 use futures_util::future::BoxFuture;
 use weft_cluster::consensus::ConsensusHandle;
-use weft_cluster::leases::{IpamService, Registry};
+use weft_cluster::leases::{IpamService, LedgerClient};
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
 use weft_dataplane::intent::PeerIntent;
@@ -49,82 +49,82 @@ use weft_mesh::MeshHandle;
 use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
 
-use crate::nodes::detour::{Detouring, Detours};
+use crate::nodes::detour::{DetourDriver, Detours};
 
 pub use cleanup::cleanup;
 pub use start::run;
 
-/// How long a start may *settle*: as long as not every peer's address is known again, objects are
-/// added to the kernel, but none is removed.
-pub const SETTLE_AT_MOST: Duration = Duration::from_secs(60);
+/// Maximum duration of the *settling* period after a start. Until the address of every peer is
+/// known again, kernel objects are added but never removed.
+pub const MAX_SETTLING_PERIOD: Duration = Duration::from_secs(60);
 
-/// Grace time before a condition says that a node is silent or unknown, or that the voters decide
-/// nothing. That is normal for a while when agents start, when nodes join, and when another leader
-/// is elected.
-pub const MEETING: Duration = Duration::from_secs(15);
+/// Grace period before a condition reports that a node is unresponsive or unknown, or that
+/// consensus is stalled. These states are normal for a while when agents start, when nodes join,
+/// and during a leader election.
+pub const PEER_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
-/// What the conditions come from.
+/// The state from which conditions are built.
 pub(crate) struct NodeHealth {
-    /// Conditions found by the daemon's own loops, by what they look for: see [`App::condition`] and
-    /// [`App::condition_of`].
+    /// Conditions that the daemon's own loops have raised, keyed by the reason that they check and
+    /// by their source. See [`App::set_condition`] and [`App::set_condition_for`].
     pub(crate) conditions: Mutex<BTreeMap<(Reason, &'static str), Condition>>,
-    /// What the log has said of them.
-    pub(crate) said: Mutex<LogDedup>,
-    /// Since when conditions hold.
-    pub(crate) findings: crate::conditions::history::Findings,
-    /// Since when the voters decide nothing.
-    pub(crate) undecided: Mutex<Option<Instant>>,
-    /// What is kept while somebody looks at the page, or at flows.
-    pub(crate) watching: crate::ui::Watching,
-    /// Tests and captures that are under way.
-    pub(crate) diagnoses: crate::diagnose::Sessions,
+    /// Suppresses repeated log lines about these conditions.
+    pub(crate) log_dedup: Mutex<LogDedup>,
+    /// Tracks when each condition started.
+    pub(crate) tracker: crate::conditions::history::ConditionTracker,
+    /// When consensus stopped committing entries, if it is stalled.
+    pub(crate) stalled_since: Mutex<Option<Instant>>,
+    /// State that is kept while a client views the web UI or flows.
+    pub(crate) ui: crate::ui::UiState,
+    /// Tests and captures in progress.
+    pub(crate) diagnostics: crate::diagnose::Sessions,
 }
 
-/// Where other nodes are, and whether packets reach them.
+/// The addresses of other nodes, and whether packets reach them.
 pub(crate) struct Overlay {
     pub(crate) underlay: Vec<IpAddr>,
-    /// What changes slowly and goes into every intent.
+    /// The slowly changing inputs of every intent.
     pub(crate) routes: Mutex<Routes>,
-    /// Probes through the overlay.
-    pub(crate) probing: Mutex<crate::nodes::probing::Probing>,
-    /// Whether the kernels of silent members still answer.
+    /// State of the probes through the overlay.
+    pub(crate) probing: Mutex<crate::nodes::probing::ProbeState>,
+    /// Whether the kernels of unresponsive members still respond.
     pub(crate) kernel_checks: Mutex<crate::nodes::kernel_check::KernelChecks>,
-    /// The search for a way round tunnels that fail.
-    pub(crate) detouring: Arc<Detouring>,
-    /// Where nodes were when they were last heard of.
-    pub(crate) book: Mutex<crate::nodes::overlay::Book>,
+    /// Finds detours around failing tunnels.
+    pub(crate) detour_driver: Arc<DetourDriver>,
+    /// The last known addresses of other nodes.
+    pub(crate) table: Mutex<crate::nodes::overlay::OverlayTable>,
 }
 
-/// This life of the agent: its start, and what ends it.
-pub(crate) struct Life {
+/// The lifecycle of the current run of the agent.
+pub(crate) struct Lifecycle {
     pub(crate) started: Instant,
-    /// False until leases of an earlier life are known again.
+    /// False until the leases of the previous run have been recovered.
     pub(crate) recovered: std::sync::atomic::AtomicBool,
-    /// Why a new life of the agent is wanted.
-    pub(crate) renewal: tokio::sync::watch::Sender<Option<String>>,
+    /// The reason why a restart was requested, if one was.
+    pub(crate) restart_reason: tokio::sync::watch::Sender<Option<String>>,
 }
 
-/// The daemon.
+/// The shared state of the daemon.
 pub(crate) struct App {
     pub config: Config,
     pub me: NodeId,
     pub mesh: MeshHandle,
     pub consensus: ConsensusHandle,
     pub dataplane: DataplaneHandle,
-    pub encrypting: crate::nodes::wireguard::Encrypting,
-    /// Enforces network policy, where there is one to enforce.
+    pub encryption: crate::nodes::wireguard::Encryption,
+    /// The network policy engine, if this node enforces policy.
     pub policy: Option<EngineHandle>,
     pub ipam: Arc<IpamService>,
-    pub registry: Arc<dyn Registry>,
-    /// Tells the engine what the API server knows.
+    pub ledger_client: Arc<dyn LedgerClient>,
+    /// Feeds objects from the API server to the policy engine.
     pub feed: Option<Feed>,
-    /// The API server, if there is one.
-    pub kubernetes: Option<crate::kubernetes::Wired>,
-    /// The network that this node had before, as long as something of it is left.
-    pub before: Option<crate::takeover::Record>,
+    /// The connection to the Kubernetes API server, if there is one.
+    pub kubernetes: Option<crate::kubernetes::KubeContext>,
+    /// The CNI plugin that this node used before, while anything of it remains.
+    pub previous_cni: Option<crate::takeover::TakeoverRecord>,
     pub(crate) health: NodeHealth,
     pub(crate) overlay: Overlay,
-    pub(crate) life: Life,
+    pub(crate) lifecycle: Lifecycle,
 }
 
 #[derive(Debug, Default)]
@@ -132,9 +132,9 @@ pub(crate) struct Routes {
     pub ledger: Option<Arc<Ledger>>,
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
     pub detours: Detours,
-    /// Owners of blocks whose underlay address nobody has told yet: no route can be made for them.
+    /// Block owners whose underlay address is not known yet, so no route to them can be installed.
     pub unknown: ActiveSince<NodeId>,
-    /// Generation of the leases that were last handed to the data plane.
+    /// Generation of the leases that were last published to the data plane.
     published: Option<u64>,
 }
 
@@ -144,42 +144,42 @@ impl Overlay {
             if config.detours { Detours::open(&config.state_dir) } else { Detours::default() };
         Self {
             underlay,
-            detouring: Detouring::new(&detours, config.vxlan_port),
+            detour_driver: DetourDriver::new(&detours, config.vxlan_port),
             routes: Mutex::new(Routes { detours, ..Routes::default() }),
             probing: Mutex::default(),
             kernel_checks: Mutex::default(),
-            book: Mutex::default(),
+            table: Mutex::default(),
         }
     }
 }
 
 impl App {
-    /// Key of the node's own address.
+    /// Returns the attachment key of the node's own overlay address.
     pub(crate) fn own_key() -> weft_proto::attachment::AttachmentKey {
         weft_cluster::leases::http_key(weft_proto::names::EXPOSE_ID)
     }
 
-    /// This node's own overlay addresses.
+    /// Returns this node's own overlay addresses.
     pub(crate) fn own_addresses(&self) -> Vec<IpAddr> {
         self.ipam.addresses(&Self::own_key())
     }
 
-    /// Computes the intent and hands it to the data plane.
+    /// Computes the full intent and publishes it to the data plane.
     ///
-    /// Nothing is touched before the ledger is known and the leases of an
-    /// earlier life are read: what is in the kernel carries packets meanwhile.
-    /// False if nothing was handed over for that reason.
-    pub(crate) fn publish(&self) -> bool {
+    /// Does nothing and returns false until the ledger is known and the leases of the previous run
+    /// are recovered. The existing kernel state keeps forwarding packets until then.
+    pub(crate) fn publish_intent(&self) -> bool {
         use std::sync::atomic::Ordering;
-        if !self.life.recovered.load(Ordering::Acquire) {
+        if !self.lifecycle.recovered.load(Ordering::Acquire) {
             return false;
         }
         let mut routes = lock(&self.overlay.routes);
         let Some(ledger) = routes.ledger.clone() else { return false };
-        let settling = !routes.unknown.is_empty() && self.life.started.elapsed() < SETTLE_AT_MOST;
-        // The leases are read and handed over under this lock: so of two callers, the one that saw
-        // the newer leases also hands them over last. Their generation is taken first: at worst a
-        // change is handed over twice.
+        let settling =
+            !routes.unknown.is_empty() && self.lifecycle.started.elapsed() < MAX_SETTLING_PERIOD;
+        // The leases are read and published under this lock, so of two concurrent callers, the one
+        // that saw the newer leases also publishes last. The generation is read first, so at worst
+        // a change is published twice.
         routes.published = Some(self.ipam.take_changes().0);
         let (own, peers) = (self.own_addresses(), Arc::clone(&routes.peers));
         let intent = self.ipam.with_leases(|leases| {
@@ -190,13 +190,13 @@ impl App {
         true
     }
 
-    /// Hands over only the leases that changed, unless somebody has done it. What an
-    /// ADD costs must not grow with the pods and peers that are there already.
+    /// Publishes only the leases that changed, unless another caller already has. This keeps the
+    /// cost of a CNI ADD independent of the number of pods and peers.
     fn publish_leases(&self) -> bool {
         let mut routes = lock(&self.overlay.routes);
         let Some(published) = routes.published else {
             drop(routes);
-            return self.publish();
+            return self.publish_intent();
         };
         if published == self.ipam.generation() {
             return true;
@@ -204,9 +204,9 @@ impl App {
         let (generation, changed) = self.ipam.take_changes();
         routes.published = Some(generation);
         if changed.iter().any(|(key, _)| *key == Self::own_key()) {
-            // It is part of more than the pods.
+            // The node's own address affects more of the intent than just the pods.
             drop(routes);
-            return self.publish();
+            return self.publish_intent();
         }
         let pods =
             changed.into_iter().map(|(key, lease)| (key, lease.as_ref().and_then(intent::pod)));
@@ -215,48 +215,52 @@ impl App {
         true
     }
 
-    /// Asks for a new life of the agent: something changed that counts at start.
-    pub(crate) fn renew(&self, why: String) {
-        self.life.renewal.send_replace(Some(why));
+    /// Requests a restart of the agent, because something that is only read at startup has changed.
+    pub(crate) fn schedule_restart(&self, why: String) {
+        self.lifecycle.restart_reason.send_replace(Some(why));
     }
 
-    /// What one of the daemon's loops has found when it looked for this, or that it is over.
-    pub(crate) fn condition(&self, sought: Reason, condition: Option<Condition>) {
-        self.condition_of("", sought, condition);
+    /// Raises the condition that one of the daemon's loops found, or clears it if `condition` is
+    /// `None`. `checked` is the reason that the loop checked for.
+    pub(crate) fn set_condition(&self, checked: Reason, condition: Option<Condition>) {
+        self.set_condition_for("", checked, condition);
     }
 
-    /// As [`Self::condition`], where several look for the same: each has a word of its own.
-    pub(crate) fn condition_of(
+    /// Like [`Self::set_condition`], for a reason that several loops check. Each loop passes its
+    /// own `source`.
+    pub(crate) fn set_condition_for(
         &self,
-        finder: &'static str,
-        sought: Reason,
+        source: &'static str,
+        checked: Reason,
         condition: Option<Condition>,
     ) {
         let mut all = lock(&self.health.conditions);
-        let matter = if finder.is_empty() { sought.as_str() } else { finder };
+        let topic = if source.is_empty() { checked.as_str() } else { source };
         match condition {
             Some(condition) => {
                 let text = format!("{}; {}", condition.message, condition.hint);
-                let mut said = lock(&self.health.said);
-                if said.is_news(matter, &text, Instant::now()) {
+                let mut log_dedup = lock(&self.health.log_dedup);
+                if log_dedup.should_log(topic, &text, Instant::now()) {
                     tracing::warn!(reason = condition.reason.as_str(), "{text}");
                 }
-                all.insert((sought, finder), condition);
+                all.insert((checked, source), condition);
             }
             None => {
-                let over = all.remove(&(sought.clone(), finder));
-                if let Some(over) = over.filter(|_| lock(&self.health.said).over(matter)) {
-                    tracing::info!(reason = over.reason.as_str(), "resolved");
+                let resolved = all.remove(&(checked.clone(), source));
+                if let Some(resolved) =
+                    resolved.filter(|_| lock(&self.health.log_dedup).resolve(topic))
+                {
+                    tracing::info!(reason = resolved.reason.as_str(), "resolved");
                 }
             }
         }
     }
 }
 
-/// The ledger through consensus.
-pub struct LedgerRegistry(pub ConsensusHandle);
+/// Reads and changes the ledger through consensus.
+pub struct ConsensusLedgerClient(pub ConsensusHandle);
 
-impl Registry for LedgerRegistry {
+impl LedgerClient for ConsensusLedgerClient {
     fn ledger(&self) -> Arc<Ledger> {
         self.0.ledger()
     }
@@ -265,11 +269,11 @@ impl Registry for LedgerRegistry {
         &self,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<(u64, Outcome), String>> {
-        Box::pin(async move {
-            self.0.propose_as(request, op, patience).await.map_err(|e| e.to_string())
-        })
+        Box::pin(
+            async move { self.0.propose_as(request, op, timeout).await.map_err(|e| e.to_string()) },
+        )
     }
 
     fn next_request(&self) -> RequestId {

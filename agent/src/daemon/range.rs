@@ -1,45 +1,59 @@
-//! Whether a first start may take `IPALLOC_RANGE`: it stays for as long as the cluster lives.
+//! Checks on a node's first start that `IPALLOC_RANGE` is usable, because the range cannot be
+//! changed for the lifetime of the cluster.
 
 use anyhow::{Result, bail};
 use ipnet::IpNet;
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 
-use super::start::was_at_work;
+use super::start::has_raft_log;
 use crate::pods::foreign_addresses;
 use crate::takeover;
 use weft_config::Config;
 use weft_dataplane::takeover::Predecessor;
 
-/// Where pods are to be there may be nothing else, nor anybody whom this node needs. A node that
-/// was at work goes on all the same: its cluster has no other range, and the data plane names what
-/// is in the way.
+/// Fails if the pod CIDR overlaps another network on this host, or contains the address of a host
+/// that this node needs. A node that has already run in a cluster starts anyway: its cluster has no
+/// other range, and the data plane reports the conflict.
 pub(crate) fn check_overlaps(config: &Config) -> Result<()> {
-    let before = takeover::begin(config)?.map(|record| record.predecessor());
-    check_beside(config, before.as_ref())
+    let predecessor = takeover::start_migration(config)?.map(|record| record.predecessor());
+    check_overlaps_with_predecessor(config, predecessor.as_ref())
 }
 
-/// The same beside a network whose pods weft takes over.
-pub(crate) fn check_beside(config: &Config, before: Option<&Predecessor>) -> Result<()> {
-    if was_at_work(config) {
+/// Like [`check_overlaps`], for a node whose pods weft migrates from `predecessor`.
+pub(crate) fn check_overlaps_with_predecessor(
+    config: &Config,
+    predecessor: Option<&Predecessor>,
+) -> Result<()> {
+    if has_raft_log(config) {
         return Ok(());
     }
-    let mut found = weft_dataplane::overlaps(&config.ranges, before)?;
-    found.extend(foreign_addresses::inside(foreign_addresses::configured(config), &config.ranges));
-    refuse_overlaps(config, &found, "")
+    let mut found = weft_dataplane::overlaps(&config.ranges, predecessor)?;
+    found.extend(foreign_addresses::filter_in_ranges(
+        foreign_addresses::configured(config),
+        &config.ranges,
+    ));
+    ensure_no_overlaps(config, &found, "")
 }
 
-/// The same for whom this node is connected with. It may do without some of them, so they count
-/// only where a cluster may be founded, with a range that nobody has chosen.
+/// Like [`check_overlaps`], for the hosts that this node has connections to. The node may not need
+/// all of them, so they only count if it may bootstrap a cluster with a range that the operator did
+/// not choose.
 pub(crate) fn check_connections(config: &Config) -> Result<()> {
-    if was_at_work(config) {
+    if has_raft_log(config) {
         return Ok(());
     }
-    let found =
-        foreign_addresses::inside(foreign_addresses::connected_at_first(config), &config.ranges);
-    refuse_overlaps(config, &found, "; who sets IPALLOC_RANGE to this one gets it all the same")
+    let found = foreign_addresses::filter_in_ranges(
+        foreign_addresses::connected_at_first_start(config),
+        &config.ranges,
+    );
+    ensure_no_overlaps(config, &found, "; who sets IPALLOC_RANGE to this one gets it all the same")
 }
 
-fn refuse_overlaps(config: &Config, overlaps: &[(IpNet, String)], else_: &str) -> Result<()> {
+fn ensure_no_overlaps(
+    config: &Config,
+    overlaps: &[(IpNet, String)],
+    extra_hint: &str,
+) -> Result<()> {
     if overlaps.is_empty() {
         return Ok(());
     }
@@ -47,23 +61,24 @@ fn refuse_overlaps(config: &Config, overlaps: &[(IpNet, String)], else_: &str) -
     let free = free_range(config).map(|net| format!(", as IPALLOC_RANGE={net} is here"));
     bail!(
         "IPALLOC_RANGE {}{} overlaps {} on this host; remove that, or, for a new cluster, choose a \
-         range that is free on every node{}{else_}",
-        list(&config.ranges),
+         range that is free on every node{}{extra_hint}",
+        format_ranges(&config.ranges),
         config.range_origin().map(|origin| format!(" (from {origin})")).unwrap_or_default(),
         found.join(", "),
         free.unwrap_or_default()
     );
 }
 
-/// A range for pods that nothing on this host speaks against.
+/// Returns a common pod CIDR that conflicts with nothing on this host.
 fn free_range(config: &Config) -> Option<IpNet> {
-    const USUAL: [&str; 4] = ["10.32.0.0/12", "10.244.0.0/16", "172.24.0.0/14", "192.168.128.0/17"];
+    const CANDIDATES: [&str; 4] =
+        ["10.32.0.0/12", "10.244.0.0/16", "172.24.0.0/14", "192.168.128.0/17"];
     let used: Vec<_> = foreign_addresses::configured(config)
         .into_iter()
         .chain(foreign_addresses::connected())
         .collect();
-    USUAL.iter().filter_map(|net| net.parse().ok()).find(|net| {
+    CANDIDATES.iter().filter_map(|net| net.parse().ok()).find(|net| {
         weft_dataplane::overlaps(&[*net], None).is_ok_and(|found| found.is_empty())
-            && foreign_addresses::inside(used.clone(), &[*net]).is_empty()
+            && foreign_addresses::filter_in_ranges(used.clone(), &[*net]).is_empty()
     })
 }

@@ -1,10 +1,10 @@
-//! When the agent starts itself anew, and how: its process runs the program again, which finds
-//! everything as after a crash. The reasons are:
+//! Decides when the agent restarts itself, and does it. The process re-executes its binary, and the
+//! new run finds the same state as after a crash. The reasons for a restart are:
 //!
-//! - The consensus store has failed: it takes nothing more until it is opened again. The agent
-//!   waits until the disk takes writes; meanwhile pods start from the blocks it owns.
+//! - The consensus store has failed, and accepts no writes until it is reopened. The agent waits
+//!   until the disk is writable again; meanwhile pods get addresses from the blocks that it owns.
 //! - `KUBECONFIG` has been renewed.
-//! - Another part of the agent has asked for it ([`App::renew`]).
+//! - Another part of the agent has requested it ([`App::schedule_restart`]).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,78 +23,87 @@ use weft_proto::api::{Condition, Health, Reason};
 use super::App;
 use weft_host::aligned_timer;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two looks at `KUBECONFIG`.
-const READ: Duration = Duration::from_secs(10);
-/// An API server may be away for so long before `KUBECONFIG` is read again.
-const AWAY: Duration = Duration::from_secs(60);
-/// The shortest life of an agent, in case its store fails again at once.
-pub const LIFE: Duration = Duration::from_secs(5);
-/// For answers that are under way.
-const LAST_WORDS: Duration = Duration::from_millis(300);
-/// Bytes that STATE_DIR has to take before the store is opened again: a little free space would be
-/// used up in a moment.
-const ROOM: usize = 512 * 1024;
+/// Interval between checks of the consensus store.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of `KUBECONFIG`.
+const KUBECONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the API server must be unreachable before `KUBECONFIG` is reread.
+const API_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
+/// Minimum duration of a run, which limits the restart rate if the store fails again immediately.
+pub const MIN_RUN_DURATION: Duration = Duration::from_secs(5);
+/// Time for in-flight responses to be sent before a restart.
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(300);
+/// Number of bytes that must be writable in `STATE_DIR` before the store is reopened. A small
+/// amount of free space would be used up immediately.
+const MIN_WRITABLE_BYTES: usize = 512 * 1024;
 
-/// Completes when a new life would do better, or is asked for.
-pub(crate) async fn needed(app: &Arc<App>) {
-    // Not here: the caller has a thread of its own, which each look would wake.
-    let (mut looks, here) = (JoinSet::new(), Arc::clone(app));
-    spawn_in(&mut looks, async move {
+/// Completes when a restart would fix a problem, or has been requested.
+pub(crate) async fn wait_until_needed(app: &Arc<App>) {
+    // Run the checks in a spawned task: the caller runs on its own thread, which every check would
+    // wake.
+    let (mut checks, task_app) = (JoinSet::new(), Arc::clone(app));
+    spawn_in(&mut checks, async move {
         tokio::select! {
-            () = store_failed(&here) => {}
-            () = known_again(&here) => {}
+            () = wait_for_store_repair(&task_app) => {}
+            () = wait_for_new_kubeconfig(&task_app) => {}
         }
     });
     tokio::select! {
-        _ = looks.join_next() => {}
-        () = asked(app) => {}
+        _ = checks.join_next() => {}
+        () = wait_for_app_request(app) => {}
     }
 }
 
-/// `KUBECONFIG` is read once, and kubeadm and k3s renew the certificates in it in place: when the
-/// API server does not know the agent any more, or does not answer, newer ones may be there, or
-/// another address.
-async fn known_again(app: &App) {
+/// Completes when `KUBECONFIG` has changed while the API server rejects the agent's credentials or
+/// is unreachable. The file is read only at startup, but kubeadm and k3s renew its certificates in
+/// place, so it may contain newer certificates or a different address.
+async fn wait_for_new_kubeconfig(app: &App) {
     let Some(wired) = &app.kubernetes else { return std::future::pending().await };
     loop {
-        tokio::time::sleep(READ).await;
-        let away = wired.kube.away_for().is_some_and(|time| time >= AWAY);
-        if !away && wired.kube.stranger().is_none() {
+        tokio::time::sleep(KUBECONFIG_CHECK_INTERVAL).await;
+        let is_down = wired.kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_THRESHOLD);
+        if !is_down && wired.kube.authentication_error().is_none() {
             continue;
         }
         let kube = wired.kube.clone();
-        if matches!(machine::blocking(move || kube.is_renewed()).await, Ok(true)) {
+        if matches!(machine::blocking(move || kube.has_kubeconfig_changed()).await, Ok(true)) {
             tracing::info!("the agent starts anew: KUBECONFIG has been renewed");
             return;
         }
     }
 }
 
-async fn asked(app: &App) {
-    wanted(&app.life.renewal, app.life.started).await;
+async fn wait_for_app_request(app: &App) {
+    wait_for_request(&app.lifecycle.restart_reason, app.lifecycle.started).await;
 }
 
-/// Completes when somebody has said why, and had time to answer who has asked for it.
-pub(crate) async fn wanted(renewal: &watch::Sender<Option<String>>, started: Instant) {
-    let mut renewal = renewal.subscribe();
-    let why = match renewal.wait_for(Option::is_some).await {
+/// Completes when a restart has been requested, and the requester has had time to send its
+/// response.
+pub(crate) async fn wait_for_request(
+    restart_reason: &watch::Sender<Option<String>>,
+    started: Instant,
+) {
+    let mut restart_reason = restart_reason.subscribe();
+    let why = match restart_reason.wait_for(Option::is_some).await {
         Ok(why) => why.clone().unwrap_or_default(),
         Err(_) => return std::future::pending().await,
     };
     tracing::info!("the agent starts anew: {why}");
-    tokio::time::sleep(LIFE.saturating_sub(started.elapsed()).max(LAST_WORDS)).await;
+    tokio::time::sleep(
+        MIN_RUN_DURATION.saturating_sub(started.elapsed()).max(RESPONSE_GRACE_PERIOD),
+    )
+    .await;
 }
 
-async fn store_failed(app: &App) {
-    let mut told = false;
+/// Completes when the consensus store has failed and `STATE_DIR` is writable again.
+async fn wait_for_store_repair(app: &App) {
+    let mut reported = false;
     loop {
-        aligned_timer::wait(LOOK).await;
-        let Some(why) = app.consensus.failed() else { continue };
-        if !told {
-            told = true;
-            app.condition(
+        aligned_timer::wait(STORE_CHECK_INTERVAL).await;
+        let Some(why) = app.consensus.fatal_error() else { continue };
+        if !reported {
+            reported = true;
+            app.set_condition(
                 Reason::StoreFailed,
                 Some(Condition::new(
                     Health::Degraded,
@@ -106,25 +115,25 @@ async fn store_failed(app: &App) {
             );
         }
         let file = app.config.state_dir.join(".room");
-        let room = machine::blocking(move || room(&file)).await;
-        if app.life.started.elapsed() >= LIFE && matches!(room, Ok(Ok(()))) {
+        let writable = machine::blocking(move || test_write(&file)).await;
+        if app.lifecycle.started.elapsed() >= MIN_RUN_DURATION && matches!(writable, Ok(Ok(()))) {
             tracing::warn!("STATE_DIR takes writes again: the agent starts anew");
             return;
         }
     }
 }
 
-fn room(path: &Path) -> io::Result<()> {
-    let tried = File::create(path).and_then(|mut file| {
-        file.write_all(&vec![0x5a; ROOM])?;
+fn test_write(path: &Path) -> io::Result<()> {
+    let written = File::create(path).and_then(|mut file| {
+        file.write_all(&vec![0x5a; MIN_WRITABLE_BYTES])?;
         file.sync_all()
     });
-    tried.and(fs::remove_file(path))
+    written.and(fs::remove_file(path))
 }
 
-/// Becomes the same program again: same process, arguments and environment.
-/// Returns only if that fails.
-pub(crate) fn again() -> io::Error {
+/// Re-executes the binary in the same process, with the same arguments and environment. Returns
+/// only on failure.
+pub(crate) fn reexec_self() -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "agent".into());
     Command::new("/proc/self/exe").arg0(name).args(arguments).exec()

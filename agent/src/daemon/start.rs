@@ -1,8 +1,9 @@
-//! Starts all parts of the daemon, then waits for a signal or a reason to start anew.
+//! Starts all components of the daemon, then waits for a signal or a reason to restart.
 //!
-//! The order is: directories, overlaps, token, sockets, identity, Kubernetes, data plane, policy,
-//! mesh, encryption, consensus, leases, HTTP. So what an operator has to mend stops the start where
-//! it is found, and not later, as a failure of another part.
+//! The order is: directories, overlap checks, token, sockets, identity, Kubernetes, data plane,
+//! policy, mesh, encryption, consensus, leases, HTTP. This way, a problem that the operator must
+//! fix stops the startup where it is detected, instead of surfacing later as a failure of another
+//! component.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -18,30 +19,30 @@ use tokio::task::JoinSet;
 use weft_ipam::Ledger;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 use weft_proto::names;
 
 use super::listeners::Listeners;
-use super::{App, LedgerRegistry, follow, http, key_file, range, slow_disk, status};
+use super::{App, ConsensusLedgerClient, follow, http, key_file, range, slow_disk, status};
 use crate::api;
 use crate::conditions::condition_log;
 use crate::daemon::{archived_state, restart, state_format, state_owner};
-use crate::kubernetes::{self, Boot};
-use crate::nodes::ask::Asked;
-use crate::nodes::peers::PeerBook;
+use crate::kubernetes::{self, BootParams};
+use crate::nodes::peers::PeerCache;
+use crate::nodes::query::MeshAgent;
 use crate::nodes::{
-    cluster_status, detour, duplicate_identity, founding, nat, overlay, own_address, probing,
+    bootstrap, cluster_status, detour, duplicate_identity, nat, overlay, own_address, probing,
     publish_record, remove, tunnel_checks, underlay, wireguard,
 };
 use crate::pods::{installer, policy, policy_feed, remote_pod_lookup, sweep};
-use crate::takeover::{self, steering, waiting, wish};
-use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle, Founding};
-use weft_cluster::identity::{duplicate, seat, session};
-use weft_cluster::leases::journal::{Found, Journal};
+use crate::takeover::{self, coordination, mode, waiting};
+use weft_cluster::consensus::{self, BootstrapMode, Consensus, ConsensusConfig, ConsensusHandle};
+use weft_cluster::identity::{duplicate, node_key, session};
+use weft_cluster::leases::journal::{Journal, JournalContents};
 use weft_cluster::leases::pending_transfers::PendingTransfers;
 use weft_cluster::leases::transfers::Donations;
-use weft_cluster::leases::{IpamService, Registry, Supplier};
-use weft_config::{Config, accepted};
+use weft_cluster::leases::{IpamService, LedgerClient, Supplier};
+use weft_config::{Config, accepted_keys};
 use weft_dataplane::{Dataplane, DataplaneConfig};
 use weft_host::machine::spawn_in;
 use weft_host::{files, panics};
@@ -49,8 +50,8 @@ use weft_kube::{Kube, cache};
 use weft_mesh::net::{PeerNet, Service};
 use weft_mesh::{Identity, Mesh, MeshConfig, MeshHandle};
 
-/// Dead voters are replaced after this.
-pub const VOTER_DEAD_AFTER: Duration = Duration::from_secs(60);
+/// Time after which a dead voter is replaced.
+pub const DEAD_VOTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the agent until SIGTERM or SIGINT.
 pub fn run(config: Config) -> Result<()> {
@@ -58,12 +59,16 @@ pub fn run(config: Config) -> Result<()> {
         "weft {} starting: node={} ipalloc-range={}",
         env!("CARGO_PKG_VERSION"),
         config.node_name,
-        if config.has_explicit_range() { list(&config.ranges) } else { "default".to_owned() },
+        if config.has_explicit_range() {
+            format_ranges(&config.ranges)
+        } else {
+            "default".to_owned()
+        },
     );
-    panics::end_the_process();
+    panics::abort_on_panic();
     raise_file_limit();
-    // One worker: two would mostly wake each other, and what takes long has
-    // threads of its own (consensus log, data plane).
+    // Use one worker thread. Two would mostly wake each other, and slow work (consensus log, data
+    // plane) has its own threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .max_blocking_threads(8)
@@ -73,74 +78,82 @@ pub fn run(config: Config) -> Result<()> {
         .context("cannot start the runtime")?;
     let result = runtime.block_on(serve(config));
     runtime.shutdown_timeout(Duration::from_secs(2));
-    match result.map_err(needs_root)? {
-        End::Asked => Ok(()),
-        End::Renewal => Err(restart::again()).context("the agent cannot start itself again"),
+    match result.map_err(add_root_hint)? {
+        StopReason::Signal => Ok(()),
+        StopReason::Restart => {
+            Err(restart::reexec_self()).context("the agent cannot start itself again")
+        }
     }
 }
 
-/// Whatever it was that somebody without rights was refused.
-fn needs_root(error: anyhow::Error) -> anyhow::Error {
+/// Adds a hint to any error if the process is not root, because missing privileges are then the
+/// likely cause.
+fn add_root_hint(error: anyhow::Error) -> anyhow::Error {
     if geteuid().is_root() { error } else { error.context("run it as root") }
 }
 
-/// Every plugin that waits has a connection. Programs often start with a limit of 1024 open files,
-/// and may raise it.
+/// Raises the soft limit on open files to the hard limit. Every waiting plugin process holds a
+/// connection, and processes often start with a soft limit of 1024.
 fn raise_file_limit() {
     let files = Resource::RLIMIT_NOFILE;
-    let raised = getrlimit(files).and_then(|(_, most)| setrlimit(files, most, most));
+    let raised =
+        getrlimit(files).and_then(|(_, hard_limit)| setrlimit(files, hard_limit, hard_limit));
     if let Err(error) = raised {
         tracing::warn!("cannot raise the limit of open files: {error}");
     }
 }
 
 /// Why the agent stopped.
-enum End {
-    Asked,
-    Renewal,
+enum StopReason {
+    Signal,
+    Restart,
 }
 
 fn make_dir(path: &Path, variable: &str) -> Result<()> {
-    files::private_dir(path).with_context(|| {
+    files::create_private_dir(path).with_context(|| {
         format!("cannot create {} ({variable}); is it mounted and writable?", path.display())
     })
 }
 
-/// Somebody has changed `IPALLOC_RANGE` and may wait for it to have an effect.
-pub(crate) fn ignored(configured: &[IpNet], ledger: &Ledger) -> Option<Condition> {
+/// Returns a condition if `IPALLOC_RANGE` differs from the cluster's ranges. The operator has
+/// changed it and may be waiting for it to take effect.
+pub(crate) fn range_ignored_condition(configured: &[IpNet], ledger: &Ledger) -> Option<Condition> {
     let same = |ranges: &[IpNet]| {
         ranges.len() == configured.len() && configured.iter().all(|net| ranges.contains(net))
     };
     if same(ledger.ranges()) || ledger.former_ranges().iter().any(|ranges| same(ranges)) {
         return None;
     }
-    let founding = ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice);
+    let initial = ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice);
     Some(Condition::new(
         Health::Degraded,
         Reason::RangeIgnored,
         format!(
             "IPALLOC_RANGE is {}, but this cluster was founded with {}; it counts only then",
-            list(configured),
-            list(founding)
+            format_ranges(configured),
+            format_ranges(initial)
         ),
         format!(
             "set IPALLOC_RANGE={} again, or new nodes cannot join; `agent grow` adds addresses",
-            list(founding)
+            format_ranges(initial)
         ),
     ))
 }
 
-/// This machine has a ledger: `IPALLOC_RANGE` does not count any more.
-pub(crate) fn was_at_work(config: &Config) -> bool {
-    config.state_dir.join(seat::LOG).exists()
+/// Returns true if this machine has a Raft log, and so a ledger. `IPALLOC_RANGE` no longer applies
+/// then.
+pub(crate) fn has_raft_log(config: &Config) -> bool {
+    config.state_dir.join(node_key::CONSENSUS_LOG_FILE).exists()
 }
 
-/// Without Kubernetes an agent removes the rules of network policy, and has no cluster key but a
-/// configured one. That is not meant if somebody starts it by hand on a node of Kubernetes, or if
+/// Fails if the node ran in Kubernetes before. Called when there is no access to an API server.
+///
+/// Without Kubernetes, the agent removes the network policy rules and has no cluster key unless one
+/// is configured. That is not intended if the agent was started by hand on a Kubernetes node, or if
 /// its pod has lost its service account.
 fn check_kubernetes(config: &Config) -> Result<()> {
-    let known = config.state_dir.join(cache::FILE);
-    if !config.kubernetes.wanted || !known.exists() {
+    let cache_file = config.state_dir.join(cache::FILE);
+    if !config.kubernetes.enabled || !cache_file.exists() {
         return Ok(());
     }
     bail!(
@@ -149,52 +162,54 @@ fn check_kubernetes(config: &Config) -> Result<()> {
          the agent to its DaemonSet, which has to mount the service account \
          (automountServiceAccountToken); or set KUBECONFIG; or, if the node has left Kubernetes, \
          KUBERNETES=off",
-        known.display()
+        cache_file.display()
     );
 }
 
-async fn serve(mut config: Config) -> Result<End> {
+async fn serve(mut config: Config) -> Result<StopReason> {
     let mut stop = Signals::new()?;
-    let kube = Kube::find(&config)?;
+    let kube = Kube::from_config(&config)?;
     if kube.is_none() {
         check_kubernetes(&config)?;
     }
     open_state(&config)?;
     if !super::autodetect::complete_config(&mut config, kube.as_ref(), stop.wait()).await? {
-        return Ok(End::Asked);
+        return Ok(StopReason::Signal);
     }
-    wish::follow(&mut config);
-    let waits = waiting::reason(&config, kube.is_some());
-    if kube.is_none() && waits.is_none() {
+    mode::apply_stored_request(&mut config);
+    let wait_reason = waiting::standby_reason(&config, kube.is_some());
+    if kube.is_none() && wait_reason.is_none() {
         range::check_overlaps(&config)?;
         range::check_connections(&config)?;
     }
 
-    // Before anything listens: plugins read it, then connect.
+    // Create the token before anything listens, because plugins read it and then connect.
     let token = api::Token::load_or_create(&config.run_dir)?;
     let local = Listeners::open(&config).await?;
-    let identity = seat::identity(&config.state_dir)?;
-    // A start that waits ends on a signal, and begins again if the discovered pod CIDR changes.
-    let mut interrupted_by = End::Asked;
+    let identity = node_key::load_identity(&config.state_dir)?;
+    // While the startup waits, a signal stops the agent, and a change of the discovered pod CIDR
+    // restarts it.
+    let mut interrupted_by = StopReason::Signal;
     let (discovery_config, discovery_kube) = (config.clone(), kube.clone());
     let interrupt = async {
         tokio::select! {
             () = stop.wait() => {}
             () = kubernetes::pod_cidr::changed(&discovery_config, discovery_kube.as_ref()) => {
-                interrupted_by = End::Renewal;
+                interrupted_by = StopReason::Restart;
             }
         }
     };
-    if let Some(reason) = waits {
-        let at = (&local, &token);
-        let goes_on = waiting::run(config, identity, kube, reason, at, interrupt).await?;
-        return Ok(if goes_on { End::Renewal } else { interrupted_by });
+    if let Some(reason) = wait_reason {
+        let api_access = (&local, &token);
+        let should_restart =
+            waiting::run(config, identity, kube, reason, api_access, interrupt).await?;
+        return Ok(if should_restart { StopReason::Restart } else { interrupted_by });
     }
     let me = identity.node();
     let boot = match kube {
         None => {
             drop(interrupt);
-            Boot::plain(&config)
+            BootParams::from_config(&config)
         }
         Some(kube) => {
             let known = kubernetes::boot(&config, me, kube, &local, &token, interrupt).await?;
@@ -206,34 +221,37 @@ async fn serve(mut config: Config) -> Result<End> {
     };
 
     takeover::masquerade::apply_stored(&mut config);
-    let before = takeover::record(&config);
+    let previous_cni = takeover::read_record(&config);
     tokio::select! {
-        () = takeover::await_predecessor(&config, before.as_ref()) => {}
-        () = stop.wait() => return Ok(End::Asked),
+        () = takeover::await_predecessor(&config, previous_cni.as_ref()) => {}
+        () = stop.wait() => return Ok(StopReason::Signal),
     }
-    let dataplane = Dataplane::start(dataplane_config(&config, me, &boot, before.as_ref()))?;
+    let dataplane = Dataplane::start(dataplane_config(&config, me, &boot, previous_cni.as_ref()))?;
     let mut underlay = dataplane.underlay();
     if underlay.is_empty() {
-        // What was configured is this node's, also before the node has it.
+        // The configured addresses count as this node's even before an interface has them.
         underlay.clone_from(&boot.underlay);
     }
-    let hold = underlay::Hold::new(underlay.first(), &underlay::Seen::of(&dataplane));
-    let policy = policy::start(&config, boot.wired.is_some(), dataplane.flows())?;
-    let feed = policy_feed::feed(policy.as_ref(), boot.wired.as_ref());
+    let address_tracker = underlay::AddressTracker::new(
+        underlay.first(),
+        &underlay::AddressSnapshot::read(&dataplane),
+    );
+    let policy = policy::start(&config, boot.kubernetes.is_some(), dataplane.flows())?;
+    let feed = policy_feed::create_feed(policy.as_ref(), boot.kubernetes.as_ref());
 
     let session = session(&config.state_dir)?;
     let mtu = dataplane.mtu();
     let mesh = Mesh::start(mesh_config(&config, &boot, identity.clone(), session, &underlay, mtu))?;
-    let encrypting = wireguard::Encrypting::start(&config, &mesh, identity, session)?;
+    let encryption = wireguard::Encryption::start(&config, &mesh, identity, session)?;
     let net: Arc<dyn PeerNet> = Arc::new(mesh.clone());
 
     if boot.claim.is_some_and(|claim| !claim.is_fresh()) {
-        // Something took long: another node may have taken over the founding.
+        // The startup was slow, so another node may have taken over the bootstrap.
         mesh.shutdown().await;
-        return Ok(End::Renewal);
+        return Ok(StopReason::Restart);
     }
-    let founding = boot.founding.unwrap_or_else(|| {
-        founding::founding(
+    let bootstrap_role = boot.bootstrap_role.unwrap_or_else(|| {
+        bootstrap::bootstrap_role(
             &config.ipalloc_init,
             &config.peers,
             underlay.first().copied(),
@@ -242,74 +260,88 @@ async fn serve(mut config: Config) -> Result<End> {
             config.mesh_port,
         )
     });
-    let consensus = start_consensus(&config, &mesh, session, founding).await?;
+    let consensus = start_consensus(&config, &mesh, session, bootstrap_role).await?;
     let ledger = consensus.ledger();
-    let (ipam, found) = open_leases(&config, me, &ledger).await?;
-    let registry: Arc<dyn Registry> = Arc::new(LedgerRegistry(consensus.clone()));
-    let promises = PendingTransfers::open(&config.state_dir.join("promises.json"))?;
-    let donations = Donations::new(Arc::clone(&ipam), Arc::clone(&registry), promises);
+    let (ipam, journal_contents) = open_leases(&config, me, &ledger).await?;
+    let ledger_client: Arc<dyn LedgerClient> = Arc::new(ConsensusLedgerClient(consensus.clone()));
+    let pending_transfers = PendingTransfers::open(&config.state_dir.join("promises.json"))?;
+    let donations =
+        Donations::new(Arc::clone(&ipam), Arc::clone(&ledger_client), pending_transfers);
 
     let app = Arc::new(App {
         health: super::NodeHealth {
             conditions: Mutex::default(),
-            said: Mutex::default(),
-            findings: crate::conditions::history::Findings::open(&config.run_dir),
-            undecided: Mutex::default(),
-            watching: crate::ui::Watching::default(),
-            diagnoses: crate::diagnose::Sessions::default(),
+            log_dedup: Mutex::default(),
+            tracker: crate::conditions::history::ConditionTracker::open(&config.run_dir),
+            stalled_since: Mutex::default(),
+            ui: crate::ui::UiState::default(),
+            diagnostics: crate::diagnose::Sessions::default(),
         },
         overlay: super::Overlay::new(&config, underlay),
-        life: super::Life {
+        lifecycle: super::Lifecycle {
             started: Instant::now(),
             recovered: AtomicBool::new(false),
-            renewal: tokio::sync::watch::Sender::new(None),
+            restart_reason: tokio::sync::watch::Sender::new(None),
         },
         me,
         mesh: mesh.clone(),
         consensus: consensus.clone(),
         dataplane,
-        encrypting,
+        encryption,
         policy,
         ipam: Arc::clone(&ipam),
-        registry: Arc::clone(&registry),
+        ledger_client: Arc::clone(&ledger_client),
         feed,
-        kubernetes: boot.wired,
-        before,
+        kubernetes: boot.kubernetes,
+        previous_cni,
         config,
     });
-    app.condition(Reason::CommentAsKey, crate::conditions::settings::comment_as_key(&boot.keys));
-    answer_others(&mesh, Arc::downgrade(&app) as Weak<dyn Asked>);
-    let guard = identity_guard(&app.config, &mesh, consensus, Arc::clone(&ipam), &ledger, &found);
+    app.set_condition(
+        Reason::CommentAsKey,
+        crate::conditions::settings::comment_as_key(&boot.keys),
+    );
+    serve_peer_queries(&mesh, Arc::downgrade(&app) as Weak<dyn MeshAgent>);
+    let guard = identity_guard(
+        &app.config,
+        &mesh,
+        consensus,
+        Arc::clone(&ipam),
+        &ledger,
+        &journal_contents,
+    );
     guard.close(me);
-    takeover::before_all(&app).await?;
-    sweep::recover(&app, &found).await?;
-    // Before the first ADD, so that it can be told from the pods of an earlier life.
+    takeover::adopt_at_startup(&app).await?;
+    sweep::recover(&app, &journal_contents).await?;
+    // Do this before the first ADD, so that new pods can be distinguished from those of the
+    // previous run.
     app.publish_policy();
-    // Not before every lease is known: what is given away must be free.
+    // Register only after all leases are known, because donated addresses must be free.
     let donor: Arc<dyn Service> = donations.clone();
     mesh.register(Donations::KINDS, &donor);
     remote_pod_lookup::serve(&app);
     crate::diagnose::serve(&app);
 
     let mut tasks = JoinSet::new();
-    match app.before.clone() {
-        None => spawn_in(&mut tasks, Supplier::new(ipam, registry, net).run()),
-        Some(before) => spawn_in(&mut tasks, takeover::follow(Arc::clone(&app), before)),
+    match app.previous_cni.clone() {
+        None => spawn_in(&mut tasks, Supplier::new(ipam, ledger_client, net).run()),
+        Some(previous_cni) => {
+            spawn_in(&mut tasks, takeover::run_migration(Arc::clone(&app), previous_cni))
+        }
     };
     spawn_in(&mut tasks, donations.run());
-    spawn_tasks(&mut tasks, &app, guard, hold, &token);
-    http::serve(&mut tasks, &app, local.serve()?, token);
+    spawn_tasks(&mut tasks, &app, guard, address_tracker, &token);
+    http::serve(&mut tasks, &app, local.into_tokio()?, token);
     tracing::info!(node = %me, http = %app.config.http_addr, "agent is up");
 
     let ended = tokio::select! {
-        () = stop.wait() => Ok(End::Asked),
-        () = restart::needed(&app) => Ok(End::Renewal),
-        // They run for ever. Without one of them the node would only look alive.
+        () = stop.wait() => Ok(StopReason::Signal),
+        () = restart::wait_until_needed(&app) => Ok(StopReason::Restart),
+        // These tasks run forever. Without one of them, the node would look alive but not work.
         Some(ended) = tasks.join_next() => Err(ended),
     };
     tracing::info!("stopping; the data plane stays as it is");
     tasks.abort_all();
-    app.keep_policy();
+    app.flush_policy_cache();
     shut_down(Some(&app.consensus), Some(&app.mesh)).await;
     match ended {
         Ok(end) => Ok(end),
@@ -318,64 +350,67 @@ async fn serve(mut config: Config) -> Result<End> {
     }
 }
 
-/// Tells other nodes from now on how this one is, and how far on the way from another network.
-pub(crate) fn answer_others(mesh: &MeshHandle, here: Weak<dyn Asked>) {
-    cluster_status::serve(mesh, Weak::clone(&here));
-    steering::serve(mesh, here);
+/// Starts responding to queries from other nodes about this node's status and migration progress.
+pub(crate) fn serve_peer_queries(mesh: &MeshHandle, agent: Weak<dyn MeshAgent>) {
+    cluster_status::serve(mesh, Weak::clone(&agent));
+    coordination::serve(mesh, agent);
 }
 
-/// For another machine that runs as this node.
+/// Builds the guard that detects another machine running with this node's identity.
 pub(crate) fn identity_guard(
     config: &Config,
     mesh: &MeshHandle,
     consensus: ConsensusHandle,
     ipam: Arc<IpamService>,
     ledger: &Ledger,
-    found: &Found,
-) -> duplicate::Guard {
-    let rest = Duration::from_millis(ledger.quarantine_ms());
-    duplicate::Guard {
+    journal_contents: &JournalContents,
+) -> duplicate::IdentityGuard {
+    let quarantine = Duration::from_millis(ledger.quarantine_ms());
+    duplicate::IdentityGuard {
         node_name: config.node_name.clone(),
         state_dir: config.state_dir.clone(),
         mesh: Arc::new(mesh.clone()),
         consensus,
         ipam,
-        was_off: sweep::was_off(&config.run_dir, rest, found.intact),
+        was_down: sweep::was_down(&config.run_dir, quarantine, journal_contents.intact),
     }
 }
 
-/// Takes this node's seat, and follows the ledger.
+/// Starts consensus with this node's seat, and begins to follow the ledger.
 pub(crate) async fn start_consensus(
     config: &Config,
     mesh: &MeshHandle,
     session: u64,
-    founding: Founding,
+    bootstrap_role: BootstrapMode,
 ) -> Result<ConsensusHandle> {
     let net: Arc<dyn PeerNet> = Arc::new(mesh.clone());
     let (consensus, service) =
-        Consensus::start(consensus_config(config, mesh.me(), session, founding), net).await?;
-    seat::take(&config.state_dir)?;
+        Consensus::start(consensus_config(config, mesh.me(), session, bootstrap_role), net).await?;
+    node_key::commit_key(&config.state_dir)?;
     mesh.register(consensus::KINDS, &service);
-    wire_heads(mesh, &consensus);
-    // After the cluster, which decides whether ranges matter.
+    connect_ledger_heads(mesh, &consensus);
+    // Set the ranges after the cluster ID, which determines whether they matter.
     let ledger = consensus.ledger();
-    let founded = ledger.cluster().is_some();
-    let ranges = if founded { ledger.ranges().to_vec() } else { config.ranges.clone() };
+    let bootstrapped = ledger.cluster().is_some();
+    let ranges = if bootstrapped { ledger.ranges().to_vec() } else { config.ranges.clone() };
     mesh.set_ranges(ranges, ledger.former_ranges().to_vec());
     Ok(consensus)
 }
 
-/// Makes the two directories, and refuses a `STATE_DIR` that this node or this version must not
-/// use. The state of a cluster that this node has left is set aside.
+/// Creates `STATE_DIR` and `RUN_DIR`, and rejects a `STATE_DIR` that this node or this version must
+/// not use. Archives the state of a cluster that this node has left.
 fn open_state(config: &Config) -> Result<()> {
     make_dir(&config.state_dir, "STATE_DIR")?;
     make_dir(&config.run_dir, "RUN_DIR")?;
-    state_format::admit(&config.state_dir)?;
-    state_owner::admit(&config.state_dir, &config.node_name)?;
-    let kept = archived_state::set_aside(&config.state_dir)
+    state_format::check_and_update(&config.state_dir)?;
+    state_owner::check_and_claim(&config.state_dir, &config.node_name)?;
+    let archive = archived_state::archive_if_requested(&config.state_dir)
         .with_context(|| format!("cannot set aside what is in {}", config.state_dir.display()))?;
-    if let Some(kept) = kept {
-        tracing::warn!("starting anew; the state of the former cluster is in {}", kept.display());
+    if let Some(archive) = archive {
+        tracing::warn!(
+            "starting anew; the state of the former cluster is in {}",
+            archive.display()
+        );
     }
     Ok(())
 }
@@ -383,8 +418,8 @@ fn open_state(config: &Config) -> Result<()> {
 fn dataplane_config(
     config: &Config,
     me: NodeId,
-    boot: &Boot,
-    before: Option<&takeover::Record>,
+    boot: &BootParams,
+    previous_cni: Option<&takeover::TakeoverRecord>,
 ) -> DataplaneConfig {
     DataplaneConfig {
         node_id: me,
@@ -398,36 +433,36 @@ fn dataplane_config(
         encryption: config.encryption,
         encryption_port: config.encryption_port,
         forward_accept: config.forward_accept,
-        enforces_policy: config.expect_npc && boot.wired.is_some(),
+        enforces_policy: config.expect_npc && boot.kubernetes.is_some(),
         fast_path: config.fast_path,
         lightweight: true,
         masquerade: config.masquerade,
         no_masquerade_cidrs: config.no_masquerade_cidrs.clone(),
-        keeps_ports: config.masquerade_keeps_ports,
-        before: before.map(takeover::Record::predecessor),
+        preserve_ports: config.masquerade_keeps_ports,
+        previous_cni: previous_cni.map(takeover::TakeoverRecord::predecessor),
         run_dir: Some(config.run_dir.clone()),
     }
 }
 
 pub(crate) fn mesh_config(
     config: &Config,
-    boot: &Boot,
+    boot: &BootParams,
     identity: Identity,
     session: u64,
     underlay: &[IpAddr],
     mtu: u32,
 ) -> MeshConfig {
-    // The ledger of a node that was at work may have grown beyond `IPALLOC_RANGE`. Until it is
-    // read, no peer is judged by ranges.
-    let ranges = if was_at_work(config) { Vec::new() } else { config.ranges.clone() };
-    let underlay = nat::announced(config, identity.node(), underlay);
+    // If the node has a ledger, its ranges may have grown beyond `IPALLOC_RANGE`. Until the ledger
+    // is read, peers are not checked against any ranges.
+    let ranges = if has_raft_log(config) { Vec::new() } else { config.ranges.clone() };
+    let underlay = nat::initial_addresses(config, identity.node(), underlay);
     MeshConfig {
         bind: SocketAddr::from((Ipv6Addr::UNSPECIFIED, config.mesh_port)),
         identity,
         name: config.node_name.clone(),
         ranges,
         session,
-        keys: accepted(&boot.keys),
+        keys: accepted_keys(&boot.keys),
         member_only_key: weft_config::member_only_key(&boot.keys).map(str::to_owned),
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
@@ -435,8 +470,8 @@ pub(crate) fn mesh_config(
         software: env!("CARGO_PKG_VERSION").to_owned(),
         mtu,
         quarantine: config.quarantine,
-        duplicate: duplicate::recall(&config.state_dir),
-        places: PeerBook::open(&config.state_dir).places(),
+        duplicate: duplicate::load_marker(&config.state_dir),
+        saved_addresses: PeerCache::open(&config.state_dir).into_addresses(),
     }
 }
 
@@ -444,7 +479,7 @@ fn consensus_config(
     config: &Config,
     me: NodeId,
     session: u64,
-    founding: Founding,
+    bootstrap_role: BootstrapMode,
 ) -> ConsensusConfig {
     ConsensusConfig {
         state_dir: config.state_dir.clone(),
@@ -452,92 +487,92 @@ fn consensus_config(
         name: config.node_name.clone(),
         ranges: config.ranges.clone(),
         session,
-        founding,
+        bootstrap: bootstrap_role,
         quarantine: config.quarantine,
-        voter_dead_after: VOTER_DEAD_AFTER,
-        ask_first: true,
+        voter_dead_after: DEAD_VOTER_TIMEOUT,
+        start_suspended: true,
     }
 }
 
-/// The leases of an earlier life, as far as their journal tells them; [`sweep::recover`] adds what
+/// Loads the leases of the previous run from the journal. [`sweep::recover`] later adds those that
 /// only the kernel knows.
 pub(crate) async fn open_leases(
     config: &Config,
     me: NodeId,
     ledger: &Ledger,
-) -> Result<(Arc<IpamService>, Found)> {
-    let (journal, mut found) = Journal::open(&config.run_dir.join(names::LEASES_FILE))?;
-    if found.damaged > 0 {
+) -> Result<(Arc<IpamService>, JournalContents)> {
+    let (journal, mut contents) = Journal::open(&config.run_dir.join(names::LEASES_FILE))?;
+    if contents.damaged > 0 {
         tracing::error!(
-            lines = found.damaged,
+            lines = contents.damaged,
             "lease store damaged; leases are rebuilt from the kernel"
         );
     }
-    policy::let_rest(config, ledger, &mut found).await;
-    let ipam = IpamService::new(me, config.lease_cooldown, journal, &found);
-    if remove::was_asked(&config.state_dir) {
-        ipam.wait_to_stay();
+    policy::cool_down_previous_addresses(config, ledger, &mut contents).await;
+    let ipam = IpamService::new(me, config.lease_cooldown, journal, &contents);
+    if remove::has_leave_marker(&config.state_dir) {
+        ipam.set_leave_unsettled();
     }
-    for own in own_address::wanted(config, takeover::record(config).as_ref()) {
-        ipam.keep_for_node(own);
+    for own in own_address::desired_addresses(config, takeover::read_record(config).as_ref()) {
+        ipam.reserve_for_node(own);
     }
-    Ok((ipam, found))
+    Ok((ipam, contents))
 }
 
-/// Tasks that run as long as the agent, but for those that serve HTTP.
+/// Spawns the tasks that run for as long as the agent does, except the HTTP servers.
 fn spawn_tasks(
     tasks: &mut JoinSet<()>,
     app: &Arc<App>,
-    guard: duplicate::Guard,
-    hold: underlay::Hold,
+    guard: duplicate::IdentityGuard,
+    address_tracker: underlay::AddressTracker,
     token: &api::Token,
 ) {
     let mesh = app.mesh.clone();
-    spawn_in(tasks, async move { mesh.ended().await });
+    spawn_in(tasks, async move { mesh.closed().await });
     spawn_in(tasks, follow::run(Arc::clone(app)));
-    let (net, here): (Arc<dyn PeerNet>, _) = (Arc::new(app.mesh.clone()), Arc::clone(app));
-    let mtu = move || here.dataplane.mtu();
+    let (net, mtu_app): (Arc<dyn PeerNet>, _) = (Arc::new(app.mesh.clone()), Arc::clone(app));
+    let mtu = move || mtu_app.dataplane.mtu();
     spawn_in(tasks, publish_record::run(Arc::clone(&app.ipam), app.consensus.clone(), net, mtu));
     spawn_in(tasks, duplicate_identity::watch(Arc::clone(app), guard));
-    spawn_in(tasks, own_address::hold(Arc::clone(app)));
+    spawn_in(tasks, own_address::maintain(Arc::clone(app)));
     spawn_in(tasks, key_file::follow(Arc::clone(app)));
-    spawn_in(tasks, underlay::watch(Arc::clone(app), hold));
+    spawn_in(tasks, underlay::watch(Arc::clone(app), address_tracker));
     spawn_in(tasks, sweep::run(Arc::clone(app), token.clone()));
     spawn_in(tasks, wireguard::follow(Arc::clone(app)));
-    spawn_in(tasks, wireguard::exchange(Arc::clone(app)));
+    spawn_in(tasks, wireguard::run_key_exchange(Arc::clone(app)));
     spawn_in(tasks, tunnel_checks::run(Arc::clone(app)));
     spawn_in(tasks, probing::run(Arc::clone(app)));
     spawn_in(tasks, detour::run(Arc::clone(app)));
     spawn_in(tasks, nat::run(Arc::clone(app)));
     spawn_in(tasks, installer::run(Arc::clone(app)));
-    spawn_in(tasks, kubernetes::rounds(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::run_rounds(Arc::clone(app)));
     spawn_in(tasks, kubernetes::departures(Arc::clone(app)));
     spawn_in(tasks, kubernetes::missing_agents(Arc::clone(app)));
-    spawn_in(tasks, kubernetes::tell(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::publish_events(Arc::clone(app)));
     spawn_in(tasks, overlay::follow(Arc::clone(app)));
     spawn_in(tasks, crate::nodes::internal_ips::follow(Arc::clone(app)));
     spawn_in(tasks, status::watch_quorum(Arc::clone(app)));
     spawn_in(tasks, condition_log::run(Arc::clone(app)));
     spawn_in(tasks, slow_disk::watch(Arc::clone(app)));
     spawn_in(tasks, crate::ui::run(Arc::clone(app)));
-    spawn_in(tasks, remote_pod_lookup::ask(Arc::clone(app)));
+    spawn_in(tasks, remote_pod_lookup::run(Arc::clone(app)));
     spawn_in(tasks, policy_feed::run(Arc::clone(app)));
-    spawn_in(tasks, policy_feed::keep(Arc::clone(app)));
+    spawn_in(tasks, policy_feed::write_cache(Arc::clone(app)));
     spawn_in(tasks, policy_feed::publish_problems(Arc::clone(app)));
 }
 
-/// Consensus ends first: while it stops, it still needs the mesh.
+/// Shuts down consensus and then the mesh, because consensus needs the mesh while it stops.
 pub(crate) async fn shut_down(consensus: Option<&ConsensusHandle>, mesh: Option<&MeshHandle>) {
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
     if let Some(consensus) = consensus {
-        let _ = tokio::time::timeout(PATIENCE, consensus.shutdown()).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, consensus.shutdown()).await;
     }
     if let Some(mesh) = mesh {
-        let _ = tokio::time::timeout(PATIENCE, mesh.shutdown()).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, mesh.shutdown()).await;
     }
 }
 
-fn wire_heads(mesh: &MeshHandle, consensus: &ConsensusHandle) {
+fn connect_ledger_heads(mesh: &MeshHandle, consensus: &ConsensusHandle) {
     let from_mesh = consensus.clone();
     mesh.on_head(Box::new(move |node, head| from_mesh.on_head(node, head)));
     let to_mesh = mesh.clone();
@@ -547,7 +582,7 @@ fn wire_heads(mesh: &MeshHandle, consensus: &ConsensusHandle) {
     });
 }
 
-/// SIGTERM and SIGINT.
+/// Listens for SIGTERM and SIGINT.
 struct Signals {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
@@ -579,15 +614,15 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn as_many_files_as_the_host_allows() {
-        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        setrlimit(Resource::RLIMIT_NOFILE, most - 1, most).unwrap();
+    fn file_limit_is_raised_to_the_hard_limit() {
+        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, hard_limit - 1, hard_limit).unwrap();
         raise_file_limit();
-        assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (most, most));
+        assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard_limit, hard_limit));
     }
 
     #[test]
-    fn a_node_of_kubernetes_does_not_go_on_without_it() {
+    fn a_kubernetes_node_does_not_start_without_api_access() {
         let dir = TempDir::new();
         let check = |kubernetes| {
             let env = [("STATE_DIR", dir.to_str().unwrap()), ("KUBERNETES", kubernetes)];
@@ -595,8 +630,8 @@ mod tests {
         };
         check("auto").unwrap();
         fs::write(dir.join(cache::FILE), "{}").unwrap();
-        let said = check("auto").unwrap_err().to_string();
-        assert!(said.contains("DaemonSet") && said.contains("KUBERNETES=off"), "{said}");
+        let message = check("auto").unwrap_err().to_string();
+        assert!(message.contains("DaemonSet") && message.contains("KUBERNETES=off"), "{message}");
         check("off").unwrap();
     }
 }

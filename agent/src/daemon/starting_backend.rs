@@ -1,5 +1,5 @@
-//! The waiting room: answers HTTP while the agent is not up yet, so that nobody
-//! takes a first start that waits for one that hangs.
+//! Serves the HTTP API while the agent is still starting, so that a first start that is waiting for
+//! something is not mistaken for a hang.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,10 +24,10 @@ use super::listeners::Listeners;
 use crate::api::backend::Backend;
 use crate::api::{self, Token};
 use crate::daemon::status::explain_unready;
-use crate::kubernetes::{denied, publish_events};
-use crate::nodes::ask::Asked;
+use crate::kubernetes::{access_denied, publish_events};
 use crate::nodes::cluster_status::cluster_status;
-use crate::takeover::steering;
+use crate::nodes::query::MeshAgent;
+use crate::takeover::coordination;
 use futures_util::future::BoxFuture;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
@@ -35,41 +35,42 @@ use weft_config::Config;
 use weft_host::lock;
 use weft_host::machine::spawn;
 use weft_kube::Kube;
-use weft_kube::event_queue::HOLD;
+use weft_kube::event_queue::EVENT_DEBOUNCE;
 use weft_kube::events::Emitter;
 use weft_mesh::MeshHandle;
-use weft_policy::explain::{Explanation, Question};
+use weft_policy::explain::{ExplainQuery, Explanation};
 
-/// Conditions while the agent is not up yet.
-pub(crate) type Waits = Arc<Mutex<Vec<Condition>>>;
+/// The conditions that say what the startup is waiting for.
+pub(crate) type StartupConditions = Arc<Mutex<Vec<Condition>>>;
 
-/// The daemon before there is one.
+/// The API backend that stands in for the daemon until it is up.
 pub(crate) struct StartingBackend {
     id: NodeId,
     config: Config,
     pub(crate) started: Instant,
     kube: Option<Kube>,
-    pub(crate) waits: Waits,
-    /// Who waits for long is in touch with the others.
+    pub(crate) waits: StartupConditions,
+    /// Set if the agent joins the mesh during a long wait.
     pub(crate) mesh: OnceLock<MeshHandle>,
-    /// And goes on voting, if it was in the cluster before.
+    /// Set if the agent keeps voting during that wait, because it was already in the cluster.
     pub(crate) consensus: OnceLock<ConsensusHandle>,
-    /// Why a new life of the agent is wanted.
-    pub(crate) renewal: watch::Sender<Option<String>>,
+    /// The reason why a restart was requested, if one was.
+    pub(crate) restart_reason: watch::Sender<Option<String>>,
 }
 
-/// The same, at work.
+/// A running HTTP server for a [`StartingBackend`].
 pub(crate) struct StartingServer {
     pub(crate) backend: Arc<StartingBackend>,
     close: oneshot::Sender<()>,
-    serving: JoinHandle<()>,
-    telling: Option<JoinHandle<()>>,
+    server_task: JoinHandle<()>,
+    events_task: Option<JoinHandle<()>>,
 }
 
 impl StartingServer {
-    /// Answers on the daemon's own listeners, and tells Kubernetes why the agent is not up.
+    /// Serves on the daemon's own listeners, and publishes Kubernetes Events that say why the agent
+    /// is not up.
     pub(crate) fn open(backend: StartingBackend, local: &Listeners, token: &Token) -> Result<Self> {
-        let (port, socket) = local.lend()?;
+        let (port, socket) = local.duplicate()?;
         let options = api::ApiOptions {
             token: token.clone(),
             callers: backend.config.api_callers,
@@ -82,29 +83,34 @@ impl StartingServer {
         let closed = async {
             let _ = closed.await;
         };
-        let here: Arc<dyn Backend> = Arc::clone(&backend) as Arc<dyn Backend>;
-        let serving = spawn(api::serve(port, socket, here, options, closed));
-        let telling = backend.kube.clone().map(|kube| {
-            let here = Arc::clone(&backend);
-            let told = move || (here.conditions(), HOLD);
-            spawn(publish_events::publish(Emitter::new(kube), told))
+        let shared: Arc<dyn Backend> = Arc::clone(&backend) as Arc<dyn Backend>;
+        let server_task = spawn(api::serve(port, socket, shared, options, closed));
+        let events_task = backend.kube.clone().map(|kube| {
+            let shared = Arc::clone(&backend);
+            let conditions = move || (shared.conditions(), EVENT_DEBOUNCE);
+            spawn(publish_events::publish(Emitter::new(kube), conditions))
         });
-        Ok(Self { backend, close, serving, telling })
+        Ok(Self { backend, close, server_task, events_task })
     }
 
-    /// Connections get a moment to end.
+    /// Stops the server. Open connections get a short grace period.
     pub(crate) async fn close(self) {
-        if let Some(telling) = self.telling {
-            telling.abort();
+        if let Some(events_task) = self.events_task {
+            events_task.abort();
         }
         let _ = self.close.send(());
-        // An error means that it was cancelled, which is an end too.
-        let _ended = self.serving.await;
+        // An error means that the task was canceled, so it has stopped too.
+        let _ended = self.server_task.await;
     }
 }
 
 impl StartingBackend {
-    pub(crate) fn new(config: &Config, id: NodeId, kube: Option<Kube>, waits: Waits) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        id: NodeId,
+        kube: Option<Kube>,
+        waits: StartupConditions,
+    ) -> Self {
         Self {
             id,
             config: config.clone(),
@@ -113,30 +119,30 @@ impl StartingBackend {
             waits,
             mesh: OnceLock::new(),
             consensus: OnceLock::new(),
-            renewal: watch::Sender::new(None),
+            restart_reason: watch::Sender::new(None),
         }
     }
 
-    /// Why the agent is not up.
+    /// Returns the conditions that say why the agent is not up.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut all = lock(&self.waits).clone();
-        let denied = self.kube.as_ref().and_then(denied);
+        let denied = self.kube.as_ref().and_then(access_denied);
         all.extend(denied.filter(|d| all.iter().all(|known| known.reason != d.reason)));
         all
     }
 
-    fn why(&self) -> String {
+    fn wait_reason(&self) -> String {
         let first = self.conditions().into_iter().next();
         first.map_or_else(|| "the agent is starting".to_owned(), |c| c.message)
     }
 
-    fn not_yet<T: Send + 'static>(&self) -> BoxFuture<'_, Result<T, BackendError>> {
-        let error = BackendError::NotReady(self.why());
+    fn not_ready<T: Send + 'static>(&self) -> BoxFuture<'_, Result<T, BackendError>> {
+        let error = BackendError::NotReady(self.wait_reason());
         Box::pin(async move { Err(error) })
     }
 }
 
-impl Asked for StartingBackend {
+impl MeshAgent for StartingBackend {
     fn settings(&self) -> &Config {
         &self.config
     }
@@ -153,8 +159,8 @@ impl Asked for StartingBackend {
         self.kube.as_ref()
     }
 
-    fn start_anew(&self, why: String) {
-        self.renewal.send_replace(Some(why));
+    fn request_restart(&self, why: String) {
+        self.restart_reason.send_replace(Some(why));
     }
 }
 
@@ -177,7 +183,7 @@ impl Backend for StartingBackend {
             mesh: self.mesh.get().map_or_else(MeshStatus::default, MeshHandle::status),
             consensus: ConsensusStatus {
                 role: "founding".to_owned(),
-                waiting: Some(self.why()),
+                waiting: Some(self.wait_reason()),
                 ..ConsensusStatus::default()
             },
             ipam: IpamStatus {
@@ -194,13 +200,14 @@ impl Backend for StartingBackend {
         }
     }
 
-    /// Where pods have another network, and weft is only to say what it would do, nobody waits for it.
+    /// Reports ready if the pods still use the previous CNI plugin and weft only reports what a
+    /// migration would do. Nothing depends on this agent then.
     fn readiness(&self) -> Readiness {
         let ready = self
             .conditions()
             .iter()
             .any(|it| it.reason == Reason::OldNetwork && it.health == Health::Degraded);
-        Readiness { ready, connectivity: false, passing: true, reasons: vec![self.why()] }
+        Readiness { ready, connectivity: false, transient: true, reasons: vec![self.wait_reason()] }
     }
 
     fn config(&self) -> serde_json::Value {
@@ -215,35 +222,35 @@ impl Backend for StartingBackend {
         &self,
         node: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
-        Box::pin(async move { steering::collect_progress(self, node.as_deref()).await })
+        Box::pin(async move { coordination::collect_progress(self, node.as_deref()).await })
     }
 
-    fn steer_takeover(
+    fn request_takeover(
         &self,
         node: String,
-        wish: Takeover,
+        desired: Takeover,
     ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
-        Box::pin(async move { steering::steer(self, &node, wish).await })
+        Box::pin(async move { coordination::request_step(self, &node, desired).await })
     }
 
     fn attach(&self, _: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn detach(&self, _: AttachmentKey) -> BoxFuture<'_, Result<bool, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn attachment(&self, _: &AttachmentKey) -> Option<LeaseInfo> {
         None
     }
 
-    fn knows_leases(&self) -> bool {
+    fn has_loaded_leases(&self) -> bool {
         false
     }
 
     fn gc(&self, _: GcRequest) -> BoxFuture<'_, Result<GcReply, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn leases(&self) -> Vec<LeaseInfo> {
@@ -256,7 +263,7 @@ impl Backend for StartingBackend {
         _: Option<IpNet>,
         _: Duration,
     ) -> BoxFuture<'_, Result<IpNet, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn lookup(&self, _: &str, _: Option<IpNet>) -> Vec<IpNet> {
@@ -264,18 +271,18 @@ impl Backend for StartingBackend {
     }
 
     fn claim(&self, _: String, _: IpNet, _: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn release(&self, _: &str) -> BoxFuture<'_, Result<usize, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn release_one(&self, _: &str, _: IpAddr) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
-    fn owned(&self) -> BTreeMap<String, Vec<IpNet>> {
+    fn addresses_by_id(&self) -> BTreeMap<String, Vec<IpNet>> {
         BTreeMap::new()
     }
 
@@ -283,38 +290,38 @@ impl Backend for StartingBackend {
         self.config.ranges.first().copied()
     }
 
-    fn prime(&self, _: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+    fn wait_until_joined(&self, _: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+        self.not_ready()
     }
 
     fn connect(&self, _: Vec<String>, _: bool) -> Result<(), BackendError> {
-        Err(BackendError::NotReady(self.why()))
+        Err(BackendError::NotReady(self.wait_reason()))
     }
 
     fn forget(&self, _: Vec<String>) {}
 
     fn expose(&self, _: IpNet, _: bool) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn leave(&self) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn remove_peer(&self, _: String, _: bool) -> BoxFuture<'_, Result<u64, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
     fn recover(&self, _: bool) -> BoxFuture<'_, Result<u64, BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 
-    fn explain(&self, _: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
-        self.not_yet()
+    fn explain(&self, _: ExplainQuery) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+        self.not_ready()
     }
 
     fn grow(&self, _: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.not_yet()
+        self.not_ready()
     }
 }
 
@@ -323,17 +330,22 @@ mod tests {
     use super::*;
     use weft_config::{Flags, MapEnv};
     use weft_testkit::TempDir;
-    use weft_testkit::plain_kubeconfig;
+    use weft_testkit::write_plain_kubeconfig;
 
     #[tokio::test]
-    async fn a_start_that_nothing_has_gone_wrong_in_yet_is_not_called_well() {
+    async fn a_starting_agent_without_problems_is_not_reported_as_healthy() {
         let dir = TempDir::new();
         let path = dir.join("kubeconfig");
-        plain_kubeconfig(&path).unwrap();
+        write_plain_kubeconfig(&path).unwrap();
         let env = MapEnv::new([("KUBECONFIG", path.to_str().unwrap())]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
-        let kube = Kube::find(&config).unwrap().unwrap();
-        let server = StartingBackend::new(&config, NodeId([1; 16]), Some(kube), Waits::default());
+        let kube = Kube::from_config(&config).unwrap().unwrap();
+        let server = StartingBackend::new(
+            &config,
+            NodeId([1; 16]),
+            Some(kube),
+            StartupConditions::default(),
+        );
         let status = server.status();
         assert_eq!((status.health, status.conditions.len()), (Health::Broken, 1));
         assert_eq!(status.conditions[0].message, "the agent is starting");

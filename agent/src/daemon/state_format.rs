@@ -1,9 +1,9 @@
-//! The form of the files in STATE_DIR and RUN_DIR: an agent that is older than what it
-//! finds must not guess.
+//! The format version of the files in `STATE_DIR` and `RUN_DIR`. An agent must not guess at files
+//! that a newer version wrote.
 //!
-//! The number goes up when a release writes something its predecessor cannot read. It is
-//! written before the first such file, so an agent that knows less ends by name, before it
-//! has touched anything. Where there is no number, the files are of form 1.
+//! The version, called `form` on disk, is incremented when a release writes something that its
+//! predecessor cannot read. It is written before the first such file, so an older agent exits with
+//! a clear error before it has changed anything. Without a version file, the format is 1.
 
 use std::path::{Path, PathBuf};
 
@@ -11,25 +11,25 @@ use serde::{Deserialize, Serialize};
 
 use weft_host::files;
 
-/// The newest form this version reads, and the one it writes.
-const FORM: u32 = 1;
-/// Name of the file in STATE_DIR.
+/// The newest format version that this release reads, and the one that it writes.
+const STATE_FORMAT: u32 = 1;
+/// Name of the version file in `STATE_DIR`.
 pub(crate) const FILE: &str = "form";
 
-/// What the file says. Later versions may say more.
+/// Contents of the version file. Later releases may add fields.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct FormatMarker {
     form: u32,
-    /// The version that raised it.
+    /// The weft release that wrote this format version.
     weft: String,
 }
 
-/// The files cannot be used by this version.
+/// This release cannot use the files.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FormError {
+pub(crate) enum FormatError {
     #[error(
         "{} says that weft {writer} wrote the files here, in form {form}; this is weft {}, which \
-         reads forms up to {FORM}. Nothing was changed: start weft {writer} or newer on this \
+         reads forms up to {STATE_FORMAT}. Nothing was changed: start weft {writer} or newer on this \
          node. A downgrade over this change is possible only as a new node: end its pods, let \
          another node run `agent rmpeer` with --force, then move the directory away",
         .path.display(), env!("CARGO_PKG_VERSION")
@@ -39,26 +39,28 @@ pub(crate) enum FormError {
     Io { what: &'static str, path: PathBuf, source: std::io::Error },
 }
 
-/// Refuses files of a form unknown here; else they are of ours from now on.
-pub(crate) fn admit(state_dir: &Path) -> Result<(), FormError> {
+/// Fails if the files have a newer format. Otherwise marks them as having the current format.
+pub(crate) fn check_and_update(state_dir: &Path) -> Result<(), FormatError> {
     let path = state_dir.join(FILE);
-    // If it is damaged, whoever reads the other files will name what it does not understand.
-    let found: Option<Mark> =
-        files::read_json_if_whole(&path).map_err(|source| io("read", &path, source))?;
+    // Ignore a corrupt version file: the readers of the other files report anything that they
+    // cannot parse.
+    let found: Option<FormatMarker> =
+        files::read_json_if_intact(&path).map_err(|source| io_error("read", &path, source))?;
     match found {
-        Some(mark) if mark.form > FORM => {
-            Err(FormError::Newer { path, form: mark.form, writer: mark.weft })
+        Some(marker) if marker.form > STATE_FORMAT => {
+            Err(FormatError::Newer { path, form: marker.form, writer: marker.weft })
         }
-        Some(mark) if mark.form == FORM => Ok(()),
+        Some(marker) if marker.form == STATE_FORMAT => Ok(()),
         _ => {
-            let mark = Mark { form: FORM, weft: env!("CARGO_PKG_VERSION").to_owned() };
-            files::replace_json(&path, &mark).map_err(|source| io("write", &path, source))
+            let marker =
+                FormatMarker { form: STATE_FORMAT, weft: env!("CARGO_PKG_VERSION").to_owned() };
+            files::replace_json(&path, &marker).map_err(|source| io_error("write", &path, source))
         }
     }
 }
 
-fn io(what: &'static str, path: &Path, source: std::io::Error) -> FormError {
-    FormError::Io { what, path: path.to_owned(), source }
+fn io_error(what: &'static str, path: &Path, source: std::io::Error) -> FormatError {
+    FormatError::Io { what, path: path.to_owned(), source }
 }
 
 #[cfg(test)]
@@ -69,20 +71,20 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn only_what_is_newer_is_refused_and_left_as_it_is() {
+    fn only_a_newer_format_is_rejected_and_left_unchanged() {
         let dir = TempDir::new();
         let path = dir.join(FILE);
-        let read = || files::read_json::<Mark>(&path).unwrap().unwrap();
-        admit(&dir).unwrap();
-        assert_eq!(read().form, FORM);
+        let read = || files::read_json::<FormatMarker>(&path).unwrap().unwrap();
+        check_and_update(&dir).unwrap();
+        assert_eq!(read().form, STATE_FORMAT);
         for older in ["{", r#"{"form":0,"weft":"0.0.1"}"#] {
             fs::write(&path, older).unwrap();
-            admit(&dir).unwrap();
-            assert_eq!(read().form, FORM);
+            check_and_update(&dir).unwrap();
+            assert_eq!(read().form, STATE_FORMAT);
         }
         let newer = r#"{"form":2,"weft":"7.8.9","more":true}"#;
         fs::write(&path, newer).unwrap();
-        let text = admit(&dir).unwrap_err().to_string();
+        let text = check_and_update(&dir).unwrap_err().to_string();
         for part in ["form 2", "weft 7.8.9", "up to 1", path.to_str().unwrap()] {
             assert!(text.contains(part), "{text}");
         }

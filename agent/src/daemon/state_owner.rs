@@ -1,8 +1,9 @@
-//! Whose state directory this is.
+//! Records which node the state directory belongs to.
 //!
-//! It holds a key and blocks: two nodes that start from copies of one (a machine image that
-//! was taken of a running node) would give out the same addresses, each without asking. So
-//! the name of its node is in it, and a node of another name does not start from it.
+//! The directory holds the node's key and blocks. Two nodes that start from copies of it, for
+//! example from a machine image of a running node, would allocate the same addresses without
+//! coordination. So the directory records the node's name, and a node with a different name does
+//! not start from it.
 
 use std::path::{Path, PathBuf};
 
@@ -10,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use weft_host::files;
 
-/// Name of the file in STATE_DIR.
+/// Name of the owner file in `STATE_DIR`.
 pub(crate) const FILE: &str = "owner";
 
-/// What the file says. Later versions may say more.
+/// Contents of the owner file. Later releases may add fields.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     /// `NODE_NAME`.
     node: String,
 }
 
-/// The directory is not this node's.
+/// This node cannot use the directory.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OwnerError {
     #[error(
@@ -36,15 +37,15 @@ pub(crate) enum OwnerError {
     Io { what: &'static str, path: PathBuf, source: std::io::Error },
 }
 
-/// Refuses the state of another node; else it is this node's from now on.
-pub(crate) fn admit(state_dir: &Path, name: &str) -> Result<(), OwnerError> {
+/// Fails if the directory belongs to another node. Otherwise records this node as its owner.
+pub(crate) fn check_and_claim(state_dir: &Path, name: &str) -> Result<(), OwnerError> {
     let path = state_dir.join(FILE);
-    // If it is damaged, whoever reads the other files will name what else is.
+    // Ignore a corrupt owner file: the readers of the other files report any further corruption.
     let found: Option<Owner> =
-        files::read_json_if_whole(&path).map_err(|source| io("read", &path, source))?;
+        files::read_json_if_intact(&path).map_err(|source| io_error("read", &path, source))?;
     match found {
         Some(owner) if owner.node == name => Ok(()),
-        // Without a key there is nobody it could be.
+        // Without a key, the directory has no identity that could be duplicated.
         Some(owner) if state_dir.join("identity.key").exists() => Err(OwnerError::Other {
             dir: state_dir.to_owned(),
             owner: owner.node,
@@ -52,12 +53,12 @@ pub(crate) fn admit(state_dir: &Path, name: &str) -> Result<(), OwnerError> {
         }),
         _ => {
             let owner = Owner { node: name.to_owned() };
-            files::replace_json(&path, &owner).map_err(|source| io("write", &path, source))
+            files::replace_json(&path, &owner).map_err(|source| io_error("write", &path, source))
         }
     }
 }
 
-fn io(what: &'static str, path: &Path, source: std::io::Error) -> OwnerError {
+fn io_error(what: &'static str, path: &Path, source: std::io::Error) -> OwnerError {
     OwnerError::Io { what, path: path.to_owned(), source }
 }
 
@@ -69,24 +70,25 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn a_copy_under_another_name_is_refused_and_left_as_it_is() {
+    fn a_copy_with_another_node_name_is_rejected_and_left_unchanged() {
         let dir = TempDir::new();
         let path = dir.join(FILE);
         let read = || files::read_json::<Owner>(&path).unwrap().unwrap().node;
-        // Not used by anybody yet: an image may have the directory.
-        admit(&dir, "a").unwrap();
-        admit(&dir, "b").unwrap();
+        // No node has used the directory yet; a machine image may contain it.
+        check_and_claim(&dir, "a").unwrap();
+        check_and_claim(&dir, "b").unwrap();
         assert_eq!(read(), "b");
         fs::write(dir.join("identity.key"), "key").unwrap();
-        admit(&dir, "b").unwrap();
-        let text = admit(&dir, "c").unwrap_err().to_string();
+        check_and_claim(&dir, "b").unwrap();
+        let text = check_and_claim(&dir, "c").unwrap_err().to_string();
         for part in ["node `b`", "this node is `c`", "NODE_NAME=b", dir.to_str().unwrap()] {
             assert!(text.contains(part), "{text}");
         }
         assert_eq!(read(), "b");
-        // Written by a version that did not say whose it is, or spoilt: it is taken over.
+        // If the owner is unknown, because an older version did not record it or the file is
+        // corrupt, this node claims the directory.
         fs::write(&path, "{").unwrap();
-        admit(&dir, "c").unwrap();
+        check_and_claim(&dir, "c").unwrap();
         assert_eq!(read(), "c");
     }
 }

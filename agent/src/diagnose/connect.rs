@@ -1,5 +1,5 @@
-//! Opens a TCP connection and closes it again, without a byte. A reset proves the way there and
-//! back as well as a handshake does, and needs neither a server nor a raw socket.
+//! Opens a TCP connection and closes it without sending data. A reset proves connectivity in both
+//! directions just as a handshake does, and needs neither a server nor a raw socket.
 
 use std::fmt;
 use std::io;
@@ -11,26 +11,27 @@ use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpSocket;
 
-use crate::nodes::overlay::pair;
+use crate::nodes::overlay::same_family_pair;
 
-/// The kernel repeats a SYN after a second: time for two.
-pub(super) const PATIENCE: Duration = Duration::from_millis(1400);
+/// Long enough for two SYNs: the kernel retransmits a SYN after one second.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1400);
 
-/// What came of a try.
+/// The result of a connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
-    /// A server answered, after so many microseconds.
+    /// A server responded. Holds the RTT in microseconds.
     Open(u32),
-    /// A reset came back.
+    /// The peer sent a TCP reset. Holds the RTT in microseconds.
     Closed(u32),
-    Silent,
+    #[serde(rename = "silent")]
+    TimedOut,
     Failed(String),
 }
 
 impl Outcome {
-    /// Packets get there and back.
-    pub(crate) fn is_reached(&self) -> bool {
+    /// Returns true if packets got through in both directions.
+    pub(crate) fn is_reachable(&self) -> bool {
         matches!(self, Self::Open(_) | Self::Closed(_))
     }
 }
@@ -38,53 +39,54 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Open(micros) => write!(f, "answered after {}", millis(*micros)),
+            Self::Open(micros) => write!(f, "answered after {}", format_millis(*micros)),
             Self::Closed(_) => f.write_str("connection refused"),
-            Self::Silent => f.write_str("no answer"),
+            Self::TimedOut => f.write_str("no answer"),
             Self::Failed(why) => f.write_str(why),
         }
     }
 }
 
-/// `0.25 ms`.
-pub(crate) fn millis(micros: u32) -> String {
+/// Formats microseconds as milliseconds, for example `0.25 ms`.
+pub(crate) fn format_millis(micros: u32) -> String {
     format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10)
 }
 
-pub(super) fn micros(since: Instant) -> u32 {
+pub(super) fn elapsed_micros(since: Instant) -> u32 {
     u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Why no other node may have this one send there: it would reach what only this machine can.
-pub(super) fn forbidden(to: SocketAddr) -> Option<String> {
+/// Returns the reason why `to` is not allowed as a target, if it is not. Another node must not be
+/// able to make this node send to addresses that are reachable only from this machine.
+pub(super) fn forbidden_reason(to: SocketAddr) -> Option<String> {
     let (local, broadcast) = match to.ip().to_canonical() {
         IpAddr::V4(ip) => (ip.is_link_local(), ip.is_broadcast()),
         IpAddr::V6(ip) => (ip.is_unicast_link_local(), false),
     };
     let ip = to.ip().to_canonical();
-    // A node's own DNS cache has a link-local address.
-    let own = ip.is_loopback() || ip.is_unspecified() || local && to.port() != 53;
-    (own || broadcast || ip.is_multicast()).then(|| {
+    // A node-local DNS cache has a link-local address.
+    let node_local = ip.is_loopback() || ip.is_unspecified() || local && to.port() != 53;
+    (node_local || broadcast || ip.is_multicast()).then(|| {
         format!("{to} is a loopback, link-local or multicast address: name one that pods would use")
     })
 }
 
-/// The one of the node's `own` addresses in the pod network that has the family of `to`. From
-/// there, packets are routed and translated as those of pods.
-pub(super) fn source(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
-    pair(own, &[to]).map(|(own, _)| own)
+/// Returns the node's overlay address (one of `own`) in the family of `to`. Packets from that
+/// address are routed and NATed like pod traffic.
+pub(super) fn source_address(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
+    same_family_pair(own, &[to]).map(|(own, _)| own)
 }
 
-/// Tries to connect.
-pub(crate) async fn tcp(own: &[IpAddr], to: SocketAddr, patience: Duration) -> Outcome {
-    match tokio::time::timeout(patience, attempt(source(own, to.ip()), to)).await {
+/// Attempts a TCP connection to `to` from one of the node's `own` overlay addresses.
+pub(crate) async fn try_tcp(own: &[IpAddr], to: SocketAddr, timeout: Duration) -> Outcome {
+    match tokio::time::timeout(timeout, connect_once(source_address(own, to.ip()), to)).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(error)) => Outcome::Failed(error.to_string()),
-        Err(_) => Outcome::Silent,
+        Err(_) => Outcome::TimedOut,
     }
 }
 
-async fn attempt(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcome> {
+async fn connect_once(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcome> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     match to {
         SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
@@ -95,13 +97,14 @@ async fn attempt(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcome> {
     }
     let (errors, start) = (socket.as_fd().try_clone_to_owned()?, Instant::now());
     match socket.connect(to).await {
-        Ok(_) => Ok(Outcome::Open(micros(start))),
+        Ok(_) => Ok(Outcome::Open(elapsed_micros(start))),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            // A firewall's "port unreachable" has the same number as a reset, but is queued here.
+            // An ICMP "port unreachable" from a firewall yields the same errno as a reset, but it
+            // also appears in the socket's error queue.
             let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
             Ok(match recv(errors.as_raw_fd(), &mut [0; 64], flags) {
                 Ok(_) => Outcome::Failed("rejected on the way (ICMP port unreachable)".to_owned()),
-                Err(_) => Outcome::Closed(micros(start)),
+                Err(_) => Outcome::Closed(elapsed_micros(start)),
             })
         }
         Err(error) => Err(error),
@@ -113,22 +116,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_reset_is_told_from_a_server() {
+    async fn closed_and_open_ports_are_distinguished() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (at, patience) = (socket.local_addr().unwrap(), Duration::from_secs(20));
-        assert!(matches!(tcp(&[], at, patience).await, Outcome::Closed(_)));
+        let (at, timeout) = (socket.local_addr().unwrap(), Duration::from_secs(20));
+        assert!(matches!(try_tcp(&[], at, timeout).await, Outcome::Closed(_)));
         let _server = socket.listen(1).unwrap();
-        assert!(matches!(tcp(&[], at, patience).await, Outcome::Open(_)));
+        assert!(matches!(try_tcp(&[], at, timeout).await, Outcome::Open(_)));
     }
 
     #[test]
-    fn addresses_that_only_the_node_reaches_are_refused() {
-        let refused = |to: &str| forbidden(to.parse().unwrap()).is_some();
+    fn node_local_addresses_are_forbidden() {
+        let is_forbidden = |to: &str| forbidden_reason(to.parse().unwrap()).is_some();
         for to in ["127.0.0.1:53", "[::ffff:127.0.0.1]:80", "0.0.0.0:80", "[fe80::1]:80"] {
-            assert!(refused(to), "{to}");
+            assert!(is_forbidden(to), "{to}");
         }
-        assert!(refused("169.254.20.10:80") && !refused("169.254.20.10:53"));
-        assert!(!refused("10.96.0.1:443") && !refused("[2001:db8::1]:443"));
+        assert!(is_forbidden("169.254.20.10:80") && !is_forbidden("169.254.20.10:53"));
+        assert!(!is_forbidden("10.96.0.1:443") && !is_forbidden("[2001:db8::1]:443"));
     }
 }

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use weft_kube::service_backends::{Backend, Frontend, ServiceQuery};
 use weft_mesh::net::{Member, PeerNet};
 
-use super::{Order, Request, relay};
+use super::{RelayRequest, Request, relay};
 use crate::daemon::App;
 
 const HOST_PORT_TIMEOUT_MS: u64 = 2000;
 
-/// What a client connects to.
+/// The destination that a client connects to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Query {
     pub(crate) to: SocketAddr,
@@ -29,11 +29,12 @@ pub(crate) enum Destination {
     Direct,
     /// DNAT leads to one of the backends. `name` is `service shop/db`, for example.
     Translated { name: String, frontend: Frontend, backends: Vec<Backend> },
-    /// DNAT may apply. The text says why that is not known.
+    /// DNAT may apply. The text explains why this could not be determined.
     Unknown(String),
 }
 
-/// Resolves a destination. The future is boxed because resolving asks nodes, including this one.
+/// Resolves a destination. The future is boxed because it is recursive: resolving sends requests to
+/// nodes, including this one.
 pub(crate) fn resolve(app: &App, query: Query) -> BoxFuture<'_, Destination> {
     Box::pin(async move {
         try_resolve(app, &query).await.unwrap_or_else(|why| {
@@ -49,8 +50,8 @@ async fn try_resolve(app: &App, query: &Query) -> Result<Destination, String> {
     if in_pod_cidr && node.is_none() {
         return Ok(Destination::Direct);
     }
-    if let Some(wired) = &app.kubernetes {
-        let service = wired.kube.find_service(ServiceQuery {
+    if let Some(kubernetes) = &app.kubernetes {
+        let service = kubernetes.kube.find_service(ServiceQuery {
             to: query.to,
             protocol: &query.protocol,
             is_node: node.is_some(),
@@ -68,14 +69,14 @@ async fn try_resolve(app: &App, query: &Query) -> Result<Destination, String> {
             return Ok(Destination::Translated { name, frontend, backends });
         }
         if node.is_none() {
-            let cidrs = wired.kube.services().await.unwrap_or_default();
+            let cidrs = kubernetes.kube.service_cidrs().await.unwrap_or_default();
             if cidrs.iter().any(|cidr| cidr.contains(&address)) {
                 return Err("it is in the service CIDR, but no service has it".to_owned());
             }
         }
     }
     let Some(node) = node else { return Ok(Destination::Direct) };
-    let target = ask_host_port(app, &node, query).await;
+    let target = query_host_port(app, &node, query).await;
     let target = target.map_err(|why| format!("it may be a host port on {node}, but {why}"))?;
     Ok(target.map_or(Destination::Direct, |address| Destination::Translated {
         name: format!("a host port on {node}"),
@@ -103,9 +104,14 @@ pub(crate) fn node_of(app: &App, address: IpAddr) -> Option<String> {
     owner.or_else(|| node_with_address(app, address))
 }
 
-async fn ask_host_port(app: &App, node: &str, query: &Query) -> Result<Option<SocketAddr>, String> {
+async fn query_host_port(
+    app: &App,
+    node: &str,
+    query: &Query,
+) -> Result<Option<SocketAddr>, String> {
     let request = serde_json::to_value(Request::HostPort(query.clone())).unwrap_or_default();
-    let order = Order { nodes: vec![node.to_owned()], request, patience_ms: HOST_PORT_TIMEOUT_MS };
+    let order =
+        RelayRequest { nodes: vec![node.to_owned()], request, timeout_ms: HOST_PORT_TIMEOUT_MS };
     let reply = relay(app, order).await.map_err(|error| error.to_string())?.pop();
     let answer = reply.ok_or("there is no reply")?.answer.map_err(|why| why.to_string())?;
     serde_json::from_value(answer).map_err(|error| error.to_string())

@@ -1,4 +1,4 @@
-//! Finds the node of a pod or of an address.
+//! Finds the node that hosts a pod or has an address.
 
 use std::net::IpAddr;
 
@@ -7,41 +7,45 @@ use weft_proto::api::LeaseInfo;
 
 use crate::daemon::App;
 
-/// A pod of a node, or that node itself.
+/// A pod on a node, or the node itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Found {
-    /// `namespace/name`, else the container's id; `None` for the node.
+pub(crate) struct LocateResult {
+    /// `namespace/name`, or the container ID if there is no pod name. `None` for the node itself.
     pub(crate) pod: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-/// What on this node has this name or address.
-pub(super) fn locate(app: &App, name: &str) -> Vec<Found> {
+/// Returns the pods on this node that have this name or address, or the node itself if the address
+/// is its own.
+pub(super) fn locate(app: &App, name: &str) -> Vec<LocateResult> {
     let address = name.parse::<IpAddr>().ok();
     let own = app.own_addresses();
     if address.is_some_and(|ip| own.contains(&ip) || app.dataplane.addresses().contains(&ip)) {
-        return vec![Found { pod: None, addresses: address.into_iter().collect() }];
+        return vec![LocateResult { pod: None, addresses: address.into_iter().collect() }];
     }
-    let mut found: Vec<Found> = Vec::new();
-    for lease in app.ipam.leases().into_iter().filter(|lease| is_named(lease, name, address)) {
+    let mut found: Vec<LocateResult> = Vec::new();
+    for lease in app.ipam.leases().into_iter().filter(|lease| lease_matches(lease, name, address)) {
         let pod = Some(lease.pod.unwrap_or(lease.key.container_id));
-        // Of several interfaces, the first; an address names the others.
+        // If a pod has several interfaces, use the first. The others can be selected by address.
         if !found.iter().any(|other| other.pod == pod) {
-            found.push(Found { pod, addresses: address.map_or(lease.addresses, |ip| vec![ip]) });
+            found.push(LocateResult {
+                pod,
+                addresses: address.map_or(lease.addresses, |ip| vec![ip]),
+            });
         }
     }
     found
 }
 
-fn is_named(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
+fn lease_matches(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
     let pod = lease.pod.as_deref().unwrap_or(&lease.key.container_id);
     let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name);
     !lease.host_ifname.is_empty()
         && (named || address.is_some_and(|ip| lease.addresses.contains(&ip)))
 }
 
-/// The node's end of the interface of the pod that has this address here.
-pub(super) fn device(app: &App, address: IpAddr) -> Option<String> {
+/// Returns the host-side veth of the local pod that has this address.
+pub(super) fn host_veth(app: &App, address: IpAddr) -> Option<String> {
     let lease = app.ipam.holder(address).and_then(|key| app.ipam.lease(&key))?;
     Some(lease.host_ifname).filter(|device| !device.is_empty())
 }

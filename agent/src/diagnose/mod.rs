@@ -1,10 +1,11 @@
-//! What the diagnostic commands have the agents do.
+//! The agent side of the diagnostic commands.
 //!
 //! ```text
 //! command ──POST /v1/diagnose──► its agent ──mesh──► the other agents
 //! ```
-//! The command leads through the steps and draws the conclusions; its agent only passes them on. So
-//! an agent keeps nothing of a command but what is under way on its own node, and that ends by itself.
+//! The command drives the steps and evaluates the results; its agent only relays the requests. An
+//! agent therefore holds state only for work in progress on its own node, and that state expires on
+//! its own.
 
 pub(crate) mod capture;
 pub(crate) mod connect;
@@ -29,48 +30,49 @@ use weft_host::machine;
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
-pub(crate) use connect::{Outcome, millis};
+pub(crate) use connect::{Outcome, format_millis};
 pub(crate) use explain::explain;
-pub(crate) use locate::Found;
-pub use relay::{Order, Reply, Unanswered};
+pub(crate) use locate::LocateResult;
+pub use relay::{NodeReply, RelayRequest, StepError};
 pub(crate) use relay::{relay, serve};
 
-/// One step, for one node. Fields may be added with a default; a new meaning needs a new variant.
+/// One step of a diagnostic command, executed on one node. New fields need a default value; a
+/// change of meaning needs a new variant.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Answered by [`test::Station`].
+    /// The response is a [`test::Participant`].
     TestBegin(u64),
-    /// Answered by [`test::Sent`].
+    /// The response is a [`test::SendResults`].
     TestSend(test::Plan),
-    /// Answered by [`test::Arrivals`].
+    /// The response is a [`test::Arrivals`].
     TestEnd(u64),
-    /// Answered by [`report::Files`].
+    /// The response is a [`report::Files`].
     Report { names: bool },
-    /// A pod's name, or an address. Answered by a list of [`Found`].
+    /// Looks up a pod name or an address. The response is a list of [`LocateResult`].
     Locate(String),
-    /// Answered by [`destination::Destination`].
+    /// The response is a [`destination::Destination`].
     Resolve(destination::Query),
-    /// Answered by the address and port of the pod that has this host port, if any.
+    /// The response is the address and port of the pod that has this host port, if any.
     HostPort(destination::Query),
-    /// Answered by [`trace::Hop`].
+    /// The response is a [`trace::Hop`].
     TraceHop(trace::Flow),
-    /// For so many seconds. Answered by a list of [`trace::Step`].
+    /// Watches the flow for the given number of seconds. The response is a list of [`trace::Step`].
     TraceWatch(trace::Flow, u8),
-    /// Answered by whether packets are whole.
-    CaptureBegin(capture::Wish),
-    /// Answered by [`capture::Packets`].
+    /// The response is true if the capture includes payloads, false if it has only headers.
+    CaptureBegin(capture::CaptureSpec),
+    /// The response is a [`capture::Packets`].
     CaptureFetch { id: u64, last: bool },
 }
 
-/// Where the command runs.
+/// The node on which the command runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asker {
+enum Requester {
     ThisNode,
     Node(NodeId),
 }
 
-impl fmt::Display for Asker {
+impl fmt::Display for Requester {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ThisNode => f.write_str("this node"),
@@ -79,36 +81,36 @@ impl fmt::Display for Asker {
     }
 }
 
-/// What is under way on this node.
+/// The diagnostic work in progress on this node.
 #[derive(Default)]
 pub(crate) struct Sessions {
     tests: test::Runs,
     captures: capture::Captures,
     taps: tap::Taps,
-    /// Held while lists of the kernel are read.
-    reading: Arc<tokio::sync::Mutex<()>>,
+    /// Held while kernel state is being dumped.
+    kernel_read_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Blocking work, one piece at a time: the rules of a large cluster take seconds to read, and
-/// consensus needs the same few threads.
+/// Runs blocking kernel reads one at a time. Dumping the rules of a large cluster takes seconds,
+/// and consensus needs the same small thread pool.
 async fn read_kernel<T: Send + 'static>(
     app: &App,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    let turn = Arc::clone(&app.health.diagnoses.reading).lock_owned().await;
+    let guard = Arc::clone(&app.health.diagnostics.kernel_read_lock).lock_owned().await;
     let work = move || {
-        let _turn = turn;
+        let _guard = guard;
         work()
     };
     machine::blocking(work).await.map_err(|error| error.to_string())
 }
 
-/// Does a step here. The error is a sentence for the operator.
-async fn answer(app: &App, request: Request, asker: Asker) -> Result<Value, String> {
+/// Executes a step on this node. The error is a message for the operator.
+async fn execute(app: &App, request: Request, requester: Requester) -> Result<Value, String> {
     fn json(answer: &impl Serialize) -> Result<Value, String> {
         serde_json::to_value(answer).map_err(|error| error.to_string())
     }
-    let sessions = &app.health.diagnoses;
+    let sessions = &app.health.diagnostics;
     match request {
         Request::TestBegin(run) => json(&test::begin(app, run).await?),
         Request::TestSend(plan) => json(&test::send(app, &plan).await?),
@@ -117,9 +119,9 @@ async fn answer(app: &App, request: Request, asker: Asker) -> Result<Value, Stri
         Request::Locate(name) => json(&locate::locate(app, &name)),
         Request::Resolve(query) => json(&destination::resolve(app, query).await),
         Request::HostPort(query) => json(&destination::host_port(app, &query)),
-        Request::TraceHop(flow) => json(&trace::hop(app, flow).await?),
+        Request::TraceHop(flow) => json(&trace::trace_hop(app, flow).await?),
         Request::TraceWatch(flow, seconds) => json(&trace::watch(app, flow, seconds).await?),
-        Request::CaptureBegin(wish) => json(&capture::begin(app, wish, asker).await?),
-        Request::CaptureFetch { id, last } => json(&sessions.captures.fetch(id, last, asker)?),
+        Request::CaptureBegin(spec) => json(&capture::begin(app, spec, requester).await?),
+        Request::CaptureFetch { id, last } => json(&sessions.captures.fetch(id, last, requester)?),
     }
 }

@@ -1,4 +1,4 @@
-//! Passes steps on to other nodes, and takes theirs.
+//! Relays diagnostic requests to other nodes, and serves their requests.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,89 +14,95 @@ use weft_host::collections::CollectTree;
 use weft_mesh::net::{CallError, Service};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{DiagnoseAsk, DiagnoseReply, Failure};
+use weft_proto::wire::v1::{DiagnoseQuery, DiagnoseReply, Failure};
 
-use super::Asker;
+use super::Requester;
 use crate::daemon::App;
-use crate::nodes::ask::{NoAnswer, ask, others, read_json, require_key};
+use crate::nodes::query::{QueryError, other_nodes, query_all, read_json, require_key};
 use crate::nodes::short_name;
 
-/// Longest time that one node gets for a step.
-const LONGEST: Duration = Duration::from_secs(35);
-/// Steps of other nodes that are done at one time.
-const AT_ONCE: usize = 8;
+/// Upper limit on the time that one node gets for a step.
+const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(35);
+/// Maximum number of requests from other nodes that are served concurrently.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// Body of `POST /v1/diagnose`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Order {
-    /// Names of the nodes that are to do it; none: all.
+pub struct RelayRequest {
+    /// Names of the nodes that should execute the step. Empty means all nodes.
     pub nodes: Vec<String>,
-    /// The step.
+    /// The step to execute.
     pub request: Value,
-    /// How long each may take, in milliseconds; at most 35 s.
-    pub patience_ms: u64,
+    /// Timeout for each node, in milliseconds. Capped at 35 s.
+    #[serde(rename = "patience_ms")]
+    pub timeout_ms: u64,
 }
 
-/// What came of an [`Order`] on one node.
+/// The result of a [`RelayRequest`] on one node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Reply {
-    /// Its name.
+pub struct NodeReply {
+    /// The node's name.
     pub node: String,
-    /// Its own addresses in the pod network, as last heard.
+    /// The node's last known overlay addresses.
     pub overlay: Vec<IpAddr>,
-    /// Its answer.
-    pub answer: Result<Value, Unanswered>,
+    /// The node's response, or the reason why there is none.
+    pub answer: Result<Value, StepError>,
 }
 
-/// Why a node has not done a step.
+/// The reason why a node did not execute a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Unanswered {
-    /// No answer came.
+pub enum StepError {
+    /// The node did not respond.
     #[error("its agent does not answer")]
-    Silent,
-    /// It does not know the question.
+    #[serde(rename = "silent")]
+    NoResponse,
+    /// The node does not support the request.
     #[error("its agent is of an older version, or not up yet")]
-    Unknown,
-    /// It says why not.
+    #[serde(rename = "unknown")]
+    Unsupported,
+    /// The node rejected the request for the given reason.
     #[error("{0}")]
-    Refused(String),
+    #[serde(rename = "refused")]
+    Rejected(String),
 }
 
-/// Has the nodes of an order do its step, this one included; their replies, by name.
-pub(crate) async fn relay(app: &App, order: Order) -> Result<Vec<Reply>, BackendError> {
-    let Order { nodes: named, request, patience_ms } = order;
-    let (own, mut nodes) = (&app.config.node_name, others(app));
+/// Executes a step on the requested nodes, which may include this one. Returns their replies,
+/// sorted by node name.
+pub(crate) async fn relay(app: &App, order: RelayRequest) -> Result<Vec<NodeReply>, BackendError> {
+    let RelayRequest { nodes: named, request, timeout_ms } = order;
+    let (own, mut nodes) = (&app.config.node_name, other_nodes(app));
     let expand = |name: &String| short_name::expand(name, nodes.values().chain([own])).cloned();
     let named: Result<Vec<String>, String> = named.iter().map(expand).collect();
     let named = named.map_err(BackendError::NotFound)?;
-    let wanted = |name: &String| named.is_empty() || named.contains(name);
-    nodes.retain(|_, name| wanted(name));
+    let is_selected = |name: &String| named.is_empty() || named.contains(name);
+    nodes.retain(|_, name| is_selected(name));
     let ids: BTreeMap<String, NodeId> =
         nodes.iter().map(|(id, name)| (name.clone(), *id)).collect_tree();
 
-    let question = DiagnoseAsk { json: request.to_string().into_bytes() };
-    let step = serde_json::from_slice(&question.json)
-        .map_err(|error| BackendError::Bad(format!("request: {error}")))?;
-    Frame::new(&question).map_err(|error| BackendError::Bad(format!("request: {error}")))?;
-    let here = async {
-        if !wanted(own) {
+    let message = DiagnoseQuery { json: request.to_string().into_bytes() };
+    let step = serde_json::from_slice(&message.json)
+        .map_err(|error| BackendError::BadRequest(format!("request: {error}")))?;
+    Frame::new(&message).map_err(|error| BackendError::BadRequest(format!("request: {error}")))?;
+    let local = async {
+        if !is_selected(own) {
             return None;
         }
-        let answer = super::answer(app, step, Asker::ThisNode).await.map_err(Unanswered::Refused);
-        Some(Reply { node: own.clone(), overlay: app.own_addresses(), answer })
+        let answer =
+            super::execute(app, step, Requester::ThisNode).await.map_err(StepError::Rejected);
+        Some(NodeReply { node: own.clone(), overlay: app.own_addresses(), answer })
     };
-    let patience = Duration::from_millis(patience_ms).min(LONGEST);
-    let (here, heard) = tokio::join!(here, ask(&app.mesh, nodes, &question, patience));
+    let timeout = Duration::from_millis(timeout_ms).min(MAX_STEP_TIMEOUT);
+    let (local, response) = tokio::join!(local, query_all(&app.mesh, nodes, &message, timeout));
 
-    let replies = heard.into_iter().map(|heard| Reply {
-        overlay: ids.get(&heard.name).map(|id| app.overlay_of(*id)).unwrap_or_default(),
-        answer: heard.answer.map_or(Err(Unanswered::Silent), read),
-        node: heard.name,
+    let replies = response.into_iter().map(|response| NodeReply {
+        overlay: ids.get(&response.name).map(|id| app.overlay_of(*id)).unwrap_or_default(),
+        answer: response.result.map_or(Err(StepError::NoResponse), parse_response),
+        node: response.name,
     });
-    // A node that has lost its disk is a member twice for a while: the one that answers counts.
-    let mut by_name = BTreeMap::<String, Reply>::new();
-    for reply in replies.chain(here) {
+    // A node that has lost its disk is temporarily a member twice. Prefer the member that responds.
+    let mut by_name = BTreeMap::<String, NodeReply>::new();
+    for reply in replies.chain(local) {
         if by_name.get(&reply.node).is_none_or(|other| other.answer.is_err()) {
             by_name.insert(reply.node.clone(), reply);
         }
@@ -104,48 +110,55 @@ pub(crate) async fn relay(app: &App, order: Order) -> Result<Vec<Reply>, Backend
     Ok(by_name.into_values().collect())
 }
 
-fn read(answer: Result<Frame, CallError>) -> Result<Value, Unanswered> {
-    if let Err(CallError::Unreachable { .. } | CallError::Timeout { .. }) = answer {
-        return Err(Unanswered::Silent);
+fn parse_response(response: Result<Frame, CallError>) -> Result<Value, StepError> {
+    if let Err(CallError::Unreachable { .. } | CallError::Timeout { .. }) = response {
+        return Err(StepError::NoResponse);
     }
-    read_json(answer, |reply: DiagnoseReply| reply.json).map_err(|why| match why {
-        NoAnswer::OlderVersion => Unanswered::Unknown,
-        NoAnswer::Failed(why) => Unanswered::Refused(why),
+    read_json(response, |reply: DiagnoseReply| reply.json).map_err(|why| match why {
+        QueryError::OlderVersion => StepError::Unsupported,
+        QueryError::Failed(why) => StepError::Rejected(why),
     })
 }
 
-/// Does the steps of other nodes from now on.
+/// Registers the mesh service that executes requests from other nodes.
 pub(crate) fn serve(app: &Arc<App>) {
-    let steps = Steps { app: Arc::downgrade(app), room: Semaphore::new(AT_ONCE) };
-    app.mesh.register(&[DiagnoseAsk::KIND], &(Arc::new(steps) as Arc<dyn Service>));
+    let steps = DiagnoseService {
+        app: Arc::downgrade(app),
+        permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+    };
+    app.mesh.register(&[DiagnoseQuery::KIND], &(Arc::new(steps) as Arc<dyn Service>));
 }
 
-struct Steps {
-    /// Weak: the mesh, which keeps this, is a part of it.
+struct DiagnoseService {
+    /// Weak to avoid a reference cycle: `App` owns the mesh, which owns this service.
     app: Weak<App>,
-    room: Semaphore,
+    permits: Semaphore,
 }
 
-impl Steps {
-    async fn answer(&self, from: NodeId, asked: Frame) -> Result<Option<Frame>, Failure> {
+impl DiagnoseService {
+    async fn handle_request(&self, from: NodeId, request: Frame) -> Result<Option<Frame>, Failure> {
         let failure = |code, why: &str| Failure { code, message: why.to_owned() };
         let app = self.app.upgrade().ok_or_else(|| failure(Failure::INTERNAL, "it is ending"))?;
         require_key(&app.mesh)?;
-        let _room = self.room.try_acquire().map_err(|_| {
+        let _permit = self.permits.try_acquire().map_err(|_| {
             failure(Failure::BUSY, "it is busy with other diagnostic commands: try again")
         })?;
-        let DiagnoseAsk { json } = asked.decode()?;
+        let DiagnoseQuery { json } = request.decode()?;
         let step = serde_json::from_slice(&json)
             .map_err(|_| failure(Failure::UNKNOWN_KIND, "this step is not known here"))?;
-        let answer = super::answer(&app, step, Asker::Node(from)).await;
+        let answer = super::execute(&app, step, Requester::Node(from)).await;
         let answer = answer.map_err(|why| failure(Failure::BAD_REQUEST, &why))?;
         Ok(Some(Frame::new(&DiagnoseReply { json: answer.to_string().into_bytes() })?))
     }
 }
 
-impl Service for Steps {
-    fn handle(&self, from: NodeId, asked: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        Box::pin(self.answer(from, asked))
+impl Service for DiagnoseService {
+    fn handle(
+        &self,
+        from: NodeId,
+        request: Frame,
+    ) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        Box::pin(self.handle_request(from, request))
     }
 }
 
@@ -154,12 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_know_the_question_is_not_called_silent() {
-        let refused = |code| read(Err(CallError::Refused(Failure { code, message: "no".into() })));
-        assert_eq!(refused(Failure::UNKNOWN_KIND), Err(Unanswered::Unknown));
-        assert_eq!(refused(Failure::BUSY), Err(Unanswered::Refused("no".into())));
-        let late = CallError::Timeout { node: NodeId([1; 16]), after: LONGEST };
-        assert_eq!(read(Err(late)), Err(Unanswered::Silent));
-        assert_eq!(DiagnoseAsk::LIMIT, weft_proto::wire::limit_of(u16::MAX));
+    fn an_unsupported_request_is_not_reported_as_no_response() {
+        let rejected =
+            |code| parse_response(Err(CallError::Rejected(Failure { code, message: "no".into() })));
+        assert_eq!(rejected(Failure::UNKNOWN_KIND), Err(StepError::Unsupported));
+        assert_eq!(rejected(Failure::BUSY), Err(StepError::Rejected("no".into())));
+        let late = CallError::Timeout { node: NodeId([1; 16]), after: MAX_STEP_TIMEOUT };
+        assert_eq!(parse_response(Err(late)), Err(StepError::NoResponse));
+        assert_eq!(DiagnoseQuery::LIMIT, weft_proto::wire::limit_of(u16::MAX));
     }
 }

@@ -1,7 +1,7 @@
-//! Rules that let a command see packets for a while, with `NET_ADMIN` alone.
+//! Temporary nftables rules (taps) that let a command observe packets with only `NET_ADMIN`.
 //!
-//! Their table belongs to a socket (`NFT_TABLE_F_OWNER`, Linux 5.12): the kernel removes it when that
-//! is closed, also if the agent is killed.
+//! Their table is owned by a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12). The kernel removes
+//! the table when the socket is closed, even if the agent is killed.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -12,65 +12,68 @@ use nix::libc::{ENOBUFS, MSG_DONTWAIT, NETLINK_NETFILTER};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Semaphore;
-use weft_netlink::codec::{F_APPEND, F_CREATE, messages};
-use weft_netlink::nft::batch::{Batch, NEWCHAIN, NEWRULE, NEWTABLE, new_chain};
+use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, messages};
+use weft_netlink::nft::batch::{Batch, NEWCHAIN, NEWRULE, NEWTABLE, write_chain};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::types::Hook;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::poll;
 
 use crate::daemon::App;
 
-/// Captures and traces at one time on a node.
-const AT_ONCE: usize = 4;
-/// Longest time between two looks at whether a tap is still wanted.
-const LOOK: Duration = Duration::from_millis(50);
+/// Maximum number of concurrent captures and traces on a node.
+const MAX_TAPS: usize = 4;
+/// Maximum interval between checks of whether a tap is still needed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a rule sees packets.
+/// The netfilter hook at which a rule sees packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// As they arrive, before anti-spoofing and any translation.
-    Arriving,
-    /// As this machine makes them.
-    Made,
-    /// As they leave, after all rules.
-    Leaving,
-    /// As they are handed to a socket of this machine, after all rules.
-    Delivered,
+pub(super) enum HookPoint {
+    /// Incoming packets, before anti-spoofing and NAT.
+    Prerouting,
+    /// Locally generated packets.
+    Output,
+    /// Outgoing packets, after all other rules.
+    Postrouting,
+    /// Packets delivered to a local socket, after all other rules.
+    Input,
 }
 
-/// A table that is there until this is dropped.
+/// An nftables table that exists until this value is dropped.
 pub(super) struct Table {
     pub(super) name: String,
-    _owner: Requests,
+    _owner: NetlinkSocket,
 }
 
-pub(super) fn netfilter() -> io::Result<Requests> {
-    Requests::open(NETLINK_NETFILTER as isize)
+pub(super) fn open_netfilter() -> io::Result<NetlinkSocket> {
+    NetlinkSocket::open(NETLINK_NETFILTER as isize)
 }
 
 impl Table {
-    pub(super) fn new(rules: Vec<(Place, Rule)>) -> Result<Self, Refused> {
-        const OWNER: u32 = 2;
-        let (mut socket, name) = (netfilter()?, format!("weft-tap-{:08x}", rand::random::<u32>()));
+    pub(super) fn new(rules: Vec<(HookPoint, Rule)>) -> Result<Self, NetlinkError> {
+        const NFT_TABLE_F_OWNER: u32 = 2;
+        let (mut socket, name) =
+            (open_netfilter()?, format!("weft-tap-{:08x}", rand::random::<u32>()));
         let mut batch = Batch::new(&mut socket, &name);
-        batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(2, OWNER));
-        let chain = |place| match place {
-            Place::Arriving => ("arriving", 0, -1000),
-            Place::Made => ("made", 3, -1000),
-            Place::Leaving => ("leaving", 4, 1000),
-            Place::Delivered => ("delivered", 1, 1000),
+        batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
+        let chain = |point| match point {
+            HookPoint::Prerouting => ("arriving", 0, -1000),
+            HookPoint::Output => ("made", 3, -1000),
+            HookPoint::Postrouting => ("leaving", 4, 1000),
+            HookPoint::Input => ("delivered", 1, 1000),
         };
-        for place in [Place::Arriving, Place::Made, Place::Leaving, Place::Delivered] {
-            if rules.iter().any(|(at, _)| *at == place) {
-                let (name, hook, priority) = chain(place);
+        for point in
+            [HookPoint::Prerouting, HookPoint::Output, HookPoint::Postrouting, HookPoint::Input]
+        {
+            if rules.iter().any(|(at, _)| *at == point) {
+                let (name, hook, priority) = chain(point);
                 let hook = Hook { kind: "filter".to_owned(), hook, priority };
-                batch.add(NEWCHAIN, F_CREATE, |w| new_chain(w, name, Some(&hook)));
+                batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, Some(&hook)));
             }
         }
-        for (place, rule) in rules {
-            batch.add(NEWRULE, F_CREATE | F_APPEND, |w| {
-                w.attr_str(2, chain(place).0);
+        for (point, rule) in rules {
+            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+                w.attr_str(2, chain(point).0);
                 w.nest(4, |w| w.raw(&rule.build()));
             });
         }
@@ -79,14 +82,14 @@ impl Table {
     }
 }
 
-/// Hands each message of a socket to `each`, and `None` now and then, until that returns false.
-/// The socket joins the multicast `group` first, and only then `start` adds the rules.
+/// Calls `each` with every message from the socket, and periodically with `None`, until it returns
+/// false. The socket joins the multicast `group` before `start` adds the rules.
 pub(super) fn listen<T>(
-    socket: Requests,
+    socket: NetlinkSocket,
     group: Option<u32>,
-    start: impl FnOnce() -> Result<T, Refused>,
+    start: impl FnOnce() -> Result<T, NetlinkError>,
     mut each: impl FnMut(&T, Option<(u16, &[u8])>) -> bool,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let (socket, mut buffer) = (socket.into_socket(), Vec::with_capacity(1 << 17));
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &(4 << 20));
     group.map(|group| socket.add_membership(group)).transpose()?;
@@ -97,9 +100,12 @@ pub(super) fn listen<T>(
             Ok(_) if messages(&buffer).all(|it| each(&started, Some((it.kind, it.payload)))) => {}
             Ok(_) => break,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], Instant::now() + LOOK)?;
+                poll(
+                    &mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)],
+                    Instant::now() + POLL_INTERVAL,
+                )?;
             }
-            // Some were lost.
+            // The receive buffer overflowed and some messages were lost.
             Err(error) if error.raw_os_error() == Some(ENOBUFS) => {}
             Err(error) => return Err(error.into()),
         }
@@ -107,32 +113,32 @@ pub(super) fn listen<T>(
     Ok(())
 }
 
-/// Room for taps.
+/// Limits the number of concurrent taps.
 pub(super) struct Taps(Arc<Semaphore>);
 
 impl Default for Taps {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(AT_ONCE)))
+        Self(Arc::new(Semaphore::new(MAX_TAPS)))
     }
 }
 
-/// Runs a tap on a thread of its own, since consensus needs those of the runtime. Meanwhile no packet
-/// takes the fast path, on which no rule would see it.
+/// Runs a tap on a dedicated thread, because consensus needs the runtime's threads. The fast path
+/// is paused meanwhile, because its packets bypass nftables.
 pub(super) fn spawn(app: &App, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
-    let room = Arc::clone(&app.health.diagnoses.taps.0).try_acquire_owned();
-    let room =
-        room.map_err(|_| format!("{AT_ONCE} captures or traces run there already: end one"))?;
+    let permit = Arc::clone(&app.health.diagnostics.taps.0).try_acquire_owned();
+    let permit =
+        permit.map_err(|_| format!("{MAX_TAPS} captures or traces run there already: end one"))?;
     let flows = app.dataplane.flows();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || {
-        let _held = (room, flows.pause());
+        let _held = (permit, flows.pause());
         work();
     });
     let thread = std::thread::Builder::new().name("tap".to_owned()).spawn(work);
     thread.map(drop).map_err(|error| format!("it cannot start a thread: {error}"))
 }
 
-/// What to tell the operator if the kernel does not take a tap.
-pub(super) fn refusal(why: &Refused) -> String {
+/// Returns the message for the operator when the kernel rejects a tap.
+pub(super) fn rejection_message(why: &NetlinkError) -> String {
     format!(
         "its kernel refuses the rules for it ({why}); it needs nf_tables, nft_log and nfnetlink_log"
     )

@@ -1,4 +1,4 @@
-//! Reads the kernel's table of connections, with their counters.
+//! Dumps the kernel's conntrack table, including its byte counters.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::net::IpAddr;
@@ -6,59 +6,64 @@ use std::net::IpAddr;
 use nix::libc::{AF_UNSPEC, NETLINK_NETFILTER};
 use weft_dataplane::FlowBytes;
 use weft_netlink::codec::{attr, attrs, be16, be32, be64, ip};
-use weft_netlink::conntrack::GET;
+use weft_netlink::conntrack::IPCTNL_MSG_CT_GET;
 use weft_netlink::conntrack::attributes::{
     CTA_COUNTERS_BYTES, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ID, CTA_PROTO_DST_PORT,
     CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE,
     CTA_STATUS, CTA_TIMESTAMP, CTA_TIMESTAMP_START, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
     CTA_TUPLE_REPLY,
 };
-use weft_netlink::nft::batch::header;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 /// `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`.
-const SOURCE: [u16; 2] = [1, 3];
+const CTA_IP_SRC: [u16; 2] = [1, 3];
 /// `CTA_IP_V4_DST`, `CTA_IP_V6_DST`.
-const DESTINATION: [u16; 2] = [2, 4];
+const CTA_IP_DST: [u16; 2] = [2, 4];
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 /// `TCP_CONNTRACK_TIME_WAIT`, `TCP_CONNTRACK_CLOSE`.
-const CLOSED: [u8; 2] = [7, 8];
+const CLOSED_TCP_STATES: [u8; 2] = [7, 8];
 
-/// An address and a port; 0 for protocols without ports.
+/// An address and a port. The port is 0 for protocols without ports.
 pub(super) type Socket = (IpAddr, u16);
 
-/// One tracked connection.
+/// One conntrack entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Connection {
-    /// The same in every reading, and another for the next connection with these ports.
+    /// Stable across dumps, but different for a later connection with the same ports.
     pub(super) id: u64,
     pub(super) protocol: u8,
     pub(super) client: IpAddr,
-    /// What the client has called.
-    pub(super) called: Socket,
-    /// Who answers.
+    /// The destination that the client connected to, before DNAT.
+    pub(super) original_dst: Socket,
+    /// The endpoint that replies, after DNAT.
     pub(super) server: Socket,
     pub(super) open: bool,
     pub(super) answered: bool,
-    /// In Unix milliseconds. Only connections that began with `nf_conntrack_timestamp=1` have it.
+    /// Start time in Unix milliseconds. Present only if `nf_conntrack_timestamp` was 1 when the
+    /// connection started.
     pub(super) started_ms: Option<u64>,
-    /// From the client, and to it. Only connections that began with `nf_conntrack_acct=1` have them.
+    /// Bytes from and to the client. Present only if `nf_conntrack_acct` was 1 when the connection
+    /// started.
     pub(super) bytes: Option<[u64; 2]>,
 }
 
-/// Passes on all connections of the calling thread's network namespace, with their bytes on the
-/// `fast` path. Blocks.
-pub(super) fn read(fast: &FlowBytes, mut each: impl FnMut(&Connection)) -> Result<(), Refused> {
-    let mut netfilter = Requests::open(NETLINK_NETFILTER as isize)?;
+/// Calls `each` for every conntrack entry in the calling thread's network namespace. The byte
+/// counts include the fast path's counters in `fast`. This function blocks.
+pub(super) fn dump(
+    fast: &FlowBytes,
+    mut each: impl FnMut(&Connection),
+) -> Result<(), NetlinkError> {
+    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
     netfilter.dump(
-        GET,
-        |w| header(w, AF_UNSPEC as u8, 0),
+        IPCTNL_MSG_CT_GET,
+        |w| nfgen_header(w, AF_UNSPEC as u8, 0),
         |_, payload| payload.get(4..).and_then(|body| parse(body, fast)).iter().for_each(&mut each),
     )
 }
 
 pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
-    // One pass: a table may have a million entries.
+    // Index the attributes in a single pass, because the table may have a million entries.
     let mut found: [&[u8]; CTA_TIMESTAMP as usize + 1] = Default::default();
     for (kind, value) in attrs(body) {
         if let Some(slot) = found.get_mut(usize::from(kind)) {
@@ -73,23 +78,24 @@ pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
         if fast.is_empty() {
             return Some(tracked);
         }
-        let from = (address(tuple, SOURCE)?, port(tuple, CTA_PROTO_SRC_PORT));
-        let to = (address(tuple, DESTINATION)?, port(tuple, CTA_PROTO_DST_PORT));
+        let from = (address(tuple, CTA_IP_SRC)?, port(tuple, CTA_PROTO_SRC_PORT));
+        let to = (address(tuple, CTA_IP_DST)?, port(tuple, CTA_PROTO_DST_PORT));
         Some(tracked.saturating_add(*fast.get(&(protocol, from.into(), to.into())).unwrap_or(&0)))
     };
     let state = attr(get(CTA_PROTOINFO), CTA_PROTOINFO_TCP)
         .and_then(|tcp| attr(tcp, CTA_PROTOINFO_TCP_STATE)?.first());
-    // The kernel's id has 32 bits: among 100,000 connections two have the same.
+    // The kernel's ID has only 32 bits, so a collision is likely among 100,000 connections. Hash
+    // the tuple as well.
     let mut id = DefaultHasher::new();
     id.write(original);
     id.write(get(CTA_ID));
     Some(Connection {
         id: id.finish(),
         protocol,
-        client: address(original, SOURCE)?,
-        called: (address(original, DESTINATION)?, port(original, CTA_PROTO_DST_PORT)),
-        server: (address(reply, SOURCE)?, port(reply, CTA_PROTO_SRC_PORT)),
-        open: state.is_none_or(|state| !CLOSED.contains(state)),
+        client: address(original, CTA_IP_SRC)?,
+        original_dst: (address(original, CTA_IP_DST)?, port(original, CTA_PROTO_DST_PORT)),
+        server: (address(reply, CTA_IP_SRC)?, port(reply, CTA_PROTO_SRC_PORT)),
+        open: state.is_none_or(|state| !CLOSED_TCP_STATES.contains(state)),
         answered: be32(get(CTA_STATUS))? & IPS_SEEN_REPLY != 0,
         started_ms: attr(get(CTA_TIMESTAMP), CTA_TIMESTAMP_START)
             .and_then(be64)
@@ -119,7 +125,7 @@ mod tests {
         (socket.ip(), socket.port())
     }
 
-    /// A closed connection to a service.
+    /// Builds the conntrack message of a closed connection to a service.
     fn message() -> Vec<u8> {
         let mut w = Writer::default();
         for (kind, from, to) in [
@@ -128,8 +134,8 @@ mod tests {
         ] {
             w.nest(kind, |w| {
                 w.nest(CTA_TUPLE_IP, |w| {
-                    w.attr_ip(SOURCE[1], from.0);
-                    w.attr_ip(DESTINATION[1], to.0);
+                    w.attr_ip(CTA_IP_SRC[1], from.0);
+                    w.attr_ip(CTA_IP_DST[1], to.0);
                 });
                 w.nest(CTA_TUPLE_PROTO, |w| {
                     w.attr_u8(CTA_PROTO_NUM, 6);
@@ -140,7 +146,7 @@ mod tests {
         }
         w.attr_be32(CTA_STATUS, IPS_SEEN_REPLY);
         w.nest(CTA_PROTOINFO, |w| {
-            w.nest(CTA_PROTOINFO_TCP, |w| w.attr_u8(CTA_PROTOINFO_TCP_STATE, CLOSED[0]));
+            w.nest(CTA_PROTOINFO_TCP, |w| w.attr_u8(CTA_PROTOINFO_TCP_STATE, CLOSED_TCP_STATES[0]));
         });
         for (kind, bytes) in [(CTA_COUNTERS_ORIG, 100_u64), (CTA_COUNTERS_REPLY, 1 << 40)] {
             w.nest(kind, |w| w.attr(CTA_COUNTERS_BYTES, &bytes.to_be_bytes()));
@@ -149,9 +155,9 @@ mod tests {
     }
 
     #[test]
-    fn the_server_is_who_answers() {
+    fn the_server_is_taken_from_the_reply_tuple() {
         let found = parse(&message(), &FlowBytes::new()).unwrap();
-        assert_eq!((found.called, found.server), (at("[fd01::5]:80"), at("[fd00::2]:8080")));
+        assert_eq!((found.original_dst, found.server), (at("[fd01::5]:80"), at("[fd00::2]:8080")));
         assert_eq!((found.open, found.answered, found.bytes), (false, true, Some([100, 1 << 40])));
     }
 

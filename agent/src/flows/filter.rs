@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_proto::api::flows::{End, Flow};
+use weft_proto::api::flows::{Flow, FlowEndpoint};
 
 /// Returns true if `filter` is the address, or a prefix of the pod's name or `namespace/name`.
 pub(super) fn matches_end(filter: &str, address: Option<IpAddr>, pod: Option<&str>) -> bool {
@@ -15,7 +15,7 @@ pub(super) fn matches_end(filter: &str, address: Option<IpAddr>, pod: Option<&st
 
 /// Returns true if one end of a named flow matches `filter`.
 pub(super) fn matches_flow(filter: &str, flow: &Flow) -> bool {
-    [&flow.from, &flow.to].into_iter().any(|End { address, name, .. }| {
+    [&flow.from, &flow.to].into_iter().any(|FlowEndpoint { address, name, .. }| {
         matches_end(filter, *address, name.as_deref().filter(|name| !name.starts_with("node ")))
     })
 }
@@ -26,7 +26,7 @@ mod tests {
 
     #[test]
     fn ends_match_by_namespace_name_or_address() {
-        let end = |last, name: &str| End {
+        let end = |last, name: &str| FlowEndpoint {
             address: Some([10, 32, 0, last].into()),
             port: None,
             name: Some(name.to_owned()),

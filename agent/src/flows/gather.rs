@@ -1,4 +1,4 @@
-//! One list of the flows of several nodes.
+//! Merges the flows of several nodes into one list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,19 +12,22 @@ use weft_proto::id::NodeId;
 use super::filter::matches_flow;
 use super::{Scope, Selection, local, names};
 use crate::daemon::App;
-use crate::nodes::ask::others;
-use crate::ui::questions::{Question, ask_one, find};
+use crate::nodes::query::other_nodes;
+use crate::ui::queries::{ViewRequest, find_node, query_view};
 
-/// Each node that is asked takes a connection, and reads its whole table.
-const MOST_NODES: usize = 64;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// With a filter, each node first lists at least so many flows, which include all its refusals.
+/// Maximum number of nodes per request. Each queried node needs a mesh connection and dumps its
+/// whole conntrack table.
+const MAX_QUERIED_NODES: usize = 64;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// With a filter, each node is first queried for at least this many unfiltered flows, which include
+/// all of its denials.
 const MIN_UNFILTERED_FLOWS: usize = 512;
 
-/// Asks the nodes. Of several, one that does not answer is named in a note.
+/// Queries the nodes and merges their flows. For the whole cluster, a node that does not respond is
+/// reported in a note.
 ///
-/// A node knows only the names of its own pods, yet it may refuse any pod's packets. So the filter
-/// is applied here, to the merged and named list.
+/// A node knows only the names of its own pods, but it may deny packets of any pod. The filter is
+/// therefore applied here, after the list is merged and its names are resolved.
 pub(crate) async fn gather(
     app: &App,
     scope: &Scope,
@@ -32,18 +35,20 @@ pub(crate) async fn gather(
 ) -> Result<Flows, BackendError> {
     let mut nodes = vec![(app.me, app.config.node_name.clone())];
     match scope {
-        Scope::Here => {}
-        Scope::Node(name) => nodes = vec![find(app, name)?],
-        Scope::Cluster => nodes.extend(others(app)),
+        Scope::Local => {}
+        Scope::Node(name) => nodes = vec![find_node(app, name)?],
+        Scope::Cluster => nodes.extend(other_nodes(app)),
     }
-    if nodes.len() > MOST_NODES {
-        let why = format!("flows of all nodes are listed for up to {MOST_NODES} nodes: choose one");
-        return Err(BackendError::Bad(why));
+    if nodes.len() > MAX_QUERIED_NODES {
+        let why = format!(
+            "flows of all nodes are listed for up to {MAX_QUERIED_NODES} nodes: choose one"
+        );
+        return Err(BackendError::BadRequest(why));
     }
-    let answers = nodes.iter().map(|(node, _)| ask_node(app, *node, scope, selection));
+    let responses = nodes.iter().map(|(node, _)| query_node(app, *node, scope, selection));
     let mut all = Flows::default();
-    for ((_, name), answer) in nodes.iter().zip(join_all(answers).await) {
-        match answer {
+    for ((_, name), response) in nodes.iter().zip(join_all(responses).await) {
+        match response {
             Ok(Flows { flows, truncated, notes }) => {
                 all.flows.extend(flows.into_iter().map(|flow| Flow { node: name.clone(), ..flow }));
                 all.notes.extend(notes.iter().map(|note| format!("{name}: {note}")));
@@ -55,36 +60,36 @@ pub(crate) async fn gather(
     }
     all.flows = merge(all.flows);
     if let Some(filter) = &selection.pod {
-        names::name_ends(app, &mut all).await;
+        names::resolve_end_names(app, &mut all).await;
         all.flows.retain(|flow| matches_flow(filter, flow));
     }
     all.truncated |= local::truncate(&mut all.flows, selection.limit);
-    names::name_ends(app, &mut all).await;
-    names::name_services(app, &mut all).await;
+    names::resolve_end_names(app, &mut all).await;
+    names::resolve_service_names(app, &mut all).await;
     Ok(all)
 }
 
 /// Returns a superset of a node's flows that match the selection.
-async fn ask_node(
+async fn query_node(
     app: &App,
     node: NodeId,
     scope: &Scope,
     selection: &Selection,
 ) -> Result<Flows, String> {
-    let ask = |selection: Selection| async move {
-        ask_one::<Flows>(app, node, &Question::Flows(selection), ANSWER_TIMEOUT).await
+    let query = |selection: Selection| async move {
+        query_view::<Flows>(app, node, &ViewRequest::Flows(selection), QUERY_TIMEOUT).await
     };
-    let Some(filter) = &selection.pod else { return ask(selection.clone()).await };
+    let Some(filter) = &selection.pod else { return query(selection.clone()).await };
     let limit = selection.limit.max(MIN_UNFILTERED_FLOWS);
-    let unfiltered = ask(Selection { pod: None, limit, ..selection.clone() }).await?;
+    let unfiltered = query(Selection { pod: None, limit, ..selection.clone() }).await?;
     if !unfiltered.truncated {
         return Ok(unfiltered);
     }
     // The node's own filter also finds flows beyond the limit.
-    let mut found = ask(selection.clone()).await?;
+    let mut found = query(selection.clone()).await?;
     let key = |flow: &Flow| {
         let service = flow.service.as_ref().map(|end| (end.address, end.port));
-        (ends(flow), service, flow.refused.as_ref().map(|refusal| refusal.direction.clone()))
+        (flow_key(flow), service, flow.refused.as_ref().map(|denial| denial.direction.clone()))
     };
     let listed: BTreeSet<_> = found.flows.iter().map(key).collect();
     found.flows.extend(unfiltered.flows.into_iter().filter(|flow| !listed.contains(&key(flow))));
@@ -97,36 +102,38 @@ async fn ask_node(
     Ok(found)
 }
 
-type Ends = (Option<IpAddr>, Option<IpAddr>, Option<u16>, String);
+type FlowKey = (Option<IpAddr>, Option<IpAddr>, Option<u16>, String);
 
-fn ends(flow: &Flow) -> Ends {
+fn flow_key(flow: &Flow) -> FlowKey {
     (flow.from.address, flow.to.address, flow.to.port, flow.protocol.clone())
 }
 
-/// Lists each flow once: refused ones first, the latest on top; then failing ones; then the busiest.
+/// Deduplicates and sorts flows: denied flows first (most recent on top), then failing flows, then
+/// the rest by traffic.
 pub(super) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
-    // The client's node has named the client. Only that node knows which service was called.
+    // The client's node is the one that knows the client's name. Only that node knows which service
+    // the client connected to.
     let at_client = |flow: &Flow| flow.from.name.is_some() || flow.service.is_some();
-    // For the same ends: the node whose count is taken, and whether they were refused.
-    let mut seen: BTreeMap<Ends, (Option<String>, bool)> = BTreeMap::new();
+    // For each flow key: the node whose counters are used, and whether any node denied the flow.
+    let mut seen: BTreeMap<FlowKey, (Option<String>, bool)> = BTreeMap::new();
     for flow in &flows {
-        let (node, refused) = seen.entry(ends(flow)).or_default();
+        let (node, denied) = seen.entry(flow_key(flow)).or_default();
         if flow.refused.is_some() {
-            *refused = true;
+            *denied = true;
         } else if node.is_none() || at_client(flow) {
             *node = Some(flow.node.clone());
         }
     }
     flows.retain(|flow| {
-        let (node, refused) = &seen[&ends(flow)];
+        let (node, denied) = &seen[&flow_key(flow)];
         let is_sum = flow.from.address.is_none() || flow.to.address.is_none();
-        // What the server's node refuses, the client's node tracks as unanswered.
-        let counts = node.as_ref() == Some(&flow.node) && (flow.answered || !refused);
+        // A flow that the server's node denies appears as unanswered on the client's node.
+        let counts = node.as_ref() == Some(&flow.node) && (flow.answered || !denied);
         flow.refused.is_some() || is_sum || counts
     });
     let mut sorted = BTreeMap::new();
     for (index, flow) in flows.into_iter().enumerate() {
-        let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|refusal| refusal.ago_s));
+        let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|denial| denial.ago_s));
         let rate = flow.bytes_per_second.iter().sum::<f64>() as u64;
         let bytes = flow.bytes[0].saturating_add(flow.bytes[1]);
         sorted.insert((ago, !flow.is_failing(), !rate, !bytes, index), flow);
@@ -136,17 +143,17 @@ pub(super) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::api::flows::{End, Refusal};
+    use weft_proto::api::flows::{FlowDenial, FlowEndpoint};
 
     use super::*;
 
-    /// From a pod of n1 to a port on n2, as `node` counts it.
+    /// Builds a flow from a pod on n1 to a port on n2, as counted by `node`.
     fn flow(node: &str, port: u16, rate: f64) -> Flow {
         let name = (node == "n1").then(|| "shop/web".to_owned());
         Flow {
             node: node.to_owned(),
-            from: End { address: Some([10, 32, 0, 1].into()), port: None, name },
-            to: End { address: Some([10, 32, 1, 1].into()), port: Some(port), name: None },
+            from: FlowEndpoint { address: Some([10, 32, 0, 1].into()), port: None, name },
+            to: FlowEndpoint { address: Some([10, 32, 1, 1].into()), port: Some(port), name: None },
             answered: rate > 0.0,
             bytes_per_second: [rate, 0.0],
             ..Flow::default()
@@ -154,8 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_is_listed_once_by_the_node_that_knows_most() {
-        let refused = Flow { refused: Some(Refusal::default()), ..flow("n2", 22, 0.0) };
+    fn a_flow_seen_by_two_nodes_is_listed_once() {
+        let refused = Flow { refused: Some(FlowDenial::default()), ..flow("n2", 22, 0.0) };
         let merged = merge(vec![
             flow("n2", 80, 5.0),
             flow("n1", 80, 5.0),

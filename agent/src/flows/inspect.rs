@@ -1,4 +1,4 @@
-//! The readers of bytes from outside, as the fuzz targets call them.
+//! Entry points for the fuzz targets: the parsers of untrusted input.
 
 use std::time::Duration;
 
@@ -8,8 +8,11 @@ use weft_proto::api::flows::Flow;
 use super::table::{Builder, PodNetwork};
 use super::{conntrack, gather, local};
 
-/// The flows of these entries of the kernel's table.
-pub fn of_entries<'a>(ranges: &[IpNet], entries: impl Iterator<Item = &'a [u8]>) -> Vec<Flow> {
+/// Aggregates raw conntrack entries into flows.
+pub fn flows_from_entries<'a>(
+    ranges: &[IpNet],
+    entries: impl Iterator<Item = &'a [u8]>,
+) -> Vec<Flow> {
     let network = PodNetwork { ranges: ranges.to_vec(), ..PodNetwork::default() };
     let mut builder = Builder::new(&network, None, 0);
     let fast = weft_dataplane::FlowBytes::new();
@@ -17,11 +20,11 @@ pub fn of_entries<'a>(ranges: &[IpNet], entries: impl Iterator<Item = &'a [u8]>)
         .filter_map(|entry| conntrack::parse(entry, &fast))
         .for_each(|connection| builder.add(&connection));
     let table = builder.finish(Duration::ZERO);
-    table.flows.iter().map(|flow| table.flow(flow)).collect()
+    table.flows.iter().map(|flow| table.to_flow(flow)).collect()
 }
 
-/// One list of what nodes have answered.
-pub fn merged(flows: Vec<Flow>, limit: usize) -> Vec<Flow> {
+/// Merges the flows from the nodes' responses into one list of at most `limit` flows.
+pub fn merge_flows(flows: Vec<Flow>, limit: usize) -> Vec<Flow> {
     let mut flows = gather::merge(flows);
     local::truncate(&mut flows, limit);
     flows

@@ -1,4 +1,4 @@
-//! The flows of this node: when the kernel is read, and what of it is listed.
+//! Lists the flows of this node, and rate limits the conntrack dumps.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use weft_dataplane::Flows as FastFlows;
 use weft_host::machine;
-use weft_host::text::count;
+use weft_host::text::pluralize;
 use weft_mesh::net::PeerNet;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
 
@@ -17,90 +17,96 @@ use super::table::{Builder, PodNetwork, Table};
 use super::{Selection, conntrack, names};
 use crate::daemon::App;
 
-/// Between the starts of the first two readings: one alone has no rates.
-const FIRST_PAUSE: Duration = Duration::from_millis(300);
-/// Also with few connections a reading takes some 15 ms: the kernel walks through all its buckets.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(4);
-/// The pause is so many times the processor time of a reading: less than 1 % of a processor,
-/// however many connections there are and however many ask.
-const PAUSE_FACTOR: u32 = 125;
-/// A reading is kept so long after the next one was due, for rates between two scrapes.
-const KEPT: Duration = Duration::from_secs(90);
-/// The policy thread may be in the middle of a large change.
-const POLICY_PATIENCE: Duration = Duration::from_secs(1);
+/// Interval between the starts of the first two snapshots. Computing rates needs two snapshots.
+const INITIAL_DUMP_INTERVAL: Duration = Duration::from_millis(300);
+/// Even with few connections a dump takes about 15 ms, because the kernel walks all hash buckets.
+const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(4);
+/// The interval between dumps is at least this multiple of a dump's CPU time. This keeps usage
+/// below 1% of one CPU, regardless of the number of connections and clients.
+const DUMP_INTERVAL_FACTOR: u32 = 125;
+/// How long a snapshot is kept after the next one is due, so that rates can be computed between two
+/// scrapes.
+const SNAPSHOT_RETENTION: Duration = Duration::from_secs(90);
+/// Timeout for fetching denials. The policy thread may be busy applying a large change.
+const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Reading {
-    at: Instant,
-    next: Instant,
+struct Snapshot {
+    taken_at: Instant,
+    next_due: Instant,
     table: Arc<Table>,
 }
 
-/// The last reading. Its lock is held while the kernel is read, so that all who ask share one.
+/// The latest snapshot. The lock is held during a dump, so that concurrent requests share one dump.
 #[derive(Default)]
-pub(super) struct Reader(Arc<tokio::sync::Mutex<Option<Reading>>>);
+pub(super) struct Reader(Arc<tokio::sync::Mutex<Option<Snapshot>>>);
 
 impl Reader {
     async fn table(&self, network: PodNetwork, fast: Arc<FastFlows>) -> Result<Arc<Table>, String> {
         let mut last = Arc::clone(&self.0).lock_owned().await;
-        if let Some(fresh) = last.as_ref().filter(|last| Instant::now() < last.next) {
+        if let Some(fresh) = last.as_ref().filter(|last| Instant::now() < last.next_due) {
             return Ok(Arc::clone(&fresh.table));
         }
-        // The lock goes along: who hangs up and asks again starts no second reading.
+        // The lock moves into the blocking task, so a client that disconnects and retries does not
+        // start a second dump.
         let work = move || {
-            let before = match last.take() {
-                Some(before) => before,
-                None => read(&network, &fast, None).inspect(|first| {
-                    std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()));
+            let previous = match last.take() {
+                Some(previous) => previous,
+                None => take_snapshot(&network, &fast, None).inspect(|first| {
+                    std::thread::sleep(
+                        INITIAL_DUMP_INTERVAL.saturating_sub(first.taken_at.elapsed()),
+                    );
                 })?,
             };
-            Ok(Arc::clone(&last.insert(read(&network, &fast, Some(&before))?).table))
+            Ok(Arc::clone(&last.insert(take_snapshot(&network, &fast, Some(&previous))?).table))
         };
         machine::blocking(work).await.map_err(|error| error.to_string())?
     }
 
-    /// True if nothing is kept any more.
+    /// Drops the snapshot if it has expired. Returns true if none remains.
     pub(super) fn expire(&self, now: Instant) -> bool {
         self.0.try_lock().is_ok_and(|mut last| {
-            last.take_if(|last| now >= last.next + KEPT);
+            last.take_if(|last| now >= last.next_due + SNAPSHOT_RETENTION);
             last.is_none()
         })
     }
 }
 
-fn read(
+fn take_snapshot(
     network: &PodNetwork,
     fast: &FastFlows,
-    before: Option<&Reading>,
-) -> Result<Reading, String> {
-    let (at, used) = (Instant::now(), thread_time());
-    let mut builder = Builder::new(network, before.map(|before| &*before.table), machine::now_ms());
+    previous: Option<&Snapshot>,
+) -> Result<Snapshot, String> {
+    let (at, used) = (Instant::now(), thread_cpu_time());
+    let mut builder =
+        Builder::new(network, previous.map(|previous| &*previous.table), machine::now_ms());
     let fast =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
-    conntrack::read(&fast, |connection| builder.add(connection))
+    conntrack::dump(&fast, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read connection tracking: {why}"))?;
-    let table = builder.finish(before.map(|before| at - before.at).unwrap_or_default());
-    let pause = SHORTEST_PAUSE.max(thread_time().saturating_sub(used) * PAUSE_FACTOR);
-    Ok(Reading { at, next: at + pause, table: Arc::new(table) })
+    let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
+    let interval =
+        MIN_DUMP_INTERVAL.max(thread_cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);
+    Ok(Snapshot { taken_at: at, next_due: at + interval, table: Arc::new(table) })
 }
 
-/// Processor time of the calling thread, the kernel's part included.
-fn thread_time() -> Duration {
+/// Returns the CPU time of the calling thread, including system time.
+fn thread_cpu_time() -> Duration {
     let used = getrusage(UsageWho::RUSAGE_THREAD).map(|it| it.user_time() + it.system_time());
     Duration::from_micros(used.map_or(0, |used| used.num_microseconds().unsigned_abs()))
 }
 
-/// Keeps `limit` of `flows`, which are sorted as refused, failing, others. Refused flows get half
-/// of the places and failing flows half of the rest, or more if the others leave them. Returns true
-/// if flows were removed.
+/// Truncates `flows`, which must be ordered denied, failing, other, to `limit` entries. Denied
+/// flows get half of the slots and failing flows half of the rest, or more if later flows leave
+/// slots unused. Returns true if flows were removed.
 pub(super) fn truncate(flows: &mut Vec<Flow>, limit: usize) -> bool {
     let classes: [fn(&Flow) -> bool; 2] = [|flow| flow.refused.is_some(), Flow::is_failing];
     let (all, mut kept) = (flows.len(), 0);
     for is_member in classes {
         let members = flows[kept..].iter().take_while(|flow| is_member(flow)).count();
-        let (room, later) = (limit - kept, flows.len() - kept - members);
-        let places = room.div_ceil(2).max(room.saturating_sub(later)).min(members);
-        flows.drain(kept + places..kept + members);
-        kept += places;
+        let (free, later) = (limit - kept, flows.len() - kept - members);
+        let slots = free.div_ceil(2).max(free.saturating_sub(later)).min(members);
+        flows.drain(kept + slots..kept + members);
+        kept += slots;
     }
     flows.truncate(limit);
     flows.len() < all
@@ -113,62 +119,63 @@ fn pod_network(app: &App) -> PodNetwork {
     PodNetwork { ranges, nodes: nodes.chain(app.own_addresses()).collect() }
 }
 
-/// The flows of this node, with the names of its own pods. A filter by name only finds those pods.
+/// Lists the flows of this node, with names for local pods. A filter by name matches only local
+/// pods.
 pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
     let limit = selection.limit.min(MAX_FLOWS);
-    let pods = names::of_pods(app);
-    let wanted = |ends: [Option<IpAddr>; 2]| {
+    let pods = names::local_pods(app);
+    let is_selected = |ends: [Option<IpAddr>; 2]| {
         let name = |address: Option<IpAddr>| Some(pods.get(&address?)?.name.as_str());
         let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
         selection.pod.as_deref().is_none_or(matches)
     };
     let (mut flows, mut notes) = (Vec::new(), Vec::new());
     if let Some(policy) = &app.policy {
-        match tokio::time::timeout(POLICY_PATIENCE, policy.refusals()).await {
+        match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
             Ok(Ok(refused)) => flows = refused,
             _ => notes.push("refusals are missing: network policy is busy".to_owned()),
         }
-        flows.retain(|flow| wanted([flow.from.address, flow.to.address]));
+        flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));
         let now_ms = machine::now_ms();
         for Flow { refused, latest_ms, .. } in &mut flows {
             *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
         }
     }
     if !selection.refused {
-        let reader = &app.health.watching.flows.reader;
+        let reader = &app.health.ui.flows.reader;
         match reader.table(pod_network(app), app.dataplane.flows()).await {
             Ok(table) => {
                 let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
                 flows.extend(
-                    table.select(limit + 1, |key| wanted([key.client, server(key.server)])),
+                    table.select(limit + 1, |key| is_selected([key.client, server(key.server)])),
                 );
-                notes.extend(uncounted(&table));
+                notes.extend(uncounted_note(&table));
             }
             Err(why) => notes.push(why),
         }
     }
     let truncated = truncate(&mut flows, limit);
-    names::fill(&mut flows, &pods);
+    names::fill_pod_names(&mut flows, &pods);
     Flows { flows, truncated, notes }
 }
 
-/// Which bytes the kernel does not count.
-fn uncounted(table: &Table) -> Option<String> {
+/// Returns a note if some conntrack entries have no byte counters.
+fn uncounted_note(table: &Table) -> Option<String> {
     (table.uncounted > 0).then(|| {
-        let some = count(table.uncounted, "connection");
+        let some = pluralize(table.uncounted, "connection");
         format!("no bytes are counted for {some} from before nf_conntrack_acct was set")
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::api::flows::Refusal;
+    use weft_proto::api::flows::FlowDenial;
 
     use super::*;
 
     #[test]
     fn failing_flows_leave_room_for_other_flows() {
-        let refused = Flow { refused: Some(Refusal::default()), ..Flow::default() };
+        let refused = Flow { refused: Some(FlowDenial::default()), ..Flow::default() };
         let failing = Flow { unanswered: 1, ..Flow::default() };
         let mut flows = [refused, failing, Flow::default()].map(|flow| vec![flow; 20]).concat();
         assert!(truncate(&mut flows, 8));
@@ -179,10 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn refusals_leave_room_for_other_flows() {
+    fn denied_flows_leave_room_for_other_flows() {
         let kept = |refused: usize, others: usize| {
             let flow =
-                |n| Flow { refused: (n < refused).then(Refusal::default), ..Flow::default() };
+                |n| Flow { refused: (n < refused).then(FlowDenial::default), ..Flow::default() };
             let mut flows: Vec<_> = (0..refused + others).map(flow).collect();
             let truncated = truncate(&mut flows, 10);
             (flows.iter().filter(|flow| flow.refused.is_some()).count(), flows.len(), truncated)

@@ -1,10 +1,10 @@
-//! Who talks to whom, from the counters of the kernel's connection tracking.
+//! Lists network flows, based on the kernel's conntrack counters.
 //!
 //! ```text
 //! conntrack ─► table (sums and rates) ─► local (one node's list) ─► gather (all nodes, names)
-//! refusals of network policy ────────────┘
+//! network policy denials ────────────────┘
 //! ```
-//! Nothing is read while nobody asks.
+//! The conntrack table is read only on request.
 
 mod conntrack;
 mod filter;
@@ -19,38 +19,39 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-/// Which flows of a node are wanted.
+/// Selects which of a node's flows to list.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Selection {
-    /// Only those of pods whose `namespace/name` or name begins so, or with this address at one end.
+    /// Only flows of pods whose `namespace/name` or name has this prefix, or flows with this
+    /// address at either end.
     pub pod: Option<String>,
-    /// Only those that were refused.
+    /// Only flows that network policy denied.
     pub refused: bool,
-    /// At most so many.
+    /// Maximum number of flows.
     pub limit: usize,
 }
 
-/// Which nodes are asked.
+/// The nodes to query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// This one.
-    Here,
-    /// The one of this name.
+    /// This node.
+    Local,
+    /// The node with this name.
     Node(String),
-    /// All.
+    /// All nodes.
     Cluster,
 }
 
-/// What is kept between two questions.
+/// Data cached between requests.
 #[derive(Default)]
 pub(crate) struct State {
     reader: local::Reader,
-    names: names::Known,
+    names: names::NameCache,
 }
 
 impl State {
-    /// Frees what nobody has asked for lately; true if nothing is left.
+    /// Frees data that has not been requested recently. Returns true if nothing remains cached.
     pub(crate) fn expire(&self, now: Instant) -> bool {
         self.reader.expire(now) & self.names.expire(now)
     }

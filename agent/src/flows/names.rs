@@ -1,4 +1,5 @@
-//! Names for the addresses in flows: of pods by their nodes, of services by the API server.
+//! Resolves the addresses in flows to names. Pod names come from the pods' nodes, and service names
+//! from the API server.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,77 +10,78 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use weft_kube::service_names::ServiceNames;
 use weft_mesh::net::{Liveness, Member, MeshView, PeerNet};
-use weft_proto::api::flows::{End, Flow, Flows};
+use weft_proto::api::flows::{Flow, FlowEndpoint, Flows};
 use weft_proto::api::network::NodeReport;
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
-use crate::nodes::ask::others;
+use crate::nodes::query::other_nodes;
 use crate::ui::cache::Cache;
-use crate::ui::questions::{Question, ask_one};
-use crate::ui::report::name_of;
+use crate::ui::queries::{ViewRequest, query_view};
+use crate::ui::report::display_name;
 
-/// Nodes that are asked for their pods for one list: the owners of its first addresses.
-const MOST_NODES: usize = 32;
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Maximum number of nodes that are queried for pod names for one list. The owners of the first
+/// addresses are chosen.
+const MAX_QUERIED_NODES: usize = 32;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const API_TIMEOUT: Duration = Duration::from_secs(1);
-/// Allows for the clocks of two nodes to differ.
+/// Tolerated clock skew between two nodes.
 const CLOCK_TOLERANCE_MS: u64 = 1000;
 
-/// The pod that has an address now.
+/// The pod that currently has an address.
 #[derive(Debug, Clone)]
-pub(super) struct Holder {
+pub(super) struct AddressHolder {
     pub(super) name: String,
     /// When it got the address, in Unix milliseconds; 0 if unknown.
     since_ms: u64,
 }
 
-type Pods = BTreeMap<IpAddr, Holder>;
+type Pods = BTreeMap<IpAddr, AddressHolder>;
 
-/// What others have answered lately.
-pub(super) struct Known {
+/// Caches of recent responses from other nodes and from the API server.
+pub(super) struct NameCache {
     pods: Cache<Arc<Pods>>,
     services: Cache<Result<Arc<ServiceNames>, String>>,
 }
 
-impl Default for Known {
+impl Default for NameCache {
     fn default() -> Self {
         Self {
-            pods: Cache::new(Duration::from_secs(5), 2 * MOST_NODES),
+            pods: Cache::new(Duration::from_secs(5), 2 * MAX_QUERIED_NODES),
             services: Cache::new(Duration::from_secs(60), 1),
         }
     }
 }
 
-impl Known {
-    /// True if nothing is kept any more.
+impl NameCache {
+    /// Drops expired entries. Returns true if the caches are empty.
     pub(super) fn expire(&self, now: Instant) -> bool {
         self.pods.expire(now) & self.services.expire(now)
     }
 }
 
-/// The pods of this node.
-pub(super) fn of_pods(app: &App) -> Pods {
+/// Returns the pods of this node by address.
+pub(super) fn local_pods(app: &App) -> Pods {
     let mut pods = Pods::new();
     app.ipam.with_leases(|leases| {
         for lease in leases.values().filter(|lease| lease.key != App::own_key()) {
-            let holder = Holder { name: name_of(lease), since_ms: lease.since_ms };
+            let holder = AddressHolder { name: display_name(lease), since_ms: lease.since_ms };
             pods.extend(lease.addresses.iter().map(|address| (*address, holder.clone())));
         }
     });
     pods
 }
 
-fn ends(flows: &mut Flows) -> impl Iterator<Item = &mut End> {
+fn ends(flows: &mut Flows) -> impl Iterator<Item = &mut FlowEndpoint> {
     flows.flows.iter_mut().flat_map(|flow| [&mut flow.from, &mut flow.to])
 }
 
-/// Names the unnamed ends that are in `pods`. An idle flow that is older than the pod stays
-/// unnamed: its conntrack entries are left over from an earlier owner of the address.
-pub(super) fn fill(flows: &mut [Flow], pods: &Pods) {
+/// Sets the names of the unnamed ends that are in `pods`. An idle flow that is older than the pod
+/// stays unnamed, because its conntrack entries are left over from an earlier owner of the address.
+pub(super) fn fill_pod_names(flows: &mut [Flow], pods: &Pods) {
     for Flow { from, to, latest_ms, bytes_per_second, .. } in flows {
         let is_active = bytes_per_second.iter().all(|rate| *rate > 0.0);
-        let is_current = |pod: &&Holder| {
+        let is_current = |pod: &&AddressHolder| {
             is_active
                 || latest_ms.is_none_or(|at| at.saturating_add(CLOCK_TOLERANCE_MS) >= pod.since_ms)
         };
@@ -90,10 +92,11 @@ pub(super) fn fill(flows: &mut [Flow], pods: &Pods) {
     }
 }
 
-/// The nodes that have each address. Every site behind NAT may use the same private ones.
-struct Nodes<'a>(BTreeMap<IpAddr, Vec<&'a Member>>);
+/// Maps each address to the nodes that have it. Different sites behind NAT may use the same private
+/// addresses.
+struct NodesByAddress<'a>(BTreeMap<IpAddr, Vec<&'a Member>>);
 
-impl<'a> Nodes<'a> {
+impl<'a> NodesByAddress<'a> {
     fn new(view: &'a MeshView) -> Self {
         let mut nodes = BTreeMap::<_, Vec<_>>::new();
         for member in view.members.values() {
@@ -104,31 +107,32 @@ impl<'a> Nodes<'a> {
         Self(nodes)
     }
 
-    /// The node at this address, for the node that has counted. Nobody knows which nodes share a
-    /// site, so a private address behind NAT names only that node itself.
+    /// Returns the name of the node with this address, as seen from the node `counted_on`. It is
+    /// unknown which nodes share a site, so a private address behind NAT resolves only to
+    /// `counted_on` itself.
     fn name(&self, address: IpAddr, counted_on: &str) -> Option<String> {
         let is_here = |member: &Member| member.record.name == counted_on;
         let is_private = |Member { record, .. }: &Member| {
             record.is_behind_nat() && record.real_addresses().any(|own| own == address)
         };
         let holders = self.0.get(&address)?.iter().filter(|it| is_here(it) || !is_private(it));
-        // A new machine may have got the address of a dead one.
+        // Prefer a live node, because a new machine may have reused the address of a dead one.
         let holder = holders.max_by_key(|it| (is_here(it), it.liveness != Liveness::Dead))?;
         Some(format!("node {}", holder.record.name))
     }
 }
 
-/// Names the clients and servers that the counting nodes could not.
-pub(super) async fn name_ends(app: &App, flows: &mut Flows) {
-    // One node's pods are the other end of another node's flows. Such a name has no start time, so
-    // the answer of the address's owner replaces it below.
+/// Resolves the client and server names that the reporting nodes did not know.
+pub(super) async fn resolve_end_names(app: &App, flows: &mut Flows) {
+    // A pod named in one node's flows may be the remote end of another node's flows. Such a name
+    // has no start time, so the response of the address's owner replaces it below.
     let mut pods = Pods::new();
     for end in ends(flows) {
-        let holder = end.name.clone().map(|name| Holder { name, since_ms: 0 });
+        let holder = end.name.clone().map(|name| AddressHolder { name, since_ms: 0 });
         pods.extend(end.address.zip(holder).filter(|(_, it)| !it.name.starts_with("node ")));
     }
     let view = app.mesh.view();
-    let nodes = Nodes::new(&view);
+    let nodes = NodesByAddress::new(&view);
     for Flow { node, from, to, .. } in &mut flows.flows {
         for end in [from, to].into_iter().filter(|end| end.name.is_none()) {
             let address = end.address.filter(|address| !pods.contains_key(address));
@@ -142,7 +146,7 @@ pub(super) async fn name_ends(app: &App, flows: &mut Flows) {
     let (known, unknown): (Vec<_>, Vec<_>) = unnamed.partition(|ip| pods.contains_key(ip));
     for address in unknown.into_iter().chain(known) {
         let owner = ledger.owner_of(address).map(|block| block.owner);
-        let new = owner.filter(|owner| owners.len() < MOST_NODES && !owners.contains(owner));
+        let new = owner.filter(|owner| owners.len() < MAX_QUERIED_NODES && !owners.contains(owner));
         owners.extend(new);
     }
     if app.mesh.key().is_none() && owners.iter().any(|owner| *owner != app.me) {
@@ -152,44 +156,48 @@ pub(super) async fn name_ends(app: &App, flows: &mut Flows) {
             flows.notes.push(note);
         }
     }
-    for answer in join_all(owners.into_iter().map(|owner| pods_of(app, owner))).await {
-        pods.extend(answer.iter().map(|(address, pod)| (*address, pod.clone())));
+    for response in join_all(owners.into_iter().map(|owner| fetch_pods(app, owner))).await {
+        pods.extend(response.iter().map(|(address, pod)| (*address, pod.clone())));
     }
-    fill(&mut flows.flows, &pods);
+    fill_pod_names(&mut flows.flows, &pods);
 }
 
-/// Asks a node for its pods. If it does not answer, asks the API server.
-async fn pods_of(app: &App, node: NodeId) -> Arc<Pods> {
-    let ask = Box::pin(async {
+/// Queries a node for its pods. Falls back to the API server if the node does not respond.
+async fn fetch_pods(app: &App, node: NodeId) -> Arc<Pods> {
+    let fetch = Box::pin(async {
         let mut pods = Pods::new();
-        if let Ok(report) = ask_one::<NodeReport>(app, node, &Question::Pods, PATIENCE).await {
+        if let Ok(report) =
+            query_view::<NodeReport>(app, node, &ViewRequest::Pods, QUERY_TIMEOUT).await
+        {
             for pod in report.pods {
-                let holder = Holder { name: pod.name, since_ms: pod.since_ms };
+                let holder = AddressHolder { name: pod.name, since_ms: pod.since_ms };
                 pods.extend(pod.addresses.iter().map(|address| (*address, holder.clone())));
             }
-        } else if let Some(wired) = &app.kubernetes
-            && let Some(name) = others(app).remove(&node)
-            && let Ok(Ok(names)) = timeout(API_TIMEOUT, wired.kube.pod_names(&name)).await
+        } else if let Some(kubernetes) = &app.kubernetes
+            && let Some(name) = other_nodes(app).remove(&node)
+            && let Ok(Ok(names)) = timeout(API_TIMEOUT, kubernetes.kube.pod_names(&name)).await
         {
-            pods.extend(names.into_iter().map(|(ip, name)| (ip, Holder { name, since_ms: 0 })));
+            pods.extend(
+                names.into_iter().map(|(ip, name)| (ip, AddressHolder { name, since_ms: 0 })),
+            );
         }
         Arc::new(pods)
     });
-    app.health.watching.flows.names.pods.get(&node.to_string(), ask).await
+    app.health.ui.flows.names.pods.get(&node.to_string(), fetch).await
 }
 
-/// Names the services and host ports that the clients have called.
-pub(super) async fn name_services(app: &App, flows: &mut Flows) {
+/// Resolves the names of the services and host ports that the clients connected to.
+pub(super) async fn resolve_service_names(app: &App, flows: &mut Flows) {
     let view = app.mesh.view();
-    let nodes = Nodes::new(&view);
+    let nodes = NodesByAddress::new(&view);
     let mut services = Arc::default();
-    if let Some(wired) = &app.kubernetes
+    if let Some(kubernetes) = &app.kubernetes
         && flows.flows.iter().any(|flow| flow.service.is_some())
     {
         let list = Box::pin(async {
-            wired.kube.service_names().await.map(Arc::new).map_err(|error| error.to_string())
+            kubernetes.kube.service_names().await.map(Arc::new).map_err(|error| error.to_string())
         });
-        match app.health.watching.flows.names.services.get("", list).await {
+        match app.health.ui.flows.names.services.get("", list).await {
             Ok(listed) => services = listed,
             Err(why) => {
                 flows.notes.push(format!("services have no names: cannot list them: {why}"));
@@ -197,14 +205,14 @@ pub(super) async fn name_services(app: &App, flows: &mut Flows) {
         }
     }
     for Flow { node, service, .. } in &mut flows.flows {
-        let Some(End { address: Some(address), port, name }) = service else { continue };
+        let Some(FlowEndpoint { address: Some(address), port, name }) = service else { continue };
         *name = match nodes.name(*address, node) {
-            // A node port, or else a host port.
+            // The address is a node's, so the port is a NodePort or a host port.
             Some(node) => {
-                let service = port.and_then(|port| services.at_node_port(port));
+                let service = port.and_then(|port| services.by_node_port(port));
                 Some(service.map_or(node, str::to_owned))
             }
-            None => services.at(*address).map(str::to_owned),
+            None => services.by_address(*address).map(str::to_owned),
         };
     }
 }
@@ -216,12 +224,13 @@ mod tests {
     #[test]
     fn an_idle_flow_from_before_a_pod_started_is_not_attributed_to_it() {
         let address = IpAddr::from([10, 32, 0, 7]);
-        let pods = Pods::from([(address, Holder { name: "web".to_owned(), since_ms: 50_000 })]);
+        let pods =
+            Pods::from([(address, AddressHolder { name: "web".to_owned(), since_ms: 50_000 })]);
         let is_named = |latest_ms, bytes_per_second| {
-            let end = End { address: Some(address), ..End::default() };
+            let end = FlowEndpoint { address: Some(address), ..FlowEndpoint::default() };
             let flow = Flow { latest_ms, bytes_per_second, ..Flow::default() };
             let mut flows = [Flow { from: end.clone(), ..flow.clone() }, Flow { to: end, ..flow }];
-            fill(&mut flows, &pods);
+            fill_pod_names(&mut flows, &pods);
             assert_eq!(flows[0].from, flows[1].to);
             flows[0].from.name.is_some()
         };

@@ -1,6 +1,8 @@
-//! Services do not work on this node. The API server answers, but not at the address of its
-//! service: that one is made as those of all services are, so pods here probably reach none of
-//! them, and so no DNS. Or kube-proxy has stopped, as it seems.
+//! Detects that Services do not work on this node.
+//!
+//! If the API server responds at an endpoint but not at its ClusterIP, pods here probably cannot
+//! reach any Service, including DNS, because all ClusterIPs are implemented the same way. The other
+//! symptom is that kube-proxy appears to have stopped.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,22 +11,22 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use weft_config::Kubernetes;
 
-/// Tries of that address must have failed for so long. There is one every half minute or so, and
+/// How long the ClusterIP must fail before it is reported. It is tried about every 30 s, and
 /// kube-proxy may start later than the agent.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Of the API server's service. What has another port is a server that somebody named by hand.
-const PORT: u16 = 443;
-const HINT: &str = "services are kube-proxy's work: see that it runs on this node (`kubectl -n \
+const CLUSTER_IP_GRACE_PERIOD: Duration = Duration::from_secs(90);
+/// Port of the API server's Service. Any other port means that the server was configured manually.
+const SERVICE_PORT: u16 = 443;
+const KUBE_PROXY_HINT: &str = "services are kube-proxy's work: see that it runs on this node (`kubectl -n \
                     kube-system get pod -o wide`; on k3s it is a part of k3s), and read its log";
 
-/// `via`: the endpoint that answers in place of the configured address, and for how long tries of
-/// that address have failed.
-pub(crate) fn silent(
+/// Returns a condition if the API server's ClusterIP keeps failing. `via` is the endpoint that
+/// responds instead, and how long the configured address has been failing.
+pub(crate) fn service_unreachable(
     config: &Kubernetes,
     via: Option<(SocketAddr, Duration)>,
 ) -> Option<Condition> {
-    let (endpoint, _) = via.filter(|(_, failed)| *failed >= PATIENCE)?;
-    let service = service(config)?;
+    let (endpoint, _) = via.filter(|(_, failed)| *failed >= CLUSTER_IP_GRACE_PERIOD)?;
+    let service = configured_service(config)?;
     Some(Condition::new(
         Health::Degraded,
         Reason::ServiceSilent,
@@ -32,34 +34,35 @@ pub(crate) fn silent(
             "the API server answers at {endpoint}, but not at {service}, the address of its service: \
              pods on this node probably reach no service, and so no DNS"
         ),
-        HINT,
+        KUBE_PROXY_HINT,
     ))
 }
 
-/// What its rules say gets older and older, unless something else does its work, or it only listens
-/// elsewhere now. Only people know that.
-pub(crate) fn proxy_silent() -> Condition {
+/// Returns the condition for a kube-proxy that no longer responds. Its rules go stale, unless it
+/// was replaced or only listens on another address now. Only the operator can tell.
+pub(crate) fn kube_proxy_unresponsive() -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::KubeProxySilent,
         "kube-proxy does not answer at 127.0.0.1:10249 any more: if it has stopped, services on this \
          node lead to pods that are gone, and not to new ones",
         format!(
-            "{HINT}. If it has another metricsBindAddress now, or something else does its work, all is \
+            "{KUBE_PROXY_HINT}. If it has another metricsBindAddress now, or something else does its work, all is \
              well: restart the agent, and this ends"
         ),
     )
 }
 
-/// The address of the API server's service, if that is what the agent was given.
-fn service(config: &Kubernetes) -> Option<SocketAddr> {
+/// Returns the address of the API server's Service if the agent is configured to use it.
+fn configured_service(config: &Kubernetes) -> Option<SocketAddr> {
     service_address(config).filter(|_| config.server.is_none() && config.kubeconfig.is_none())
 }
 
-/// The same as the kubelet tells it, whatever else the agent was given.
+/// Returns the address of the API server's Service as passed by the kubelet, even if the agent is
+/// configured to use another address.
 pub(crate) fn service_address(config: &Kubernetes) -> Option<SocketAddr> {
-    let host = config.service_host.as_deref().filter(|_| config.service_port == PORT)?;
-    Some(SocketAddr::new(host.parse().ok()?, PORT))
+    let host = config.service_host.as_deref().filter(|_| config.service_port == SERVICE_PORT)?;
+    Some(SocketAddr::new(host.parse().ok()?, SERVICE_PORT))
 }
 
 #[cfg(test)]
@@ -78,25 +81,28 @@ mod tests {
     }
 
     #[test]
-    fn a_service_address_that_stays_silent_is_told() {
+    fn a_service_address_that_keeps_failing_is_reported() {
         let config = config(&[]);
-        assert_eq!(silent(&config, None), None);
-        assert_eq!(silent(&config, via(89)), None, "kube-proxy may be starting");
-        let told = silent(&config, via(90)).unwrap();
-        assert_eq!((told.health, &told.reason), (Health::Degraded, &Reason::ServiceSilent));
-        assert!(told.message.contains("192.0.2.1:6443"), "{}", told.message);
-        assert!(told.message.contains("10.96.0.1:443"), "{}", told.message);
+        assert_eq!(service_unreachable(&config, None), None);
+        assert_eq!(service_unreachable(&config, via(89)), None, "kube-proxy may be starting");
+        let condition = service_unreachable(&config, via(90)).unwrap();
+        assert_eq!(
+            (condition.health, &condition.reason),
+            (Health::Degraded, &Reason::ServiceSilent)
+        );
+        assert!(condition.message.contains("192.0.2.1:6443"), "{}", condition.message);
+        assert!(condition.message.contains("10.96.0.1:443"), "{}", condition.message);
     }
 
     #[test]
-    fn who_was_given_another_address_knows_nothing_of_services() {
+    fn nothing_is_reported_if_another_api_server_address_is_configured() {
         for more in [
             ("KUBE_APISERVER", "https://192.0.2.9:6443"),
             ("KUBECONFIG", "/k"),
             ("KUBERNETES_SERVICE_PORT", "6443"),
             ("KUBERNETES_SERVICE_HOST", "api.example.org"),
         ] {
-            assert_eq!(silent(&config(&[more]), via(1000)), None, "{more:?}");
+            assert_eq!(service_unreachable(&config(&[more]), via(1000)), None, "{more:?}");
         }
     }
 }

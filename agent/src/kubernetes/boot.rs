@@ -1,6 +1,6 @@
-//! Before the mesh: cluster key, founding, own address. An earlier life that was
-//! a member starts from what it kept; a first one waits for the API server, and
-//! says so.
+//! Determines the cluster key, the bootstrap role and the node's own address before the mesh
+//! starts. A node that was already a member starts from its cache. On a first start, the agent
+//! waits for the API server and reports why it is waiting.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,49 +13,49 @@ use serde_json::json;
 use weft_proto::api::Condition;
 use weft_proto::id::NodeId;
 
-use super::{Claim, Wired, judge, own_addresses};
+use super::{BootstrapClaim, KubeContext, conditions, local_addresses};
 use crate::api::Token;
 use crate::daemon::listeners::Listeners;
 use crate::daemon::range::{check_connections, check_overlaps};
-use crate::daemon::start::was_at_work;
-use crate::daemon::starting_backend::{StartingBackend, StartingServer, Waits};
+use crate::daemon::start::has_raft_log;
+use crate::daemon::starting_backend::{StartingBackend, StartingServer, StartupConditions};
 use crate::kubernetes::apiserver_fallback;
-use weft_cluster::consensus::{Consensus, Founding};
-use weft_config::{Config, Init};
+use weft_cluster::consensus::{BootstrapMode, Consensus};
+use weft_config::{Config, IpallocInit};
 use weft_host::lock;
+use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record, decide};
 use weft_kube::cache::Store;
-use weft_kube::departed::Departed;
+use weft_kube::departed::DepartureTracker;
 use weft_kube::events::Emitter;
-use weft_kube::founding::{Me, Record, Step, decide};
-use weft_kube::record::Seen;
-use weft_kube::{Kube, KubeError, contacts, node, pace, proxy};
+use weft_kube::record::VersionedRecord;
+use weft_kube::{Kube, KubeError, contacts, node, proxy, timing};
 
-/// Between two looks at what is in the way of a start.
-const AGAIN: Duration = Duration::from_secs(3);
+/// Interval between checks for an address overlap that blocks startup.
+const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// What the start goes on with.
-pub(crate) struct Boot {
-    /// Kubernetes, if this is it.
-    pub(crate) wired: Option<Wired>,
+/// The inputs for the rest of startup.
+pub(crate) struct BootParams {
+    /// Kubernetes context, if the agent runs under Kubernetes.
+    pub(crate) kubernetes: Option<KubeContext>,
     /// Cluster keys.
     pub(crate) keys: Vec<String>,
-    /// Founding, unless the list of peers says it.
-    pub(crate) founding: Option<Founding>,
-    /// Whom to call first.
+    /// Bootstrap role, or `None` if it follows from the configured peer list.
+    pub(crate) bootstrap_role: Option<BootstrapMode>,
+    /// Peers to dial first.
     pub(crate) targets: Vec<String>,
-    /// Own underlay addresses, if they are not to be found out.
+    /// This node's underlay addresses. Empty if they must be detected.
     pub(crate) underlay: Vec<IpAddr>,
-    /// The right to found, if this node has it.
-    pub(crate) claim: Option<Claim>,
+    /// The claim to bootstrap the cluster, if this node holds it.
+    pub(crate) claim: Option<BootstrapClaim>,
 }
 
-impl Boot {
-    /// Without Kubernetes: what the configuration says.
-    pub(crate) fn plain(config: &Config) -> Self {
+impl BootParams {
+    /// Builds the parameters from the configuration alone, for use without Kubernetes.
+    pub(crate) fn from_config(config: &Config) -> Self {
         Self {
-            wired: None,
+            kubernetes: None,
             keys: config.password.clone(),
-            founding: None,
+            bootstrap_role: None,
             targets: config.peers.clone(),
             underlay: config.node_ip.into_iter().collect(),
             claim: None,
@@ -63,8 +63,8 @@ impl Boot {
     }
 }
 
-/// Finds out what is needed; `None` if it was asked to stop meanwhile. While it
-/// waits, it answers HTTP.
+/// Gathers the startup parameters, and serves HTTP while it waits for them. Returns `None` if
+/// `stop` completes first.
 pub(crate) async fn boot(
     config: &Config,
     me: NodeId,
@@ -72,37 +72,37 @@ pub(crate) async fn boot(
     local: &Listeners,
     token: &Token,
     stop: impl Future<Output = ()>,
-) -> Result<Option<Boot>> {
+) -> Result<Option<BootParams>> {
     let store = Store::open(&config.state_dir);
-    kube.remember(&store.get().endpoints);
+    kube.set_fallback_endpoints(&store.get().endpoints);
     let member = is_member(config, me, &store).await?;
-    let waits = Waits::default();
-    let forbidden = forbidden(config);
-    if forbidden.is_none()
-        && overlap(config).is_none()
-        && let Some(known) = from_memory(config, &store, member)
+    let waits = StartupConditions::default();
+    let conflict = service_conflict(config);
+    if conflict.is_none()
+        && host_overlap(config).is_none()
+        && let Some(known) = from_cache(config, &store, member)
     {
         tracing::info!("starting from what is known; the API server is asked meanwhile");
-        return Ok(Some(finish(config, kube, store, known)));
+        return Ok(Some(build_params(config, kube, store, known)));
     }
     let server = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
     let server = StartingServer::open(server, local, token)?;
     let work = async {
-        match forbidden {
+        match conflict {
             Some(condition) => {
-                let condition = advised(condition).await;
+                let condition = suggest_cidr(condition).await;
                 tracing::error!("{}; {}", condition.message, condition.hint);
                 *lock(&waits) = vec![condition];
                 std::future::pending().await
             }
             None => {
-                while let Some(condition) = overlap(config) {
+                while let Some(condition) = host_overlap(config) {
                     show_wait(&waits, condition);
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(OVERLAP_POLL_INTERVAL).await;
                 }
-                match from_memory(config, &store, member) {
+                match from_cache(config, &store, member) {
                     Some(known) => known,
-                    None => ask(config, me, &kube, &store, &waits).await,
+                    None => fetch_join_info(config, me, &kube, &store, &waits).await,
                 }
             }
         }
@@ -112,83 +112,93 @@ pub(crate) async fn boot(
         () = stop => None,
     };
     server.close().await;
-    Ok(known.map(|known| finish(config, kube, store, known)))
+    Ok(known.map(|known| build_params(config, kube, store, known)))
 }
 
-/// Services would not be reached any more: nothing that this node could wait for changes that.
-pub(crate) fn forbidden(config: &Config) -> Option<Condition> {
+/// Returns a condition if, on a first start, the pod CIDR contains the API server's Service
+/// address. Services would become unreachable, and waiting cannot fix that.
+pub(crate) fn service_conflict(config: &Config) -> Option<Condition> {
     let host = config.kubernetes.service_host.as_deref();
-    judge::service_overlap(host, &config.ranges).filter(|_| !was_at_work(config))
+    conditions::cluster_ip_overlap(host, &config.ranges).filter(|_| !has_raft_log(config))
 }
 
-/// For a node that is not to start yet, but to be in touch with others. Nothing is founded. `show` is
-/// told what is in the way.
-pub(crate) async fn outside(
+/// Gathers the parameters for a node that must contact its peers without starting fully yet. Never
+/// bootstraps a cluster. `show` is called with the condition that blocks progress.
+pub(crate) async fn boot_as_observer(
     config: &Config,
     me: NodeId,
     kube: Kube,
     show: impl Fn(Option<Condition>),
-) -> Result<Boot> {
+) -> Result<BootParams> {
     let store = Store::open(&config.state_dir);
-    kube.remember(&store.get().endpoints);
+    kube.set_fallback_endpoints(&store.get().endpoints);
     let member = is_member(config, me, &store).await?;
-    let mut pace = pace::FirstStart::default();
+    let mut backoff = timing::StartupBackoff::default();
     loop {
-        match meet(config, &kube, &store, member).await {
+        match try_as_observer(config, &kube, &store, member).await {
             Ok(known) => {
                 show(None);
-                return Ok(finish(config, kube, store, known));
+                return Ok(build_params(config, kube, store, known));
             }
-            Err(Wait { problem, asked_for, unconnected }) => {
+            Err(Blocker { problem, operation, connect_failed }) => {
                 show(Some(problem));
-                let pause = pace.after(asked_for, unconnected, rand::random());
-                tokio::time::sleep(pause.max(kube.rest())).await;
+                let delay = backoff.next_delay(operation, connect_failed, rand::random());
+                tokio::time::sleep(delay.max(kube.retry_after())).await;
             }
         }
     }
 }
 
-async fn meet(config: &Config, kube: &Kube, store: &Store, member: bool) -> Result<Known, Wait> {
-    if let Some(known) = from_memory(config, store, member) {
+async fn try_as_observer(
+    config: &Config,
+    kube: &Kube,
+    store: &Store,
+    member: bool,
+) -> Result<JoinInfo, Blocker> {
+    if let Some(known) = from_cache(config, store, member) {
         return Ok(known);
     }
-    let waits = |what: &'static str| move |e: KubeError| Wait::of(kube, what, &e);
-    look_at_own_node(kube, store, !was_at_work(config))
+    let blocked_on = |what: &'static str| move |e: KubeError| Blocker::from_error(kube, what, &e);
+    sync_own_node(kube, store, !has_raft_log(config))
         .await
-        .map_err(waits("this Node's addresses"))?;
-    let keys = cluster_keys(config, kube, store).await.map_err(waits("the cluster key"))?;
-    // In this order: of two that start at a time, one finds the other.
-    be_found(config, kube, store).await.map_err(waits("where this node is"))?;
-    let (contacts, _) = kube.ask_nodes().await.map_err(waits("where other nodes are"))?;
-    Ok(Known { keys, founding: Some(Founding::Observer), contacts, claim: None })
+        .map_err(blocked_on("this Node's addresses"))?;
+    let keys = cluster_keys(config, kube, store).await.map_err(blocked_on("the cluster key"))?;
+    // Publish before listing, so that if two nodes start at once, at least one finds the other.
+    publish_address(config, kube, store).await.map_err(blocked_on("where this node is"))?;
+    let (contacts, _) =
+        kube.discover_contacts().await.map_err(blocked_on("where other nodes are"))?;
+    Ok(JoinInfo { keys, bootstrap_role: Some(BootstrapMode::Observer), contacts, claim: None })
 }
 
-/// Notes on the own Node where this one is.
-async fn be_found(config: &Config, kube: &Kube, store: &Store) -> Result<(), KubeError> {
+/// Publishes this node's underlay addresses as an annotation on its Node.
+async fn publish_address(config: &Config, kube: &Kube, store: &Store) -> Result<(), KubeError> {
     let own: Vec<IpAddr> = match config.node_ip {
         Some(own) => vec![own],
-        None => own_addresses(&store.get().addresses),
+        None => local_addresses(&store.get().addresses),
     };
     if own.is_empty() {
         return Ok(());
     }
     let own: Vec<String> = own.iter().map(|ip| contacts::contact(*ip, config.mesh_port)).collect();
-    let note = json!({ node::UNDERLAY: own.join(",") });
-    kube.patch_own_node(&json!({ "metadata": { "annotations": note } })).await
+    let annotation = json!({ node::UNDERLAY: own.join(",") });
+    kube.patch_own_node(&json!({ "metadata": { "annotations": annotation } })).await
 }
 
-/// With the range to take instead, if kube-proxy is there to tell.
-async fn advised(overlap: Condition) -> Condition {
-    judge::advised(overlap, &proxy::pods().await.unwrap_or_default())
+/// Adds kube-proxy's `clusterCIDR` to the hint as the range to use, if kube-proxy responds.
+async fn suggest_cidr(overlap: Condition) -> Condition {
+    conditions::with_cluster_cidr_hint(
+        overlap,
+        &proxy::fetch_cluster_cidrs().await.unwrap_or_default(),
+    )
 }
 
-/// What of this host is where pods are to be.
-fn overlap(config: &Config) -> Option<Condition> {
-    check_overlaps(config).err().as_ref().map(judge::range_overlap)
+/// Returns a condition if something on this host overlaps the pod CIDR.
+fn host_overlap(config: &Config) -> Option<Condition> {
+    check_overlaps(config).err().as_ref().map(conditions::range_overlap)
 }
 
-/// Shows why the start waits; what is new goes to the log, too.
-pub(crate) fn show_wait(waits: &Waits, problem: Condition) {
+/// Publishes why startup is blocked, and logs the reason if it has changed.
+pub(crate) fn show_wait(waits: &StartupConditions, problem: Condition) {
     let mut waits = lock(waits);
     if waits.first().map(|c| &c.message) != Some(&problem.message) {
         tracing::warn!("{}; {}", problem.message, problem.hint);
@@ -196,174 +206,185 @@ pub(crate) fn show_wait(waits: &Waits, problem: Condition) {
     *waits = vec![problem];
 }
 
-/// What was found, from memory or by asking.
-struct Known {
+/// Join parameters, from the cache or from the API server.
+struct JoinInfo {
     keys: Vec<String>,
-    founding: Option<Founding>,
+    bootstrap_role: Option<BootstrapMode>,
     contacts: Vec<String>,
-    claim: Option<Claim>,
+    claim: Option<BootstrapClaim>,
 }
 
-/// Founding and peers are given by configuration.
-pub(super) fn by_list(config: &Config) -> bool {
-    !config.peers.is_empty() || !matches!(config.ipalloc_init, Init::Consensus(_))
+/// Returns true if the peers and the bootstrap role come from the configuration.
+pub(super) fn has_static_peers(config: &Config) -> bool {
+    !config.peers.is_empty() || !matches!(config.ipalloc_init, IpallocInit::Consensus(_))
 }
 
-/// An earlier life was in a cluster, though it may have ended before it saw that on record.
+/// Returns true if an earlier run joined a cluster, even if it exited before it saw that cluster in
+/// the ConfigMap.
 ///
-/// Such a node must not ask for the key again: the machine may be in another Kubernetes by now.
-/// With the key of that one it would be refused by its own cluster, and new nodes could join the
-/// old cluster through it.
+/// Such a node must not fetch the key again, because the machine may belong to another Kubernetes
+/// cluster by now. With that cluster's key, its own peers would reject it, and new nodes could join
+/// the old cluster through it.
 async fn is_member(config: &Config, me: NodeId, store: &Store) -> Result<bool> {
-    if by_list(config) || !was_at_work(config) {
+    if has_static_peers(config) || !has_raft_log(config) {
         return Ok(false);
     }
     let (on_record, has_key) = {
         let cache = store.get();
         (cache.cluster.is_some(), !cache.keys.is_empty())
     };
-    Ok(on_record || has_key && Consensus::cluster_of(&config.state_dir, me).await?.is_some())
+    Ok(on_record || has_key && Consensus::stored_cluster(&config.state_dir, me).await?.is_some())
 }
 
-/// Everything an earlier life has left, if it is enough.
-fn from_memory(config: &Config, store: &Store, member: bool) -> Option<Known> {
+/// Returns the join parameters that an earlier run cached, if they are sufficient.
+fn from_cache(config: &Config, store: &Store, member: bool) -> Option<JoinInfo> {
     let cache = store.get();
     let keys = if config.password.is_empty() { &cache.keys } else { &config.password };
-    let enough = !keys.is_empty() && (by_list(config) || member);
-    enough.then(|| Known {
+    let enough = !keys.is_empty() && (has_static_peers(config) || member);
+    enough.then(|| JoinInfo {
         keys: keys.clone(),
-        // A member founds nothing, and goes on in the seat it has.
-        founding: (!by_list(config)).then_some(Founding::Observer),
+        // A member never bootstraps, and keeps its existing Raft seat.
+        bootstrap_role: (!has_static_peers(config)).then_some(BootstrapMode::Observer),
         contacts: cache.contacts.clone(),
         claim: None,
     })
 }
 
-fn finish(config: &Config, kube: Kube, store: Store, known: Known) -> Boot {
+fn build_params(config: &Config, kube: Kube, store: Store, known: JoinInfo) -> BootParams {
     let from_node = match config.node_ip {
-        None => own_addresses(&store.get().addresses),
+        None => local_addresses(&store.get().addresses),
         Some(_) => Vec::new(),
     };
     let mut targets = config.peers.clone();
     if targets.is_empty() {
         let port = config.mesh_port;
         targets = known.contacts.iter().map(|contact| contacts::target(contact, port)).collect();
-        let book = crate::nodes::peers::PeerBook::open(&config.state_dir);
-        targets.extend(book.some(contacts::ENOUGH, port));
+        let peer_store = crate::nodes::peers::PeerCache::open(&config.state_dir);
+        targets.extend(peer_store.random_targets(contacts::TARGET_CONTACT_COUNT, port));
         targets.sort_unstable();
         targets.dedup();
     }
-    let departed = Departed::new(store.get().had_node.clone());
-    Boot {
+    let departures = DepartureTracker::new(store.get().had_node.clone());
+    BootParams {
         keys: known.keys,
         targets,
         underlay: config.node_ip.into_iter().chain(from_node.iter().copied()).collect(),
         claim: known.claim,
-        wired: Some(Wired {
+        kubernetes: Some(KubeContext {
             events: Emitter::new(kube.clone()),
             kube,
-            departed: Mutex::new(departed),
+            departures: Mutex::new(departures),
             store: Arc::new(store),
-            by_list: by_list(config),
-            founding: known.founding.clone().unwrap_or(Founding::Observer),
+            static_peers: has_static_peers(config),
+            bootstrap_role: known.bootstrap_role.clone().unwrap_or(BootstrapMode::Observer),
             addresses: from_node,
-            astray: AtomicBool::new(!by_list(config)),
+            unconfirmed: AtomicBool::new(!has_static_peers(config)),
         }),
-        founding: known.founding,
+        bootstrap_role: known.bootstrap_role,
     }
 }
 
-/// Asks until everything is known.
-async fn ask(config: &Config, me: NodeId, kube: &Kube, store: &Store, waits: &Waits) -> Known {
-    let mut memory = Memory::default();
-    let mut pace = pace::FirstStart::default();
-    loop {
-        let Wait { problem, asked_for, unconnected } =
-            match attempt(config, me, kube, store, &mut memory).await {
-                Ok(known) => return known,
-                Err(wait) => wait,
-            };
-        show_wait(waits, problem);
-        let pause = pace.after(asked_for, unconnected, rand::random());
-        tokio::time::sleep(pause.max(kube.rest())).await;
-    }
-}
-
-/// Why a first start waits.
-struct Wait {
-    problem: Condition,
-    /// What the API server did not say.
-    asked_for: &'static str,
-    /// Nobody listens where the API server should be.
-    unconnected: bool,
-}
-
-impl Wait {
-    fn of(kube: &Kube, what: &'static str, error: &KubeError) -> Self {
-        let unconnected = matches!(error, KubeError::Unconnected(_));
-        Self { problem: judge::waiting(kube, what, error), asked_for: what, unconnected }
-    }
-}
-
-impl From<Condition> for Wait {
-    fn from(problem: Condition) -> Self {
-        Self { problem, asked_for: "", unconnected: false }
-    }
-}
-
-async fn attempt(
+/// Queries the API server, with backoff, until all join parameters are known.
+async fn fetch_join_info(
     config: &Config,
     me: NodeId,
     kube: &Kube,
     store: &Store,
-    memory: &mut Memory,
-) -> Result<Known, Wait> {
-    let waits = |what: &'static str| move |e: KubeError| Wait::of(kube, what, &e);
-    let fresh = !was_at_work(config);
+    waits: &StartupConditions,
+) -> JoinInfo {
+    let mut tracker = RecordTracker::default();
+    let mut backoff = timing::StartupBackoff::default();
+    loop {
+        let Blocker { problem, operation, connect_failed } =
+            match try_fetch_join_info(config, me, kube, store, &mut tracker).await {
+                Ok(known) => return known,
+                Err(wait) => wait,
+            };
+        show_wait(waits, problem);
+        let delay = backoff.next_delay(operation, connect_failed, rand::random());
+        tokio::time::sleep(delay.max(kube.retry_after())).await;
+    }
+}
+
+/// The reason why a first start is blocked.
+struct Blocker {
+    problem: Condition,
+    /// The request that the API server did not answer.
+    operation: &'static str,
+    /// True if nothing is listening at the API server's address.
+    connect_failed: bool,
+}
+
+impl Blocker {
+    fn from_error(kube: &Kube, what: &'static str, error: &KubeError) -> Self {
+        let connect_failed = matches!(error, KubeError::ConnectFailed(_));
+        Self {
+            problem: conditions::startup_blocked(kube, what, error),
+            operation: what,
+            connect_failed,
+        }
+    }
+}
+
+impl From<Condition> for Blocker {
+    fn from(problem: Condition) -> Self {
+        Self { problem, operation: "", connect_failed: false }
+    }
+}
+
+async fn try_fetch_join_info(
+    config: &Config,
+    me: NodeId,
+    kube: &Kube,
+    store: &Store,
+    tracker: &mut RecordTracker,
+) -> Result<JoinInfo, Blocker> {
+    let blocked_on = |what: &'static str| move |e: KubeError| Blocker::from_error(kube, what, &e);
+    let fresh = !has_raft_log(config);
     let service = apiserver_fallback::service_address(&config.kubernetes).map(|at| at.ip());
-    match look_at_own_node(kube, store, fresh).await {
-        Err(e) if e.is_away() => return Err(waits("this Node's addresses")(e)),
-        // The rounds tell what is wrong there; it is no reason not to start.
+    match sync_own_node(kube, store, fresh).await {
+        Err(e) if e.is_outage() => return Err(blocked_on("this Node's addresses")(e)),
+        // Other errors do not block startup. The reconcile loop reports them.
         _ => {}
     }
     if fresh
-        && let Some(services) = kube.services().await
-        && let Some(overlap) = judge::services_overlap(&services, &config.ranges)
+        && let Some(services) = kube.service_cidrs().await
+        && let Some(overlap) = conditions::service_cidr_overlap(&services, &config.ranges)
     {
-        return Err(advised(overlap).await.into());
+        return Err(suggest_cidr(overlap).await.into());
     }
     if fresh
         && let Some(servers) = kube.endpoints().await
-        && let Some(overlap) = judge::server_inside(&servers, &config.ranges)
+        && let Some(overlap) = conditions::api_server_overlap(&servers, &config.ranges)
     {
-        return Err(advised(overlap).await.into());
+        return Err(suggest_cidr(overlap).await.into());
     }
-    if fresh && !by_list(config) {
-        let pods = proxy::pods().await.unwrap_or_default();
-        let unfit = judge::service_family(service, &config.ranges)
-            .map(|lacking| judge::advised(lacking, &pods))
-            .or_else(|| judge::strangers_to_be(&pods, &config.ranges))
-            .or_else(|| check_connections(config).err().as_ref().map(judge::range_overlap));
-        if let Some(unfit) = unfit {
-            let seen = kube.record().await.map_err(waits("who founds the cluster"))?;
-            // A cluster that is there may have grown since, and takes new nodes in any case.
-            if !seen.is_some_and(|seen| seen.record.founded) {
-                return Err(unfit.into());
+    if fresh && !has_static_peers(config) {
+        let pods = proxy::fetch_cluster_cidrs().await.unwrap_or_default();
+        let conflict = conditions::service_family_mismatch(service, &config.ranges)
+            .map(|mismatch| conditions::with_cluster_cidr_hint(mismatch, &pods))
+            .or_else(|| conditions::initial_cidr_mismatch(&pods, &config.ranges))
+            .or_else(|| check_connections(config).err().as_ref().map(conditions::range_overlap));
+        if let Some(conflict) = conflict {
+            let seen = kube.record().await.map_err(blocked_on("who founds the cluster"))?;
+            // An existing cluster may have added ranges since, and accepts new nodes in any case.
+            if !seen.is_some_and(|seen| seen.record.bootstrapped) {
+                return Err(conflict.into());
             }
         }
     }
-    let keys = cluster_keys(config, kube, store).await.map_err(waits("the cluster key"))?;
-    if by_list(config) {
-        return Ok(Known { keys, founding: None, contacts: Vec::new(), claim: None });
+    let keys = cluster_keys(config, kube, store).await.map_err(blocked_on("the cluster key"))?;
+    if has_static_peers(config) {
+        return Ok(JoinInfo { keys, bootstrap_role: None, contacts: Vec::new(), claim: None });
     }
-    let me = Me { name: config.node_name.clone(), id: me, cluster: None };
-    let (founding, record) = memory.settle(kube, me).await?;
-    keep(store, |cache| {
-        cache.founder = Some(record.founder.clone());
+    let me = BootstrapCandidate { name: config.node_name.clone(), id: me, cluster: None };
+    let (role, record) = tracker.elect_bootstrapper(kube, me).await?;
+    update_cache(store, |cache| {
+        cache.founder = Some(record.bootstrapper.clone());
         cache.contacts.clone_from(&record.contacts);
     });
-    let claim = memory.wrote.filter(|_| founding == Founding::Single).map(Claim);
-    Ok(Known { keys, founding: Some(founding), contacts: record.contacts, claim })
+    let claim = tracker.claimed_at.filter(|_| role == BootstrapMode::Single).map(BootstrapClaim);
+    Ok(JoinInfo { keys, bootstrap_role: Some(role), contacts: record.contacts, claim })
 }
 
 async fn cluster_keys(
@@ -374,78 +395,83 @@ async fn cluster_keys(
     if !config.password.is_empty() {
         return Ok(config.password.clone());
     }
-    let keys = kube.keys_or_new().await?;
-    keep(store, |cache| cache.keys.clone_from(&keys));
+    let keys = kube.get_or_create_keys().await?;
+    update_cache(store, |cache| cache.keys.clone_from(&keys));
     Ok(keys)
 }
 
-fn keep(store: &Store, change: impl Fn(&mut weft_kube::cache::Cache)) {
-    if let Err(e) = store.change(change) {
+fn update_cache(store: &Store, change: impl Fn(&mut weft_kube::cache::Cache)) {
+    if let Err(e) = store.update(change) {
         tracing::warn!("what the API server said cannot be kept for the next start: {e}");
     }
 }
 
-/// Takes the Node's addresses, and a node without a ledger takes back what an
-/// earlier life said of its membership, and what it was told to join: it does.
-async fn look_at_own_node(kube: &Kube, store: &Store, fresh: bool) -> Result<(), KubeError> {
+/// Caches the Node's addresses. A node without a ledger (`fresh`) also removes two annotations: the
+/// membership that an earlier run published, and the request to join a cluster, which it is now
+/// carrying out.
+async fn sync_own_node(kube: &Kube, store: &Store, fresh: bool) -> Result<(), KubeError> {
     let Some(own) = kube.own_node().await? else { return Ok(()) };
-    keep(store, |cache| cache.addresses = own.internal());
-    let notes = own.metadata.annotations.unwrap_or_default();
-    if fresh && [node::CLUSTER, node::JOIN].iter().any(|note| notes.contains_key(*note)) {
-        let gone = json!({ node::CLUSTER: null, node::JOIN: null });
-        kube.patch_own_node(&json!({ "metadata": { "annotations": gone } })).await?;
+    update_cache(store, |cache| cache.addresses = own.internal_ips());
+    let annotations = own.metadata.annotations.unwrap_or_default();
+    if fresh && [node::CLUSTER, node::JOIN].iter().any(|key| annotations.contains_key(*key)) {
+        let removed = json!({ node::CLUSTER: null, node::JOIN: null });
+        kube.patch_own_node(&json!({ "metadata": { "annotations": removed } })).await?;
     }
     Ok(())
 }
 
-/// What a node remembers of the record between two looks.
+/// State kept between two reads of the cluster record.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
-    /// Version last seen, and since when.
-    heard: Option<(String, Instant)>,
-    /// When its own claim was last written.
-    pub(crate) wrote: Option<Instant>,
-    /// No Node names a cluster.
-    checked: bool,
+pub(crate) struct RecordTracker {
+    /// The last version that was read, and when it was first seen.
+    last_seen: Option<(String, Instant)>,
+    /// When this node last wrote its claim.
+    pub(crate) claimed_at: Option<Instant>,
+    /// True once it has been verified that no Node is annotated with a cluster.
+    nodes_checked: bool,
 }
 
-impl Memory {
-    /// How long the record has not changed.
-    pub(crate) fn unheard(&mut self, seen: Option<&Seen>, now: Instant) -> Duration {
+impl RecordTracker {
+    /// Returns how long the record has been unchanged.
+    pub(crate) fn unchanged_for(
+        &mut self,
+        seen: Option<&VersionedRecord>,
+        now: Instant,
+    ) -> Duration {
         let Some(seen) = seen else {
-            self.heard = None;
+            self.last_seen = None;
             return Duration::ZERO;
         };
-        match &self.heard {
+        match &self.last_seen {
             Some((version, since)) if *version == seen.version => {
                 now.saturating_duration_since(*since)
             }
             _ => {
-                self.heard = Some((seen.version.clone(), now));
+                self.last_seen = Some((seen.version.clone(), now));
                 Duration::ZERO
             }
         }
     }
 
-    /// Looks once and decides.
+    /// Reads the record once and decides on the next step.
     pub(crate) async fn decide(
         &mut self,
         kube: &Kube,
-        me: &Me,
-    ) -> Result<(Option<Seen>, Step), KubeError> {
+        me: &BootstrapCandidate,
+    ) -> Result<(Option<VersionedRecord>, BootstrapStep), KubeError> {
         let seen = kube.record().await?;
-        let unheard = self.unheard(seen.as_ref(), Instant::now());
-        let fresh = self.wrote.is_some_and(|at| Claim(at).is_fresh());
-        let step = decide(seen.as_ref().map(|s| &s.record), me, unheard, fresh);
+        let age = self.unchanged_for(seen.as_ref(), Instant::now());
+        let fresh = self.claimed_at.is_some_and(|at| BootstrapClaim(at).is_fresh());
+        let step = decide(seen.as_ref().map(|s| &s.record), me, age, fresh);
         Ok((seen, step))
     }
 
-    /// Writes a step; true if it was written. The clock of a claim runs from
-    /// before the request.
+    /// Creates or replaces the record, and returns true if the write took effect. A claim's age is
+    /// measured from before the request was sent.
     pub(crate) async fn write(
         &mut self,
         kube: &Kube,
-        seen: Option<&Seen>,
+        seen: Option<&VersionedRecord>,
         record: &Record,
     ) -> Result<bool, KubeError> {
         let now = Instant::now();
@@ -453,47 +479,57 @@ impl Memory {
             None => kube.create_record(record).await?,
             Some(seen) => kube.replace_record(&seen.version, record).await?,
         };
-        if written.is_some() && !record.founded {
-            self.wrote = Some(now);
-            tracing::info!(turn = record.turn, "this node claims the founding of the cluster");
+        if written.is_some() && !record.bootstrapped {
+            self.claimed_at = Some(now);
+            tracing::info!(turn = record.renewals, "this node claims the founding of the cluster");
         }
         Ok(written.is_some())
     }
 
-    /// Until it is settled who founds.
-    async fn settle(&mut self, kube: &Kube, me: Me) -> Result<(Founding, Record), Wait> {
-        let waits = |what: &'static str| move |e: KubeError| Wait::of(kube, what, &e);
+    /// Loops until it is decided which node bootstraps the cluster.
+    async fn elect_bootstrapper(
+        &mut self,
+        kube: &Kube,
+        me: BootstrapCandidate,
+    ) -> Result<(BootstrapMode, Record), Blocker> {
+        let blocked_on =
+            |what: &'static str| move |e: KubeError| Blocker::from_error(kube, what, &e);
         loop {
             let (seen, step) =
-                self.decide(kube, &me).await.map_err(waits("who founds the cluster"))?;
+                self.decide(kube, &me).await.map_err(blocked_on("who founds the cluster"))?;
             match step {
-                Step::Create(record) | Step::Replace(record) => {
+                BootstrapStep::Create(record) | BootstrapStep::Replace(record) => {
                     self.write(kube, seen.as_ref(), &record)
                         .await
-                        .map_err(waits("who founds the cluster"))?;
+                        .map_err(blocked_on("who founds the cluster"))?;
                 }
-                // A record that was deleted by mistake must not found a second
-                // cluster. Only the winner asks: it takes a list of Nodes.
-                Step::Found if !self.checked => {
-                    let (_, cluster) =
-                        kube.ask_nodes().await.map_err(waits("whether there is a cluster"))?;
+                // Deleting the record by mistake must not bootstrap a second cluster. Only the
+                // winner checks, because that requires listing the Nodes.
+                BootstrapStep::Bootstrap if !self.nodes_checked => {
+                    let (_, cluster) = kube
+                        .discover_contacts()
+                        .await
+                        .map_err(blocked_on("whether there is a cluster"))?;
                     if let Some(cluster) = cluster {
-                        return Err(judge::unrecorded(kube, cluster).into());
+                        return Err(conditions::record_missing(kube, cluster).into());
                     }
-                    self.checked = true;
+                    self.nodes_checked = true;
                 }
-                Step::Found => {
-                    return Ok((Founding::Single, seen.map(|s| s.record).unwrap_or_default()));
+                BootstrapStep::Bootstrap => {
+                    return Ok((BootstrapMode::Single, seen.map(|s| s.record).unwrap_or_default()));
                 }
-                Step::Follow | Step::Differs(_) => {
-                    return Ok((Founding::Observer, seen.map(|s| s.record).unwrap_or_default()));
+                BootstrapStep::Follow | BootstrapStep::ClusterMismatch(_) => {
+                    return Ok((
+                        BootstrapMode::Observer,
+                        seen.map(|s| s.record).unwrap_or_default(),
+                    ));
                 }
             }
         }
     }
 }
 
-/// The mounts of this process, where it runs in a pod.
+/// Returns this process's `mountinfo` if it runs in a pod.
 pub(crate) fn mountinfo(config: &Config) -> Option<String> {
     let pod = config.kubernetes.kubeconfig.is_none();
     let path = Path::new("/proc/self/mountinfo");
@@ -506,35 +542,35 @@ mod tests {
     use weft_proto::ledger::Op;
 
     use super::*;
-    use weft_cluster::consensus::inspect::leave_ledger;
+    use weft_cluster::consensus::inspect::seed_ledger;
     use weft_config::{Flags, MapEnv};
     use weft_testkit::TempDir;
     use weft_testkit::ledger::ledger_of;
 
     const ME: NodeId = NodeId([1; 16]);
 
-    /// The keys it starts with, unless it has to ask.
-    async fn kept_keys(config: &Config, store: &Store) -> Option<Vec<String>> {
+    /// Returns the keys that the agent starts with, or `None` if it must query the API server.
+    async fn cached_keys(config: &Config, store: &Store) -> Option<Vec<String>> {
         let member = is_member(config, ME, store).await.unwrap();
-        from_memory(config, store, member).map(|known| known.keys)
+        from_cache(config, store, member).map(|known| known.keys)
     }
 
-    /// It took the key, joined, and ended before it looked at the record again. Then the machine
-    /// was moved to another Kubernetes.
+    /// The agent fetched the key, joined, and exited before it read the record again. Then the
+    /// machine was moved to another Kubernetes cluster.
     #[tokio::test]
     async fn a_member_keeps_its_key_though_it_never_saw_its_cluster_on_record() {
         let dir = TempDir::new();
         let env = [("STATE_DIR", dir.to_str().unwrap())];
         let config = Config::parse(&MapEnv::new(env), &Flags::new()).unwrap();
         let store = Store::open(&dir);
-        store.change(|cache| cache.keys = vec!["old".into()]).unwrap();
-        assert_eq!(kept_keys(&config, &store).await, None);
-        leave_ledger(&dir, ME, &ledger_of([])).unwrap();
-        assert_eq!(kept_keys(&config, &store).await, None, "it has not joined");
+        store.update(|cache| cache.keys = vec!["old".into()]).unwrap();
+        assert_eq!(cached_keys(&config, &store).await, None);
+        seed_ledger(&dir, ME, &ledger_of([])).unwrap();
+        assert_eq!(cached_keys(&config, &store).await, None, "it has not joined");
         let ranges = vec!["10.32.0.0/12".parse().unwrap()];
-        let found = Op::Found { cluster: ClusterId([7; 16]), ranges, quarantine_ms: 1 };
-        leave_ledger(&dir, ME, &ledger_of([found])).unwrap();
+        let bootstrap = Op::Bootstrap { cluster: ClusterId([7; 16]), ranges, quarantine_ms: 1 };
+        seed_ledger(&dir, ME, &ledger_of([bootstrap])).unwrap();
         assert_eq!(store.get().cluster, None);
-        assert_eq!(kept_keys(&config, &store).await, Some(vec!["old".to_owned()]));
+        assert_eq!(cached_keys(&config, &store).await, Some(vec!["old".to_owned()]));
     }
 }

@@ -1,5 +1,5 @@
-//! Members whose Nodes were deleted, or are about to be, lose their votes, and are evicted: voters
-//! watch, the leader acts.
+//! Demotes and evicts members whose Nodes have been deleted or are about to be. All voters watch
+//! the Nodes, but only the leader acts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::NodeId;
 
-use super::{Wired, judge, recovery, stays};
+use super::{KubeContext, conditions, node_lifetimes, recovery};
 use crate::daemon::App;
 use weft_cluster::leases::BackendError;
 use weft_host::lock;
@@ -18,92 +18,101 @@ use weft_host::rate_limit::LogSampler;
 use weft_kube::departed::{Member, Nodes};
 use weft_mesh::net::PeerNet;
 
-/// Between two looks.
-pub const LOOK: Duration = Duration::from_secs(2);
-/// Evictions at a time.
-const AT_ONCE: usize = 64;
-/// Before one is tried again that was refused.
-const AGAIN: Duration = Duration::from_secs(30);
+/// Interval between checks for departed members.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of concurrent evictions.
+const MAX_CONCURRENT_EVICTIONS: usize = 64;
+/// Delay before a rejected eviction is retried.
+const EVICTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Members that must not be evicted as things are: when that was found, and what is told of it.
+/// Members whose eviction was rejected, with the time of the rejection and the condition to report.
 #[derive(Default)]
-struct Refused(BTreeMap<NodeId, (Instant, Condition)>);
+struct RejectedEvictions(BTreeMap<NodeId, (Instant, Condition)>);
 
-impl Refused {
-    /// Of those that are gone, the next to be evicted.
+impl RejectedEvictions {
+    /// Returns the members in `gone` to evict next.
     fn due(&mut self, gone: &[NodeId], now: Instant) -> Vec<NodeId> {
         self.0.retain(|node, _| gone.contains(node));
-        let rests = |node: &NodeId| {
-            self.0.get(node).is_some_and(|(at, _)| now.saturating_duration_since(*at) < AGAIN)
+        let in_cooldown = |node: &NodeId| {
+            self.0
+                .get(node)
+                .is_some_and(|(at, _)| now.saturating_duration_since(*at) < EVICTION_RETRY_DELAY)
         };
-        gone.iter().filter(|node| !rests(node)).take(AT_ONCE).copied().collect()
+        gone.iter()
+            .filter(|node| !in_cooldown(node))
+            .take(MAX_CONCURRENT_EVICTIONS)
+            .copied()
+            .collect()
     }
 }
 
-/// For ever, where there is Kubernetes.
+/// Runs forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
-    let Some(wired) = &app.kubernetes else { return std::future::pending().await };
-    tokio::join!(follow(&app, wired), recovery::run(&app, wired));
+    let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
+    tokio::join!(watch_while_voter(&app, ctx), recovery::run(&app, ctx));
 }
 
-/// While this node has a vote, it watches the Nodes.
-async fn follow(app: &Arc<App>, wired: &Wired) {
+/// Watches the Nodes whenever this node is a voter.
+async fn watch_while_voter(app: &Arc<App>, ctx: &KubeContext) {
     loop {
-        while !app.has_vote() || wired.is_astray() {
-            tokio::time::sleep(LOOK).await;
+        while !app.is_voter() || ctx.is_unconfirmed() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         let nodes = Mutex::new(Nodes::default());
-        // The watch lives as long as the vote.
+        // The watch ends when this node stops being a voter.
         tokio::select! {
-            () = wired.kube.watch_nodes(&nodes) => {}
-            () = watch_nodes(app, wired, &nodes) => {}
-            () = stays::watch(app, wired, &nodes) => {}
+            () = ctx.kube.watch_nodes(&nodes) => {}
+            () = evict_departed(app, ctx, &nodes) => {}
+            () = node_lifetimes::watch(app, ctx, &nodes) => {}
         }
-        wired.departed().pause();
-        app.condition(Reason::NodeGone, None);
-        tokio::time::sleep(LOOK).await;
+        ctx.departures().reset_timers();
+        app.set_condition(Reason::NodeGone, None);
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Until the vote is lost, or these are another cluster's Nodes.
-async fn watch_nodes(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
-    let (mut refused, told) = (Refused::default(), Mutex::default());
-    while app.has_vote() && !wired.is_astray() {
+/// Evaluates departures until this node stops being a voter, or the Nodes turn out to belong to
+/// another cluster.
+async fn evict_departed(app: &Arc<App>, ctx: &KubeContext, nodes: &Mutex<Nodes>) {
+    let (mut rejected, log_sampler) = (RejectedEvictions::default(), Mutex::default());
+    while app.is_voter() && !ctx.is_unconfirmed() {
         let nodes = lock(nodes).snapshot();
-        let (verdict, news) = {
-            let mut departed = wired.departed();
-            let (name, members) = (wired.kube.node_name(), app.members());
-            let verdict = departed.evaluate(&nodes, name, &members, Instant::now());
-            let news = *departed.had_node() != wired.store.get().had_node;
-            (verdict, news.then(|| departed.had_node().clone()))
+        let (verdict, changed) = {
+            let mut tracker = ctx.departures();
+            let (name, members) = (ctx.kube.node_name(), app.members());
+            let verdict = tracker.evaluate(&nodes, name, &members, Instant::now());
+            let changed = *tracker.had_node() != ctx.store.get().had_node;
+            (verdict, changed.then(|| tracker.had_node().clone()))
         };
-        if let Some(had_node) = news {
-            wired.keep(move |cache| cache.had_node.clone_from(&had_node)).await;
+        if let Some(had_node) = changed {
+            ctx.update_cache(move |cache| cache.had_node.clone_from(&had_node)).await;
         }
-        if app.leads() {
-            let due = refused.due(&verdict.evict, Instant::now());
-            let stays = refused.0.values().next().map(|(_, condition)| condition.clone());
-            app.condition(Reason::NodeGone, judge::node_gone(&verdict.alive).or(stays));
-            // All at once: each takes seconds, and meanwhile nobody looks who else is leaving.
-            let evicted = join_all(due.into_iter().map(|n| evict(app, wired, n, &told))).await;
-            refused.0.extend(evicted.into_iter().flatten());
+        if app.is_leader() {
+            let due = rejected.due(&verdict.evict, Instant::now());
+            let blocked = rejected.0.values().next().map(|(_, condition)| condition.clone());
+            app.set_condition(Reason::NodeGone, conditions::node_gone(&verdict.alive).or(blocked));
+            // Evict concurrently: each eviction takes seconds, during which no other departure is
+            // noticed.
+            let evicted = join_all(due.into_iter().map(|n| evict(app, ctx, n, &log_sampler))).await;
+            rejected.0.extend(evicted.into_iter().flatten());
         } else {
-            app.condition(Reason::NodeGone, None);
+            app.set_condition(Reason::NodeGone, None);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Evicts a member, or says why it must stay. `told`: what the log has said of tries that failed.
+/// Evicts a member, or returns why it must stay. `log_sampler` rate-limits the warnings about
+/// failed attempts.
 async fn evict(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     node: NodeId,
-    told: &Mutex<LogSampler>,
+    log_sampler: &Mutex<LogSampler>,
 ) -> Option<(NodeId, (Instant, Condition))> {
     let name = app.consensus.ledger().member(node).map(|m| m.name.clone())?;
-    // The watch may lag behind: the server has the last word.
-    match wired.kube.node_exists(&name).await {
+    // The watch may be stale, so confirm with the API server.
+    match ctx.kube.node_exists(&name).await {
         Ok(false) => {}
         Ok(true) => return None,
         Err(e) => {
@@ -114,10 +123,10 @@ async fn evict(
     match app.evict_member(node, &name, false).await {
         Ok(_) => tracing::info!(%node, name, "evicted: its Node was deleted and it is not alive"),
         Err(BackendError::Conflict(why)) => {
-            return Some((node, (Instant::now(), judge::stays(&name, &why))));
+            return Some((node, (Instant::now(), conditions::eviction_blocked(&name, &why))));
         }
         Err(e) => {
-            let times = lock(told).add(1, Instant::now());
+            let times = lock(log_sampler).add(1, Instant::now());
             if let Some(times) = times {
                 tracing::warn!(times, %node, name, "not evicted yet: {e}");
             }
@@ -127,11 +136,11 @@ async fn evict(
 }
 
 impl App {
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.consensus.role() == "leader"
     }
 
-    fn has_vote(&self) -> bool {
+    fn is_voter(&self) -> bool {
         matches!(self.consensus.role(), "leader" | "voter")
     }
 
@@ -149,16 +158,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_must_stay_is_tried_again_later_and_keeps_nobody_waiting() {
+    fn rejected_evictions_are_retried_later_and_do_not_block_others() {
         let start = Instant::now();
         let gone: Vec<_> = (0..100).map(|n| NodeId([n; 16])).collect();
-        let mut refused = Refused::default();
-        let first = refused.due(&gone, start);
-        assert_eq!(first, gone[..AT_ONCE]);
-        let stays = |node| (node, (start, judge::stays("n3", "it may live")));
-        refused.0.extend(first.into_iter().map(stays));
-        assert_eq!(refused.due(&gone, start), gone[AT_ONCE..]);
-        assert_eq!(refused.due(&gone, start + AGAIN), gone[..AT_ONCE]);
-        assert!(refused.due(&[], start).is_empty() && refused.0.is_empty());
+        let mut rejected = RejectedEvictions::default();
+        let first = rejected.due(&gone, start);
+        assert_eq!(first, gone[..MAX_CONCURRENT_EVICTIONS]);
+        let blocked = |node| (node, (start, conditions::eviction_blocked("n3", "it may live")));
+        rejected.0.extend(first.into_iter().map(blocked));
+        assert_eq!(rejected.due(&gone, start), gone[MAX_CONCURRENT_EVICTIONS..]);
+        assert_eq!(
+            rejected.due(&gone, start + EVICTION_RETRY_DELAY),
+            gone[..MAX_CONCURRENT_EVICTIONS]
+        );
+        assert!(rejected.due(&[], start).is_empty() && rejected.0.is_empty());
     }
 }

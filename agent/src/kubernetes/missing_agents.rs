@@ -1,32 +1,32 @@
-//! Members whose agents are missing: who that is, for `kube/missing_agents.rs`.
+//! Supplies `weft_kube::missing_agents` with the members whose agents are unresponsive.
 
 use std::sync::Arc;
 
 use crate::daemon::App;
-use weft_kube::missing_agents::{Members, Times, watch};
+use weft_kube::missing_agents::{Members, MissingAgentTimings, watch};
 use weft_mesh::net::PeerNet;
 
-/// For ever, where there is Kubernetes.
+/// Runs forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
-    let Some(wired) = &app.kubernetes else { return std::future::pending().await };
-    // Whose Nodes these are is not known before the record was seen.
-    let members = || app.cluster_members().filter(|_| !wired.is_astray());
-    watch(&wired.kube, &wired.events, app.me, Times::default(), members).await;
+    let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
+    // Until the record has been read, the Nodes may belong to another cluster.
+    let members = || app.cluster_members().filter(|_| !ctx.is_unconfirmed());
+    watch(&ctx.kube, &ctx.events, app.me, MissingAgentTimings::default(), members).await;
 }
 
 impl App {
-    /// The members of this node's cluster; `None` if it is none of them.
+    /// Returns the members of this node's cluster, or `None` if this node is not a member.
     fn cluster_members(&self) -> Option<Members> {
         let (view, ledger) = (self.mesh.view(), self.consensus.ledger());
         ledger.member(self.me)?;
-        let mut heard = Members::default();
+        let mut members = Members::default();
         for (node, member) in ledger.members() {
             if node == self.me || view.is_alive(node) {
-                heard.living.insert(node);
+                members.alive.insert(node);
             } else {
-                heard.silent.insert(node, member.name.clone());
+                members.unresponsive.insert(node, member.name.clone());
             }
         }
-        Some(heard)
+        Some(members)
     }
 }

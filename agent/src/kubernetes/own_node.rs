@@ -1,4 +1,5 @@
-//! The own Node: what this node says there, and the address that it takes from there.
+//! Reconciles this node's own Node object: publishes annotations and the network condition, and
+//! follows the Node's addresses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,66 +7,69 @@ use std::time::{Duration, Instant};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::ClusterId;
 
-use super::unread::Unread;
-use super::{Wired, judge, own_addresses};
+use super::unread_cni_config::UnreadConfigCheck;
+use super::{KubeContext, conditions, local_addresses};
 use crate::daemon::App;
 use crate::pods::cni;
 use weft_host::machine;
 use weft_kube::contacts::contact;
 use weft_kube::event_queue::QueuedEvent;
 use weft_kube::events::Emitter;
-use weft_kube::node::{self, DOWN, Network, Node};
+use weft_kube::node::{self, NetworkReport, Node, REASON_DOWN};
 use weft_kube::{Kube, KubeError};
 
-/// For so long no pod can start before that is said on the Node: a restart is over by then.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long an Event may take that is not needed.
-const TELL: Duration = Duration::from_secs(5);
-/// Whoever says so often that there is no network means it.
-const OFTEN: usize = 3;
+/// How long pods must be unable to start before that is reported on the Node. Long enough for an
+/// agent restart.
+const UNREADY_GRACE_PERIOD: Duration = Duration::from_secs(120);
+/// Timeout for emitting a best-effort Event.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of corrections of `NetworkUnavailable` after which the conflict counts as persistent.
+const CONFLICT_THRESHOLD: usize = 3;
 
-/// What is remembered from one look to the next.
+/// State kept between reconciliations.
 #[derive(Default)]
-pub(crate) struct Seen {
-    unread: Unread,
-    /// Since when no pod can start here.
-    unready: Option<Instant>,
-    dispute: Dispute,
+pub(crate) struct OwnNodeState {
+    cni_config: UnreadConfigCheck,
+    /// Since when pods have been unable to start on this node.
+    unready_since: Option<Instant>,
+    conflict: ConditionConflict,
 }
 
-/// Another program says again and again that this node has no network, and this agent that it has.
-/// The route controller of a cloud does so every ten seconds if it cannot make routes to the Node.
+/// Detects another controller that keeps setting `NetworkUnavailable` while this agent keeps
+/// clearing it. A cloud's route controller does so every ten seconds if it cannot create routes to
+/// the Node.
 #[derive(Default)]
-struct Dispute {
-    /// When it was corrected.
-    times: Vec<Instant>,
+struct ConditionConflict {
+    /// Times of the most recent corrections.
+    corrections: Vec<Instant>,
 }
 
-impl Dispute {
-    /// Takes in a look, at which there was something to correct, or not. True while it goes on: three
-    /// times as long as from one correction to the next there must have been none.
-    fn goes_on(&mut self, corrects: bool, now: Instant) -> bool {
-        if let [.., before, last] = self.times[..] {
-            let quiet = 3 * last.saturating_duration_since(before).max(PATIENCE / 4);
+impl ConditionConflict {
+    /// Records whether this reconciliation had to correct the condition, and returns true while the
+    /// conflict lasts. It ends when no correction was needed for three times the interval between
+    /// the last two.
+    fn observe(&mut self, corrects: bool, now: Instant) -> bool {
+        if let [.., before, last] = self.corrections[..] {
+            let quiet = 3 * last.saturating_duration_since(before).max(UNREADY_GRACE_PERIOD / 4);
             if now.saturating_duration_since(last) > quiet {
-                self.times.clear();
+                self.corrections.clear();
             }
         }
         if corrects {
-            self.times.push(now);
-            self.times.drain(..self.times.len().saturating_sub(OFTEN));
+            self.corrections.push(now);
+            self.corrections.drain(..self.corrections.len().saturating_sub(CONFLICT_THRESHOLD));
         }
-        self.times.len() == OFTEN
+        self.corrections.len() == CONFLICT_THRESHOLD
     }
 }
 
-/// `said`: the reason that the other program gives.
-fn disputed(said: &str) -> Condition {
+/// `reason` is the reason that the other controller set.
+fn conflict_condition(reason: &str) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::NetworkUnavailable,
         format!(
-            "another program says again and again that this Node has no network ({said}), so that new \
+            "another program says again and again that this Node has no network ({reason}), so that new \
              pods come here only now and then"
         ),
         "with the reason NoRouteCreated that is the route controller of a cloud, which weft does not \
@@ -73,125 +77,135 @@ fn disputed(said: &str) -> Condition {
     )
 }
 
-impl Seen {
-    /// The time of the next look: when there is something to say of the network, if that is sooner.
-    pub(crate) fn sooner(&self, next: Instant) -> Instant {
-        let told = self.unready.and_then(|since| since.checked_add(PATIENCE));
-        told.filter(|told| *told > Instant::now()).map_or(next, |told| told.min(next))
+impl OwnNodeState {
+    /// Returns the time of the next reconciliation: `next`, or the end of the grace period if that
+    /// is earlier.
+    pub(crate) fn next_check(&self, next: Instant) -> Instant {
+        let deadline = self.unready_since.and_then(|since| since.checked_add(UNREADY_GRACE_PERIOD));
+        deadline
+            .filter(|deadline| *deadline > Instant::now())
+            .map_or(next, |deadline| deadline.min(next))
     }
 
-    /// True if no pod has been able to start for long.
-    fn is_shut(&mut self, ready: bool, now: Instant) -> bool {
+    /// Returns true if pods have been unable to start for the whole grace period.
+    fn is_down(&mut self, ready: bool, now: Instant) -> bool {
         if ready {
-            self.unready = None;
+            self.unready_since = None;
             return false;
         }
-        now.saturating_duration_since(*self.unready.get_or_insert(now)) >= PATIENCE
+        now.saturating_duration_since(*self.unready_since.get_or_insert(now))
+            >= UNREADY_GRACE_PERIOD
     }
 }
 
-/// Reads the Node, and writes there what differs. `ready`: a pod could start here.
+/// Reads the Node and patches what differs. `ready` is true if a pod could start on this node.
 pub(crate) async fn reconcile(
     app: &App,
-    wired: &Wired,
-    seen: &mut Seen,
+    ctx: &KubeContext,
+    state: &mut OwnNodeState,
     ready: bool,
     cluster: Option<ClusterId>,
 ) -> Result<(), KubeError> {
-    let kube = &wired.kube;
+    let kube = &ctx.kube;
     let Some(own) = kube.own_node().await? else {
-        app.condition(Reason::NodeMissing, Some(judge::no_node(kube)));
+        app.set_condition(Reason::NodeMissing, Some(conditions::node_missing(kube)));
         return Ok(());
     };
-    app.condition(Reason::NodeMissing, None);
+    app.set_condition(Reason::NodeMissing, None);
     let now = Instant::now();
     let installed = app.config.cni_conf_dir.as_deref().filter(|_| ready);
-    app.condition(Reason::CniUnread, seen.unread.update(&own, installed, now));
-    follow_address(app, wired, &own).await;
-    let shut = seen.is_shut(ready, now);
+    app.set_condition(Reason::CniUnread, state.cni_config.update(&own, installed, now));
+    follow_address(app, ctx, &own).await;
+    let down = state.is_down(ready, now);
     let network = if ready {
-        Network::Up
-    } else if shut && serves(app).await {
-        Network::Down(why_unready(app))
+        NetworkReport::Up
+    } else if down && is_active_cni(app).await {
+        NetworkReport::Down(unready_reason(app))
     } else {
-        Network::Unsaid
+        NetworkReport::Unchanged
     };
-    let denied = own.denies_network().filter(|_| ready);
-    if seen.dispute.goes_on(denied.is_some(), now) {
-        if let Some(reason) = denied {
-            app.condition(Reason::NetworkUnavailable, Some(disputed(reason)));
+    let foreign_reason = own.foreign_unavailable_reason().filter(|_| ready);
+    if state.conflict.observe(foreign_reason.is_some(), now) {
+        if let Some(reason) = foreign_reason {
+            app.set_condition(Reason::NetworkUnavailable, Some(conflict_condition(reason)));
         }
     } else {
-        app.condition(Reason::NetworkUnavailable, None);
+        app.set_condition(Reason::NetworkUnavailable, None);
     }
-    let Some(patch) = own.patch(&notes(app, wired, cluster), &network, &node::now()) else {
+    let Some(patch) = own.patch(&desired_annotations(app, ctx, cluster), &network, &node::now())
+    else {
         return Ok(());
     };
     kube.patch_own_node(&patch).await?;
-    if network == Network::Up && own.was_missed() {
-        report_return(kube, &wired.events).await;
+    if network == NetworkReport::Up && own.is_marked_down() {
+        report_return(kube, &ctx.events).await;
     }
     Ok(())
 }
 
-/// Marks by which others find this node, and know its cluster.
-fn notes(app: &App, wired: &Wired, cluster: Option<ClusterId>) -> BTreeMap<&'static str, String> {
-    let mut notes = BTreeMap::new();
-    // They say that this node is of the cluster on record.
-    if wired.is_astray() {
-        return notes;
+/// Returns the annotations from which other nodes learn this node's address and cluster.
+fn desired_annotations(
+    app: &App,
+    ctx: &KubeContext,
+    cluster: Option<ClusterId>,
+) -> BTreeMap<&'static str, String> {
+    let mut annotations = BTreeMap::new();
+    // The annotations would claim that this node belongs to the recorded cluster.
+    if ctx.is_unconfirmed() {
+        return annotations;
     }
-    notes.insert(node::NODE_ID, app.me.to_string());
+    annotations.insert(node::NODE_ID, app.me.to_string());
     let underlay: Vec<String> =
         app.overlay.underlay.iter().map(|ip| contact(*ip, app.config.mesh_port)).collect();
     if !underlay.is_empty() {
-        notes.insert(node::UNDERLAY, underlay.join(","));
+        annotations.insert(node::UNDERLAY, underlay.join(","));
     }
-    // Only what is on record may be taken for a cluster by others.
-    if let Some(cluster) = wired.store.get().cluster.filter(|known| Some(*known) == cluster) {
-        notes.insert(node::CLUSTER, cluster.to_string());
+    // Publish only the recorded cluster, because other nodes treat this as proof that it exists.
+    if let Some(cluster) = ctx.store.get().cluster.filter(|known| Some(*known) == cluster) {
+        annotations.insert(node::CLUSTER, cluster.to_string());
     }
-    notes
+    annotations
 }
 
-/// New pods on this node get their network from weft: it has been ready once, and no other network
-/// comes before it. What else an agent cannot do is no reason to keep pods away.
-async fn serves(app: &App) -> bool {
+/// Returns true if new pods on this node get their network from weft: it has been ready once, and
+/// no other CNI configuration takes precedence. Otherwise, an unready agent is no reason to keep
+/// pods off the node.
+async fn is_active_cni(app: &App) -> bool {
     let config = app.config.clone();
     machine::blocking(move || cni::is_in_use(&config)).await.unwrap_or(false)
 }
 
-fn why_unready(app: &App) -> String {
+fn unready_reason(app: &App) -> String {
     let reason = app.build_readiness().reasons.into_iter().next();
     reason.unwrap_or_else(|| "its agent is not ready".to_owned())
 }
 
-/// Other nodes have told of this one's silence.
+/// Reports that the agent is back, after other nodes marked it as down.
 async fn report_return(kube: &Kube, events: &Emitter) {
     tracing::info!("this node was marked as one without an agent: new pods may come again");
     let note = "resolved: weft's agent is back, and new pods can start".to_owned();
-    let event = QueuedEvent { reason: DOWN.to_owned(), warning: false, note };
-    let about = Emitter::node(kube.node_name());
-    let _in_vain = tokio::time::timeout(TELL, events.emit(&about, &event)).await;
+    let event = QueuedEvent { reason: REASON_DOWN.to_owned(), warning: false, note };
+    let regarding = Emitter::node(kube.node_name());
+    let _best_effort = tokio::time::timeout(EVENT_TIMEOUT, events.emit(&regarding, &event)).await;
 }
 
-/// The Node's InternalIPs decide, unless NODE_IP does.
-async fn follow_address(app: &App, wired: &Wired, own: &Node) {
-    let addresses = own.internal();
+/// Restarts the agent if the Node's InternalIPs have changed, unless `NODE_IP` is set.
+async fn follow_address(app: &App, ctx: &KubeContext, own: &Node) {
+    let addresses = own.internal_ips();
     if app.config.node_ip.is_some() || addresses.is_empty() {
         return;
     }
-    let told = addresses.clone();
-    // On disk before a new life reads it.
-    wired.keep(move |cache| cache.addresses.clone_from(&told)).await;
-    let found = own_addresses(&addresses);
-    app.condition(
+    let node_ips = addresses.clone();
+    // Must be on disk before the next run reads it.
+    ctx.update_cache(move |cache| cache.addresses.clone_from(&node_ips)).await;
+    let found = local_addresses(&addresses);
+    app.set_condition(
         Reason::NodeAddress,
-        found.is_empty().then(|| judge::foreign_address(&addresses)),
+        found.is_empty().then(|| conditions::foreign_address(&addresses)),
     );
-    let used = [&wired.addresses, &app.overlay.underlay];
-    if used.iter().all(|used| judge::other_addresses(&addresses, &found, used)) {
-        app.renew(format!("the Node's InternalIPs on this machine are now {found:?}"));
+    let used = [&ctx.addresses, &app.overlay.underlay];
+    if used.iter().all(|used| conditions::addresses_changed(&addresses, &found, used)) {
+        app.schedule_restart(format!("the Node's InternalIPs on this machine are now {found:?}"));
     }
 }
 
@@ -200,31 +214,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_node_that_stays_unready_is_shut() {
+    fn only_a_node_that_stays_unready_is_marked_down() {
         let start = Instant::now();
-        let mut seen = Seen::default();
-        assert!(!seen.is_shut(false, start));
-        assert!(!seen.is_shut(false, start + PATIENCE / 2));
-        let later = start + 10 * PATIENCE;
-        assert_eq!(seen.sooner(later), start + PATIENCE, "it is looked at in time");
-        assert!(!seen.is_shut(true, start + PATIENCE), "an agent was restarted");
-        assert_eq!(seen.sooner(later), later);
-        assert!(!seen.is_shut(false, start + PATIENCE));
-        assert!(seen.is_shut(false, start + 2 * PATIENCE));
+        let mut state = OwnNodeState::default();
+        assert!(!state.is_down(false, start));
+        assert!(!state.is_down(false, start + UNREADY_GRACE_PERIOD / 2));
+        let later = start + 10 * UNREADY_GRACE_PERIOD;
+        assert_eq!(
+            state.next_check(later),
+            start + UNREADY_GRACE_PERIOD,
+            "it is looked at in time"
+        );
+        assert!(!state.is_down(true, start + UNREADY_GRACE_PERIOD), "an agent was restarted");
+        assert_eq!(state.next_check(later), later);
+        assert!(!state.is_down(false, start + UNREADY_GRACE_PERIOD));
+        assert!(state.is_down(false, start + 2 * UNREADY_GRACE_PERIOD));
     }
 
     #[test]
-    fn a_program_that_goes_on_saying_otherwise_is_named_until_it_stops() {
+    fn a_conflicting_controller_is_reported_until_it_stops() {
         let start = Instant::now();
-        let mut dispute = Dispute::default();
-        let mut look = |s, corrects| dispute.goes_on(corrects, start + Duration::from_secs(s));
-        // Once, as of a cloud that has just made the Node.
-        assert!(!look(0, true) && !look(10, false));
-        assert!(!look(200, true) && look(210, true) && look(220, true));
-        assert!(look(230, false) && look(240, true), "it is slower than the rounds");
-        assert!(look(300, false) && !look(340, false), "it was switched off");
-        assert!(!look(350, true), "it begins anew");
-        // In a large cluster rounds are rare.
-        assert!(!look(900, true) && look(1400, true) && look(1900, true));
+        let mut conflict = ConditionConflict::default();
+        let mut observe = |s, corrects| conflict.observe(corrects, start + Duration::from_secs(s));
+        // A single correction, as when a cloud provider has just created the Node.
+        assert!(!observe(0, true) && !observe(10, false));
+        assert!(!observe(200, true) && observe(210, true) && observe(220, true));
+        assert!(observe(230, false) && observe(240, true), "it is slower than the rounds");
+        assert!(observe(300, false) && !observe(340, false), "it was switched off");
+        assert!(!observe(350, true), "it begins anew");
+        // In a large cluster, reconcile rounds are far apart.
+        assert!(!observe(900, true) && observe(1400, true) && observe(1900, true));
     }
 }

@@ -11,19 +11,19 @@ use ipnet::IpNet;
 use weft_cluster::consensus::Consensus;
 use weft_config::Config;
 use weft_ipam::Ledger;
+use weft_kube::bootstrap::Record;
 use weft_kube::cache::Store;
-use weft_kube::founding::Record;
-use weft_kube::{Kube, KubeError, pace, proxy};
+use weft_kube::{Kube, KubeError, proxy, timing};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 use weft_proto::names::DEFAULT_RANGE;
 use weft_proto::settings::Takeover;
 
-use super::boot::{by_list, show_wait};
-use super::judge;
-use crate::daemon::start::was_at_work;
-use crate::daemon::starting_backend::Waits;
+use super::boot::{has_static_peers, show_wait};
+use super::conditions;
+use crate::daemon::start::has_raft_log;
+use crate::daemon::starting_backend::StartupConditions;
 use crate::takeover;
 
 /// How long a first start waits for kube-proxy, whose pod starts at the same time as the agent's.
@@ -31,7 +31,7 @@ const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 const KUBE_PROXY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_REDISCOVERY_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_REDISCOVERY_INTERVAL: Duration = Duration::from_secs(120);
-const LEDGER: &str = "the cluster's state";
+const LEDGER_ORIGIN: &str = "the cluster's state";
 
 /// Pod CIDRs, with the place where they were found.
 type Discovered = (Vec<IpNet>, &'static str);
@@ -39,7 +39,7 @@ type Discovered = (Vec<IpNet>, &'static str);
 /// Returns true if this agent discovers its pod CIDR. With `KUBE_PEERS` or `IPALLOC_INIT` there is no
 /// ConfigMap through which the nodes could agree, so the default applies.
 pub(crate) fn is_automatic(config: &Config) -> bool {
-    !config.has_explicit_range() && !by_list(config)
+    !config.has_explicit_range() && !has_static_peers(config)
 }
 
 /// Returns the pod CIDRs with which the cluster was bootstrapped, before any `agent grow`.
@@ -52,59 +52,69 @@ pub(super) fn initial_ranges(ledger: &Ledger) -> &[IpNet] {
 pub(super) fn recorded(record: &Record) -> Option<Vec<IpNet>> {
     let default = || DEFAULT_RANGE.parse().into_iter().collect();
     let cidrs = || if record.pod_cidrs.is_empty() { default() } else { record.pod_cidrs.clone() };
-    record.founded.then(cidrs)
+    record.bootstrapped.then(cidrs)
 }
 
 /// Takes the pod CIDR from this node's ledger. Returns false if the node has not joined a cluster.
 pub(crate) async fn adopt_from_ledger(config: &mut Config, me: NodeId) -> Result<bool> {
-    if !was_at_work(config) {
+    if !has_raft_log(config) {
         return Ok(false);
     }
     let ledger = Consensus::stored_ledger(&config.state_dir, me).await?;
     if ledger.cluster().is_some() {
-        adopt(config, (initial_ranges(&ledger).to_vec(), LEDGER));
+        adopt(config, (initial_ranges(&ledger).to_vec(), LEDGER_ORIGIN));
     }
     Ok(ledger.cluster().is_some())
 }
 
 /// Takes the pod CIDR from Kubernetes, or keeps the default. Waits while the API server is down.
-pub(crate) async fn adopt_from_kubernetes(config: &mut Config, kube: &Kube, waits: &Waits) {
-    kube.remember(&Store::open(&config.state_dir).get().endpoints);
-    let mut pace = pace::FirstStart::default();
+pub(crate) async fn adopt_from_kubernetes(
+    config: &mut Config,
+    kube: &Kube,
+    waits: &StartupConditions,
+) {
+    kube.set_fallback_endpoints(&Store::open(&config.state_dir).get().endpoints);
+    let mut backoff = timing::StartupBackoff::default();
     loop {
         match discover_with_retries(config, kube, waits).await {
             Ok(Some(discovered)) => return adopt(config, discovered),
             Ok(None) => return tracing::info!("Kubernetes names no pod CIDR; using the default"),
             Err(error) => {
                 const WHAT: &str = "the pod CIDR";
-                show_wait(waits, judge::waiting(kube, WHAT, &error));
-                let unconnected = matches!(error, KubeError::Unconnected(_));
-                let pause = pace.after(WHAT, unconnected, rand::random());
-                tokio::time::sleep(pause.max(kube.rest())).await;
+                show_wait(waits, conditions::startup_blocked(kube, WHAT, &error));
+                let connect_failed = matches!(error, KubeError::ConnectFailed(_));
+                let delay = backoff.next_delay(WHAT, connect_failed, rand::random());
+                tokio::time::sleep(delay.max(kube.retry_after())).await;
             }
         }
     }
 }
 
-/// Completes when discovery gives another pod CIDR than `config` has. A start that waits, for
-/// example because the default overlaps the service CIDR, must then begin again.
+/// Completes when discovery returns a different pod CIDR than the one in `config`. A blocked
+/// startup, for example because the default overlaps the service CIDR, must then start over.
 pub(crate) async fn changed(config: &Config, kube: Option<&Kube>) {
-    let can_change = is_automatic(config) && config.range_origin() != Some(LEDGER);
+    let can_change = is_automatic(config) && config.range_origin() != Some(LEDGER_ORIGIN);
     let Some(kube) = kube.filter(|_| can_change) else { return std::future::pending().await };
     let mut interval = MIN_REDISCOVERY_INTERVAL;
     loop {
-        tokio::time::sleep(interval.max(kube.rest())).await;
+        tokio::time::sleep(interval.max(kube.retry_after())).await;
         interval = MAX_REDISCOVERY_INTERVAL.min(interval * 3 / 2);
         if let Ok(Some((cidrs, origin))) = discover(config, kube).await
             && cidrs != config.ranges
         {
-            return tracing::info!("restarting: {origin} has the pod CIDR {}", list(&cidrs));
+            return tracing::info!(
+                "restarting: {origin} has the pod CIDR {}",
+                format_ranges(&cidrs)
+            );
         }
     }
 }
 
 fn adopt(config: &mut Config, (cidrs, origin): Discovered) {
-    tracing::info!("IPALLOC_RANGE is not set; using the pod CIDR {} from {origin}", list(&cidrs));
+    tracing::info!(
+        "IPALLOC_RANGE is not set; using the pod CIDR {} from {origin}",
+        format_ranges(&cidrs)
+    );
     config.set_discovered_range(cidrs, origin);
 }
 
@@ -112,14 +122,14 @@ fn adopt(config: &mut Config, (cidrs, origin): Discovered) {
 async fn discover_with_retries(
     config: &Config,
     kube: &Kube,
-    waits: &Waits,
+    waits: &StartupConditions,
 ) -> Result<Option<Discovered>, KubeError> {
     let discovered = discover(config, kube).await?;
     if discovered.is_some() || !kube.node_has_pod_cidr().await? {
         return Ok(discovered);
     }
     let deadline = Instant::now() + KUBE_PROXY_TIMEOUT;
-    while proxy::settings().await.is_none() && Instant::now() < deadline {
+    while proxy::fetch_settings().await.is_none() && Instant::now() < deadline {
         let message = "waiting for kube-proxy to start, to read the pod CIDR from it".to_owned();
         let hint = format!(
             "wait: after {} s without kube-proxy, weft uses {DEFAULT_RANGE}",
@@ -144,7 +154,7 @@ async fn discover(config: &Config, kube: &Kube) -> Result<Option<Discovered>, Ku
             return Ok(Some((cidrs, "flannel's net-conf.json")));
         }
     }
-    if let Some(cidrs) = usable(&narrowed(proxy::pods().await.unwrap_or_default())) {
+    if let Some(cidrs) = usable(&narrowed(proxy::fetch_cluster_cidrs().await.unwrap_or_default())) {
         return Ok(Some((cidrs, "kube-proxy's clusterCIDR")));
     }
     let cidrs = usable(&narrowed(kube.kubeadm_pod_cidrs().await?));
@@ -165,7 +175,7 @@ fn usable(cidrs: &[IpNet]) -> Option<Vec<IpNet>> {
         if usable.iter().any(|known| known.addr().is_ipv4() == cidr.addr().is_ipv4()) {
             continue;
         }
-        match weft_config::range(&cidr.trunc().to_string()) {
+        match weft_config::parse_range(&cidr.trunc().to_string()) {
             Ok(cidr) => usable.push(cidr),
             Err(why) => tracing::warn!("the cluster's pod CIDR {cidr} cannot be used: {why}"),
         }

@@ -1,4 +1,4 @@
-//! Conditions become Events on this Node.
+//! Publishes conditions as Events on this node's Node object.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,38 +7,39 @@ use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
-use weft_kube::event_queue::{EventQueue, HOLD};
+use weft_kube::event_queue::{EVENT_DEBOUNCE, EventQueue};
 use weft_kube::events::Emitter;
-use weft_kube::pace;
+use weft_kube::timing;
 
-/// Between two looks at the conditions.
-const LOOK: Duration = Duration::from_secs(2);
+/// Minimum interval between checks of the conditions.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// For ever, where there is Kubernetes.
+/// Runs forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
-    let Some(wired) = &app.kubernetes else { return std::future::pending().await };
-    let events = wired.events.clone();
+    let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
+    let events = ctx.events.clone();
     let app = Arc::clone(&app);
     let random = rand::random();
-    publish(events, move || app.to_be_told(random)).await;
+    publish(events, move || app.conditions_to_publish(random)).await;
 }
 
 impl App {
-    /// Conditions for Events, and how long they must hold: what all nodes find
-    /// at once is not told by all at once.
-    fn to_be_told(&self, random: f64) -> (Vec<Condition>, Duration) {
+    /// Returns the conditions to publish, and how long each must persist first. The delay is
+    /// staggered, so that nodes do not all report a cluster-wide problem at once.
+    fn conditions_to_publish(&self, random: f64) -> (Vec<Condition>, Duration) {
         let mut conditions = self.build_status().conditions;
-        if !self.leads() {
+        if !self.is_leader() {
             leave_to_leader(&mut conditions);
         }
         let members = self.consensus.ledger().members().count();
-        (conditions, HOLD + pace::place(members, random))
+        (conditions, EVENT_DEBOUNCE + timing::write_delay(members, random))
     }
 }
 
-/// Everybody sees a dead peer, or a range that is nearly used up, and one Event is enough; of Nodes that
-/// are gone only the leader knows. Who has told of them and leads no more must not say that they are back: so both become
-/// notes, which are neither told nor over.
+/// Leaves cluster-wide conditions to the leader. Every node sees a dead peer or a nearly exhausted
+/// range, and one Event is enough; only the leader knows about deleted Nodes. A former leader that
+/// reported these must not report them as resolved. So both kinds become informational
+/// (`Health::Ok`), which is neither published nor treated as resolved.
 fn leave_to_leader(conditions: &mut Vec<Condition>) {
     for condition in conditions.iter_mut().filter(|c| c.reason.has(Property::SeenByAll)) {
         condition.health = Health::Ok;
@@ -46,7 +47,7 @@ fn leave_to_leader(conditions: &mut Vec<Condition>) {
     conditions.push(Condition::new(Health::Ok, Reason::NodeGone, String::new(), String::new()));
 }
 
-/// Tells what `conditions` yields; what cannot be delivered is told later.
+/// Publishes what `conditions` returns. Events that cannot be delivered are retried later.
 pub(crate) async fn publish(
     events: Emitter,
     conditions: impl Fn() -> (Vec<Condition>, Duration) + Send,
@@ -55,13 +56,13 @@ pub(crate) async fn publish(
     let mut queue = EventQueue::default();
     let mut failures = 0;
     loop {
-        let (found, hold) = conditions();
-        queue.repeat(events.again());
-        let due = queue.due(&found, hold, Instant::now());
+        let (found, debounce) = conditions();
+        queue.set_repeat_interval(events.repeat_interval());
+        let due = queue.due(&found, debounce, Instant::now());
         let mut failed = false;
         for event in due {
             match events.emit(&node, &event).await {
-                Ok(()) => queue.delivered(&event, Instant::now()),
+                Ok(()) => queue.mark_delivered(&event, Instant::now()),
                 Err(error) => {
                     tracing::debug!(reason = event.reason, "Event not delivered: {error}");
                     failed = true;
@@ -70,18 +71,18 @@ pub(crate) async fn publish(
             }
         }
         failures = if failed { failures + 1 } else { 0 };
-        let pause = match failures {
-            0 => pause(hold),
-            n => pace::after_failures(n, rand::random()).max(LOOK),
+        let delay = match failures {
+            0 => poll_interval(debounce),
+            n => timing::backoff(n, rand::random()).max(MIN_POLL_INTERVAL),
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
-/// Until the next look, where conditions must hold for so long. To find them, a node goes through
-/// all members: among thousands, to do so every two seconds would be most of what it does at rest.
-fn pause(hold: Duration) -> Duration {
-    LOOK.max(hold / 10)
+/// Returns the poll interval for a given debounce time. Computing the conditions iterates over all
+/// members. With thousands of them, doing that every two seconds would dominate idle CPU usage.
+fn poll_interval(debounce: Duration) -> Duration {
+    MIN_POLL_INTERVAL.max(debounce / 10)
 }
 
 #[cfg(test)]
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_leads_no_more_says_neither_that_it_lasts_nor_that_it_is_over() {
+    fn a_former_leader_neither_repeats_nor_resolves_cluster_wide_conditions() {
         let found = |reason: Reason| Condition::new(Health::Degraded, reason, "m", String::new());
         let mut conditions = vec![found(Reason::PeerDead), found(Reason::NoQuorum)];
         leave_to_leader(&mut conditions);
@@ -105,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn many_members_are_gone_through_less_often() {
-        let after = |members| pause(HOLD + pace::place(members, 0.5));
-        assert_eq!((after(3), after(100)), (LOOK, LOOK));
-        assert!(after(5000) > 10 * LOOK);
+    fn large_clusters_are_polled_less_often() {
+        let after = |members| poll_interval(EVENT_DEBOUNCE + timing::write_delay(members, 0.5));
+        assert_eq!((after(3), after(100)), (MIN_POLL_INTERVAL, MIN_POLL_INTERVAL));
+        assert!(after(5000) > 10 * MIN_POLL_INTERVAL);
     }
 }

@@ -1,5 +1,5 @@
-//! Most voters are gone with their machines: the survivors go on by themselves. The rules are in
-//! [`weft_kube::recovery`].
+//! Rebuilds the quorum automatically when the machines of most voters are permanently gone. The
+//! rules are in [`weft_kube::recovery`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,117 +10,125 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::Op;
 
-use super::Wired;
-use crate::daemon::{App, MEETING};
-use weft_cluster::consensus::JUMP;
-use weft_host::text::first_of;
+use super::KubeContext;
+use crate::daemon::{App, PEER_GRACE_PERIOD};
+use weft_cluster::consensus::RECOVERY_JUMP;
+use weft_host::text::join_first;
 use weft_kube::KubeError;
+use weft_kube::bootstrap::Record;
 use weft_kube::departed::Member;
-use weft_kube::founding::Record;
-use weft_kube::record::Seen;
-use weft_kube::recovery::{self, Me, Outlook, Step, Survivor, Votes, assess, object};
+use weft_kube::record::VersionedRecord;
+use weft_kube::recovery::{
+    self, QuorumAssessment, RecoveryCandidate, RecoveryRecord, RecoveryStep, Survivor,
+    assess_quorum, reconcile_as_leader,
+};
 use weft_mesh::net::PeerNet;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(2);
-/// Between two looks at the API server, while the voters decide nothing, or somebody is silent who
-/// may think so.
-const ASK: Duration = Duration::from_secs(3);
-/// Between two lists of all Nodes that come to nothing.
-const LIST: Duration = Duration::from_secs(10);
-/// The same where all is well.
-const SELDOM: Duration = Duration::from_secs(60);
-/// The voters must have decided nothing for so long: mostly they only elect a leader.
-const HOLD: Duration = Duration::from_secs(5);
-/// Survivors take turns, the one after the other so much later: who is first may be of a version
-/// that does not do this.
-const TURN: Duration = Duration::from_secs(10);
-/// Silent members that are asked through the tunnel whether they live.
-const ASKED: usize = 64;
-/// Members named in a hint.
-const NAMED: usize = 5;
+/// Interval between checks of the consensus status.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between reads of the cluster record while there is no quorum, or while an unresponsive
+/// member may believe that there is none.
+const FAST_QUERY_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between lists of all Nodes while they do not lead to a recovery.
+const NODE_LIST_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between reads of the cluster record while the cluster is healthy.
+const IDLE_QUERY_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the quorum must be lost before recovery starts. Usually it is only a leader election.
+const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Delay between the attempts of successive survivors. They take turns because the first may run a
+/// version without automatic recovery.
+const STAGGER_DELAY: Duration = Duration::from_secs(10);
+/// Maximum number of unresponsive members that are probed through the tunnel.
+const MAX_TUNNEL_PROBES: usize = 64;
+/// Maximum number of members named in a hint.
+const MAX_LISTED_MEMBERS: usize = 5;
 
-/// Between two looks.
+/// State kept between polls.
 #[derive(Default)]
 struct State {
     survivor: Survivor,
-    /// Since when the voters have decided nothing.
-    undecided: Option<Instant>,
-    /// When the API server was last asked.
-    asked: Option<Instant>,
-    /// The voters that the record has, as far as this leader knows.
-    told: BTreeSet<NodeId>,
-    /// What the API server has made of the hint.
+    /// When the quorum was lost.
+    no_quorum_since: Option<Instant>,
+    /// When the API server was last queried.
+    queried_at: Option<Instant>,
+    /// The voters in the cluster record, as far as this leader knows.
+    recorded_voters: BTreeSet<NodeId>,
+    /// A more specific hint, based on data from the API server.
     advice: Option<String>,
-    /// All Nodes were listed, and somebody is silent who has one.
-    waits_for_others: bool,
+    /// True if the last list of all Nodes showed an unresponsive node whose Node still exists.
+    waiting_for_peers: bool,
 }
 
 impl State {
-    fn is_due(&self, pause: Duration) -> bool {
-        self.asked.is_none_or(|at| at.elapsed() >= pause)
+    fn is_due(&self, interval: Duration) -> bool {
+        self.queried_at.is_none_or(|at| at.elapsed() >= interval)
     }
 }
 
-/// For ever. With a list of founders there is no record, and nobody recovers by itself.
-pub(crate) async fn run(app: &Arc<App>, wired: &Wired) {
-    if wired.by_list {
+/// Runs forever. With a static peer list there is no cluster record, and so no automatic recovery.
+pub(crate) async fn run(app: &Arc<App>, ctx: &KubeContext) {
+    if ctx.static_peers {
         return std::future::pending().await;
     }
     let mut state = State::default();
     loop {
-        tokio::time::sleep(LOOK).await;
-        if wired.is_astray() || !app.consensus.joined() {
-            app.consensus.set_advice(None);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if ctx.is_unconfirmed() || !app.consensus.has_joined() {
+            app.consensus.set_quorum_hint(None);
             state = State::default();
             continue;
         }
         let status = app.consensus.status();
-        let done = if status.quorum {
-            app.consensus.set_advice(None);
-            (state.survivor, state.undecided, state.advice) = Default::default();
-            if status.role == "leader" { keep(app, wired, &mut state).await } else { Ok(()) }
+        let result = if status.quorum {
+            app.consensus.set_quorum_hint(None);
+            (state.survivor, state.no_quorum_since, state.advice) = Default::default();
+            if status.role == "leader" {
+                publish_voters(app, ctx, &mut state).await
+            } else {
+                Ok(())
+            }
         } else {
-            let silent = status.voters.into_iter().filter(|voter| !voter.alive);
-            let silent: Vec<String> =
-                silent.map(|voter| voter.name.unwrap_or(voter.seat)).collect();
-            let usual = advice(&silent, app.why_no_recovery().is_some());
-            let done = survive(app, wired, &mut state).await;
-            app.consensus.set_advice(state.advice.clone().or(usual));
-            done
+            let unresponsive = status.voters.into_iter().filter(|voter| !voter.alive);
+            let unresponsive: Vec<String> =
+                unresponsive.map(|voter| voter.name.unwrap_or(voter.seat)).collect();
+            let default_hint = quorum_hint(&unresponsive, app.why_recovery_is_unsafe().is_some());
+            let result = try_recover(app, ctx, &mut state).await;
+            app.consensus.set_quorum_hint(state.advice.clone().or(default_hint));
+            result
         };
-        if let Err(e) = done {
+        if let Err(e) = result {
             tracing::debug!("the record of the voters: {e}");
         }
     }
 }
 
-/// What helps where these voters are silent. `refused`: others refuse this node, and may be them.
-fn advice(silent: &[String], refused: bool) -> Option<String> {
-    if silent.is_empty() || refused {
+/// Returns the hint for these unresponsive voters. `rejected` is true if peers reject this node;
+/// those peers may be the voters.
+fn quorum_hint(unresponsive: &[String], rejected: bool) -> Option<String> {
+    if unresponsive.is_empty() || rejected {
         return None;
     }
-    let all = first_of(silent.iter(), NAMED);
+    let all = join_first(unresponsive.iter(), MAX_LISTED_MEMBERS);
     Some(format!(
         "bring {all} back, and let the mesh's port (MESH_PORT, UDP) pass. If their machines are gone \
          for good, delete their Nodes: `kubectl delete node {}`. The others then go on without them \
          within a minute; if they do not, `agent recover` says what to do",
-        silent.join(" ")
+        unresponsive.join(" ")
     ))
 }
 
-/// The leader of a majority says who votes, and that it is there.
-async fn keep(app: &App, wired: &Wired, state: &mut State) -> Result<(), KubeError> {
+/// As the leader of a quorum, records the current voters and revokes any recovery claim.
+async fn publish_voters(app: &App, ctx: &KubeContext, state: &mut State) -> Result<(), KubeError> {
     let members = app.members();
-    let voters = voters(app, wired);
-    let somebody_is_silent = members.values().any(|member| !member.alive);
-    let pause = if somebody_is_silent { ASK } else { SELDOM };
-    if voters == state.told && !state.is_due(pause) {
+    let voters = voters(app, ctx);
+    let any_unresponsive = members.values().any(|member| !member.alive);
+    let interval = if any_unresponsive { FAST_QUERY_INTERVAL } else { IDLE_QUERY_INTERVAL };
+    if voters == state.recorded_voters && !state.is_due(interval) {
         return Ok(());
     }
-    state.asked = Some(Instant::now());
-    let Some(seen) = wired.kube.record().await? else { return Ok(()) };
-    if !is_ours(app, &seen.record) {
+    state.queried_at = Some(Instant::now());
+    let Some(seen) = ctx.kube.record().await? else { return Ok(()) };
+    if !is_own_cluster(app, &seen.record) {
         return Ok(());
     }
     if let Some(claim) = seen.record.votes.claim {
@@ -130,57 +138,67 @@ async fn keep(app: &App, wired: &Wired, state: &mut State) -> Result<(), KubeErr
             "a survivor wants to recover the cluster, which has a majority: refused"
         );
     }
-    let Some(votes) = object(&seen.record.votes, &voters) else {
-        state.told = voters;
+    let Some(votes) = reconcile_as_leader(&seen.record.votes, &voters) else {
+        state.recorded_voters = voters;
         return Ok(());
     };
-    if write(wired, &seen.version, &seen.record, votes).await? {
-        state.told = voters;
+    if write(ctx, &seen.version, &seen.record, votes).await? {
+        state.recorded_voters = voters;
     }
     Ok(())
 }
 
-/// The voters, if each of them has a Node, or had one.
-fn voters(app: &App, wired: &Wired) -> BTreeSet<NodeId> {
-    let Some(fellows) = app.consensus.fellow_voters() else { return BTreeSet::new() };
-    let voters: BTreeSet<NodeId> = fellows.into_iter().chain([app.me]).collect_tree();
-    let departed = wired.departed();
-    if voters.is_subset(departed.had_node()) { voters } else { BTreeSet::new() }
+/// Returns the voters if each of them has or had a Node, and an empty set otherwise.
+fn voters(app: &App, ctx: &KubeContext) -> BTreeSet<NodeId> {
+    let Some(peers) = app.consensus.other_voters() else { return BTreeSet::new() };
+    let voters: BTreeSet<NodeId> = peers.into_iter().chain([app.me]).collect_tree();
+    let tracker = ctx.departures();
+    if voters.is_subset(tracker.had_node()) { voters } else { BTreeSet::new() }
 }
 
-fn is_ours(app: &App, record: &Record) -> bool {
-    record.founded && record.cluster.is_some() && record.cluster == app.consensus.ledger().cluster()
+fn is_own_cluster(app: &App, record: &Record) -> bool {
+    record.bootstrapped
+        && record.cluster.is_some()
+        && record.cluster == app.consensus.ledger().cluster()
 }
 
-/// True if nobody has changed the record meanwhile.
+/// Writes `votes` to the record. Returns false if the record was modified concurrently.
 async fn write(
-    wired: &Wired,
+    ctx: &KubeContext,
     version: &str,
     record: &Record,
-    votes: Votes,
+    votes: RecoveryRecord,
 ) -> Result<bool, KubeError> {
-    let turn = record.turn.saturating_add(1);
-    let record = Record { votes, turn, ..record.clone() };
-    Ok(wired.kube.replace_record(version, &record).await?.is_some())
+    let renewals = record.renewals.saturating_add(1);
+    let record = Record { votes, renewals, ..record.clone() };
+    Ok(ctx.kube.replace_record(version, &record).await?.is_some())
 }
 
-/// The voters decide nothing.
-async fn survive(app: &Arc<App>, wired: &Wired, state: &mut State) -> Result<(), KubeError> {
-    let since = *state.undecided.get_or_insert_with(Instant::now);
-    let met = app.life.started.elapsed() >= MEETING;
-    let pause = if state.waits_for_others { LIST } else { ASK };
-    if !met || since.elapsed() < HOLD + turn(app) || !state.is_due(pause) {
+/// Runs one step of the recovery protocol while there is no quorum.
+async fn try_recover(
+    app: &Arc<App>,
+    ctx: &KubeContext,
+    state: &mut State,
+) -> Result<(), KubeError> {
+    let since = *state.no_quorum_since.get_or_insert_with(Instant::now);
+    let warmed_up = app.lifecycle.started.elapsed() >= PEER_GRACE_PERIOD;
+    let interval = if state.waiting_for_peers { NODE_LIST_INTERVAL } else { FAST_QUERY_INTERVAL };
+    if !warmed_up
+        || since.elapsed() < NO_QUORUM_GRACE_PERIOD + stagger_delay(app)
+        || !state.is_due(interval)
+    {
         return Ok(());
     }
-    state.asked = Some(Instant::now());
-    let ours = |seen: Option<Seen>| seen.filter(|seen| is_ours(app, &seen.record));
-    let Some(seen) = ours(wired.kube.record().await?) else { return Ok(()) };
-    if let Some(at) = state.survivor.has_right(&seen.record.votes, Instant::now()) {
+    state.queried_at = Some(Instant::now());
+    let ours =
+        |seen: Option<VersionedRecord>| seen.filter(|seen| is_own_cluster(app, &seen.record));
+    let Some(seen) = ours(ctx.kube.record().await?) else { return Ok(()) };
+    if let Some(at) = state.survivor.granted_position(&seen.record.votes, Instant::now()) {
         state.survivor = Survivor::default();
         recover(app, at).await;
         return Ok(());
     }
-    if !is_lost(app, wired, &seen.record.votes, state).await? {
+    if !is_quorum_lost(app, ctx, &seen.record.votes, state).await? {
         state.survivor = Survivor::default();
         return Ok(());
     }
@@ -190,13 +208,13 @@ async fn survive(app: &Arc<App>, wired: &Wired, state: &mut State) -> Result<(),
             .to_owned(),
     );
     let head = app.consensus.ledger().head().index;
-    let me = Me { id: app.me, head, jump: JUMP };
+    let me = RecoveryCandidate { id: app.me, head, position_gap: RECOVERY_JUMP };
     let view = app.mesh.view();
     let votes = &seen.record.votes;
-    let next = match state.survivor.next(votes, me, |n| view.is_alive(n), Instant::now()) {
-        Step::Write(next) => next,
-        Step::Wait => return Ok(()),
-        Step::Recover(at) => {
+    let next = match state.survivor.next_step(votes, me, |n| view.is_alive(n), Instant::now()) {
+        RecoveryStep::Write(next) => next,
+        RecoveryStep::Wait => return Ok(()),
+        RecoveryStep::Recover(at) => {
             recover(app, at).await;
             return Ok(());
         }
@@ -206,21 +224,21 @@ async fn survive(app: &Arc<App>, wired: &Wired, state: &mut State) -> Result<(),
             position = claim.at,
             "most voters are gone with their machines: this node is about to recover the cluster"
         ),
-        // It has waited for long enough, and asks for the right.
-        None if decides(app).await => return Ok(()),
+        // The objection period is over, and this node is about to request the right to recover.
+        None if can_commit(app).await => return Ok(()),
         None => {}
     }
     let mut record = seen.record.clone();
     if next.claim.is_none() {
-        // Only voters watch Nodes. Whoever leads next may never have seen those of the lost ones, and
-        // would never evict them; nodes without a vote would count them as voters for ever.
+        // Only voters watch Nodes. The next leader may never have seen the lost voters' Nodes and
+        // would never evict them, and non-voters would count them as voters forever.
         record.leaving.extend(votes.voters.iter().filter(|node| !view.is_alive(**node)));
     }
-    // Somebody may have written since, and then this does nothing.
+    // The write has no effect if the record has changed since it was read.
     let now = Instant::now();
-    if write(wired, &seen.version, &record, next.clone()).await? {
-        state.survivor.wrote(&next, me, now);
-        if let Some(at) = state.survivor.has_right(&next, Instant::now()) {
+    if write(ctx, &seen.version, &record, next.clone()).await? {
+        state.survivor.record_write(&next, me, now);
+        if let Some(at) = state.survivor.granted_position(&next, Instant::now()) {
             state.survivor = Survivor::default();
             recover(app, at).await;
         }
@@ -235,76 +253,76 @@ async fn recover(app: &App, at: u64) {
     }
 }
 
-/// How long others are left to go first.
-fn turn(app: &App) -> Duration {
+/// Returns how long this node waits so that live members that joined earlier can go first.
+fn stagger_delay(app: &App) -> Duration {
     let (ledger, view) = (app.consensus.ledger(), app.mesh.view());
     let age = |node| ledger.member(node).map(|member| member.joined_at);
     let own = age(app.me);
     let before = ledger
         .members()
         .filter(|(node, member)| Some(member.joined_at) < own && view.is_alive(*node));
-    TURN * u32::try_from(before.count()).unwrap_or(u32::MAX).min(1 << 16)
+    STAGGER_DELAY * u32::try_from(before.count()).unwrap_or(u32::MAX).min(1 << 16)
 }
 
-/// Whoever is silent is gone for good, and most voters are.
-async fn is_lost(
+/// Returns true if every unresponsive node is permanently gone, and they include most voters.
+async fn is_quorum_lost(
     app: &App,
-    wired: &Wired,
-    votes: &Votes,
+    ctx: &KubeContext,
+    votes: &RecoveryRecord,
     state: &mut State,
 ) -> Result<bool, KubeError> {
-    (state.advice, state.waits_for_others) = (None, false);
-    let enough = app.consensus.could_decide();
-    if votes.voters.is_empty() || enough || app.why_no_recovery().is_some() {
+    (state.advice, state.waiting_for_peers) = (None, false);
+    let has_quorum = app.consensus.is_majority_reachable();
+    if votes.voters.is_empty() || has_quorum || app.why_recovery_is_unsafe().is_some() {
         return Ok(false);
     }
     let members = app.members();
-    let silent: BTreeMap<NodeId, &Member> = members
+    let unresponsive: BTreeMap<NodeId, &Member> = members
         .iter()
         .filter(|(_, member)| !member.alive)
         .map(|(n, member)| (*n, member))
         .collect_tree();
-    // A few questions, before thousands of Nodes are listed.
-    let voters = silent.iter().filter(|(node, _)| votes.voters.contains(node));
+    // Query a few Nodes first, before listing what may be thousands.
+    let voters = unresponsive.iter().filter(|(node, _)| votes.voters.contains(node));
     for (_, voter) in voters {
-        if wired.kube.node_exists(&voter.name).await? {
+        if ctx.kube.node_exists(&voter.name).await? {
             return Ok(false);
         }
     }
     let Some(cluster) = app.consensus.ledger().cluster() else { return Ok(false) };
-    let nodes = wired.kube.every_node(cluster).await?;
+    let nodes = ctx.kube.node_memberships(cluster).await?;
     let view = app.mesh.view();
-    let living = view.members.iter().filter(|(node, _)| view.is_alive(**node));
-    let seen = recovery::Seen {
-        own: wired.kube.node_name(),
-        enough,
+    let alive = view.members.iter().filter(|(node, _)| view.is_alive(**node));
+    let seen = recovery::SurvivorView {
+        own: ctx.kube.node_name(),
+        has_quorum,
         members: &members,
-        living: &living.map(|(_, member)| member.record.name.as_str()).collect_tree(),
+        alive: &alive.map(|(_, member)| member.record.name.as_str()).collect_tree(),
         nodes: &nodes,
     };
-    match assess(votes, seen) {
-        Outlook::Lost => {}
-        outlook => {
-            if let Outlook::Silent(names) = outlook {
-                state.advice = advice(&names.into_iter().collect::<Vec<_>>(), false);
-                state.waits_for_others = true;
+    match assess_quorum(votes, seen) {
+        QuorumAssessment::Lost => {}
+        assessment => {
+            if let QuorumAssessment::Unresponsive(names) = assessment {
+                state.advice = quorum_hint(&names.into_iter().collect::<Vec<_>>(), false);
+                state.waiting_for_peers = true;
             }
             return Ok(false);
         }
     }
-    let answers = silent.keys().take(ASKED).map(|node| app.tunnel_answers(*node));
-    let lives = join_all(answers).await.contains(&Some(true));
-    if lives {
+    let replies = unresponsive.keys().take(MAX_TUNNEL_PROBES).map(|node| app.tunnel_answers(*node));
+    let any_alive = join_all(replies).await.contains(&Some(true));
+    if any_alive {
         tracing::debug!("a silent member answers through the tunnel");
     }
-    Ok(!lives)
+    Ok(!any_alive)
 }
 
-/// The voters can still be brought to decide something that changes nothing: this node has heard
-/// wrong of them.
-async fn decides(app: &App) -> bool {
-    let nothing = Op::Release { node: app.me, prefixes: Vec::new() };
-    app.consensus.propose(nothing, Duration::from_secs(4)).await.is_ok()
+/// Returns true if the voters can still commit a no-op, which means that this node was wrong to
+/// consider them lost.
+async fn can_commit(app: &App) -> bool {
+    let no_op = Op::Release { node: app.me, prefixes: Vec::new() };
+    app.consensus.propose(no_op, Duration::from_secs(4)).await.is_ok()
 }
 
 #[cfg(test)]
@@ -312,12 +330,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hint_names_whom_to_bring_back_and_what_else_helps() {
+    fn the_hint_names_the_missing_voters_and_how_to_delete_them() {
         let names = ["n3", "n4"].map(str::to_owned);
-        let hint = advice(&names, false).unwrap();
+        let hint = quorum_hint(&names, false).unwrap();
         assert!(hint.starts_with("bring n3, n4 back"), "{hint}");
         assert!(hint.contains("`kubectl delete node n3 n4`"), "{hint}");
-        // Somebody lives, and may be one of them.
-        assert_eq!((advice(&names, true), advice(&[], false)), (None, None));
+        // A live peer rejects this node, and may be one of the voters.
+        assert_eq!((quorum_hint(&names, true), quorum_hint(&[], false)), (None, None));
     }
 }

@@ -1,4 +1,5 @@
-//! What is looked at again and again: own Node, Secret, ConfigMap.
+//! The periodic reconcile loop for this node's Node, the Secret and the ConfigMap (the cluster
+//! record).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,73 +10,74 @@ use ipnet::IpNet;
 use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::{ClusterId, NodeId};
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 use weft_proto::wire::v1::{Failure, NodeRecord};
 
-use super::boot::{Memory, mountinfo};
-use super::{Wired, judge, own_node, pod_cidr};
+use super::boot::{RecordTracker, mountinfo};
+use super::{KubeContext, conditions, own_node, pod_cidr};
 use crate::daemon::{App, archived_state};
 use crate::kubernetes::apiserver_fallback;
-use weft_cluster::consensus::Founding;
+use weft_cluster::consensus::BootstrapMode;
+use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;
 use weft_kube::contacts::{self, contact};
-use weft_kube::founding::{Me, Record, Step};
-use weft_kube::record::Seen;
-use weft_kube::{KubeError, pace, proxy};
-use weft_mesh::Refusal;
+use weft_kube::record::VersionedRecord;
+use weft_kube::{KubeError, proxy, timing};
+use weft_mesh::PeerRejection;
 use weft_mesh::net::PeerNet;
 
-/// How often the local state is looked at that calls for a round at once.
-const GLANCE: Duration = Duration::from_millis(500);
-/// A key that others do not have is read again at once, but not more often.
-const KEY_AGAIN: Duration = Duration::from_secs(60);
-/// Alone for so long, a node asks for more contacts than the record has.
-const ALONE: Duration = Duration::from_secs(15);
+/// Interval between checks for local changes that trigger an immediate round.
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between the extra reads of the key that a key mismatch with a peer triggers.
+const MIN_KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a node must be isolated before it looks for contacts beyond those in the record.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What calls for a round before its time.
+/// Local state. Any change to it triggers an early round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Local {
+struct LocalState {
     ready: bool,
-    leads: bool,
+    is_leader: bool,
     cluster: Option<ClusterId>,
     contacts: Vec<String>,
     leaving: Option<BTreeSet<NodeId>>,
 }
 
-/// Between two rounds.
+/// State kept between rounds.
 #[derive(Default)]
 struct State {
-    record: Memory,
-    /// It is known which Kubernetes this node's cluster belongs to, and this life has seen it. On a
-    /// machine that is moved the agent starts anew: what is another one from now on is only a server
-    /// in the wrong place.
-    located: bool,
-    /// Targets this task has added.
+    record: RecordTracker,
+    /// True once this run has confirmed which Kubernetes cluster this node's cluster belongs to.
+    /// Moving a machine restarts its agent, so a different Kubernetes cluster after this point only
+    /// means that the wrong server is responding.
+    uid_confirmed: bool,
+    /// Mesh targets that this task has added.
     targets: BTreeSet<String>,
-    alone_since: Option<Instant>,
-    /// Lists of Nodes read while alone, and when the next may be read.
+    isolated_since: Option<Instant>,
+    /// Number of Node lists made while isolated, and the earliest time for the next one.
     lists: u32,
     next_list: Option<Instant>,
     keys: Vec<String>,
-    /// When they were last read.
+    /// When the keys were last read.
     keys_read: Option<Instant>,
-    /// The pod network that was last compared with the services, and those.
-    compared: Vec<IpNet>,
+    /// The pod CIDRs that were last checked against the service CIDRs, and those service CIDRs.
+    checked_ranges: Vec<IpNet>,
     services: Vec<IpNet>,
-    /// When what changes seldom is asked for again: the API server's endpoints, and the ranges of
-    /// services.
-    next_seldom: Option<Instant>,
-    /// How often in a row the endpoints were not told.
-    untold: u32,
+    /// When to next query the data that rarely changes: the API server's endpoints and the service
+    /// CIDRs.
+    next_slow_poll: Option<Instant>,
+    /// Number of consecutive queries that returned no endpoints.
+    endpoint_failures: u32,
     proxy: proxy::LastSettings,
-    own_node: own_node::Seen,
+    own_node: own_node::OwnNodeState,
 }
 
-/// For ever, where there is Kubernetes.
+/// Runs forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
-    let Some(wired) = &app.kubernetes else { return std::future::pending().await };
-    let unmounted = mountinfo(&app.config).and_then(|info| judge::unmounted(&app.config, &info));
-    app.condition(Reason::HostPathMissing, unmounted);
+    let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
+    let unmounted =
+        mountinfo(&app.config).and_then(|info| conditions::host_paths_missing(&app.config, &info));
+    app.set_condition(Reason::HostPathMissing, unmounted);
     let mut state = State {
         targets: app
             .mesh
@@ -83,55 +85,63 @@ pub(crate) async fn run(app: Arc<App>) {
             .into_iter()
             .filter(|t| !app.config.peers.contains(t))
             .collect_tree(),
-        keys: wired.store.get().keys.clone(),
+        keys: ctx.store.get().keys.clone(),
         ..State::default()
     };
-    let (mut failures, mut unsettled) = (0, 0);
-    let mut comeback = wired.kube.comeback();
+    let (mut failures, mut unjoined_rounds) = (0, 0);
+    let mut outage_end = ctx.kube.outage_end_signal();
     loop {
-        let local = app.local();
-        let result = round(&app, wired, &mut state, &local).await;
-        app.condition(Reason::KubernetesAway, judge::away(&wired.kube));
-        app.condition(Reason::KubernetesDenied, judge::denied(&wired.kube));
-        let silent = apiserver_fallback::silent(&app.config.kubernetes, wired.kube.fallback());
-        app.condition(Reason::ServiceSilent, silent);
-        // It is on this machine, whatever became of the round.
-        let told = state.proxy.update(proxy::settings().await, Instant::now());
-        app.condition(Reason::ClusterCidr, judge::hidden(told, app.consensus.ledger().ranges()));
+        let local = app.local_state();
+        let result = run_round(&app, ctx, &mut state, &local).await;
+        app.set_condition(Reason::KubernetesAway, conditions::api_server_down(&ctx.kube));
+        app.set_condition(Reason::KubernetesDenied, conditions::access_denied(&ctx.kube));
+        let unreachable =
+            apiserver_fallback::service_unreachable(&app.config.kubernetes, ctx.kube.fallback());
+        app.set_condition(Reason::ServiceSilent, unreachable);
+        // kube-proxy is local, so query it even if the round failed.
+        let settings = state.proxy.update(proxy::fetch_settings().await, Instant::now());
+        app.set_condition(
+            Reason::ClusterCidr,
+            conditions::pods_masqueraded(settings, app.consensus.ledger().ranges()),
+        );
         let stopped = state.proxy.has_stopped();
-        app.condition(Reason::KubeProxySilent, stopped.then(apiserver_fallback::proxy_silent));
+        app.set_condition(
+            Reason::KubeProxySilent,
+            stopped.then(apiserver_fallback::kube_proxy_unresponsive),
+        );
         let members = app.consensus.ledger().members().count();
-        let pause = match result {
+        let delay = match result {
             Err(error) => {
                 failures += 1;
                 tracing::debug!("Kubernetes round: {error}");
-                let pause = pace::round_after_failures(failures, members, rand::random());
-                pause.max(wired.kube.rest())
+                let delay = timing::poll_backoff(failures, members, rand::random());
+                delay.max(ctx.kube.retry_after())
             }
             Ok(()) if local.cluster.is_none() => {
-                (failures, unsettled) = (0, unsettled + 1);
-                pace::after_failures(1 + unsettled / 2, rand::random())
+                (failures, unjoined_rounds) = (0, unjoined_rounds + 1);
+                timing::backoff(1 + unjoined_rounds / 2, rand::random())
             }
             Ok(()) => {
-                (failures, unsettled) = (0, 0);
-                pace::spread(pace::round(members), rand::random())
+                (failures, unjoined_rounds) = (0, 0);
+                timing::jitter(timing::poll_interval(members), rand::random())
             }
         };
-        let until = state.own_node.sooner(Instant::now() + pause);
-        // While the server is away, local news do not make it come back.
-        while Instant::now() < until && (failures > 0 || app.local() == local) {
-            app.condition(Reason::KubernetesAway, judge::away(&wired.kube));
-            let doubted = |read| others_key(&app.mesh.refusals(), read, Instant::now());
-            if failures == 0 && !wired.is_astray() && state.keys_read.is_some_and(doubted) {
-                // Else the next round tells.
-                let _ = keys(&app, wired, &mut state, &local).await;
+        let until = state.own_node.next_check(Instant::now() + delay);
+        // During an API server outage, local changes do not shorten the backoff.
+        while Instant::now() < until && (failures > 0 || app.local_state() == local) {
+            app.set_condition(Reason::KubernetesAway, conditions::api_server_down(&ctx.kube));
+            let may_be_stale =
+                |read| should_reload_key(&app.mesh.rejections(), read, Instant::now());
+            if failures == 0 && !ctx.is_unconfirmed() && state.keys_read.is_some_and(may_be_stale) {
+                // The next round reports any error.
+                let _ = sync_keys(&app, ctx, &mut state, &local).await;
             }
-            let glance = GLANCE.min(until.saturating_duration_since(Instant::now()));
+            let tick = LOCAL_POLL_INTERVAL.min(until.saturating_duration_since(Instant::now()));
             tokio::select! {
-                () = tokio::time::sleep(glance) => {}
-                // Somebody else was answered first.
-                () = comeback.next(), if failures > 0 => {
-                    tokio::time::sleep(pace::back(members, rand::random())).await;
+                () = tokio::time::sleep(tick) => {}
+                // Another task's request has succeeded, so the outage is over.
+                () = outage_end.wait(), if failures > 0 => {
+                    tokio::time::sleep(timing::reconnect_delay(members, rand::random())).await;
                     break;
                 }
             }
@@ -139,70 +149,81 @@ pub(crate) async fn run(app: Arc<App>) {
     }
 }
 
-/// Somebody has come with another key since this node's was `read`, which is some time ago: it may
-/// have changed.
-fn others_key(refusals: &[Refusal], read: Instant, now: Instant) -> bool {
-    now.saturating_duration_since(read) >= KEY_AGAIN
-        && refusals.iter().any(|r| r.code == Failure::WRONG_KEY && r.last > read)
+/// Returns true if the key may have changed: a peer has used a different key since this node last
+/// `read` it, and that was at least `MIN_KEY_RELOAD_INTERVAL` ago.
+fn should_reload_key(rejections: &[PeerRejection], read: Instant, now: Instant) -> bool {
+    now.saturating_duration_since(read) >= MIN_KEY_RELOAD_INTERVAL
+        && rejections.iter().any(|r| r.code == Failure::WRONG_KEY && r.last > read)
 }
 
-/// One round. An error ends it: the server is away.
-async fn round(
+/// Runs one round. Returns early with an error if the API server is down.
+async fn run_round(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     state: &mut State,
-    local: &Local,
+    local: &LocalState,
 ) -> Result<(), KubeError> {
-    if !wired.by_list {
-        settle(record(app, wired, state, local).await)?;
+    if !ctx.static_peers {
+        propagate_outage(sync_record(app, ctx, state, local).await)?;
     }
-    // After the record, which decides whose key this is: who took that of another cluster would
-    // draw its new nodes into its own.
-    if app.config.password.is_empty() && !wired.is_astray() {
-        let taken = keys(app, wired, state, local).await;
-        if !taken.as_ref().is_err_and(KubeError::is_away) {
-            let told = |error| judge::unusable(&wired.kube, "the cluster key", error);
-            app.condition(Reason::KubernetesUnusable, taken.as_ref().err().and_then(told));
+    // Must come after the record, which determines the cluster that the key belongs to. A node that
+    // adopted another cluster's key would pull that cluster's new nodes into its own.
+    if app.config.password.is_empty() && !ctx.is_unconfirmed() {
+        let result = sync_keys(app, ctx, state, local).await;
+        if !result.as_ref().is_err_and(KubeError::is_outage) {
+            let to_condition = |error| conditions::unusable(&ctx.kube, "the cluster key", error);
+            app.set_condition(
+                Reason::KubernetesUnusable,
+                result.as_ref().err().and_then(to_condition),
+            );
         }
-        settle(taken)?;
+        propagate_outage(result)?;
     }
-    if !wired.by_list {
-        settle(look_for_peers(app, wired, state, local).await)?;
+    if !ctx.static_peers {
+        propagate_outage(discover_peers(app, ctx, state, local).await)?;
     }
-    settle(own_node::reconcile(app, wired, &mut state.own_node, local.ready, local.cluster).await)?;
-    // The ledger's, which may have grown.
+    propagate_outage(
+        own_node::reconcile(app, ctx, &mut state.own_node, local.ready, local.cluster).await,
+    )?;
+    // Use the ledger's ranges, which may have grown.
     let ledger = app.consensus.ledger();
     let now = Instant::now();
-    let due = state.next_seldom.is_none_or(|next| now >= next);
-    if due || state.compared != ledger.ranges() {
-        state.compared = ledger.ranges().to_vec();
-        // A server that does not tell now has not changed its mind.
-        if let Some(services) = wired.kube.services().await {
+    let due = state.next_slow_poll.is_none_or(|next| now >= next);
+    if due || state.checked_ranges != ledger.ranges() {
+        state.checked_ranges = ledger.ranges().to_vec();
+        // Keep the previous value if the server does not report one now.
+        if let Some(services) = ctx.kube.service_cidrs().await {
             state.services = services;
         }
         let host = app.config.kubernetes.service_host.as_deref();
-        let overlap = judge::services_within(host, &state.services, ledger.ranges());
-        app.condition(Reason::ServiceOverlap, overlap);
+        let overlap = conditions::running_cluster_overlap(host, &state.services, ledger.ranges());
+        app.set_condition(Reason::ServiceOverlap, overlap);
         let service = apiserver_fallback::service_address(&app.config.kubernetes).map(|at| at.ip());
-        app.condition(Reason::ServiceFamily, judge::service_family(service, ledger.ranges()));
+        app.set_condition(
+            Reason::ServiceFamily,
+            conditions::service_family_mismatch(service, ledger.ranges()),
+        );
     }
     if due {
-        let endpoints = wired.kube.endpoints().await;
-        state.untold = if endpoints.is_some() { 0 } else { state.untold.saturating_add(1) };
-        let pause = pace::seldom(ledger.members().count(), state.untold);
-        state.next_seldom = Some(now + pace::spread(pause, rand::random()));
+        let endpoints = ctx.kube.endpoints().await;
+        state.endpoint_failures =
+            if endpoints.is_some() { 0 } else { state.endpoint_failures.saturating_add(1) };
+        let interval =
+            timing::slow_poll_interval(ledger.members().count(), state.endpoint_failures);
+        state.next_slow_poll = Some(now + timing::jitter(interval, rand::random()));
         if let Some(endpoints) = endpoints {
-            wired.kube.remember(&endpoints);
-            wired.keep(move |cache| cache.endpoints.clone_from(&endpoints)).await;
+            ctx.kube.set_fallback_endpoints(&endpoints);
+            ctx.update_cache(move |cache| cache.endpoints.clone_from(&endpoints)).await;
         }
     }
     Ok(())
 }
 
-/// A refusal of one thing is told by its condition and leaves the rest to do.
-fn settle(result: Result<(), KubeError>) -> Result<(), KubeError> {
+/// Propagates only outages. Any other error is reported by its own condition and does not stop the
+/// round.
+fn propagate_outage(result: Result<(), KubeError>) -> Result<(), KubeError> {
     match result {
-        Err(error) if error.is_away() => Err(error),
+        Err(error) if error.is_outage() => Err(error),
         Err(error) => {
             tracing::debug!("Kubernetes: {error}");
             Ok(())
@@ -212,43 +233,45 @@ fn settle(result: Result<(), KubeError>) -> Result<(), KubeError> {
 }
 
 impl App {
-    fn local(&self) -> Local {
-        let leads = self.leads();
-        Local {
+    fn local_state(&self) -> LocalState {
+        let is_leader = self.is_leader();
+        LocalState {
             ready: self.build_readiness().ready,
-            leads,
+            is_leader,
             cluster: self.consensus.ledger().cluster(),
-            contacts: if leads { self.voter_contacts() } else { Vec::new() },
-            leaving: self.kubernetes.as_ref().filter(|_| leads).and_then(Wired::leaving),
+            contacts: if is_leader { self.voter_contacts() } else { Vec::new() },
+            leaving: self.kubernetes.as_ref().filter(|_| is_leader).and_then(KubeContext::leaving),
         }
     }
 
-    /// Where the voters' meshes are. Nobody reaches one behind NAT: others stand in for it.
+    /// Returns the voters' mesh addresses. A voter behind NAT is unreachable, so other nodes are
+    /// listed instead.
     fn voter_contacts(&self) -> Vec<String> {
         let is_voter = |record: &NodeRecord| record.raft_id.is_some();
         if self.contacts(|record| is_voter(record) && record.is_behind_nat()).is_empty() {
             return self.contacts(is_voter);
         }
         let mut reachable = self.contacts(|record| !record.is_behind_nat());
-        reachable.truncate(contacts::ENOUGH);
+        reachable.truncate(contacts::TARGET_CONTACT_COUNT);
         if reachable.is_empty() { self.contacts(is_voter) } else { reachable }
     }
 
-    /// A member of this node's cluster, itself perhaps, lives at one of these places.
-    fn lives_at(&self, contacts: &[String]) -> bool {
+    /// Returns true if a live member of this node's cluster, possibly this node, has one of these
+    /// addresses.
+    fn has_live_member_at(&self, contacts: &[String]) -> bool {
         let ledger = self.consensus.ledger();
         let here = self.contacts(|record| ledger.member(record.node).is_some());
         here.iter().any(|contact| contacts.contains(contact))
     }
 
-    /// Where the meshes of such nodes are, if they are alive.
-    fn contacts(&self, of: impl Fn(&NodeRecord) -> bool) -> Vec<String> {
+    /// Returns the mesh addresses of the live nodes that match `include`.
+    fn contacts(&self, include: impl Fn(&NodeRecord) -> bool) -> Vec<String> {
         let view = self.mesh.view();
-        let living = view.members.values().filter(|m| view.is_alive(m.record.node));
-        let mut contacts: Vec<String> = living
+        let alive = view.members.values().filter(|m| view.is_alive(m.record.node));
+        let mut contacts: Vec<String> = alive
             .map(|m| &m.record)
-            .filter(|record| of(record))
-            // A node may have only the family that comes second here.
+            .filter(|record| include(record))
+            // List every address: a node may have only this node's secondary address family.
             .flat_map(|r| r.real_addresses().map(move |ip| contact(ip, r.mesh_port)))
             .collect();
         contacts.sort_unstable();
@@ -256,19 +279,24 @@ impl App {
         contacts
     }
 
-    /// No other node is alive, as far as is known here.
-    fn alone(&self) -> bool {
+    /// Returns true if this node knows of no other live node.
+    fn is_isolated(&self) -> bool {
         let view = self.mesh.view();
         !view.members.keys().any(|node| *node != self.me && view.is_alive(*node))
     }
 }
 
-async fn keys(app: &App, wired: &Wired, state: &mut State, local: &Local) -> Result<(), KubeError> {
+async fn sync_keys(
+    app: &App,
+    ctx: &KubeContext,
+    state: &mut State,
+    local: &LocalState,
+) -> Result<(), KubeError> {
     state.keys_read = Some(Instant::now());
-    let Some(keys) = wired.kube.keys().await? else {
-        // Deleted: new nodes must find the key the others have.
-        if local.leads && !state.keys.is_empty() {
-            wired.kube.put_keys(&state.keys).await?;
+    let Some(keys) = ctx.kube.keys().await? else {
+        // The Secret was deleted. Restore it, so that new nodes get the key that the others use.
+        if local.is_leader && !state.keys.is_empty() {
+            ctx.kube.create_key_secret(&state.keys).await?;
         }
         return Ok(());
     };
@@ -279,285 +307,326 @@ async fn keys(app: &App, wired: &Wired, state: &mut State, local: &Local) -> Res
         );
         app.set_cluster_keys(&keys);
         state.keys.clone_from(&keys);
-        wired.keep(move |cache| cache.keys.clone_from(&keys)).await;
+        ctx.update_cache(move |cache| cache.keys.clone_from(&keys)).await;
     }
     Ok(())
 }
 
-async fn record(
+async fn sync_record(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     state: &mut State,
-    local: &Local,
+    local: &LocalState,
 ) -> Result<(), KubeError> {
-    let kube = &wired.kube;
-    let me = Me { name: app.config.node_name.clone(), id: app.me, cluster: local.cluster };
+    let kube = &ctx.kube;
+    let me = BootstrapCandidate {
+        name: app.config.node_name.clone(),
+        id: app.me,
+        cluster: local.cluster,
+    };
     let (seen, step) = state.record.decide(kube, &me).await?;
     if let Some(record) = seen.as_ref().map(|seen| seen.record.clone()) {
-        // What this node is known to be a member of, and what it says to others.
+        // The confirmed cluster is the one that this node caches and publishes to others.
         let confirmed =
-            record.founded && record.cluster.is_some() && record.cluster == local.cluster;
-        wired.keep(move |cache| remember(cache, &record, confirmed)).await;
+            record.bootstrapped && record.cluster.is_some() && record.cluster == local.cluster;
+        ctx.update_cache(move |cache| cache_record(cache, &record, confirmed)).await;
         if confirmed
-            && !state.located
-            && let Some(origin) = kube.origin().await
+            && !state.uid_confirmed
+            && let Some(uid) = kube.kubernetes_uid().await
         {
-            state.located = true;
-            wired.keep(move |cache| cache.origin = Some(origin.clone())).await;
+            state.uid_confirmed = true;
+            ctx.update_cache(move |cache| cache.origin = Some(uid.clone())).await;
         }
     }
-    // A cluster is put on record where it belongs, and nowhere else.
+    // Record a cluster only in the Kubernetes cluster that it belongs to.
     let elsewhere = match (&step, local.cluster) {
-        (Step::Create(_) | Step::Replace(_), Some(mine)) => moved(wired, mine).await,
+        (BootstrapStep::Create(_) | BootstrapStep::Replace(_), Some(mine)) => {
+            has_moved(ctx, mine).await
+        }
         _ => Some(false),
     };
-    let astray = elsewhere != Some(false) || matches!(step, Step::Differs(_));
-    wired.astray.store(astray, Ordering::Relaxed);
-    if !astray {
-        app.condition(Reason::ClusterDiffers, None);
+    let unconfirmed = elsewhere != Some(false) || matches!(step, BootstrapStep::ClusterMismatch(_));
+    ctx.unconfirmed.store(unconfirmed, Ordering::Relaxed);
+    if !unconfirmed {
+        app.set_condition(Reason::ClusterDiffers, None);
     }
     match step {
-        Step::Create(_) | Step::Replace(_) if astray => {
+        BootstrapStep::Create(_) | BootstrapStep::Replace(_) if unconfirmed => {
             match local.cluster.filter(|_| elsewhere == Some(true)) {
-                Some(mine) if state.located => {
-                    app.condition(Reason::ClusterDiffers, Some(judge::misled(kube, mine)));
+                Some(mine) if state.uid_confirmed => {
+                    app.set_condition(
+                        Reason::ClusterDiffers,
+                        Some(conditions::kubernetes_changed(kube, mine)),
+                    );
                 }
-                Some(mine) => leave(app, mine, None),
+                Some(mine) => leave_cluster(app, mine, None),
                 None => {}
             }
             Ok(())
         }
-        Step::Create(record) | Step::Replace(record) if local.cluster.is_some() => {
-            // Of a cluster that exists, the leader keeps the record.
-            if local.leads {
+        BootstrapStep::Create(record) | BootstrapStep::Replace(record)
+            if local.cluster.is_some() =>
+        {
+            // For an existing cluster, only the leader maintains the record.
+            if local.is_leader {
                 let record = Record { contacts: local.contacts.clone(), ..record };
-                write(app, wired, state, seen.as_ref(), &record).await?;
+                write_record(app, ctx, state, seen.as_ref(), &record).await?;
             }
             Ok(())
         }
-        // This life founds already; its ledger is there in a moment.
-        Step::Create(_) | Step::Replace(_) if wired.founding == Founding::Single => Ok(()),
-        Step::Create(record) | Step::Replace(record) => {
+        // This run is already bootstrapping, and its ledger is about to exist.
+        BootstrapStep::Create(_) | BootstrapStep::Replace(_)
+            if ctx.bootstrap_role == BootstrapMode::Single =>
+        {
+            Ok(())
+        }
+        BootstrapStep::Create(record) | BootstrapStep::Replace(record) => {
             if state.record.write(kube, seen.as_ref(), &record).await? {
-                app.renew("this node is to found the cluster".to_owned());
+                app.schedule_restart("this node is to found the cluster".to_owned());
             }
             Ok(())
         }
-        Step::Found => {
-            if wired.founding != Founding::Single {
-                app.renew("this node is to found the cluster".to_owned());
+        BootstrapStep::Bootstrap => {
+            if ctx.bootstrap_role != BootstrapMode::Single {
+                app.schedule_restart("this node is to found the cluster".to_owned());
             }
             Ok(())
         }
-        Step::Follow => follow(app, wired, state, local, seen).await,
-        Step::Differs(theirs) => match (local.cluster, seen) {
+        BootstrapStep::Follow => follow_record(app, ctx, state, local, seen).await,
+        BootstrapStep::ClusterMismatch(theirs) => match (local.cluster, seen) {
             (Some(mine), Some(seen)) => {
-                let outlived = app.lives_at(&seen.record.contacts);
-                differs(app, wired, state.located, outlived, mine, theirs).await
+                let superseded = app.has_live_member_at(&seen.record.contacts);
+                resolve_cluster_mismatch(app, ctx, state.uid_confirmed, superseded, mine, theirs)
+                    .await
             }
             _ => Ok(()),
         },
     }
 }
 
-fn remember(cache: &mut Cache, record: &Record, member: bool) {
-    cache.founder = Some(record.founder.clone());
+fn cache_record(cache: &mut Cache, record: &Record, member: bool) {
+    cache.founder = Some(record.bootstrapper.clone());
     if member {
         cache.cluster = record.cluster;
         cache.contacts.clone_from(&record.contacts);
     }
 }
 
-async fn write(
+async fn write_record(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     state: &mut State,
-    seen: Option<&Seen>,
+    seen: Option<&VersionedRecord>,
     record: &Record,
 ) -> Result<(), KubeError> {
     let pod_cidrs = pod_cidr::initial_ranges(&app.consensus.ledger()).to_vec();
     let record = &Record { pod_cidrs, ..record.clone() };
-    if state.record.write(&wired.kube, seen, record).await? {
+    if state.record.write(&ctx.kube, seen, record).await? {
         tracing::info!(contacts = record.contacts.join(" "), "record of the cluster written");
         app.consensus.set_leaving(record.leaving.clone());
         if record.cluster == app.consensus.ledger().cluster() {
             let record = record.clone();
-            wired.keep(move |cache| remember(cache, &record, true)).await;
+            ctx.update_cache(move |cache| cache_record(cache, &record, true)).await;
         }
     }
     Ok(())
 }
 
-/// Somebody founds, or there is a cluster.
-async fn follow(
+/// Handles a record of an existing cluster, or of one that another node is bootstrapping.
+async fn follow_record(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     state: &mut State,
-    local: &Local,
-    seen: Option<Seen>,
+    local: &LocalState,
+    seen: Option<VersionedRecord>,
 ) -> Result<(), KubeError> {
     let Some(seen) = seen else { return Ok(()) };
     let ledger = app.consensus.ledger();
     let is_member = |node| ledger.member(node).is_some();
-    // A node that is refused for its pod CIDR may have received the ledger all the same.
+    // A node that is rejected for its pod CIDR may still have received the ledger.
     let from_ledger = ledger.cluster().map(|_| pod_cidr::initial_ranges(&ledger).to_vec());
     if let Some(cidrs) = from_ledger.or_else(|| pod_cidr::recorded(&seen.record))
         && !is_member(app.me)
         && pod_cidr::is_automatic(&app.config)
         && BTreeSet::from_iter(&cidrs) != BTreeSet::from_iter(&app.config.ranges)
     {
-        app.renew(format!("the cluster has the pod CIDR {}", list(&cidrs)));
+        app.schedule_restart(format!("the cluster has the pod CIDR {}", format_ranges(&cidrs)));
     }
-    wired.departed().learn(&seen.record.leaving, is_member, Instant::now());
-    if local.leads && !local.contacts.is_empty() {
+    ctx.departures().learn(&seen.record.leaving, is_member, Instant::now());
+    if local.is_leader && !local.contacts.is_empty() {
         let contacts = local.contacts.clone();
-        let leaving = wired.leaving().unwrap_or_else(|| seen.record.leaving.clone());
+        let leaving = ctx.leaving().unwrap_or_else(|| seen.record.leaving.clone());
         if (&contacts, &leaving) != (&seen.record.contacts, &seen.record.leaving)
             || seen.record.pod_cidrs != pod_cidr::initial_ranges(&ledger)
         {
-            let turn = seen.record.turn.saturating_add(1);
-            let record = Record { contacts, leaving, turn, ..seen.record.clone() };
-            return write(app, wired, state, Some(&seen), &record).await;
+            let renewals = seen.record.renewals.saturating_add(1);
+            let record = Record { contacts, leaving, renewals, ..seen.record.clone() };
+            return write_record(app, ctx, state, Some(&seen), &record).await;
         }
     }
-    // Votes move only once it is written whose: who gets them has to know.
+    // Move votes only after the leaving members are recorded, because the new voters need that
+    // list.
     app.consensus.set_leaving(seen.record.leaving.clone());
     let own: BTreeSet<String> =
         app.overlay.underlay.iter().map(|ip| contact(*ip, app.config.mesh_port)).collect_tree();
-    let mut wanted: BTreeSet<String> = seen.record.contacts.iter().cloned().collect_tree();
-    wanted.retain(|target| !own.contains(target));
-    // While alone, earlier ones are worth a try too.
-    if app.alone() {
-        wanted.extend(state.targets.iter().cloned());
+    let mut desired: BTreeSet<String> = seen.record.contacts.iter().cloned().collect_tree();
+    desired.retain(|target| !own.contains(target));
+    // While isolated, keep trying the earlier targets too.
+    if app.is_isolated() {
+        desired.extend(state.targets.iter().cloned());
     }
-    call(app, state, &wanted);
-    let twin = twin(app, wired, local, &seen.record, &own).await;
-    let alone = state.alone_since.is_some_and(|since| since.elapsed() >= ALONE);
-    let silent = seen.record.founded && local.cluster.is_none() && alone && twin.is_none();
-    app.condition(Reason::PeerIsSelf, twin);
-    app.condition(
+    set_targets(app, state, &desired);
+    let duplicate = detect_duplicate_ip(app, ctx, local, &seen.record, &own).await;
+    let isolated = state.isolated_since.is_some_and(|since| since.elapsed() >= ISOLATION_TIMEOUT);
+    let unreachable =
+        seen.record.bootstrapped && local.cluster.is_none() && isolated && duplicate.is_none();
+    app.set_condition(Reason::PeerIsSelf, duplicate);
+    app.set_condition(
         Reason::ClusterSilent,
-        silent.then(|| judge::silent(&wired.kube, &seen.record, app.config.mesh_port)),
+        unreachable.then(|| {
+            conditions::cluster_unreachable(&ctx.kube, &seen.record, app.config.mesh_port)
+        }),
     );
     Ok(())
 }
 
-/// Everybody to call is this node itself, by its address, and not by its name.
-async fn twin(
+/// Returns a condition if every contact is this node's own address, although the bootstrap node has
+/// a different name.
+async fn detect_duplicate_ip(
     app: &App,
-    wired: &Wired,
-    local: &Local,
+    ctx: &KubeContext,
+    local: &LocalState,
     record: &Record,
     own: &BTreeSet<String>,
 ) -> Option<Condition> {
     let contacts = &record.contacts;
     let only_self = !contacts.is_empty() && contacts.iter().all(|contact| own.contains(contact));
-    if local.cluster.is_some() || !only_self || record.founder == app.config.node_name {
+    if local.cluster.is_some() || !only_self || record.bootstrapper == app.config.node_name {
         return None;
     }
-    let founder = wired.kube.node(&record.founder).await.ok().flatten()?;
-    judge::twin(&record.founder, &founder.internal(), &app.overlay.underlay)
+    let bootstrapper = ctx.kube.node(&record.bootstrapper).await.ok().flatten()?;
+    conditions::duplicate_node_ip(
+        &record.bootstrapper,
+        &bootstrapper.internal_ips(),
+        &app.overlay.underlay,
+    )
 }
 
-/// Makes these the targets of this task; an operator's own stay.
-fn call(app: &App, state: &mut State, wanted: &BTreeSet<String>) {
+/// Replaces the mesh targets that this task manages. Targets added by an operator stay.
+fn set_targets(app: &App, state: &mut State, desired: &BTreeSet<String>) {
     let port = app.config.mesh_port;
-    let wanted = wanted.iter().map(|contact| contacts::target(contact, port)).collect_tree();
-    let (drop, add) = contacts::change(&state.targets, &wanted);
+    let desired = desired.iter().map(|contact| contacts::target(contact, port)).collect_tree();
+    let (drop, add) = contacts::diff_targets(&state.targets, &desired);
     if drop.is_empty() && add.is_empty() {
         return;
     }
-    app.mesh.forget(&drop);
+    app.mesh.remove_targets(&drop);
     match app.mesh.connect(&add, false) {
-        Ok(()) => state.targets = wanted,
+        Ok(()) => state.targets = desired,
         Err(e) => tracing::warn!("contacts: {e}"),
     }
 }
 
-/// Alone for a while: the record's contacts may all be gone. Other nodes' own
-/// Nodes say where they are.
-async fn look_for_peers(
+/// Looks for peers in the Node annotations once this node has been isolated for a while, because
+/// all contacts in the record may be gone.
+async fn discover_peers(
     app: &App,
-    wired: &Wired,
+    ctx: &KubeContext,
     state: &mut State,
-    local: &Local,
+    local: &LocalState,
 ) -> Result<(), KubeError> {
-    let others = local.cluster.is_none() || app.consensus.ledger().members().count() > 1;
-    if !(app.alone() && others) {
-        (state.alone_since, state.lists, state.next_list) = (None, 0, None);
-        app.condition(Reason::ClusterSilent, None);
+    let expects_peers = local.cluster.is_none() || app.consensus.ledger().members().count() > 1;
+    if !(app.is_isolated() && expects_peers) {
+        (state.isolated_since, state.lists, state.next_list) = (None, 0, None);
+        app.set_condition(Reason::ClusterSilent, None);
         return Ok(());
     }
     let now = Instant::now();
-    let since = *state.alone_since.get_or_insert(now);
-    if now.saturating_duration_since(since) < ALONE || state.next_list.is_some_and(|t| now < t) {
+    let since = *state.isolated_since.get_or_insert(now);
+    if now.saturating_duration_since(since) < ISOLATION_TIMEOUT
+        || state.next_list.is_some_and(|t| now < t)
+    {
         return Ok(());
     }
-    // From half a minute to half an hour: after an outage everybody is alone.
-    let pause = Duration::from_secs(30 << state.lists.min(6));
-    state.next_list = Some(now + pace::spread(pause, rand::random()));
+    // Back off from 30 s to about 30 min, because after an outage every node is isolated.
+    let backoff = Duration::from_secs(30 << state.lists.min(6));
+    state.next_list = Some(now + timing::jitter(backoff, rand::random()));
     state.lists += 1;
-    let (found, _) = wired.kube.ask_nodes().await?;
+    let (found, _) = ctx.kube.discover_contacts().await?;
     tracing::info!(found = found.len(), "alone: looked for peers among the Nodes");
-    let wanted: BTreeSet<String> = found.into_iter().collect_tree();
-    if !wanted.is_empty() {
-        call(app, state, &wanted);
+    let desired: BTreeSet<String> = found.into_iter().collect_tree();
+    if !desired.is_empty() {
+        set_targets(app, state, &desired);
     }
     Ok(())
 }
 
-/// This is another Kubernetes than the one in which this node became a member, and has a Node for
-/// it; `None`: it does not say now which it is, or is another one without such a Node. So is a
-/// server that has lost its memory, and no cluster must end for that. Who never knew has not moved,
-/// nor has who is told at its Node to be in the cluster it is in.
-async fn moved(wired: &Wired, mine: ClusterId) -> Option<bool> {
-    let origin = wired.store.get().origin.clone();
-    let Some(origin) = origin else { return Some(false) };
-    if wired.kube.origin().await? == origin {
+/// Returns `Some(true)` if this is a different Kubernetes cluster than the one in which this node
+/// became a member, and it has a Node for this node.
+///
+/// Returns `None` if the server does not report its identity now, or is a different cluster without
+/// such a Node. A server that has lost its data looks like that, and must not cause a weft cluster
+/// to be abandoned. A node has not moved if it never knew its Kubernetes cluster, or if its Node is
+/// annotated to join the cluster that it is already in.
+async fn has_moved(ctx: &KubeContext, mine: ClusterId) -> Option<bool> {
+    let uid = ctx.store.get().origin.clone();
+    let Some(uid) = uid else { return Some(false) };
+    if ctx.kube.kubernetes_uid().await? == uid {
         return Some(false);
     }
-    wired.kube.own_node().await.ok()?.map(|node| node.told_to_join() != Some(mine))
+    ctx.kube.own_node().await.ok()?.map(|node| node.requested_cluster() != Some(mine))
 }
 
-/// The record names another cluster. Two give theirs up, once no pod needs an address of it: a
-/// founder that was late, and alone; and a machine that has come from another Kubernetes. Anybody
-/// else is for the operator to judge: the record may be the one that is wrong. Who finds it right
-/// says so at the Node.
+/// Handles a record that names another cluster. A node leaves its own cluster, once no pod needs an
+/// address from it, in two cases: it bootstrapped too late and is the only member, or its machine
+/// has moved from another Kubernetes cluster. Otherwise the operator decides, because the record
+/// may be what is wrong. The operator confirms the record by annotating the Node.
 ///
-/// `outlived`: where the other cluster is on record, this one lives. So the record is the older
-/// one, and came back with a backup, perhaps with the whole Kubernetes that was here before.
-async fn differs(
+/// `superseded` is true if members of this cluster are alive at the recorded cluster's addresses.
+/// The record is then the older of the two, and was restored from a backup, possibly along with the
+/// whole previous Kubernetes cluster.
+async fn resolve_cluster_mismatch(
     app: &App,
-    wired: &Wired,
-    located: bool,
-    outlived: bool,
+    ctx: &KubeContext,
+    uid_confirmed: bool,
+    superseded: bool,
     mine: ClusterId,
     theirs: ClusterId,
 ) -> Result<(), KubeError> {
     let ledger = app.consensus.ledger();
-    let late = wired.store.get().cluster.is_none()
+    let late = ctx.store.get().cluster.is_none()
         && ledger.members().all(|(node, _)| node == app.me)
         && ledger.blocks().all(|block| block.owner == app.me);
-    let goes = !outlived && (late || !located && moved(wired, mine).await == Some(true));
-    if !goes {
-        let told = wired.kube.own_node().await?.and_then(|n| n.told_to_join());
-        if told != Some(theirs) {
-            app.condition(Reason::ClusterDiffers, Some(judge::differs(&wired.kube, mine, theirs)));
+    let should_leave =
+        !superseded && (late || !uid_confirmed && has_moved(ctx, mine).await == Some(true));
+    if !should_leave {
+        let requested = ctx.kube.own_node().await?.and_then(|n| n.requested_cluster());
+        if requested != Some(theirs) {
+            app.set_condition(
+                Reason::ClusterDiffers,
+                Some(conditions::cluster_mismatch(&ctx.kube, mine, theirs)),
+            );
             return Ok(());
         }
     }
-    leave(app, mine, Some(theirs));
+    leave_cluster(app, mine, Some(theirs));
     Ok(())
 }
 
-/// The next life starts without the state of this cluster, once no pod needs an address of it.
-fn leave(app: &App, mine: ClusterId, theirs: Option<ClusterId>) {
+/// Restarts the agent without this cluster's state, once no pod needs an address from it.
+fn leave_cluster(app: &App, mine: ClusterId, theirs: Option<ClusterId>) {
     if let Err(leases) = app.ipam.stop_allocating(&App::own_key()) {
-        app.condition(Reason::ClusterDiffers, Some(judge::moved(mine, theirs, leases)));
+        app.set_condition(
+            Reason::ClusterDiffers,
+            Some(conditions::leases_block_move(mine, theirs, leases)),
+        );
         return;
     }
-    match archived_state::ask(&app.config.state_dir) {
-        Ok(()) => app.renew(format!("it leaves cluster {mine} and joins {}", judge::goal(theirs))),
+    match archived_state::request_archive(&app.config.state_dir) {
+        Ok(()) => app.schedule_restart(format!(
+            "it leaves cluster {mine} and joins {}",
+            conditions::describe_target(theirs)
+        )),
         Err(e) => tracing::error!("cannot set {} aside: {e}", app.config.state_dir.display()),
     }
 }
@@ -567,10 +636,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_is_read_again_when_others_have_another_but_not_all_the_time() {
+    fn a_key_mismatch_triggers_a_rate_limited_reload() {
         let read = Instant::now();
         let after = |seconds| read + Duration::from_secs(seconds);
-        let refused = |code, seconds| Refusal {
+        let rejection = |code, seconds| PeerRejection {
             address: ([192, 0, 2, 1], 6783).into(),
             by_us: true,
             code,
@@ -582,9 +651,12 @@ mod tests {
             name: String::new(),
             keyless: false,
         };
-        let wrong = [refused(Failure::WRONG_KEY, 5)];
-        assert!(others_key(&wrong, read, after(60)) && !others_key(&wrong, read, after(59)));
-        assert!(!others_key(&wrong, after(6), after(600)), "it was read since");
-        assert!(!others_key(&[refused(Failure::RANGE, 5)], read, after(60)));
+        let wrong = [rejection(Failure::WRONG_KEY, 5)];
+        assert!(
+            should_reload_key(&wrong, read, after(60))
+                && !should_reload_key(&wrong, read, after(59))
+        );
+        assert!(!should_reload_key(&wrong, after(6), after(600)), "it was read since");
+        assert!(!should_reload_key(&[rejection(Failure::RANGE, 5)], read, after(60)));
     }
 }

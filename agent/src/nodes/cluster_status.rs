@@ -1,4 +1,4 @@
-//! How all nodes are: asks each of them, and answers when others ask.
+//! Collects the status of all nodes, and serves this node's status to the others.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -6,38 +6,39 @@ use std::time::{Duration, Instant};
 use weft_proto::api::{ClusterStatus, Condition, Health, NodeSummary, Reason, Status};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{Failure, Summary, SummaryAsk};
+use weft_proto::wire::v1::{Failure, Summary, SummaryQuery};
 
-use super::ask::{Asked, NoAnswer, ask, others, read_json};
-use crate::conditions::removal;
+use super::query::{MeshAgent, QueryError, other_nodes, query_all, read_json};
+use crate::conditions::removal_command;
 use futures_util::future::BoxFuture;
 use weft_host::lock;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{CallError, Service};
 
-/// For one node's answer. Who needs longer is in trouble, and named as such.
-const PATIENCE: Duration = Duration::from_millis(1200);
-/// An answer is given again for so long: many may look at a cluster in trouble.
-const FRESH: Duration = Duration::from_secs(1);
+/// Timeout for one node's response. A slower node is reported as unhealthy.
+const SUMMARY_TIMEOUT: Duration = Duration::from_millis(1200);
+/// How long a response is cached, because many clients may poll an unhealthy cluster.
+const SUMMARY_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Asks every node how it is. Members that are known to be silent are not waited for.
-pub(crate) async fn cluster_status(here: &dyn Asked) -> ClusterStatus {
+/// Queries the status of every node, without waiting for members that are known to be down.
+pub(crate) async fn cluster_status(agent: &dyn MeshAgent) -> ClusterStatus {
     let mut nodes = Vec::new();
-    if let Some(mesh) = here.mesh() {
-        let kubernetes = here.kube().is_some();
-        let heard = ask(mesh, others(here), &SummaryAsk, PATIENCE).await;
-        nodes.extend(heard.into_iter().map(|heard| match heard.answer {
-            Some(answer) => read(heard.name, answer, kubernetes),
-            None => silent(heard.name, "it does not answer", kubernetes),
+    if let Some(mesh) = agent.mesh() {
+        let kubernetes = agent.kube().is_some();
+        let queried = query_all(mesh, other_nodes(agent), &SummaryQuery, SUMMARY_TIMEOUT).await;
+        nodes.extend(queried.into_iter().map(|queried| match queried.result {
+            Some(response) => parse_summary(queried.name, response, kubernetes),
+            None => unresponsive_summary(queried.name, "it does not answer", kubernetes),
         }));
     }
-    let own = here.status();
+    let own = agent.status();
     apply_kernel_checks(&mut nodes, &own);
     nodes.push(own.into());
     ClusterStatus::new(nodes)
 }
 
-/// Says of each silent node whether only its agent is down, according to this node's `status`.
+/// Reports for each unresponsive node whether only its agent is down, based on this node's
+/// `status`.
 pub(crate) fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
     let peers = &status.mesh.members;
     // In a minority, or without a working tunnel, this node may be the one that is cut off.
@@ -53,7 +54,7 @@ pub(crate) fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
                 "check that its agent runs, and that the mesh port is open to it".to_owned(),
             )
         } else if is_connected {
-            let removal = removal(&node.name, status.kubernetes.is_some());
+            let removal = removal_command(&node.name, status.kubernetes.is_some());
             (
                 Health::Broken,
                 "the machine is off or cut off: neither its agent nor its kernel answers",
@@ -71,19 +72,23 @@ pub(crate) fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
     }
 }
 
-/// What a node has answered, or why there is no answer.
-fn read(name: String, answer: Result<Frame, CallError>, kubernetes: bool) -> NodeSummary {
-    match read_json(answer, |summary: Summary| summary.json) {
-        // The name by which the cluster knows it counts.
+/// Converts a node's response, or the failure to get one, into its summary.
+fn parse_summary(
+    name: String,
+    response: Result<Frame, CallError>,
+    kubernetes: bool,
+) -> NodeSummary {
+    match read_json(response, |summary: Summary| summary.json) {
+        // Use the name that the cluster has for the node, not the one in the response.
         Ok(summary) => NodeSummary { name, answers: true, ..summary },
-        Err(why) => unanswered(name, why, kubernetes),
+        Err(why) => error_summary(name, why, kubernetes),
     }
 }
 
-/// What can be said of a node whose answer is of no use.
-pub(crate) fn unanswered(name: String, why: NoAnswer, kubernetes: bool) -> NodeSummary {
+/// Returns the summary of a node that gave no usable response.
+pub(crate) fn error_summary(name: String, why: QueryError, kubernetes: bool) -> NodeSummary {
     match why {
-        NoAnswer::OlderVersion => {
+        QueryError::OlderVersion => {
             let older = Condition::new(
                 Health::Degraded,
                 Reason::OlderVersion,
@@ -98,18 +103,18 @@ pub(crate) fn unanswered(name: String, why: NoAnswer, kubernetes: bool) -> NodeS
                 ..NodeSummary::default()
             }
         }
-        NoAnswer::Failed(why) => silent(name, &why, kubernetes),
+        QueryError::Failed(why) => unresponsive_summary(name, &why, kubernetes),
     }
 }
 
-fn silent(name: String, why: &str, kubernetes: bool) -> NodeSummary {
+fn unresponsive_summary(name: String, why: &str, kubernetes: bool) -> NodeSummary {
     let condition = Condition::new(
         Health::Degraded,
         Reason::AgentSilent,
         why,
         format!(
             "check that its agent runs; its pods may be well. If it is gone for good: {}",
-            removal(&name, kubernetes)
+            removal_command(&name, kubernetes)
         ),
     );
     NodeSummary {
@@ -120,27 +125,27 @@ fn silent(name: String, why: &str, kubernetes: bool) -> NodeSummary {
     }
 }
 
-/// Answers [`SummaryAsk`] from now on.
-pub(crate) fn serve(mesh: &MeshHandle, here: Weak<dyn Asked>) {
-    let service: Arc<dyn Service> = Arc::new(Summaries { here, last: Mutex::new(None) });
-    mesh.register(&[SummaryAsk::KIND], &service);
+/// Registers the handler for [`SummaryQuery`].
+pub(crate) fn serve(mesh: &MeshHandle, agent: Weak<dyn MeshAgent>) {
+    let service: Arc<dyn Service> = Arc::new(SummaryService { agent, cached: Mutex::new(None) });
+    mesh.register(&[SummaryQuery::KIND], &service);
 }
 
-struct Summaries {
-    /// Weak: the mesh, which keeps this, is a part of it.
-    here: Weak<dyn Asked>,
-    last: Mutex<Option<(Instant, Frame)>>,
+struct SummaryService {
+    /// Weak to avoid a reference cycle: the agent owns the mesh, which owns this service.
+    agent: Weak<dyn MeshAgent>,
+    cached: Mutex<Option<(Instant, Frame)>>,
 }
 
-impl Summaries {
-    fn answer(&self) -> Result<Frame, Failure> {
-        let mut last = lock(&self.last);
-        if let Some((_, frame)) = last.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+impl SummaryService {
+    fn respond(&self) -> Result<Frame, Failure> {
+        let mut last = lock(&self.cached);
+        if let Some((_, frame)) = last.as_ref().filter(|(at, _)| at.elapsed() < SUMMARY_CACHE_TTL) {
             return Ok(frame.clone());
         }
         let failed = |why: String| Failure { code: Failure::INTERNAL, message: why };
-        let here = self.here.upgrade().ok_or_else(|| failed("the agent is ending".to_owned()))?;
-        let json = serde_json::to_vec(&NodeSummary::from(here.status()))
+        let agent = self.agent.upgrade().ok_or_else(|| failed("the agent is ending".to_owned()))?;
+        let json = serde_json::to_vec(&NodeSummary::from(agent.status()))
             .map_err(|error| failed(error.to_string()))?;
         let frame = Frame::new(&Summary { json })?;
         *last = Some((Instant::now(), frame.clone()));
@@ -148,9 +153,9 @@ impl Summaries {
     }
 }
 
-impl Service for Summaries {
+impl Service for SummaryService {
     fn handle(&self, _: NodeId, _: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        Box::pin(std::future::ready(self.answer().map(Some)))
+        Box::pin(std::future::ready(self.respond().map(Some)))
     }
 }
 
@@ -159,7 +164,7 @@ mod tests {
     use super::*;
 
     fn refused(code: u16) -> Result<Frame, CallError> {
-        Err(CallError::Refused(Failure { code, message: "no".into() }))
+        Err(CallError::Rejected(Failure { code, message: "no".into() }))
     }
 
     #[test]
@@ -169,7 +174,7 @@ mod tests {
             status.consensus.quorum = quorum;
             let dead = status.mesh.members.iter_mut().find(|peer| peer.is_dead()).unwrap();
             dead.kernel_answers = kernel_answers;
-            let mut nodes = [silent(dead.name.clone(), "it does not answer", false)];
+            let mut nodes = [unresponsive_summary(dead.name.clone(), "it does not answer", false)];
             apply_kernel_checks(&mut nodes, &status);
             assert_eq!(nodes[0].kernel_answers, kernel_answers);
             (nodes[0].health, nodes[0].conditions[0].hint.contains("gone for good"))
@@ -181,22 +186,24 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_says_nothing_usable_is_not_called_well() {
-        let told = |json: &[u8]| {
-            read(
+    fn a_node_without_a_usable_response_is_not_healthy() {
+        let parse = |json: &[u8]| {
+            parse_summary(
                 "n2".into(),
                 Frame::new(&Summary { json: json.to_vec() }).map_err(CallError::Frame),
                 false,
             )
         };
-        let well = told(br#"{"name": "other", "health": "ok", "pods": 3}"#);
-        assert_eq!((well.name.as_str(), well.health, well.pods), ("n2", Health::Ok, 3));
-        assert!(well.answers);
-        for bad in [told(b"{"), told(b"[]"), read("n2".into(), refused(Failure::BUSY), true)] {
+        let healthy = parse(br#"{"name": "other", "health": "ok", "pods": 3}"#);
+        assert_eq!((healthy.name.as_str(), healthy.health, healthy.pods), ("n2", Health::Ok, 3));
+        assert!(healthy.answers);
+        for bad in
+            [parse(b"{"), parse(b"[]"), parse_summary("n2".into(), refused(Failure::BUSY), true)]
+        {
             assert_eq!(bad.health, Health::Degraded);
             assert!(!bad.answers && bad.conditions[0].reason == Reason::AgentSilent);
         }
-        let older = read("n2".into(), refused(Failure::UNKNOWN_KIND), false);
+        let older = parse_summary("n2".into(), refused(Failure::UNKNOWN_KIND), false);
         assert!(older.answers && older.conditions[0].reason == Reason::OlderVersion);
     }
 }

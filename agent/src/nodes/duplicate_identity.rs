@@ -1,18 +1,18 @@
-//! Tells operators of another machine that runs as this node: see
+//! Raises a condition if another machine runs with this node's identity. See
 //! [`weft_cluster::identity::duplicate`].
 
 use std::sync::Arc;
 
-use weft_cluster::identity::duplicate::{Guard, HINT};
+use weft_cluster::identity::duplicate::{DUPLICATE_HINT, IdentityGuard};
 use weft_mesh::DuplicateIdentity;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
 
-/// See [`Guard::run`].
-pub(crate) async fn watch(app: Arc<App>, guard: Guard) {
+/// See [`IdentityGuard::run`].
+pub(crate) async fn watch(app: Arc<App>, guard: IdentityGuard) {
     let show = |duplicate: Option<&DuplicateIdentity>| {
-        app.condition(
+        app.set_condition(
             Reason::IdentityCopied,
             duplicate.map(|duplicate| {
                 let message = format!(
@@ -20,7 +20,7 @@ pub(crate) async fn watch(app: Arc<App>, guard: Guard) {
                      here, those that run stay. Said by {}",
                     duplicate.message
                 );
-                Condition::new(Health::Broken, Reason::IdentityCopied, message, HINT)
+                Condition::new(Health::Broken, Reason::IdentityCopied, message, DUPLICATE_HINT)
             }),
         );
     };

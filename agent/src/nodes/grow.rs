@@ -1,5 +1,5 @@
-//! `agent grow`. A range stays in the ledger once it is there, and every node's kernel keeps
-//! its addresses for pods: so it is looked first whether somebody else has them.
+//! Implements `agent grow`. A range can never be removed from the ledger, and every node's kernel
+//! reserves its addresses for pods, so the agent first checks that nothing else uses them.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -15,8 +15,8 @@ use weft_cluster::leases::BackendError;
 use weft_host::lock;
 use weft_mesh::net::PeerNet;
 
-/// Addresses that are in use, and by whom.
-pub(crate) type Used = Vec<(IpNet, String)>;
+/// Networks that are in use, each with a description of what uses it.
+pub(crate) type UsedNetworks = Vec<(IpNet, String)>;
 
 impl App {
     pub(crate) async fn add_range(&self, range: IpNet) -> Result<(), BackendError> {
@@ -31,32 +31,36 @@ impl App {
         let host = machine::blocking(move || weft_dataplane::overlaps(&[range], None));
         let host = host.await.map_err(|e| internal(e.to_string()))?;
         let host = host.map_err(|e| internal(e.to_string()))?;
-        let mut used: Used =
+        let mut used: UsedNetworks =
             host.into_iter().map(|(net, what)| (net, format!("{what} on this host"))).collect();
         used.extend(self.used_by_nodes());
         used.extend(self.used_by_services().await);
         used.extend(self.used_by_this_node());
-        if let Some(why) = refusal(range, &used) {
+        if let Some(why) = find_overlap(range, &used) {
             return Err(BackendError::Conflict(why));
         }
-        if let Some(why) = kubernetes::unexpected(self.consensus.ledger().ranges(), range).await {
+        if let Some(why) =
+            kubernetes::kube_proxy_conflict(self.consensus.ledger().ranges(), range).await
+        {
             return Err(BackendError::Conflict(why));
         }
-        match self.decide(Op::Grow { range }).await? {
-            Outcome::Refused(refusal) => Err(BackendError::Bad(refusal.to_string())),
+        match self.propose_for_operator(Op::Grow { range }).await? {
+            Outcome::Rejected(refusal) => Err(BackendError::BadRequest(refusal.to_string())),
             _ => Ok(()),
         }
     }
 
-    /// Where all nodes are. This host may have no route of its own to another rack.
-    fn used_by_nodes(&self) -> Used {
+    /// Returns the underlay addresses of all nodes. This host may have no specific route to another
+    /// rack.
+    fn used_by_nodes(&self) -> UsedNetworks {
         let (view, ledger) = (self.mesh.view(), self.consensus.ledger());
-        let mut used = Used::new();
+        let mut used = UsedNetworks::new();
         for member in view.members.values() {
             let what = format!("node {}", member.record.name);
             used.extend(member.record.underlay.iter().map(|ip| (IpNet::from(*ip), what.clone())));
         }
-        // Who fell silent before this agent started is known from the book of peers alone.
+        // Nodes that went down before this agent started are only known from the peer address
+        // cache.
         let routes = lock(&self.overlay.routes);
         used.extend(routes.peers.iter().map(|(node, peer)| {
             let name = ledger.name_of(*node);
@@ -65,8 +69,9 @@ impl App {
         used
     }
 
-    /// Pods of the present ranges are among those it talks to.
-    fn used_by_this_node(&self) -> Used {
+    /// Returns the addresses that this node is connected to or configured with. Connections to pods
+    /// in the existing ranges are left out.
+    fn used_by_this_node(&self) -> UsedNetworks {
         let mut used = foreign_addresses::connected();
         let ledger = self.consensus.ledger();
         used.retain(|(net, _)| !ledger.ranges().iter().any(|range| range.contains(net)));
@@ -74,25 +79,25 @@ impl App {
         used
     }
 
-    async fn used_by_services(&self) -> Used {
+    async fn used_by_services(&self) -> UsedNetworks {
         let host = self.config.kubernetes.service_host.as_deref();
         let host = host.and_then(|host| host.parse::<IpAddr>().ok());
-        let mut used: Used =
+        let mut used: UsedNetworks =
             host.map(|ip| (ip.into(), "the API server's service".to_owned())).into_iter().collect();
         if let Some(wired) = &self.kubernetes {
-            used.extend(wired.used().await);
+            used.extend(wired.used_networks().await);
         }
         used
     }
 }
 
-/// The kernel of this host knows such addresses.
+/// Returns true if this host's kernel supports the address family of `range`.
 fn has_family(range: IpNet) -> bool {
     !range.addr().is_ipv6() || Path::new("/proc/sys/net/ipv6").exists()
 }
 
-/// Why the pod network cannot have this range.
-fn refusal(range: IpNet, used: &[(IpNet, String)]) -> Option<String> {
+/// Returns an error message if `range` overlaps a network in `used`.
+fn find_overlap(range: IpNet, used: &[(IpNet, String)]) -> Option<String> {
     let clash = |net: &IpNet| range.contains(net) || net.contains(&range);
     let (net, what) = used.iter().find(|(net, _)| clash(net))?;
     Some(format!(
@@ -106,18 +111,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_use_is_named() {
+    fn an_overlap_names_the_conflicting_network() {
         let used = [("10.43.0.1/32", "a service"), ("10.7.0.0/16", "node n2")]
             .map(|(net, what)| (net.parse().unwrap(), what.to_owned()));
-        let refused = |range: &str| refusal(range.parse().unwrap(), &used);
+        let overlap = |range: &str| find_overlap(range.parse().unwrap(), &used);
         for (range, parts) in [
             ("10.42.0.0/15", ["10.42.0.0/15", "10.43.0.1/32 (a service)"]),
             ("10.7.64.0/18", ["10.7.64.0/18", "10.7.0.0/16 (node n2)"]),
         ] {
-            let why = refused(range).unwrap();
+            let why = overlap(range).unwrap();
             assert!(parts.iter().all(|part| why.contains(part)), "{why}");
         }
-        assert_eq!(refused("10.44.0.0/16"), None);
-        assert_eq!(refused("fd00::/48"), None);
+        assert_eq!(overlap("10.44.0.0/16"), None);
+        assert_eq!(overlap("fd00::/48"), None);
     }
 }

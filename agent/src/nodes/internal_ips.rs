@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_host::{aligned_timer, lock};
-use weft_kube::pace;
+use weft_kube::timing;
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// For more new members than this, one list of all Nodes is cheaper than a request for each.
 const MAX_SINGLE_LOOKUPS: usize = 8;
 
-/// Keeps the InternalIPs in the overlay address book up to date. Never returns.
+/// Keeps the InternalIPs in the overlay address table up to date. Never returns.
 pub(crate) async fn follow(app: Arc<App>) {
     let is_needed = !app.config.uplink.is_empty() && app.policy.is_some();
     let Some(kube) = app.kubernetes.as_ref().filter(|_| is_needed).map(|wired| &wired.kube) else {
@@ -31,30 +31,33 @@ pub(crate) async fn follow(app: Arc<App>) {
         aligned_timer::wait(MEMBERSHIP_CHECK_INTERVAL).await;
         let ledger = app.consensus.ledger();
         let is_due = Instant::now() >= next_refresh;
-        let wanted = ledger.members().filter(|(node, _)| is_due || !known.contains_key(node));
-        let wanted: Vec<(NodeId, String)> =
-            wanted.map(|(node, member)| (node, member.name.clone())).collect();
-        if wanted.is_empty() {
+        let to_look_up = ledger.members().filter(|(node, _)| is_due || !known.contains_key(node));
+        let to_look_up: Vec<(NodeId, String)> =
+            to_look_up.map(|(node, member)| (node, member.name.clone())).collect();
+        if to_look_up.is_empty() {
             continue;
         }
-        let names: Vec<&str> = wanted.iter().map(|(_, name)| name.as_str()).collect();
+        let names: Vec<&str> = to_look_up.iter().map(|(_, name)| name.as_str()).collect();
         let found = if names.len() > MAX_SINGLE_LOOKUPS {
             kube.list_internal_ips().await
         } else {
             kube.get_internal_ips(&names).await
         };
         let Ok(mut found) = found else {
-            tokio::time::sleep(pace::spread(RETRY_INTERVAL, rand::random()).max(kube.rest())).await;
+            tokio::time::sleep(
+                timing::jitter(RETRY_INTERVAL, rand::random()).max(kube.retry_after()),
+            )
+            .await;
             continue;
         };
         known.retain(|node, _| ledger.member(*node).is_some());
-        for (node, name) in wanted {
+        for (node, name) in to_look_up {
             known.insert(node, found.remove(&name).unwrap_or_default());
         }
         if is_due {
-            let interval = pace::seldom(known.len(), 0);
-            next_refresh = Instant::now() + pace::spread(interval, rand::random());
+            let interval = timing::slow_poll_interval(known.len(), 0);
+            next_refresh = Instant::now() + timing::jitter(interval, rand::random());
         }
-        lock(&app.overlay.book).set_internal_ips(&known);
+        lock(&app.overlay.table).set_internal_ips(&known);
     }
 }

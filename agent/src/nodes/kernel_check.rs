@@ -1,4 +1,4 @@
-//! Tells a dead agent from a dead machine.
+//! Distinguishes a dead agent from a dead machine.
 //!
 //! Pods depend only on the kernel, so they keep running when their agent is down. A TCP connection
 //! attempt to the node's overlay address shows whether that kernel still serves the tunnel: it
@@ -17,7 +17,7 @@ use weft_proto::id::NodeId;
 use crate::daemon::App;
 use crate::diagnose::connect;
 use crate::diagnose::test::CLOSED_PORT;
-use crate::nodes::overlay::pair;
+use crate::nodes::overlay::same_family_pair;
 
 /// Long enough for three SYNs of each attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3300);
@@ -40,9 +40,9 @@ impl App {
         // An address that the node has given back may belong to another node's pod by now.
         let ledger = self.consensus.ledger();
         theirs.retain(|ip| ledger.blocks_of(node).any(|block| block.prefix.contains(ip)));
-        let (_, address) = pair(&own, &theirs)?;
-        let attempt = |_| connect::tcp(&own, (address, CLOSED_PORT).into(), CONNECT_TIMEOUT);
-        Some(join_all((0..ATTEMPTS).map(attempt)).await.iter().any(connect::Outcome::is_reached))
+        let (_, address) = same_family_pair(&own, &theirs)?;
+        let attempt = |_| connect::try_tcp(&own, (address, CLOSED_PORT).into(), CONNECT_TIMEOUT);
+        Some(join_all((0..ATTEMPTS).map(attempt)).await.iter().any(connect::Outcome::is_reachable))
     }
 
     /// Copies the results of the background checks into the status of silent members.

@@ -1,12 +1,11 @@
-//! The other nodes, and what this one is to them: where they are, whether packets get there, whether
-//! they are encrypted, and who belongs to the cluster.
+//! This node's dealings with other nodes: their addresses, connectivity to them, encryption, and
+//! cluster membership.
 
-pub(crate) mod ask;
+pub(crate) mod bootstrap;
 pub(crate) mod cluster_status;
 pub mod detour;
 pub(crate) mod duplicate_identity;
 pub(crate) mod encryption;
-pub(crate) mod founding;
 pub(crate) mod grow;
 pub(crate) mod internal_ips;
 pub(crate) mod kernel_check;
@@ -18,6 +17,7 @@ pub mod peers;
 pub mod probe;
 pub(crate) mod probing;
 pub mod publish_record;
+pub(crate) mod query;
 pub(crate) mod remove;
 pub(crate) mod short_name;
 pub(crate) mod tunnel_checks;

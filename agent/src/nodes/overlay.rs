@@ -1,19 +1,20 @@
-//! Which overlay address belongs to which node.
+//! Maps overlay addresses to nodes.
 //!
 //! Network policy needs this: packets from a node to the pods of other nodes come from its overlay
 //! address, but policies name nodes by their other addresses.
 //!
-//! Nodes tell these addresses only by gossip, so they are kept on disk. Otherwise an agent that has
-//! just started, and has heard of nobody yet, would refuse packets and end connections. The file
-//! also tells where a member was that has fallen silent for good.
+//! Nodes publish these addresses only by gossip, so the table is persisted. Otherwise an agent that
+//! has just started and has received no gossip yet would deny packets and terminate connections.
+//! The file also holds the last addresses of members that are permanently down.
 //!
-//! `peers.rs` keeps another book of addresses, which forgets by other rules:
+//! `peers.rs` keeps a second address table, with different retention rules:
 //!
-//! - This one follows the ledger. It has all members, this node included, with the addresses that
-//!   each had last.
-//! - The book of peers follows the mesh, and is read before there is a ledger. It has everybody
-//!   that was heard, member or not, but no address that another machine has now. Nodes in it are
-//!   the first to be asked whether this node runs from a copy (`weft_mesh::membership::duplicate_identity`).
+//! - This table follows the ledger. It has all members, including this node, with their last known
+//!   addresses.
+//! - The peer address cache follows the mesh, and is loaded before a ledger exists. It has every
+//!   node that was seen, member or not, but no address that now belongs to another machine. Its
+//!   nodes are the first to be queried on whether this node is a clone
+//!   (`weft_mesh::membership::duplicate_identity`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,8 +29,8 @@ use weft_ipam::ledger::Ledger;
 use weft_proto::api::MemberStatus;
 use weft_proto::id::NodeId;
 
-use crate::daemon::follow::write_pause;
-use crate::daemon::{App, MEETING, SETTLE_AT_MOST};
+use crate::daemon::follow::save_cooldown;
+use crate::daemon::{App, MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
 use weft_host::active_since::ActiveSince;
 use weft_host::merge_join::merge_join;
 use weft_host::{aligned_timer, files, lock};
@@ -37,62 +38,64 @@ use weft_mesh::net::{MeshView, PeerNet};
 use weft_policy::world::Change;
 
 /// Name of the file in STATE_DIR.
-const FILE: &str = "overlay.json";
-/// Between two looks: in a large cluster some record changes all the time.
-const LOOK: Duration = Duration::from_secs(1);
+const OVERLAY_FILE: &str = "overlay.json";
+/// The table is polled, because in a large cluster some record is always changing.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Addresses of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct NodeAddresses {
     underlay: Vec<IpAddr>,
     overlay: Vec<IpAddr>,
 }
 
-/// What is known of all nodes.
+/// The last known addresses of all members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Book {
-    /// Position of the ledger that it agrees with.
+pub(crate) struct OverlayTable {
+    /// Ledger position that the table reflects.
     index: u64,
-    nodes: BTreeMap<NodeId, Known>,
+    nodes: BTreeMap<NodeId, NodeAddresses>,
     /// The members' InternalIPs, which differ from their underlay addresses with `UPLINK`.
     #[serde(default)]
     internal_ips: BTreeMap<NodeId, Vec<IpAddr>>,
-    /// `internal_ips` has changed since the last call of [`Self::learn`].
+    /// Whether `internal_ips` has changed since the last call of [`Self::update`].
     #[serde(skip)]
     internal_ips_changed: bool,
-    /// Members that do not answer. The mesh may have no record of some of them: it keeps records
-    /// in memory only, so that of a dead node is lost once all others have restarted.
+    /// Members that do not respond. The mesh may have no record of some of them: records are kept
+    /// only in memory, so a dead node's record is lost once all other agents have restarted.
     #[serde(skip)]
     silent: ActiveSince<NodeId>,
 }
 
-impl Book {
-    /// A damaged one is as good as none: gossip fills it again.
+impl OverlayTable {
+    /// Loads the table. A corrupt file is treated as empty, because gossip refills it.
     fn open(path: &Path) -> Self {
-        let follows = "nodes' overlay addresses are learned anew";
-        files::read_json_or_none(path, follows).unwrap_or_default()
+        let consequence = "nodes' overlay addresses are learned anew";
+        files::read_json_or_none(path, consequence).unwrap_or_default()
     }
 
-    /// Learns from ledger and mesh; true if something is new. A member that is silent, or has just
-    /// started and has no overlay address yet, keeps the addresses it had. Other nodes are
-    /// forgotten.
-    fn learn(&mut self, ledger: &Ledger, view: &MeshView) -> bool {
+    /// Updates the table from the ledger and the mesh, and returns true if it changed. A member
+    /// that is down, or has just started and has no overlay address yet, keeps its previous
+    /// addresses. Non-members are removed.
+    fn update(&mut self, ledger: &Ledger, view: &MeshView) -> bool {
         self.index = ledger.head().index;
         let before = self.nodes.len();
         self.nodes.retain(|node, _| ledger.member(*node).is_some());
-        let forgotten = self.nodes.len() != before;
+        let removed = self.nodes.len() != before;
         let moved = merge_join(&self.nodes, &view.members).filter_map(|(node, known, member)| {
             let (underlay, overlay) = member.map(|m| (&m.record.underlay, &m.record.overlay))?;
-            let same = |known: &Known| (&known.underlay, &known.overlay) == (underlay, overlay);
+            let same =
+                |known: &NodeAddresses| (&known.underlay, &known.overlay) == (underlay, overlay);
             if known.is_some_and(same) || overlay.is_empty() || ledger.member(*node).is_none() {
                 return None;
             }
-            Some((*node, Known { underlay: underlay.clone(), overlay: overlay.clone() }))
+            Some((*node, NodeAddresses { underlay: underlay.clone(), overlay: overlay.clone() }))
         });
         let moved: Vec<_> = moved.collect();
-        let news = std::mem::take(&mut self.internal_ips_changed) || forgotten || !moved.is_empty();
+        let changed =
+            std::mem::take(&mut self.internal_ips_changed) || removed || !moved.is_empty();
         self.nodes.extend(moved);
-        news
+        changed
     }
 
     /// Replaces the members' InternalIPs.
@@ -101,21 +104,26 @@ impl Book {
         self.internal_ips.clone_from(internal_ips);
     }
 
-    /// Notes which members do not answer.
-    fn miss(&mut self, ledger: &Ledger, view: &MeshView, now: Instant) {
+    /// Records which members do not respond.
+    fn record_unresponsive(&mut self, ledger: &Ledger, view: &MeshView, now: Instant) {
         let silent = ledger.members().filter(|(node, _)| !view.is_alive(*node));
-        self.silent.note(silent.map(|(node, _)| node), now);
+        self.silent.update(silent.map(|(node, _)| node), now);
     }
 
-    /// This member has not answered for long.
-    fn is_missed(&self, node: NodeId, now: Instant) -> bool {
-        self.silent.lasts(node, MEETING, now)
+    /// Returns true if the member has been unresponsive for longer than the grace period.
+    fn is_missing(&self, node: NodeId, now: Instant) -> bool {
+        self.silent.has_lasted(node, PEER_GRACE_PERIOD, now)
     }
 
-    /// Members that have not answered for long and that the mesh does not know: for `agent status`
-    /// they are as dead as the others.
-    fn missed(&self, ledger: &Ledger, view: &MeshView, now: Instant) -> Vec<MemberStatus> {
-        let missed = self.silent.lasting(MEETING, now);
+    /// Returns the members that are unresponsive beyond the grace period and unknown to the mesh.
+    /// `agent status` shows them as dead, like those that the mesh knows.
+    fn missing_from_mesh(
+        &self,
+        ledger: &Ledger,
+        view: &MeshView,
+        now: Instant,
+    ) -> Vec<MemberStatus> {
+        let missing = self.silent.active_for(PEER_GRACE_PERIOD, now);
         let member = |node: NodeId| {
             let known = self.nodes.get(&node).cloned().unwrap_or_default();
             Some(MemberStatus {
@@ -127,11 +135,11 @@ impl Book {
                 ..MemberStatus::default()
             })
         };
-        missed.filter(|node| !view.members.contains_key(node)).filter_map(member).collect()
+        missing.filter(|node| !view.members.contains_key(node)).filter_map(member).collect()
     }
 
-    /// Every overlay address with the other addresses of its node, if `owns` says that it may be
-    /// that node's.
+    /// Maps each overlay address to its node's other addresses. Skips those for which `owns`
+    /// returns false.
     fn addresses(&self, owns: impl Fn(NodeId, IpAddr) -> bool) -> BTreeMap<IpAddr, Vec<IpAddr>> {
         let each = self.nodes.iter().flat_map(|(node, known)| {
             let own = known.overlay.iter().filter(|address| owns(*node, **address));
@@ -144,95 +152,99 @@ impl Book {
     }
 }
 
-/// One of this node's addresses and one of a peer's, of the same family: the peer's first that has one.
-pub(crate) fn pair(own: &[IpAddr], theirs: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+/// Returns a local and a peer address of the same family, using the peer's first address that has a
+/// match.
+pub(crate) fn same_family_pair(own: &[IpAddr], theirs: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
     let like = |theirs: &IpAddr| own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
     theirs.iter().find_map(|theirs| Some((*like(theirs)?, *theirs)))
 }
 
 impl App {
-    /// Overlay addresses of a node: those that it tells, or else those that it had when it was last
-    /// heard of, in whichever life of this agent.
+    /// Returns the overlay addresses that `node` publishes, or else its last known ones, which may
+    /// be from a previous agent run.
     pub(crate) fn overlay_of(&self, node: NodeId) -> Vec<IpAddr> {
         match self.mesh.view().members.get(&node) {
             Some(member) if !member.record.overlay.is_empty() => member.record.overlay.clone(),
             _ => {
-                let book = lock(&self.overlay.book);
-                book.nodes.get(&node).map(|known| known.overlay.clone()).unwrap_or_default()
+                let table = lock(&self.overlay.table);
+                table.nodes.get(&node).map(|known| known.overlay.clone()).unwrap_or_default()
             }
         }
     }
 
-    /// This member has not answered for longer than a start of its agent takes.
-    pub(crate) fn is_missed(&self, node: NodeId) -> bool {
-        lock(&self.overlay.book).is_missed(node, Instant::now())
+    /// Returns true if the member has been unresponsive for longer than an agent takes to start.
+    pub(crate) fn is_member_missing(&self, node: NodeId) -> bool {
+        lock(&self.overlay.table).is_missing(node, Instant::now())
     }
 
-    /// Members that the mesh does not know.
-    pub(crate) fn missed(&self, ledger: &Ledger, view: &MeshView) -> Vec<MemberStatus> {
-        lock(&self.overlay.book).missed(ledger, view, Instant::now())
+    /// Returns the missing members of which the mesh has no record.
+    pub(crate) fn missing_from_mesh(&self, ledger: &Ledger, view: &MeshView) -> Vec<MemberStatus> {
+        lock(&self.overlay.table).missing_from_mesh(ledger, view, Instant::now())
     }
 }
 
-/// Keeps the book, and tells the policy engine, if there is one, for ever.
+/// Keeps the table up to date and notifies the policy engine, if any, of changes. Never returns.
 pub(crate) async fn follow(app: Arc<App>) {
-    let path: Arc<Path> = app.config.state_dir.join(FILE).into();
-    let tell = |addresses| {
+    let path: Arc<Path> = app.config.state_dir.join(OVERLAY_FILE).into();
+    let notify = |addresses| {
         if let Some(engine) = &app.policy {
-            engine.changes(vec![Change::Overlay(addresses)]);
+            engine.submit(vec![Change::Overlay(addresses)]);
         }
     };
-    // Before the API server can have told anything.
-    let mut known = Book::open(&path);
+    // Notify the engine before any update from the API server can arrive.
+    let mut known = OverlayTable::open(&path);
     if app.config.uplink.is_empty() {
         known.internal_ips.clear();
     }
-    let mut told = known.addresses(|_, _| true);
-    *lock(&app.overlay.book) = known;
-    tell(told.clone());
+    let mut notified = known.addresses(|_, _| true);
+    *lock(&app.overlay.table) = known;
+    notify(notified.clone());
     let mut seen: Option<(Arc<Ledger>, Arc<MeshView>)> = None;
-    let (mut unwritten, mut write_at) = (false, Instant::now());
+    let (mut dirty, mut write_at) = (false, Instant::now());
     loop {
-        aligned_timer::wait(LOOK).await;
+        aligned_timer::wait(POLL_INTERVAL).await;
         let (ledger, view) = (app.consensus.ledger(), app.mesh.view());
         let same_ledger = seen.as_ref().is_some_and(|(seen, _)| Arc::ptr_eq(seen, &ledger));
         let same_view = seen.as_ref().is_some_and(|(_, seen)| Arc::ptr_eq(seen, &view));
-        let same_internal_ips = !lock(&app.overlay.book).internal_ips_changed;
+        let same_internal_ips = !lock(&app.overlay.table).internal_ips_changed;
         if ledger.cluster().is_some() && !(same_ledger && same_view && same_internal_ips) {
             let now = {
-                let mut book = lock(&app.overlay.book);
-                book.miss(&ledger, &view, Instant::now());
-                // After a start the ledger may lack its last entries until somebody is heard.
-                if ledger.head().index < book.index && app.life.started.elapsed() < SETTLE_AT_MOST {
+                let mut table = lock(&app.overlay.table);
+                table.record_unresponsive(&ledger, &view, Instant::now());
+                // After a restart, the ledger may lack its latest entries until a peer is reached.
+                if ledger.head().index < table.index
+                    && app.lifecycle.started.elapsed() < MAX_SETTLING_PERIOD
+                {
                     continue;
                 }
-                let news = book.learn(&ledger, &view);
-                unwritten |= news;
-                // Any node can claim any address in its record. Only those count that lie in its
-                // own blocks, so that no policy lets it in as somebody else.
+                let changed = table.update(&ledger, &view);
+                dirty |= changed;
+                // A node can claim any address in its record. Accept only addresses in its own
+                // blocks, so that it cannot impersonate another node or pod to network policy.
                 let owns = |node: NodeId, address: IpAddr| {
                     ledger.owner_of(address).is_some_and(|block| block.owner == node)
                 };
-                (news || !same_ledger).then(|| book.addresses(owns))
+                (changed || !same_ledger).then(|| table.addresses(owns))
             };
-            if let Some(now) = now.filter(|now| *now != told) {
-                told.clone_from(&now);
-                tell(now);
+            if let Some(now) = now.filter(|now| *now != notified) {
+                notified.clone_from(&now);
+                notify(now);
             }
             seen = Some((ledger, view));
         }
-        if unwritten && Instant::now() >= write_at {
-            let book = lock(&app.overlay.book).clone();
-            write_at = Instant::now() + write_pause(book.nodes.len());
-            unwritten = !store(&path, book).await;
+        if dirty && Instant::now() >= write_at {
+            let table = lock(&app.overlay.table).clone();
+            write_at = Instant::now() + save_cooldown(table.nodes.len());
+            dirty = !store(&path, table).await;
         }
     }
 }
 
-/// Writes the file; its disk may be slow. Of one that is full the book of peers tells.
-async fn store(path: &Arc<Path>, book: Book) -> bool {
+/// Writes the file on a blocking thread, because the disk may be slow. Returns false on failure; a
+/// full disk is reported by the writer of the peer address cache.
+async fn store(path: &Arc<Path>, table: OverlayTable) -> bool {
     let path = Arc::clone(path);
-    let stored = machine::blocking(move || files::replace_json(&path, &book)).await;
+    let stored = machine::blocking(move || files::replace_json(&path, &table)).await;
     stored.is_ok_and(|stored| stored.is_ok())
 }
 
@@ -263,7 +275,7 @@ mod tests {
         MeshView { members: members.iter().map(member).collect() }
     }
 
-    /// A cluster of so many.
+    /// Returns the commands that create a cluster with `members` nodes.
     fn cluster(members: u8) -> Vec<Op> {
         let (cluster, ranges) = (ClusterId([7; 16]), vec!["10.0.0.0/24".parse().unwrap()]);
         let join = |n: u8| Op::Join {
@@ -272,94 +284,100 @@ mod tests {
             ranges: ranges.clone(),
             replace: false,
         };
-        let found = Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 500 };
+        let found = Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 500 };
         std::iter::once(found).chain((1..=members).map(join)).collect()
     }
 
     #[test]
-    fn a_member_that_nobody_tells_of_is_dead() {
+    fn a_member_unknown_to_the_mesh_is_reported_dead() {
         let ledger = ledger_of(cluster(3));
         let all = view(&[(1, &["10.0.0.1"]), (2, &["10.0.0.9"]), (3, &["10.0.0.17"])]);
         let two = view(&[(1, &["10.0.0.1"]), (2, &["10.0.0.9"])]);
-        let (mut book, start) = (Book::default(), Instant::now());
-        book.learn(&ledger, &all);
-        book.miss(&ledger, &two, start);
-        assert!(book.missed(&ledger, &two, start).is_empty(), "it may have just joined");
-        book.miss(&ledger, &two, start + MEETING);
-        let missed = book.missed(&ledger, &two, start + MEETING);
-        let [third] = &missed[..] else { panic!("{missed:?}") };
+        let (mut table, start) = (OverlayTable::default(), Instant::now());
+        table.update(&ledger, &all);
+        table.record_unresponsive(&ledger, &two, start);
+        assert!(
+            table.missing_from_mesh(&ledger, &two, start).is_empty(),
+            "it may have just joined"
+        );
+        table.record_unresponsive(&ledger, &two, start + PEER_GRACE_PERIOD);
+        let missing = table.missing_from_mesh(&ledger, &two, start + PEER_GRACE_PERIOD);
+        let [third] = &missing[..] else { panic!("{missing:?}") };
         assert_eq!((third.name.as_str(), third.state.as_str()), ("n3", "dead"));
         assert_eq!(third.overlay, [IpAddr::from([10, 0, 0, 17])], "where it was");
-        assert!(book.missed(&ledger, &all, start + MEETING).is_empty(), "somebody tells of it now");
+        assert!(
+            table.missing_from_mesh(&ledger, &all, start + PEER_GRACE_PERIOD).is_empty(),
+            "somebody tells of it now"
+        );
     }
 
     #[test]
-    fn an_agent_that_starts_anew_is_not_missed() {
+    fn a_restarting_agent_is_not_reported_missing() {
         let ledger = ledger_of(cluster(2));
-        let here = view(&[(1, &["10.0.0.1"]), (2, &["10.0.0.9"])]);
-        let mut gone = here.clone();
-        gone.members.get_mut(&node(2)).unwrap().liveness = Liveness::Dead;
-        let (mut book, start) = (Book::default(), Instant::now());
-        book.miss(&ledger, &gone, start);
-        assert!(!book.is_missed(node(2), start + MEETING / 2));
-        book.miss(&ledger, &here, start + MEETING / 2);
-        book.miss(&ledger, &gone, start + MEETING);
-        assert!(!book.is_missed(node(2), start + MEETING), "it was there meanwhile");
-        let later = start + MEETING * 2;
-        assert!(book.is_missed(node(2), later) && !book.is_missed(node(1), later));
-        assert!(book.missed(&ledger, &gone, later).is_empty(), "the mesh has it");
+        let up = view(&[(1, &["10.0.0.1"]), (2, &["10.0.0.9"])]);
+        let mut down = up.clone();
+        down.members.get_mut(&node(2)).unwrap().liveness = Liveness::Dead;
+        let (mut table, start) = (OverlayTable::default(), Instant::now());
+        table.record_unresponsive(&ledger, &down, start);
+        assert!(!table.is_missing(node(2), start + PEER_GRACE_PERIOD / 2));
+        table.record_unresponsive(&ledger, &up, start + PEER_GRACE_PERIOD / 2);
+        table.record_unresponsive(&ledger, &down, start + PEER_GRACE_PERIOD);
+        assert!(!table.is_missing(node(2), start + PEER_GRACE_PERIOD), "it was there meanwhile");
+        let later = start + PEER_GRACE_PERIOD * 2;
+        assert!(table.is_missing(node(2), later) && !table.is_missing(node(1), later));
+        assert!(table.missing_from_mesh(&ledger, &down, later).is_empty(), "the mesh has it");
     }
 
     proptest! {
-        /// The book is walked side by side with the mesh, and nobody is looked up.
+        /// `update` uses a merge join; this compares it with a lookup for each node.
         #[test]
-        fn it_says_what_each_member_told_last(
+        fn the_table_holds_each_members_latest_addresses(
             views in prop::collection::vec(
                 prop::collection::btree_map(0..7u8, 0..4usize, 0..7),
                 1..6,
             ),
         ) {
-            const TOLD: [&[&str]; 4] =
+            const PUBLISHED: [&[&str]; 4] =
                 [&[], &["10.0.0.1"], &["10.0.0.2"], &["10.0.0.2", "10.0.0.1"]];
-            // Some of those in the mesh are no members.
+            // Some nodes in the mesh are not members.
             let ledger = ledger_of(cluster(4));
-            let mut book = Book::default();
-            for told in views {
-                let told: Vec<_> = told.into_iter().map(|(n, words)| (n, TOLD[words])).collect();
-                let view = view(&told);
-                let mut expected = book.nodes.clone();
+            let mut table = OverlayTable::default();
+            for published in views {
+                let published: Vec<_> = published.into_iter().map(|(n, choice)| (n, PUBLISHED[choice])).collect();
+                let view = view(&published);
+                let mut expected = table.nodes.clone();
                 for (node, Member { record, .. }) in &view.members {
                     if !record.overlay.is_empty() && ledger.member(*node).is_some() {
                         let (underlay, overlay) = (record.underlay.clone(), record.overlay.clone());
-                        expected.insert(*node, Known { underlay, overlay });
+                        expected.insert(*node, NodeAddresses { underlay, overlay });
                     }
                 }
-                let is_news = expected != book.nodes;
-                prop_assert_eq!(book.learn(&ledger, &view), is_news);
-                prop_assert_eq!(&book.nodes, &expected);
+                let changed = expected != table.nodes;
+                prop_assert_eq!(table.update(&ledger, &view), changed);
+                prop_assert_eq!(&table.nodes, &expected);
             }
         }
     }
 
     #[test]
-    fn who_is_silent_keeps_its_address_until_it_is_removed() {
+    fn an_unresponsive_member_keeps_its_address_until_it_is_removed() {
         let mut ops = cluster(2);
         let ledger = ledger_of(ops.clone());
         ops.push(Op::Evict { node: node(2) });
-        let mut book = Book::default();
-        // The third is no member.
+        let mut table = OverlayTable::default();
+        // Node 3 is not a member.
         let all = view(&[(1, &["10.0.0.1"]), (2, &["10.0.0.9"]), (3, &["10.0.0.17"])]);
-        assert!(book.learn(&ledger, &all) && !book.learn(&ledger, &all));
-        // Just started, and not heard of.
-        assert!(!book.learn(&ledger, &view(&[(1, &[])])));
+        assert!(table.update(&ledger, &all) && !table.update(&ledger, &all));
+        // Node 1 has just started, and there is no record of node 2.
+        assert!(!table.update(&ledger, &view(&[(1, &[])])));
         let own = |n| vec![IpAddr::from([192, 0, 2, n])];
         let ip = |n| IpAddr::from([10, 0, 0, n]);
-        assert_eq!(book.addresses(|_, _| true), [(ip(1), own(1)), (ip(9), own(2))].into());
-        assert_eq!(book.addresses(|who, _| who == node(1)), [(ip(1), own(1))].into());
-        assert!(book.learn(&ledger, &view(&[(1, &["10.0.0.2"])])));
-        assert!(book.learn(&ledger_of(ops), &all));
-        assert_eq!(book.addresses(|_, _| true), [(ip(1), own(1))].into());
-        let text = serde_json::to_string(&book).unwrap();
-        assert_eq!(serde_json::from_str::<Book>(&text).unwrap(), book);
+        assert_eq!(table.addresses(|_, _| true), [(ip(1), own(1)), (ip(9), own(2))].into());
+        assert_eq!(table.addresses(|who, _| who == node(1)), [(ip(1), own(1))].into());
+        assert!(table.update(&ledger, &view(&[(1, &["10.0.0.2"])])));
+        assert!(table.update(&ledger_of(ops), &all));
+        assert_eq!(table.addresses(|_, _| true), [(ip(1), own(1))].into());
+        let text = serde_json::to_string(&table).unwrap();
+        assert_eq!(serde_json::from_str::<OverlayTable>(&text).unwrap(), table);
     }
 }

@@ -1,4 +1,4 @@
-//! Why packets may not get to other nodes, as far as this one knows without asking anybody.
+//! Diagnoses why packets may not reach other nodes, using only local information.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,23 +9,25 @@ use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
-use crate::daemon::status::NAMED;
+use crate::daemon::status::MAX_LISTED_NODES;
 use weft_dataplane::desired::condition;
 use weft_dataplane::facts::overhead;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_mesh::net::MeshView;
 use weft_proto::settings::EncryptionMode;
 
 impl App {
-    /// To be asked only if no other node answers: some have other ways than that of their address.
-    pub(crate) fn cut_off(&self) -> Option<Condition> {
+    /// Returns a condition if the uplink that has this node's underlay address cannot send. Call it
+    /// only if no other node responds, because some nodes reach their peers through another
+    /// interface.
+    pub(crate) fn uplink_condition(&self) -> Option<Condition> {
         let address = *self.overlay.underlay.first()?;
-        Some(cut_off(address, &self.dataplane.cut_off(address)?))
+        Some(no_underlay_condition(address, &self.dataplane.uplink_failure(address)?))
     }
 
-    /// A hint for where nothing comes in from other nodes: this one's own firewall may be why.
+    /// Extends a hint about missing inbound traffic by naming this node's firewall, if it has one.
     pub(crate) fn with_firewall(&self, hint: String) -> String {
-        with_firewall(hint, &self.dataplane.firewall())
+        with_firewall(hint, &self.dataplane.default_deny_chains())
     }
 }
 
@@ -39,7 +41,7 @@ fn with_firewall(hint: String, chains: &[String]) -> String {
     )
 }
 
-fn cut_off(address: IpAddr, why: &str) -> Condition {
+fn no_underlay_condition(address: IpAddr, why: &str) -> Condition {
     condition(
         Reason::NoUnderlay,
         format!("{why}: nothing gets from this node's address {address} to other nodes"),
@@ -48,18 +50,21 @@ fn cut_off(address: IpAddr, why: &str) -> Condition {
     )
 }
 
-/// Where a silent node was, another one is now. Its machine may be gone for good; or two have the
-/// same address, and only one is heard.
-pub(crate) fn readdressed(silent: &[&MemberStatus], members: &[MemberStatus]) -> Option<String> {
+/// Returns a hint if a live node now has the address of an unresponsive one. Either the old machine
+/// is permanently gone, or both have the same address and only one is reachable.
+pub(crate) fn reused_address_hint(
+    silent: &[&MemberStatus],
+    members: &[MemberStatus],
+) -> Option<String> {
     if silent.is_empty() {
         return None;
     }
-    let living = members.iter().filter(|member| member.is_alive());
-    let living: BTreeMap<IpAddr, &str> = living
+    let live = members.iter().filter(|member| member.is_alive());
+    let live: BTreeMap<IpAddr, &str> = live
         .flat_map(|member| member.underlay.iter().map(move |ip| (*ip, member.name.as_str())))
         .collect_tree();
     silent.iter().find_map(|gone| {
-        let (address, now) = gone.underlay.iter().find_map(|ip| Some((ip, living.get(ip)?)))?;
+        let (address, now) = gone.underlay.iter().find_map(|ip| Some((ip, live.get(ip)?)))?;
         Some(format!(
             "{} was at {address}, where {now} is now: if both machines are to run, give each an \
              address of its own",
@@ -68,52 +73,53 @@ pub(crate) fn readdressed(silent: &[&MemberStatus], members: &[MemberStatus]) ->
     })
 }
 
-/// Pods here may send larger packets than some nodes take. The connections of TCP agree on a size,
-/// so this is a note, and the node is well.
-pub(crate) fn smaller_mtu(
+/// Returns a condition if pods on this node can send larger packets than some nodes accept. It is
+/// only informational, because TCP negotiates its MSS.
+pub(crate) fn mtu_mismatch_condition(
     view: &MeshView,
     me: NodeId,
     (own, encryption): (u32, EncryptionMode),
 ) -> Option<Condition> {
-    // A node with a tunnel over IPv6 has so much less than others, from the same network.
-    let usual = overhead(Family::V6, encryption) - overhead(Family::V4, encryption);
+    // On the same network, a node that tunnels over IPv6 has an MTU that is this much smaller.
+    let ipv6_overhead = overhead(Family::V6, encryption) - overhead(Family::V4, encryption);
     let others = view.members.iter().filter(|(node, _)| **node != me && view.is_alive(**node));
     let small: Vec<_> = others
         .map(|(_, member)| &member.record)
-        .filter(|record| record.mtu > 0 && record.mtu.saturating_add(usual) < own)
+        .filter(|record| record.mtu > 0 && record.mtu.saturating_add(ipv6_overhead) < own)
         .collect();
-    let least = small.iter().map(|record| record.mtu).min()?;
-    let names = first_of(small.iter().map(|record| &record.name), NAMED);
+    let smallest = small.iter().map(|record| record.mtu).min()?;
+    let names = join_first(small.iter().map(|record| &record.name), MAX_LISTED_NODES);
     Some(Condition::new(
         Health::Ok,
         Reason::MtuDiffers,
         format!(
-            "the pods' MTU is {own} here, and down to {least} on {names}: larger packets to there may \
+            "the pods' MTU is {own} here, and down to {smallest} on {names}: larger packets to there may \
              be lost, unless they are of TCP"
         ),
         format!(
-            "give the devices between the nodes the same MTU; or set MTU={least} on all nodes, and \
+            "give the devices between the nodes the same MTU; or set MTU={smallest} on all nodes, and \
              restart the pods"
         ),
     ))
 }
 
-/// Packets of the pods' MTU (`own`) get lost on the way to some nodes. `found`: what gets through.
-pub(crate) fn too_large(
+/// Returns a condition if packets of the pod MTU (`own`) are lost on the path to some nodes.
+/// `found` lists the largest size that reaches each of them.
+pub(crate) fn mtu_too_large_condition(
     mut found: Vec<(String, u32)>,
     (own, encryption): (u32, EncryptionMode),
 ) -> Option<Condition> {
-    let least = found.iter().map(|(_, size)| *size).min()?;
+    let smallest = found.iter().map(|(_, size)| *size).min()?;
     found.sort();
-    let names = first_of(found.iter().map(|(name, _)| name), NAMED);
-    // By IPv6 it is more than that.
+    let names = join_first(found.iter().map(|(name, _)| name), MAX_LISTED_NODES);
+    // Over IPv6 the overhead is larger still.
     let wire = own.saturating_add(overhead(Family::V4, encryption));
     Some(condition(
         Reason::MtuTooLarge,
-        format!("the pods' MTU is {own}; the way to {names} carries {least} at most"),
+        format!("the pods' MTU is {own}; the way to {names} carries {smallest} at most"),
         &format!(
-            "set MTU={least} on all nodes, in Kubernetes by `kubectl -n kube-system set env \
-             daemonset/weft MTU={least}`, then restart the pods; or find what between the nodes does \
+            "set MTU={smallest} on all nodes, in Kubernetes by `kubectl -n kube-system set env \
+             daemonset/weft MTU={smallest}`, then restart the pods; or find what between the nodes does \
              not carry {wire} bytes, and correct that"
         ),
     ))
@@ -140,22 +146,22 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_may_have_lost_its_address_to_another() {
+    fn reuse_of_an_unresponsive_nodes_address_is_reported() {
         let members = [
             member("n1", "dead", "192.0.2.1"),
             member("n2", "dead", "192.0.2.2"),
             member("n3", "alive", "192.0.2.3"),
             member("n4", "alive", "192.0.2.2"),
         ];
-        let told = |silent: &[&MemberStatus]| readdressed(silent, &members);
-        assert_eq!(told(&[]), None);
-        assert_eq!(told(&[&members[0]]), None);
-        let why = told(&[&members[0], &members[1]]).unwrap();
+        let hint = |silent: &[&MemberStatus]| reused_address_hint(silent, &members);
+        assert_eq!(hint(&[]), None);
+        assert_eq!(hint(&[&members[0]]), None);
+        let why = hint(&[&members[0], &members[1]]).unwrap();
         assert!(why.starts_with("n2 was at 192.0.2.2, where n4 is now"), "{why}");
     }
 
     #[test]
-    fn only_a_node_with_a_larger_mtu_tells_of_it() {
+    fn only_the_node_with_the_larger_mtu_reports_the_mismatch() {
         let node = |n: u8| NodeId([n; 16]);
         let view = |others: &[(u8, u32, Liveness)]| MeshView {
             members: others
@@ -167,29 +173,39 @@ mod tests {
                 })
                 .collect(),
         };
-        let told = |others: &[(u8, u32, Liveness)], own| {
-            smaller_mtu(&view(others), node(1), (own, EncryptionMode::Off))
+        let condition = |others: &[(u8, u32, Liveness)], own| {
+            mtu_mismatch_condition(&view(others), node(1), (own, EncryptionMode::Off))
         };
         let mixed = [(1, 8950, Alive), (2, 1450, Alive), (3, 8950, Alive), (4, 1400, Alive)];
-        let found = told(&mixed, 8950).unwrap();
+        let found = condition(&mixed, 8950).unwrap();
         assert_eq!((&found.reason, found.health), (&Reason::MtuDiffers, Health::Ok));
         assert!(found.message.contains("8950 here, and down to 1400 on n2, n4:"), "{found:?}");
         assert!(found.hint.contains("MTU=1400"), "{}", found.hint);
-        assert_eq!(told(&mixed, 1400), None, "what it sends is taken everywhere");
-        // One over IPv6, one that is gone, one that has not said.
-        assert_eq!(told(&[(2, 1430, Alive), (3, 1300, Dead), (4, 0, Alive)], 1450), None);
+        assert_eq!(condition(&mixed, 1400), None, "what it sends is taken everywhere");
+        // One node tunnels over IPv6, one is dead, and one has not published its MTU.
+        assert_eq!(condition(&[(2, 1430, Alive), (3, 1300, Dead), (4, 0, Alive)], 1450), None);
         let encrypted = view(&[(2, 1350, Alive)]);
-        assert_eq!(smaller_mtu(&encrypted, node(1), (1390, EncryptionMode::Prefer)), None);
+        assert_eq!(
+            mtu_mismatch_condition(&encrypted, node(1), (1390, EncryptionMode::Prefer)),
+            None
+        );
     }
 
     #[test]
-    fn a_path_that_is_narrow_is_told_with_the_mtu_that_fits() {
-        assert_eq!(too_large(Vec::new(), (1450, EncryptionMode::Off)), None);
+    fn a_low_path_mtu_is_reported_with_the_size_that_fits() {
+        assert_eq!(mtu_too_large_condition(Vec::new(), (1450, EncryptionMode::Off)), None);
         let found = [("n3", 1372), ("n2", 1400)].map(|(name, size)| (name.to_owned(), size));
-        let told = too_large(found.to_vec(), (1450, EncryptionMode::Off)).unwrap();
-        assert_eq!((&told.reason, told.health), (&Reason::MtuTooLarge, Health::Degraded));
-        assert!(told.message.ends_with("the way to n2, n3 carries 1372 at most"), "{told:?}");
-        assert!(told.hint.contains("MTU=1372") && told.hint.contains("1500 bytes"), "{told:?}");
+        let condition =
+            mtu_too_large_condition(found.to_vec(), (1450, EncryptionMode::Off)).unwrap();
+        assert_eq!((&condition.reason, condition.health), (&Reason::MtuTooLarge, Health::Degraded));
+        assert!(
+            condition.message.ends_with("the way to n2, n3 carries 1372 at most"),
+            "{condition:?}"
+        );
+        assert!(
+            condition.hint.contains("MTU=1372") && condition.hint.contains("1500 bytes"),
+            "{condition:?}"
+        );
     }
 
     #[test]
@@ -199,14 +215,17 @@ mod tests {
             with_firewall("open the port".to_owned(), &chains)
         };
         assert_eq!(hint(&[]), "open the port");
-        let told = hint(&["ip filter INPUT", "ip6 filter INPUT"]);
-        assert!(told.starts_with("open the port. This node has a firewall (ip filter INPUT, ip6"));
+        let text = hint(&["ip filter INPUT", "ip6 filter INPUT"]);
+        assert!(text.starts_with("open the port. This node has a firewall (ip filter INPUT, ip6"));
     }
 
     #[test]
-    fn a_device_that_cannot_send_is_named() {
-        let told = cut_off("192.0.2.1".parse().unwrap(), "bond0.7 is down");
-        assert_eq!((&told.reason, told.health), (&Reason::NoUnderlay, Health::Degraded));
-        assert!(told.message.starts_with("bond0.7 is down") && told.message.contains("192.0.2.1"));
+    fn an_uplink_that_cannot_send_is_named() {
+        let condition = no_underlay_condition("192.0.2.1".parse().unwrap(), "bond0.7 is down");
+        assert_eq!((&condition.reason, condition.health), (&Reason::NoUnderlay, Health::Degraded));
+        assert!(
+            condition.message.starts_with("bond0.7 is down")
+                && condition.message.contains("192.0.2.1")
+        );
     }
 }

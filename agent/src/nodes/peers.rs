@@ -1,6 +1,6 @@
-//! Where peers were last seen: kept on disk, so that an agent that starts
-//! while nobody answers still knows where its routes must point. `overlay.rs` says why its
-//! file is another.
+//! The last known underlay addresses of peers. They are persisted so that an agent that starts
+//! while no peer responds can still program its routes. `overlay.rs` explains why it has a separate
+//! file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,11 +19,14 @@ use weft_kube::contacts::contact;
 use weft_mesh::net::{Liveness, Member, MeshView};
 
 /// Name of the file in STATE_DIR.
-pub(crate) const FILE: &str = "peers.json";
+pub(crate) const PEERS_FILE: &str = "peers.json";
 
-/// Dead nodes that the ledger does not know: removed, or their name is another's now. What
-/// a node had seen of the ledger must be known here, or it may have joined since. But where so many
-/// are told of that no new node could be, none of this counts: a liar says what it likes.
+/// Returns the dead nodes that are not in the ledger: they were removed, or another node has taken
+/// their name.
+///
+/// A node that has seen more of the ledger than this one is skipped, because it may have joined
+/// since. If the mesh view is full, so that no new node fits, all non-members are returned: a
+/// malicious peer can put anything in a record.
 pub fn departed(view: &MeshView, ledger: &Ledger) -> Vec<NodeId> {
     let (known, full) = (ledger.head().index, view.is_full());
     let members = view.members.iter();
@@ -34,92 +37,96 @@ pub fn departed(view: &MeshView, ledger: &Ledger) -> Vec<NodeId> {
         .collect()
 }
 
-fn lives(member: &Member) -> bool {
+fn is_live(member: &Member) -> bool {
     member.liveness != Liveness::Dead
 }
 
-/// Those of the addresses that living nodes have, this one included.
-fn taken(view: &MeshView, addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
+/// Returns those of `addresses` that belong to live nodes, including this one.
+fn addresses_in_use(view: &MeshView, addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
     let addresses: BTreeSet<IpAddr> = addresses.collect_tree();
     if addresses.is_empty() {
         return addresses;
     }
-    let living = view.members.values().filter(|member| lives(member));
-    let theirs = living.flat_map(|member| member.record.underlay.iter().copied());
+    let live = view.members.values().filter(|member| is_live(member));
+    let theirs = live.flat_map(|member| member.record.underlay.iter().copied());
     theirs.filter(|address| addresses.contains(address)).collect_tree()
 }
 
-/// The book of addresses.
+/// Persistent cache of the peers' underlay addresses.
 #[derive(Debug, Clone)]
-pub struct PeerBook {
+pub struct PeerCache {
     path: PathBuf,
     known: BTreeMap<NodeId, Vec<IpAddr>>,
-    /// Nodes in the book that the mesh did not know when it was last asked.
-    untold: Vec<NodeId>,
+    /// Cached nodes that were absent from the mesh view at the last update.
+    not_in_view: Vec<NodeId>,
 }
 
-impl PeerBook {
-    /// Reads the book of a state directory; a damaged one is as good as none, since gossip
-    /// fills it again.
+impl PeerCache {
+    /// Loads the cache from `state_dir`. A corrupt file is treated as empty, because gossip refills
+    /// it.
     pub fn open(state_dir: &Path) -> Self {
-        let path = state_dir.join(FILE);
+        let path = state_dir.join(PEERS_FILE);
         let known = files::read_json_or_none(&path, "starting with an empty book of peers");
-        Self { path, known: known.unwrap_or_default(), untold: Vec::new() }
+        Self { path, known: known.unwrap_or_default(), not_in_view: Vec::new() }
     }
 
-    /// Learns from the mesh; true if something is new.
+    /// Updates the cache from the mesh view, and returns true if it changed.
     ///
-    /// An address may have gone to another machine since its node fell silent: with a lease of
-    /// DHCP, with new hardware. Who lives has it. Else packets for the living node would be
-    /// addressed to the dead one.
-    pub fn learn(&mut self, view: &MeshView, me: NodeId) -> bool {
-        let (mut news, mut silent) = (Vec::new(), Vec::new());
-        self.untold.clear();
+    /// A dead node's address may have been reassigned to another machine, by DHCP or with new
+    /// hardware. The live node then wins; otherwise packets for it would be addressed to the dead
+    /// one.
+    pub fn update(&mut self, view: &MeshView, me: NodeId) -> bool {
+        let (mut changes, mut silent) = (Vec::new(), Vec::new());
+        self.not_in_view.clear();
         for (node, known, member) in merge_join(&self.known, &view.members) {
             if member.is_none() {
-                self.untold.push(*node);
+                self.not_in_view.push(*node);
             }
             if *node == me {
                 continue;
             }
-            let told = member.map(|member| &member.record.underlay).filter(|all| !all.is_empty());
-            if member.is_some_and(lives) {
-                let moved = told.filter(|told| known != Some(*told));
-                news.extend(moved.map(|told| (*node, Some(told.clone()))));
+            let published =
+                member.map(|member| &member.record.underlay).filter(|all| !all.is_empty());
+            if member.is_some_and(is_live) {
+                let moved = published.filter(|published| known != Some(*published));
+                changes.extend(moved.map(|published| (*node, Some(published.clone()))));
             } else {
-                silent.extend(told.or(known).map(|underlay| (*node, known, underlay)));
+                silent.extend(published.or(known).map(|underlay| (*node, known, underlay)));
             }
         }
-        let taken = taken(view, silent.iter().flat_map(|(.., underlay)| underlay.iter().copied()));
+        let taken = addresses_in_use(
+            view,
+            silent.iter().flat_map(|(.., underlay)| underlay.iter().copied()),
+        );
         for (node, known, underlay) in silent {
-            let left = underlay.iter().copied().filter(|address| !taken.contains(address));
-            let left = Some(left.collect::<Vec<_>>()).filter(|left| !left.is_empty());
-            if known != left.as_ref() {
-                news.push((node, left));
+            let remaining = underlay.iter().copied().filter(|address| !taken.contains(address));
+            let remaining =
+                Some(remaining.collect::<Vec<_>>()).filter(|remaining| !remaining.is_empty());
+            if known != remaining.as_ref() {
+                changes.push((node, remaining));
             }
         }
-        let is_news = !news.is_empty();
-        for (node, underlay) in news {
+        let changed = !changes.is_empty();
+        for (node, underlay) in changes {
             match underlay {
                 Some(underlay) => drop(self.known.insert(node, underlay)),
                 None => drop(self.known.remove(&node)),
             }
         }
-        is_news
+        changed
     }
 
-    /// Forgets who is no longer a member of the cluster, of those whom the mesh did not know when
-    /// this book last [learned](Self::learn) from it.
-    pub fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        for node in self.untold.drain(..).filter(|node| !is_member(*node)) {
+    /// Removes non-members that were absent from the mesh view at the last [update](Self::update).
+    pub fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        for node in self.not_in_view.drain(..).filter(|node| !is_member(*node)) {
             self.known.remove(&node);
         }
     }
 
-    /// Where to send packets for a node: its first address of a family that this node has too, by
-    /// its `own` addresses, the preferred one first. If both nodes have both families, and do not
-    /// prefer the same, it is IPv4: each encrypted tunnel lets in one address, so both ends have to
-    /// use the same family.
+    /// Returns the address to send to for `node`: its first address in a family that this node also
+    /// has. `own` lists this node's addresses, preferred first. If both nodes are dual-stack and
+    /// prefer different families, IPv4 is used: each WireGuard tunnel allows one address, so both
+    /// ends must use the same family.
     pub(crate) fn address(&self, node: NodeId, own: &[IpAddr]) -> Option<IpAddr> {
         let known = self.known.get(&node)?;
         if own.is_empty() {
@@ -139,29 +146,29 @@ impl PeerBook {
         known.iter().find(|ip| ip.is_ipv6() == ipv6).copied()
     }
 
-    /// Where everybody was seen.
-    pub fn places(self) -> BTreeMap<NodeId, Vec<IpAddr>> {
+    /// Returns the last known addresses of all peers.
+    pub fn into_addresses(self) -> BTreeMap<NodeId, Vec<IpAddr>> {
         self.known
     }
 
-    /// Some of the peers, by chance, as targets to dial.
-    pub(crate) fn some(&self, most: usize, port: u16) -> Vec<String> {
+    /// Returns up to `limit` randomly chosen peers as dial targets.
+    pub(crate) fn random_targets(&self, limit: usize, port: u16) -> Vec<String> {
         let mut known: Vec<_> = self.known.values().filter_map(|list| list.first()).collect();
         known.shuffle(&mut rand::rng());
-        known.into_iter().take(most).map(|ip| contact(*ip, port)).collect()
+        known.into_iter().take(limit).map(|ip| contact(*ip, port)).collect()
     }
 
-    /// Writes the book.
+    /// Writes the cache to disk.
     pub fn store(&self) -> io::Result<()> {
         files::replace_json(&self.path, &self.known)
     }
 }
 
 #[cfg(test)]
-impl PeerBook {
-    /// A book in memory.
-    pub(crate) fn of(known: impl IntoIterator<Item = (NodeId, Vec<IpAddr>)>) -> Self {
-        Self { path: PathBuf::new(), known: known.into_iter().collect(), untold: Vec::new() }
+impl PeerCache {
+    /// Creates an in-memory cache.
+    pub(crate) fn in_memory(known: impl IntoIterator<Item = (NodeId, Vec<IpAddr>)>) -> Self {
+        Self { path: PathBuf::new(), known: known.into_iter().collect(), not_in_view: Vec::new() }
     }
 }
 
@@ -189,41 +196,42 @@ mod tests {
     }
 
     #[test]
-    fn who_lives_has_the_address() {
+    fn a_live_node_takes_over_a_dead_nodes_address() {
         let [me, a, b] = [1, 2, 3].map(|n| NodeId([n; 16]));
         let [ip2, ip3] = ["192.0.2.2", "192.0.2.3"].map(|ip| Some(ip.parse().unwrap()));
         let own = ["192.0.2.1".parse().unwrap()];
-        let mut book = PeerBook::of([]);
+        let mut cache = PeerCache::in_memory([]);
         use Liveness::{Alive, Dead};
-        assert!(book.learn(&view(&[(2, "192.0.2.2", Alive), (3, "192.0.2.3", Alive)]), me));
-        assert!(!book.learn(&view(&[(2, "192.0.2.2", Dead), (3, "192.0.2.3", Alive)]), me));
-        assert_eq!(book.address(a, &own), ip2, "it may be cut off, and its pods run");
+        assert!(cache.update(&view(&[(2, "192.0.2.2", Alive), (3, "192.0.2.3", Alive)]), me));
+        assert!(!cache.update(&view(&[(2, "192.0.2.2", Dead), (3, "192.0.2.3", Alive)]), me));
+        assert_eq!(cache.address(a, &own), ip2, "it may be cut off, and its pods run");
         // The other machine comes back with the address of the first.
         let moved = view(&[(2, "192.0.2.2", Dead), (3, "192.0.2.2", Alive)]);
-        assert!(book.learn(&moved, me));
-        assert_eq!((book.address(a, &own), book.address(b, &own)), (None, ip2));
-        assert!(!book.learn(&moved, me));
-        // Also if it is this node that has it now, and nobody but the book knows of the other.
-        let mut book = PeerBook::of([(a, vec![ip2.unwrap()]), (b, vec![ip3.unwrap()])]);
-        assert!(book.learn(&view(&[(1, "192.0.2.2", Alive)]), me));
-        assert_eq!((book.address(a, &own), book.address(b, &own)), (None, ip3));
+        assert!(cache.update(&moved, me));
+        assert_eq!((cache.address(a, &own), cache.address(b, &own)), (None, ip2));
+        assert!(!cache.update(&moved, me));
+        // The same applies if this node now has the address and only the cache knows the other
+        // node.
+        let mut cache = PeerCache::in_memory([(a, vec![ip2.unwrap()]), (b, vec![ip3.unwrap()])]);
+        assert!(cache.update(&view(&[(1, "192.0.2.2", Alive)]), me));
+        assert_eq!((cache.address(a, &own), cache.address(b, &own)), (None, ip3));
     }
 
-    /// What the book should say, found out for each node by itself.
-    fn learned(
+    /// Reference implementation: computes the expected cache entry separately for each node.
+    fn expected_entries(
         known: &BTreeMap<NodeId, Vec<IpAddr>>,
         view: &MeshView,
         me: NodeId,
     ) -> BTreeMap<NodeId, Vec<IpAddr>> {
-        let living = view.members.iter().filter(|(node, _)| view.is_alive(**node));
-        let living: Vec<_> = living.flat_map(|(_, m)| m.record.underlay.clone()).collect();
+        let live = view.members.iter().filter(|(node, _)| view.is_alive(**node));
+        let live: Vec<_> = live.flat_map(|(_, m)| m.record.underlay.clone()).collect();
         let nodes: BTreeSet<_> = known.keys().chain(view.members.keys()).copied().collect();
         let address = |node: &NodeId| {
             let known = known.get(node).cloned().unwrap_or_default();
             let member = view.members.get(node).filter(|_| *node != me);
-            let told = member.map(|m| m.record.underlay.clone()).filter(|all| !all.is_empty());
-            let mut at = told.unwrap_or(known);
-            at.retain(|ip| *node == me || view.is_alive(*node) || !living.contains(ip));
+            let published = member.map(|m| m.record.underlay.clone()).filter(|all| !all.is_empty());
+            let mut at = published.unwrap_or(known);
+            at.retain(|ip| *node == me || view.is_alive(*node) || !live.contains(ip));
             at
         };
         let all = nodes.into_iter().map(|node| (node, address(&node)));
@@ -231,9 +239,9 @@ mod tests {
     }
 
     proptest! {
-        /// The book is walked side by side with the mesh, and nobody is looked up.
+        /// `update` uses a merge join; this compares it with a lookup for each node.
         #[test]
-        fn the_book_says_what_the_mesh_told_last(
+        fn the_cache_holds_the_latest_addresses_from_the_mesh(
             views in prop::collection::vec(
                 (
                     prop::collection::btree_map(
@@ -247,7 +255,7 @@ mod tests {
             ),
         ) {
             let node = |n: u8| NodeId([n; 16]);
-            let mut book = PeerBook::of([]);
+            let mut cache = PeerCache::in_memory([]);
             for (members, joined) in views {
                 let member = |(n, (underlay, liveness)): (u8, (Vec<u8>, u8))| {
                     let underlay = underlay.into_iter().map(|n| [192, 0, 2, n].into()).collect();
@@ -257,20 +265,20 @@ mod tests {
                     (node(n), Member { record: Arc::new(record), liveness })
                 };
                 let view = MeshView { members: members.into_iter().map(member).collect() };
-                let mut expected = learned(&book.known, &view, node(0));
-                let is_news = expected != book.known;
-                prop_assert_eq!(book.learn(&view, node(0)), is_news);
-                prop_assert_eq!(&book.known, &expected);
+                let mut expected = expected_entries(&cache.known, &view, node(0));
+                let changed = expected != cache.known;
+                prop_assert_eq!(cache.update(&view, node(0)), changed);
+                prop_assert_eq!(&cache.known, &expected);
                 let is_member = |n: NodeId| joined.iter().any(|joined| node(*joined) == n);
-                book.keep(is_member);
+                cache.retain_members(is_member);
                 expected.retain(|n, _| is_member(*n) || view.members.contains_key(n));
-                prop_assert_eq!(&book.known, &expected);
+                prop_assert_eq!(&cache.known, &expected);
             }
         }
     }
 
     #[test]
-    fn only_the_dead_that_the_ledger_does_not_know_have_departed() {
+    fn only_dead_non_members_have_departed() {
         let node = |n: u8| NodeId([n; 16]);
         let ranges = vec!["10.0.0.0/24".parse().unwrap()];
         let join = |n: u8, name: &str, replace| Op::Join {
@@ -281,7 +289,7 @@ mod tests {
         };
         let cluster = ClusterId([7; 16]);
         let ops = [
-            Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 500 },
+            Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 500 },
             join(1, "n1", false),
             join(2, "n2", false),
             join(3, "n3", false),
@@ -302,12 +310,12 @@ mod tests {
             // Not joined yet.
             member(5, Liveness::Alive, 0),
             member(6, Liveness::Suspect, 0),
-            // It has seen more of the ledger than this node, perhaps that it joined.
+            // Node 7 has seen more of the ledger than this node, possibly including its own join.
             member(7, Liveness::Dead, 7),
         ];
         let mut view = MeshView { members: members.into() };
         assert_eq!(departed(&view, &ledger), [node(2), node(3)]);
-        // A crowd that somebody has made up leaves no room for new nodes.
+        // A flood of forged records leaves no room for new nodes.
         let ghost = |n: u16| {
             let mut id = [0xee; 16];
             id[..2].copy_from_slice(&n.to_be_bytes());

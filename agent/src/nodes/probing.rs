@@ -1,4 +1,4 @@
-//! Probes through the overlay: the sockets, the clock, and what to say of it.
+//! Drives the overlay probes: owns the sockets and the timer, and reports the results.
 
 mod ports;
 
@@ -16,59 +16,58 @@ use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
 
 use crate::daemon::App;
-use crate::daemon::status::NAMED;
-use crate::nodes::overlay::pair;
+use crate::daemon::status::MAX_LISTED_NODES;
+use crate::nodes::overlay::same_family_pair;
 use crate::nodes::probe::{
-    Echo, Fault, Packet, Peer, ProbeSocket, Prober, SMALLEST, Verdict, udp_payload,
+    Fault, MIN_PROBE_LEN, Packet, Peer, ProbeSocket, Prober, ReplyLimiter, Verdict, udp_payload,
 };
 use crate::nodes::{detour, kernel_check, peer_diagnostics};
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_host::{aligned_timer, lock};
-use weft_mesh::FULL_MESH;
+use weft_mesh::MAX_FULL_MESH_SIZE;
 use weft_mesh::net::{Liveness, MeshView, PeerNet};
 
-const TICK: Duration = Duration::from_secs(1);
-/// Time for three rounds of probes of a node in doubt.
-const DOUBT: Duration = Duration::from_millis(3300);
-/// Probes of a round. A network that loses three in ten each way leaves a dozen without an answer
-/// once in some thousand times.
-const VOLLEY: usize = 4;
-/// Packets read in one tick: who floods the port takes no more time than that.
-const PACKETS: u32 = 4096;
-/// Of these, packets that may wait in a socket when a tick begins.
-const WAITING: u32 = 256;
-/// Room for a packet of the mesh on a detour. The padding of large probes may be cut off.
-const BUFFER: usize = 1536;
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout of an on-demand tunnel check: enough for three bursts of probes.
+const TUNNEL_CHECK_TIMEOUT: Duration = Duration::from_millis(3300);
+/// At 30% loss in each direction, all 12 probes of a check are lost once in a few thousand checks.
+const PROBES_PER_BURST: usize = 4;
+/// Bounds the time that a flood on the probe port can consume.
+const MAX_PACKETS_PER_TICK: u32 = 4096;
+/// Maximum number of queued packets that are drained from each socket at the start of a tick.
+const MAX_DRAINED_PACKETS: u32 = 256;
+/// Fits a mesh packet on a detour. The padding of large probes may be truncated.
+const RECV_BUFFER_SIZE: usize = 1536;
 
-/// What probing knows and counts.
+/// Probe state and counters.
 #[derive(Debug, Default)]
-pub(crate) struct Probing {
+pub(crate) struct ProbeState {
     prober: Prober,
-    /// Nodes that somebody doubts, by nonce: asked at every tick until they answer.
-    doubted: BTreeMap<u64, Doubted>,
-    /// Ports that nodes have for the tunnel, of those to which nothing gets through.
+    /// On-demand tunnel checks, by nonce. Each is probed at every tick until it gets a reply.
+    checks: BTreeMap<u64, TunnelCheck>,
+    /// VXLAN ports of the peers that are unreachable through the tunnel.
     ports: BTreeMap<NodeId, u16>,
-    answers_given: u64,
-    refused: u64,
+    replies_sent: u64,
+    rejected: u64,
     unsent: u64,
 }
 
 #[derive(Debug)]
-struct Doubted {
+struct TunnelCheck {
     address: IpAddr,
-    /// Closed when nobody waits any more.
+    /// Closed once the caller stops waiting.
     answered: oneshot::Sender<()>,
 }
 
-fn peers(view: &MeshView, me: NodeId, own: &[IpAddr], mtu: u32) -> BTreeMap<NodeId, Peer> {
+fn probe_targets(view: &MeshView, me: NodeId, own: &[IpAddr], mtu: u32) -> BTreeMap<NodeId, Peer> {
     view.members
         .iter()
         .filter(|(node, m)| **node != me && m.liveness != Liveness::Dead)
         .filter_map(|(node, m)| {
-            let (_, address) = pair(own, &m.record.overlay)?;
-            let sure = m.liveness == Liveness::Alive;
-            let life = m.record.incarnation;
-            Some((*node, Peer { address, mtu: m.record.common_mtu(mtu), life, sure }))
+            let (_, address) = same_family_pair(own, &m.record.overlay)?;
+            let alive = m.liveness == Liveness::Alive;
+            let incarnation = m.record.incarnation;
+            Some((*node, Peer { address, mtu: m.record.common_mtu(mtu), incarnation, alive }))
         })
         .collect_tree()
 }
@@ -83,9 +82,9 @@ async fn receive(
     }
 }
 
-/// Opens, keeps or closes the socket of a family. A failure is tried again at
-/// the next tick: the bridge may not have the address yet.
-fn renew(slot: &mut Option<ProbeSocket>, address: Option<IpAddr>) {
+/// Opens, keeps or closes the socket of one address family. A failed bind is retried at the next
+/// tick, because the bridge may not have the address yet.
+fn sync_socket(slot: &mut Option<ProbeSocket>, address: Option<IpAddr>) {
     if slot.as_ref().map(ProbeSocket::address) != address {
         *slot = address.and_then(|address| match ProbeSocket::bind(address) {
             Ok(socket) => Some(socket),
@@ -97,83 +96,89 @@ fn renew(slot: &mut Option<ProbeSocket>, address: Option<IpAddr>) {
     }
 }
 
-/// Probes and answers for ever.
+/// Sends probes and replies to those of peers. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
     ports::serve(&app);
-    tokio::join!(probe(Arc::clone(&app)), ports::ask(Arc::clone(&app)), kernel_check::run(app));
+    tokio::join!(
+        probe(Arc::clone(&app)),
+        ports::poll_peers(Arc::clone(&app)),
+        kernel_check::run(app)
+    );
 }
 
 async fn probe(app: Arc<App>) {
     let mut views = app.mesh.watch();
-    let mut echo = Echo::default();
+    let mut limiter = ReplyLimiter::default();
     let (mut v4, mut v6) = (None, None);
-    let mut ticks = tokio::time::interval_at(aligned_timer::next(TICK).into(), TICK);
+    let mut ticks =
+        tokio::time::interval_at(aligned_timer::next(TICK_INTERVAL).into(), TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut buffer4, mut buffer6) = ([0; BUFFER], [0; BUFFER]);
+    let (mut buffer4, mut buffer6) = ([0; RECV_BUFFER_SIZE], [0; RECV_BUFFER_SIZE]);
     let mut known = (Vec::new(), 0);
-    let mut told = BTreeMap::new();
-    let mut left = PACKETS;
+    let mut logged = BTreeMap::new();
+    let mut budget = MAX_PACKETS_PER_TICK;
     loop {
         tokio::select! {
-            got = receive(v4.as_ref(), &mut buffer4), if left > 0 => {
-                left -= 1;
-                handle_packet(&app, &mut echo, &mut v4, &buffer4, got);
+            received = receive(v4.as_ref(), &mut buffer4), if budget > 0 => {
+                budget -= 1;
+                handle_packet(&app, &mut limiter, &mut v4, &buffer4, received);
             }
-            got = receive(v6.as_ref(), &mut buffer6), if left > 0 => {
-                left -= 1;
-                handle_packet(&app, &mut echo, &mut v6, &buffer6, got);
+            received = receive(v6.as_ref(), &mut buffer6), if budget > 0 => {
+                budget -= 1;
+                handle_packet(&app, &mut limiter, &mut v6, &buffer6, received);
             }
-            probes = app.health.watching.meter.due(&app) => {
+            probes = app.health.ui.meter.next_probes(&app) => {
                 for (address, nonce) in probes {
-                    let (bytes, to) = (Packet::Request(nonce).encode(SMALLEST), (address, PROBE_PORT));
-                    // Not sent is not answered.
+                    let (bytes, to) = (Packet::Request(nonce).encode(MIN_PROBE_LEN), (address, PROBE_PORT));
+                    // A probe that cannot be sent counts as lost.
                     let socket = if address.is_ipv4() { &v4 } else { &v6 };
                     let _ = socket.as_ref().map(|socket| socket.send(&bytes, to.into()));
                 }
             }
             _ = ticks.tick() => {
-                // What waits in a socket must not be counted as lost, if this task was late.
+                // Drain the sockets first, so queued replies do not count as lost if this task ran
+                // late.
                 for (slot, buffer) in [(&mut v4, &mut buffer4), (&mut v6, &mut buffer6)] {
-                    for _ in 0..WAITING {
+                    for _ in 0..MAX_DRAINED_PACKETS {
                         let Some(socket) = slot.as_ref() else { break };
-                        let got = socket.try_receive(buffer);
-                        if got.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
+                        let received = socket.try_receive(buffer);
+                        if received.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
                             break;
                         }
-                        handle_packet(&app, &mut echo, slot, buffer, got);
+                        handle_packet(&app, &mut limiter, slot, buffer, received);
                     }
                 }
-                left = PACKETS;
+                budget = MAX_PACKETS_PER_TICK;
                 let own = app.own_addresses();
-                renew(&mut v4, own.iter().copied().find(IpAddr::is_ipv4));
-                renew(&mut v6, own.iter().copied().find(IpAddr::is_ipv6));
+                sync_socket(&mut v4, own.iter().copied().find(IpAddr::is_ipv4));
+                sync_socket(&mut v6, own.iter().copied().find(IpAddr::is_ipv6));
                 let bound: Vec<IpAddr> =
                     [&v4, &v6].into_iter().flatten().map(ProbeSocket::address).collect();
                 let now = (bound, app.dataplane.mtu());
                 let mut probing = lock(&app.overlay.probing);
-                let elapsed = app.life.started.elapsed();
+                let elapsed = app.lifecycle.started.elapsed();
                 if views.has_changed().unwrap_or(false) || now != known {
                     let view = views.borrow_and_update().clone();
-                    probing.prober.set_peers(elapsed, peers(&view, app.me, &now.0, now.1));
+                    probing.prober.set_peers(elapsed, probe_targets(&view, app.me, &now.0, now.1));
                     known = now;
                 }
-                probing.doubted.retain(|_, doubted| !doubted.answered.is_closed());
-                let volley = |(nonce, it): (&u64, &Doubted)| [(it.address, *nonce, None); VOLLEY];
-                let mut asks: Vec<_> = probing.doubted.iter().flat_map(volley).collect();
+                probing.checks.retain(|_, check| !check.answered.is_closed());
+                let burst = |(nonce, it): (&u64, &TunnelCheck)| [(it.address, *nonce, None); PROBES_PER_BURST];
+                let mut requests: Vec<_> = probing.checks.iter().flat_map(burst).collect();
                 let due = probing.prober.tick(elapsed, rand::random);
-                asks.extend(due.into_iter().map(|ask| (ask.address, ask.nonce, ask.large)));
-                for (address, nonce, large) in asks {
+                requests.extend(due.into_iter().map(|request| (request.address, request.nonce, request.large)));
+                for (address, nonce, large) in requests {
                     let socket = if address.is_ipv4() { &v4 } else { &v6 };
-                    let length = large.map_or(SMALLEST, |mtu| udp_payload(address, mtu));
+                    let length = large.map_or(MIN_PROBE_LEN, |mtu| udp_payload(address, mtu));
                     let bytes = Packet::Request(nonce).encode(length);
                     let to = SocketAddr::new(address, PROBE_PORT);
-                    // Not sent is not answered: the judge sees it as a loss.
+                    // The prober counts a probe that cannot be sent as lost.
                     if socket.as_ref().is_none_or(|s| s.send(&bytes, to).is_err()) {
                         probing.unsent += 1;
                     }
                 }
                 drop(probing);
-                app.log_path_changes(&mut told);
+                app.log_path_changes(&mut logged);
             }
         }
     }
@@ -181,13 +186,13 @@ async fn probe(app: Arc<App>) {
 
 fn handle_packet(
     app: &App,
-    echo: &mut Echo,
+    limiter: &mut ReplyLimiter,
     slot: &mut Option<ProbeSocket>,
     buffer: &[u8],
-    got: io::Result<(usize, SocketAddr)>,
+    received: io::Result<(usize, SocketAddr)>,
 ) {
-    let (length, from) = match got {
-        Ok(got) => got,
+    let (length, from) = match received {
+        Ok(received) => received,
         Err(e) => {
             tracing::debug!("the socket of probes broke: {e}; opened again at the next tick");
             *slot = None;
@@ -195,7 +200,7 @@ fn handle_packet(
         }
     };
     let Some(socket) = slot.as_ref() else { return };
-    let now = app.life.started.elapsed();
+    let now = app.lifecycle.started.elapsed();
     let bytes = &buffer[..length.min(buffer.len())];
     if detour::Message::decode(bytes).is_some_and(|message| detour::receive(app, from, message)) {
         return;
@@ -203,26 +208,28 @@ fn handle_packet(
     let packet = Packet::decode(bytes);
     let mut probing = lock(&app.overlay.probing);
     match packet {
-        Some(Packet::Request(nonce)) if echo.allows(now, from, app.consensus.ledger().ranges()) => {
-            match socket.send(&Packet::Answer(nonce).encode(SMALLEST), from) {
-                Ok(()) => probing.answers_given += 1,
+        Some(Packet::Request(nonce))
+            if limiter.allows(now, from, app.consensus.ledger().ranges()) =>
+        {
+            match socket.send(&Packet::Reply(nonce).encode(MIN_PROBE_LEN), from) {
+                Ok(()) => probing.replies_sent += 1,
                 Err(_) => probing.unsent += 1,
             }
         }
-        Some(Packet::Answer(nonce)) if app.health.watching.meter.answer(from.ip(), nonce) => {}
-        Some(Packet::Answer(nonce)) if from.port() == PROBE_PORT => {
-            if probing.doubted.get(&nonce).is_none_or(|doubted| doubted.address != from.ip()) {
-                probing.prober.answer(now, from.ip(), nonce);
-            } else if let Some(doubted) = probing.doubted.remove(&nonce) {
-                let _ = doubted.answered.send(());
+        Some(Packet::Reply(nonce)) if app.health.ui.meter.record_reply(from.ip(), nonce) => {}
+        Some(Packet::Reply(nonce)) if from.port() == PROBE_PORT => {
+            if probing.checks.get(&nonce).is_none_or(|check| check.address != from.ip()) {
+                probing.prober.record_reply(now, from.ip(), nonce);
+            } else if let Some(check) = probing.checks.remove(&nonce) {
+                let _ = check.answered.send(());
             }
         }
-        _ => probing.refused += 1,
+        _ => probing.rejected += 1,
     }
 }
 
-/// One condition for all peers with one kind of fault. `direct`: to some of them pods' packets go
-/// without a tunnel.
+/// Returns one condition for all peers with the same kind of fault. `direct` means that pod traffic
+/// to some of them is routed without a tunnel.
 fn fault_condition(
     fault: Fault,
     peers: &[(String, Duration)],
@@ -232,8 +239,8 @@ fn fault_condition(
 ) -> Option<Condition> {
     let longest = peers.iter().map(|(_, age)| age.as_secs()).max()?;
     let named = peers.iter().map(|(name, age)| format!("{name} (for {}s)", age.as_secs()));
-    let mut names = first_of(named, NAMED);
-    if peers.len() > NAMED {
+    let mut names = join_first(named, MAX_LISTED_NODES);
+    if peers.len() > MAX_LISTED_NODES {
         names.push_str(&format!(" (for up to {longest}s)"));
     }
     let (message, hint) = match fault {
@@ -266,7 +273,8 @@ fn fault_condition(
     Some(Condition::new(Health::Degraded, Reason::DataPath, message, hint))
 }
 
-/// Returns the condition for peers to which some source ports get no answer, given with their number.
+/// Returns the condition for peers that some source ports cannot reach, each with the number of
+/// ports.
 fn dead_link_condition(mut peers: Vec<(String, usize)>) -> Option<Condition> {
     peers.sort();
     let (first, _) = peers.first()?;
@@ -278,7 +286,7 @@ fn dead_link_condition(mut peers: Vec<(String, usize)>) -> Option<Condition> {
         format!(
             "some connections always fail: the tunnel loses all packets of certain UDP source ports \
              between this node and {}",
-            first_of(named, NAMED)
+            join_first(named, MAX_LISTED_NODES)
         ),
         format!(
             "look for a dead link in a bond, LAG or ECMP group between this node and {first}, or a \
@@ -287,37 +295,44 @@ fn dead_link_condition(mut peers: Vec<(String, usize)>) -> Option<Condition> {
     ))
 }
 
-/// Both may be one node's: of IPv6 it often has several in the same network, and sends from any.
-fn is_beside(address: IpAddr, other: IpAddr) -> bool {
+/// Returns true if both addresses may belong to one node. A node often has several IPv6 addresses
+/// in one /64, and sends from any of them.
+fn may_be_same_node(address: IpAddr, other: IpAddr) -> bool {
     match (address, other) {
         (IpAddr::V6(a), IpAddr::V6(b)) => u128::from(a) >> 64 == u128::from(b) >> 64,
         _ => address == other,
     }
 }
 
-/// A node whose mesh is found elsewhere than where packets to its pods are `sent`: it may not be
-/// where it says, or the mesh has gone round what is broken, as one IP family may be.
-fn elsewhere(name: &str, says: &[IpAddr], sent: Option<IpAddr>, seen: IpAddr) -> Option<String> {
-    if says.iter().any(|own| is_beside(*own, seen)) {
-        let sent = sent.filter(|sent| !is_beside(*sent, seen))?;
+/// Returns a hint if the mesh sees a node at a different address than pod traffic is `sent` to. The
+/// node may advertise the wrong address, or the mesh may have bypassed a broken path, such as one
+/// IP family.
+fn address_mismatch_hint(
+    name: &str,
+    advertised: &[IpAddr],
+    sent: Option<IpAddr>,
+    seen: IpAddr,
+) -> Option<String> {
+    if advertised.iter().any(|own| may_be_same_node(*own, seen)) {
+        let sent = sent.filter(|sent| !may_be_same_node(*sent, seen))?;
         return Some(format!(
             "packets to pods of {name} are sent to {sent}, but its agent is reached at {seen}: see \
              that the first works as well"
         ));
     }
-    let says = says.first()?;
+    let advertised = advertised.first()?;
     Some(format!(
-        "{name} says that it is at {says} and is seen at {seen}: if both are its own, set NODE_IP there \
+        "{name} says that it is at {advertised} and is seen at {seen}: if both are its own, set NODE_IP there \
          to the one that others reach (on Kubernetes the kubelet's --node-ip); if UPLINK is set, \
          check with `agent config` which address it selects on both nodes; if there is NAT in \
          between, set ENCRYPTION on all nodes"
     ))
 }
 
-/// So few `members` are all connected to each other. One that is `alive` and not connected is heard
-/// of only through others.
-fn apart(name: &str, alive: bool, members: usize) -> Option<String> {
-    (alive && members <= FULL_MESH).then(|| {
+/// Returns a hint for a peer without a direct connection. A small cluster is a full mesh, so such a
+/// peer, if `alive`, is only reachable through other nodes.
+fn indirect_peer_hint(name: &str, alive: bool, members: usize) -> Option<String> {
+    (alive && members <= MAX_FULL_MESH_SIZE).then(|| {
         format!(
             "the agent of {name} is reached only through other nodes, so it is not one port: ping between \
              the two nodes both ways, and look for a firewall, a duplicate address, a cable, the switch"
@@ -326,21 +341,27 @@ fn apart(name: &str, alive: bool, members: usize) -> Option<String> {
 }
 
 impl App {
-    /// Whether a node answers through the tunnel, whatever the mesh thinks of it; `None` if nobody
-    /// knows where to ask it.
+    /// Checks whether a node replies through the tunnel, regardless of its state in the mesh.
+    /// Returns `None` if the node and its overlay address are unknown.
     pub(crate) async fn tunnel_answers(&self, node: NodeId) -> Option<bool> {
         let theirs = self.overlay_of(node);
         if theirs.is_empty() && !self.mesh.view().members.contains_key(&node) {
             return None;
         }
-        let Some((_, address)) = pair(&self.own_addresses(), &theirs) else { return Some(false) };
-        let (answered, answer) = oneshot::channel();
-        let doubted = Doubted { address, answered };
+        let Some((_, address)) = same_family_pair(&self.own_addresses(), &theirs) else {
+            return Some(false);
+        };
+        let (answered, reply) = oneshot::channel();
+        let check = TunnelCheck { address, answered };
         {
             let mut probing = lock(&self.overlay.probing);
-            probing.doubted.insert(rand::random(), doubted);
+            probing.checks.insert(rand::random(), check);
         }
-        Some(tokio::time::timeout(DOUBT, answer).await.is_ok_and(|answer| answer.is_ok()))
+        Some(
+            tokio::time::timeout(TUNNEL_CHECK_TIMEOUT, reply)
+                .await
+                .is_ok_and(|reply| reply.is_ok()),
+        )
     }
 
     /// Returns true if `node` has answered small and full-size probes. Otherwise the node is probed
@@ -349,15 +370,15 @@ impl App {
         let mut probing = lock(&self.overlay.probing);
         let verified = probing.prober.verdict(node).is_some_and(|it| it.ok == Some(true));
         if !verified {
-            probing.prober.hurry(node);
+            probing.prober.probe_soon(node);
         }
         verified
     }
 
-    /// Broken paths: to whom, what dies, for how long.
-    fn faults(&self) -> Vec<(NodeId, Fault, Duration)> {
+    /// Returns the broken paths: the peer, the kind of fault, and its duration.
+    fn path_faults(&self) -> Vec<(NodeId, Fault, Duration)> {
         let probing = lock(&self.overlay.probing);
-        let now = self.life.started.elapsed();
+        let now = self.lifecycle.started.elapsed();
         let fault = |(node, verdict): (NodeId, Verdict)| {
             let (fault, since) = verdict.fault?;
             Some((node, fault, now.saturating_sub(since)))
@@ -365,30 +386,30 @@ impl App {
         probing.prober.verdicts().filter_map(fault).collect()
     }
 
-    /// Peers that live, and for how long nothing has come back from them through the overlay.
+    /// Returns the live peers that do not reply through the overlay, and for how long.
     pub(crate) fn lost_peers(&self, view: &MeshView) -> BTreeMap<NodeId, Duration> {
-        let faults = self.faults().into_iter();
+        let faults = self.path_faults().into_iter();
         let lost = faults.filter(|(node, fault, _)| *fault == Fault::All && view.is_alive(*node));
         lost.map(|(node, _, age)| (node, age)).collect_tree()
     }
 
     /// Peers whose last probe was lost.
-    pub(crate) fn losing_peers(&self) -> Vec<NodeId> {
-        lock(&self.overlay.probing).prober.losing().collect()
+    pub(crate) fn peers_with_probe_loss(&self) -> Vec<NodeId> {
+        lock(&self.overlay.probing).prober.peers_with_loss().collect()
     }
 
-    /// Packets to these peers go another way now, or seem to be lost.
+    /// Schedules an early probe of peers whose path has changed or seems to lose packets.
     pub(crate) fn probe_soon(&self, peers: impl Iterator<Item = NodeId>) {
         let mut probing = lock(&self.overlay.probing);
-        peers.for_each(|node| probing.prober.hurry(node));
+        peers.for_each(|node| probing.prober.probe_soon(node));
     }
 
-    /// Nothing comes back through the tunnel from somebody.
+    /// Returns true if any peer does not reply through the tunnel.
     pub(crate) fn has_dead_paths(&self) -> bool {
-        self.faults().iter().any(|(_, fault, _)| *fault == Fault::All)
+        self.path_faults().iter().any(|(_, fault, _)| *fault == Fault::All)
     }
 
-    /// Others are alive, and nothing comes back through the tunnel from any of them.
+    /// Returns true if there are live peers and none of them replies through the tunnel.
     pub(crate) fn has_only_dead_paths(&self) -> bool {
         let probing = lock(&self.overlay.probing);
         let mut faults = probing.prober.verdicts().map(|(_, verdict)| verdict.fault).peekable();
@@ -398,33 +419,33 @@ impl App {
     /// Returns true if other agents are alive, but this node's pods reach none of their nodes.
     pub(crate) fn reaches_no_live_peer(&self, view: &MeshView) -> bool {
         let is_alive = |node| view.is_alive(node);
-        let now = self.life.started.elapsed();
+        let now = self.lifecycle.started.elapsed();
         let all_lost = lock(&self.overlay.probing).prober.loses_all_peers(now, is_alive);
-        all_lost && self.overlay.detouring.dead_ports().is_empty()
+        all_lost && self.overlay.detour_driver.dead_ports().is_empty()
     }
 
     /// Logs changes of the set of broken paths.
-    fn log_path_changes(&self, told: &mut BTreeMap<NodeId, Fault>) {
+    fn log_path_changes(&self, logged: &mut BTreeMap<NodeId, Fault>) {
         let now: BTreeMap<NodeId, Fault> =
-            self.faults().into_iter().map(|(node, fault, _)| (node, fault)).collect_tree();
-        if *told == now {
+            self.path_faults().into_iter().map(|(node, fault, _)| (node, fault)).collect_tree();
+        if *logged == now {
             return;
         }
         let view = self.mesh.view();
-        for (node, fault) in now.iter().filter(|(node, fault)| told.get(node) != Some(fault)) {
+        for (node, fault) in now.iter().filter(|(node, fault)| logged.get(node) != Some(fault)) {
             let what = if *fault == Fault::All { "packets" } else { "large packets" };
             tracing::warn!(
                 peer = %view.name_of(*node),
                 "{what} through the overlay do not come back; `agent status` says what to check"
             );
         }
-        for node in told.keys().filter(|node| !now.contains_key(node)) {
+        for node in logged.keys().filter(|node| !now.contains_key(node)) {
             tracing::info!(peer = %view.name_of(*node), "its path through the overlay is not broken any more");
         }
-        *told = now;
+        *logged = now;
     }
 
-    fn elsewhere(&self, view: &MeshView, node: NodeId) -> Option<String> {
+    fn path_hint(&self, view: &MeshView, node: NodeId) -> Option<String> {
         let record = &view.members.get(&node)?.record;
         if record.is_behind_nat() || self.virtual_address().is_some() {
             return Some(format!(
@@ -433,82 +454,90 @@ impl App {
                 record.name, self.config.encryption_port
             ));
         }
-        let says = &record.underlay;
-        let Some(seen) = self.mesh.seen_at(node) else {
-            return apart(&view.name_of(node), view.is_alive(node), view.members.len());
+        let advertised = &record.underlay;
+        let Some(seen) = self.mesh.remote_ip(node) else {
+            return indirect_peer_hint(
+                &view.name_of(node),
+                view.is_alive(node),
+                view.members.len(),
+            );
         };
         let sent = lock(&self.overlay.routes).peers.get(&node).map(|peer| peer.underlay);
-        elsewhere(&view.name_of(node), says, sent, seen)
+        address_mismatch_hint(&view.name_of(node), advertised, sent, seen)
     }
 
-    /// Nodes to which nothing gets through the tunnel because their port for it is another one; and
-    /// with how many the tunnel is well.
-    fn other_ports(&self, view: &MeshView) -> (BTreeMap<NodeId, u16>, usize) {
+    /// Returns the peers that are unreachable because they use a different VXLAN port, and the
+    /// number of peers with a working tunnel.
+    fn vxlan_port_mismatches(&self, view: &MeshView) -> (BTreeMap<NodeId, u16>, usize) {
         let probing = lock(&self.overlay.probing);
-        let well = probing.prober.verdicts().filter(|(_, verdict)| verdict.ok == Some(true));
-        let well = well.count();
+        let healthy = probing.prober.verdicts().filter(|(_, verdict)| verdict.ok == Some(true));
+        let healthy = healthy.count();
         let own = self.config.vxlan_port;
         let other = |(node, port): &(&NodeId, &u16)| **port != own && view.is_alive(**node);
         let differing = probing.ports.iter().filter(other);
-        (differing.map(|(node, port)| (*node, *port)).collect_tree(), well)
+        (differing.map(|(node, port)| (*node, *port)).collect_tree(), healthy)
     }
 
-    /// The largest packets that get through to nodes that miss those of the overlay's MTU.
-    fn narrow(&self, view: &MeshView) -> Vec<(String, u32)> {
+    /// Returns the measured path MTU to each peer that full-size packets do not reach.
+    fn low_path_mtus(&self, view: &MeshView) -> Vec<(String, u32)> {
         let probing = lock(&self.overlay.probing);
         let large = |verdict: &Verdict| matches!(verdict.fault, Some((Fault::Large, _)));
         let found =
             probing.prober.verdicts().filter(|(node, it)| large(it) && view.is_alive(*node));
-        found.filter_map(|(node, it)| Some((view.name_of(node), it.fits?))).collect()
+        found.filter_map(|(node, it)| Some((view.name_of(node), it.path_mtu?))).collect()
     }
 
-    /// `DataPath`, for every kind of fault, and what explains it.
+    /// Returns a `DataPath` condition for each kind of fault, and the conditions that explain them.
     pub(crate) fn path_conditions(&self, view: &MeshView) -> Vec<Condition> {
-        let mut faults = self.faults();
-        let (differing, well) = self.other_ports(view);
+        let mut faults = self.path_faults();
+        let (differing, healthy) = self.vxlan_port_mismatches(view);
         faults.retain(|(node, fault, _)| *fault != Fault::All || !differing.contains_key(node));
-        // The standing probes have one source port, and may happen to take the dead link.
-        let dead_ports = self.overlay.detouring.dead_ports();
+        // The periodic probes use one source port, which may happen to hash to the dead link.
+        let dead_ports = self.overlay.detour_driver.dead_ports();
         faults.retain(|(node, fault, _)| *fault != Fault::All || !dead_ports.contains_key(node));
-        let narrow = self.narrow(view);
+        let path_mtus = self.low_path_mtus(view);
         let mtu = self.dataplane.mtu();
-        let of = |wanted: Fault| {
+        let condition_for = |kind: Fault| {
             let mut peers: Vec<(String, Duration)> = faults
                 .iter()
-                .filter(|(node, fault, _)| *fault == wanted && view.is_alive(*node))
+                .filter(|(node, fault, _)| *fault == kind && view.is_alive(*node))
                 .map(|(node, _, age)| (view.name_of(*node), *age))
                 .collect();
             peers.sort();
             let (port, direct) = (self.config.vxlan_port, self.config.direct_routing);
-            let mut condition = fault_condition(wanted, &peers, mtu, port, direct)?;
-            if wanted == Fault::Large
-                && let Some(fits) = narrow.iter().map(|(_, size)| size).min()
+            let mut condition = fault_condition(kind, &peers, mtu, port, direct)?;
+            if kind == Fault::Large
+                && let Some(path_mtu) = path_mtus.iter().map(|(_, size)| size).min()
             {
-                condition.hint = format!("set MTU={fits} on all nodes; `MtuTooLarge` says how");
+                condition.hint = format!("set MTU={path_mtu} on all nodes; `MtuTooLarge` says how");
             }
-            if wanted == Fault::All {
+            if kind == Fault::All {
                 condition.hint = self.with_firewall(self.with_encryption(condition.hint));
             }
-            let mut lost = faults.iter().filter(|(_, fault, _)| *fault == wanted);
-            if wanted == Fault::All
-                && let Some(why) = lost.find_map(|(node, ..)| self.elsewhere(view, *node))
+            let mut lost = faults.iter().filter(|(_, fault, _)| *fault == kind);
+            if kind == Fault::All
+                && let Some(why) = lost.find_map(|(node, ..)| self.path_hint(view, *node))
             {
                 condition.hint = format!("{why}; else {}", condition.hint);
             }
             Some(condition)
         };
-        let mut all: Vec<_> = [Fault::All, Fault::Large].into_iter().filter_map(of).collect();
+        let mut all: Vec<_> =
+            [Fault::All, Fault::Large].into_iter().filter_map(condition_for).collect();
         let mut differing: Vec<_> =
             differing.into_iter().map(|(node, port)| (view.name_of(node), port)).collect();
         differing.sort();
-        all.extend(ports::condition(&differing, self.config.vxlan_port, well));
-        all.extend(peer_diagnostics::too_large(narrow, (mtu, self.config.encryption)));
+        all.extend(ports::condition(&differing, self.config.vxlan_port, healthy));
+        all.extend(peer_diagnostics::mtu_too_large_condition(
+            path_mtus,
+            (mtu, self.config.encryption),
+        ));
         let dead_ports = dead_ports.into_iter().map(|(node, dead)| (view.name_of(node), dead));
         all.extend(dead_link_condition(dead_ports.collect()));
         let mut detours = lock(&self.overlay.routes).detours.clone();
-        // A detour that loses packets too is covered by `DataPath`, and is no reason for calm.
-        self.faults().iter().for_each(|(node, ..)| detours.remove(*node));
-        let one_way = self.overlay.detouring.blocked_outbound(self.life.started.elapsed());
+        // A detour that also loses packets is covered by `DataPath`; do not report it as working.
+        self.path_faults().iter().for_each(|(node, ..)| detours.remove(*node));
+        let one_way = self.overlay.detour_driver.blocked_outbound(self.lifecycle.started.elapsed());
         all.extend(detours.condition(view, self.me, &one_way, || {
             if view.is_behind_nat(self.me)
                 && detours.relays().all(|(node, _)| view.is_behind_nat(node))
@@ -527,10 +556,10 @@ impl App {
         all
     }
 
-    /// Puts what probes found into the status of members.
+    /// Adds the probe results to the status of `members`, and returns the totals.
     pub(crate) fn overlay_status(&self, members: &mut [MemberStatus]) -> OverlayStatus {
         let (view, detours) = (self.mesh.view(), lock(&self.overlay.routes).detours.clone());
-        let path_probes = self.overlay.detouring.sent();
+        let path_probes = self.overlay.detour_driver.sent();
         let mut status = OverlayStatus::default();
         let probing = lock(&self.overlay.probing);
         for member in members.iter_mut().filter(|m| !m.is_dead()) {
@@ -555,9 +584,9 @@ impl App {
             ("sent", counters.sent),
             ("answered", counters.answered),
             ("lost", counters.lost),
-            ("strange", counters.strange),
-            ("answers_given", probing.answers_given),
-            ("refused", probing.refused),
+            ("strange", counters.unexpected),
+            ("answers_given", probing.replies_sent),
+            ("refused", probing.rejected),
             ("unsent", probing.unsent),
             ("sent_on_paths", path_probes),
         ]
@@ -588,25 +617,29 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_that_only_others_connect_are_told_apart_from_a_closed_port() {
-        assert!(apart("n3", true, 3).is_some_and(|why| why.contains("agent of n3")));
-        assert_eq!(apart("n3", false, 3), None, "it is about to be missed");
-        assert_eq!(apart("n3", true, FULL_MESH + 1), None, "few are connected");
+    fn an_indirectly_reached_peer_is_distinguished_from_a_closed_port() {
+        assert!(indirect_peer_hint("n3", true, 3).is_some_and(|why| why.contains("agent of n3")));
+        assert_eq!(indirect_peer_hint("n3", false, 3), None, "it is about to be missed");
+        assert_eq!(
+            indirect_peer_hint("n3", true, MAX_FULL_MESH_SIZE + 1),
+            None,
+            "few are connected"
+        );
     }
 
     #[test]
-    fn who_is_not_where_it_says_is_named() {
+    fn a_peer_seen_at_an_unadvertised_address_is_reported() {
         let [inside, outside, other] =
             ["192.168.1.10", "203.0.113.5", "192.0.2.1"].map(|ip| ip.parse::<IpAddr>().unwrap());
-        let told = elsewhere("n3", &[inside], Some(inside), outside).unwrap();
-        assert!(["n3", "at 192.168.1.10", "at 203.0.113.5"].iter().all(|t| told.contains(t)));
-        assert_eq!(elsewhere("n3", &[inside], Some(inside), inside), None);
-        assert_eq!(elsewhere("n3", &[], None, outside), None);
+        let hint = address_mismatch_hint("n3", &[inside], Some(inside), outside).unwrap();
+        assert!(["n3", "at 192.168.1.10", "at 203.0.113.5"].iter().all(|t| hint.contains(t)));
+        assert_eq!(address_mismatch_hint("n3", &[inside], Some(inside), inside), None);
+        assert_eq!(address_mismatch_hint("n3", &[], None, outside), None);
         let [own, temporary] =
             ["2001:db8::1", "2001:db8::abcd"].map(|ip| ip.parse::<IpAddr>().unwrap());
-        assert_eq!(elsewhere("n3", &[own], Some(own), temporary), None);
-        // One of two families is broken between the nodes.
-        let told = elsewhere("n3", &[other, inside], Some(other), inside).unwrap();
-        assert!(told.contains("sent to 192.0.2.1") && told.contains("at 192.168.1.10"), "{told}");
+        assert_eq!(address_mismatch_hint("n3", &[own], Some(own), temporary), None);
+        // One of the two IP families is broken between the nodes.
+        let hint = address_mismatch_hint("n3", &[other, inside], Some(other), inside).unwrap();
+        assert!(hint.contains("sent to 192.0.2.1") && hint.contains("at 192.168.1.10"), "{hint}");
     }
 }

@@ -1,4 +1,4 @@
-//! What a node says of itself in its record beside where it is, and when.
+//! Publishes this node's lease counts, overlay addresses and MTU in its gossip record.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats, http_key, next_change};
 use weft_mesh::net::PeerNet;
 
-/// News are gathered this long.
-const GATHER: Duration = Duration::from_secs(2);
-/// Nobody tells of a new MTU, or that it is somebody's turn.
-const LOOK: Duration = Duration::from_secs(5);
+/// Changes are batched for this long.
+const BATCH_DELAY: Duration = Duration::from_secs(2);
+/// Polling is needed because no event signals an MTU change or the end of the rate limit.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What others may want to know of this node.
+/// The fields of the gossip record that this module publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct News {
+struct RecordFields {
     free4: u32,
     free6: u32,
     leases: u32,
@@ -27,7 +27,7 @@ struct News {
     mtu: u32,
 }
 
-impl News {
+impl RecordFields {
     fn new(stats: &LeaseStats, overlay: Vec<IpAddr>, mtu: u32) -> Self {
         let small = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         Self {
@@ -39,11 +39,12 @@ impl News {
         }
     }
 
-    /// True if others need it to reach this node, or to ask it for addresses.
-    fn is_urgent(&self, told: Option<&Self>) -> bool {
-        let empty = |news: &Self| (news.free4 == 0, news.free6 == 0);
-        told.is_none_or(|told| {
-            (&told.overlay, told.mtu) != (&self.overlay, self.mtu) || empty(told) != empty(self)
+    /// Returns true if peers need the change to reach this node or to request addresses from it.
+    fn is_urgent(&self, published: Option<&Self>) -> bool {
+        let empty = |fields: &Self| (fields.free4 == 0, fields.free6 == 0);
+        published.is_none_or(|published| {
+            (&published.overlay, published.mtu) != (&self.overlay, self.mtu)
+                || empty(published) != empty(self)
         })
     }
 
@@ -54,15 +55,16 @@ impl News {
     }
 }
 
-/// Pause between two tellings of what changes with every pod: every change is a rumor to
-/// the whole cluster, and all members together may start fifty of them a second.
-fn pause(members: usize) -> Duration {
+/// Returns the minimum interval between non-urgent updates, such as lease counts. Every update is
+/// gossiped to the whole cluster, so all members together are limited to 50 per second.
+fn publish_interval(members: usize) -> Duration {
     let all = u32::try_from(members).unwrap_or(u32::MAX);
-    Duration::from_millis(20).saturating_mul(all).max(GATHER)
+    Duration::from_millis(20).saturating_mul(all).max(BATCH_DELAY)
 }
 
-/// Tells the others what they may want to know of this node: at once what they need to
-/// reach it or to ask it for addresses, the rest when it is its turn. Ends with the service.
+/// Keeps this node's gossip record up to date. Changes that peers need to reach this node or to
+/// request addresses are published at once; the rest are rate-limited. Returns when the IPAM
+/// service stops.
 pub async fn run(
     ipam: Arc<IpamService>,
     consensus: ConsensusHandle,
@@ -71,25 +73,26 @@ pub async fn run(
 ) {
     let mut leases = ipam.watch();
     let mut ledgers = consensus.subscribe();
-    let mut told = None;
-    let mut told_at = Instant::now();
+    let mut published = None;
+    let mut published_at = Instant::now();
     loop {
         leases.borrow_and_update();
         ledgers.borrow_and_update();
         let own = ipam.addresses(&http_key(names::EXPOSE_ID));
-        let now = News::new(&ipam.stats(), own, mtu());
-        let turn = told_at.elapsed() >= pause(net.view().members.len());
-        if now.is_urgent(told.as_ref()) || (turn && told.as_ref() != Some(&now)) {
-            told_at = Instant::now();
-            let (news, ledger_index) = (now.clone(), consensus.ledger().head().index);
-            net.update_record(Box::new(move |record| news.write(ledger_index, record)));
-            told = Some(now);
+        let current = RecordFields::new(&ipam.stats(), own, mtu());
+        let is_due = published_at.elapsed() >= publish_interval(net.view().members.len());
+        if current.is_urgent(published.as_ref()) || (is_due && published.as_ref() != Some(&current))
+        {
+            published_at = Instant::now();
+            let (fields, ledger_index) = (current.clone(), consensus.ledger().head().index);
+            net.update_record(Box::new(move |record| fields.write(ledger_index, record)));
+            published = Some(current);
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_DELAY).await;
         tokio::select! {
             changed = next_change(&mut leases) => if changed.is_err() { return },
             changed = ledgers.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -99,19 +102,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_need_is_told_at_once() {
-        let told = News { free4: 5, leases: 3, mtu: 1450, ..News::default() };
-        assert!(told.is_urgent(None));
-        let urgent = |change: fn(&mut News)| {
-            let mut news = told.clone();
-            change(&mut news);
-            news.is_urgent(Some(&told))
+    fn changes_that_peers_depend_on_are_urgent() {
+        let published = RecordFields { free4: 5, leases: 3, mtu: 1450, ..RecordFields::default() };
+        assert!(published.is_urgent(None));
+        let urgent = |change: fn(&mut RecordFields)| {
+            let mut fields = published.clone();
+            change(&mut fields);
+            fields.is_urgent(Some(&published))
         };
-        assert!(!urgent(|news| (news.free4, news.leases) = (4, 4)));
-        assert!(urgent(|news| news.free4 = 0));
-        assert!(urgent(|news| news.free6 = 1));
-        assert!(urgent(|news| news.mtu = 1400));
-        assert!(urgent(|news| news.overlay = vec![IpAddr::from([10, 32, 0, 1])]));
-        assert_eq!([1, 100, 5000].map(pause), [2, 2, 100].map(Duration::from_secs));
+        assert!(!urgent(|fields| (fields.free4, fields.leases) = (4, 4)));
+        assert!(urgent(|fields| fields.free4 = 0));
+        assert!(urgent(|fields| fields.free6 = 1));
+        assert!(urgent(|fields| fields.mtu = 1400));
+        assert!(urgent(|fields| fields.overlay = vec![IpAddr::from([10, 32, 0, 1])]));
+        assert_eq!([1, 100, 5000].map(publish_interval), [2, 2, 100].map(Duration::from_secs));
     }
 }

@@ -15,20 +15,20 @@ use weft_host::files;
 use weft_host::rate_limit::LogSampler;
 use weft_mesh::net::{MeshView, PeerNet};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a starting agent needs to contact the voters.
 const VOTER_CONTACT_PERIOD: Duration = Duration::from_secs(5);
-/// File in STATE_DIR: this node has asked to hand its blocks back. Without a majority the answer
-/// may come when nobody expects it, under the pods of a later life.
-const ASKED: &str = "handing-back";
+/// Marker file in `STATE_DIR`: this node has proposed to release its blocks. Without a quorum, the
+/// proposal may commit much later, when a later agent run has pods in those blocks.
+const LEAVE_MARKER_FILE: &str = "handing-back";
 
-/// An earlier life has asked to hand everything back.
-pub(crate) fn was_asked(state_dir: &Path) -> bool {
-    state_dir.join(ASKED).exists()
+/// Returns true if a previous agent run proposed to release all blocks.
+pub(crate) fn has_leave_marker(state_dir: &Path) -> bool {
+    state_dir.join(LEAVE_MARKER_FILE).exists()
 }
 
 impl App {
-    /// A member by name, id, or an unmistakable beginning of its id.
+    /// Finds a member by name, id, or unique id prefix.
     fn find_member(&self, name: &str) -> Result<NodeId, BackendError> {
         let ledger = self.consensus.ledger();
         if let Some(node) = ledger.node_by_name(name) {
@@ -41,7 +41,7 @@ impl App {
             .filter(|node| lower.len() >= 8 && node.to_string().starts_with(&lower));
         match (hits.next(), hits.next()) {
             (Some(node), None) => Ok(node),
-            (Some(_), Some(_)) => Err(BackendError::Bad(format!(
+            (Some(_), Some(_)) => Err(BackendError::BadRequest(format!(
                 "`{name}` is the beginning of several node ids; give more digits"
             ))),
             (None, _) => {
@@ -54,7 +54,7 @@ impl App {
         }
     }
 
-    /// Evicts a node by name or id; the number of addresses it owned.
+    /// Evicts a node by name or id. Returns the number of addresses that it owned.
     pub(crate) async fn evict(&self, name: &str, force: bool) -> Result<u64, BackendError> {
         let node = self.find_member(name)?;
         if node != self.me {
@@ -78,7 +78,8 @@ impl App {
         let silent = status.voters.iter().filter(|voter| !voter.alive);
         let silent: Vec<&str> = silent.map(|it| it.name.as_deref().unwrap_or(&it.seat)).collect();
         let has_majority = silent.is_empty() || 2 * silent.len() < status.voters.len();
-        if status.quorum || has_majority || self.life.started.elapsed() < VOTER_CONTACT_PERIOD {
+        if status.quorum || has_majority || self.lifecycle.started.elapsed() < VOTER_CONTACT_PERIOD
+        {
             return Ok(());
         }
         Err(BackendError::NotReady(format!(
@@ -131,7 +132,7 @@ impl App {
         force: bool,
     ) -> Result<u64, BackendError> {
         if node == self.me {
-            return Err(BackendError::Bad(format!(
+            return Err(BackendError::BadRequest(format!(
                 "{name} is this node; run rmpeer on another one"
             )));
         }
@@ -144,8 +145,8 @@ impl App {
             .blocks_of(node)
             .map(|b| 1u64.checked_shl(host_bits(&b.prefix)).unwrap_or(u64::MAX))
             .fold(0, u64::saturating_add);
-        match self.decide(Op::Evict { node }).await? {
-            Outcome::Refused(refusal) => Err(BackendError::Conflict(refusal.to_string())),
+        match self.propose_for_operator(Op::Evict { node }).await? {
+            Outcome::Rejected(refusal) => Err(BackendError::Conflict(refusal.to_string())),
             _ => {
                 self.mesh.remove(node);
                 tracing::info!(%node, name, owned, "node removed; its blocks rest in quarantine");
@@ -178,19 +179,19 @@ impl App {
         Ok(())
     }
 
-    /// Why no voter may be given up: one that the mesh takes for dead answers through the tunnel, and
-    /// beside it there would be two histories.
-    pub(crate) async fn why_no_voter_is_lost(&self) -> Option<String> {
+    /// Returns why recovery is unsafe: a voter that the mesh considers dead replies through the
+    /// tunnel, so recovering without it would fork the ledger history.
+    pub(crate) async fn recovery_blocker(&self) -> Option<String> {
         let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
         let voters = self.consensus.status().voters.into_iter();
         let silent: Vec<NodeId> = voters
             .filter(|voter| !voter.alive)
             .filter_map(|voter| self.find_member(&voter.name.unwrap_or(voter.seat)).ok())
-            .filter(|node| !is_succeeded(&ledger, &view, *node))
+            .filter(|node| !has_successor(&ledger, &view, *node))
             .collect();
         let answers = join_all(silent.iter().map(|node| self.tunnel_answers(*node))).await;
-        let mut asked = silent.iter().zip(answers);
-        let (voter, _) = asked.find(|(_, answer)| *answer == Some(true))?;
+        let mut results = silent.iter().zip(answers);
+        let (voter, _) = results.find(|(_, answer)| *answer == Some(true))?;
         Some(format!(
             "voter {} lives: it answers through the tunnel, only the mesh does not reach it. Check \
              that UDP {} (MESH_PORT) is open to it, and from it; or, if it is not to count any more, \
@@ -200,32 +201,32 @@ impl App {
         ))
     }
 
-    /// Hands everything back; refused while pods need it.
-    pub(crate) async fn hand_back(&self) -> Result<(), BackendError> {
+    /// Releases all of this node's blocks. Fails while pods still hold leases.
+    pub(crate) async fn release_all_blocks(&self) -> Result<(), BackendError> {
         let before = self.ipam.leaving();
         if before == Leaving::Unsettled {
             let why = Leaving::Unsettled.why().unwrap_or_default();
             return Err(BackendError::NotReady(why.to_owned()));
         }
-        // Seen and stopped at once: no lease comes in between.
+        // Checks for leases and stops allocation atomically, so no lease can be added in between.
         self.ipam.stop_allocating(&Self::own_key()).map_err(|pods| {
             BackendError::Conflict(format!(
                 "{pods} leases are still in use on this node; delete its pods first"
             ))
         })?;
-        let prefixes = self.prepare().inspect_err(|_| {
-            // Nothing was asked for, so it stays; unless an earlier request did.
+        let prefixes = self.prepare_to_leave().inspect_err(|_| {
+            // Nothing was proposed, so resume allocation, unless an earlier request is pending.
             if before == Leaving::No {
-                self.ipam.wait_to_stay();
-                self.ipam.stay();
+                self.ipam.set_leave_unsettled();
+                self.ipam.resolve_leave();
             }
         })?;
         if !prefixes.is_empty() {
             match self.propose(Op::Release { node: self.me, prefixes }).await {
-                Ok(Outcome::Refused(refusal)) => {
+                Ok(Outcome::Rejected(refusal)) => {
                     return Err(BackendError::Conflict(refusal.to_string()));
                 }
-                Ok(_) => self.ipam.follow(&self.consensus.ledger()),
+                Ok(_) => self.ipam.sync_with_ledger(&self.consensus.ledger()),
                 Err(e) => {
                     return Err(BackendError::NotReady(format!(
                         "leaving is not finished, and may yet come to pass: {e}. Repeat DELETE \
@@ -234,59 +235,59 @@ impl App {
                 }
             }
         }
-        all_back(&self.consensus.ledger(), self.me)
+        require_no_blocks(&self.consensus.ledger(), self.me)
     }
 
-    /// Gives up the own address, and notes that all idle blocks, which it returns, are about to
-    /// be handed back.
-    fn prepare(&self) -> Result<Vec<IpNet>, BackendError> {
+    /// Releases this node's own address, writes the leave marker, and returns the idle blocks that
+    /// are about to be released.
+    fn prepare_to_leave(&self) -> Result<Vec<IpNet>, BackendError> {
         self.ipam.release(&Self::own_key())?;
-        self.publish();
+        self.publish_intent();
         let prefixes = self.ipam.idle_blocks();
         if !prefixes.is_empty() {
-            let asked = self.config.state_dir.join(ASKED);
-            files::replace(&asked, b"", files::PRIVATE).map_err(|e| {
-                BackendError::Internal(format!("cannot write {}: {e}", asked.display()))
+            let marker = self.config.state_dir.join(LEAVE_MARKER_FILE);
+            files::replace(&marker, b"", files::PRIVATE_MODE).map_err(|e| {
+                BackendError::Internal(format!("cannot write {}: {e}", marker.display()))
             })?;
         }
         Ok(prefixes)
     }
 
-    /// What an earlier life asked for is void once the ledger has heard of this one: any command
-    /// will do. Only then it is known which blocks this node has.
-    pub(crate) async fn settle_leaving(&self) {
-        let mut told = LogSampler::default();
+    /// Resolves a leave request from a previous agent run. Committing any command from this run
+    /// voids that run's pending proposals. Only then is it known which blocks this node owns.
+    pub(crate) async fn resolve_pending_leave(&self) {
+        let mut sampler = LogSampler::default();
         while self.ipam.leaving() == Leaving::Unsettled {
-            let nothing = Op::Release { node: self.me, prefixes: Vec::new() };
-            if let Err(e) = self.propose(nothing).await {
-                if let Some(times) = told.add(1, Instant::now()) {
+            let noop = Op::Release { node: self.me, prefixes: Vec::new() };
+            if let Err(e) = self.propose(noop).await {
+                if let Some(times) = sampler.add(1, Instant::now()) {
                     tracing::warn!(times, "what came of DELETE /peer is not known yet: {e}");
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
-            self.ipam.follow(&self.consensus.ledger());
-            // Where that fails, the next life asks once more.
-            let _ = files::remove(&self.config.state_dir.join(ASKED));
-            self.ipam.stay();
+            self.ipam.sync_with_ledger(&self.consensus.ledger());
+            // If this fails, the next agent run repeats the procedure.
+            let _ = files::remove(&self.config.state_dir.join(LEAVE_MARKER_FILE));
+            self.ipam.resolve_leave();
         }
     }
 
-    /// Proposes what an operator asks for.
-    pub(crate) async fn decide(&self, op: Op) -> Result<Outcome, BackendError> {
-        self.propose(op).await.map_err(|why| undecided(&why))
+    /// Proposes a command on behalf of an operator. Errors warn that it may still take effect.
+    pub(crate) async fn propose_for_operator(&self, op: Op) -> Result<Outcome, BackendError> {
+        self.propose(op).await.map_err(|why| unknown_outcome_error(&why))
     }
 
     pub(crate) async fn propose(&self, op: Op) -> Result<Outcome, BackendError> {
-        let request = self.registry.next_request();
-        let answer = self.registry.propose(request, op, PATIENCE).await;
+        let request = self.ledger_client.next_request();
+        let answer = self.ledger_client.propose(request, op, PROPOSAL_TIMEOUT).await;
         answer.map(|(_, outcome)| outcome).map_err(BackendError::NotReady)
     }
 }
 
-/// True if another node lives under the name of this one: its machine, with an empty STATE_DIR. It
-/// still has the overlay address of before, where it answers for itself alone.
-fn is_succeeded(ledger: &Ledger, view: &MeshView, node: NodeId) -> bool {
+/// Returns true if another live node has the name of `node`: the same machine with an empty
+/// `STATE_DIR`. It keeps the old overlay address, but replies there only for its new identity.
+fn has_successor(ledger: &Ledger, view: &MeshView, node: NodeId) -> bool {
     let name = ledger.name_of(node);
     let mut others = view.members.keys().filter(|other| **other != node && view.is_alive(**other));
     others.any(|other| view.name_of(*other) == name)
@@ -305,9 +306,9 @@ fn runs_under_new_identity(view: &MeshView, node: NodeId) -> bool {
     })
 }
 
-/// Whether a node has handed everything back. A block of which a part is promised to another node
-/// stays until that is settled, and one that was asked for before may come late.
-fn all_back(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> {
+/// Fails if `node` still owns a block. A block that is partly promised to another node stays until
+/// the transfer finishes, and a block that was requested earlier may be granted late.
+fn require_no_blocks(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> {
     let Some(block) = ledger.blocks_of(node).next() else { return Ok(()) };
     Err(BackendError::NotReady(format!(
         "leaving is not finished: {} is just changing hands. Repeat DELETE /peer in a few seconds; \
@@ -316,9 +317,9 @@ fn all_back(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> {
     )))
 }
 
-/// No answer is no refusal: a leader that has lost its majority keeps the command in its log, and
-/// it is carried out once the majority is back.
-fn undecided(why: &BackendError) -> BackendError {
+/// Builds the error for a proposal with an unknown outcome. A timeout is not a rejection: a leader
+/// that lost its quorum keeps the command in its log and commits it once the quorum is back.
+fn unknown_outcome_error(why: &BackendError) -> BackendError {
     BackendError::NotReady(format!(
         "{why}. It may still be carried out, as soon as there is a majority: look at `agent status` \
          then, before you ask for something else"
@@ -338,20 +339,19 @@ mod tests {
     use weft_mesh::net::{Liveness, Member};
     use weft_testkit::ledger::{join, ledger_of};
 
-    /// A block of which a part is promised to another node is not idle, and is left out of what is
-    /// handed back.
+    /// A block that is partly promised to another node is not idle, so it is not released.
     #[test]
-    fn who_still_has_a_block_has_not_left() {
+    fn a_node_that_still_owns_a_block_has_not_left() {
         let node = NodeId([1; 16]);
         let ranges: Vec<IpNet> = vec!["10.32.0.0/16".parse().unwrap()];
         let cluster = ClusterId([7; 16]);
         let name = "n1".to_owned();
         let mut ops = vec![
-            Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 500 },
+            Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 500 },
             Op::Join { node, name, ranges, replace: false },
             Op::Acquire { node, ipv6: false, count: 2 },
         ];
-        let left = |ops: &[Op]| all_back(&ledger_of(ops.to_vec()), node);
+        let left = |ops: &[Op]| require_no_blocks(&ledger_of(ops.to_vec()), node);
         let blocks = |ops: &[Op]| -> Vec<IpNet> {
             ledger_of(ops.to_vec()).blocks_of(node).map(|block| block.prefix).collect()
         };
@@ -367,11 +367,11 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_an_empty_state_directory_does_not_answer_for_its_former_self() {
+    fn a_live_node_with_the_same_name_is_a_successor() {
         let [lost, other, new] = [1, 2, 3].map(|n| NodeId([n; 16]));
         let ranges: Vec<IpNet> = vec!["10.32.0.0/16".parse().unwrap()];
         let members = [join(lost, "n1", &ranges), join(other, "n2", &ranges)];
-        let found = Op::Found { cluster: ClusterId([7; 16]), ranges, quarantine_ms: 500 };
+        let found = Op::Bootstrap { cluster: ClusterId([7; 16]), ranges, quarantine_ms: 500 };
         let ledger = ledger_of([found].into_iter().chain(members));
         let member = |node, name: &str, liveness| {
             let record = NodeRecord::new(node, name, 1).into();
@@ -380,18 +380,21 @@ mod tests {
         let mut view = MeshView::default();
         let before = [member(lost, "n1", Liveness::Dead), member(other, "n2", Liveness::Alive)];
         view.members.extend(before);
-        assert!(!is_succeeded(&ledger, &view, lost));
+        assert!(!has_successor(&ledger, &view, lost));
         view.members.extend([member(new, "n1", Liveness::Dead)]);
-        assert!(!is_succeeded(&ledger, &view, lost));
+        assert!(!has_successor(&ledger, &view, lost));
         view.members.extend([member(new, "n1", Liveness::Alive)]);
-        assert!(is_succeeded(&ledger, &view, lost) && !is_succeeded(&ledger, &view, other));
+        assert!(has_successor(&ledger, &view, lost) && !has_successor(&ledger, &view, other));
     }
 
     #[test]
-    fn what_was_not_answered_is_not_called_off() {
-        let told = undecided(&BackendError::NotReady("no quorum: n2, n3".into()));
-        assert!(matches!(&told, BackendError::NotReady(_)), "{told}");
-        let told = told.to_string();
-        assert!(told.starts_with("no quorum: n2, n3. ") && told.contains("may still be"), "{told}");
+    fn a_timed_out_proposal_may_still_take_effect() {
+        let error = unknown_outcome_error(&BackendError::NotReady("no quorum: n2, n3".into()));
+        assert!(matches!(&error, BackendError::NotReady(_)), "{error}");
+        let error = error.to_string();
+        assert!(
+            error.starts_with("no quorum: n2, n3. ") && error.contains("may still be"),
+            "{error}"
+        );
     }
 }

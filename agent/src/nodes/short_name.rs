@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 
 const MAX_LISTED_NODES: usize = 8;
 
@@ -22,11 +22,11 @@ pub(crate) fn expand<'a>(
         [only] => Ok(only),
         [] => Err(format!(
             "there is no node `{name}`, only {}",
-            first_of(nodes.iter(), MAX_LISTED_NODES)
+            join_first(nodes.iter(), MAX_LISTED_NODES)
         )),
         _ => Err(format!(
             "`{name}` may be {}: give the full name",
-            first_of(matches.iter(), MAX_LISTED_NODES)
+            join_first(matches.iter(), MAX_LISTED_NODES)
         )),
     }
 }

@@ -1,5 +1,4 @@
-//! Tests tunnels of encryption in which packets seem to be lost, and agrees with the nodes at their
-//! other ends not to use them for a while.
+//! Tests WireGuard tunnels that seem to lose packets, and agrees with the peer to pause them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,63 +15,62 @@ use crate::daemon::App;
 use weft_mesh::net::PeerNet;
 use weft_proto::settings::EncryptionMode;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// An agent that is there answers within this time.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Peers that are dealt with at the same time. A connection of the mesh is needed to each.
-const AT_ONCE: usize = 16;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A running agent responds within this time.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits concurrency, because each check needs a mesh connection to its peer.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
-/// For ever, where packets may go in the clear.
+/// Checks the tunnels if plaintext fallback is allowed (`prefer` mode). Never returns.
 pub(crate) async fn run(app: Arc<App>) {
     if app.config.encryption != EncryptionMode::Prefer {
         return std::future::pending().await;
     }
-    let (mut errands, mut busy) = (JoinSet::<NodeId>::new(), BTreeSet::<NodeId>::new());
+    let (mut tasks, mut busy) = (JoinSet::<NodeId>::new(), BTreeSet::<NodeId>::new());
     loop {
-        tokio::time::sleep(LOOK).await;
-        // An errand that panics ends the process.
-        while let Some(Ok(node)) = errands.try_join_next() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        // A task that panics terminates the process.
+        while let Some(Ok(node)) = tasks.try_join_next() {
             busy.remove(&node);
         }
-        let Some(told) = app.encrypting.report() else { continue };
+        let Some(report) = app.encryption.report() else { continue };
         let lost = app.lost_peers(&app.mesh.view());
-        let due = app.encrypting.pauses().due_peers(&told.live, &lost);
+        let due = app.encryption.pauses().due_peers(&report.live, &lost);
         let mut due: Vec<NodeId> = due.into_iter().collect();
-        // If there are too many, they take turns.
+        // Shuffle, so that every peer gets a turn if too many are due.
         due.shuffle(&mut rand::rng());
         for node in due {
-            if busy.len() < AT_ONCE && busy.insert(node) {
-                spawn_in(&mut errands, settle(Arc::clone(&app), node));
+            if busy.len() < MAX_CONCURRENT_CHECKS && busy.insert(node) {
+                spawn_in(&mut tasks, pause_if_broken(Arc::clone(&app), node));
             }
         }
     }
 }
 
-/// Leaves a tunnel in which packets are lost. If it was left before, the agent at the other end is a
-/// new one, which does not know.
-async fn settle(app: Arc<App>, node: NodeId) -> NodeId {
-    let pauses = app.encrypting.pauses();
-    if pauses.peers().contains(&node) || app.loses_packets(node).await {
-        pauses.agree(node).await;
+/// Pauses the tunnel to `node` if it loses packets. If it is already paused, the peer's agent has
+/// restarted and must be notified again.
+async fn pause_if_broken(app: Arc<App>, node: NodeId) -> NodeId {
+    let pauses = app.encryption.pauses();
+    if pauses.peers().contains(&node) || app.is_tunnel_broken(node).await {
+        pauses.negotiate_pause(node).await;
     }
     node
 }
 
 impl App {
-    /// Tests the tunnel to a peer. An agent that is stopped, cut off or has just been replaced answers
-    /// no probes either: so it must answer in the mesh before and after, in one life.
-    async fn loses_packets(&self, node: NodeId) -> bool {
-        let life = self.answering(node).await;
-        life.is_some()
+    /// Tests the tunnel to a peer. A stopped, partitioned or just restarted agent does not reply to
+    /// probes either, so it must respond over the mesh before and after, with the same incarnation.
+    async fn is_tunnel_broken(&self, node: NodeId) -> bool {
+        let incarnation = self.ping_incarnation(node).await;
+        incarnation.is_some()
             && self.tunnel_answers(node).await == Some(false)
-            && self.answering(node).await == life
+            && self.ping_incarnation(node).await == incarnation
     }
 
-    /// The life of a node's agent, if that answers now.
-    async fn answering(&self, node: NodeId) -> Option<u64> {
-        let question = Frame::new(&Echo(Vec::new())).ok()?;
-        self.mesh.call(node, question, PATIENCE).await.ok()?;
+    /// Returns the incarnation of the node's agent if it responds now.
+    async fn ping_incarnation(&self, node: NodeId) -> Option<u64> {
+        let request = Frame::new(&Echo(Vec::new())).ok()?;
+        self.mesh.call(node, request, ECHO_TIMEOUT).await.ok()?;
         Some(self.mesh.view().members.get(&node)?.record.incarnation)
     }
 }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use weft_config::{Config, UplinkSelector};
 use weft_dataplane::HostAddress;
 use weft_host::machine;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
@@ -98,8 +98,11 @@ fn ranked_by_interface(matches: &[HostAddress]) -> Vec<HostAddress> {
 fn no_match_message(selectors: &[UplinkSelector], host: &[HostAddress]) -> String {
     let selectors: Vec<String> = selectors.iter().map(ToString::to_string).collect();
     let addresses = host.iter().map(|it| format!("{} {}", it.interface, it.cidr.addr()));
-    let addresses =
-        if host.is_empty() { "none".to_owned() } else { first_of(addresses, MAX_LISTED_ADDRESSES) };
+    let addresses = if host.is_empty() {
+        "none".to_owned()
+    } else {
+        join_first(addresses, MAX_LISTED_ADDRESSES)
+    };
     format!(
         "UPLINK={} matches no interface with an address on this node (addresses: {addresses})",
         selectors.join(",")

@@ -1,5 +1,5 @@
-//! Encryption of pods' packets, between the parts that do it: the kernel is told of peers and their
-//! keys, the other nodes of this node's key, and the operator of what is not encrypted.
+//! Coordinates the encryption of pod traffic: programs peers and keys into the kernel, announces
+//! this node's key to the other nodes, and reports unencrypted peers to the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,44 +11,44 @@ use weft_proto::api::{Condition, EncryptionStatus, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{OVERHEAD4, OVERHEAD6, PROBE_PORT, VXLAN, WIREGUARD, virtual_address};
 
-use crate::daemon::status::NAMED;
-use crate::daemon::{App, MEETING, SETTLE_AT_MOST};
-use crate::nodes::encryption::exchange::Exchange;
+use crate::daemon::status::MAX_LISTED_NODES;
+use crate::daemon::{App, MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
+use crate::nodes::encryption::exchange::KeyExchange;
 use crate::nodes::encryption::plaintext_fallback::PlaintextFallback;
-use crate::nodes::nat::Guesses;
-use weft_cluster::leases::Gate;
+use crate::nodes::nat::EndpointGuesses;
+use weft_cluster::leases::AllocationGate;
 use weft_config::Config;
 use weft_dataplane::DataplaneError;
 use weft_dataplane::desired::condition;
 use weft_dataplane::intent::PeerIntent;
 use weft_dataplane::wireguard::{
-    self, Endpoint, Peer, Wanted, WireGuardDriver, WireGuardHandle, WireGuardReport,
+    self, DesiredTunnels, Endpoint, Peer, WireGuardDriver, WireGuardHandle, WireGuardReport,
 };
 use weft_host::active_since::ActiveSince;
 use weft_host::lock;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_mesh::net::{MeshView, PeerNet, Service};
 use weft_mesh::{Identity, MeshHandle};
 use weft_proto::settings::EncryptionMode;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The parts that encrypt.
-pub(crate) struct Encrypting {
-    /// Which node has which key.
-    exchange: Arc<Exchange>,
-    /// Tunnels that are not used for now.
+/// The components that implement encryption.
+pub(crate) struct Encryption {
+    /// Tracks the public key of each node.
+    exchange: Arc<KeyExchange>,
+    /// Tunnels that are paused in favor of plaintext.
     pauses: Arc<PlaintextFallback>,
-    /// WireGuard. Where encryption is off there is none, unless an earlier life has left its device.
+    /// The WireGuard driver. `None` if encryption is off, unless a previous agent run left its
+    /// interface behind.
     kernel: Option<WireGuardHandle>,
-    /// Where peers behind NAT are sought.
-    guesses: Mutex<Guesses>,
+    /// Endpoints to try for peers behind NAT.
+    endpoint_guesses: Mutex<EndpointGuesses>,
 }
 
-impl Encrypting {
-    /// To be called as soon as there is a mesh: who asks for this node's key before that gets no
-    /// answer, and asks ever more rarely.
+impl Encryption {
+    /// Starts the components. Call this as soon as the mesh exists: until then, peers that request
+    /// this node's key get no response and back off.
     pub(crate) fn start(
         config: &Config,
         mesh: &MeshHandle,
@@ -61,106 +61,113 @@ impl Encrypting {
         let pauses = PlaintextFallback::new(Arc::clone(&net), mode);
         let service: Arc<dyn Service> = pauses.clone();
         mesh.register(PlaintextFallback::KINDS, &service);
-        let exchange = Exchange::new(net, identity, session, &config.state_dir);
+        let exchange = KeyExchange::new(net, identity, session, &config.state_dir);
         let service: Arc<dyn Service> = exchange.clone();
-        mesh.register(Exchange::KINDS, &service);
+        mesh.register(KeyExchange::KINDS, &service);
         if mode == EncryptionMode::Off {
-            // An earlier life may have said otherwise.
+            // A previous agent run may have announced a key.
             exchange.announce(None, port);
             if nix::net::if_::if_nametoindex(WIREGUARD).is_err() {
-                return Ok(Self { exchange, pauses, kernel: None, guesses: Mutex::default() });
+                return Ok(Self {
+                    exchange,
+                    pauses,
+                    kernel: None,
+                    endpoint_guesses: Mutex::default(),
+                });
             }
         }
         let vxlan_port = config.vxlan_port;
         let kernel = WireGuardDriver::start(wireguard::Config { mode, secret, port, vxlan_port })?;
-        Ok(Self { exchange, pauses, kernel: Some(kernel), guesses: Mutex::default() })
+        Ok(Self { exchange, pauses, kernel: Some(kernel), endpoint_guesses: Mutex::default() })
     }
 
-    /// Tunnels that are not used for now.
+    /// Returns the state of the paused tunnels.
     pub(crate) fn pauses(&self) -> &PlaintextFallback {
         &self.pauses
     }
 
-    /// Public key and port of a node's WireGuard.
+    /// Returns a node's WireGuard public key and port.
     pub(crate) fn key_of(&self, node: NodeId) -> Option<([u8; 32], u16)> {
         self.exchange.key_of(node)
     }
 
-    /// These peers behind NAT are to be sought there.
-    pub(crate) fn guess(&self, guesses: Guesses) {
-        *lock(&self.guesses) = guesses;
+    /// Sets the endpoints to try for peers behind NAT.
+    pub(crate) fn set_endpoint_guesses(&self, guesses: EndpointGuesses) {
+        *lock(&self.endpoint_guesses) = guesses;
     }
 
-    /// What the kernel's side has to say, if there is one.
+    /// Returns the WireGuard driver's latest report, if the driver runs.
     pub(crate) fn report(&self) -> Option<Arc<WireGuardReport>> {
         self.kernel.as_ref().map(WireGuardHandle::report)
     }
 
-    /// Why not all is as it should be there.
+    /// Returns the conditions that the WireGuard driver reports.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        self.report().map(|told| told.conditions.clone()).unwrap_or_default()
+        self.report().map(|report| report.conditions.clone()).unwrap_or_default()
     }
 
-    /// Changes that it had to put right.
+    /// Returns the number of external changes that the WireGuard driver has repaired.
     pub(crate) fn repairs(&self) -> u64 {
-        self.report().map_or(0, |told| told.repairs)
+        self.report().map_or(0, |report| report.repairs)
     }
 }
 
-/// What the kernel is told depends on this, and on what the others say.
+/// The local inputs that, together with the peers' keys, determine the desired WireGuard state.
 #[derive(PartialEq)]
-struct Known {
+struct TunnelInputs {
     peers: Arc<BTreeMap<NodeId, PeerIntent>>,
-    /// Changes with what they say.
-    news: u64,
+    /// Changes whenever a peer's key statement does.
+    key_generation: u64,
     /// MTU of the overlay.
     mtu: u32,
-    /// Not long after a start, not all peers and keys may be known again.
-    early: bool,
-    /// The address of some peer is not known.
-    lacking: bool,
-    /// Peers whose tunnels are not used for now.
+    /// Whether the agent has just started, so that some peers and keys may not be known yet.
+    is_starting: bool,
+    /// Whether the address of some peer is unknown.
+    has_unknown_peers: bool,
+    /// Peers whose tunnels are paused.
     fallback: BTreeSet<NodeId>,
-    /// This node's, if it is behind NAT.
+    /// This node's virtual address, if it is behind NAT.
     virtual_address: Option<IpAddr>,
-    guesses: Guesses,
+    guesses: EndpointGuesses,
 }
 
-impl Known {
-    /// `None`: there is no ledger yet, so what is in the kernel stays as it is.
-    fn now(app: &App, news: u64, fallback: BTreeSet<NodeId>) -> Option<Self> {
-        // Of two machines with one key only one may have tunnels: whoever speaks last gets the
-        // packets for both.
+impl TunnelInputs {
+    /// Collects the current inputs. Returns `None` if there is no ledger yet, in which case the
+    /// kernel state is left unchanged.
+    fn collect(app: &App, key_generation: u64, fallback: BTreeSet<NodeId>) -> Option<Self> {
+        // Of two machines with the same key, only one may have tunnels: the last one to send would
+        // receive the packets for both.
         let duplicate = match app.ipam.gate() {
-            Gate::Asking => return None,
-            Gate::Closed(_) => true,
-            Gate::Open => false,
+            AllocationGate::Verifying => return None,
+            AllocationGate::Closed(_) => true,
+            AllocationGate::Open => false,
         };
         let (virtual_address, guesses) =
-            (app.virtual_address(), lock(&app.encrypting.guesses).clone());
+            (app.virtual_address(), lock(&app.encryption.endpoint_guesses).clone());
         let routes = lock(&app.overlay.routes);
         routes.ledger.as_ref()?;
         Some(Self {
             peers: if duplicate { Arc::default() } else { Arc::clone(&routes.peers) },
-            news,
+            key_generation,
             mtu: app.dataplane.mtu(),
-            early: !duplicate && app.life.started.elapsed() < SETTLE_AT_MOST,
-            lacking: !routes.unknown.is_empty(),
+            is_starting: !duplicate && app.lifecycle.started.elapsed() < MAX_SETTLING_PERIOD,
+            has_unknown_peers: !routes.unknown.is_empty(),
             fallback,
             virtual_address,
             guesses,
         })
     }
 
-    /// `unheard`: there are peers of which nobody has told yet whether they encrypt.
-    fn wanted(
+    /// Computes the desired WireGuard state. `has_unknown_keys` means that some peers' key
+    /// statements have not arrived yet.
+    fn desired_state(
         &self,
         own: &[IpAddr],
-        unheard: bool,
+        has_unknown_keys: bool,
         key_of: impl Fn(NodeId) -> Option<([u8; 32], u16)>,
-    ) -> Wanted {
-        // As for the MTU of the overlay: of this node's addresses, the preferred one counts. If the
-        // device had a larger MTU than packets need, WireGuard would fill them up beyond the wire's.
+    ) -> DesiredTunnels {
+        // As for the overlay MTU, only this node's preferred address counts. If the interface MTU
+        // were larger than necessary, WireGuard would pad packets beyond the uplink MTU.
         let peers = self.peers.values().map(|peer| &peer.underlay);
         let mut underlay = own.iter().take(1).chain(peers);
         let overhead = if underlay.any(IpAddr::is_ipv6) { OVERHEAD6 } else { OVERHEAD4 };
@@ -174,132 +181,143 @@ impl Known {
             };
             Some((*node, Peer { underlay: peer.underlay, key, port, fallback, endpoint }))
         };
-        Wanted {
+        DesiredTunnels {
             peers: self.peers.iter().filter_map(peer).collect_tree(),
-            own: own.to_vec(),
+            local_addresses: own.to_vec(),
             virtual_address: self.virtual_address,
             mtu: self.mtu.saturating_add(overhead),
-            settling: self.early && (self.lacking || unheard),
+            defer_removals: self.is_starting && (self.has_unknown_peers || has_unknown_keys),
         }
     }
 }
 
-/// Peers that answer and have no encrypted tunnel.
+/// Tracks live peers that have no encrypted tunnel.
 #[derive(Default)]
-struct Clear(ActiveSince<NodeId>);
+struct UnencryptedPeers(ActiveSince<NodeId>);
 
-impl Clear {
-    /// `spared`: nothing is to be said of them.
-    fn note(
+impl UnencryptedPeers {
+    /// Updates the set. Peers for which `is_exempt` returns true are not reported.
+    fn update(
         &mut self,
         peers: &BTreeMap<NodeId, PeerIntent>,
         view: &MeshView,
-        spared: impl Fn(&NodeId) -> bool,
+        is_exempt: impl Fn(&NodeId) -> bool,
         now: Instant,
     ) {
-        let clear = peers.keys().filter(|node| view.is_alive(**node) && !spared(node));
-        self.0.note(clear.copied(), now);
+        let unencrypted_peers =
+            peers.keys().filter(|node| view.is_alive(**node) && !is_exempt(node));
+        self.0.update(unencrypted_peers.copied(), now);
     }
 
-    /// Those for which it has lasted longer than two nodes take to meet.
-    fn lasting(&self, now: Instant) -> impl Iterator<Item = NodeId> {
-        self.0.lasting(MEETING, now)
+    /// Returns the peers that have been unencrypted for longer than two nodes need to connect.
+    fn overdue(&self, now: Instant) -> impl Iterator<Item = NodeId> {
+        self.0.active_for(PEER_GRACE_PERIOD, now)
     }
 }
 
-/// Spreads keys and asks for those that are lacking, for ever.
-pub(crate) async fn exchange(app: Arc<App>) {
+/// Gossips keys and requests missing ones. Never returns.
+pub(crate) async fn run_key_exchange(app: Arc<App>) {
     let consensus = app.consensus.clone();
     let is_member = move |node| consensus.ledger().member(node).is_some();
-    Arc::clone(&app.encrypting.exchange).run(is_member).await;
+    Arc::clone(&app.encryption.exchange).run(is_member).await;
 }
 
-/// Keeps the kernel told of peers and keys, and the others of this node's key, for ever.
+/// Keeps the kernel's peers and keys up to date, and announces this node's key. Never returns.
 pub(crate) async fn follow(app: Arc<App>) {
     let (mode, port) = (app.config.encryption, app.config.encryption_port);
-    let Encrypting { exchange, pauses, kernel, .. } = &app.encrypting;
+    let Encryption { exchange, pauses, kernel, .. } = &app.encryption;
     let kernel = kernel.as_ref().filter(|_| mode != EncryptionMode::Off);
     let Some(kernel) = kernel else { return std::future::pending().await };
-    let news = exchange.watch();
-    let mut known: Option<Known> = None;
-    let mut clear = Clear::default();
+    let key_updates = exchange.watch();
+    let mut applied: Option<TunnelInputs> = None;
+    let mut unencrypted_peers = UnencryptedPeers::default();
     loop {
-        let told = kernel.report();
-        // Without a key, and without a reason for that, the device is still being made.
-        if told.key.is_some() || !told.conditions.is_empty() {
-            exchange.announce(told.key, port);
+        let report = kernel.report();
+        // No key and no condition to explain that: the interface is still being created.
+        if report.key.is_some() || !report.conditions.is_empty() {
+            exchange.announce(report.key, port);
         }
         let view = app.mesh.view();
         let lost = app.lost_peers(&view);
-        let quiet = told.quiet.iter().filter(|node| !lost.contains_key(*node));
+        let quiet = report.unanswered.iter().filter(|node| !lost.contains_key(*node));
         app.probe_soon(quiet.copied());
-        let generation = *news.borrow();
-        if let Some(now) = Known::now(&app, generation, pauses.peers())
-            && known.as_ref() != Some(&now)
+        let generation = *key_updates.borrow();
+        if let Some(inputs) = TunnelInputs::collect(&app, generation, pauses.peers())
+            && applied.as_ref() != Some(&inputs)
         {
-            let unheard = now.peers.keys().any(|node| !exchange.has_heard(*node));
-            kernel.want(now.wanted(&app.overlay.underlay, unheard, |node| exchange.key_of(node)));
+            let has_unknown_keys = inputs.peers.keys().any(|node| !exchange.has_statement(*node));
+            kernel.set_desired(inputs.desired_state(
+                &app.overlay.underlay,
+                has_unknown_keys,
+                |node| exchange.key_of(node),
+            ));
             let changed =
-                known.iter().flat_map(|old| old.fallback.symmetric_difference(&now.fallback));
+                applied.iter().flat_map(|old| old.fallback.symmetric_difference(&inputs.fallback));
             app.probe_soon(changed.copied());
-            known = Some(now);
+            applied = Some(inputs);
         }
-        if let Some(known) = &known {
-            // Whether it helps that packets go in the clear shows when probes come back.
-            let tried = |node: &NodeId| told.unused.contains(node) && lost.contains_key(node);
-            // Both hops of a detour are tunnels like any other.
+        if let Some(applied) = &applied {
+            // Only probe replies will show whether the plaintext fallback helps.
+            let is_fallback_pending =
+                |node: &NodeId| report.unused.contains(node) && lost.contains_key(node);
+            // Both hops of a detour are ordinary tunnels.
             let relayed = |node: &NodeId| {
-                let relay = known.peers.get(node).and_then(|peer| peer.relay);
-                relay.is_some_and(|relay| told.live.contains(&relay.node))
+                let relay = applied.peers.get(node).and_then(|peer| peer.relay);
+                relay.is_some_and(|relay| report.live.contains(&relay.node))
                     && exchange.key_of(*node).is_some()
             };
-            let spared = |node: &NodeId| told.live.contains(node) || tried(node) || relayed(node);
-            clear.note(&known.peers, &view, spared, Instant::now());
-            app.condition(Reason::PeerUnencrypted, app.unencrypted(&clear, &told));
+            let is_exempt = |node: &NodeId| {
+                report.live.contains(node) || is_fallback_pending(node) || relayed(node)
+            };
+            unencrypted_peers.update(&applied.peers, &view, is_exempt, Instant::now());
+            app.set_condition(
+                Reason::PeerUnencrypted,
+                app.check_unencrypted_peers(&unencrypted_peers, &report),
+            );
         }
-        let _ = tokio::time::timeout(LOOK, pauses.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, pauses.changed()).await;
     }
 }
 
 /// Why packets to a node are not encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Why {
-    /// It has no key.
+enum UnencryptedCause {
+    /// The peer has no key.
     Off,
-    /// There is no tunnel that works.
+    /// There is no working tunnel.
     NoTunnel,
-    /// There is one, but packets are lost in it.
+    /// There is a tunnel, but it loses packets.
     Lost,
 }
 
-/// `peers`: names of nodes to which packets are not encrypted.
-fn unencrypted(
+/// Returns the `PeerUnencrypted` condition for `peers`, given by name and cause.
+fn unencrypted_condition(
     mode: EncryptionMode,
-    peers: &[(String, Why)],
+    peers: &[(String, UnencryptedCause)],
     vxlan_port: u16,
     port: u16,
 ) -> Option<Condition> {
     if peers.is_empty() {
         return None;
     }
-    let names = first_of(peers.iter().map(|(name, _)| name), NAMED);
+    let names = join_first(peers.iter().map(|(name, _)| name), MAX_LISTED_NODES);
     let message = if mode == EncryptionMode::Require {
         format!("the pods of {names} are not reached: there is no encrypted tunnel to there")
     } else {
         format!("packets to the pods of {names} go in the clear")
     };
-    let any = |why: Why| peers.iter().any(|(_, found)| *found == why);
+    let any = |why: UnencryptedCause| peers.iter().any(|(_, found)| *found == why);
     let mut hints = Vec::new();
-    if any(Why::Off) {
+    if any(UnencryptedCause::Off) {
         let hint = "set ENCRYPTION there as well; if it is set, see `agent status` there";
         hints.push(hint.to_owned());
     }
-    if any(Why::NoTunnel) || any(Why::Lost) {
+    if any(UnencryptedCause::NoTunnel) || any(UnencryptedCause::Lost) {
         hints.push(format!(
             "check that UDP {port} (ENCRYPTION_PORT) is open between the nodes in both directions"
         ));
     }
-    if any(Why::Lost) {
+    if any(UnencryptedCause::Lost) {
         hints.push(format!(
             "if it is, a firewall of one of the two nodes drops what was decrypted: let in UDP \
              {vxlan_port} on {WIREGUARD}"
@@ -309,7 +327,7 @@ fn unencrypted(
 }
 
 /// Marks the members that have an encrypted tunnel, and counts them.
-fn mark(
+fn mark_encrypted(
     members: &mut [MemberStatus],
     peers: &BTreeMap<NodeId, PeerIntent>,
     live: &BTreeSet<NodeId>,
@@ -328,28 +346,33 @@ fn mark(
 }
 
 impl App {
-    fn unencrypted(&self, clear: &Clear, told: &WireGuardReport) -> Option<Condition> {
-        // Without one it is this node that cannot, and the kernel's side says why.
-        told.key?;
-        let (view, exchange) = (self.mesh.view(), &self.encrypting.exchange);
+    fn check_unencrypted_peers(
+        &self,
+        unencrypted_peers: &UnencryptedPeers,
+        report: &WireGuardReport,
+    ) -> Option<Condition> {
+        // Without a key the problem is on this node, and the WireGuard driver reports it.
+        report.key?;
+        let (view, exchange) = (self.mesh.view(), &self.encryption.exchange);
         let why = |node| match exchange.key_of(node) {
-            None => Why::Off,
-            Some(_) if told.unused.contains(&node) => Why::Lost,
-            Some(_) => Why::NoTunnel,
+            None => UnencryptedCause::Off,
+            Some(_) if report.unused.contains(&node) => UnencryptedCause::Lost,
+            Some(_) => UnencryptedCause::NoTunnel,
         };
         let peer = |node| (view.name_of(node), why(node));
-        let mut peers: Vec<_> = clear.lasting(Instant::now()).map(peer).collect();
+        let mut peers: Vec<_> = unencrypted_peers.overdue(Instant::now()).map(peer).collect();
         peers.sort();
         let config = &self.config;
         let (vxlan_port, port) = (config.vxlan_port, config.encryption_port);
-        let mut told = unencrypted(config.encryption, &peers, vxlan_port, port)?;
-        if peers.iter().any(|(_, why)| *why != Why::Off) {
-            told.hint = self.with_firewall(told.hint);
+        let mut report = unencrypted_condition(config.encryption, &peers, vxlan_port, port)?;
+        if peers.iter().any(|(_, why)| *why != UnencryptedCause::Off) {
+            report.hint = self.with_firewall(report.hint);
         }
-        Some(told)
+        Some(report)
     }
 
-    /// Puts into the status of members whether pods' packets to them are encrypted.
+    /// Records in each member's status whether pod traffic to it is encrypted, and returns the
+    /// totals.
     pub(crate) fn encryption_status(
         &self,
         members: &mut [MemberStatus],
@@ -359,20 +382,23 @@ impl App {
             EncryptionMode::Prefer => "prefer",
             EncryptionMode::Require => "require",
         };
-        let told = self.encrypting.report()?;
+        let report = self.encryption.report()?;
         let peers = Arc::clone(&lock(&self.overlay.routes).peers);
-        Some(EncryptionStatus { mode: mode.to_owned(), ..mark(members, &peers, &told.live) })
+        Some(EncryptionStatus {
+            mode: mode.to_owned(),
+            ..mark_encrypted(members, &peers, &report.live)
+        })
     }
 
-    /// A hint for where packets of the tunnel do not arrive.
+    /// Adapts a hint about lost tunnel packets to the encryption mode.
     pub(crate) fn with_encryption(&self, hint: String) -> String {
         let config = &self.config;
         with_encryption(hint, config.encryption, config.vxlan_port, config.encryption_port)
     }
 }
 
-/// Encrypted packets have a port of their own. What was in them passes the node's firewall once
-/// more, and it may let in only what comes by the device between the nodes.
+/// Encrypted packets use their own port. After decryption they pass through the node's firewall
+/// again, which may only allow traffic that arrives on the uplink.
 fn with_encryption(hint: String, mode: EncryptionMode, vxlan_port: u16, port: u16) -> String {
     match mode {
         EncryptionMode::Off => hint,
@@ -380,7 +406,7 @@ fn with_encryption(hint: String, mode: EncryptionMode, vxlan_port: u16, port: u1
             "{hint}. Encrypted packets go to UDP {port} (ENCRYPTION_PORT) instead; then the nodes' \
              own firewalls must let in UDP {vxlan_port} on {WIREGUARD}"
         ),
-        // Nothing else passes between the nodes.
+        // Only encrypted packets pass between the nodes.
         EncryptionMode::Require => format!(
             "check that UDP {port} (ENCRYPTION_PORT) is open between the nodes in both directions, \
              and that the nodes' own firewalls let in UDP {vxlan_port} on {WIREGUARD} and UDP \
@@ -411,26 +437,26 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_told_of_peers_with_a_key() {
+    fn the_desired_state_lists_only_peers_with_a_key() {
         let own: [IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap());
-        let known = |peers, early| {
+        let inputs = |peers, early| {
             let fallback = BTreeSet::from([node(2)]);
-            Known {
+            TunnelInputs {
                 peers,
-                news: 1,
+                key_generation: 1,
                 mtu: 1390,
-                early,
-                lacking: false,
+                is_starting: early,
+                has_unknown_peers: false,
                 fallback,
                 virtual_address: None,
-                guesses: Guesses::new(),
+                guesses: EndpointGuesses::new(),
             }
         };
-        // The third has none.
+        // Node 3 has no key.
         let key_of = |who: NodeId| (who != node(3)).then_some(([who.0[0]; 32], 6786));
         let all = peers(&[(2, "192.0.2.2"), (3, "192.0.2.3")]);
-        let told = known(Arc::clone(&all), true).wanted(&own, true, key_of);
-        assert_eq!(told.peers.keys().copied().collect::<Vec<_>>(), [node(2)]);
+        let desired = inputs(Arc::clone(&all), true).desired_state(&own, true, key_of);
+        assert_eq!(desired.peers.keys().copied().collect::<Vec<_>>(), [node(2)]);
         let peer = Peer {
             underlay: all[&node(2)].underlay,
             key: [2; 32],
@@ -438,19 +464,22 @@ mod tests {
             fallback: true,
             endpoint: Endpoint::Underlay,
         };
-        assert_eq!(told.peers[&node(2)], peer);
-        assert_eq!((told.own, told.mtu), (own.to_vec(), 1440));
-        assert!(told.settling, "the key of the third may only be late");
-        let later = known(Arc::clone(&all), false).wanted(&own, true, key_of);
-        assert!(!later.settling);
-        let without = known(all, true).wanted(&own, false, key_of);
-        assert!(!without.settling, "it has said that it has none: packets must go another way now");
-        let ipv6 = known(peers(&[(2, "2001:db8::2")]), true).wanted(&own, false, key_of);
+        assert_eq!(desired.peers[&node(2)], peer);
+        assert_eq!((desired.local_addresses, desired.mtu), (own.to_vec(), 1440));
+        assert!(desired.defer_removals, "the key of the third may only be late");
+        let later = inputs(Arc::clone(&all), false).desired_state(&own, true, key_of);
+        assert!(!later.defer_removals);
+        let without = inputs(all, true).desired_state(&own, false, key_of);
+        assert!(
+            !without.defer_removals,
+            "it has said that it has none: packets must go another way now"
+        );
+        let ipv6 = inputs(peers(&[(2, "2001:db8::2")]), true).desired_state(&own, false, key_of);
         assert_eq!(ipv6.mtu, 1460);
     }
 
     #[test]
-    fn who_stays_without_a_tunnel_is_named() {
+    fn a_peer_that_stays_without_a_tunnel_is_reported() {
         let member = |(n, liveness): (u8, Liveness)| {
             let record = Arc::new(NodeRecord::new(node(n), format!("n{n}"), 1));
             (node(n), Member { record, liveness })
@@ -458,65 +487,72 @@ mod tests {
         let all = [(2, Liveness::Alive), (3, Liveness::Alive), (4, Liveness::Dead)];
         let view = MeshView { members: all.map(member).into() };
         let peers = peers(&[(2, "192.0.2.2"), (3, "192.0.2.3"), (4, "192.0.2.4")]);
-        let (mut clear, start) = (Clear::default(), Instant::now());
-        let mut lasting = |live: &[u8], after: Duration| {
+        let (mut unencrypted_peers, start) = (UnencryptedPeers::default(), Instant::now());
+        let mut overdue = |live: &[u8], after: Duration| {
             let live: BTreeSet<NodeId> = live.iter().map(|n| node(*n)).collect();
-            clear.note(&peers, &view, |node| live.contains(node), start + after);
-            clear.lasting(start + after).collect::<Vec<_>>()
+            unencrypted_peers.update(&peers, &view, |node| live.contains(node), start + after);
+            unencrypted_peers.overdue(start + after).collect::<Vec<_>>()
         };
-        assert!(lasting(&[], Duration::ZERO).is_empty(), "they have just met");
-        assert_eq!(lasting(&[2], MEETING), [node(3)], "of the dead another condition tells");
-        assert!(lasting(&[2, 3], MEETING).is_empty());
-        assert!(lasting(&[2], MEETING * 2).is_empty(), "it begins anew");
+        assert!(overdue(&[], Duration::ZERO).is_empty(), "they have just met");
+        assert_eq!(
+            overdue(&[2], PEER_GRACE_PERIOD),
+            [node(3)],
+            "of the dead another condition tells"
+        );
+        assert!(overdue(&[2, 3], PEER_GRACE_PERIOD).is_empty());
+        assert!(overdue(&[2], PEER_GRACE_PERIOD * 2).is_empty(), "it begins anew");
     }
 
     #[test]
     fn the_hint_fits_the_cause() {
-        let told = |mode, peers: &[(&str, Why)]| {
+        let report = |mode, peers: &[(&str, UnencryptedCause)]| {
             let peers: Vec<_> = peers.iter().map(|(n, why)| ((*n).to_owned(), *why)).collect();
-            unencrypted(mode, &peers, 7002, 7003)
+            unencrypted_condition(mode, &peers, 7002, 7003)
         };
-        assert_eq!(told(EncryptionMode::Prefer, &[]), None);
-        let off = told(EncryptionMode::Prefer, &[("n2", Why::Off)]).unwrap();
+        assert_eq!(report(EncryptionMode::Prefer, &[]), None);
+        let off = report(EncryptionMode::Prefer, &[("n2", UnencryptedCause::Off)]).unwrap();
         assert!(off.message.contains("n2 go in the clear"), "{}", off.message);
         assert!(off.hint.contains("set ENCRYPTION") && !off.hint.contains("UDP"), "{}", off.hint);
-        let closed = told(EncryptionMode::Require, &[("n2", Why::NoTunnel)]).unwrap();
+        let closed =
+            report(EncryptionMode::Require, &[("n2", UnencryptedCause::NoTunnel)]).unwrap();
         assert!(closed.message.contains("n2 are not reached"), "{}", closed.message);
         assert!(closed.hint.starts_with("check that UDP 7003"), "{}", closed.hint);
-        let lost = told(EncryptionMode::Prefer, &[("n2", Why::Lost)]).unwrap();
+        let lost = report(EncryptionMode::Prefer, &[("n2", UnencryptedCause::Lost)]).unwrap();
         assert!(lost.message.contains("n2 go in the clear"), "{}", lost.message);
         assert!(lost.hint.starts_with("check that UDP 7003"), "{}", lost.hint);
         assert!(lost.hint.ends_with("let in UDP 7002 on wg-weft"), "{}", lost.hint);
-        let why = |name: &str| if name < "n3" { Why::NoTunnel } else { Why::Off };
+        let why = |name: &str| {
+            if name < "n3" { UnencryptedCause::NoTunnel } else { UnencryptedCause::Off }
+        };
         let many = ["n1", "n2", "n3", "n4", "n5", "n6", "n7"].map(|name| (name, why(name)));
-        let many = told(EncryptionMode::Prefer, &many).unwrap();
+        let many = report(EncryptionMode::Prefer, &many).unwrap();
         assert!(many.message.contains("n5 and 2 more"), "{}", many.message);
         assert!(many.hint.contains("set ENCRYPTION") && many.hint.contains("UDP 7003"));
     }
 
     #[test]
     fn a_firewall_on_the_node_may_drop_what_was_decrypted() {
-        let told = |mode| with_encryption("open UDP 7002".to_owned(), mode, 7002, 7003);
-        assert_eq!(told(EncryptionMode::Off), "open UDP 7002");
-        for (mode, begin) in [
+        let hint = |mode| with_encryption("open UDP 7002".to_owned(), mode, 7002, 7003);
+        assert_eq!(hint(EncryptionMode::Off), "open UDP 7002");
+        for (mode, prefix) in [
             (EncryptionMode::Prefer, "open UDP 7002. Encr"),
             (EncryptionMode::Require, "check that UDP 7003"),
         ] {
-            let told = told(mode);
-            assert!(told.starts_with(begin) && told.contains("UDP 7003"), "{told}");
-            assert!(told.contains("UDP 7002 on wg-weft"), "{told}");
+            let hint = hint(mode);
+            assert!(hint.starts_with(prefix) && hint.contains("UDP 7003"), "{hint}");
+            assert!(hint.contains("UDP 7002 on wg-weft"), "{hint}");
         }
     }
 
     #[test]
-    fn only_living_peers_with_blocks_are_counted() {
+    fn only_live_peers_with_blocks_are_counted() {
         let sample = crate::status::sample::status().mesh.members;
         let member = |n| MemberStatus { id: node(n).to_string(), ..sample[0].clone() };
         let mut members: Vec<_> = (2..=5).map(member).collect();
         members[2].state = "dead".to_owned();
-        // The fifth owns nothing.
+        // Node 5 owns no blocks.
         let peers = peers(&[(2, "192.0.2.2"), (3, "192.0.2.3"), (4, "192.0.2.4")]);
-        let status = mark(&mut members, &peers, &BTreeSet::from([node(2), node(4)]));
+        let status = mark_encrypted(&mut members, &peers, &BTreeSet::from([node(2), node(4)]));
         assert_eq!((status.peers, status.encrypted), (2, 1));
         let marks: Vec<_> = members.iter().map(|member| member.encrypted).collect();
         assert_eq!(marks, [Some(true), Some(false), None, None]);

@@ -1,4 +1,4 @@
-//! What the status says of addresses: those of this node, and of the whole cluster.
+//! Builds the IPAM section of the status, for this node and for the whole cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,18 @@ use crate::nodes::remove::host_bits;
 use weft_cluster::leases::{LeaseStats, now_ms};
 use weft_mesh::net::MeshView;
 
-/// Addresses of a family that nobody owns and anybody can have, and those that rest, at `now_ms`.
-/// The ledger's own time is that of its last command: on a quiet cluster, quarantines
-/// would never be over in it.
-fn unheld(ledger: &Ledger, family: Family, now_ms: u64) -> (u128, u128) {
-    let over = ledger.rested(family, now_ms);
-    (ledger.unowned(family).saturating_add(over), ledger.quarantined(family).saturating_sub(over))
+/// Returns the number of available unowned addresses and of quarantined addresses of a family at
+/// `now_ms`. The ledger's own clock advances only with commands, so in an idle cluster its
+/// quarantines would never expire.
+fn count_unowned(ledger: &Ledger, family: Family, now_ms: u64) -> (u128, u128) {
+    let expired = ledger.quarantine_expired(family, now_ms);
+    (
+        ledger.unowned(family).saturating_add(expired),
+        ledger.quarantined(family).saturating_sub(expired),
+    )
 }
 
-fn status_of(
+fn family_status(
     family: Family,
     ledger: &Ledger,
     ranges: &[IpNet],
@@ -28,8 +31,8 @@ fn status_of(
 ) -> FamilyStatus {
     let clamp = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
     let usable =
-        ranges.iter().filter(|range| Family::of_net(range) == family).map(weft_ipam::usable);
-    let (unowned, resting) = unheld(ledger, family, now_ms());
+        ranges.iter().filter(|range| Family::of_net(range) == family).map(weft_ipam::usable_count);
+    let (unowned, quarantined) = count_unowned(ledger, family, now_ms());
     FamilyStatus {
         usable: clamp(usable.fold(0, u128::saturating_add)),
         owned: match family {
@@ -37,11 +40,12 @@ fn status_of(
             Family::V6 => stats.owned6,
         },
         unowned: clamp(unowned),
-        quarantined: clamp(resting),
+        quarantined: clamp(quarantined),
     }
 }
 
-/// `configured` are the ranges while there is no cluster yet.
+/// Builds the IPAM status. `configured` provides the ranges until the cluster has been
+/// bootstrapped.
 pub(crate) fn ipam_status(
     me: NodeId,
     configured: &[IpNet],
@@ -51,12 +55,12 @@ pub(crate) fn ipam_status(
     consensus: &ConsensusStatus,
 ) -> IpamStatus {
     let ranges = if ledger.ranges().is_empty() { configured } else { ledger.ranges() };
-    // The family that the numbers are of.
+    // The address family that the top-level counts refer to.
     let has = |family| ranges.iter().any(|range| Family::of_net(range) == family);
     let counted = if has(Family::V4) { Family::V4 } else { Family::V6 };
-    let main = status_of(counted, ledger, ranges, stats);
+    let main = family_status(counted, ledger, ranges, stats);
     let both = has(Family::V4) && has(Family::V6);
-    let ipv6 = both.then(|| status_of(Family::V6, ledger, ranges, stats));
+    let ipv6 = both.then(|| family_status(Family::V6, ledger, ranges, stats));
     let mut blocks: BTreeMap<NodeId, (usize, u64)> = BTreeMap::new();
     for block in ledger.blocks() {
         let (count, addresses) = blocks.entry(block.owner).or_default();
@@ -83,7 +87,7 @@ pub(crate) fn ipam_status(
             alive: view.is_alive(*node),
         })
         .collect();
-    let used_up = main.unowned == 0 || ipv6.is_some_and(|ipv6| ipv6.unowned == 0);
+    let exhausted = main.unowned == 0 || ipv6.is_some_and(|ipv6| ipv6.unowned == 0);
     let state = if ledger.cluster().is_none() {
         let known = consensus.voters.iter().filter(|v| v.alive).count();
         let quorum = consensus.voters.len() / 2 + 1;
@@ -91,7 +95,7 @@ pub(crate) fn ipam_status(
     } else if stats.waiting.is_empty() {
         "ready".to_owned()
     } else if blocks.keys().filter(|node| **node != me).all(|node| !view.is_alive(*node))
-        && used_up
+        && exhausted
         && owners.len() > 1
     {
         "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead".to_owned()
@@ -126,34 +130,34 @@ mod tests {
 
     const ME: NodeId = NodeId([1; 16]);
 
-    fn found(ranges: &[IpNet]) -> Op {
+    fn bootstrap_op(ranges: &[IpNet]) -> Op {
         let cluster = ClusterId([7; 16]);
-        Op::Found { cluster, ranges: ranges.to_vec(), quarantine_ms: 500 }
+        Op::Bootstrap { cluster, ranges: ranges.to_vec(), quarantine_ms: 500 }
     }
 
     #[test]
-    fn a_quarantine_ends_although_nobody_asks() {
+    fn a_quarantine_expires_without_a_ledger_command() {
         let ranges: [IpNet; 1] = ["10.0.0.0/24".parse().unwrap()];
         let ledger = ledger_of([
-            found(&ranges),
+            bootstrap_op(&ranges),
             join(ME, "n1", &ranges),
             Op::Acquire { node: ME, ipv6: false, count: 1 },
             Op::Evict { node: ME },
         ]);
-        assert_eq!(unheld(&ledger, Family::V4, 1_499), (248, 8));
-        assert_eq!(unheld(&ledger, Family::V4, 1_500), (256, 0));
-        // Nobody has told the ledger.
+        assert_eq!(count_unowned(&ledger, Family::V4, 1_499), (248, 8));
+        assert_eq!(count_unowned(&ledger, Family::V4, 1_500), (256, 0));
+        // No command has advanced the ledger's clock.
         assert_eq!(ledger.quarantined(Family::V4), 8);
-        // A clock that is behind takes nothing back.
-        assert_eq!(unheld(&ledger, Family::V4, 0), (248, 8));
+        // A clock that is behind the ledger's does not undo anything.
+        assert_eq!(count_unowned(&ledger, Family::V4, 0), (248, 8));
     }
 
     #[test]
-    fn ipv6_does_not_hide_that_ipv4_is_used_up() {
+    fn free_ipv6_addresses_do_not_hide_ipv4_exhaustion() {
         let ranges: [IpNet; 2] = ["10.0.0.0/28", "fd00::/48"].map(|range| range.parse().unwrap());
         let gone = NodeId([2; 16]);
         let ledger = ledger_of([
-            found(&ranges),
+            bootstrap_op(&ranges),
             join(ME, "n1", &ranges),
             join(gone, "n2", &ranges),
             Op::Acquire { node: ME, ipv6: true, count: 1 },

@@ -1,7 +1,7 @@
-//! Installing the plugin and its configuration on the host.
+//! Installs the CNI plugin and its configuration on the host.
 //!
-//! The configuration file is what tells the runtime that this node has a
-//! network, so it is written only once ADD can be served.
+//! The configuration file tells the runtime that this node has a pod network, so it is written only
+//! once the agent can serve ADD.
 
 use std::fs;
 use std::io;
@@ -15,24 +15,24 @@ use weft_proto::api::{Condition, Health, Reason};
 use super::conflist::{self, Merged};
 use super::multus::{self, DefaultNetwork};
 use super::sweep;
-use crate::cli::Cleaned;
+use crate::cli::CleanupReport;
 use weft_config::Config;
 use weft_host::files;
 
-/// Name of the configuration file; sorts before most others.
+/// Name of the configuration file. It sorts before those of most other CNI plugins.
 pub(crate) const CONFLIST: &str = "10-weft.conflist";
-/// A link to it that comes before the files of others: while a network is there that writes its own
-/// again and again.
-pub(crate) const FIRST: &str = "00-weft.conflist";
-/// Where a list goes that no runtime can use; none reads a file of this name.
-const UNUSABLE: &str = "10-weft.conflist.bad";
+/// Name of a symlink to the configuration file that sorts before other plugins' files. It is used
+/// while another CNI plugin keeps rewriting its own file.
+pub(crate) const PRIORITY_CONFLIST: &str = "00-weft.conflist";
+/// Name under which an unusable conflist is saved. Runtimes ignore files with this extension.
+const BAD_CONFLIST: &str = "10-weft.conflist.bad";
 /// Name of the plugin binary.
 pub(crate) const PLUGIN: &str = "weft";
 
-/// Name of a plugin that containerd runs for every pod, whatever the network.
+/// Name of the plugin that containerd runs for every pod, regardless of the network.
 const LOOPBACK: &str = "loopback";
 
-/// Something could not be installed.
+/// A file could not be installed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot install {}: {source}", .path.display())]
 pub(crate) struct InstallError {
@@ -40,14 +40,15 @@ pub(crate) struct InstallError {
     source: io::Error,
 }
 
-/// Hardened hosts have such mounts. The runtime would only say "permission denied", for each pod.
+/// The plugin directory is mounted `noexec`, as on some hardened hosts. The runtime would only
+/// report "permission denied" for each pod.
 #[derive(Debug, thiserror::Error)]
 #[error("its file system is mounted noexec, so no runtime can start it")]
 struct NoExec;
 
 impl InstallError {
-    /// What to do about it. Tarballs of plugins, unpacked as root, and some installers leave the
-    /// directory to another user, and a container's root may be bound by that.
+    /// Returns the suggested fix. Plugin tarballs unpacked as root, and some installers, leave the
+    /// directory owned by another user, which can deny access to root in a container.
     pub(crate) fn hint(&self) -> String {
         let dir = self.path.parent().unwrap_or(&self.path);
         if matches!(self.source.get_ref(), Some(why) if why.is::<NoExec>()) {
@@ -74,7 +75,11 @@ impl InstallError {
 }
 
 /// Writes a file unless it already has this content and mode. Returns true if it was written.
-pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<bool, InstallError> {
+pub(crate) fn write_if_changed(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+) -> Result<bool, InstallError> {
     let fail = |source| InstallError { path: path.to_owned(), source };
     if fs::read(path).is_ok_and(|old| old == content)
         && fs::metadata(path).is_ok_and(|m| m.permissions().mode() & 0o777 == mode)
@@ -88,19 +93,20 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<bool, In
     Ok(true)
 }
 
-/// Files of others that keep runtimes from our configuration.
+/// Files of other software that prevent runtimes from using weft's configuration.
 #[derive(Debug, Default)]
-pub(crate) struct InTheWay {
-    /// What they take instead.
-    pub(crate) ahead: Option<PathBuf>,
-    /// What they cannot read, and why.
+pub(crate) struct ConfigConflicts {
+    /// The configuration file that runtimes use instead of weft's.
+    pub(crate) shadowed_by: Option<PathBuf>,
+    /// A plugin file that runtimes cannot parse, and the reason.
     damaged: Option<(PathBuf, String)>,
 }
 
-impl InTheWay {
-    /// Runtimes add the files beside our list to it. One that they cannot read costs the node its
-    /// network, and their own message names our file instead.
-    pub(crate) fn damage(&self) -> Option<Condition> {
+impl ConfigConflicts {
+    /// Returns the `CniDamaged` condition, if it applies. Runtimes append the files in the `weft`
+    /// subdirectory to weft's conflist. One unparsable file breaks pod networking on the node, and
+    /// the runtime's own error names weft's file instead.
+    pub(crate) fn damaged_condition(&self) -> Option<Condition> {
         let (path, why) = self.damaged.as_ref()?;
         let path = path.display();
         Some(Condition::new(
@@ -115,58 +121,65 @@ impl InTheWay {
     }
 }
 
-/// Returns the directories in which runtimes look for configuration, the old network's first.
+/// Returns the directories in which runtimes look for configuration, starting with that of the
+/// previous CNI plugin.
 pub(crate) fn conf_dirs(config: &Config) -> impl Iterator<Item = &Path> {
     [&config.old_cni_conf_dir, &config.cni_conf_dir].into_iter().flatten().map(PathBuf::as_path)
 }
 
-/// Returns the directories in which runtimes look for plugins, the old network's first.
+/// Returns the directories in which runtimes look for plugins, starting with that of the previous
+/// CNI plugin.
 fn bin_dirs(config: &Config) -> impl Iterator<Item = &Path> {
     [&config.old_cni_bin_dir, &config.cni_bin_dir].into_iter().flatten().map(PathBuf::as_path)
 }
 
-/// Installs the plugin binary in every plugin directory. Waits for the disk.
+/// Installs the plugin binary in every plugin directory. Blocks on disk I/O.
 pub(crate) fn install_plugins(config: &Config) -> Result<(), InstallError> {
     bin_dirs(config).try_for_each(install_plugin)
 }
 
-/// Installs the configuration in every directory; returns what is in its way. Waits for the disk.
-pub(crate) fn install_conflists(config: &Config, text: &str) -> Result<InTheWay, InstallError> {
-    let mut found = InTheWay::default();
+/// Installs the configuration in every directory, and returns the conflicting files. Blocks on disk
+/// I/O.
+pub(crate) fn install_conflists(
+    config: &Config,
+    text: &str,
+) -> Result<ConfigConflicts, InstallError> {
+    let mut conflicts = ConfigConflicts::default();
     for dir in conf_dirs(config) {
-        found.damaged = install_conflist(dir, text)?.or(found.damaged);
-        found.ahead = found.ahead.or_else(|| ahead(dir));
+        conflicts.damaged = install_conflist(dir, text)?.or(conflicts.damaged);
+        conflicts.shadowed_by = conflicts.shadowed_by.or_else(|| shadowing_config(dir));
     }
-    Ok(found)
+    Ok(conflicts)
 }
 
-/// Installs the plugin binary that lies beside the agent.
+/// Installs the plugin binary from the directory of the agent's executable.
 fn install_plugin(dir: &Path) -> Result<(), InstallError> {
     let to = dir.join(PLUGIN);
     let fail = |source| InstallError { path: to.clone(), source };
-    let beside = std::env::current_exe().map_err(fail)?.with_file_name(PLUGIN);
-    let content = fs::read(&beside)
-        .map_err(|e| fail(io::Error::new(e.kind(), format!("{}: {e}", beside.display()))))?;
-    if replace(&to, &content, 0o755)? {
+    let binary = std::env::current_exe().map_err(fail)?.with_file_name(PLUGIN);
+    let content = fs::read(&binary)
+        .map_err(|e| fail(io::Error::new(e.kind(), format!("{}: {e}", binary.display()))))?;
+    if write_if_changed(&to, &content, 0o755)? {
         tracing::info!("CNI plugin installed as {}", to.display());
     }
-    // Who does not tell how it is mounted may still let it start.
-    statvfs(&to).map_or(Ok(()), |found| startable(found.flags())).map_err(fail)?;
-    if lend_loopback(dir)? {
+    // If `statvfs` fails, assume that the plugin can be executed.
+    statvfs(&to).map_or(Ok(()), |found| check_executable(found.flags())).map_err(fail)?;
+    if install_loopback(dir)? {
         tracing::info!("there is no plugin `{LOOPBACK}` in {}: installed ours", dir.display());
     }
     Ok(())
 }
 
-/// An error if no program can be started from a file system that is mounted so.
-fn startable(flags: FsFlags) -> io::Result<()> {
+/// Fails if a file system with these mount flags does not allow executing binaries.
+fn check_executable(flags: FsFlags) -> io::Result<()> {
     if flags.contains(FsFlags::ST_NOEXEC) { Err(io::Error::other(NoExec)) } else { Ok(()) }
 }
 
-/// Nodes have `loopback` from their distribution; where they have not, no pod
-/// could start. The plugin does its job if called by that name. A link, so that
-/// it is always of the same version, and known to be ours.
-fn lend_loopback(dir: &Path) -> Result<bool, InstallError> {
+/// Installs weft's plugin as `loopback` if there is none, and returns true if it did. Distributions
+/// normally ship `loopback`; without it no pod can start. weft's plugin acts as `loopback` when
+/// invoked by that name. A symlink always has the same version as the plugin and is recognizable as
+/// weft's.
+fn install_loopback(dir: &Path) -> Result<bool, InstallError> {
     let path = dir.join(LOOPBACK);
     match std::os::unix::fs::symlink(PLUGIN, &path) {
         Ok(()) => Ok(true),
@@ -175,61 +188,66 @@ fn lend_loopback(dir: &Path) -> Result<bool, InstallError> {
     }
 }
 
-/// Writes the configuration list. Only root reads it, and the CIS benchmark (1.1.9) wants no more.
-/// Another mode stays, unless others may write: a mesh writes the file anew whenever somebody else
-/// has, with a mode of its own, and that would go on for ever. Returns a file beside it that no
-/// runtime can read.
+/// Writes the conflist with mode 0600: only root reads it, and the CIS benchmark (1.1.9) allows no
+/// more. A different mode is kept unless it is group- or world-writable. A service mesh rewrites
+/// the file with its own mode after every change, so resetting the mode would loop forever.
+///
+/// Returns an appended plugin file that runtimes cannot parse, if there is one.
 fn install_conflist(dir: &Path, text: &str) -> Result<Option<(PathBuf, String)>, InstallError> {
     let to = dir.join(CONFLIST);
-    let there = fs::read(&to).unwrap_or_default();
-    let appended = conflist::appended(dir);
-    let Merged { text: wanted, fault } = conflist::merge(text, &there, &appended.plugins);
-    if let Some(fault) = fault {
-        let kept = dir.join(UNUSABLE);
-        replace(&kept, &there, files::PRIVATE)?;
+    let existing = fs::read(&to).unwrap_or_default();
+    let appended = conflist::read_appended(dir);
+    let Merged { text: desired, problem } = conflist::merge(text, &existing, &appended.plugins);
+    if let Some(problem) = problem {
+        let backup = dir.join(BAD_CONFLIST);
+        write_if_changed(&backup, &existing, files::PRIVATE_MODE)?;
         tracing::warn!(
-            "{} as somebody has left it is of no use to a runtime: {fault}; that file is kept as {}",
+            "{} as somebody has left it is of no use to a runtime: {problem}; that file is kept as {}",
             to.display(),
-            kept.display()
+            backup.display()
         );
     }
-    let guarded = fs::metadata(&to).is_ok_and(|found| found.permissions().mode() & 0o022 == 0);
-    if (there != wanted || !guarded) && replace(&to, &wanted, files::PRIVATE)? {
+    let is_protected = fs::metadata(&to).is_ok_and(|found| found.permissions().mode() & 0o022 == 0);
+    if (existing != desired || !is_protected)
+        && write_if_changed(&to, &desired, files::PRIVATE_MODE)?
+    {
         tracing::info!("CNI configuration installed as {}", to.display());
     }
     Ok(appended.damaged)
 }
 
-/// Our configuration is there, and runtimes take it.
+/// Returns true if weft's configuration is installed and is the one that runtimes use.
 pub(crate) fn is_in_use(config: &Config) -> bool {
-    let is_first = |dir: &Path| dir.join(CONFLIST).exists() && ahead(dir).is_none();
+    let is_first = |dir: &Path| dir.join(CONFLIST).exists() && shadowing_config(dir).is_none();
     config.cni_conf_dir.is_some() && conf_dirs(config).all(is_first)
 }
 
-/// The configuration that runtimes take instead of ours.
-fn ahead(dir: &Path) -> Option<PathBuf> {
+/// Returns the configuration file in `dir` that runtimes use instead of weft's, if any.
+fn shadowing_config(dir: &Path) -> Option<PathBuf> {
     let entries = fs::read_dir(dir).ok()?.flatten();
     let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
     let names = files.filter_map(|entry| entry.file_name().into_string().ok());
-    let found = first(names.collect(), |name| fs::read(dir.join(name)).unwrap_or_default());
+    let found =
+        find_shadowing_name(names.collect(), |name| fs::read(dir.join(name)).unwrap_or_default());
     found.map(|name| dir.join(name))
 }
 
-/// Runtimes take the first file by name. It may lead to us all the same: as a list with our
-/// plugin in it, or through Multus, which passes on to the next file if it names no default network.
-fn first(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<String> {
+/// Returns the file among `names` that shadows weft's configuration. Runtimes use the first file by
+/// name. That file may still lead to weft: as a conflist that includes weft's plugin, or through
+/// Multus, which delegates to the next file if it names no default network.
+fn find_shadowing_name(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<String> {
     names.retain(|name| name.as_str() < CONFLIST);
-    names.retain(|name| is_configuration(name));
+    names.retain(|name| is_config_file(name));
     names.sort_unstable();
     for name in names {
         let text = read(&name);
-        // What is no JSON stops some runtimes, and so is in the way as well.
+        // Invalid JSON makes some runtimes fail, so such a file also counts as a conflict.
         let conf: Value = serde_json::from_slice(&text).unwrap_or_default();
         let leads_to_weft = match multus::default_network(&conf) {
-            _ if calls(&conf, PLUGIN) => true,
+            _ if uses_plugin(&conf, PLUGIN) => true,
             Some(DefaultNetwork::File(file)) => {
                 let target = || serde_json::from_slice(&read(file)).unwrap_or_default();
-                file == CONFLIST || calls(&target(), PLUGIN)
+                file == CONFLIST || uses_plugin(&target(), PLUGIN)
             }
             Some(DefaultNetwork::Named(_) | DefaultNetwork::Unspecified) => continue,
             Some(DefaultNetwork::Embedded(_)) | None => false,
@@ -239,31 +257,32 @@ fn first(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<Strin
     None
 }
 
-/// Runtimes read a file of this name.
-pub(crate) fn is_configuration(name: &str) -> bool {
+/// Returns true if runtimes read a file with this name as CNI configuration.
+pub(crate) fn is_config_file(name: &str) -> bool {
     [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
 }
 
-/// This plugin is named anywhere in a configuration.
-pub(crate) fn calls(conf: &Value, plugin: &str) -> bool {
+/// Returns true if `plugin` appears as a plugin type anywhere in the configuration.
+pub(crate) fn uses_plugin(conf: &Value, plugin: &str) -> bool {
     match conf {
         Value::Object(fields) => {
             fields.get("type").is_some_and(|kind| kind == plugin)
-                || fields.values().any(|value| calls(value, plugin))
+                || fields.values().any(|value| uses_plugin(value, plugin))
         }
-        Value::Array(values) => values.iter().any(|value| calls(value, plugin)),
+        Value::Array(values) => values.iter().any(|value| uses_plugin(value, plugin)),
         _ => false,
     }
 }
 
-/// Removes all of it (`agent cleanup`); what was there, and what could not be removed.
-pub(crate) fn uninstall(config: &Config) -> Cleaned {
-    let is_lent = |path: &PathBuf| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN));
-    let lent = bin_dirs(config).map(|dir| dir.join(LOOPBACK)).filter(is_lent);
-    let lists =
-        conf_dirs(config).flat_map(|dir| [FIRST, CONFLIST, UNUSABLE].map(|name| dir.join(name)));
-    let files = lent.chain(lists).chain(bin_dirs(config).map(|dir| dir.join(PLUGIN)));
-    let mut cleaned = Cleaned::default();
+/// Removes all installed files (`agent cleanup`). Returns what was removed and what could not be
+/// removed.
+pub(crate) fn uninstall(config: &Config) -> CleanupReport {
+    let is_weft_link = |path: &PathBuf| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN));
+    let loopbacks = bin_dirs(config).map(|dir| dir.join(LOOPBACK)).filter(is_weft_link);
+    let lists = conf_dirs(config)
+        .flat_map(|dir| [PRIORITY_CONFLIST, CONFLIST, BAD_CONFLIST].map(|name| dir.join(name)));
+    let files = loopbacks.chain(lists).chain(bin_dirs(config).map(|dir| dir.join(PLUGIN)));
+    let mut cleaned = CleanupReport::default();
     for file in files {
         let path = file.display();
         match fs::remove_file(&file) {
@@ -291,15 +310,15 @@ mod tests {
         let temp = TempDir::new();
         let dir = temp.join("net.d");
         let path = dir.join("10-weft.conflist");
-        assert!(replace(&path, b"one", 0o644).unwrap());
-        assert!(!replace(&path, b"one", 0o644).unwrap());
-        assert!(replace(&path, b"two", 0o644).unwrap());
+        assert!(write_if_changed(&path, b"one", 0o644).unwrap());
+        assert!(!write_if_changed(&path, b"one", 0o644).unwrap());
+        assert!(write_if_changed(&path, b"two", 0o644).unwrap());
         assert_eq!(fs::read(&path).unwrap(), b"two");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_directory_of_another_user_is_named() {
+    fn a_directory_owned_by_another_user_gets_a_chown_hint() {
         let dir = TempDir::new();
         let hint = |kind: io::ErrorKind| {
             InstallError { path: dir.join(PLUGIN), source: kind.into() }.hint()
@@ -312,10 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_gone_or_full_is_not_to_be_mounted() {
+    fn removed_and_full_directories_get_their_own_hints() {
         let dir = TempDir::new();
         let open = fs::File::open(&dir).unwrap();
-        // A way to a directory that is no more, as a mount is one.
+        // Like a bind mount, this path still refers to the directory after it is removed.
         let path = PathBuf::from(format!("/proc/self/fd/{}/{PLUGIN}", open.as_raw_fd()));
         let hint =
             |kind: io::ErrorKind| InstallError { path: path.clone(), source: kind.into() }.hint();
@@ -326,10 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn a_place_where_nothing_can_be_started_is_told() {
+    fn a_noexec_mount_is_reported() {
         let own = statvfs(&std::env::current_exe().unwrap()).unwrap();
-        startable(own.flags()).unwrap();
-        let source = startable(FsFlags::ST_NOEXEC | FsFlags::ST_NODEV).unwrap_err();
+        check_executable(own.flags()).unwrap();
+        let source = check_executable(FsFlags::ST_NOEXEC | FsFlags::ST_NODEV).unwrap_err();
         let error = InstallError { path: "/opt/cni/bin/weft".into(), source };
         assert!(error.to_string().contains("bin/weft: its file system is mounted noexec"));
         let hint = error.hint();
@@ -337,12 +356,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_removed_is_named() {
+    fn uninstall_reports_files_that_it_cannot_remove() {
         let dir = TempDir::new();
         let text = dir.to_str().unwrap();
         let env = MapEnv::new([("CNI_CONF_DIR", text), ("CNI_BIN_DIR", text)]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
-        // A directory in the place of a file.
+        // A directory where a file is expected cannot be removed.
         fs::create_dir_all(dir.join(CONFLIST)).unwrap();
         fs::write(dir.join(PLUGIN), "").unwrap();
         let cleaned = uninstall(&config);
@@ -352,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_chain_to_our_plugin_stays() {
+    fn chained_plugins_are_preserved() {
         let dir = TempDir::new();
         let env = MapEnv::new([("CNI_CONF_DIR", dir.to_str().unwrap())]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
@@ -368,7 +387,8 @@ mod tests {
         });
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         let parsed = |text: &str| -> Value { serde_json::from_str(text).unwrap() };
-        // As a mesh leaves it, and without the version that an older mesh refuses.
+        // The conflist as a service mesh leaves it (`chained`), and without the `cniVersions` that
+        // an older mesh rejects (`settled`).
         let chained = |text: &str| {
             let mut list = parsed(text);
             let plugins = list["plugins"].as_array_mut().unwrap();
@@ -393,12 +413,12 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o666)).unwrap();
         assert_eq!((installed(&ours), mode()), (theirs, 0o600));
         assert_eq!(parsed(&installed(&changed)), settled(&changed));
-        // Once the mesh has taken its plugin out again.
+        // The service mesh has removed its plugin again.
         let mut alone = settled(&ours);
         alone["plugins"] = parsed(&ours)["plugins"].clone();
         fs::write(&path, alone.to_string()).unwrap();
         assert_eq!(parsed(&installed(&ours)), parsed(&ours));
-        let bad = dir.join(UNUSABLE);
+        let bad = dir.join(BAD_CONFLIST);
         assert!(!bad.exists());
         let commented = chained(&ours).to_string().replacen('{', "{ // ours\n", 1);
         fs::write(&path, &commented).unwrap();
@@ -413,12 +433,12 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_beside_our_list_is_named() {
+    fn a_damaged_appended_file_raises_a_condition() {
         let dir = TempDir::new();
         let ours = weft_proto::cni::conflist(&ConflistOptions::default());
         let damage = || {
             let damaged = install_conflist(&dir, &ours).unwrap();
-            InTheWay { ahead: None, damaged }.damage()
+            ConfigConflicts { shadowed_by: None, damaged }.damaged_condition()
         };
         assert!(damage().is_none());
         let file = dir.join("weft/10-limits.conf");
@@ -431,10 +451,10 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_first_by_name_counts_unless_it_leads_to_us() {
+    fn an_earlier_file_shadows_weft_unless_it_delegates_to_weft() {
         const WEAVE: &str = r#"{"name":"weave","plugins":[{"type":"weave-net"}]}"#;
         const MULTUS: &str = r#"{"name":"m","type":"multus","kubeconfig":"/etc/cni/x"}"#;
-        const TO_US: &str =
+        const MULTUS_TO_WEFT: &str =
             r#"{"type":"multus-shim","clusterNetwork":"/host/etc/cni/net.d/10-weft.conflist"}"#;
         const CHAIN: &str = r#"{"plugins":[{"type":"weft"},{"type":"bandwidth"}]}"#;
         let found = |files: &[(&str, &str)]| {
@@ -442,7 +462,7 @@ mod tests {
             let read = |name: &str| {
                 files.iter().find(|(known, _)| *known == name).unwrap().1.as_bytes().to_vec()
             };
-            first(names, read)
+            find_shadowing_name(names, read)
         };
         let ours = (CONFLIST, CHAIN);
         for harmless in [
@@ -464,9 +484,9 @@ mod tests {
         let cilium = ("05-cilium.conflist", WEAVE);
         assert_eq!(found(&[weave, ours, cilium]).as_deref(), Some(cilium.0));
         assert_eq!(found(&[weave, ours, ("00-multus.conf", MULTUS)]).as_deref(), Some(weave.0));
-        assert_eq!(found(&[weave, ours, ("00-multus.conf", TO_US)]), None);
+        assert_eq!(found(&[weave, ours, ("00-multus.conf", MULTUS_TO_WEFT)]), None);
         let thin = format!(r#"{{"type":"multus","delegates":[{WEAVE}]}}"#);
-        let thick = TO_US.replace(CONFLIST, weave.0);
+        let thick = MULTUS_TO_WEFT.replace(CONFLIST, weave.0);
         for stale in [thin, thick] {
             let name = found(&[ours, ("00-multus.conf", &stale), weave]);
             assert_eq!(name.as_deref(), Some("00-multus.conf"), "{stale}");
@@ -474,15 +494,15 @@ mod tests {
     }
 
     #[test]
-    fn a_loopback_plugin_is_lent_only_where_there_is_none() {
+    fn loopback_is_installed_only_if_missing() {
         let dir = TempDir::new();
-        assert!(lend_loopback(&dir).unwrap());
-        assert!(!lend_loopback(&dir).unwrap());
+        assert!(install_loopback(&dir).unwrap());
+        assert!(!install_loopback(&dir).unwrap());
         let path = dir.join(LOOPBACK);
         assert_eq!(fs::read_link(&path).unwrap(), Path::new(PLUGIN));
         fs::remove_file(&path).unwrap();
         fs::write(&path, "the distribution's").unwrap();
-        assert!(!lend_loopback(&dir).unwrap());
+        assert!(!install_loopback(&dir).unwrap());
         assert_eq!(fs::read(&path).unwrap(), b"the distribution's");
     }
 }

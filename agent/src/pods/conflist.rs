@@ -1,8 +1,8 @@
-//! What is to be in `10-weft.conflist`: weft's own entry, and what others have added. Pure, but for
-//! [`appended`].
+//! Computes the desired content of `10-weft.conflist`: weft's own entry plus the plugins that other
+//! software has added. Only [`read_appended`] performs I/O.
 //!
-//! Service meshes and administrators chain their plugins to weft's. People also leave comments and
-//! commas that JSON does not know; what they added is worth as much then.
+//! Service meshes and administrators chain their plugins to weft's. Manual edits sometimes leave
+//! comments or commas that are not valid JSON; the added plugins are preserved in that case too.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,90 +11,93 @@ use serde_json::{Value, json};
 use weft_proto::cni::{OLDEST_VERSION, SpecVersion};
 
 use super::cni::PLUGIN;
-use weft_config::saved;
+use weft_config::text_encoding;
 
-/// Directory beside the list, named after the network, whose plugins libcni appends from 1.3 on.
-const APPENDED: &str = "weft";
-/// Keys at the top of the list that are its administrator's to set. CHECK misses what gVisor takes
-/// off an interface.
-const KEPT: [&str; 2] = ["disableCheck", "loadOnlyInlinedPlugins"];
+/// Subdirectory next to the conflist, named after the network. libcni 1.3 and later append the
+/// plugins in it to the conflist.
+const APPENDED_DIR: &str = "weft";
+/// Top-level keys that the administrator may set. For example, `disableCheck` is needed with
+/// gVisor, because CHECK fails on what gVisor removes from an interface.
+const PRESERVED_KEYS: [&str; 2] = ["disableCheck", "loadOnlyInlinedPlugins"];
 
-/// The list as it is to be.
+/// The desired conflist.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Merged {
-    /// Of the file.
+    /// The file content.
     pub(crate) text: Vec<u8>,
-    /// Why no runtime can use what is there, and what becomes of the plugins in it.
-    pub(crate) fault: Option<String>,
+    /// Why runtimes cannot use the existing file, and what happens to its plugins. `None` if it is
+    /// usable.
+    pub(crate) problem: Option<String>,
 }
 
-/// `own` is weft's list, `there` the file as it is, `appended` the plugins of [`appended`]. A file
-/// that says the right thing already, in whatever layout, stays to the byte.
-pub(crate) fn merge(own: &str, there: &[u8], appended: &[Value]) -> Merged {
-    if there.trim_ascii().is_empty() {
-        return Merged { text: with_chained(own, &json!({}), appended), fault: None };
+/// Merges weft's conflist `own` with the `existing` file. `appended` holds the plugins from
+/// [`read_appended`]. If the existing file is already equivalent, its bytes are kept, regardless of
+/// formatting.
+pub(crate) fn merge(own: &str, existing: &[u8], appended: &[Value]) -> Merged {
+    if existing.trim_ascii().is_empty() {
+        return Merged { text: with_chained(own, &json!({}), appended), problem: None };
     }
-    let (old, unread) = read(there);
-    let (old, misfit) = match misfit(&old) {
+    let (old, parse_error) = parse_lenient(existing);
+    let (old, invalid) = match invalid_reason(&old) {
         None => (old, None),
         why => (Value::Null, why),
     };
     let list = with_chained(own, &old, appended);
-    let fault = unread.or(misfit).map(|why| {
-        let others: Vec<_> = plugins(&old).filter(|kind| *kind != PLUGIN).collect();
+    let problem = parse_error.or(invalid).map(|why| {
+        let others: Vec<_> = plugin_types(&old).filter(|kind| *kind != PLUGIN).collect();
         match others.as_slice() {
             [] => format!("{why}; weft's own entry alone was written anew"),
             _ => format!("{why}; written anew with {}", others.join(", ")),
         }
     });
     let same =
-        fault.is_none() && serde_json::from_slice::<Value>(&list).is_ok_and(|new| new == old);
-    Merged { text: if same { there.to_vec() } else { list }, fault }
+        problem.is_none() && serde_json::from_slice::<Value>(&list).is_ok_and(|new| new == old);
+    Merged { text: if same { existing.to_vec() } else { list }, problem }
 }
 
-/// JSON, or what it is meant to be; and what keeps a runtime from reading it.
-fn read(text: &[u8]) -> (Value, Option<String>) {
+/// Parses JSON leniently. Also returns the reason why a runtime could not parse the text, if any.
+fn parse_lenient(text: &[u8]) -> (Value, Option<String>) {
     if let Ok(value) = serde_json::from_slice(text) {
         return (value, None);
     }
-    let saved = saved::read(text);
+    let saved = text_encoding::decode(text);
     let error = match serde_json::from_str(&saved.text) {
-        Ok(value) if saved.broken => return (value, Some("it is not text in UTF-8".to_owned())),
+        Ok(value) if saved.malformed => return (value, Some("it is not text in UTF-8".to_owned())),
         Ok(value) => {
             let why = format!("it begins with a byte-order mark of {}", saved.encoding);
             return (value, Some(why));
         }
         Err(error) => error,
     };
-    // No text of JSON goes over several lines, so none begins with the end of one.
-    let comment = |line: &&str| !line.trim_start().starts_with('#');
-    let bare = saved.text.lines().filter(comment).collect::<Vec<_>>().join("\n");
+    // JSON strings cannot span lines, so a line that starts with `#` is never inside a string.
+    let is_not_comment = |line: &&str| !line.trim_start().starts_with('#');
+    let bare = saved.text.lines().filter(is_not_comment).collect::<Vec<_>>().join("\n");
     let tree = jsonc_parser::parse_to_ast(&bare, &Default::default(), &Default::default());
     let value = tree.ok().and_then(|tree| Some(tree.value?.into())).unwrap_or_default();
     (value, Some(format!("it is not JSON: {error}")))
 }
 
-/// Types of the plugins in a list.
-fn plugins(list: &Value) -> impl Iterator<Item = &str> {
+/// Returns the plugin types in a conflist.
+fn plugin_types(list: &Value) -> impl Iterator<Item = &str> {
     let all = list["plugins"].as_array().into_iter().flatten();
     all.map(|plugin| plugin["type"].as_str().unwrap_or_default())
 }
 
-/// Why a list does not lead to weft.
-fn misfit(list: &Value) -> Option<String> {
+/// Returns the reason why a conflist is malformed or does not invoke weft, if any.
+fn invalid_reason(list: &Value) -> Option<String> {
     if !list["plugins"].is_array() {
         return Some("it has no list `plugins`".to_owned());
     }
-    if let Some(at) = plugins(list).position(str::is_empty) {
+    if let Some(at) = plugin_types(list).position(str::is_empty) {
         return Some(format!("entry {} of `plugins` has no `type`", at + 1));
     }
-    let calls_us = plugins(list).any(|kind| kind == PLUGIN);
+    let calls_us = plugin_types(list).any(|kind| kind == PLUGIN);
     (!calls_us).then(|| format!("no plugin in it is `{PLUGIN}`"))
 }
 
-/// `own` with the plugins that others have chained to ours in the list `old`, and with its
-/// administrator's keys. Service meshes add theirs again whenever they are missing: pods started in
-/// between would be without.
+/// Returns `own` with the chained plugins and the administrator's keys from the conflist `old`.
+/// Service meshes re-add their plugin whenever it is missing, but pods started in between would run
+/// without it.
 fn with_chained(own: &str, old: &Value, appended: &[Value]) -> Vec<u8> {
     let mut list: Value = serde_json::from_str(own).unwrap_or_default();
     let Some(mut entry) = list.pointer_mut("/plugins/0").map(Value::take) else {
@@ -103,23 +106,25 @@ fn with_chained(own: &str, old: &Value, appended: &[Value]) -> Vec<u8> {
     let mut plugins = old["plugins"].as_array().cloned().unwrap_or_default();
     let at = plugins.iter().position(|plugin| plugin["type"] == PLUGIN).unwrap_or(0);
     plugins.retain(|plugin| plugin["type"] != PLUGIN);
-    for key in KEPT {
-        if let Some(value) = truth(&old[key]) {
+    for key in PRESERVED_KEYS {
+        if let Some(value) = parse_bool(&old[key]) {
             list[key] = json!(value);
         }
     }
     let appended = if list["loadOnlyInlinedPlugins"] == true { &[] } else { appended };
     let mut others = plugins.iter().chain(appended).peekable();
     if others.peek().is_some() {
-        // Runtimes call all plugins of a list with one version, the highest of these, and one that
-        // is older refuses: no pod could start. All that can be chained speak the lowest.
+        // Runtimes call all plugins of a conflist with one version, the highest in `cniVersions`.
+        // An older plugin rejects that version, and then no pod can start. Every chainable plugin
+        // supports the lowest version.
         if let Some(fields) = list.as_object_mut() {
             fields.remove("cniVersions");
         }
-        list["cniVersion"] = json!(older(&old["cniVersion"]).unwrap_or(OLDEST_VERSION));
+        list["cniVersion"] = json!(pinned_version(&old["cniVersion"]).unwrap_or(OLDEST_VERSION));
     }
     if others.any(limits_bandwidth) {
-        // It fails for ever where an interface has a limit already, or a place for programs.
+        // The bandwidth plugin fails permanently on an interface that already has a rate limit or a
+        // clsact qdisc.
         if let Some(capabilities) = entry["capabilities"].as_object_mut() {
             capabilities.remove("bandwidth");
         }
@@ -132,16 +137,17 @@ fn with_chained(own: &str, old: &Value, appended: &[Value]) -> Vec<u8> {
     format!("{list:#}\n").into_bytes()
 }
 
-/// A version below ours that knows chains: somebody has set it for a plugin that speaks no other.
-fn older(version: &Value) -> Option<&'static str> {
+/// Returns the version if it is older than weft's but supports chaining. An administrator has then
+/// set it for a plugin that supports no newer version.
+fn pinned_version(version: &Value) -> Option<&'static str> {
     let version = SpecVersion::parse(version.as_str()?).ok()?;
     let before = SpecVersion::V0_3_0..SpecVersion::V0_4_0;
     before.contains(&version).then(|| version.as_str())
 }
 
-/// As runtimes read it, which refuse a list that says anything else. Those before libcni 1.0 refuse
-/// a text as well.
-fn truth(value: &Value) -> Option<bool> {
+/// Parses a boolean as runtimes do: a JSON boolean, or the string "true" or "false". Runtimes
+/// reject a conflist with any other value, and those before libcni 1.0 also reject strings.
+fn parse_bool(value: &Value) -> Option<bool> {
     let word = value.as_str().unwrap_or_default().to_ascii_lowercase();
     value.as_bool().or_else(|| word.parse().ok())
 }
@@ -151,24 +157,24 @@ fn limits_bandwidth(plugin: &Value) -> bool {
     plugin["type"] == "bandwidth" || declared == Some(true)
 }
 
-/// Plugins that libcni appends to the list.
+/// The plugins that libcni appends to the conflist.
 #[derive(Debug, Default)]
 pub(crate) struct Appended {
     pub(crate) plugins: Vec<Value>,
-    /// A file among them that it cannot read, and why.
+    /// The first file that libcni cannot parse, and the reason.
     pub(crate) damaged: Option<(PathBuf, String)>,
 }
 
-/// Reads them from the directory of the list.
-pub(crate) fn appended(dir: &Path) -> Appended {
-    let entries = fs::read_dir(dir.join(APPENDED)).into_iter().flatten().flatten();
+/// Reads the appended plugins. `dir` is the directory of the conflist.
+pub(crate) fn read_appended(dir: &Path) -> Appended {
+    let entries = fs::read_dir(dir.join(APPENDED_DIR)).into_iter().flatten().flatten();
     let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
     let mut paths: Vec<PathBuf> = files.map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
     paths.sort_unstable();
     let mut found = Appended::default();
     for path in paths {
-        // One that goes at this moment is no fault.
+        // Ignore a file that was removed in the meantime.
         let Ok(text) = fs::read(&path) else { continue };
         let why = match serde_json::from_slice::<Value>(&text) {
             Ok(plugin) if plugin["type"].as_str().is_some_and(|kind| !kind.is_empty()) => {
@@ -190,7 +196,7 @@ mod tests {
     use super::*;
     use weft_testkit::TempDir;
 
-    /// What the version before wrote.
+    /// The conflist that the previous release wrote.
     const RELEASED: &str = r#"{
   "cniVersion": "1.0.0",
   "cniVersions": [
@@ -216,8 +222,8 @@ mod tests {
     }
 
     fn merged(there: &Value) -> Value {
-        let Merged { text, fault } = merge(&own(), there.to_string().as_bytes(), &[]);
-        assert_eq!(fault, None, "{there}");
+        let Merged { text, problem } = merge(&own(), there.to_string().as_bytes(), &[]);
+        assert_eq!(problem, None, "{there}");
         serde_json::from_slice(&text).unwrap()
     }
 
@@ -225,25 +231,25 @@ mod tests {
         serde_json::from_str(RELEASED).unwrap()
     }
 
-    fn with(mut list: Value, plugin: Value) -> Value {
+    fn with_plugin(mut list: Value, plugin: Value) -> Value {
         list["plugins"].as_array_mut().unwrap().push(plugin);
         list
     }
 
     #[test]
-    fn the_list_of_an_earlier_version_is_written_anew() {
+    fn the_conflist_of_an_earlier_release_is_rewritten() {
         let own = conflist(&ConflistOptions::default());
-        let expected = Merged { text: own.clone().into_bytes(), fault: None };
+        let expected = Merged { text: own.clone().into_bytes(), problem: None };
         assert_eq!(merge(&own, RELEASED.as_bytes(), &[]), expected);
         assert_eq!(merge(&own, own.as_bytes(), &[]), expected);
         assert_eq!(merge(&own, b"\n", &[]), expected);
     }
 
-    /// Runtimes call them with the list's version.
+    /// Runtimes call chained plugins with the conflist's version.
     #[test]
-    fn the_oldest_of_chained_plugins_decides() {
-        let mesh = with(released(), json!({"type": "istio-cni"}));
-        // As the earlier version settled it.
+    fn chained_plugins_lower_the_cni_version() {
+        let mesh = with_plugin(released(), json!({"type": "istio-cni"}));
+        // The conflist as the previous release left it after merging.
         let mut settled = mesh.clone();
         settled.as_object_mut().unwrap().remove("cniVersions");
         for list in [mesh, settled] {
@@ -253,18 +259,18 @@ mod tests {
             assert_eq!(merged["plugins"][1], json!({"type": "istio-cni"}));
         }
         for (set, expected) in [("0.3.1", "0.3.1"), ("0.2.0", "0.4.0"), ("1.1.0", "0.4.0")] {
-            let mut list = with(released(), json!({"type": "old"}));
+            let mut list = with_plugin(released(), json!({"type": "old"}));
             list["cniVersion"] = json!(set);
             assert_eq!(merged(&list)["cniVersion"], expected);
         }
     }
 
     #[test]
-    fn what_an_administrator_adds_works() {
+    fn an_administrators_additions_are_preserved() {
         let limits = json!({"type": "bandwidth", "capabilities": {"bandwidth": true}});
         let own = json!({"type": "weft", "capabilities": {"portMappings": true}});
         for (disabled, stays) in [(json!(true), true), (json!("True"), true), (json!(1), false)] {
-            let mut there = with(released(), limits.clone());
+            let mut there = with_plugin(released(), limits.clone());
             there["disableCheck"] = disabled;
             let merged = merged(&there);
             assert_eq!(merged["plugins"], json!([own, limits]), "one limit for each interface");
@@ -273,9 +279,9 @@ mod tests {
     }
 
     #[test]
-    fn what_a_runtime_appends_counts_as_chained() {
+    fn appended_plugins_count_as_chained() {
         let dir = TempDir::new();
-        assert!(appended(&dir).plugins.is_empty());
+        assert!(read_appended(&dir).plugins.is_empty());
         fs::create_dir_all(dir.join("weft/10.conf")).unwrap();
         for (name, text) in [
             ("20.conf", r#"{"type": "bandwidth"}"#),
@@ -285,7 +291,7 @@ mod tests {
         ] {
             fs::write(dir.join("weft").join(name), text).unwrap();
         }
-        let found = appended(&dir);
+        let found = read_appended(&dir);
         assert_eq!(found.plugins, [json!({"type": "bandwidth"})]);
         let (path, why) = found.damaged.unwrap();
         assert!(path.ends_with("weft/40.conf"), "{}", path.display());
@@ -307,8 +313,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_added_survives_a_slip_of_the_pen() {
-        let good = format!("{:#}", with(released(), json!({"type": "tuning", "mtu": 1400})));
+    fn added_plugins_survive_syntax_errors() {
+        let good = format!("{:#}", with_plugin(released(), json!({"type": "tuning", "mtu": 1400})));
         let expected = merged(&serde_json::from_str(&good).unwrap());
         let utf16 = |text: &str| -> Vec<u8> {
             "\u{feff}"
@@ -329,18 +335,18 @@ mod tests {
             ("a comment", good.replace("1400,", "1400, // jumbo").into_bytes(), "line 18 column"),
             ("another comment", format!("# ours\n{good}").into_bytes(), "line 1 column 1"),
         ] {
-            let Merged { text, fault } = merge(&own(), &text, &[]);
-            let fault = fault.expect(what);
+            let Merged { text, problem } = merge(&own(), &text, &[]);
+            let problem = problem.expect(what);
             assert!(
-                fault.contains(why) && fault.ends_with("written anew with tuning"),
-                "{what}: {fault}"
+                problem.contains(why) && problem.ends_with("written anew with tuning"),
+                "{what}: {problem}"
             );
             assert_eq!(serde_json::from_slice::<Value>(&text).unwrap(), expected, "{what}");
         }
     }
 
     #[test]
-    fn what_leads_nowhere_is_named() {
+    fn an_unusable_conflist_is_reported_and_rewritten() {
         for (there, why) in [
             ("{", "EOF while parsing an object at line 1 column 1"),
             ("[]", "no list `plugins`"),
@@ -348,22 +354,22 @@ mod tests {
             (r#"{"plugins":[{"type":"weave-net"}]}"#, "no plugin in it is `weft`"),
             (r#"{"plugins":[{"type":"weft"},7]}"#, "entry 2 of `plugins` has no `type`"),
         ] {
-            let Merged { text, fault } = merge(&own(), there.as_bytes(), &[]);
+            let Merged { text, problem } = merge(&own(), there.as_bytes(), &[]);
             assert_eq!(String::from_utf8(text).unwrap(), own(), "{there}");
-            let fault = fault.expect(there);
+            let problem = problem.expect(there);
             assert!(
-                fault.contains(why) && fault.ends_with("own entry alone was written anew"),
-                "{fault}"
+                problem.contains(why) && problem.ends_with("own entry alone was written anew"),
+                "{problem}"
             );
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn no_file_makes_it_panic(text in "\\PC{0,60}|[\\[\\]{}\":,/#a-z0-9 \n]{0,60}") {
+        fn merge_never_panics(text in "\\PC{0,60}|[\\[\\]{}\":,/#a-z0-9 \n]{0,60}") {
             let Merged { text, .. } = merge(&own(), text.as_bytes(), &[]);
             let list: Value = serde_json::from_slice(&text).unwrap();
-            proptest::prop_assert!(plugins(&list).any(|kind| kind == PLUGIN));
+            proptest::prop_assert!(plugin_types(&list).any(|kind| kind == PLUGIN));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Addresses that this node uses and has no route of its own to. As part of the pod network they
-//! would be out of its reach, and a range cannot be taken back.
+//! Finds remote addresses that this node uses but has no specific route to. If they were inside the
+//! pod CIDR, the node could no longer reach them, and a range cannot be removed later.
 
 use std::fs;
 use std::net::IpAddr;
@@ -9,63 +9,69 @@ use nix::net::if_::if_nametoindex;
 use weft_proto::names::{BRIDGE, VXLAN};
 use weft_proto::ports;
 
-use crate::nodes::grow::Used;
+use crate::nodes::grow::UsedNetworks;
 use weft_config::{Config, Source};
 
-/// Where the name servers are. The first names the resolver of systemd or NetworkManager, where
-/// there is one; the others whom that one asks.
-const RESOLVERS: [&str; 3] = [
+/// Files that list name servers. If systemd-resolved or NetworkManager provides a stub resolver,
+/// the first file names the stub and the others name its upstream servers.
+const RESOLV_CONF_PATHS: [&str; 3] = [
     "/etc/resolv.conf",
     "/run/systemd/resolve/resolv.conf",
     "/run/NetworkManager/no-stub-resolv.conf",
 ];
-const PROXIES: [&str; 3] = ["https_proxy", "http_proxy", "all_proxy"];
-/// State of a connection that both ends have agreed to, as the kernel's tables write it. So are
-/// sockets of UDP with one peer, as those of NTP.
+const PROXY_VARIABLES: [&str; 3] = ["https_proxy", "http_proxy", "all_proxy"];
+/// `TCP_ESTABLISHED` as written in the `/proc/net` socket tables. Connected UDP sockets, such as
+/// those of NTP, have the same state.
 const ESTABLISHED: &str = "01";
 
-/// What the node is configured with: name servers, proxies, other nodes, the API server.
-pub(crate) fn configured(config: &Config) -> Used {
-    let mut used = Used::new();
-    for path in RESOLVERS {
+/// Returns the addresses in the node's configuration: name servers, proxies, peers and the API
+/// server.
+pub(crate) fn configured(config: &Config) -> UsedNetworks {
+    let mut used = UsedNetworks::new();
+    for path in RESOLV_CONF_PATHS {
         let text = fs::read_to_string(path).unwrap_or_default();
         used.extend(name_servers(&text).map(|ip| (ip.into(), format!("name server, {path}"))));
     }
-    for name in PROXIES {
+    for name in PROXY_VARIABLES {
         for name in [name.to_owned(), name.to_ascii_uppercase()] {
-            let proxy = std::env::var(&name).ok().and_then(|text| host(&text));
+            let proxy = std::env::var(&name).ok().and_then(|text| parse_host_ip(&text));
             used.extend(proxy.map(|ip| (ip.into(), format!("proxy, {name}"))));
         }
     }
-    let peers = config.peers.iter().filter_map(|peer| host(peer));
+    let peers = config.peers.iter().filter_map(|peer| parse_host_ip(peer));
     used.extend(peers.map(|ip| (ip.into(), "KUBE_PEERS".to_owned())));
-    let server = config.kubernetes.server.as_deref().and_then(host);
+    let server = config.kubernetes.server.as_deref().and_then(parse_host_ip);
     used.extend(server.map(|ip| (ip.into(), "KUBE_APISERVER".to_owned())));
     used.sort();
     used.dedup_by_key(|(net, _)| *net);
     used
 }
 
-/// Whom the node talks to: the administrator's own session, a disk in the network.
-pub(crate) fn connected() -> Used {
+/// Returns the remote addresses of established connections, such as the administrator's SSH session
+/// or network storage.
+pub(crate) fn connected() -> UsedNetworks {
     let table = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     let tables = ["tcp", "tcp6", "udp", "udp6"].map(|name| table(name).unwrap_or_default());
-    peers(&tables.concat())
+    parse_peers(&tables.concat())
 }
 
-/// The same for a first start, which has to leave it at that if somebody has chosen the range: the
-/// node may join a cluster that has no other.
-pub(crate) fn connected_at_first(config: &Config) -> Used {
-    let by_default = |value: &weft_config::Effective| {
+/// Like [`connected`], but for the agent's first start. Returns nothing if the range was set
+/// explicitly, because the node may be joining a cluster that has no other range.
+pub(crate) fn connected_at_first_start(config: &Config) -> UsedNetworks {
+    let by_default = |value: &weft_config::EffectiveValue| {
         value.name == "IPALLOC_RANGE" && value.source == Source::Default
     };
-    // Where weft was at work, these may be pods.
-    let was_here = [BRIDGE, VXLAN].iter().any(|name| if_nametoindex(*name).is_ok());
-    if was_here || !config.values.iter().any(by_default) { Used::new() } else { connected() }
+    // If weft has run on this node before, the remote addresses may be pods.
+    let has_run_before = [BRIDGE, VXLAN].iter().any(|name| if_nametoindex(*name).is_ok());
+    if has_run_before || !config.values.iter().any(by_default) {
+        UsedNetworks::new()
+    } else {
+        connected()
+    }
 }
 
-/// Those of `used` that are in one of `ranges`.
-pub(crate) fn inside(used: Used, ranges: &[IpNet]) -> Used {
+/// Returns the entries of `used` that are inside one of `ranges`.
+pub(crate) fn filter_in_ranges(used: UsedNetworks, ranges: &[IpNet]) -> UsedNetworks {
     used.into_iter().filter(|(net, _)| ranges.iter().any(|range| range.contains(net))).collect()
 }
 
@@ -77,8 +83,8 @@ fn name_servers(text: &str) -> impl Iterator<Item = IpAddr> {
     })
 }
 
-/// The host of a URL or of `HOST:PORT`, if it is an address.
-fn host(text: &str) -> Option<IpAddr> {
+/// Returns the host of a URL or of `HOST:PORT`, if it is an IP address.
+fn parse_host_ip(text: &str) -> Option<IpAddr> {
     if let Ok(ip) = text.parse() {
         return Some(ip);
     }
@@ -86,20 +92,20 @@ fn host(text: &str) -> Option<IpAddr> {
     uri.host()?.trim_matches(['[', ']']).parse().ok()
 }
 
-fn peers(tables: &str) -> Used {
-    let mut used: Used = tables.lines().filter_map(peer).collect();
+fn parse_peers(tables: &str) -> UsedNetworks {
+    let mut used: UsedNetworks = tables.lines().filter_map(parse_peer).collect();
     used.sort();
     used.dedup_by_key(|(net, _)| *net);
     used
 }
 
-fn peer(line: &str) -> Option<(IpNet, String)> {
+fn parse_peer(line: &str) -> Option<(IpNet, String)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
-    let here = ports::address(fields.next()?)?;
-    let there = ports::address(fields.next()?)?;
-    let is_one = fields.next()? == ESTABLISHED && !there.ip().is_unspecified();
-    let what = || format!("connected to port {} of this host", here.port());
-    is_one.then(|| (there.ip().into(), what()))
+    let local = ports::parse_address(fields.next()?)?;
+    let remote = ports::parse_address(fields.next()?)?;
+    let is_connected = fields.next()? == ESTABLISHED && !remote.ip().is_unspecified();
+    let what = || format!("connected to port {} of this host", local.port());
+    is_connected.then(|| (remote.ip().into(), what()))
 }
 
 #[cfg(test)]
@@ -107,12 +113,12 @@ mod tests {
     use super::*;
     use weft_config::{Flags, MapEnv};
 
-    fn ips(used: &Used) -> Vec<String> {
+    fn ips(used: &UsedNetworks) -> Vec<String> {
         used.iter().map(|(net, _)| net.addr().to_string()).collect()
     }
 
     #[test]
-    fn name_servers_are_those_of_the_resolver() {
+    fn name_servers_are_parsed_from_resolv_conf() {
         let text = "# nameserver 192.0.2.9\nsearch x\nnameserver 10.40.5.5\n nameserver\tfe80::1%eth0\n\
                     nameserver\nnameserver x\noptions ndots:2\n";
         let found: Vec<_> = name_servers(text).map(|ip| ip.to_string()).collect();
@@ -120,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_found_in_all_they_are_written_in() {
+    fn host_addresses_are_parsed_in_every_notation() {
         for text in [
             "10.40.0.9",
             "10.40.0.9:3128",
@@ -128,29 +134,29 @@ mod tests {
             "http://user:word@10.40.0.9:3128",
             "https://10.40.0.9",
         ] {
-            assert_eq!(host(text), Some("10.40.0.9".parse().unwrap()), "{text}");
+            assert_eq!(parse_host_ip(text), Some("10.40.0.9".parse().unwrap()), "{text}");
         }
         for text in ["fd00::9", "[fd00::9]:6783", "https://[fd00::9]:6443"] {
-            assert_eq!(host(text), Some("fd00::9".parse().unwrap()), "{text}");
+            assert_eq!(parse_host_ip(text), Some("fd00::9".parse().unwrap()), "{text}");
         }
-        assert_eq!((host("proxy.example:3128"), host("")), (None, None));
+        assert_eq!((parse_host_ip("proxy.example:3128"), parse_host_ip("")), (None, None));
     }
 
     #[test]
-    fn what_is_configured_counts_where_it_is_in_the_range() {
+    fn configured_addresses_are_filtered_by_range() {
         let env = MapEnv::new([
             ("KUBE_PEERS", "10.40.0.2 node3 192.0.2.4:6783"),
             ("KUBE_APISERVER", "https://10.41.0.1:6443"),
         ]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
-        let found = inside(configured(&config), &["10.40.0.0/15".parse().unwrap()]);
+        let found = filter_in_ranges(configured(&config), &["10.40.0.0/15".parse().unwrap()]);
         assert_eq!(ips(&found), ["10.40.0.2", "10.41.0.1"]);
     }
 
-    /// As x86 and arm64 write it.
+    /// The tables use host byte order, so this data is valid on x86 and arm64.
     #[cfg(target_endian = "little")]
     #[test]
-    fn peers_are_those_of_open_connections() {
+    fn only_established_connections_count_as_peers() {
         let line = |there: &str, state: &str| {
             format!("  0: 0B0A1FAC:0016 {there} {state} 00000000:00000000 00:00000000 0 0 0 1\n")
         };
@@ -162,7 +168,7 @@ mod tests {
             line("00000000:0000", "0A"),
             line("0000000000000000FFFF00000301280A:D431", "01"),
         ];
-        let found = peers(&tables.concat());
+        let found = parse_peers(&tables.concat());
         assert_eq!(ips(&found), ["10.40.1.1", "10.40.1.3"]);
         assert_eq!(found[0].1, "connected to port 22 of this host");
     }

@@ -11,13 +11,14 @@ use weft_proto::cni::{ConflistOptions, conflist};
 use super::{cni, multus};
 use crate::api::backend::Backend;
 use crate::daemon::App;
-use crate::takeover::{cni_files, makes_pods};
+use crate::takeover::{accepts_new_pods, cni_files};
 
-/// Plugin at once, configuration once ADD can be served.
+/// Installs the plugin and its configuration once the agent can serve ADD, and reinstalls them
+/// periodically. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
     let failed = |message: String, hint: String| {
         let condition = Condition::new(Health::Broken, Reason::CniInstall, message, hint);
-        app.condition(Reason::CniInstall, Some(condition));
+        app.set_condition(Reason::CniInstall, Some(condition));
     };
     let options = ConflistOptions {
         agent_addr: app.config.http_addr.to_string(),
@@ -26,26 +27,29 @@ pub(crate) async fn run(app: Arc<App>) {
     };
     let text: Arc<str> = conflist(&options).into();
     loop {
-        if app.readiness().ready && makes_pods(&app) {
-            let (here, text) = (Arc::clone(&app), Arc::clone(&text));
+        if app.readiness().ready && accepts_new_pods(&app) {
+            let (agent, text) = (Arc::clone(&app), Arc::clone(&text));
             let install = move || {
-                let config = &here.config;
+                let config = &agent.config;
                 cni::install_plugins(config)?;
-                if let Some(record) = &here.before {
+                if let Some(record) = &agent.previous_cni {
                     cni_files::carry_over_plugins(config, record, &text)?;
-                    // weft's file comes first, or the runtime would have no network for a moment.
+                    // Install weft's file first, so that the runtime is never without a network.
                     cni::install_conflists(config, &text)?;
                     cni_files::activate_weft(config, record);
                 }
                 cni::install_conflists(config, &text)
             };
             match machine::blocking(install).await {
-                Ok(Ok(found)) => {
-                    app.condition(Reason::CniInstall, None);
-                    app.condition(Reason::CniNotFirst, found.ahead.as_deref().map(not_first));
-                    app.condition(Reason::CniDamaged, found.damage());
-                    // Somebody may delete them; look again at leisure.
-                    if found.ahead.is_none() {
+                Ok(Ok(conflicts)) => {
+                    app.set_condition(Reason::CniInstall, None);
+                    app.set_condition(
+                        Reason::CniNotFirst,
+                        conflicts.shadowed_by.as_deref().map(not_first_condition),
+                    );
+                    app.set_condition(Reason::CniDamaged, conflicts.damaged_condition());
+                    // The files may be deleted later, so keep checking at a longer interval.
+                    if conflicts.shadowed_by.is_none() {
                         tokio::time::sleep(Duration::from_secs(30)).await;
                     }
                 }
@@ -59,7 +63,7 @@ pub(crate) async fn run(app: Arc<App>) {
     }
 }
 
-fn not_first(path: &Path) -> Condition {
+fn not_first_condition(path: &Path) -> Condition {
     let is_multus = multus::entry(&cni_files::read(path)).is_some();
     let path = path.display();
     if is_multus {

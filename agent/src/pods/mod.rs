@@ -1,5 +1,5 @@
-//! Pods of this node: their addresses, the files by which the runtime finds the plugin, what is left of
-//! pods that are gone, and who may talk to them.
+//! The pods of this node: their addresses, the CNI files through which the runtime finds the
+//! plugin, cleanup after deleted pods, and network policy.
 
 pub(crate) mod addresses;
 pub(crate) mod cni;

@@ -1,11 +1,11 @@
-//! Reads and changes the default network in a Multus configuration. Pure.
+//! Reads and changes the default network in a Multus configuration. Performs no I/O.
 //!
-//! The thin Multus embeds a copy of that network's configuration in `delegates`. The thick one names
-//! its file in `clusterNetwork`. Both choose the network only when they start.
+//! The thin Multus plugin embeds a copy of that network's configuration in `delegates`. The thick
+//! plugin names the network's file in `clusterNetwork`. Both select the network only at startup.
 
 use serde_json::{Value, json};
 
-use super::cni::{CONFLIST, is_configuration};
+use super::cni::{CONFLIST, is_config_file};
 
 /// How a Multus configuration names the default network of pods.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(crate) enum DefaultNetwork<'a> {
     File(&'a str),
     /// A NetworkAttachmentDefinition, a network name or a directory.
     Named(&'a str),
-    /// The configuration does not say.
+    /// The configuration names no default network.
     Unspecified,
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn default_network(conf: &Value) -> Option<DefaultNetwork<'_>> {
     let entry = entry(conf)?;
     let named = entry["clusterNetwork"].as_str().filter(|name| !name.is_empty());
     Some(match (named, entry.pointer("/delegates/0")) {
-        (Some(name), _) if is_configuration(name) => {
+        (Some(name), _) if is_config_file(name) => {
             DefaultNetwork::File(name.rsplit('/').next().unwrap_or(name))
         }
         (Some(name), _) => DefaultNetwork::Named(name),

@@ -1,5 +1,5 @@
-//! Network policy in the daemon: whether it is enforced, for which pods, and what
-//! an ADD and a DEL wait for.
+//! Connects network policy to the daemon: whether it is enforced, for which pods, and what CNI ADD
+//! and DEL wait for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,21 +11,21 @@ use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
 
 use crate::daemon::App;
-use weft_cluster::leases::journal::Found;
+use weft_cluster::leases::journal::JournalContents;
 use weft_cluster::leases::{BackendError, now_ms};
 use weft_config::Config;
 use weft_netlink::bypass::Bypass;
 use weft_policy::engine::{AdmitError, EngineHandle, PolicyConfig, PolicyError};
-use weft_policy::feed::{FILE, addresses_on};
+use weft_policy::feed::{CACHE_FILE, cached_pod_addresses};
 use weft_policy::objects::{LocalPod, PodRef};
 use weft_policy::world::Settings;
 
-/// How long a DEL waits for the kernel.
-const SETTLED: Duration = Duration::from_secs(10);
+/// Maximum time that a DEL waits for the policy rules in the kernel to be updated.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the engine where policy is to be enforced. Where it is not, rules that
-/// an earlier life left are removed: nobody would keep them right, and the next
-/// pod with such an address would live under a stranger's rules.
+/// Starts the policy engine if network policy is to be enforced. Otherwise, removes the rules of an
+/// earlier run: nothing would keep them up to date, and a new pod that reuses an address would be
+/// subject to another pod's rules.
 pub(crate) fn start(
     config: &Config,
     kubernetes: bool,
@@ -35,32 +35,39 @@ pub(crate) fn start(
         if weft_policy::engine::remove()? {
             tracing::info!("network policy is not enforced: its rules are removed");
         }
-        // Whoever enforces it again begins with what is true then.
-        let _ = std::fs::remove_file(config.state_dir.join(FILE));
+        // Delete the cache, so that enforcement starts from fresh state if it is enabled again.
+        let _ = std::fs::remove_file(config.state_dir.join(CACHE_FILE));
         return Ok(None);
     }
-    // The cluster's may be others: they come with the leases.
-    let of_family = |family| config.ranges.iter().any(|range| Family::of_net(range) == family);
+    // The cluster's address families may differ from the configured ones. They are updated together
+    // with the leases.
+    let has_family = |family| config.ranges.iter().any(|range| Family::of_net(range) == family);
     let settings = Settings {
         unknown: config.policy_unknown,
-        ipv4: of_family(Family::V4),
-        ipv6: of_family(Family::V6),
+        ipv4: has_family(Family::V4),
+        ipv6: has_family(Family::V6),
     };
     let config = PolicyConfig { settings, drop_established: config.policy_established_drop };
     EngineHandle::start(config, flows).map(Some)
 }
 
-/// A reboot takes the lease store along with the pods, and until the API server says that they are
-/// gone, other nodes let in whoever has their addresses: new pods get those last.
-pub(crate) async fn let_rest(config: &Config, ledger: &Ledger, found: &mut Found) {
-    let (Some(cluster), false) = (ledger.cluster(), found.intact) else { return };
-    let (path, node) = (config.state_dir.join(FILE), config.node_name.clone());
-    let had = move || addresses_on(&path, &cluster.to_string(), &node);
-    let had = machine::blocking(had).await.unwrap_or_default();
-    found.freed.extend(had.into_iter().map(|address| (address, now_ms())));
+/// Marks the addresses of this node's pods from before a reboot as just freed, so that new pods get
+/// them last. A reboot clears the lease store along with the pods. Until the API server reports
+/// those pods as deleted, other nodes grant their access to any pod that has their addresses.
+pub(crate) async fn cool_down_previous_addresses(
+    config: &Config,
+    ledger: &Ledger,
+    journal: &mut JournalContents,
+) {
+    let (Some(cluster), false) = (ledger.cluster(), journal.intact) else { return };
+    let (path, node) = (config.state_dir.join(CACHE_FILE), config.node_name.clone());
+    let previous = move || cached_pod_addresses(&path, &cluster.to_string(), &node);
+    let previous = machine::blocking(previous).await.unwrap_or_default();
+    journal.freed.extend(previous.into_iter().map(|address| (address, now_ms())));
 }
 
-/// A lease as policy sees it; `None` without an interface.
+/// Converts a lease to the policy engine's view of a pod. Returns `None` if the lease has no
+/// interface.
 pub(crate) fn local_pod(lease: &LeaseInfo) -> Option<LocalPod> {
     if lease.host_ifname.is_empty() {
         return None;
@@ -76,20 +83,21 @@ pub(crate) fn local_pod(lease: &LeaseInfo) -> Option<LocalPod> {
 }
 
 impl App {
-    /// Tells the engine the leases of this node.
+    /// Sends this node's leases to the policy engine.
     pub(crate) fn publish_policy(&self) {
         if let Some(policy) = &self.policy {
-            // Taken and handed over under one lock: the newer one also comes last.
+            // Read and send under one lock, so that a newer snapshot is never overwritten by an
+            // older one.
             self.ipam.with_leases(|leases| {
-                // `grow` may have added one, of which a lease may have an address by now.
+                // `grow` may have added an address family that a lease already uses.
                 let families = self.families();
-                policy.families(families.contains(&Family::V4), families.contains(&Family::V6));
-                policy.local(leases.values().filter_map(local_pod).collect());
+                policy.set_families(families.contains(&Family::V4), families.contains(&Family::V6));
+                policy.set_local_pods(leases.values().filter_map(local_pod).collect());
             });
         }
     }
 
-    /// Waits until the kernel isolates a lease as it must.
+    /// Waits until the kernel enforces network policy for a lease.
     pub(crate) async fn admit(
         &self,
         key: &AttachmentKey,
@@ -97,16 +105,16 @@ impl App {
     ) -> Result<(), BackendError> {
         let Some(policy) = &self.policy else { return Ok(()) };
         policy.admit(&key.to_string(), deadline).await.map_err(|error| match error {
-            AdmitError::Late(_) => BackendError::NotReady(error.to_string()),
+            AdmitError::Timeout(_) => BackendError::NotReady(error.to_string()),
             AdmitError::Policy(_) => BackendError::Internal(error.to_string()),
         })
     }
 
-    /// Waits until the kernel has forgotten what is no pod's any more.
-    pub(crate) async fn policy_settled(&self) -> Result<(), BackendError> {
+    /// Waits until the rules for released leases have been removed from the kernel.
+    pub(crate) async fn flush_policy(&self) -> Result<(), BackendError> {
         let Some(policy) = &self.policy else { return Ok(()) };
-        let settled = tokio::time::timeout(SETTLED, policy.settled()).await;
-        settled
+        let result = tokio::time::timeout(FLUSH_TIMEOUT, policy.flush()).await;
+        result
             .unwrap_or(Err(PolicyError::Stopped))
             .map_err(|error| BackendError::Internal(error.to_string()))
     }
@@ -137,7 +145,7 @@ mod tests {
             lease.pod = none;
             assert_eq!(local_pod(&lease).unwrap().pod, None);
         }
-        // The node's own address has not even that.
+        // The node's own address does not even have an interface.
         lease.host_ifname = String::new();
         assert_eq!(local_pod(&lease), None);
     }

@@ -1,4 +1,4 @@
-//! Network policy: what feeds it, and what is told of it.
+//! Feeds the policy engine from the API server, and reports its status, problems and explanations.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,92 +10,99 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use weft_proto::api::{Condition, Health, PolicyStatus, Reason};
 
 use crate::daemon::App;
-use crate::kubernetes::Wired;
+use crate::kubernetes::KubeContext;
 use weft_cluster::leases::BackendError;
 use weft_kube::KubeError;
-use weft_kube::event_queue::{EventQueue, HOLD};
-use weft_kube::watch::{Asked, Outcome};
+use weft_kube::event_queue::{EVENT_DEBOUNCE, EventQueue};
+use weft_kube::watch::{ObservedClient, Outcome};
 use weft_mesh::net::{Member, PeerNet};
 use weft_policy::NO_POLICY;
 use weft_policy::engine::EngineHandle;
-use weft_policy::explain::{ExplainError, Explanation, Question};
-use weft_policy::feed::{FILE, Feed, FeedStatus};
+use weft_policy::explain::{ExplainError, ExplainQuery, Explanation};
+use weft_policy::feed::{CACHE_FILE, Feed, FeedStatus};
 use weft_policy::objects::{PolicyKind, PolicyRef, Problem};
 
-/// Between two looks at the problems of policies.
-const LOOK: Duration = Duration::from_secs(2);
-/// What is over and could not be told for so long is not told any more.
-const FORGET: Duration = Duration::from_secs(600);
+/// Interval between checks for policy problems.
+const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Stop trying to publish the Event for a resolved problem after this time.
+const RESOLVED_PROBLEM_TTL: Duration = Duration::from_secs(600);
 
-/// The feed, where there are both an API server and an engine.
-pub(crate) fn feed(engine: Option<&EngineHandle>, wired: Option<&Wired>) -> Option<Feed> {
-    Some(Feed::new(asked(wired?), engine?))
+/// Creates the feed if there are both an API server and a policy engine.
+pub(crate) fn create_feed(
+    engine: Option<&EngineHandle>,
+    kubernetes: Option<&KubeContext>,
+) -> Option<Feed> {
+    Some(Feed::new(api_client(kubernetes?), engine?))
 }
 
-/// The API server; requests are counted with the others.
-fn asked(wired: &Wired) -> Asked {
-    let kube = wired.kube.clone();
+/// Returns an API server client whose requests are counted in the agent's request statistics.
+fn api_client(kubernetes: &KubeContext) -> ObservedClient {
+    let kube = kubernetes.kube.clone();
     let count = move |verb, resource, outcome: Outcome<'_>| {
-        kube.count(verb, resource, &outcome.code());
+        kube.count_request(verb, resource, &outcome.code());
     };
-    Asked::new(wired.kube.client(), Arc::new(count)).until(wired.kube.comeback())
+    ObservedClient::new(kubernetes.kube.client(), Arc::new(count))
+        .with_outage_end_signal(kubernetes.kube.outage_end_signal())
 }
 
-/// Follows the API server for ever, if there is one.
+/// Watches the API server, if there is one. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
     match (&app.feed, &app.kubernetes) {
-        (Some(feed), Some(wired)) => {
-            let memory = app.policy_file().zip(app.cluster());
-            let node = wired.kube.node_name().to_owned();
+        (Some(feed), Some(kubernetes)) => {
+            let cache = app.policy_file().zip(app.policy_cluster_id());
+            let node = kubernetes.kube.node_name().to_owned();
             let members = Arc::clone(&app);
-            let api = asked(wired).among(move || members.consensus.ledger().members().count());
-            feed.clone().run(api, node, memory).await;
+            let api = api_client(kubernetes)
+                .with_agent_count(move || members.consensus.ledger().members().count());
+            feed.clone().run(api, node, cache).await;
         }
         _ => std::future::pending().await,
     }
 }
 
-/// Keeps what the API server says for a start without it.
-pub(crate) async fn keep(app: Arc<App>) {
+/// Caches the watched objects on disk, so that the agent can start without the API server. Never
+/// returns.
+pub(crate) async fn write_cache(app: Arc<App>) {
     match (&app.feed, app.policy_file()) {
         (Some(feed), Some(path)) => {
             let feed = feed.clone();
-            feed.keep(path.into(), move || app.cluster()).await;
+            feed.run_cache_writer(path.into(), move || app.policy_cluster_id()).await;
         }
         _ => std::future::pending().await,
     }
 }
 
-/// Tells problems of policies as Events on them. Every node sees the same ones:
-/// the leader of the ledger speaks for all.
+/// Publishes policy problems as Events on the policies. All nodes see the same problems, so only
+/// the Raft leader publishes them.
 pub(crate) async fn publish_problems(app: Arc<App>) {
-    let (Some(engine), Some(wired)) = (&app.policy, &app.kubernetes) else {
+    let (Some(engine), Some(kubernetes)) = (&app.policy, &app.kubernetes) else {
         return std::future::pending().await;
     };
-    let mut told: BTreeMap<PolicyRef, (EventQueue, Instant)> = BTreeMap::new();
+    let mut queues: BTreeMap<PolicyRef, (EventQueue, Instant)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
         if app.consensus.role() != "leader" {
-            told.clear();
+            queues.clear();
             continue;
         }
-        let problems = by_policy(engine.report().problems);
+        let problems = group_by_policy(engine.report().problems);
         let now = Instant::now();
         for policy in problems.keys() {
             let (_, last) =
-                told.entry(policy.clone()).or_insert_with(|| (EventQueue::default(), now));
+                queues.entry(policy.clone()).or_insert_with(|| (EventQueue::default(), now));
             *last = now;
         }
-        told.retain(|_, (_, last)| now.duration_since(*last) < FORGET);
+        queues.retain(|_, (_, last)| now.duration_since(*last) < RESOLVED_PROBLEM_TTL);
         let mut done = Vec::new();
-        for (policy, (queue, _)) in &mut told {
-            queue.repeat(wired.events.again());
+        for (policy, (queue, _)) in &mut queues {
+            queue.set_repeat_interval(kubernetes.events.repeat_interval());
             let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
-            for event in queue.due(conditions, HOLD, Instant::now()) {
-                match wired.events.emit(&reference(policy), &event).await {
-                    // A policy that went with its namespace: nobody can be told any more.
+            for event in queue.due(conditions, EVENT_DEBOUNCE, Instant::now()) {
+                match kubernetes.events.emit(&object_reference(policy), &event).await {
+                    // `NotFound` means that the policy was deleted with its namespace, so the Event
+                    // has no recipient.
                     Ok(()) | Err(KubeError::NotFound(_)) => {
-                        queue.delivered(&event, Instant::now());
+                        queue.mark_delivered(&event, Instant::now());
                         if !event.warning {
                             done.push(policy.clone());
                         }
@@ -104,11 +111,11 @@ pub(crate) async fn publish_problems(app: Arc<App>) {
                 }
             }
         }
-        told.retain(|policy, _| !done.contains(policy));
+        queues.retain(|policy, _| !done.contains(policy));
     }
 }
 
-fn by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
+fn group_by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
     let mut all: BTreeMap<PolicyRef, Vec<Condition>> = BTreeMap::new();
     for problem in problems {
         let condition = Condition::new(
@@ -122,39 +129,39 @@ fn by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
     all
 }
 
-fn reference(policy: &PolicyRef) -> ObjectReference {
+fn object_reference(policy: &PolicyRef) -> ObjectReference {
     let (version, kind) = match policy.kind {
         PolicyKind::NetworkPolicy => ("networking.k8s.io/v1", "NetworkPolicy"),
         PolicyKind::ClusterNetworkPolicy => {
             ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy")
         }
     };
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     ObjectReference {
         api_version: Some(version.to_owned()),
         kind: Some(kind.to_owned()),
-        namespace: given(&policy.namespace),
-        name: given(&policy.name),
-        uid: given(&policy.uid),
+        namespace: non_empty(&policy.namespace),
+        name: non_empty(&policy.name),
+        uid: non_empty(&policy.uid),
         ..ObjectReference::default()
     }
 }
 
 impl App {
     fn policy_file(&self) -> Option<PathBuf> {
-        self.feed.as_ref().map(|_| self.config.state_dir.join(FILE))
+        self.feed.as_ref().map(|_| self.config.state_dir.join(CACHE_FILE))
     }
 
-    fn cluster(&self) -> Option<String> {
+    fn policy_cluster_id(&self) -> Option<String> {
         self.consensus.ledger().cluster().map(|cluster| cluster.to_string())
     }
 
-    /// Before the end: what is not kept yet.
-    pub(crate) fn keep_policy(&self) {
+    /// Writes pending changes to the policy cache before the agent exits.
+    pub(crate) fn flush_policy_cache(&self) {
         if let (Some(feed), Some(path), Some(cluster)) =
-            (&self.feed, self.policy_file(), self.cluster())
+            (&self.feed, self.policy_file(), self.policy_cluster_id())
         {
-            feed.keep_now(&path, &cluster);
+            feed.flush_cache(&path, &cluster);
         }
     }
 
@@ -164,11 +171,12 @@ impl App {
 
     pub(crate) fn policy_status(&self) -> Option<PolicyStatus> {
         let feed = self.feed_status();
-        // After the feed: what it has handed over by now is waited for.
+        // Query the engine after the feed, so that `busy` covers everything that the feed has
+        // submitted so far.
         let engine = self.policy.as_ref()?;
         Some(PolicyStatus {
-            remembered_ms: feed.remembered_ms,
-            busy: engine.busy(),
+            remembered_ms: feed.cached_at_ms,
+            busy: engine.is_busy(),
             sources: feed.sources,
             ..engine.report().status
         })
@@ -183,41 +191,43 @@ impl App {
     /// Explains a connection as policies see it, after DNAT.
     pub(crate) async fn explain_policy(
         &self,
-        mut question: Question,
+        mut question: ExplainQuery,
     ) -> Result<Explanation, BackendError> {
         let Some(engine) = &self.policy else {
             return Err(BackendError::NotFound(NO_POLICY.to_owned()));
         };
-        let others = self.feed.as_ref().is_none_or(Feed::knows_others);
-        let mut answer = explained(engine, &question, others).await?;
-        // Which addresses the ends have, only the answer says.
-        question.one_node = answer.pods().any(|(pod, other)| self.is_on(pod, other));
-        if question.one_node {
-            answer = explained(engine, &question, others).await?;
+        let knows_remote_pods = self.feed.as_ref().is_none_or(Feed::watches_remote_pods);
+        let mut explanation = query_engine(engine, &question, knows_remote_pods).await?;
+        // The addresses of the two ends are known only from the first explanation.
+        question.pod_and_own_node =
+            explanation.pods().any(|(pod, other)| self.is_host_address(pod, other));
+        if question.pod_and_own_node {
+            explanation = query_engine(engine, &question, knows_remote_pods).await?;
         }
-        Ok(answer)
+        Ok(explanation)
     }
 
-    /// The second address is of the node that the pod with the first is on.
-    fn is_on(&self, pod: IpAddr, address: IpAddr) -> bool {
+    /// Returns true if `address` belongs to the node that hosts the pod with the address `pod`.
+    fn is_host_address(&self, pod: IpAddr, address: IpAddr) -> bool {
         let Some(block) = self.consensus.ledger().owner_of(pod) else { return false };
         let view = self.mesh.view();
-        view.members.get(&block.owner).is_some_and(|member| has(member, address))
+        view.members.get(&block.owner).is_some_and(|member| has_address(member, address))
             || block.owner == self.me && self.dataplane.addresses().contains(&address)
     }
 }
 
-/// `others`: pods of other nodes are known.
-async fn explained(
+/// Requests an explanation from the engine. `knows_remote_pods` is true if the feed watches the
+/// pods of other nodes.
+async fn query_engine(
     engine: &EngineHandle,
-    question: &Question,
-    others: bool,
+    question: &ExplainQuery,
+    knows_remote_pods: bool,
 ) -> Result<Explanation, BackendError> {
-    let answer = engine.explain(question.clone()).await;
-    let answer = answer.map_err(|e| BackendError::Internal(e.to_string()))?;
-    answer.map_err(|error| {
+    let result = engine.explain(question.clone()).await;
+    let result = result.map_err(|e| BackendError::Internal(e.to_string()))?;
+    result.map_err(|error| {
         BackendError::NotFound(match error {
-            ExplainError::NoPod(pod) if !others => format!(
+            ExplainError::NoPod(pod) if !knows_remote_pods => format!(
                 "this cluster has no policies, so nothing is refused; pod {pod} is not on this node, \
                  which asks for others only when there are policies"
             ),
@@ -226,7 +236,7 @@ async fn explained(
     })
 }
 
-fn has(member: &Member, address: IpAddr) -> bool {
+fn has_address(member: &Member, address: IpAddr) -> bool {
     member.record.underlay.contains(&address) || member.record.overlay.contains(&address)
 }
 
@@ -235,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problems_are_told_on_their_policy() {
+    fn problems_are_reported_on_their_policy() {
         let policy = PolicyRef {
             kind: PolicyKind::NetworkPolicy,
             namespace: "shop".into(),
@@ -248,14 +258,14 @@ mod tests {
             what: "no such port".to_owned(),
             hint: "write a number".to_owned(),
         };
-        let all = by_policy(vec![problem("spec.ingress[0]"), problem("spec.ingress[1]")]);
+        let all = group_by_policy(vec![problem("spec.ingress[0]"), problem("spec.ingress[1]")]);
         assert_eq!(all[&policy].len(), 2);
         assert_eq!(all[&policy][0].message, "spec.ingress[0]: no such port");
-        let about = reference(&policy);
+        let about = object_reference(&policy);
         assert_eq!(about.kind.as_deref(), Some("NetworkPolicy"));
         assert_eq!((about.namespace.as_deref(), about.uid.as_deref()), (Some("shop"), Some("u1")));
         let cluster =
             PolicyRef { kind: PolicyKind::ClusterNetworkPolicy, namespace: "".into(), ..policy };
-        assert_eq!(reference(&cluster).namespace, None);
+        assert_eq!(object_reference(&cluster).namespace, None);
     }
 }

@@ -1,7 +1,8 @@
-//! Asks other nodes which of their pods has an address, and answers such questions.
+//! Queries other nodes for the pod that has an address, and serves such queries.
 //!
-//! The API server tells the address of a pod only once all its containers have started, images and
-//! hooks included. Until then the policies of other nodes would not recognise the pod.
+//! The API server reports a pod's address only after all its containers have started, including
+//! image pulls and hooks. Without this lookup, the policies on other nodes would not recognize the
+//! pod until then.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio::task::JoinSet;
 use weft_host::machine::spawn_in;
 use weft_proto::frame::{Frame, FrameError, Message};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{Failure, HolderAsk, HolderPod, HolderReply};
+use weft_proto::wire::v1::{Failure, HolderPod, HolderQuery, HolderReply};
 
 use super::policy::local_pod;
 use crate::daemon::App;
@@ -20,87 +21,89 @@ use futures_util::future::BoxFuture;
 use weft_cluster::leases::IpamService;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
-use weft_policy::lookup_limiter::Questions;
+use weft_policy::lookup_limiter::LookupLimiter;
 use weft_policy::objects::PodRef;
 use weft_policy::world::{Change, PodAddressReport};
 
-/// Longest wait for an answer. A client whose packet was refused sends it again after a second.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for a lookup. A client whose packet was denied retransmits it after one second.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks what the policy engine wants to know, for ever.
-pub(crate) async fn ask(app: Arc<App>) {
+/// Looks up the addresses that the policy engine requests. Never returns.
+pub(crate) async fn run(app: Arc<App>) {
     let Some(engine) = &app.policy else { return std::future::pending().await };
-    // Before, it is not known who owns what, nor who is there to be asked. What the engine wants to
-    // know when it starts waits until then: it says so only once.
+    // Block owners and reachable peers are unknown until this node is admitted. The engine requests
+    // each address only once, so its initial requests must stay queued until then.
     app.wait_admitted().await;
-    let mut questions = Questions::default();
-    let mut answers = JoinSet::new();
-    // Addresses that are still to be asked about. There may be many at once: all that other nodes
-    // have named are asked about again and again.
-    let mut wanted = Vec::<IpAddr>::new();
+    let mut limiter = LookupLimiter::default();
+    let mut lookups = JoinSet::new();
+    // Addresses that still need a lookup. There may be many at once, because every address that
+    // another node has reported is looked up again periodically.
+    let mut pending = Vec::<IpAddr>::new();
     loop {
-        while questions.has_room()
-            && let Some(address) = wanted.pop()
+        while limiter.has_capacity()
+            && let Some(address) = pending.pop()
         {
             let (ledger, view) = (app.consensus.ledger(), app.mesh.view());
             let owner = ledger.owner_of(address).map(|block| block.owner);
             let owner = owner.filter(|node| *node != app.me && view.is_alive(*node));
             if let Some(node) = owner
                 && let Some(member) = ledger.member(node)
-                && questions.ask(address, app.mesh.is_connected(node), Instant::now())
+                && limiter.try_start(address, app.mesh.is_connected(node), Instant::now())
             {
                 let (mesh, name) = (app.mesh.clone(), member.name.clone());
-                spawn_in(&mut answers, question(mesh, node, name, address));
+                spawn_in(&mut lookups, query_holder(mesh, node, name, address));
             }
         }
         tokio::select! {
-            more = engine.wanted(), if wanted.is_empty() => {
-                wanted.extend(more);
-                // If not all may be asked about, they take turns.
-                wanted.shuffle(&mut rand::rng());
+            more = engine.addresses_to_look_up(), if pending.is_empty() => {
+                pending.extend(more);
+                // Shuffle, so that all addresses get a turn if lookups are rate limited.
+                pending.shuffle(&mut rand::rng());
             }
-            Some(answer) = answers.join_next() => {
-                // A question that panics ends the process.
-                let Ok((address, word)) = answer else { continue };
-                let known = word.as_ref().is_some_and(|word| word.holder.is_some());
-                questions.answered(address, known, Instant::now());
-                engine.changes(word.map(Change::PodAddressReport).into_iter().collect());
+            Some(response) = lookups.join_next() => {
+                // A panic in a lookup task terminates the process.
+                let Ok((address, report)) = response else { continue };
+                let known = report.as_ref().is_some_and(|report| report.holder.is_some());
+                limiter.finish(address, known, Instant::now());
+                engine.submit(report.map(Change::PodAddressReport).into_iter().collect());
             }
         }
     }
 }
 
-/// What the node says of its address, if it answers.
-async fn question(
+/// Queries a node for the pod that has `address`. The report is `None` if the node does not
+/// respond.
+async fn query_holder(
     mesh: MeshHandle,
     node: NodeId,
     name: String,
     address: IpAddr,
 ) -> (IpAddr, Option<PodAddressReport>) {
-    let answer = async {
-        let asked = Frame::new(&HolderAsk { address }).ok()?;
-        let answer = mesh.call(node, asked, PATIENCE).await.ok()?;
-        answer.decode::<HolderReply>().ok()
+    let response = async {
+        let request = Frame::new(&HolderQuery { address }).ok()?;
+        let response = mesh.call(node, request, LOOKUP_TIMEOUT).await.ok()?;
+        response.decode::<HolderReply>().ok()
     };
-    let word = |HolderReply { pod }| PodAddressReport {
+    let report = |HolderReply { pod }| PodAddressReport {
         address,
         node: name.into(),
         holder: pod.map(|pod| (PodRef::new(&pod.namespace, &pod.name), pod.uid.map(Into::into))),
     };
-    (address, answer.await.map(word))
+    (address, response.await.map(report))
 }
 
-/// Answers from now on. Every lease of an earlier life must be known.
+/// Registers the mesh service that answers lookups. Call this only after all leases of earlier runs
+/// have been recovered.
 pub(crate) fn serve(app: &App) {
-    let holders: Arc<dyn Service> = Arc::new(Holders(Arc::clone(&app.ipam)));
-    app.mesh.register(&[HolderAsk::KIND], &holders);
+    let service: Arc<dyn Service> = Arc::new(LookupService(Arc::clone(&app.ipam)));
+    app.mesh.register(&[HolderQuery::KIND], &service);
 }
 
-struct Holders(Arc<IpamService>);
+struct LookupService(Arc<IpamService>);
 
-impl Holders {
-    fn answer(&self, asked: &Frame) -> Result<Frame, FrameError> {
-        let HolderAsk { address } = asked.decode()?;
+impl LookupService {
+    fn respond(&self, request: &Frame) -> Result<Frame, FrameError> {
+        let HolderQuery { address } = request.decode()?;
         let lease = self.0.holder(address).and_then(|key| self.0.lease(&key));
         let pod = lease.as_ref().and_then(local_pod).and_then(|lease| {
             let PodRef { namespace, name } = lease.pod?;
@@ -111,9 +114,9 @@ impl Holders {
     }
 }
 
-impl Service for Holders {
-    fn handle(&self, _: NodeId, asked: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        let answer = self.answer(&asked).map(Some).map_err(Failure::from);
-        Box::pin(std::future::ready(answer))
+impl Service for LookupService {
+    fn handle(&self, _: NodeId, request: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        let response = self.respond(&request).map(Some).map_err(Failure::from);
+        Box::pin(std::future::ready(response))
     }
 }

@@ -1,5 +1,5 @@
-//! Addresses for ids of Weave's API: any, or one of a given part of the pod network, also where
-//! this node owns nothing of that part yet.
+//! Allocates addresses for the IDs of Weave Net's API: from anywhere in the pod CIDR, or from a
+//! given subnet, even if this node owns no part of that subnet yet.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use weft_proto::id::NodeId;
 
 use crate::api::backend::Backend;
 use crate::daemon::App;
-use weft_cluster::leases::{BackendError, Gate, LeaseFacts, http_key, now_ms};
+use weft_cluster::leases::{AllocationGate, BackendError, LeaseMetadata, http_key, now_ms};
 use weft_mesh::net::PeerNet;
 
-/// Blocks whose owners are asked, at most.
-const BLOCKS: usize = 32;
-/// Addresses asked for of one block, at most.
-const EACH: usize = 4;
+/// Maximum number of blocks from which addresses are requested.
+const MAX_CANDIDATE_BLOCKS: usize = 32;
+/// Maximum number of addresses requested from one block.
+const MAX_CANDIDATES_PER_BLOCK: usize = 4;
 
-/// Addresses of a subnet to ask their owners for. Nodes use their blocks from the beginning, so
-/// the last of each come first.
-fn of_others(
+/// Returns addresses in `subnet` that can be requested from their owners. Nodes allocate from the
+/// start of their blocks, so the last addresses of each block come first.
+fn transfer_candidates(
     ledger: &Ledger,
     subnet: IpNet,
-    can_ask: impl Fn(NodeId) -> bool,
+    is_eligible: impl Fn(NodeId) -> bool,
 ) -> Vec<(IpAddr, NodeId)> {
     let parts = ledger.blocks().filter_map(|block| {
         let shared = if subnet.contains(&block.prefix) {
@@ -34,69 +34,73 @@ fn of_others(
         } else {
             block.prefix.contains(&subnet).then_some(subnet)
         };
-        shared.filter(|_| can_ask(block.owner)).map(|part| (part, block.owner))
+        shared.filter(|_| is_eligible(block.owner)).map(|part| (part, block.owner))
     });
     let ends = [subnet.network(), subnet.broadcast()];
     let usable = |address: &IpAddr| {
         (address.is_ipv6() || !ends.contains(address)) && !is_reserved(ledger.ranges(), *address)
     };
     let mut ranked = Vec::new();
-    for (part, owner) in parts.take(BLOCKS) {
-        let last = part.hosts().rev().filter(usable).take(EACH);
-        ranked.extend(last.enumerate().map(|(place, address)| (place, address, owner)));
+    for (part, owner) in parts.take(MAX_CANDIDATE_BLOCKS) {
+        let last = part.hosts().rev().filter(usable).take(MAX_CANDIDATES_PER_BLOCK);
+        ranked.extend(last.enumerate().map(|(rank, address)| (rank, address, owner)));
     }
     ranked.sort_unstable();
     ranked.into_iter().map(|(_, address, owner)| (address, owner)).collect()
 }
 
 impl App {
-    /// An address of those that this node owns, or gets for any purpose. `_` is nobody in
-    /// particular, and gets a new one each time.
+    /// Allocates an address from the blocks that this node owns or acquires through normal refills.
+    /// The ID `_` is anonymous and gets a new address each time.
     pub(crate) async fn allocate_any(
         &self,
         id: &str,
         family: Family,
         within: Option<IpNet>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
         if id == "_" {
-            return self.ipam.allocate_anyone(family, within, patience).await;
+            return self.ipam.allocate_anonymous(family, within, timeout).await;
         }
-        let (key, facts) = (http_key(id), LeaseFacts::default());
-        let answer = self.ipam.allocate(&key, family, within, &facts, patience).await;
-        answer.map(|(address, _)| address)
+        let (key, facts) = (http_key(id), LeaseMetadata::default());
+        let result = self.ipam.allocate(&key, family, within, &facts, timeout).await;
+        result.map(|(address, _)| address)
     }
 
-    /// An address of a subnet: of what this node owns there, else of what nobody does, else of
-    /// what others can spare.
+    /// Allocates an address in `subnet`. Tries this node's own blocks first, then unowned space,
+    /// then addresses that other nodes can spare.
     pub(crate) async fn allocate_in(
         &self,
         id: &str,
         subnet: IpNet,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
-        // Before, it is not known who owns what.
-        self.prime(patience).await?;
+        // Block ownership is unknown until the ledger has been loaded.
+        self.wait_until_joined(timeout).await?;
         let _ = tokio::time::timeout(left(), self.wait_admitted()).await;
         let family = Family::of_net(&subnet);
-        let (mut tried, mut refused) = (Vec::new(), None);
+        let (mut tried, mut rejection) = (Vec::new(), None);
         loop {
-            // What this node owns in it has been looked at, whatever comes meanwhile.
+            // Sync the lease table with this ledger snapshot, so that all of this node's blocks in
+            // it are tried, even if the ledger changes meanwhile.
             let ledger = self.consensus.ledger();
-            self.ipam.follow(&ledger);
-            // Any, not the very one that was got for it: others may ask at the same time.
-            let none = match self.allocate_any(id, family, Some(subnet), Duration::ZERO).await {
+            self.ipam.sync_with_ledger(&ledger);
+            // Take any free address, not necessarily the one just acquired, because concurrent
+            // requests may take that one.
+            let exhausted = match self.allocate_any(id, family, Some(subnet), Duration::ZERO).await
+            {
                 Err(BackendError::NotReady(why)) => why,
-                answer => return answer,
+                result => return result,
             };
-            if self.ipam.gate() != Gate::Open || self.ipam.is_leaving() {
-                return Err(BackendError::NotReady(none));
+            if self.ipam.gate() != AllocationGate::Open || self.ipam.is_leaving() {
+                return Err(BackendError::NotReady(exhausted));
             }
-            let next = self.source(&ledger, subnet, &tried).filter(|_| !left().is_zero());
+            let next =
+                self.next_subnet_candidate(&ledger, subnet, &tried).filter(|_| !left().is_zero());
             let Some((address, owner)) = next else {
-                let why = refused.unwrap_or(none);
+                let why = rejection.unwrap_or(exhausted);
                 return Err(BackendError::NotReady(format!(
                     "no free address of {subnet} was found: {why}; `agent status ipam` says who \
                      owns the pod network, and who of them cannot be reached"
@@ -104,21 +108,21 @@ impl App {
             };
             tried.push(address);
             let got = match owner {
-                Some(owner) => self.ask_for(owner, address, left()).await,
+                Some(owner) => self.request_transfer(owner, address, left()).await,
                 None => self.claim_block(address, left()).await.map(drop),
             };
             match got {
                 Ok(()) => {}
                 Err(BackendError::NotReady(why) | BackendError::Conflict(why)) => {
-                    refused = Some(why);
+                    rejection = Some(why);
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// The address of a subnet to get next, and who owns it.
-    fn source(
+    /// Returns the next address in `subnet` to acquire, and its owner if it has one.
+    fn next_subnet_candidate(
         &self,
         ledger: &Ledger,
         subnet: IpNet,
@@ -129,7 +133,8 @@ impl App {
         if let Some(address) = ledger.unowned_in(&subnet, now_ms()).filter(is_new) {
             return Some((address, None));
         }
-        let others = of_others(ledger, subnet, |node| node != self.me && view.is_alive(node));
+        let others =
+            transfer_candidates(ledger, subnet, |node| node != self.me && view.is_alive(node));
         let next = others.into_iter().find(|(address, _)| is_new(address));
         next.map(|(address, owner)| (address, Some(owner)))
     }
@@ -144,7 +149,7 @@ mod tests {
     use weft_testkit::ledger::ledger_of;
 
     #[test]
-    fn owners_are_asked_for_what_they_use_last() {
+    fn the_last_addresses_of_a_block_are_requested_first() {
         let ranges: [IpNet; 1] = ["10.0.0.0/16".parse().unwrap()];
         let node = |n: u8| NodeId([n; 16]);
         let cluster = ClusterId([7; 16]);
@@ -162,7 +167,7 @@ mod tests {
             prefix: prefix.parse().unwrap(),
         };
         let ledger = ledger_of([
-            Op::Found { cluster, ranges: ranges.to_vec(), quarantine_ms: 0 },
+            Op::Bootstrap { cluster, ranges: ranges.to_vec(), quarantine_ms: 0 },
             join(1),
             join(2),
             join(3),
@@ -173,20 +178,22 @@ mod tests {
             claim(3, "10.0.255.254"),
             give("10.0.255.254/31"),
         ]);
-        let asked = |subnet: &str| -> Vec<String> {
-            let all = of_others(&ledger, subnet.parse().unwrap(), |owner| owner == node(2));
+        let candidates = |subnet: &str| -> Vec<String> {
+            let all =
+                transfer_candidates(&ledger, subnet.parse().unwrap(), |owner| owner == node(2));
             all.iter().map(|(address, _)| address.to_string()).collect()
         };
-        let all = of_others(&ledger, "10.0.1.0/24".parse().unwrap(), |owner| owner != node(1));
+        let all =
+            transfer_candidates(&ledger, "10.0.1.0/24".parse().unwrap(), |owner| owner != node(1));
         let first: Vec<String> = all.iter().map(|(ip, owner)| format!("{ip} {owner}")).collect();
-        assert_eq!(all.len(), 2 * EACH);
+        assert_eq!(all.len(), 2 * MAX_CANDIDATES_PER_BLOCK);
         assert_eq!(first[0], format!("10.0.1.126 {}", node(2)));
         assert_eq!(first[1], format!("10.0.1.190 {}", node(3)));
-        // A part of a block, without the ends of the subnet.
-        assert_eq!(asked("10.0.1.64/30"), ["10.0.1.66", "10.0.1.65"]);
-        // The last address of the range is nobody's, also where the subnet goes on.
-        assert_eq!(asked("10.0.0.0/8")[0], "10.0.1.126");
-        assert!(!asked("10.0.0.0/8").contains(&"10.0.255.255".to_owned()));
-        assert!(asked("10.0.1.0/26").is_empty() && asked("fd00::/64").is_empty());
+        // A subnet within a block, excluding the subnet's network and broadcast addresses.
+        assert_eq!(candidates("10.0.1.64/30"), ["10.0.1.66", "10.0.1.65"]);
+        // The last address of the range is reserved, even if the subnet extends beyond it.
+        assert_eq!(candidates("10.0.0.0/8")[0], "10.0.1.126");
+        assert!(!candidates("10.0.0.0/8").contains(&"10.0.255.255".to_owned()));
+        assert!(candidates("10.0.1.0/26").is_empty() && candidates("fd00::/64").is_empty());
     }
 }

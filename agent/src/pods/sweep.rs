@@ -1,5 +1,5 @@
-//! Leases and living interfaces: recovery at start, the sweep, notes of DELs
-//! that nobody heard.
+//! Reconciles leases with existing interfaces: recovery at startup, the periodic sweep, and the
+//! release records that the plugin writes when a DEL cannot reach the agent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,74 +15,80 @@ use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
-use weft_proto::ledger::{Op, Outcome, Refusal};
+use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::names;
 
 use crate::api::Token;
 use crate::daemon::status::run_dir_unwritable;
 use crate::daemon::{App, disk_space};
-use weft_cluster::leases::journal::Found;
-use weft_cluster::leases::{BackendError, Gate, IpamService, LeaseFacts, Registry, now_ms};
+use weft_cluster::leases::journal::JournalContents;
+use weft_cluster::leases::{
+    AllocationGate, BackendError, IpamService, LeaseMetadata, LedgerClient, now_ms,
+};
 use weft_config::Config;
 use weft_dataplane::{DataplaneError, WiredPod};
 use weft_host::rate_limit::LogSampler;
 
-/// A lease without an interface is given this long: its ADD may be under way.
-pub const GRACE: Duration = Duration::from_secs(120);
-/// File in RUN_DIR: its modification time says when this node last gave out addresses, or could have.
-const ALIVE: &str = "alive";
+/// How long a lease may exist without an interface, because its ADD may still be in progress.
+pub const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(120);
+/// File in `RUN_DIR` whose modification time records when this node was last able to allocate
+/// addresses.
+const HEARTBEAT_FILE: &str = "alive";
 
-/// True if nobody knows that this was so less than `rest` ago: the agent was off, or the machine.
+/// Returns true unless this node is known to have been able to allocate addresses within the last
+/// `quarantine` period. Otherwise, the agent or the machine may have been down for longer.
 ///
-/// `intact`: the lease store is. A reboot takes it along with the file; the version before has the
-/// store alone.
-pub(crate) fn was_off(run_dir: &Path, rest: Duration, intact: bool) -> bool {
-    let path = run_dir.join(ALIVE);
+/// `intact` is true if the lease store is intact. A reboot removes both the store and the heartbeat
+/// file; the previous release wrote only the store.
+pub(crate) fn was_down(run_dir: &Path, quarantine: Duration, intact: bool) -> bool {
+    let path = run_dir.join(HEARTBEAT_FILE);
     let Ok(last) = fs::metadata(&path).and_then(|file| file.modified()) else {
         if !intact {
-            // This life makes the store whole, but may end before it hears anybody.
+            // This run rebuilds the store, but may exit before it contacts any peer. Backdate the
+            // file, so that the next run also counts as having been down.
             let old = |file: fs::File| file.set_modified(SystemTime::UNIX_EPOCH);
             let _ = fs::File::create(&path).and_then(old);
         }
         return !intact;
     };
-    // The clock may have been set back since.
-    last.elapsed().unwrap_or_else(|e| e.duration()) > rest
+    // The clock may have been set back since the file was written.
+    last.elapsed().unwrap_or_else(|e| e.duration()) > quarantine
 }
 
-/// Reads what an earlier life left: notes of DELs, and the aliases of living interfaces.
-/// They are asked even if the lease store looks whole: one that was cut at the end of a line
-/// does, and an address in use could be given away again.
-pub(crate) async fn recover(app: &Arc<App>, found: &Found) -> anyhow::Result<()> {
-    let noted = read_notes(app, &mut LogSampler::default());
-    let ended =
-        |key: &AttachmentKey| noted.contains(key) || (found.intact && found.gone.contains(key));
+/// Recovers the state of an earlier run from the release records and the aliases of existing
+/// interfaces. The aliases are read even if the lease store looks intact: a store truncated at a
+/// line boundary also does, and an address in use could then be allocated twice.
+pub(crate) async fn recover(app: &Arc<App>, journal: &JournalContents) -> anyhow::Result<()> {
+    let released = process_release_records(app, &mut LogSampler::default());
+    let is_released = |key: &AttachmentKey| {
+        released.contains(key) || (journal.intact && journal.released.contains(key))
+    };
     let mut adopted = 0;
-    for pod in app.dataplane.wired().await? {
-        if !ended(&pod.alias.key) && app.ipam.lease(&pod.alias.key).is_none() {
+    for pod in app.dataplane.wired_pods().await? {
+        if !is_released(&pod.alias.key) && app.ipam.lease(&pod.alias.key).is_none() {
             adopt(app, &pod)?;
             adopted += 1;
         }
     }
-    if found.intact && adopted > 0 {
+    if journal.intact && adopted > 0 {
         tracing::error!(adopted, "lease store incomplete; leases were rebuilt from the kernel");
     }
-    if !found.intact {
-        app.ipam.rebuilt()?;
+    if !journal.intact {
+        app.ipam.finish_rebuild()?;
     }
-    app.life.recovered.store(true, Ordering::Release);
+    app.lifecycle.recovered.store(true, Ordering::Release);
     Ok(())
 }
 
 /// Frees the leases of pods that weft no longer has a veth for, when a node migrates again after an
-/// undo. The old network may have deleted these pods and reused their addresses and host ports; the
-/// ones that still run are adopted again. A node without blocks has no ADD in progress, so no grace
-/// period is needed.
+/// undo. The previous CNI plugin may have deleted these pods and reused their addresses and host
+/// ports; the ones that still run are adopted again. A node without blocks has no ADD in progress,
+/// so no grace period is needed.
 pub(crate) fn release_stale_after_undo(app: &App) -> anyhow::Result<()> {
     if app.consensus.ledger().blocks_of(app.me).next().is_some() {
         return Ok(());
     }
-    let attached = weft_dataplane::attached()?;
+    let attached = weft_dataplane::list_attachments()?;
     for lease in app.ipam.leases().iter().filter(|lease| !lease.host_ifname.is_empty()) {
         if !attached.iter().any(|pod| pod.key == lease.key) {
             app.ipam.release(&lease.key)?;
@@ -105,7 +111,7 @@ pub(crate) fn name_conflicting_pods(app: &App, conditions: &mut [Condition]) {
 }
 
 fn adopt(app: &App, pod: &WiredPod) -> Result<(), BackendError> {
-    let facts = LeaseFacts {
+    let facts = LeaseMetadata {
         pod: pod.alias.pod.clone(),
         uid: pod.alias.uid.clone(),
         host_ifname: pod.host_ifname.clone(),
@@ -114,73 +120,77 @@ fn adopt(app: &App, pod: &WiredPod) -> Result<(), BackendError> {
     };
     match app.ipam.adopt(&pod.alias.key, &pod.alias.addresses, &facts) {
         Ok(()) => tracing::info!(attachment = %pod.alias.key, "lease rebuilt from its interface"),
-        // Without it on disk its address could be given away: no start.
+        // Fail the startup: if the lease is not on disk, its address could be allocated again.
         Err(e @ BackendError::Internal(_)) => return Err(e),
         Err(e) => tracing::error!(attachment = %pod.alias.key, "cannot rebuild its lease: {e}"),
     }
     Ok(())
 }
 
-/// Looks after leases and directories, for ever.
+/// Runs the lease sweep and the disk space monitor. Never returns.
 pub(crate) async fn run(app: Arc<App>, token: Token) {
     tokio::join!(sweep(&app, &token), disk_space::watch(&app));
 }
 
-/// Every ten seconds: a sign of life, files that somebody removed or that could not be written,
-/// notes, then leases whose interface is gone.
+/// Every ten seconds: restores files that were removed or could not be written, updates the
+/// heartbeat file, processes release records, and frees leases whose interface is gone.
 async fn sweep(app: &App, token: &Token) {
-    let mut told = LogSampler::default();
+    let mut sampler = LogSampler::default();
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let trouble = keep_files(&app.config, token, &app.ipam);
-        let trouble = trouble.or_else(|| disk_space::run_dir(&app.config.run_dir));
+        let problem = restore_files(&app.config, token, &app.ipam);
+        let problem = problem.or_else(|| disk_space::check_run_dir(&app.config.run_dir));
         for reason in [Reason::RunDirRemoved, Reason::RunDirUnwritable] {
-            let found = trouble.clone().filter(|found| found.reason == reason);
-            app.condition(reason, found);
+            let found = problem.clone().filter(|found| found.reason == reason);
+            app.set_condition(reason, found);
         }
-        if app.ipam.gate() == Gate::Open {
-            // Without it the next start is more careful, no more.
-            let _ = fs::write(app.config.run_dir.join(ALIVE), "\n");
+        if app.ipam.gate() == AllocationGate::Open {
+            // If this write fails, the next startup is merely more cautious.
+            let _ = fs::write(app.config.run_dir.join(HEARTBEAT_FILE), "\n");
         }
         app.ipam.retry_writing();
-        read_notes(app, &mut told);
-        let old = app.ipam.unattended(GRACE);
+        process_release_records(app, &mut sampler);
+        let old = app.ipam.idle_attachments(LEASE_GRACE_PERIOD);
         if !old.is_empty()
-            && let Ok(wired) =
-                wired(app).await.inspect_err(|e| tracing::warn!("no sweep of leases: {e}"))
+            && let Ok(live) = live_attachments(app)
+                .await
+                .inspect_err(|e| tracing::warn!("no sweep of leases: {e}"))
         {
-            for key in old.iter().filter(|key| !wired.contains(key)) {
-                // Asked for since the kernel was: then it stays.
-                match app.ipam.release_unattended(key, GRACE) {
+            for key in old.iter().filter(|key| !live.contains(key)) {
+                // A lease that was requested again after the interfaces were listed is kept.
+                match app.ipam.release_if_idle(key, LEASE_GRACE_PERIOD) {
                     Ok(true) => {
                         tracing::info!(attachment = %key, "its interface is gone: lease freed");
                     }
                     Ok(false) => {}
-                    Err(e) => log_failure(&mut told, &e),
+                    Err(e) => log_failure(&mut sampler, &e),
                 }
             }
         }
-        app.foreign_leases().await;
+        app.reconcile_foreign_leases().await;
     }
 }
 
-/// In a container a directory that the host has removed stays mounted, and takes no file.
+/// Returns true if the directory has been deleted. In a container, a directory that the host has
+/// removed stays mounted, but no files can be created in it.
 pub(crate) fn is_removed(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|dir| dir.nlink() == 0)
 }
 
-/// Puts back what the plugin, and the next life, need of RUN_DIR; why they do not have it.
-fn keep_files(config: &Config, token: &Token, ipam: &IpamService) -> Option<Condition> {
+/// Restores the files in `RUN_DIR` that the plugin and the agent's next run need. Returns a
+/// condition if that fails.
+fn restore_files(config: &Config, token: &Token, ipam: &IpamService) -> Option<Condition> {
     let run_dir = &config.run_dir;
-    // The agent does not end for it: the leases' host ports are in its memory only.
+    // The agent does not exit in this case, because the leases' host ports now exist only in its
+    // memory.
     if is_removed(run_dir) {
         return Some(run_dir_removed(config));
     }
-    let kept = token
-        .keep(run_dir)
+    let restored = token
+        .restore_if_missing(run_dir)
         .map_err(|e| format!("the token cannot be put back into {}: {e}", run_dir.display()))
-        .and_then(|()| ipam.keep_store().map_err(|e| e.to_string()));
-    kept.err().map(|why| run_dir_unwritable(&why))
+        .and_then(|()| ipam.ensure_journal().map_err(|e| e.to_string()));
+    restored.err().map(|why| run_dir_unwritable(&why))
 }
 
 fn run_dir_removed(config: &Config) -> Condition {
@@ -200,15 +210,15 @@ fn run_dir_removed(config: &Config) -> Condition {
     )
 }
 
-/// Attachments that have an interface.
-pub(crate) async fn wired(app: &App) -> Result<BTreeSet<AttachmentKey>, DataplaneError> {
-    let pods = app.dataplane.wired().await?;
+/// Returns the attachments that have an interface.
+pub(crate) async fn live_attachments(app: &App) -> Result<BTreeSet<AttachmentKey>, DataplaneError> {
+    let pods = app.dataplane.wired_pods().await?;
     Ok(pods.into_iter().map(|pod| pod.alias.key).collect_tree())
 }
 
-/// Whose DEL a note tells of. What is none goes; what cannot be read, for want of memory or file
-/// descriptors, stays for the next look.
-fn noted(path: &Path) -> Option<AttachmentKey> {
+/// Returns the attachment that a release record names. An invalid record is deleted. A record that
+/// cannot be read, for example for lack of memory or file descriptors, is kept for the next sweep.
+fn read_release_record(path: &Path) -> Option<AttachmentKey> {
     let text = fs::read(path).ok()?;
     let key = serde_json::from_slice(&text).ok();
     if key.is_none() {
@@ -218,28 +228,28 @@ fn noted(path: &Path) -> Option<AttachmentKey> {
     key
 }
 
-/// What cannot be written now is tried again every ten seconds, and each lease has an error.
-fn log_failure(told: &mut LogSampler, error: &BackendError) {
-    if let Some(times) = told.add(1, Instant::now()) {
+/// Logs a write failure with rate limiting, because it recurs for each lease every ten seconds.
+fn log_failure(sampler: &mut LogSampler, error: &BackendError) {
+    if let Some(times) = sampler.add(1, Instant::now()) {
         tracing::error!(times, "{error}");
     }
 }
 
-/// Frees what the notes name; returns the keys.
-fn read_notes(app: &App, told: &mut LogSampler) -> BTreeSet<AttachmentKey> {
+/// Frees the leases that the release records name, and returns their keys.
+fn process_release_records(app: &App, sampler: &mut LogSampler) -> BTreeSet<AttachmentKey> {
     let mut keys = BTreeSet::new();
     let Ok(entries) = fs::read_dir(app.config.run_dir.join(names::RELEASED_DIR)) else {
         return keys;
     };
     for path in entries.flatten().map(|e| e.path()) {
-        // A name ending otherwise is a note still being written.
+        // A file with another extension is a record that is still being written.
         if path.extension().is_none_or(|e| e != "json") {
             continue;
         }
-        let Some(key) = noted(&path) else { continue };
-        // An ADD takes the note away before it asks: with the attachment held
-        // and the note still there, none has been answered since the DEL.
-        let Ok(_busy) = IpamService::begin(&app.ipam, &key) else { continue };
+        let Some(key) = read_release_record(&path) else { continue };
+        // An ADD deletes the record before it calls the agent. If the record still exists while the
+        // attachment is locked, no ADD has completed since the DEL.
+        let Ok(_busy) = IpamService::lock_attachment(&app.ipam, &key) else { continue };
         if !path.exists() {
             continue;
         }
@@ -249,46 +259,49 @@ fn read_notes(app: &App, told: &mut LogSampler) -> BTreeSet<AttachmentKey> {
                 let _ = fs::remove_file(&path);
                 keys.insert(key);
             }
-            Err(e) => log_failure(told, &e),
+            Err(e) => log_failure(sampler, &e),
         }
     }
     keys
 }
 
-/// What can become of a lease outside own blocks.
+/// Whether the address of a lease outside this node's blocks can be reclaimed.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    Ours,
+enum ClaimStatus {
+    Owned,
     Claimable,
     Lost(String),
 }
 
-/// By the ledger alone, so that a lost address costs no command every ten seconds. What has rested
-/// long enough by `now_ms` is still listed until the next command, which may be that of a node that
-/// gets it.
-fn fate(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> Fate {
+/// Classifies an address using only the local ledger, so that a lost address does not cost a Raft
+/// command every ten seconds. A quarantine that has expired by `now_ms` counts as claimable. The
+/// ledger still lists it until the next command, which may give the block to another node.
+fn claim_status(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> ClaimStatus {
     if let Some(block) = ledger.owner_of(address) {
         if block.owner == me {
-            return Fate::Ours;
+            return ClaimStatus::Owned;
         }
-        return Fate::Lost(format!("node {} has it", ledger.name_of(block.owner)));
+        return ClaimStatus::Lost(format!("node {} has it", ledger.name_of(block.owner)));
     }
     if !ledger.ranges().iter().any(|range| range.contains(&address)) {
-        return Fate::Lost("outside the cluster's ranges".to_owned());
+        return ClaimStatus::Lost("outside the cluster's ranges".to_owned());
     }
-    match ledger.quarantine().find(|rest| rest.prefix.contains(&address)) {
-        Some(rest) if rest.former != me && rest.until_ms > now_ms => {
-            Fate::Lost("it rests after the removal of another node".to_owned())
+    match ledger.quarantined_prefixes().find(|quarantine| quarantine.prefix.contains(&address)) {
+        Some(quarantine) if quarantine.former_owner != me && quarantine.until_ms > now_ms => {
+            ClaimStatus::Lost("it rests after the removal of another node".to_owned())
         }
-        _ => Fate::Claimable,
+        _ => ClaimStatus::Claimable,
     }
 }
 
 impl App {
-    /// Leases outside own blocks: gets their addresses back where the ledger
-    /// still can, else says which pods must restart.
-    async fn foreign_leases(&self) {
-        let Some(lost) = reclaim(self.me, &self.ipam, self.registry.as_ref()).await else { return };
+    /// Reclaims the addresses of leases outside this node's blocks if the ledger allows it.
+    /// Otherwise, raises a condition that lists the pods to restart.
+    async fn reconcile_foreign_leases(&self) {
+        let Some(lost) = reclaim_addresses(self.me, &self.ipam, self.ledger_client.as_ref()).await
+        else {
+            return;
+        };
         let condition = (!lost.is_empty()).then(|| {
             Condition::new(
                 Health::Degraded,
@@ -297,50 +310,51 @@ impl App {
                 "restart these pods; they get new addresses",
             )
         });
-        self.condition(Reason::ForeignLease, condition);
+        self.set_condition(Reason::ForeignLease, condition);
     }
 }
 
-/// Claims addresses of leases outside own blocks (after an eviction, or with
-/// the state lost). What cannot be had back, and why; `None` if that cannot be
-/// said now.
-pub async fn reclaim(
+/// Claims the addresses of leases outside this node's blocks, which occur after an eviction or a
+/// loss of state. Returns a description of each address that cannot be reclaimed, or `None` if that
+/// cannot be determined now.
+pub async fn reclaim_addresses(
     me: NodeId,
     ipam: &IpamService,
-    registry: &dyn Registry,
+    registry: &dyn LedgerClient,
 ) -> Option<Vec<String>> {
     let ledger = registry.ledger();
-    if ledger.member(me).is_none() || ipam.is_leaving() || ipam.gate() != Gate::Open {
+    if ledger.member(me).is_none() || ipam.is_leaving() || ipam.gate() != AllocationGate::Open {
         return None;
     }
     let mut lost = Vec::new();
     let mut now_ms = now_ms();
     for (key, address) in ipam.stats().foreign {
-        match fate(&ledger, me, address, now_ms) {
-            // The lease table is about to hear of it.
-            Fate::Ours => continue,
-            Fate::Lost(why) => {
+        match claim_status(&ledger, me, address, now_ms) {
+            // The lease table has not caught up with the ledger yet.
+            ClaimStatus::Owned => continue,
+            ClaimStatus::Lost(why) => {
                 lost.push(format!("{key} ({address}: {why})"));
                 continue;
             }
-            Fate::Claimable => {}
+            ClaimStatus::Claimable => {}
         }
         let op = Op::Claim { node: me, address };
         let request = registry.next_request();
         match registry.propose(request, op, Duration::from_secs(3)).await {
             Ok((_, Outcome::Granted(_))) => {
-                ipam.follow(&registry.ledger());
+                ipam.sync_with_ledger(&registry.ledger());
                 tracing::info!(%address, attachment = %key, "address of a living pod claimed back");
             }
-            Ok((_, Outcome::Refused(why))) => {
-                if matches!(why, Refusal::Quarantined { .. }) {
-                    // The leader's clock is behind: nothing else that rests is asked for now.
+            Ok((_, Outcome::Rejected(why))) => {
+                if matches!(why, Rejection::Quarantined { .. }) {
+                    // The leader's clock is behind, so do not claim any other quarantined address
+                    // in this pass.
                     now_ms = 0;
                 }
                 lost.push(format!("{key} ({address}: {why})"));
             }
             Ok(_) => {}
-            // No quorum: asking for the next one would only take as long again.
+            // No quorum: claiming the next address would time out as well.
             Err(_) => return None,
         }
     }
@@ -359,7 +373,7 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn files_are_put_back_or_it_is_told_why_not() {
+    fn files_are_restored_or_a_condition_is_raised() {
         let temp = TempDir::new();
         let dir = temp.join("run");
         let mut config = Config::parse(&MapEnv::new([]), &Flags::new()).unwrap();
@@ -367,58 +381,59 @@ mod tests {
         let token = Token::load_or_create(&dir).unwrap();
         let (journal, found) = Journal::open(&dir.join(names::LEASES_FILE)).unwrap();
         let ipam = IpamService::new(NodeId([1; 16]), Duration::ZERO, journal, &found);
-        let told = |config: &Config| keep_files(config, &token, &ipam).map(|found| found.reason);
+        let reason =
+            |config: &Config| restore_files(config, &token, &ipam).map(|found| found.reason);
         fs::remove_dir_all(&dir).unwrap();
-        assert_eq!(told(&config), None);
+        assert_eq!(reason(&config), None);
         assert!([names::TOKEN_FILE, names::LEASES_FILE].iter().all(|name| dir.join(name).exists()));
         let open = fs::File::open(&dir).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         fs::write(&dir, "").unwrap();
-        assert_eq!(told(&config), Some(Reason::RunDirUnwritable));
+        assert_eq!(reason(&config), Some(Reason::RunDirUnwritable));
         fs::remove_file(&dir).unwrap();
-        // A way to a directory that is no more, as a mount is one.
+        // Like a bind mount, this path still refers to the directory after it is removed.
         config.run_dir = format!("/proc/self/fd/{}", open.as_raw_fd()).into();
-        assert_eq!(told(&config), Some(Reason::RunDirRemoved));
+        assert_eq!(reason(&config), Some(Reason::RunDirRemoved));
     }
 
     #[test]
-    fn who_was_off_for_longer_than_blocks_rest_knows_it() {
+    fn downtime_longer_than_the_quarantine_is_detected() {
         let dir = TempDir::new();
-        let rest = Duration::from_secs(600);
-        let was_off = |intact| was_off(&dir, rest, intact);
-        assert!(!was_off(true), "the version before writes no such file");
-        assert!(was_off(false), "a reboot takes both");
-        assert!(was_off(true), "the life after that has heard nobody");
-        fs::write(dir.join(ALIVE), "\n").unwrap();
-        assert!(!was_off(true) && !was_off(false));
-        let file = fs::File::options().write(true).open(dir.join(ALIVE)).unwrap();
+        let quarantine = Duration::from_secs(600);
+        let down = |intact| was_down(&dir, quarantine, intact);
+        assert!(!down(true), "the version before writes no such file");
+        assert!(down(false), "a reboot takes both");
+        assert!(down(true), "the life after that has heard nobody");
+        fs::write(dir.join(HEARTBEAT_FILE), "\n").unwrap();
+        assert!(!down(true) && !down(false));
+        let file = fs::File::options().write(true).open(dir.join(HEARTBEAT_FILE)).unwrap();
         for (seconds, off) in [(590, false), (610, true)] {
             file.set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
-            assert_eq!(was_off(true), off, "{seconds} s ago");
+            assert_eq!(down(true), off, "{seconds} s ago");
         }
         file.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
-        assert!(was_off(true), "nobody knows when that was");
+        assert!(down(true), "nobody knows when that was");
     }
 
     #[test]
-    fn only_what_is_no_note_is_removed() {
+    fn only_invalid_release_records_are_deleted() {
         let dir = TempDir::new();
         let path = dir.join("note.json");
         let key = AttachmentKey { container_id: "a".into(), ifname: "eth0".into() };
         fs::write(&path, serde_json::to_vec(&key).unwrap()).unwrap();
-        assert_eq!(noted(&path), Some(key));
+        assert_eq!(read_release_record(&path), Some(key));
         assert!(path.exists(), "its DEL is yet to be heard");
         fs::write(&path, "{").unwrap();
-        assert_eq!(noted(&path), None);
+        assert_eq!(read_release_record(&path), None);
         assert!(!path.exists());
-        // Nobody can read a link to itself.
+        // A symlink to itself is unreadable, even for root.
         std::os::unix::fs::symlink(&path, &path).unwrap();
-        assert_eq!(noted(&path), None);
+        assert_eq!(read_release_record(&path), None);
         assert!(path.is_symlink());
     }
 
     #[test]
-    fn what_can_become_of_a_foreign_lease() {
+    fn foreign_leases_are_classified_by_the_ledger() {
         let node = |n: u8| NodeId([n; 16]);
         let mut ledger = Ledger::new();
         let mut run = |op| {
@@ -429,7 +444,7 @@ mod tests {
         };
         let ranges = vec!["10.32.0.0/24".parse().unwrap()];
         let cluster = ClusterId([7; 16]);
-        run(Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 60_000 });
+        run(Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 60_000 });
         for n in 1..=3 {
             let (name, ranges) = (format!("n{n}"), ranges.clone());
             run(Op::Join { node: node(n), name, ranges, replace: false });
@@ -437,15 +452,19 @@ mod tests {
         let [a, b] = ["10.32.0.10", "10.32.0.200"].map(|ip| ip.parse::<IpAddr>().unwrap());
         run(Op::Claim { node: node(1), address: a });
         let now = run(Op::Claim { node: node(2), address: b });
-        let early = |ledger: &Ledger, n, address| fate(ledger, node(n), address, 1);
-        assert_eq!(early(&now, 1, a), Fate::Ours);
-        assert_eq!(early(&now, 1, b), Fate::Lost("node n2 has it".into()));
-        assert_eq!(early(&now, 1, "10.32.0.100".parse().unwrap()), Fate::Claimable);
-        assert!(matches!(early(&now, 1, "10.9.0.1".parse().unwrap()), Fate::Lost(_)));
+        let early = |ledger: &Ledger, n, address| claim_status(ledger, node(n), address, 1);
+        assert_eq!(early(&now, 1, a), ClaimStatus::Owned);
+        assert_eq!(early(&now, 1, b), ClaimStatus::Lost("node n2 has it".into()));
+        assert_eq!(early(&now, 1, "10.32.0.100".parse().unwrap()), ClaimStatus::Claimable);
+        assert!(matches!(early(&now, 1, "10.9.0.1".parse().unwrap()), ClaimStatus::Lost(_)));
         let now = run(Op::Evict { node: node(2) });
-        assert!(matches!(early(&now, 1, b), Fate::Lost(_)), "it rests for another");
-        assert_eq!(early(&now, 2, b), Fate::Claimable, "its own it may have back");
-        assert!(matches!(fate(&now, node(1), b, 60_000), Fate::Lost(_)));
-        assert_eq!(fate(&now, node(1), b, 60_001), Fate::Claimable, "before anybody gets it");
+        assert!(matches!(early(&now, 1, b), ClaimStatus::Lost(_)), "it rests for another");
+        assert_eq!(early(&now, 2, b), ClaimStatus::Claimable, "its own it may have back");
+        assert!(matches!(claim_status(&now, node(1), b, 60_000), ClaimStatus::Lost(_)));
+        assert_eq!(
+            claim_status(&now, node(1), b, 60_001),
+            ClaimStatus::Claimable,
+            "before anybody gets it"
+        );
     }
 }

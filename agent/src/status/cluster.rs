@@ -1,25 +1,26 @@
-//! The screen of `agent status --all`: a line for each node, the worst first.
+//! The output of `agent status --all`: one line per node, least healthy first.
 
 use std::fmt::Write;
 
 use weft_proto::api::{ClusterStatus, Health, NodeSummary};
 
 use super::View;
-use super::screen::{columns, word};
-use super::text::span;
-use weft_host::text::{clean, count};
+use super::screen::{format_columns, health_label};
+use super::text::format_duration;
+use weft_host::text::{pluralize, sanitize};
 
-/// The state of a node whose agent does not answer.
+/// The state of a node whose agent does not respond.
 const SILENT: &str = "silent";
-/// The state of a node whose kernel does not answer either.
+/// The state of a node whose kernel does not respond either.
 const UNREACHABLE: &str = "unreachable";
 
-/// The whole screen. At a terminal lines are cut at its width, so that each node keeps to its own.
+/// Renders the whole output. On a terminal, rows are truncated to its width, so that each node
+/// takes one line.
 pub fn render(cluster: &ClusterStatus, view: View) -> String {
     let mut text = headline(cluster, view);
     let mut rows = vec![["NODE", "STATE", "PODS", "UP", "VERSION", "WHY"].map(str::to_owned)];
     rows.extend(cluster.nodes.iter().map(row));
-    for line in columns(&rows).lines() {
+    for line in format_columns(&rows).lines() {
         let line: String = match view.width {
             Some(width) if line.chars().count() > width => {
                 line.chars().take(width.saturating_sub(1)).chain(['…']).collect()
@@ -39,38 +40,38 @@ pub fn render(cluster: &ClusterStatus, view: View) -> String {
 
 fn headline(cluster: &ClusterStatus, view: View) -> String {
     let nodes = &cluster.nodes;
-    let how_many =
-        |wanted: &dyn Fn(&NodeSummary) -> bool| nodes.iter().filter(|n| wanted(n)).count();
-    let ill = how_many(&|node| node.health != Health::Ok);
-    let state = view.health(cluster.health, &view.bold(word(cluster.health)));
-    if ill == 0 {
+    let count_nodes =
+        |predicate: &dyn Fn(&NodeSummary) -> bool| nodes.iter().filter(|n| predicate(n)).count();
+    let unhealthy = count_nodes(&|node| node.health != Health::Ok);
+    let state = view.health(cluster.health, &view.bold(health_label(cluster.health)));
+    if unhealthy == 0 {
         let mut notes: Vec<_> = nodes.iter().flat_map(|node| &node.conditions).collect();
         notes.sort_by_key(|note| &note.reason);
         notes.dedup_by_key(|note| note.reason.clone());
-        let reasons: Vec<_> = notes.iter().map(|note| clean(note.reason.as_str())).collect();
-        let summary = match how_many(&|node| !node.conditions.is_empty()) {
+        let reasons: Vec<_> = notes.iter().map(|note| sanitize(note.reason.as_str())).collect();
+        let summary = match count_nodes(&|node| !node.conditions.is_empty()) {
             0 => "all well".to_owned(),
             noted => format!("{noted} with notes: {}", reasons.join(", ")),
         };
-        return format!("{state}  {}, {summary}\n\n", count(nodes.len(), "node"));
+        return format!("{state}  {}, {summary}\n\n", pluralize(nodes.len(), "node"));
     }
     let mut kinds = Vec::new();
     for (number, kind) in [
-        (how_many(&|node| node.answers && node.health == Health::Broken), "broken"),
-        (how_many(&|node| state_word(node) == UNREACHABLE), UNREACHABLE),
-        (how_many(&|node| state_word(node) == SILENT), SILENT),
-        (how_many(&|node| node.answers && node.health == Health::Degraded), "degraded"),
+        (count_nodes(&|node| node.answers && node.health == Health::Broken), "broken"),
+        (count_nodes(&|node| state_label(node) == UNREACHABLE), UNREACHABLE),
+        (count_nodes(&|node| state_label(node) == SILENT), SILENT),
+        (count_nodes(&|node| node.answers && node.health == Health::Degraded), "degraded"),
     ] {
         if number > 0 {
             kinds.push(format!("{number} {kind}"));
         }
     }
-    format!("{state}  {ill} of {}: {}\n\n", count(nodes.len(), "node"), kinds.join(", "))
+    format!("{state}  {unhealthy} of {}: {}\n\n", pluralize(nodes.len(), "node"), kinds.join(", "))
 }
 
-fn state_word(node: &NodeSummary) -> &'static str {
+fn state_label(node: &NodeSummary) -> &'static str {
     match (node.answers, node.kernel_answers) {
-        (true, _) => word(node.health),
+        (true, _) => health_label(node.health),
         (false, Some(false)) => UNREACHABLE,
         (false, _) => SILENT,
     }
@@ -82,15 +83,15 @@ fn row(node: &NodeSummary) -> [String; 6] {
             0 => String::new(),
             more => format!(" (and {more} more)"),
         };
-        format!("{}{more}: {}", clean(worst.reason.as_str()), clean(&worst.message))
+        format!("{}{more}: {}", sanitize(worst.reason.as_str()), sanitize(&worst.message))
     });
-    let told = |text: String| if node.answers { text } else { "-".to_owned() };
+    let if_responding = |text: String| if node.answers { text } else { "-".to_owned() };
     [
-        clean(&node.name),
-        state_word(node).to_owned(),
-        told(node.pods.to_string()),
-        told(span(node.uptime_s)),
-        if node.version.is_empty() { "-".to_owned() } else { clean(&node.version) },
+        sanitize(&node.name),
+        state_label(node).to_owned(),
+        if_responding(node.pods.to_string()),
+        if_responding(format_duration(node.uptime_s)),
+        if node.version.is_empty() { "-".to_owned() } else { sanitize(&node.version) },
         why,
     ]
 }
@@ -135,9 +136,9 @@ mod tests {
 
     #[test]
     fn a_line_for_each_node() {
-        let well = ClusterStatus::new(vec![node("n1", Health::Ok, vec![])]);
+        let healthy = ClusterStatus::new(vec![node("n1", Health::Ok, vec![])]);
         assert_eq!(
-            render(&well, View::default()),
+            render(&healthy, View::default()),
             "OK  1 node, all well\n\n  NODE  STATE  PODS  UP     VERSION  WHY\n  \
              n1    OK     3     1m30s  0.2.0\n"
         );
@@ -153,20 +154,20 @@ mod tests {
             )],
             ..NodeSummary::default()
         };
-        let ill = ClusterStatus::new(vec![
+        let unhealthy = ClusterStatus::new(vec![
             node("n1", Health::Ok, vec![]),
             node("n2", Health::Broken, vec![full, path.clone()]),
             silent,
             node("n4", Health::Degraded, vec![path]),
         ]);
-        let text = render(&ill, View::default());
+        let text = render(&unhealthy, View::default());
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "BROKEN  3 of 4 nodes: 1 broken, 1 silent, 1 degraded");
         assert!(lines[3].starts_with("  n2    BROKEN"), "{text}");
         assert!(lines[3].ends_with("CniInstall (and 1 more): no space left"), "{text}");
         assert!(lines[4].starts_with("  n3    silent    -"), "{text}");
         assert!(lines[6].starts_with("  n1    OK"), "{text}");
-        let narrow = render(&ill, View { colour: false, width: Some(60) });
+        let narrow = render(&unhealthy, View { color: false, width: Some(60) });
         assert!(narrow.lines().skip(2).take(5).all(|line| line.chars().count() <= 60), "{narrow}");
     }
 }

@@ -1,25 +1,26 @@
-//! Flows as a table, and as metrics.
+//! Renders flows as a table and as Prometheus metrics.
 
 use std::collections::BTreeMap;
 
-use weft_host::text::{clean, count};
-use weft_proto::api::flows::{End, Flow, Flows};
+use weft_host::text::{pluralize, sanitize};
+use weft_proto::api::flows::{Flow, FlowEndpoint, Flows};
 
-use super::metrics::Page;
-use super::screen::columns;
-use super::text::span;
+use super::metrics::MetricsWriter;
+use super::screen::format_columns;
+use super::text::format_duration;
 
-/// `agent flows`.
+/// Renders the output of `agent flows`.
 pub fn render(flows: &Flows) -> String {
     let head =
         ["FROM", "TO", "PORT", "SERVICE", "OPEN", "SENT", "RECEIVED", "SENT/S", "RECEIVED/S", ""];
     let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(flows.flows.iter().map(|flow| row(flow).map(|cell| clean(&cell))));
-    let mut text = if flows.flows.is_empty() { "no flows\n".to_owned() } else { columns(&rows) };
+    rows.extend(flows.flows.iter().map(|flow| row(flow).map(|cell| sanitize(&cell))));
+    let mut text =
+        if flows.flows.is_empty() { "no flows\n".to_owned() } else { format_columns(&rows) };
     if flows.truncated {
         text.push_str("there are more: name a pod, or raise --limit\n");
     }
-    text.extend(flows.notes.iter().map(|note| format!("note: {}\n", clean(note))));
+    text.extend(flows.notes.iter().map(|note| format!("note: {}\n", sanitize(note))));
     text
 }
 
@@ -28,25 +29,25 @@ fn row(flow: &Flow) -> [String; 10] {
         Some(port) => format!("{port}/{}", flow.protocol),
         None => flow.protocol.clone(),
     };
-    let service = flow.service.as_ref().map_or_else(|| "-".to_owned(), End::label);
-    let [sent, received] = flow.bytes.map(|bytes| size(bytes as f64));
-    let [out, back] = flow.bytes_per_second.map(size);
+    let service = flow.service.as_ref().map_or_else(|| "-".to_owned(), FlowEndpoint::label);
+    let [sent, received] = flow.bytes.map(|bytes| format_bytes(bytes as f64));
+    let [out, back] = flow.bytes_per_second.map(format_bytes);
     let remark = match flow.unanswered {
         _ if !flow.answered => "no answer".to_owned(),
         0 => String::new(),
-        some => format!("no answer to {some} of {}", count(flow.connections, "connection")),
+        some => format!("no answer to {some} of {}", pluralize(flow.connections, "connection")),
     };
     let (from, to, open) = (flow.from.label(), flow.to.label(), flow.open.to_string());
     let mut row = [from, to, port, service, open, sent, received, out, back, remark];
-    if let Some(refusal) = &flow.refused {
+    if let Some(denial) = &flow.refused {
         row[4..9].fill("-".to_owned());
-        let (packets, ago) = (count(refusal.packets, "packet"), span(refusal.ago_s));
-        row[9] = format!("REFUSED ({}, {packets}, {ago} ago): {}", refusal.direction, refusal.rule);
+        let (packets, ago) = (pluralize(denial.packets, "packet"), format_duration(denial.ago_s));
+        row[9] = format!("REFUSED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
     }
     row
 }
 
-fn size(mut bytes: f64) -> String {
+fn format_bytes(mut bytes: f64) -> String {
     let mut units = ["B", "kB", "MB", "GB", "TB"].as_slice();
     while bytes >= 999.5 && units.len() > 1 {
         (bytes, units) = (bytes / 1000.0, &units[1..]);
@@ -55,7 +56,7 @@ fn size(mut bytes: f64) -> String {
     format!("{bytes:.digits$} {}", units[0])
 }
 
-/// At most three samples for each flow.
+/// Renders flows as Prometheus metrics, with at most three samples per flow.
 pub fn metrics(flows: &Flows) -> String {
     const FAMILIES: [(&str, &str); 4] = [
         ("weft_flow_open_connections", "Open connections of the busiest flows."),
@@ -63,24 +64,25 @@ pub fn metrics(flows: &Flows) -> String {
         ("weft_flow_received_bytes_per_second", "To the client, between the last two readings."),
         ("weft_flow_refused_packets", "Packets of flows that were refused within ten minutes."),
     ];
-    // Both addresses of a pod have one name, and a series must not come twice.
+    // A dual-stack pod has one name for both addresses, and a series must not appear twice, so sum
+    // the flows with equal labels.
     let mut series: BTreeMap<[String; 5], [Option<f64>; 4]> = BTreeMap::new();
     for flow in &flows.flows {
-        let service = flow.service.as_ref().map(End::label).unwrap_or_default();
+        let service = flow.service.as_ref().map(FlowEndpoint::label).unwrap_or_default();
         let port = flow.to.port.map(|port| port.to_string()).unwrap_or_default();
         let labels = [flow.from.label(), flow.to.label(), service, flow.protocol.clone(), port];
         let [sent, received] = flow.bytes_per_second;
         let values = match &flow.refused {
-            Some(refusal) => [None, None, None, Some(refusal.packets as f64)],
+            Some(denial) => [None, None, None, Some(denial.packets as f64)],
             None => [Some(flow.open as f64), Some(sent), Some(received), None],
         };
         for (sum, value) in series.entry(labels).or_default().iter_mut().zip(values) {
             *sum = value.map(|value| value + sum.unwrap_or(0.0)).or(*sum);
         }
     }
-    let mut page = Page::default();
+    let mut page = MetricsWriter::default();
     for (index, (name, help)) in FAMILIES.into_iter().enumerate() {
-        page.head(name, "gauge", help);
+        page.header(name, "gauge", help);
         for (labels, values) in &series {
             let keys = ["from", "to", "service", "protocol", "port"].into_iter();
             let labels: Vec<_> = keys.zip(labels.iter().map(String::as_str)).collect();
@@ -92,12 +94,13 @@ pub fn metrics(flows: &Flows) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::api::flows::Refusal;
+    use weft_proto::api::flows::FlowDenial;
 
     use super::*;
 
     fn sample() -> Flows {
-        let end = |name: &str, port| End { address: None, port, name: Some(name.to_owned()) };
+        let end =
+            |name: &str, port| FlowEndpoint { address: None, port, name: Some(name.to_owned()) };
         let flow = Flow {
             from: end("shop/web", None),
             to: end("shop/db", Some(5432)),
@@ -109,7 +112,7 @@ mod tests {
             ..Flow::default()
         };
         let (direction, rule) = ("ingress".to_owned(), "a rule".to_owned());
-        let refused = Some(Refusal { direction, rule, packets: 3, ago_s: 5 });
+        let refused = Some(FlowDenial { direction, rule, packets: 3, ago_s: 5 });
         let refused = Flow { from: end("x/\u{1b}\"", None), refused, ..flow.clone() };
         Flows { flows: vec![refused, flow.clone(), flow], ..Flows::default() }
     }

@@ -1,7 +1,7 @@
-//! Since when each condition holds: pure.
+//! Tracks when each condition started. Performs no I/O.
 //!
-//! Whoever finds a condition says only that it holds now. Its beginning is kept here, by reason and
-//! by what the condition is about, and outlives a restart of the agent.
+//! The code that detects a condition reports only that it is active now. This module stores its
+//! start time by reason and subject, and preserves it across agent restarts.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,165 +9,183 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use weft_proto::api::{Condition, Reason};
 
-use weft_host::rate_limit::alike;
-use weft_host::text::stamp;
+use weft_host::rate_limit::is_same_message;
+use weft_host::text::format_rfc3339;
 
-/// What comes back sooner was not over: links flap, and some conditions are looked for anew.
-const PAUSE: Duration = Duration::from_secs(15);
-/// After so long without an agent, nobody knows whether a condition has held all the time.
-const AWAY: Duration = Duration::from_secs(300);
-/// An agent that has just started finds again what was there within this time.
-const SETTLE: Duration = Duration::from_secs(120);
+/// A condition that recurs within this time keeps its start time, because links flap and some
+/// conditions are periodically re-detected.
+const FLAP_WINDOW: Duration = Duration::from_secs(15);
+/// Saved start times are discarded after a longer agent downtime, because the conditions may not
+/// have been active throughout.
+const MAX_DOWNTIME: Duration = Duration::from_secs(300);
+/// Time that a restarted agent gets to detect its saved conditions again.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
-/// One matter: a reason, with one of the things that it is about.
+/// One tracked condition: a reason and one of its subjects.
 #[derive(Debug, Clone, PartialEq)]
-struct Matter {
+struct Entry {
     reason: Reason,
-    /// One of [`Condition::about`], or the whole message where there is none.
+    /// One element of [`Condition::about`], or the whole message if that is empty.
     subject: String,
     since: Instant,
-    /// It holds no longer, and is forgotten at this time unless it holds again.
-    over_at: Option<Instant>,
+    /// Set when the condition has cleared. The entry is removed at this time unless the condition
+    /// recurs.
+    expires_at: Option<Instant>,
 }
 
-/// A condition that only becomes another one as it lasts is the same matter.
-fn name(reason: &Reason) -> &Reason {
+/// Maps a reason that escalates over time to its final reason, so that both share one entry.
+fn canonical_reason(reason: &Reason) -> &Reason {
     if *reason == Reason::PeerSilent { &Reason::PeerDead } else { reason }
 }
 
-/// All matters that hold, or did a moment ago.
+/// The start times of all conditions that are active or cleared recently.
 #[derive(Debug, Default)]
-pub(crate) struct History(Vec<Matter>);
+pub(crate) struct History(Vec<Entry>);
 
-/// How [`History`] is kept on disk. Times are seconds since the machine was booted: the wall clock
-/// may be set in between.
+/// The on-disk format of [`History`]. Times are seconds since boot, because the wall clock may
+/// change between runs.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Kept {
-    /// Id of that boot.
+pub(crate) struct SavedHistory {
+    /// The kernel's boot ID.
     boot: String,
     at_s: u64,
-    matters: Vec<KeptMatter>,
+    #[serde(rename = "matters")]
+    entries: Vec<SavedEntry>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct KeptMatter {
+struct SavedEntry {
     reason: Reason,
     subject: String,
     since_s: u64,
 }
 
-impl Kept {
-    /// True if there is nothing to keep.
+impl SavedHistory {
+    /// Returns true if there is nothing to save.
     pub(crate) fn is_empty(&self) -> bool {
-        self.matters.is_empty()
+        self.entries.is_empty()
     }
 }
 
 impl History {
-    /// Writes into each condition when it began. `clock` is the time of day in milliseconds.
-    pub(crate) fn date(&mut self, found: &mut [Condition], now: Instant, clock: u64) {
-        self.0.retain(|matter| matter.over_at.is_none_or(|at| at > now));
-        let mut held = BTreeSet::new();
-        for at in 0..found.len() {
-            let condition = &found[at];
-            let alone = found.iter().filter(|other| other.reason == condition.reason).count() == 1;
+    /// Sets the start time of each condition. `clock` is the current Unix time in milliseconds.
+    pub(crate) fn set_start_times(
+        &mut self,
+        conditions: &mut [Condition],
+        now: Instant,
+        clock: u64,
+    ) {
+        self.0.retain(|entry| entry.expires_at.is_none_or(|at| at > now));
+        let mut active = BTreeSet::new();
+        for at in 0..conditions.len() {
+            let condition = &conditions[at];
+            let is_only =
+                conditions.iter().filter(|other| other.reason == condition.reason).count() == 1;
             let since = if condition.about.is_empty() {
-                let at = self.find(condition, alone, &held);
-                self.hold(at, &condition.reason, &condition.message, now, &mut held)
+                let at = self.find_by_message(condition, is_only, &active);
+                self.mark_active(at, &condition.reason, &condition.message, now, &mut active)
             } else {
                 let each = condition.about.iter().map(|subject| {
-                    let matter = name(&condition.reason);
-                    let same =
-                        |known: &Matter| (&known.reason, &known.subject) == (matter, subject);
+                    let entry = canonical_reason(&condition.reason);
+                    let same = |known: &Entry| (&known.reason, &known.subject) == (entry, subject);
                     let at = self.0.iter().position(same);
-                    self.hold(at, matter, subject, now, &mut held)
+                    self.mark_active(at, entry, subject, now, &mut active)
                 });
                 each.min().unwrap_or(now)
             };
             let age = now.saturating_duration_since(since).as_secs();
-            found[at].since = Some(stamp(clock.saturating_sub(age.saturating_mul(1000))));
-            found[at].since_s = Some(age);
+            conditions[at].since =
+                Some(format_rfc3339(clock.saturating_sub(age.saturating_mul(1000))));
+            conditions[at].since_s = Some(age);
         }
-        for (at, matter) in self.0.iter_mut().enumerate() {
-            if !held.contains(&at) {
-                matter.over_at.get_or_insert(now + PAUSE);
+        for (at, entry) in self.0.iter_mut().enumerate() {
+            if !active.contains(&at) {
+                entry.expires_at.get_or_insert(now + FLAP_WINDOW);
             }
         }
     }
 
-    /// The matter of a condition that does not say what it is about: the one with the same text, but
-    /// for numbers. If it is `alone` with its reason, and was before, its text may have changed.
-    fn find(&self, condition: &Condition, alone: bool, held: &BTreeSet<usize>) -> Option<usize> {
+    /// Finds the entry of a condition that has no subjects, by comparing messages while ignoring
+    /// numbers. If the condition is the only one with its reason (`is_only`), and so is the entry,
+    /// they match even if the message has changed.
+    fn find_by_message(
+        &self,
+        condition: &Condition,
+        is_only: bool,
+        active: &BTreeSet<usize>,
+    ) -> Option<usize> {
         let known = self.0.iter().enumerate();
         let free =
-            known.filter(|(at, known)| known.reason == condition.reason && !held.contains(at));
+            known.filter(|(at, known)| known.reason == condition.reason && !active.contains(at));
         let free: Vec<_> = free.collect();
-        let same = free.iter().find(|(_, known)| alike(&known.subject, &condition.message));
-        let only = free.first().filter(|_| alone && free.len() == 1);
+        let same =
+            free.iter().find(|(_, known)| is_same_message(&known.subject, &condition.message));
+        let only = free.first().filter(|_| is_only && free.len() == 1);
         same.or(only).map(|(at, _)| *at)
     }
 
-    /// It holds now. Since when?
-    fn hold(
+    /// Marks an entry as active, creating it if `known` is `None`. Returns its start time.
+    fn mark_active(
         &mut self,
         known: Option<usize>,
         reason: &Reason,
         subject: &str,
         now: Instant,
-        held: &mut BTreeSet<usize>,
+        active: &mut BTreeSet<usize>,
     ) -> Instant {
         let at = known.unwrap_or_else(|| {
-            self.0.push(Matter {
+            self.0.push(Entry {
                 reason: reason.clone(),
                 subject: String::new(),
                 since: now,
-                over_at: None,
+                expires_at: None,
             });
             self.0.len() - 1
         });
-        held.insert(at);
-        let matter = &mut self.0[at];
-        matter.over_at = None;
-        if matter.subject != subject {
-            subject.clone_into(&mut matter.subject);
+        active.insert(at);
+        let entry = &mut self.0[at];
+        entry.expires_at = None;
+        if entry.subject != subject {
+            subject.clone_into(&mut entry.subject);
         }
-        matter.since
+        entry.since
     }
 
-    /// For the next life of the agent. `up`: how long this `boot` of the machine has lasted.
-    pub(crate) fn keep(&self, now: Instant, boot: &str, up: Duration) -> Kept {
-        let age = |matter: &Matter| now.saturating_duration_since(matter.since);
-        let holds = self.0.iter().filter(|matter| matter.over_at.is_none());
-        Kept {
+    /// Returns the state to save for the agent's next run. `boot` is the boot ID and `uptime` the
+    /// time since boot.
+    pub(crate) fn save(&self, now: Instant, boot: &str, uptime: Duration) -> SavedHistory {
+        let age = |entry: &Entry| now.saturating_duration_since(entry.since);
+        let active = self.0.iter().filter(|entry| entry.expires_at.is_none());
+        SavedHistory {
             boot: boot.to_owned(),
-            at_s: up.as_secs(),
-            matters: holds
-                .map(|matter| KeptMatter {
-                    reason: matter.reason.clone(),
-                    subject: matter.subject.clone(),
-                    since_s: up.saturating_sub(age(matter)).as_secs(),
+            at_s: uptime.as_secs(),
+            entries: active
+                .map(|entry| SavedEntry {
+                    reason: entry.reason.clone(),
+                    subject: entry.subject.clone(),
+                    since_s: uptime.saturating_sub(age(entry)).as_secs(),
                 })
                 .collect(),
         }
     }
 
-    /// What an earlier life has kept, if it ended not long ago. Each matter counts if it is found to
-    /// hold again soon.
-    pub(crate) fn recall(kept: Kept, now: Instant, boot: &str, up: Duration) -> Self {
-        let gone = up.as_secs().checked_sub(kept.at_s).map(Duration::from_secs);
-        if kept.boot != boot || gone.is_none_or(|gone| gone > AWAY) {
+    /// Restores the history that an earlier run saved, if that was recently and in the same boot.
+    /// An entry is kept only if its condition is detected again soon.
+    pub(crate) fn restore(saved: SavedHistory, now: Instant, boot: &str, uptime: Duration) -> Self {
+        let downtime = uptime.as_secs().checked_sub(saved.at_s).map(Duration::from_secs);
+        if saved.boot != boot || downtime.is_none_or(|downtime| downtime > MAX_DOWNTIME) {
             return Self::default();
         }
-        let matter = |kept: KeptMatter| {
-            let age = up.saturating_sub(Duration::from_secs(kept.since_s));
-            Some(Matter {
-                reason: kept.reason,
-                subject: kept.subject,
+        let entry = |saved: SavedEntry| {
+            let age = uptime.saturating_sub(Duration::from_secs(saved.since_s));
+            Some(Entry {
+                reason: saved.reason,
+                subject: saved.subject,
                 since: now.checked_sub(age)?,
-                over_at: Some(now + SETTLE),
+                expires_at: Some(now + RESTART_GRACE_PERIOD),
             })
         };
-        Self(kept.matters.into_iter().filter_map(matter).collect())
+        Self(saved.entries.into_iter().filter_map(entry).collect())
     }
 }
 
@@ -180,23 +198,22 @@ mod tests {
     /// 2026-02-24 11:55:03 UTC.
     const CLOCK: u64 = 1_771_934_103_000;
 
-    fn found(reason: Reason, message: &str) -> Condition {
+    fn condition(reason: Reason, message: &str) -> Condition {
         Condition::new(Health::Degraded, reason, message, "")
     }
 
     fn about(names: &[&str]) -> Condition {
         let message = format!("no answer from {}", names.join(", "));
-        found(Reason::PeerDead, &message).about(names.iter().copied())
+        condition(Reason::PeerDead, &message).about(names.iter().copied())
     }
 
-    struct Watch {
+    struct Fixture {
         history: History,
         start: Instant,
     }
 
-    impl Watch {
+    impl Fixture {
         fn new() -> Self {
-            // Far enough from the boot of this machine for what an earlier life has kept.
             Self { history: History::default(), start: Instant::now() }
         }
 
@@ -207,87 +224,88 @@ mod tests {
         fn ages(&mut self, seconds: u64, found: &[Condition]) -> Vec<u64> {
             let mut found = found.to_vec();
             let now = self.at(seconds);
-            self.history.date(&mut found, now, CLOCK + seconds * 1000);
+            self.history.set_start_times(&mut found, now, CLOCK + seconds * 1000);
             found.iter().map(|condition| condition.since_s.unwrap()).collect()
         }
     }
 
     #[test]
-    fn a_condition_says_when_it_began() {
-        let mut watch = Watch::new();
-        let mut all = [found(Reason::NoQuorum, "no voter answers")];
-        let (begin, later) = (watch.at(0), watch.at(720));
-        watch.history.date(&mut all, begin, CLOCK);
+    fn a_condition_gets_its_start_time() {
+        let mut fixture = Fixture::new();
+        let mut all = [condition(Reason::NoQuorum, "no voter answers")];
+        let (begin, later) = (fixture.at(0), fixture.at(720));
+        fixture.history.set_start_times(&mut all, begin, CLOCK);
         assert_eq!(all[0].since.as_deref(), Some("2026-02-24T11:55:03Z"));
-        // Looked at seldom, as in a large cluster.
-        watch.history.date(&mut all, later, CLOCK + 720_000);
+        // Evaluated rarely, as in a large cluster.
+        fixture.history.set_start_times(&mut all, later, CLOCK + 720_000);
         assert_eq!(all[0].since.as_deref(), Some("2026-02-24T11:55:03Z"));
         assert_eq!(all[0].since_s, Some(720));
     }
 
     #[test]
-    fn what_is_over_begins_anew_but_not_what_flaps() {
-        let mut watch = Watch::new();
+    fn the_start_time_resets_after_clearing_but_not_after_flapping() {
+        let mut fixture = Fixture::new();
         let dead = [about(&["n3"])];
-        assert_eq!(watch.ages(0, &dead), [0]);
-        assert_eq!(watch.ages(100, &[]), [0; 0]);
-        assert_eq!(watch.ages(110, &dead), [110], "it was only lost from sight");
-        watch.ages(200, &[]);
-        watch.ages(216, &[]);
-        assert_eq!(watch.ages(217, &dead), [0]);
+        assert_eq!(fixture.ages(0, &dead), [0]);
+        assert_eq!(fixture.ages(100, &[]), [0; 0]);
+        assert_eq!(fixture.ages(110, &dead), [110], "it was only lost from sight");
+        fixture.ages(200, &[]);
+        fixture.ages(216, &[]);
+        assert_eq!(fixture.ages(217, &dead), [0]);
     }
 
     #[test]
     fn each_node_has_its_own_time() {
-        let mut watch = Watch::new();
-        watch.ages(0, &[about(&["n3"])]);
-        assert_eq!(watch.ages(60, &[about(&["n3", "n4"])]), [60], "since the first of them");
-        // The first is back: what is left began later.
-        assert_eq!(watch.ages(90, &[about(&["n4"])]), [30]);
-        assert_eq!(watch.ages(100, &[about(&["n5"])]), [0]);
-        // A node is noted first, and missed later.
+        let mut fixture = Fixture::new();
+        fixture.ages(0, &[about(&["n3"])]);
+        assert_eq!(fixture.ages(60, &[about(&["n3", "n4"])]), [60], "since the first of them");
+        // n3 has recovered, and the condition for n4 started later.
+        assert_eq!(fixture.ages(90, &[about(&["n4"])]), [30]);
+        assert_eq!(fixture.ages(100, &[about(&["n5"])]), [0]);
+        // `PeerSilent` escalates to `PeerDead`.
         let noted = Condition { reason: Reason::PeerSilent, ..about(&["n6"]) };
-        watch.ages(200, &[noted]);
-        assert_eq!(watch.ages(215, &[about(&["n6"])]), [15]);
+        fixture.ages(200, &[noted]);
+        assert_eq!(fixture.ages(215, &[about(&["n6"])]), [15]);
     }
 
     #[test]
-    fn a_text_may_change() {
-        let mut watch = Watch::new();
-        watch.ages(0, &[found(Reason::KubernetesAway, "connection refused")]);
-        assert_eq!(watch.ages(30, &[found(Reason::KubernetesAway, "timed out")]), [30]);
-        // Several with one reason are told apart by their text.
-        let route =
-            |net: &str| found(Reason::RouteOverlap, &format!("route {net} is in the way, 3 times"));
-        let (first, second) = (route("10.32.0.0/26"), route("10.32.9.0/26"));
-        watch.ages(40, std::slice::from_ref(&first));
-        assert_eq!(watch.ages(50, &[second.clone(), first]), [0, 10]);
-        assert_eq!(watch.ages(60, &[second]), [10]);
-    }
-
-    #[test]
-    fn it_outlives_a_restart_of_the_agent_but_not_a_long_one() {
-        let boot = |seconds| Duration::from_secs(5000 + seconds);
-        let mut watch = Watch::new();
-        let dead = [about(&["n3"])];
-        watch.ages(0, &dead);
-        watch.ages(3, &[]);
-        let gone = watch.history.keep(watch.at(3), "a", boot(3));
-        assert!(gone.is_empty(), "it did not hold at the end");
-        watch.ages(4, &dead);
-        let kept = || {
-            let kept = watch.history.keep(watch.at(4), "a", boot(4));
-            serde_json::from_slice::<Kept>(&serde_json::to_vec(&kept).unwrap()).unwrap()
+    fn the_start_time_survives_a_changed_message() {
+        let mut fixture = Fixture::new();
+        fixture.ages(0, &[condition(Reason::KubernetesAway, "connection refused")]);
+        assert_eq!(fixture.ages(30, &[condition(Reason::KubernetesAway, "timed out")]), [30]);
+        // Conditions with the same reason are distinguished by their messages.
+        let route = |net: &str| {
+            condition(Reason::RouteOverlap, &format!("route {net} is in the way, 3 times"))
         };
-        let next = |id: &str, up: u64, after: u64| {
-            let history = History::recall(kept(), watch.at(up), id, boot(up));
-            Watch { history, start: watch.start }.ages(up + after, &dead)
+        let (first, second) = (route("10.32.0.0/26"), route("10.32.9.0/26"));
+        fixture.ages(40, std::slice::from_ref(&first));
+        assert_eq!(fixture.ages(50, &[second.clone(), first]), [0, 10]);
+        assert_eq!(fixture.ages(60, &[second]), [10]);
+    }
+
+    #[test]
+    fn start_times_survive_only_a_short_agent_downtime() {
+        let boot = |seconds| Duration::from_secs(5000 + seconds);
+        let mut fixture = Fixture::new();
+        let dead = [about(&["n3"])];
+        fixture.ages(0, &dead);
+        fixture.ages(3, &[]);
+        let gone = fixture.history.save(fixture.at(3), "a", boot(3));
+        assert!(gone.is_empty(), "it did not hold at the end");
+        fixture.ages(4, &dead);
+        let saved = || {
+            let saved = fixture.history.save(fixture.at(4), "a", boot(4));
+            serde_json::from_slice::<SavedHistory>(&serde_json::to_vec(&saved).unwrap()).unwrap()
+        };
+        let next = |id: &str, uptime: u64, after: u64| {
+            let history = History::restore(saved(), fixture.at(uptime), id, boot(uptime));
+            Fixture { history, start: fixture.start }.ages(uptime + after, &dead)
         };
         assert_eq!(next("a", 34, 35), [69], "the mesh takes its time to miss a node");
         assert_eq!(next("a", 34, 121), [0], "it was well meanwhile");
         assert_eq!(next("a", 4 + 301, 1), [0], "who knows what was in between?");
         assert_eq!(next("b", 34, 1), [0], "the machine has started anew");
-        let clock_of_another = History::recall(kept(), watch.at(0), "a", Duration::ZERO);
+        let clock_of_another = History::restore(saved(), fixture.at(0), "a", Duration::ZERO);
         assert!(clock_of_another.0.is_empty());
     }
 }

@@ -1,7 +1,9 @@
-//! Prometheus text: `weft_*`, Weave's names as aliases, and the process.
+//! Renders metrics in the Prometheus text format: `weft_*`, Weave Net's names as aliases, and
+//! process metrics.
 //!
-//! Not by `prometheus-client`: it would replace only `Page`, and a collector over `Status` needs as
-//! much code again. It also writes whole floats as `1.0`, where released agents write `1`.
+//! This does not use `prometheus-client`. That crate would replace only `MetricsWriter`, and a
+//! collector over `Status` would need as much code again. It also writes whole floats as `1.0`,
+//! whereas released agents write `1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,37 +11,37 @@ use std::fmt::Write;
 use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, FamilyStatus, Health, MemberStatus, Status};
 
-use super::text::families;
-use super::weave::{Encrypted, FASTDP, percent};
-use crate::api::{BUCKETS, Histogram, StatsSnapshot};
+use super::text::counts_by_family;
+use super::weave::{EncryptedPeers, FASTDP, percent};
+use crate::api::{Histogram, LATENCY_BUCKETS, StatsSnapshot};
 
-/// Most peers with samples of their own. Where there are more, these are some that are not well:
-/// every node telling of every other would make the square of the cluster.
-const PEERS: usize = 16;
-/// Counter of the mesh that Weave called terminations.
-const TERMINATED: &str = "connections_lost";
+/// Maximum number of peers that get their own samples. With more peers, only unhealthy ones are
+/// exported, because otherwise the number of series would grow quadratically with the cluster size.
+const MAX_PEER_SERIES: usize = 16;
+/// The mesh counter that corresponds to Weave Net's connection terminations.
+const TERMINATIONS_COUNTER: &str = "connections_lost";
 
-/// What Linux says of this process.
+/// Resource usage of this process, from `/proc`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Process {
-    /// User and system time, seconds.
+    /// User and system CPU time, in seconds.
     pub cpu_s: f64,
-    /// Resident memory, bytes.
+    /// Resident memory, in bytes.
     pub resident: u64,
-    /// Virtual memory, bytes.
+    /// Virtual memory, in bytes.
     pub virt: u64,
     /// Open file descriptors.
     pub fds: u64,
-    /// Most of them.
+    /// Limit on open file descriptors.
     pub max_fds: u64,
-    /// Start, Unix seconds.
+    /// Start time, in Unix seconds.
     pub start_s: f64,
-    /// Threads.
+    /// Number of threads.
     pub threads: u64,
 }
 
 impl Process {
-    /// Reads `/proc/self`; `None` where that fails.
+    /// Reads the values from `/proc/self`. Returns `None` on failure.
     pub fn read() -> Option<Self> {
         let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
         let status = std::fs::read_to_string("/proc/self/status").ok()?;
@@ -57,12 +59,14 @@ impl Process {
     }
 
     fn parse(stat: &str, status: &str, boot: f64, fds: u64, max_fds: u64) -> Option<Self> {
-        // The name in parentheses may hold anything; fields count from after it.
+        // The command name in parentheses may contain any character, so count fields from the last
+        // `)`.
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-        // USER_HZ is fixed in the ABI of every Linux we build for.
+        // `USER_HZ` is fixed by the ABI on every supported architecture.
         let hz = 100.0;
-        // In KiB. `stat` has it in pages, and those are larger on some arm64, as a Raspberry Pi 5.
+        // Use `VmRSS`, which is in KiB. `stat` counts pages, and the page size is larger on some
+        // arm64 systems, such as the Raspberry Pi 5.
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
         let resident: u64 = resident.split_whitespace().next()?.parse().ok()?;
         Some(Self {
@@ -77,37 +81,37 @@ impl Process {
     }
 }
 
-/// Connections that ended, since start.
+/// Returns the number of mesh connections that have terminated since the agent started.
 pub(super) fn terminations(status: &Status) -> u64 {
-    status.mesh.counters.get(TERMINATED).copied().unwrap_or(0)
+    status.mesh.counters.get(TERMINATIONS_COUNTER).copied().unwrap_or(0)
 }
 
-/// All metrics.
+/// Renders all metrics.
 pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -> String {
-    let mut page = Page::default();
-    node(&mut page, status);
-    mesh(&mut page, status);
-    addresses(&mut page, status);
-    dataplane(&mut page, status);
-    overlay(&mut page, status);
-    encryption(&mut page, status);
+    let mut out = MetricsWriter::default();
+    write_node(&mut out, status);
+    write_mesh(&mut out, status);
+    write_ipam(&mut out, status);
+    write_dataplane(&mut out, status);
+    write_overlay(&mut out, status);
+    write_encryption(&mut out, status);
     if let Some(policy) = &status.policy {
-        super::policy::metrics(&mut page, policy);
+        super::policy::write_metrics(&mut out, policy);
     }
-    kubernetes(&mut page, status);
-    endpoint(&mut page, api);
-    aliases(&mut page, status, api);
+    write_kubernetes(&mut out, status);
+    write_api(&mut out, api);
+    write_weave_aliases(&mut out, status, api);
     if let Some(process) = process {
-        of_process(&mut page, process);
+        write_process(&mut out, process);
     }
-    page.0
+    out.0
 }
 
 #[derive(Default)]
-pub(super) struct Page(pub(super) String);
+pub(super) struct MetricsWriter(pub(super) String);
 
-impl Page {
-    pub(super) fn head(&mut self, name: &str, kind: &str, help: &str) {
+impl MetricsWriter {
+    pub(super) fn header(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
@@ -121,36 +125,36 @@ impl Page {
         let _ = writeln!(self.0, " {value}");
     }
 
-    fn one(&mut self, name: &str, kind: &str, help: &str, value: f64) {
-        self.head(name, kind, help);
+    fn single(&mut self, name: &str, kind: &str, help: &str, value: f64) {
+        self.header(name, kind, help);
         self.sample(name, &[], value);
     }
 
-    /// Samples that differ in one label.
-    pub(super) fn by<'a>(
+    /// Writes a metric whose samples differ in one label.
+    pub(super) fn labeled<'a>(
         &mut self,
         (name, kind, help): (&str, &str, &str),
         label: &str,
         values: impl IntoIterator<Item = (&'a str, f64)>,
     ) {
-        self.head(name, kind, help);
+        self.header(name, kind, help);
         for (value, number) in values {
             self.sample(name, &[(label, value)], number);
         }
     }
 
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.one(name, "gauge", help, value);
+        self.single(name, "gauge", help, value);
     }
 
     pub(super) fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.one(name, "counter", help, value as f64);
+        self.single(name, "counter", help, value as f64);
     }
 
     fn histogram(&mut self, name: &str, help: &str, values: &Histogram) {
-        self.head(name, "histogram", help);
+        self.header(name, "histogram", help);
         let [.., total] = values.cumulative;
-        for (bound, count) in BUCKETS.iter().zip(&values.cumulative) {
+        for (bound, count) in LATENCY_BUCKETS.iter().zip(&values.cumulative) {
             self.sample(&format!("{name}_bucket"), &[("le", &bound.to_string())], *count as f64);
         }
         self.sample(&format!("{name}_bucket"), &[("le", "+Inf")], total as f64);
@@ -167,23 +171,23 @@ pub(super) fn flag(on: bool) -> f64 {
     if on { 1.0 } else { 0.0 }
 }
 
-fn kubernetes(page: &mut Page, status: &Status) {
-    let Some(found) = &status.kubernetes else { return };
-    page.gauge("weft_kubernetes_up", "1 if the API server answers.", flag(found.reachable));
-    if let Some(ago) = found.last_answer_s {
+fn write_kubernetes(out: &mut MetricsWriter, status: &Status) {
+    let Some(kube) = &status.kubernetes else { return };
+    out.gauge("weft_kubernetes_up", "1 if the API server answers.", flag(kube.reachable));
+    if let Some(ago) = kube.last_answer_s {
         let help = "Time since the API server's last answer.";
-        page.gauge("weft_kubernetes_last_answer_seconds", help, ago as f64);
+        out.gauge("weft_kubernetes_last_answer_seconds", help, ago as f64);
     }
     let name = "weft_kubernetes_requests_total";
-    page.head(name, "counter", "Requests to the API server, by answer (-: none).");
-    for r in &found.requests {
+    out.header(name, "counter", "Requests to the API server, by answer (-: none).");
+    for r in &kube.requests {
         let labels = [("verb", r.verb.as_str()), ("resource", &r.resource), ("code", &r.code)];
-        page.sample(name, &labels, r.count as f64);
+        out.sample(name, &labels, r.count as f64);
     }
 }
 
-fn node(page: &mut Page, status: &Status) {
-    page.head("weft_info", "gauge", "This node; always 1.");
+fn write_node(out: &mut MetricsWriter, status: &Status) {
+    out.header("weft_info", "gauge", "This node; always 1.");
     let node = &status.node;
     let labels = [
         ("node", node.name.as_str()),
@@ -191,15 +195,15 @@ fn node(page: &mut Page, status: &Status) {
         ("cluster", &node.cluster),
         ("version", &node.version),
     ];
-    page.sample("weft_info", &labels, 1.0);
+    out.sample("weft_info", &labels, 1.0);
     let health = match status.health {
         Health::Ok => 0.0,
         Health::Degraded => 1.0,
         Health::Broken => 2.0,
     };
-    page.gauge("weft_health", "0 ok, 1 degraded, 2 broken.", health);
-    page.gauge("weft_uptime_seconds", "Time since the agent started.", node.uptime_s as f64);
-    page.head("weft_condition", "gauge", "Conditions that hold now, by reason; always 1.");
+    out.gauge("weft_health", "0 ok, 1 degraded, 2 broken.", health);
+    out.gauge("weft_uptime_seconds", "Time since the agent started.", node.uptime_s as f64);
+    out.header("weft_condition", "gauge", "Conditions that hold now, by reason; always 1.");
     let named = status.conditions.iter().map(|c| (c.reason.as_str(), c.health));
     for (reason, health) in named.collect_tree::<BTreeSet<_>>() {
         let health = match health {
@@ -207,198 +211,207 @@ fn node(page: &mut Page, status: &Status) {
             Health::Degraded => "degraded",
             Health::Broken => "broken",
         };
-        page.sample("weft_condition", &[("reason", reason), ("health", health)], 1.0);
+        out.sample("weft_condition", &[("reason", reason), ("health", health)], 1.0);
     }
 }
 
-fn counted(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, f64)> {
+fn counter_samples(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, f64)> {
     counters.iter().map(|(name, count)| (name.as_str(), *count as f64))
 }
 
-fn is_large(status: &Status) -> bool {
-    status.mesh.members.len() > PEERS
+fn is_large_cluster(status: &Status) -> bool {
+    status.mesh.members.len() > MAX_PEER_SERIES
 }
 
-fn mesh(page: &mut Page, status: &Status) {
+fn write_mesh(out: &mut MetricsWriter, status: &Status) {
     let mesh = &status.mesh;
-    page.gauge("weft_mesh_keyed", "1 if a cluster key is set.", flag(mesh.keyed));
+    out.gauge("weft_mesh_keyed", "1 if a cluster key is set.", flag(mesh.keyed));
     let members = ["alive", "suspect", "dead"]
         .map(|state| (state, mesh.members.iter().filter(|m| m.state == state).count() as f64));
-    page.by(("weft_mesh_members", "gauge", "Other nodes, by state."), "state", members);
+    out.labeled(("weft_mesh_members", "gauge", "Other nodes, by state."), "state", members);
     let connections = ["established", "connecting", "retrying", "failed"]
         .map(|state| (state, mesh.connections.iter().filter(|c| c.state == state).count() as f64));
     let head = ("weft_mesh_connections", "gauge", "Connections to peers, by state.");
-    page.by(head, "state", connections);
-    page.head("weft_mesh_rtt_seconds", "gauge", "Round-trip time of the control plane, by peer.");
+    out.labeled(head, "state", connections);
+    out.header("weft_mesh_rtt_seconds", "gauge", "Round-trip time of the control plane, by peer.");
     let mut seen = BTreeSet::new();
-    for c in mesh.connections.iter().filter(|c| c.is_established() && !is_large(status)) {
+    for c in mesh.connections.iter().filter(|c| c.is_established() && !is_large_cluster(status)) {
         if let (Some(id), Some(us)) = (&c.node, c.rtt_us)
             && seen.insert(id)
         {
             let labels = [("peer", c.name.as_deref().unwrap_or_default()), ("id", id)];
-            page.sample("weft_mesh_rtt_seconds", &labels, us as f64 / 1e6);
+            out.sample("weft_mesh_rtt_seconds", &labels, us as f64 / 1e6);
         }
     }
     let head = ("weft_mesh_events_total", "counter", "What happened in the mesh, by kind.");
-    page.by(head, "kind", counted(&mesh.counters));
+    out.labeled(head, "kind", counter_samples(&mesh.counters));
     let c = &status.consensus;
-    page.gauge("weft_consensus_quorum", "1 if new blocks can be had.", flag(c.quorum));
-    page.gauge("weft_consensus_term", "Term of the ledger's leader.", c.term as f64);
-    page.gauge(
+    out.gauge("weft_consensus_quorum", "1 if new blocks can be had.", flag(c.quorum));
+    out.gauge("weft_consensus_term", "Term of the ledger's leader.", c.term as f64);
+    out.gauge(
         "weft_consensus_applied_index",
         "Last change of the ledger seen here.",
         c.applied as f64,
     );
-    page.gauge("weft_consensus_voters", "Voters.", c.voters.len() as f64);
+    out.gauge("weft_consensus_voters", "Voters.", c.voters.len() as f64);
     let alive = c.voters.iter().filter(|v| v.alive).count();
-    page.gauge("weft_consensus_voters_alive", "Voters that can be reached.", alive as f64);
-    page.gauge("weft_consensus_leader", "1 on the leader.", flag(c.role == "leader"));
+    out.gauge("weft_consensus_voters_alive", "Voters that can be reached.", alive as f64);
+    out.gauge("weft_consensus_leader", "1 on the leader.", flag(c.role == "leader"));
 }
 
-fn addresses(page: &mut Page, status: &Status) {
+fn write_ipam(out: &mut MetricsWriter, status: &Status) {
     let i = &status.ipam;
-    page.head("weft_ipam_range_info", "gauge", "The pod network; always 1.");
+    out.header("weft_ipam_range_info", "gauge", "The pod network; always 1.");
     for range in &i.ranges {
-        page.sample("weft_ipam_range_info", &[("range", &range.to_string())], 1.0);
+        out.sample("weft_ipam_range_info", &[("range", &range.to_string())], 1.0);
     }
-    page.gauge("weft_ipam_leases", "Addresses leased on this node.", i.leases as f64);
-    page.gauge("weft_ipam_blocks", "Blocks of this node.", i.blocks.len() as f64);
+    out.gauge("weft_ipam_leases", "Addresses leased on this node.", i.leases as f64);
+    out.gauge("weft_ipam_blocks", "Blocks of this node.", i.blocks.len() as f64);
     let mut each = |name: &str, help: &str, number: fn(FamilyStatus) -> u64| {
-        page.head(name, "gauge", help);
-        for (version, numbers) in families(i) {
+        out.header(name, "gauge", help);
+        for (version, numbers) in counts_by_family(i) {
             let family = format!("ipv{version}");
-            page.sample(name, &[("family", &family)], number(numbers) as f64);
+            out.sample(name, &[("family", &family)], number(numbers) as f64);
         }
     };
     each("weft_ipam_owned_addresses", "Addresses in this node's blocks.", |f| f.owned);
     each("weft_ipam_usable_addresses", "Usable addresses of the ranges.", |f| f.usable);
     each("weft_ipam_unowned_addresses", "Addresses owned by no node.", |f| f.unowned);
-    let resting = "Addresses resting after an eviction.";
-    each("weft_ipam_quarantined_addresses", resting, |f| f.quarantined);
-    page.gauge(
+    let quarantined_help = "Addresses resting after an eviction.";
+    each("weft_ipam_quarantined_addresses", quarantined_help, |f| f.quarantined);
+    out.gauge(
         "weft_ipam_waiting_requests",
         "Requests waiting for an address.",
         i.waiting.len() as f64,
     );
 }
 
-fn dataplane(page: &mut Page, status: &Status) {
+fn write_dataplane(out: &mut MetricsWriter, status: &Status) {
     let d = &status.dataplane;
-    page.gauge("weft_dataplane_in_sync", "1 if the kernel holds all it should.", flag(d.in_sync));
-    page.gauge("weft_dataplane_mtu_bytes", "MTU of pod interfaces.", f64::from(d.mtu));
-    page.gauge("weft_dataplane_routes", "Routes to other nodes' blocks.", d.routes as f64);
-    page.gauge("weft_dataplane_pods", "Pods wired on this node.", d.pods as f64);
-    page.gauge("weft_dataplane_errors", "Changes the kernel refuses now.", d.errors.len() as f64);
-    page.counter(
+    out.gauge("weft_dataplane_in_sync", "1 if the kernel holds all it should.", flag(d.in_sync));
+    out.gauge("weft_dataplane_mtu_bytes", "MTU of pod interfaces.", f64::from(d.mtu));
+    out.gauge("weft_dataplane_routes", "Routes to other nodes' blocks.", d.routes as f64);
+    out.gauge("weft_dataplane_pods", "Pods wired on this node.", d.pods as f64);
+    out.gauge("weft_dataplane_errors", "Changes the kernel refuses now.", d.errors.len() as f64);
+    out.counter(
         "weft_dataplane_repairs_total",
         "Changes made to the kernel after the first pass.",
         d.repairs,
     );
 }
 
-fn overlay(page: &mut Page, status: &Status) {
+fn write_overlay(out: &mut MetricsWriter, status: &Status) {
     let o = &status.overlay;
     let help = "Probes through the overlay, by what became of them.";
-    page.by(("weft_overlay_probe_total", "counter", help), "result", counted(&o.counters));
+    out.labeled(
+        ("weft_overlay_probe_total", "counter", help),
+        "result",
+        counter_samples(&o.counters),
+    );
     let states = [("ok", o.peers_ok), ("lost", o.peers_lost), ("large_lost", o.peers_large_lost)];
     let head = ("weft_overlay_probe_peers", "gauge", "Peers by what their probes say.");
-    page.by(head, "state", states.map(|(state, count)| (state, count as f64)));
+    out.labeled(head, "state", states.map(|(state, count)| (state, count as f64)));
     let help = "Peers that are reached through a third node.";
-    page.head("weft_overlay_detours", "gauge", help);
-    page.sample("weft_overlay_detours", &[], o.peers_detoured as f64);
+    out.header("weft_overlay_detours", "gauge", help);
+    out.sample("weft_overlay_detours", &[], o.peers_detoured as f64);
     let help = "1 if probes of a peer come back; among many peers, only 0.";
-    page.head("weft_overlay_probe_ok", "gauge", help);
-    let named = |m: &&MemberStatus| !is_large(status) || m.overlay_ok == Some(false);
-    for m in status.mesh.members.iter().filter(named).take(PEERS) {
+    out.header("weft_overlay_probe_ok", "gauge", help);
+    let named = |m: &&MemberStatus| !is_large_cluster(status) || m.overlay_ok == Some(false);
+    for m in status.mesh.members.iter().filter(named).take(MAX_PEER_SERIES) {
         if let Some(ok) = m.overlay_ok {
-            page.sample("weft_overlay_probe_ok", &[("peer", &m.name), ("id", &m.id)], flag(ok));
+            out.sample("weft_overlay_probe_ok", &[("peer", &m.name), ("id", &m.id)], flag(ok));
         }
     }
-    page.head(
+    out.header(
         "weft_overlay_probe_rtt_seconds",
         "gauge",
         "Round-trip time through the overlay, by peer.",
     );
     for m in &status.mesh.members {
-        if let Some(us) = m.overlay_rtt_us.filter(|_| !is_large(status)) {
+        if let Some(us) = m.overlay_rtt_us.filter(|_| !is_large_cluster(status)) {
             let labels = [("peer", m.name.as_str()), ("id", m.id.as_str())];
-            page.sample("weft_overlay_probe_rtt_seconds", &labels, us as f64 / 1e6);
+            out.sample("weft_overlay_probe_rtt_seconds", &labels, us as f64 / 1e6);
         }
     }
 }
 
-fn encryption(page: &mut Page, status: &Status) {
+fn write_encryption(out: &mut MetricsWriter, status: &Status) {
     let Some(e) = &status.encryption else { return };
     let states = [("encrypted", e.encrypted), ("clear", e.peers.saturating_sub(e.encrypted))];
     let head = ("weft_encryption_peers", "gauge", "Peers by whether their tunnel is encrypted.");
-    page.by(head, "state", states.map(|(state, count)| (state, count as f64)));
+    out.labeled(head, "state", states.map(|(state, count)| (state, count as f64)));
 }
 
-fn endpoint(page: &mut Page, api: &StatsSnapshot) {
-    page.head("weft_api_requests_total", "counter", "Answered HTTP requests.");
+fn write_api(out: &mut MetricsWriter, api: &StatsSnapshot) {
+    out.header("weft_api_requests_total", "counter", "Answered HTTP requests.");
     for ((route, method, code), count) in &api.requests {
         let labels = [("route", *route), ("method", *method), ("code", &code.to_string())];
-        page.sample("weft_api_requests_total", &labels, *count as f64);
+        out.sample("weft_api_requests_total", &labels, *count as f64);
     }
     let head = ("weft_api_refused_total", "counter", "HTTP requests and connections turned away.");
-    page.by(head, "reason", api.refused.iter().map(|(reason, count)| (*reason, *count as f64)));
-    page.gauge("weft_api_connections", "Open HTTP connections.", api.connections as f64);
-    page.histogram("weft_cni_add_seconds", "Time of the agent's part of CNI ADD.", &api.add);
-    page.histogram("weft_cni_del_seconds", "Time of the agent's part of CNI DEL.", &api.del);
+    out.labeled(
+        head,
+        "reason",
+        api.rejected.iter().map(|(reason, count)| (*reason, *count as f64)),
+    );
+    out.gauge("weft_api_connections", "Open HTTP connections.", api.connections as f64);
+    out.histogram("weft_cni_add_seconds", "Time of the agent's part of CNI ADD.", &api.add);
+    out.histogram("weft_cni_del_seconds", "Time of the agent's part of CNI DEL.", &api.del);
 }
 
-/// Weave's names, so that its dashboards and alerts go on working.
-fn aliases(page: &mut Page, status: &Status, api: &StatsSnapshot) {
+/// Writes metrics under Weave Net's names, so that existing dashboards and alerts keep working.
+fn write_weave_aliases(out: &mut MetricsWriter, status: &Status, api: &StatsSnapshot) {
     let (mesh, i) = (&status.mesh, &status.ipam);
-    page.head("weave_connections", "gauge", "Number of peer-to-peer connections.");
-    let encrypted = Encrypted::of(status);
-    let yes = |c: &&ConnectionStatus| c.is_established() && encrypted.has(c) == Some(true);
+    out.header("weave_connections", "gauge", "Number of peer-to-peer connections.");
+    let encrypted = EncryptedPeers::from_status(status);
+    let is_encrypted =
+        |c: &&ConnectionStatus| c.is_established() && encrypted.is_encrypted(c) == Some(true);
     for state in ["connecting", "established", "failed", "pending", "retrying"] {
-        let those = mesh.connections.iter().filter(|c| c.state == state && !yes(c));
+        let those = mesh.connections.iter().filter(|c| c.state == state && !is_encrypted(c));
         let labels = [("state", state), ("type", FASTDP), ("encryption", "")];
-        page.sample("weave_connections", &labels, those.count() as f64);
+        out.sample("weave_connections", &labels, those.count() as f64);
     }
     if status.encryption.is_some() {
         let labels = [("state", "established"), ("type", FASTDP), ("encryption", "yes")];
-        let count = mesh.connections.iter().filter(yes).count();
-        page.sample("weave_connections", &labels, count as f64);
+        let count = mesh.connections.iter().filter(is_encrypted).count();
+        out.sample("weave_connections", &labels, count as f64);
     }
-    page.counter(
+    out.counter(
         "weave_connection_terminations_total",
         "Number of peer-to-peer connections terminated.",
         terminations(status),
     );
-    page.head("weave_ips", "gauge", "Number of IP addresses.");
-    page.sample("weave_ips", &[("state", "local-used")], i.leases as f64);
-    page.gauge("weave_max_ips", "Size of IP address space used by allocator.", i.usable as f64);
+    out.header("weave_ips", "gauge", "Number of IP addresses.");
+    out.sample("weave_ips", &[("state", "local-used")], i.leases as f64);
+    out.gauge("weave_max_ips", "Size of IP address space used by allocator.", i.usable as f64);
     let lost = i.owners.iter().filter(|o| !o.alive && o.id != status.node.id);
     let (count, sum) = lost.fold((0_u64, 0), |(n, sum), o| (n + 1, sum + o.addresses));
-    page.gauge(
+    out.gauge(
         "weave_ipam_unreachable_count",
         "Number of owners that cannot be reached.",
         count as f64,
     );
-    page.gauge(
+    out.gauge(
         "weave_ipam_unreachable_percentage",
         "Percentage of addresses owned by unreachable peers.",
         percent(sum, i.usable),
     );
-    page.gauge(
+    out.gauge(
         "weave_ipam_pending_allocates",
         "Number of pending allocates.",
         i.waiting.len() as f64,
     );
-    page.gauge("weave_ipam_pending_claims", "Number of pending claims.", api.claims as f64);
+    out.gauge("weave_ipam_pending_claims", "Number of pending claims.", api.claims as f64);
 }
 
-fn of_process(page: &mut Page, p: &Process) {
-    page.one("process_cpu_seconds_total", "counter", "User and system time.", p.cpu_s);
-    page.gauge("process_resident_memory_bytes", "Resident memory.", p.resident as f64);
-    page.gauge("process_virtual_memory_bytes", "Virtual memory.", p.virt as f64);
-    page.gauge("process_open_fds", "Open file descriptors.", p.fds as f64);
-    page.gauge("process_max_fds", "Most open file descriptors.", p.max_fds as f64);
-    page.gauge("process_start_time_seconds", "Start, in Unix time.", p.start_s);
-    page.gauge("process_threads", "Threads.", p.threads as f64);
+fn write_process(out: &mut MetricsWriter, p: &Process) {
+    out.single("process_cpu_seconds_total", "counter", "User and system time.", p.cpu_s);
+    out.gauge("process_resident_memory_bytes", "Resident memory.", p.resident as f64);
+    out.gauge("process_virtual_memory_bytes", "Virtual memory.", p.virt as f64);
+    out.gauge("process_open_fds", "Open file descriptors.", p.fds as f64);
+    out.gauge("process_max_fds", "Most open file descriptors.", p.max_fds as f64);
+    out.gauge("process_start_time_seconds", "Start, in Unix time.", p.start_s);
+    out.gauge("process_threads", "Threads.", p.threads as f64);
 }
 
 #[cfg(test)]
@@ -406,9 +419,9 @@ mod tests {
     use super::Process;
 
     #[test]
-    fn stat_of_an_odd_name_is_read() {
+    fn stat_is_parsed_with_an_unusual_command_name() {
         let stat = "7 (a ) b) S 1 7 7 0 -1 0 10 0 0 0 150 50 0 0 20 0 4 0 1000 8192 3 0";
-        // Three pages, of 16 KiB each.
+        // Three pages of 16 KiB each.
         let status = "Name:\ta ) b\nVmHWM:\t      64 kB\nVmRSS:\t      48 kB\nThreads:\t4\n";
         let process = Process::parse(stat, status, 100.0, 9, 1024).unwrap();
         assert_eq!(process.resident, 48 * 1024);

@@ -1,5 +1,4 @@
-//! What people and monitors see of a node: pure renderings of
-//! [`weft_proto::api::Status`].
+//! Renders a node's [`weft_proto::api::Status`] for operators and monitoring systems.
 
 pub mod cluster;
 pub mod flows;
@@ -12,7 +11,7 @@ mod text;
 mod view;
 pub mod weave;
 
-pub(crate) use history::{History, Kept};
+pub(crate) use history::{History, SavedHistory};
 pub use view::View;
 
 #[cfg(test)]

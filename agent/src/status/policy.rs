@@ -1,38 +1,39 @@
-//! `agent status policy`, and what the other pages say of policy.
+//! Renders network policy status: `agent status policy`, the summary in `agent status`, and the
+//! metrics.
 
 use std::fmt::Write;
 
 use weft_proto::api::{PolicyDirection, PolicyPod, PolicyStatus, PolicyTable};
 
-use super::metrics::{Page, flag};
-use super::screen::columns;
-use super::text::span;
-use weft_host::text::{clean, count, first_of, moment};
+use super::metrics::{MetricsWriter, flag};
+use super::screen::format_columns;
+use super::text::format_duration;
+use weft_host::text::{format_utc, join_first, pluralize, sanitize};
 use weft_policy::NO_POLICY;
 
-/// Most pods shown; `-o json` shows all.
-const ROWS: usize = 200;
-/// Most policies named in a row.
-const NAMES: usize = 3;
+/// Maximum number of pods shown. `-o json` shows all.
+const MAX_ROWS: usize = 200;
+/// Maximum number of policy names in one table cell.
+const MAX_LISTED_POLICIES: usize = 3;
 
-/// One line for the screen of `agent status`.
-pub(super) fn line(policy: &PolicyStatus) -> String {
+/// Returns the one-line summary for `agent status`.
+pub(super) fn summary_line(policy: &PolicyStatus) -> String {
     let restricted =
         policy.pods.iter().filter(|p| p.ingress.restricted || p.egress.restricted).count();
     let mut text = format!(
         "{}, {restricted} of {} restricted",
-        state(policy),
-        count(policy.pods.len(), "pod")
+        enforcement_state(policy),
+        pluralize(policy.pods.len(), "pod")
     );
-    let refused = policy.refused_in + policy.refused_out;
-    let _ = write!(text, ", {} refused", count(refused, "packet"));
+    let denied = policy.refused_in + policy.refused_out;
+    let _ = write!(text, ", {} refused", pluralize(denied, "packet"));
     if !policy.problems.is_empty() {
-        let _ = write!(text, ", {} not as written", count(policy.problems.len(), "rule"));
+        let _ = write!(text, ", {} not as written", pluralize(policy.problems.len(), "rule"));
     }
     text
 }
 
-fn addresses(number: usize) -> String {
+fn format_restricted_count(number: usize) -> String {
     if number == 1 {
         "1 restricted address".to_owned()
     } else {
@@ -40,7 +41,7 @@ fn addresses(number: usize) -> String {
     }
 }
 
-fn state(policy: &PolicyStatus) -> &'static str {
+fn enforcement_state(policy: &PolicyStatus) -> &'static str {
     match policy {
         PolicyStatus { table: PolicyTable { in_sync: false, .. }, .. } => "OUT OF SYNC",
         PolicyStatus { enforced: false, remembered_ms: Some(_), .. } => "ENFORCED FROM MEMORY",
@@ -50,94 +51,99 @@ fn state(policy: &PolicyStatus) -> &'static str {
     }
 }
 
-/// `agent status policy`.
+/// Renders the output of `agent status policy`.
 pub fn render(policy: Option<&PolicyStatus>) -> String {
     let Some(policy) = policy else {
         return NO_POLICY.to_owned();
     };
     let t = &policy.table;
-    let mut text = format!("policy     {}\n", line(policy));
+    let mut text = format!("policy     {}\n", summary_line(policy));
     let _ = writeln!(
         text,
         "table      {}, {} with {}, {}, {}, {}",
         if t.in_sync { "in sync" } else { "OUT OF SYNC" },
-        count(t.sets, "set"),
-        count(t.elements, "element"),
-        count(t.chains, "chain"),
-        addresses(t.subjects),
-        count(t.repairs, "repair"),
+        pluralize(t.sets, "set"),
+        pluralize(t.elements, "element"),
+        pluralize(t.chains, "chain"),
+        format_restricted_count(t.subjects),
+        pluralize(t.repairs, "repair"),
     );
     for error in &t.errors {
-        let _ = writeln!(text, "           refused: {}", clean(error));
+        let _ = writeln!(text, "           refused: {}", sanitize(error));
     }
     if let Some(ms) = policy.remembered_ms {
         let _ = writeln!(
             text,
             "memory     as of {}: new pods are judged by it, older ones keep what they have",
-            moment(ms)
+            format_utc(ms)
         );
     }
     let _ = writeln!(text, "API server {}", if policy.synced { "synced" } else { "NOT SYNCED" });
     for source in &policy.sources {
-        let heard = match (source.failing_s, source.heard_s) {
-            (Some(s), _) => format!("FAILS since {}", span(s)),
-            (None, Some(s)) => format!("heard {} ago", span(s)),
+        let activity = match (source.failing_s, source.last_contact_s) {
+            (Some(s), _) => format!("FAILS since {}", format_duration(s)),
+            (None, Some(s)) => format!("heard {} ago", format_duration(s)),
             (None, None) => "not heard yet".to_owned(),
         };
         let listed = if source.complete { "" } else { ", first list not complete" };
-        let why = source.why.as_ref().map(|why| format!(": {}", clean(why))).unwrap_or_default();
-        let _ =
-            writeln!(text, "           {} {}, {heard}{listed}{why}", source.objects, source.name);
+        let why = source.why.as_ref().map(|why| format!(": {}", sanitize(why))).unwrap_or_default();
+        let _ = writeln!(
+            text,
+            "           {} {}, {activity}{listed}{why}",
+            source.objects, source.name
+        );
     }
     let _ = writeln!(
         text,
         "refused    {} to pods of this node, {} from them",
-        count(policy.refused_in, "packet"),
+        pluralize(policy.refused_in, "packet"),
         policy.refused_out
     );
     for problem in &policy.problems {
         let _ = writeln!(
             text,
             "  ! {}: {}: {}\n    do: {}",
-            clean(&problem.policy),
-            clean(&problem.field),
-            clean(&problem.what),
-            clean(&problem.hint)
+            sanitize(&problem.policy),
+            sanitize(&problem.field),
+            sanitize(&problem.what),
+            sanitize(&problem.hint)
         );
     }
-    text.push_str(&table(&policy.pods));
+    text.push_str(&pod_table(&policy.pods));
     text
 }
 
-fn table(pods: &[PolicyPod]) -> String {
+fn pod_table(pods: &[PolicyPod]) -> String {
     if pods.is_empty() {
         return String::new();
     }
     let mut sorted: Vec<&PolicyPod> = pods.iter().collect();
-    // What is refused or not known first: on a large node the rest is cut.
+    // Sort unknown pods and pods with denied packets first, because the table is truncated on a
+    // node with many pods.
     let quiet = |p: &PolicyPod| p.missing.is_none() && p.ingress.refused + p.egress.refused == 0;
     sorted.sort_by_key(|p| (quiet(p), p.namespace.clone(), p.name.clone()));
     let head = ["POD", "ADDRESS", "TO IT", "FROM IT", "REFUSED TO", "FROM"];
     let mut rows = vec![head.map(str::to_owned)];
-    for pod in sorted.iter().take(ROWS) {
+    for pod in sorted.iter().take(MAX_ROWS) {
         rows.push([
-            clean(&format!("{}/{}", pod.namespace, pod.name)),
+            sanitize(&format!("{}/{}", pod.namespace, pod.name)),
             pod.addresses.first().map_or_else(|| "-".to_owned(), ToString::to_string),
-            direction(pod, &pod.ingress),
-            direction(pod, &pod.egress),
+            format_direction(pod, &pod.ingress),
+            format_direction(pod, &pod.egress),
             pod.ingress.refused.to_string(),
             pod.egress.refused.to_string(),
         ]);
     }
-    let mut text = columns(&rows);
-    if sorted.len() > ROWS {
-        let _ = writeln!(text, "  … {} more, see -o json", sorted.len() - ROWS);
+    let mut text = format_columns(&rows);
+    if sorted.len() > MAX_ROWS {
+        let _ = writeln!(text, "  … {} more, see -o json", sorted.len() - MAX_ROWS);
     }
     text
 }
 
-/// `open`, `closed but for p1, p2`, `asked p1`, `unknown: closed`.
-fn direction(pod: &PolicyPod, direction: &PolicyDirection) -> String {
+/// Formats one direction of a pod, for example `open`, `isolated: p1, p2`, `subject to: p1` or
+/// `closed: pod not known yet`.
+fn format_direction(pod: &PolicyPod, direction: &PolicyDirection) -> String {
     if pod.missing.is_some() {
         let word = if direction.isolated { "closed" } else { "open" };
         return format!("{word}: pod not known yet");
@@ -148,21 +154,22 @@ fn direction(pod: &PolicyPod, direction: &PolicyDirection) -> String {
     let own = format!("NetworkPolicy {}/", pod.namespace);
     let short = |name: &String| {
         let name = name.strip_prefix(&own).unwrap_or(name);
-        clean(&name.replacen("ClusterNetworkPolicy ", "cluster:", 1))
+        sanitize(&name.replacen("ClusterNetworkPolicy ", "cluster:", 1))
     };
-    let names = first_of(direction.policies.iter().map(short), NAMES);
+    let names = join_first(direction.policies.iter().map(short), MAX_LISTED_POLICIES);
     if direction.isolated { format!("isolated: {names}") } else { format!("judged: {names}") }
 }
 
-/// `weft_policy_*`, and Weave's name for refused packets.
-pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
-    page.gauge("weft_policy_synced", "1 if all that matters is known.", flag(policy.synced));
-    page.gauge(
+/// Writes the `weft_policy_*` metrics, and Weave Net's aliases for denied packets and enforcement
+/// errors.
+pub(super) fn write_metrics(out: &mut MetricsWriter, policy: &PolicyStatus) {
+    out.gauge("weft_policy_synced", "1 if all that matters is known.", flag(policy.synced));
+    out.gauge(
         "weft_policy_enforced",
         "1 if the kernel has had the whole policy since the agent started.",
         flag(policy.enforced),
     );
-    page.gauge(
+    out.gauge(
         "weft_policy_remembered",
         "1 if new pods are judged by what was known before the agent started.",
         flag(policy.remembered_ms.is_some()),
@@ -175,38 +182,38 @@ pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
     let pods = ["open", "restricted", "unknown"]
         .map(|name| (name, policy.pods.iter().filter(|pod| state(pod) == name).count() as f64));
     let head = ("weft_policy_pods", "gauge", "Pods of this node, by what restricts them.");
-    page.by(head, "state", pods);
+    out.labeled(head, "state", pods);
     let head = ("weft_policy_objects", "gauge", "Objects known from the API server, by kind.");
-    page.by(head, "kind", policy.sources.iter().map(|s| (s.name.as_str(), s.objects as f64)));
+    out.labeled(head, "kind", policy.sources.iter().map(|s| (s.name.as_str(), s.objects as f64)));
     let failing = policy.sources.iter().filter(|s| s.failing_s.is_some()).count();
-    page.gauge("weft_policy_sources_failing", "Kinds that cannot be followed.", failing as f64);
-    page.gauge(
+    out.gauge("weft_policy_sources_failing", "Kinds that cannot be followed.", failing as f64);
+    out.gauge(
         "weft_policy_problems",
         "Parts of policies that are not enforced as written.",
         policy.problems.len() as f64,
     );
     let t = &policy.table;
-    page.gauge("weft_policy_table_in_sync", "1 if the kernel holds all.", flag(t.in_sync));
-    let held =
+    out.gauge("weft_policy_table_in_sync", "1 if the kernel holds all.", flag(t.in_sync));
+    let objects =
         [("set", t.sets), ("element", t.elements), ("chain", t.chains), ("address", t.subjects)];
     let head = ("weft_policy_table_objects", "gauge", "What the kernel holds, by kind.");
-    page.by(head, "kind", held.map(|(kind, n)| (kind, n as f64)));
-    page.counter("weft_policy_transactions_total", "Changes of the table.", t.transactions);
-    page.counter("weft_policy_repairs_total", "Repairs of the table.", t.repairs);
-    page.gauge(
+    out.labeled(head, "kind", objects.map(|(kind, n)| (kind, n as f64)));
+    out.counter("weft_policy_transactions_total", "Changes of the table.", t.transactions);
+    out.counter("weft_policy_repairs_total", "Repairs of the table.", t.repairs);
+    out.gauge(
         "weft_policy_last_transaction_seconds",
         "Time of the last change of the table.",
         t.last_us as f64 / 1e6,
     );
     let help = "Packets refused, by direction as the pod of this node sees it.";
-    let refused = [("ingress", policy.refused_in as f64), ("egress", policy.refused_out as f64)];
-    page.by(("weft_policy_refused_packets_total", "counter", help), "direction", refused);
-    page.counter(
+    let denied = [("ingress", policy.refused_in as f64), ("egress", policy.refused_out as f64)];
+    out.labeled(("weft_policy_refused_packets_total", "counter", help), "direction", denied);
+    out.counter(
         "weft_policy_established_dropped_total",
         "Established connections ended by a change of policy.",
         policy.established_dropped,
     );
-    page.head(
+    out.header(
         "weavenpc_blocked_connections_total",
         "counter",
         "Connection attempts blocked by policy controller.",
@@ -214,11 +221,11 @@ pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
     for p in &policy.refused_ports {
         let port = p.port.to_string();
         let labels = [("dport", port.as_str()), ("protocol", p.protocol.as_str())];
-        page.sample("weavenpc_blocked_connections_total", &labels, p.packets as f64);
+        out.sample("weavenpc_blocked_connections_total", &labels, p.packets as f64);
     }
     let rest = [("dport", "other"), ("protocol", "other")];
-    page.sample("weavenpc_blocked_connections_total", &rest, policy.refused_other as f64);
-    page.gauge(
+    out.sample("weavenpc_blocked_connections_total", &rest, policy.refused_other as f64);
+    out.gauge(
         "weavenpc_policy_enforcement_errors",
         "Errors in enforcing the network policies, now.",
         (policy.problems.len() + t.errors.len()) as f64,
@@ -231,7 +238,7 @@ mod tests {
     use crate::status::sample;
 
     #[test]
-    fn the_screen_says_it_all_in_a_few_lines() {
+    fn policy_status_is_rendered() {
         let policy = sample::policy();
         let text = render(Some(&policy));
         assert_eq!(
@@ -251,13 +258,13 @@ refused    12 packets to pods of this node, 1 from them
   shop/front  10.32.0.6  open                              open                       0           0
 "
         );
-        let away = PolicyStatus {
+        let cached = PolicyStatus {
             enforced: false,
             synced: false,
             remembered_ms: Some(1_771_934_103_000),
             ..sample::policy()
         };
-        let text = render(Some(&away));
+        let text = render(Some(&cached));
         assert!(text.starts_with("policy     ENFORCED FROM MEMORY, 2 of 3"), "{text}");
         assert!(text.contains("\nmemory     as of 2026-02-24 11:55:03 UTC: new pods"), "{text}");
         assert!(render(None).contains("EXPECT_NPC"));

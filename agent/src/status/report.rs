@@ -1,13 +1,13 @@
-//! `GET /report`: one JSON document with everything, under Weave's keys, and
-//! what Weave had no key for under `Weft`.
+//! `GET /report`: the node's complete state as one JSON document. It uses Weave Net's keys; data
+//! that has no Weave Net key is under `Weft`.
 
 use serde_json::{Value, json};
 use weft_proto::api::{EncryptionStatus, LeaseInfo, Readiness, Status};
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 
 use super::weave;
 
-/// The document.
+/// Builds the report document.
 pub fn full(status: &Status, readiness: &Readiness, config: &Value, leases: &[LeaseInfo]) -> Value {
     json!({
         "Ready": readiness.ready,
@@ -19,15 +19,15 @@ pub fn full(status: &Status, readiness: &Readiness, config: &Value, leases: &[Le
     })
 }
 
-/// The mesh's port, of the configuration as `agent config` shows it.
-fn port(config: &Value) -> Option<u16> {
+/// Returns the mesh port from the configuration, given in the JSON format of `agent config`.
+fn mesh_port(config: &Value) -> Option<u16> {
     let values = config["values"].as_array()?;
     values.iter().find(|value| value["name"] == "MESH_PORT")?["value"].as_str()?.parse().ok()
 }
 
 fn router(status: &Status, config: &Value) -> Value {
     let (node, mesh) = (&status.node, &status.mesh);
-    let encrypted = weave::Encrypted::of(status);
+    let encrypted = weave::EncryptedPeers::from_status(status);
     let connections: Vec<Value> = mesh
         .connections
         .iter()
@@ -36,11 +36,11 @@ fn router(status: &Status, config: &Value) -> Value {
                 "Address": c.address,
                 "Outbound": c.outbound,
                 "State": c.state,
-                "Info": weave::info(c, encrypted.has(c)),
+                "Info": weave::connection_info(c, encrypted.is_encrypted(c)),
                 "Attrs": {
                     "name": weave::FASTDP,
                     "mtu": status.dataplane.mtu,
-                    "encrypted": encrypted.has(c) == Some(true),
+                    "encrypted": encrypted.is_encrypted(c) == Some(true),
                 },
             })
         })
@@ -68,12 +68,13 @@ fn router(status: &Status, config: &Value) -> Value {
         "Protocol": "weft",
         "ProtocolMinVersion": 1,
         "ProtocolMaxVersion": 1,
-        // Weave's word for pods' packets as well: who watches it must not be lulled.
-        "Encryption": status.encryption.as_ref().is_some_and(EncryptionStatus::is_whole),
+        // In Weave Net this key also covers pod traffic. An encrypted control plane alone must not
+        // set it, or monitors would be misled.
+        "Encryption": status.encryption.as_ref().is_some_and(EncryptionStatus::is_fully_encrypted),
         "PeerDiscovery": true,
         "Name": node.id,
         "NickName": node.name,
-        "Port": port(config).unwrap_or(weft_proto::names::MESH_PORT),
+        "Port": mesh_port(config).unwrap_or(weft_proto::names::MESH_PORT),
         "Peers": peers,
         "UnicastRoutes": null,
         "BroadcastRoutes": null,
@@ -106,7 +107,7 @@ fn ipam(status: &Status) -> Value {
         .collect();
     json!({
         "Paxos": null,
-        "Range": list(&ipam.ranges),
+        "Range": format_ranges(&ipam.ranges),
         "RangeNumIPs": ipam.usable,
         "ActiveIPs": ipam.leases,
         "DefaultSubnet": ipam.ranges.first(),

@@ -62,7 +62,7 @@ fn weave_parts() {
 }
 
 #[test]
-fn own_screen() {
+fn status_screen() {
     let text = screen::render(&sample::status(), false);
     assert_eq!(
         text,
@@ -89,14 +89,14 @@ peers      1 of 2 alive
 }
 
 #[test]
-fn a_terminal_gets_whole_words_and_commands_to_copy() {
+fn terminal_output_is_wrapped_with_commands_on_their_own_lines() {
     let mut status = sample::status();
     let note =
         "the pods' MTU is 8950 here, and down to 1450 on n3: larger packets to there may be lost";
     let hint = "give the devices the same MTU; see `ip link show type bridge` there, or on n3";
     status.conditions.push(Condition::new(Health::Ok, Reason::MtuDiffers, note, hint));
     status.node.underlay = (1..=9).map(|n| [192, 0, 2, n].into()).collect();
-    let text = screen::render(&status, View { colour: false, width: Some(80) });
+    let text = screen::render(&status, View { color: false, width: Some(80) });
     assert!(
         text.starts_with(
             "\
@@ -119,18 +119,19 @@ node       aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa, cluster
         "{text}"
     );
     assert!(text.lines().all(|line| line.len() <= 80), "{text}");
-    // Colours take no room.
-    let coloured = screen::render(&status, View { colour: true, width: Some(80) });
-    let mut plain = coloured.replace("\u{1b}[0m", "");
+    // Color codes do not affect wrapping.
+    let colored = screen::render(&status, View { color: true, width: Some(80) });
+    let mut plain = colored.replace("\u{1b}[0m", "");
     for code in ["1", "31", "32", "33"] {
         plain = plain.replace(&format!("\u{1b}[{code}m"), "");
     }
     assert_eq!(plain, text);
 }
 
-/// Who is well is `OK` for a script, whatever there is to read beside it.
+/// The output for a healthy node starts with `OK` even if it has notes, because scripts check that
+/// word.
 #[test]
-fn notes_are_counted_and_have_another_mark() {
+fn notes_are_counted_and_use_a_different_marker() {
     let mut status = sample::status();
     status.health = Health::Ok;
     status.conditions[0].health = Health::Ok;
@@ -142,9 +143,10 @@ fn notes_are_counted_and_have_another_mark() {
 }
 
 #[test]
-fn a_silent_agent_has_the_form_of_any_other_trouble() {
-    let found = screen::silent("connection refused");
-    let at = |width| screen::render_silent("127.0.0.1:6784", &found, View { colour: false, width });
+fn an_unresponsive_agent_is_rendered_like_any_other_condition() {
+    let found = screen::agent_silent_condition("connection refused");
+    let at =
+        |width| screen::render_agent_silent("127.0.0.1:6784", &found, View { color: false, width });
     assert_eq!(
         at(Some(80)),
         "\
@@ -163,7 +165,7 @@ BROKEN  no agent answers at 127.0.0.1:6784
 }
 
 #[test]
-fn who_has_no_vote_does_not_miss_a_leader() {
+fn a_non_voter_does_not_show_an_unknown_leader() {
     let mut status = sample::status();
     (status.consensus.role, status.consensus.leader) = ("follower".into(), None);
     let text = screen::render(&status, false);
@@ -171,30 +173,31 @@ fn who_has_no_vote_does_not_miss_a_leader() {
 }
 
 #[test]
-fn who_is_not_shown_is_not_called_well() {
+fn the_summary_counts_hidden_unhealthy_members() {
     let sample = sample::status();
     let [alive, dead] = &sample.mesh.members[..] else { panic!("two members") };
-    let end = |ill: usize, well: usize| {
+    let last_line = |unhealthy: usize, healthy: usize| {
         let mut status = sample.clone();
-        status.mesh.members = [vec![dead.clone(); ill], vec![alive.clone(); well]].concat();
+        status.mesh.members =
+            [vec![dead.clone(); unhealthy], vec![alive.clone(); healthy]].concat();
         screen::render(&status, false).lines().last().unwrap().to_owned()
     };
-    assert_eq!(end(33, 7), "  … 10 more, 3 of them not well, see -o json");
-    assert_eq!(end(30, 5), "  … 5 more, all well, see -o json");
-    assert!(!end(30, 0).contains('…'));
+    assert_eq!(last_line(33, 7), "  … 10 more, 3 of them not well, see -o json");
+    assert_eq!(last_line(30, 5), "  … 5 more, all well, see -o json");
+    assert!(!last_line(30, 0).contains('…'));
 }
 
 #[test]
-fn colour_only_when_asked_and_never_from_outside() {
+fn color_is_opt_in_and_untrusted_escapes_are_removed() {
     let mut status = sample::status();
     status.mesh.members[0].name = "x\u{1b}[2J\r\n".into();
     status.conditions[0].message = "a\u{1b}[31mb\nOK".into();
     let plain = screen::render(&status, false);
     assert!(!plain.contains(['\u{1b}', '\r']) && plain.starts_with("DEGRADED"));
     assert!(!plain.contains("\nOK"));
-    let coloured = screen::render(&status, true);
-    assert!(coloured.starts_with("\u{1b}[33m"));
-    assert!(!coloured.contains("\u{1b}[2J"));
+    let colored = screen::render(&status, true);
+    assert!(colored.starts_with("\u{1b}[33m"));
+    assert!(!colored.contains("\u{1b}[2J"));
     for (health, word) in [(Health::Ok, "OK"), (Health::Broken, "BROKEN")] {
         status.health = health;
         assert!(screen::render(&status, false).starts_with(word));
@@ -204,7 +207,7 @@ fn colour_only_when_asked_and_never_from_outside() {
 #[test]
 fn report_has_weaves_keys() {
     let status = sample::status();
-    let ready = Readiness { ready: true, connectivity: true, passing: false, reasons: vec![] };
+    let ready = Readiness { ready: true, connectivity: true, transient: false, reasons: vec![] };
     let config = serde_json::json!({ "values": [{ "name": "MESH_PORT", "value": "7000" }] });
     let report = report::full(&status, &ready, &config, &[]);
     assert_eq!(report["Ready"], true);
@@ -245,7 +248,7 @@ fn report_has_weaves_keys() {
     }
     assert_eq!(report["Router"]["Connections"][0]["State"], "established");
     assert_eq!(report["Router"]["Connections"][0]["Info"], "fastdp bbbbbbbb(n2)");
-    // Of pods' packets, which is what Weave's scripts ask.
+    // These keys refer to pod traffic, which is what scripts for Weave Net expect.
     assert_eq!(report["Router"]["Connections"][0]["Attrs"]["encrypted"], false);
     assert_eq!(report["Router"]["Encryption"], false);
     assert_eq!(report["Router"]["Port"], 7000);
@@ -255,9 +258,9 @@ fn report_has_weaves_keys() {
 }
 
 #[test]
-fn encryption_is_told_as_it_is() {
-    let ready = Readiness { ready: true, connectivity: true, passing: false, reasons: vec![] };
-    let told = |mode: &str, encrypted: bool| {
+fn encryption_state_is_reported_accurately() {
+    let ready = Readiness { ready: true, connectivity: true, transient: false, reasons: vec![] };
+    let render_all = |mode: &str, encrypted: bool| {
         let mut status = sample::status();
         status.mesh.members[0].encrypted = Some(encrypted);
         let (mode, encrypted) = (mode.to_owned(), usize::from(encrypted));
@@ -266,7 +269,7 @@ fn encryption_is_told_as_it_is() {
         let router = &report["Router"];
         let attrs = |n: usize| &router["Connections"][n]["Attrs"];
         assert_eq!(attrs(1)["encrypted"], false, "it is not connected");
-        let said = (router["Encryption"] == true, attrs(0)["encrypted"] == true);
+        let flags = (router["Encryption"] == true, attrs(0)["encrypted"] == true);
         let metrics = metrics::render(&status, &StatsSnapshot::default(), None);
         check_metrics(&metrics);
         let texts = [
@@ -275,15 +278,15 @@ fn encryption_is_told_as_it_is() {
             screen::render(&status, false),
             metrics,
         ];
-        (said, texts.join(""))
+        (flags, texts.join(""))
     };
-    let has = |text: &str, wanted: &[&str]| {
-        for line in wanted {
+    let has = |text: &str, expected: &[&str]| {
+        for line in expected {
             assert!(text.contains(line), "{line} is missing in\n{text}");
         }
     };
-    let (said, text) = told("prefer", true);
-    assert_eq!(said, (true, true));
+    let (flags, text) = render_all("prefer", true);
+    assert_eq!(flags, (true, true));
     has(
         &text,
         &[
@@ -295,8 +298,8 @@ fn encryption_is_told_as_it_is() {
             "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"\"} 0\n",
         ],
     );
-    let (said, text) = told("prefer", false);
-    assert_eq!(said, (false, false), "some packets go in the clear");
+    let (flags, text) = render_all("prefer", false);
+    assert_eq!(flags, (false, false), "some packets go in the clear");
     has(
         &text,
         &[
@@ -306,10 +309,10 @@ fn encryption_is_told_as_it_is() {
             "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"yes\"} 0\n",
         ],
     );
-    assert_eq!(told("require", false).0, (true, false), "they are not sent at all");
+    assert_eq!(render_all("require", false).0, (true, false), "they are not sent at all");
 }
 
-/// Prometheus text, checked line by line: `name{label="value",…} number`.
+/// Validates Prometheus text line by line (`name{label="value",…} number`), and returns its series.
 pub(crate) fn check_metrics(text: &str) -> Vec<String> {
     let mut series = Vec::new();
     let mut families = BTreeSet::new();
@@ -364,11 +367,11 @@ fn metrics_parse_and_have_weaves_names() {
     status.conditions.push(status.conditions[0].clone());
     status.mesh.connections.push(status.mesh.connections[0].clone());
     let stats = ApiStats::default();
-    stats.answered("/v1/attachments", "POST", 200, std::time::Duration::from_millis(3));
-    stats.refused("token");
+    stats.record_request("/v1/attachments", "POST", 200, std::time::Duration::from_millis(3));
+    stats.record_rejection("token");
     let text = metrics::render(&status, &stats.snapshot(), metrics::Process::read().as_ref());
     let series = check_metrics(&text);
-    for wanted in [
+    for expected in [
         "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"\"}",
         "weave_connection_terminations_total",
         "weave_ips{state=\"local-used\"}",
@@ -386,7 +389,7 @@ fn metrics_parse_and_have_weaves_names() {
         "weft_api_requests_total{route=\"/v1/attachments\",method=\"POST\",code=\"200\"}",
         "weft_api_refused_total{reason=\"token\"}",
     ] {
-        assert!(series.iter().any(|s| s == wanted), "{wanted} is missing in\n{text}");
+        assert!(series.iter().any(|s| s == expected), "{expected} is missing in\n{text}");
     }
     assert!(
         text.contains("weave_max_ips 254\n") && text.contains("weave_ipam_unreachable_count 1\n")
@@ -396,7 +399,7 @@ fn metrics_parse_and_have_weaves_names() {
 }
 
 #[test]
-fn a_large_cluster_makes_no_more_metrics() {
+fn metrics_do_not_grow_with_cluster_size() {
     let mut status = sample::status();
     let lines = |status: &Status| {
         let text = metrics::render(status, &StatsSnapshot::default(), None);
@@ -416,23 +419,24 @@ fn a_large_cluster_makes_no_more_metrics() {
     assert!(lines(&status) <= few);
     let text = metrics::render(&status, &StatsSnapshot::default(), None);
     assert!(text.contains("weft_overlay_probe_ok{peer=\"m1000\""), "{text}");
-    // With all of them lost, as behind a firewall, neither.
+    // The output also stays bounded if all peers fail, as behind a firewall.
     status.mesh.members.iter_mut().for_each(|m| m.overlay_ok = Some(false));
     assert!(lines(&status) <= few + 16);
 }
 
 #[test]
-fn alerts_ask_for_what_there_is() {
+fn alerts_use_only_existing_metrics() {
     let names = |text: &str| -> BTreeSet<String> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_:".contains(c));
         words.filter(|word| word.starts_with("weft_")).map(str::to_owned).collect()
     };
-    let there = names(&metrics::render(&sample::status(), &StatsSnapshot::default(), None));
-    let asked = names(include_str!("../../../deploy/alerts.yaml"));
-    assert!(asked.len() >= 3 && asked.is_subset(&there), "{asked:?}");
+    let exported = names(&metrics::render(&sample::status(), &StatsSnapshot::default(), None));
+    let used = names(include_str!("../../../deploy/alerts.yaml"));
+    assert!(used.len() >= 3 && used.is_subset(&exported), "{used:?}");
 }
 
-/// People's dashboards and alerts depend on them. The list only grows.
+/// Users' dashboards and alerts depend on released metrics, so entries are never removed from the
+/// list.
 #[test]
 fn released_metrics_keep_their_names_and_types() {
     let mut status = sample::status();

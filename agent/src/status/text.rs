@@ -1,27 +1,27 @@
-//! Small helpers of the renderings.
+//! Formatting helpers for status output.
 
 use std::fmt::Display;
 
 use ipnet::IpNet;
-use weft_host::text::clean;
+use weft_host::text::sanitize;
 use weft_proto::api::{FamilyStatus, IpamStatus};
 
-/// `id(name)`, as Weave writes peers; the id shortened.
-pub(super) fn peer(id: &str, name: &str) -> String {
+/// Formats a peer as `id(name)` like Weave Net, with a shortened ID.
+pub(super) fn format_peer(id: &str, name: &str) -> String {
     let short: String = id.chars().take(8).collect();
-    format!("{}({})", clean(&short), clean(name))
+    format!("{}({})", sanitize(&short), sanitize(name))
 }
 
-/// Comma separated, or `none`.
-pub(super) fn list<T: Display>(items: &[T]) -> String {
+/// Formats items as a comma-separated list, or as `none`.
+pub(super) fn format_list<T: Display>(items: &[T]) -> String {
     if items.is_empty() {
         return "none".to_owned();
     }
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Numbers of addresses, by version of IP.
-pub(super) fn families(ipam: &IpamStatus) -> Vec<(u8, FamilyStatus)> {
+/// Returns the address counts for each IP version.
+pub(super) fn counts_by_family(ipam: &IpamStatus) -> Vec<(u8, FamilyStatus)> {
     let first = FamilyStatus {
         usable: ipam.usable,
         owned: ipam.owned,
@@ -33,13 +33,13 @@ pub(super) fn families(ipam: &IpamStatus) -> Vec<(u8, FamilyStatus)> {
     std::iter::once((if ipv4 { 4 } else { 6 }, first)).chain(second).collect()
 }
 
-/// Microseconds as milliseconds.
-pub(super) fn millis(us: u64) -> String {
+/// Formats microseconds as milliseconds.
+pub(super) fn format_millis(us: u64) -> String {
     format!("{}.{}ms", us / 1000, us % 1000 / 100)
 }
 
-/// `3d4h`, `5m2s`: two units are enough.
-pub(super) fn span(seconds: u64) -> String {
+/// Formats a duration with its two largest units, such as `3d4h` or `5m2s`.
+pub(super) fn format_duration(seconds: u64) -> String {
     let (d, h, m, s) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     match (d, h, m) {
         (0, 0, 0) => format!("{s}s"),
@@ -49,10 +49,10 @@ pub(super) fn span(seconds: u64) -> String {
     }
 }
 
-/// How long something has lasted, for people: `45s`, `12m`, `2h5m`.
-pub(super) fn age(seconds: u64) -> String {
+/// Like [`format_duration`], but omits the seconds from one minute on: `45s`, `12m`, `2h5m`.
+pub(super) fn format_age(seconds: u64) -> String {
     match seconds {
         60..3600 => format!("{}m", seconds / 60),
-        _ => span(seconds),
+        _ => format_duration(seconds),
     }
 }

@@ -1,5 +1,5 @@
-//! How text is shown: broken between words and coloured for people at a terminal; plain, with one
-//! line for each thing, for everything that reads lines.
+//! Output style. On a terminal, text is word-wrapped and colored. Otherwise it is plain, with one
+//! line per item, so that scripts can parse it.
 
 use std::io::{IsTerminal, stdout};
 use std::os::fd::AsRawFd;
@@ -8,34 +8,34 @@ use nix::libc;
 use unicode_width::UnicodeWidthStr;
 use weft_proto::api::Health;
 
-use weft_host::text::clean;
+use weft_host::text::sanitize;
 
-/// Columns of a terminal that does not know how many it has, as some have in a container.
-const USUAL: usize = 80;
-/// Where less is left for words, lines are not broken.
-const LEAST: usize = 30;
-/// Columns before what follows `do:`.
-const ADVICE: usize = 8;
+/// Width assumed for a terminal that reports none, which happens in some containers.
+const DEFAULT_WIDTH: usize = 80;
+/// Lines are not wrapped if fewer columns than this remain after the indent.
+const MIN_WRAP_WIDTH: usize = 30;
+/// Indent of the hint text after `do:`.
+const HINT_INDENT: usize = 8;
 
-/// For whom text is.
+/// The output style: color and line width.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct View {
-    /// Colours are wanted.
-    pub colour: bool,
-    /// Columns of the terminal; none if lines must stay whole, since a program reads them.
+    /// Whether to use ANSI colors.
+    pub color: bool,
+    /// The terminal width in columns. `None` disables wrapping, for output that a program reads.
     pub width: Option<usize>,
 }
 
 impl From<bool> for View {
-    fn from(colour: bool) -> Self {
-        Self { colour, width: None }
+    fn from(color: bool) -> Self {
+        Self { color, width: None }
     }
 }
 
 impl View {
-    /// That of standard output.
-    pub fn of_output(colour: bool) -> Self {
-        Self { colour, width: columns() }
+    /// Returns the style for standard output.
+    pub fn for_stdout(color: bool) -> Self {
+        Self { color, width: terminal_width() }
     }
 
     pub(super) fn health(self, health: Health, text: &str) -> String {
@@ -52,13 +52,14 @@ impl View {
     }
 
     fn paint(self, code: &str, text: &str) -> String {
-        if self.colour { format!("\u{1b}[{code}m{text}\u{1b}[0m") } else { text.to_owned() }
+        if self.color { format!("\u{1b}[{code}m{text}\u{1b}[0m") } else { text.to_owned() }
     }
 
-    /// `text` after something that takes `used` columns; each further line begins after `indent`.
+    /// Word-wraps `text`. The first line starts at column `used`, and further lines are indented by
+    /// `indent`.
     pub(super) fn wrap(self, text: &str, used: usize, indent: usize) -> String {
         let margin = format!("\n{:indent$}", "");
-        let Some(width) = self.width.filter(|width| *width >= indent + LEAST) else {
+        let Some(width) = self.width.filter(|width| *width >= indent + MIN_WRAP_WIDTH) else {
             return text.replace('\n', &margin);
         };
         let mut out = String::new();
@@ -71,7 +72,7 @@ impl View {
             let mut first = true;
             for word in line.split(' ').filter(|word| !word.is_empty()) {
                 let length = word.width();
-                // A word that is longer than a line stays whole: it could not be copied.
+                // A word that is longer than a line is not split, so that it can be copied.
                 if !first && column + 1 + length > width {
                     out.push_str(&margin);
                     column = indent;
@@ -87,21 +88,22 @@ impl View {
         out
     }
 
-    /// The line `do:`. At a terminal each command has a line of its own, to be copied from there.
-    pub(super) fn advice(self, hint: &str) -> String {
-        let hint = clean(hint);
+    /// Renders a hint as a `do:` line. On a terminal, each command gets its own line so that it is
+    /// easy to copy.
+    pub(super) fn render_hint(self, hint: &str) -> String {
+        let hint = sanitize(hint);
         if self.width.is_none() {
             return format!("    do: {hint}\n");
         }
-        let margin = " ".repeat(ADVICE);
+        let margin = " ".repeat(HINT_INDENT);
         let mut out = "    do:".to_owned();
-        for (at, part) in parts(&hint).iter().enumerate() {
+        for (at, part) in split_hint(&hint).iter().enumerate() {
             match part {
-                Part::Words(words) => {
+                HintPart::Text(words) => {
                     out.push_str(if at == 0 { " " } else { &margin });
-                    out.push_str(&self.wrap(words, ADVICE, ADVICE));
+                    out.push_str(&self.wrap(words, HINT_INDENT, HINT_INDENT));
                 }
-                Part::Command(command) => {
+                HintPart::Command(command) => {
                     if at == 0 {
                         out.push('\n');
                     }
@@ -116,21 +118,21 @@ impl View {
     }
 }
 
-/// Of a hint.
+/// A segment of a hint.
 #[derive(Debug, PartialEq, Eq)]
-enum Part {
-    Words(String),
+enum HintPart {
+    Text(String),
     Command(String),
 }
 
-/// A hint with its commands taken out of the sentence. What is only a name, or a command without
-/// arguments, stays in it.
-fn parts(hint: &str) -> Vec<Part> {
+/// Splits a hint into text and commands. A backticked name, or a command without arguments, stays
+/// in the text.
+fn split_hint(hint: &str) -> Vec<HintPart> {
     let mut parts = Vec::new();
-    let (mut words, mut bracket) = (String::new(), false);
+    let (mut words, mut open_paren) = (String::new(), false);
     if hint.matches('`').count() % 2 == 1 {
-        // Somebody's mistake: who knows which mark is missing?
-        return vec![Part::Words(hint.to_owned())];
+        // With unbalanced backticks, it is impossible to tell which parts are commands.
+        return vec![HintPart::Text(hint.to_owned())];
     }
     for (at, piece) in hint.split('`').enumerate() {
         let marked = at % 2 == 1;
@@ -140,44 +142,45 @@ fn parts(hint: &str) -> Vec<Part> {
             continue;
         }
         let before = std::mem::take(&mut words);
-        parts.extend(sentence(&before, &mut bracket, !parts.is_empty()));
-        parts.push(Part::Command(piece.trim().to_owned()));
+        parts.extend(text_part(&before, &mut open_paren, !parts.is_empty()));
+        parts.push(HintPart::Command(piece.trim().to_owned()));
     }
-    parts.extend(sentence(&words, &mut bracket, !parts.is_empty()));
+    parts.extend(text_part(&words, &mut open_paren, !parts.is_empty()));
     parts
 }
 
-/// What is left of the words between two commands. `bracket`: one was open before the command that
-/// these follow.
-fn sentence(words: &str, bracket: &mut bool, follows: bool) -> Option<Part> {
+/// Trims leftover punctuation from the text between two commands. `open_paren` is true if a
+/// parenthesis was opened just before the preceding command, and `follows` is true if this text is
+/// not the first part.
+fn text_part(words: &str, open_paren: &mut bool, follows: bool) -> Option<HintPart> {
     let mut words = words.trim().to_owned();
-    if std::mem::take(bracket) {
+    if std::mem::take(open_paren) {
         words = words.replacen(')', "", 1);
     }
     if let Some(before) = words.strip_suffix('(') {
-        *bracket = true;
+        *open_paren = true;
         words = before.to_owned();
     }
     let words = if follows { words.trim_start_matches([',', ';', '.', ':']) } else { &words };
     let words = words.trim();
-    (!words.is_empty()).then(|| Part::Words(words.to_owned()))
+    (!words.is_empty()).then(|| HintPart::Text(words.to_owned()))
 }
 
-/// Columns of the terminal that standard output is; none if it is something else.
-fn columns() -> Option<usize> {
+/// Returns the terminal width, or `None` if standard output is not a terminal.
+fn terminal_width() -> Option<usize> {
     let out = stdout();
     if !out.is_terminal() {
         return None;
     }
-    let columns = usize::from(size(out.as_raw_fd()).unwrap_or(0));
-    Some(if columns == 0 { USUAL } else { columns })
+    let columns = usize::from(query_width(out.as_raw_fd()).unwrap_or(0));
+    Some(if columns == 0 { DEFAULT_WIDTH } else { columns })
 }
 
 #[allow(unsafe_code, reason = "nix has no function for this request")]
-fn size(terminal: std::os::fd::RawFd) -> Option<u16> {
+fn query_width(terminal: std::os::fd::RawFd) -> Option<u16> {
     nix::ioctl_read_bad!(window_size, libc::TIOCGWINSZ, libc::winsize);
     let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the kernel writes one `winsize` there.
+    // SAFETY: the kernel writes exactly one `winsize` through the pointer, which is valid.
     unsafe { window_size(terminal, &raw mut size) }.ok()?;
     Some(size.ws_col)
 }
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     fn at(width: usize) -> View {
-        View { colour: false, width: Some(width) }
+        View { color: false, width: Some(width) }
     }
 
     #[test]
@@ -205,12 +208,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_letter_takes_two_columns() {
-        // 10 letters of two columns each.
+    fn a_wide_character_takes_two_columns() {
+        // 10 characters of two columns each.
         let name = "東京大阪名古屋札幌市";
         assert_eq!(at(40).wrap(&format!("{name} {name}"), 0, 0), format!("{name}\n{name}"));
         assert_eq!(at(41).wrap(&format!("{name} {name}"), 0, 0), format!("{name} {name}"));
-        // An accent takes none.
+        // A combining accent has zero width.
         let word = "e\u{301}".repeat(17);
         assert_eq!(at(35).wrap(&format!("{word} {word}"), 0, 0), format!("{word} {word}"));
     }
@@ -220,7 +223,7 @@ mod tests {
         let hint = "find who has it (`ss -ulnp`), or see `dmesg`; if it is gone: `agent rmpeer n3`. \
                     Then wait";
         assert_eq!(
-            at(60).advice(hint),
+            at(60).render_hint(hint),
             "    do: find who has it
           ss -ulnp
         or see `dmesg`; if it is gone:
@@ -228,10 +231,10 @@ mod tests {
         Then wait
 "
         );
-        assert_eq!(View::default().advice(hint), format!("    do: {hint}\n"));
+        assert_eq!(View::default().render_hint(hint), format!("    do: {hint}\n"));
         let inside = "see what keeps it busy (`iostat -x 5`, column `await`), or wait";
-        assert!(at(60).advice(inside).ends_with("\n        column `await`, or wait\n"));
-        let bold = View { colour: true, ..at(60) }.advice("`agent ps -o json` lists them");
+        assert!(at(60).render_hint(inside).ends_with("\n        column `await`, or wait\n"));
+        let bold = View { color: true, ..at(60) }.render_hint("`agent ps -o json` lists them");
         assert_eq!(
             bold,
             "    do:\n          \u{1b}[1magent ps -o json\u{1b}[0m\n        lists them\n"
@@ -242,9 +245,9 @@ mod tests {
     fn a_long_command_is_not_broken() {
         let command =
             format!("kubectl -n kube-system delete pod {}", "weft-abcde ".repeat(9).trim());
-        let text = at(60).advice(&format!("run `{command}`"));
+        let text = at(60).render_hint(&format!("run `{command}`"));
         assert!(text.contains(&format!("\n          {command}\n")), "{text}");
-        // One mark without the other: nothing is taken for a command.
-        assert_eq!(at(60).advice("a `b c"), "    do: a `b c\n");
+        // With an unbalanced backtick, nothing is treated as a command.
+        assert_eq!(at(60).render_hint("a `b c"), "    do: a `b c\n");
     }
 }

@@ -1,4 +1,4 @@
-//! Weave's status pages, in its layout: people and scripts read them.
+//! Weave Net's status pages in their original layout, which operators and scripts depend on.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -6,39 +6,41 @@ use std::fmt::Write;
 use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, Status};
 
-use super::text::{list, millis, peer};
-use weft_host::text::clean;
+use super::text::{format_list, format_millis, format_peer};
+use weft_host::text::sanitize;
 
-/// Weave's name for a data path of VXLAN in the kernel, which is the only one here.
+/// Weave Net's name for the in-kernel VXLAN data path, which is the only one that weft has.
 pub(super) const FASTDP: &str = "fastdp";
-/// In the order in which Weave counts connections.
+/// Connection states, in the order in which Weave Net lists their counts.
 const STATES: [&str; 5] = ["established", "pending", "retrying", "failed", "connecting"];
 
-fn own(status: &Status) -> String {
-    peer(&status.node.id, &status.node.name)
+fn own_peer_name(status: &Status) -> String {
+    format_peer(&status.node.id, &status.node.name)
 }
 
-fn established(status: &Status) -> usize {
+fn count_established(status: &Status) -> usize {
     status.mesh.connections.iter().filter(|c| c.is_established()).count()
 }
 
-/// Nodes to which pods' packets are encrypted. Weave says nothing of it where it is off.
-pub(super) struct Encrypted<'a>(Option<BTreeSet<&'a str>>);
+/// The nodes to which pod traffic is encrypted. `None` if encryption is off, in which case Weave
+/// Net does not mention it.
+pub(super) struct EncryptedPeers<'a>(Option<BTreeSet<&'a str>>);
 
-impl<'a> Encrypted<'a> {
-    pub(super) fn of(status: &'a Status) -> Self {
+impl<'a> EncryptedPeers<'a> {
+    pub(super) fn from_status(status: &'a Status) -> Self {
         let members = status.mesh.members.iter().filter(|m| m.encrypted == Some(true));
         Self(status.encryption.as_ref().map(|_| members.map(|m| m.id.as_str()).collect_tree()))
     }
 
-    /// Pods' packets to the node of this connection are encrypted; `None` with encryption off.
-    pub(super) fn has(&self, c: &ConnectionStatus) -> Option<bool> {
+    /// Returns whether pod traffic to this connection's node is encrypted, or `None` if encryption
+    /// is off.
+    pub(super) fn is_encrypted(&self, c: &ConnectionStatus) -> Option<bool> {
         let nodes = self.0.as_ref()?;
         Some(c.node.as_deref().is_some_and(|id| nodes.contains(id)))
     }
 }
 
-/// `GET /status`.
+/// Renders `GET /status`.
 pub fn overview(status: &Status) -> String {
     let mesh = &status.mesh;
     let mut counts = Vec::new();
@@ -55,20 +57,20 @@ pub fn overview(status: &Status) -> String {
     let peers = format!(
         "{} (with {} established connections)",
         mesh.members.len() + 1,
-        established(status)
+        count_established(status)
     );
     let version = format!("{} (version check update disabled)", status.node.version);
-    let name = own(status);
+    let name = own_peer_name(status);
     let targets = mesh.targets.len().to_string();
-    let ranges = list(&status.ipam.ranges);
+    let ranges = format_list(&status.ipam.ranges);
     let subnet = status.ipam.ranges.first().map_or_else(|| "none".to_owned(), ToString::to_string);
     let encryption = match &status.encryption {
-        Some(e) if e.is_whole() => "enabled".to_owned(),
+        Some(e) if e.is_fully_encrypted() => "enabled".to_owned(),
         Some(e) => format!("{} of {} peers", e.encrypted, e.peers),
         None if mesh.keyed => "control plane only".to_owned(),
         None => "disabled".to_owned(),
     };
-    let state = clean(&status.ipam.state);
+    let state = sanitize(&status.ipam.state);
     let blocks: [&[(&str, &str)]; 3] = [
         &[("Version", &version)],
         &[
@@ -96,47 +98,49 @@ pub fn overview(status: &Status) -> String {
     text
 }
 
-/// `GET /status/targets`.
+/// Renders `GET /status/targets`.
 pub fn targets(status: &Status) -> String {
-    status.mesh.targets.iter().map(|target| format!("{}\n", clean(target))).collect()
+    status.mesh.targets.iter().map(|target| format!("{}\n", sanitize(target))).collect()
 }
 
 fn direction(outbound: bool) -> &'static str {
     if outbound { "->" } else { "<-" }
 }
 
-/// What Weave says of a connection behind its state: with whom it is, after the data path that
-/// pods' packets take there, and whether these are encrypted.
-pub(super) fn info(c: &ConnectionStatus, encrypted: Option<bool>) -> String {
-    let who = match (&c.node, &c.name) {
+/// Returns the text that Weave Net shows after a connection's state: whether pod traffic is
+/// encrypted, its data path, and the peer.
+pub(super) fn connection_info(c: &ConnectionStatus, encrypted: Option<bool>) -> String {
+    let peer_name = match (&c.node, &c.name) {
         (None, None) => String::new(),
-        (id, name) => peer(id.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default()),
+        (id, name) => {
+            format_peer(id.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default())
+        }
     };
     let info = match encrypted {
-        _ if !c.is_established() => format!("{who} {}", c.info),
-        Some(true) => format!("encrypted   {FASTDP} {who}"),
-        Some(false) => format!("unencrypted {FASTDP} {who}"),
-        None => format!("{FASTDP} {who}"),
+        _ if !c.is_established() => format!("{peer_name} {}", c.info),
+        Some(true) => format!("encrypted   {FASTDP} {peer_name}"),
+        Some(false) => format!("unencrypted {FASTDP} {peer_name}"),
+        None => format!("{FASTDP} {peer_name}"),
     };
-    clean(info.trim())
+    sanitize(info.trim())
 }
 
-/// `GET /status/connections`.
+/// Renders `GET /status/connections`.
 pub fn connections(status: &Status) -> String {
     let mut text = String::new();
-    let encrypted = Encrypted::of(status);
+    let encrypted = EncryptedPeers::from_status(status);
     for c in &status.mesh.connections {
         let mut line = format!(
             "{} {:<21} {:<11} {}",
             direction(c.outbound),
             c.address.to_string(),
-            clean(&c.state),
-            info(c, encrypted.has(c))
+            sanitize(&c.state),
+            connection_info(c, encrypted.is_encrypted(c))
         );
         if c.is_established() {
             let _ = write!(line, " mtu={}", status.dataplane.mtu);
             if let Some(us) = c.rtt_us {
-                let _ = write!(line, " rtt={}", millis(us));
+                let _ = write!(line, " rtt={}", format_millis(us));
             }
         }
         let _ = writeln!(text, "{}", line.trim_end());
@@ -144,29 +148,30 @@ pub fn connections(status: &Status) -> String {
     text
 }
 
-/// `GET /status/peers`: this node with its connections, then the members by
-/// name. Other nodes' connections are not known here: telling them all to all
-/// is what does not scale.
+/// Renders `GET /status/peers`: this node with its connections, then the names of the members. The
+/// connections of other nodes are not known, because distributing them to all nodes does not scale.
 pub fn peers(status: &Status) -> String {
-    let mut text = format!("{}\n", own(status));
+    let mut text = format!("{}\n", own_peer_name(status));
     for c in &status.mesh.connections {
         let state = if c.is_established() { "established" } else { "pending" };
-        let who =
-            peer(c.node.as_deref().unwrap_or_default(), c.name.as_deref().unwrap_or_default());
+        let peer_name = format_peer(
+            c.node.as_deref().unwrap_or_default(),
+            c.name.as_deref().unwrap_or_default(),
+        );
         let _ = writeln!(
             text,
-            "   {} {:<21} {who:<37} {state}",
+            "   {} {:<21} {peer_name:<37} {state}",
             direction(c.outbound),
             c.address.to_string()
         );
     }
     for member in &status.mesh.members {
-        let _ = writeln!(text, "{}", peer(&member.id, &member.name));
+        let _ = writeln!(text, "{}", format_peer(&member.id, &member.name));
     }
     text
 }
 
-/// `GET /status/ipam`: empty before anybody owns anything.
+/// Renders `GET /status/ipam`. It is empty until a node owns a block.
 pub fn ipam(status: &Status) -> String {
     let ipam = &status.ipam;
     let mut owners: Vec<_> = ipam.owners.iter().collect();
@@ -185,7 +190,7 @@ pub fn ipam(status: &Status) -> String {
         let _ = writeln!(
             text,
             "{:<37} {:>8} IPs ({:04.1}% of total){note}",
-            peer(&owner.id, &owner.name),
+            format_peer(&owner.id, &owner.name),
             owner.addresses,
             percent(owner.addresses, ipam.usable),
         );
@@ -193,7 +198,7 @@ pub fn ipam(status: &Status) -> String {
     text
 }
 
-/// Part of a whole, in percent; of nothing, none.
+/// Returns `part` as a percentage of `whole`, or 0 if `whole` is 0.
 pub(super) fn percent(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { part as f64 * 100.0 / whole as f64 }
 }

@@ -1,5 +1,5 @@
-//! What runtimes remember of the interfaces that network plugins have made: libcni keeps a file for each
-//! attachment, until its DEL. Pure, but for [`read`].
+//! Reads the container runtime's CNI result cache. libcni keeps one file per attachment until its
+//! DEL. Pure, except for [`read`].
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,23 +13,23 @@ use weft_proto::cni::port_mappings;
 
 /// Cache directories below `CNI_CACHE_DIR`: of containerd and CRI-O, of cri-dockerd, and of Multus.
 const RESULT_DIRS: [&str; 3] = ["results", "cache/results", "multus/results"];
-/// Larger files are none of libcni's.
-const MOST_BYTES: u64 = 1 << 20;
+/// Size limit for cache files. Larger files were not written by libcni.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// An interface that a plugin has made.
+/// A pod interface that a CNI plugin has created, as recorded in the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Attached {
+pub(crate) struct CachedAttachment {
     pub(crate) key: AttachmentKey,
-    /// Name of its network, and the file that says all this.
+    /// Name of its network, and the path of the cache file.
     pub(crate) network: String,
     pub(crate) file: PathBuf,
-    /// `namespace/name` and uid.
+    /// The pod's `namespace/name` and UID.
     pub(crate) pod: Option<String>,
     pub(crate) uid: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
-    /// The other end, on the node. Empty if the plugin has not told it.
+    /// Name of the host-side veth. Empty if the plugin did not report it.
     pub(crate) host_ifname: String,
-    /// Of the pod's end, once the kernel was asked.
+    /// MAC address of the pod-side interface. Zero until it has been read from the kernel.
     pub(crate) mac: [u8; 6],
     pub(crate) port_mappings: Vec<PortMapping>,
 }
@@ -38,22 +38,25 @@ pub(crate) struct Attached {
 ///
 /// The order matters because entries outlive a reboot, and Canal gives the new sandbox of a pod the
 /// same interface name as the old one.
-pub(crate) fn read(dir: &Path) -> Vec<Attached> {
+pub(crate) fn read(dir: &Path) -> Vec<CachedAttachment> {
     let dirs = RESULT_DIRS.iter().filter_map(|results| fs::read_dir(dir.join(results)).ok());
     let mut found = Vec::new();
     for entry in dirs.flatten().flatten() {
-        let small = entry.metadata().ok().filter(|file| file.is_file() && file.len() <= MOST_BYTES);
+        let small =
+            entry.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_FILE_BYTES);
         let Some(modified) = small.and_then(|file| file.modified().ok()) else { continue };
-        // One that goes at this moment is of a pod that does.
+        // A file that disappears just now belongs to a pod that is being deleted.
         let text = fs::read(entry.path()).unwrap_or_default();
-        found.extend(parse(&text).map(|pod| (modified, Attached { file: entry.path(), ..pod })));
+        found.extend(
+            parse(&text).map(|pod| (modified, CachedAttachment { file: entry.path(), ..pod })),
+        );
     }
     found.sort_by_key(|(modified, _)| std::cmp::Reverse(*modified));
     found.into_iter().map(|(_, pod)| pod).collect()
 }
 
-/// One file. Nothing if it is of another kind.
-pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
+/// Parses one cache file. Returns `None` if it has another format.
+pub(crate) fn parse(text: &[u8]) -> Option<CachedAttachment> {
     let file: Value = serde_json::from_slice(text).ok()?;
     let string = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     if file["kind"] != "cniCacheV1" {
@@ -70,15 +73,16 @@ pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
     };
     let result = &file["result"];
     let interfaces = list(&result["interfaces"]);
-    // The node's end comes right before the pod's: before it may be a bridge, after it the device of
-    // the plugin `bandwidth`. Older plugins of Calico name no end of the pod's.
+    // The host-side veth comes directly before the pod's interface. A bridge may precede it, and
+    // the `bandwidth` plugin's device may follow. Older Calico plugins do not list the pod's
+    // interface.
     let inside = interfaces.iter().position(|link| string(&link["sandbox"]).is_some());
     let outside = inside.map_or(Some(0), |at| at.checked_sub(1)).and_then(|at| interfaces.get(at));
     let host_ifname = outside.and_then(|link| string(&link["name"])).unwrap_or_default();
     let addresses = list(&result["ips"]);
     let addresses = addresses.iter().filter_map(|ip| ip["address"].as_str()?.parse::<IpNet>().ok());
     let mappings = port_mappings(&list(&file["capabilityArgs"]["portMappings"]));
-    Some(Attached {
+    Some(CachedAttachment {
         pod: arg("K8S_POD_NAME")
             .map(|name| format!("{}/{name}", arg("K8S_POD_NAMESPACE").unwrap_or_default())),
         uid: arg("K8S_POD_UID"),
@@ -98,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    /// As containerd with flannel's plugin has it.
+    /// A cache file as written by containerd with flannel's plugin.
     pub(crate) fn flannel() -> Value {
         json!({
             "kind": "cniCacheV1",
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_of_flannel_is_known_with_its_pod() {
+    fn a_flannel_attachment_is_parsed_with_its_pod() {
         let found = parse(flannel().to_string().as_bytes()).unwrap();
         assert_eq!(found.key.to_string(), "0123abcd/eth0");
         assert_eq!((found.pod.as_deref(), found.uid.as_deref()), (Some("shop/db-0"), Some("u-1")));
@@ -150,19 +154,19 @@ mod tests {
     }
 
     #[test]
-    fn the_end_on_the_node_is_found_among_other_devices() {
-        let end = |interfaces: Value| {
+    fn the_host_side_veth_is_found_among_other_interfaces() {
+        let host_veth = |interfaces: Value| {
             let mut file = flannel();
             file["result"]["interfaces"] = interfaces;
             parse(file.to_string().as_bytes()).unwrap().host_ifname
         };
         let inside = json!({"name": "eth0", "sandbox": "/var/run/netns/cni-1"});
         let limited = json!([{"name": "cni0"}, {"name": "veth1"}, inside, {"name": "bwp0123"}]);
-        assert_eq!(end(limited), "veth1");
-        assert_eq!(end(json!([{"name": "cali1"}, inside])), "cali1");
-        assert_eq!(end(json!([{"name": "cali1"}, {"name": "bwp0123"}])), "cali1");
-        assert_eq!(end(json!([inside])), "", "as for `lo`");
-        assert_eq!(end(Value::Null), "", "as of Weave Net");
+        assert_eq!(host_veth(limited), "veth1");
+        assert_eq!(host_veth(json!([{"name": "cali1"}, inside])), "cali1");
+        assert_eq!(host_veth(json!([{"name": "cali1"}, {"name": "bwp0123"}])), "cali1");
+        assert_eq!(host_veth(json!([inside])), "", "as for `lo`");
+        assert_eq!(host_veth(Value::Null), "", "as of Weave Net");
     }
 
     #[test]

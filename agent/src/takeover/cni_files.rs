@@ -10,22 +10,22 @@ use serde_json::Value;
 use weft_config::Config;
 use weft_host::files;
 
-use super::{Record, chained};
-use crate::pods::cni::{self, CONFLIST, FIRST, InstallError};
+use super::{TakeoverRecord, chained};
+use crate::pods::cni::{self, CONFLIST, InstallError, PRIORITY_CONFLIST};
 use crate::pods::conflist;
 use crate::pods::multus::{self, DefaultNetwork};
 
 /// Suffix of the old network's disabled file. Runtimes ignore files with this suffix.
-const DISABLED: &str = ".off";
+const DISABLED_SUFFIX: &str = ".off";
 /// Suffix of the original of a Multus configuration that weft has changed.
-const BACKUP: &str = ".before-weft";
+const BACKUP_SUFFIX: &str = ".before-weft";
 
 /// Returns the names of the configuration files in `dir`, in the order in which runtimes read them.
 pub(super) fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.filter(|entry| !entry.path().is_dir());
     let mut names: Vec<String> = files.filter_map(|it| it.file_name().into_string().ok()).collect();
-    names.retain(|name| cni::is_configuration(name));
+    names.retain(|name| cni::is_config_file(name));
     names.sort_unstable();
     names
 }
@@ -47,25 +47,25 @@ pub(super) fn multus_file(dir: &Path) -> Option<(PathBuf, Value)> {
 /// This happens once per takeover, so that a plugin that the operator removes later stays removed.
 pub(crate) fn carry_over_plugins(
     config: &Config,
-    record: &Record,
+    record: &TakeoverRecord,
     weft_conflist: &str,
 ) -> Result<(), InstallError> {
-    let pending = |dir: &&Path| dir.join(FIRST).symlink_metadata().is_err();
+    let pending = |dir: &&Path| dir.join(PRIORITY_CONFLIST).symlink_metadata().is_err();
     let candidates = cni::conf_dirs(config).flat_map(|dir| {
         let path = dir.join(&record.file);
-        [path.clone(), with_suffix(&path, DISABLED)]
+        [path.clone(), with_suffix(&path, DISABLED_SUFFIX)]
     });
     let Some(old) = candidates.map(|path| read(&path)).find(Value::is_object) else {
         return Ok(());
     };
     for dir in cni::conf_dirs(config).filter(pending) {
-        let (path, appended) = (dir.join(CONFLIST), conflist::appended(dir).plugins);
+        let (path, appended) = (dir.join(CONFLIST), conflist::read_appended(dir).plugins);
         let current =
             conflist::merge(weft_conflist, &fs::read(&path).unwrap_or_default(), &appended).text;
         let current = serde_json::from_slice(&current).unwrap_or_default();
         if let Some(list) = chained::carry_over(&old, current) {
             let merged = conflist::merge(weft_conflist, list.to_string().as_bytes(), &appended);
-            cni::replace(&path, &merged.text, files::PRIVATE)?;
+            cni::write_if_changed(&path, &merged.text, files::PRIVATE_MODE)?;
         }
     }
     Ok(())
@@ -74,7 +74,7 @@ pub(crate) fn carry_over_plugins(
 /// Makes runtimes and Multus use weft's file, which must be installed, and disables the old one.
 ///
 /// The old network's agent may write its file again at any time, so a link to weft's sorts first.
-pub(crate) fn activate_weft(config: &Config, record: &Record) {
+pub(crate) fn activate_weft(config: &Config, record: &TakeoverRecord) {
     for dir in cni::conf_dirs(config) {
         if let Err(error) = activate_in(dir, record) {
             tracing::warn!("cannot switch {} to weft: {error}", dir.display());
@@ -82,16 +82,16 @@ pub(crate) fn activate_weft(config: &Config, record: &Record) {
     }
 }
 
-fn activate_in(dir: &Path, record: &Record) -> io::Result<()> {
-    ignore(ErrorKind::AlreadyExists, symlink(CONFLIST, dir.join(FIRST)))?;
+fn activate_in(dir: &Path, record: &TakeoverRecord) -> io::Result<()> {
+    ignore(ErrorKind::AlreadyExists, symlink(CONFLIST, dir.join(PRIORITY_CONFLIST)))?;
     if let Some((path, conf)) = multus_file(dir)
         && delegates_to(&conf, &record.file, &record.plugin)
     {
-        files::replace(&with_suffix(&path, BACKUP), &fs::read(&path)?, files::PRIVATE)?;
+        files::replace(&with_suffix(&path, BACKUP_SUFFIX), &fs::read(&path)?, files::PRIVATE_MODE)?;
         point_multus_at_weft(dir, &path, &conf)?;
     }
     let path = dir.join(&record.file);
-    let disabled = with_suffix(&path, DISABLED);
+    let disabled = with_suffix(&path, DISABLED_SUFFIX);
     let renamed = fs::rename(&path, &disabled);
     if renamed.is_ok() {
         tracing::info!("{} is now {}", path.display(), disabled.display());
@@ -103,29 +103,29 @@ fn activate_in(dir: &Path, record: &Record) -> io::Result<()> {
 pub(super) fn delegates_to(multus: &Value, file: &str, plugin: &str) -> bool {
     match multus::default_network(multus) {
         Some(DefaultNetwork::File(name)) => name == file,
-        Some(DefaultNetwork::Embedded(copy)) => cni::calls(copy, plugin),
+        Some(DefaultNetwork::Embedded(copy)) => cni::uses_plugin(copy, plugin),
         _ => false,
     }
 }
 
 fn point_multus_at_weft(dir: &Path, path: &Path, conf: &Value) -> io::Result<()> {
     if let Some(changed) = multus::delegate_to_weft(conf, &read(&dir.join(CONFLIST))) {
-        files::replace(path, format!("{changed:#}\n").as_bytes(), files::PRIVATE)?;
+        files::replace(path, format!("{changed:#}\n").as_bytes(), files::PRIVATE_MODE)?;
         tracing::info!("Multus now delegates to weft: changed {}", path.display());
     }
     Ok(())
 }
 
 /// Makes runtimes and Multus use the old network again, and removes weft's files.
-pub(super) fn restore(config: &Config, record: &Record) -> Result<()> {
+pub(super) fn restore(config: &Config, record: &TakeoverRecord) -> Result<()> {
     for dir in cni::conf_dirs(config) {
         let restore = || {
             let path = dir.join(&record.file);
-            ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, DISABLED), &path))?;
+            ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, DISABLED_SUFFIX), &path))?;
             if let Some((path, _)) = multus_file(dir) {
-                ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, BACKUP), &path))?;
+                ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, BACKUP_SUFFIX), &path))?;
             }
-            remove_all([dir.join(FIRST), dir.join(CONFLIST)])
+            remove_all([dir.join(PRIORITY_CONFLIST), dir.join(CONFLIST)])
         };
         restore().with_context(|| format!("cannot restore the files in {}", dir.display()))?;
     }
@@ -133,20 +133,20 @@ pub(super) fn restore(config: &Config, record: &Record) -> Result<()> {
 }
 
 /// Removes the old network's file, and the files that only the takeover needed.
-pub(super) fn remove_old(config: &Config, record: &Record) -> Result<()> {
+pub(super) fn remove_old(config: &Config, record: &TakeoverRecord) -> Result<()> {
     for dir in cni::conf_dirs(config) {
         let remove = || {
             if let Some((path, conf)) = multus_file(dir) {
                 // A Multus that restarted during the takeover has chosen the link.
-                if multus::default_network(&conf) == Some(DefaultNetwork::File(FIRST))
+                if multus::default_network(&conf) == Some(DefaultNetwork::File(PRIORITY_CONFLIST))
                     || delegates_to(&conf, &record.file, &record.plugin)
                 {
                     point_multus_at_weft(dir, &path, &conf)?;
                 }
-                remove_all([with_suffix(&path, BACKUP)])?;
+                remove_all([with_suffix(&path, BACKUP_SUFFIX)])?;
             }
             let path = dir.join(&record.file);
-            remove_all([with_suffix(&path, DISABLED), path, dir.join(FIRST)])
+            remove_all([with_suffix(&path, DISABLED_SUFFIX), path, dir.join(PRIORITY_CONFLIST)])
         };
         remove().with_context(|| format!("cannot remove the old files in {}", dir.display()))?;
     }

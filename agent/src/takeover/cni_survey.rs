@@ -11,8 +11,8 @@ use weft_dataplane::takeover::device_names;
 use super::cni_files::{delegates_to, multus_file, names, read};
 use super::survey::{self, Network, Plan};
 use super::{chained, flannel, weave};
-use crate::daemon::start::was_at_work;
-use crate::pods::cni::{self, CONFLIST, FIRST, PLUGIN};
+use crate::daemon::start::has_raft_log;
+use crate::pods::cni::{self, CONFLIST, PLUGIN, PRIORITY_CONFLIST};
 use crate::pods::multus::{self, DefaultNetwork};
 
 /// Where `host-local` and flannel's plugin keep their state by default.
@@ -29,7 +29,7 @@ pub(super) fn find_network(config: &Config) -> Option<(&Path, Network)> {
             let text = fs::read(dir.join(&name)).unwrap_or_default();
             (name, text)
         });
-        Some((dir, survey::network(files)?))
+        Some((dir, survey::active_network(files)?))
     })
 }
 
@@ -46,20 +46,20 @@ pub(crate) fn uses_weave_net(config: &Config) -> bool {
 /// Returns the network's plugin and the obstacle.
 pub(super) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'static str, String)>> {
     let files: Vec<String> = cni::conf_dirs(config).flat_map(names).collect();
-    if was_at_work(config) || files.iter().any(|name| name == CONFLIST) {
+    if has_raft_log(config) || files.iter().any(|name| name == CONFLIST) {
         return Ok(None);
     }
     let found = device_names()?.into_iter().find_map(|device| match device.as_str() {
         "weave" => Some((weave::PLUGIN, device)),
         // The default networks of containerd and CRI-O use this name too.
         "cni0" if files.is_empty() => Some(("flannel", device)),
-        name if name.starts_with(flannel::TUNNELS) => Some(("flannel", device)),
+        name if name.starts_with(flannel::TUNNEL_PREFIX) => Some(("flannel", device)),
         _ => None,
     });
     let Some((plugin, device)) = found else { return Ok(None) };
     let dirs: Vec<String> = cni::conf_dirs(config).map(|dir| dir.display().to_string()).collect();
     let dirs = if dirs.is_empty() { "CNI_CONF_DIR".to_owned() } else { dirs.join(" or ") };
-    let remedy = if cni::conf_dirs(config).any(|dir| multus_file(dir).is_some()) {
+    let hint = if cni::conf_dirs(config).any(|dir| multus_file(dir).is_some()) {
         "Multus may have renamed that file, or have the only copy: put the file there"
     } else {
         "on k3s, set the chart value cni.k3sFlannel=true (OLD_CNI_CONF_DIR and OLD_CNI_BIN_DIR); \
@@ -67,7 +67,7 @@ pub(super) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'sta
          that `crictl info` shows; if that network was removed, drain and reboot this node"
     };
     let why = format!(
-        "{device} exists, but {plugin}'s CNI configuration is not in use in {dirs}: {remedy}"
+        "{device} exists, but {plugin}'s CNI configuration is not in use in {dirs}: {hint}"
     );
     Ok(Some((plugin, why)))
 }
@@ -104,7 +104,7 @@ fn leftovers(dir: &Path, network: &Network) -> Vec<String> {
         names(dir).into_iter().filter(|name| name.as_str() < CONFLIST && *name != network.file);
     let foreign = names.map(|name| dir.join(name)).filter(|path| {
         let conf = read(path);
-        multus::entry(&conf).is_none() && !cni::calls(&conf, PLUGIN)
+        multus::entry(&conf).is_none() && !cni::uses_plugin(&conf, PLUGIN)
     });
     let obstacle = |path: &Path| {
         let path = path.display();
@@ -124,9 +124,9 @@ fn examine_multus(path: &Path, conf: &Value, (network, own): (&Network, &Value),
         multus::default_network(conf),
         Some(DefaultNetwork::Embedded(copy)) if chained::plugins(copy) != chained::plugins(own)
     );
-    if path.file_name().is_some_and(|name| name > FIRST) {
+    if path.file_name().is_some_and(|name| name > PRIORITY_CONFLIST) {
         plan.obstacles.push(format!(
-            "{shown} sorts after {FIRST}, so new pods would bypass Multus: have Multus name its file \
+            "{shown} sorts after {PRIORITY_CONFLIST}, so new pods would bypass Multus: have Multus name its file \
              00-multus.conf"
         ));
     } else if !delegates_to(conf, file, &network.plugin) {

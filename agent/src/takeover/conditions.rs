@@ -1,12 +1,12 @@
-//! What an operator hears of a takeover.
+//! Builds the conditions that report the state of a takeover.
 
 use ipnet::IpNet;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::survey::{Network, Plan};
-use super::{Blocked, Record};
+use super::{Blocked, TakeoverRecord};
 
-pub(super) fn half_way(record: &Record) -> Condition {
+pub(super) fn migrated(record: &TakeoverRecord) -> Condition {
     Condition::new(
         Health::Ok,
         Reason::OldNetwork,
@@ -19,7 +19,7 @@ pub(super) fn half_way(record: &Record) -> Condition {
     )
 }
 
-pub(super) fn waiting(network: &Network, plan: &Plan) -> Condition {
+pub(super) fn ready_to_migrate(network: &Network, plan: &Plan) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::OldNetwork,
@@ -71,7 +71,7 @@ pub(super) fn unfinished(error: &anyhow::Error) -> Condition {
     )
 }
 
-pub(super) fn untold(record: &Record, error: &anyhow::Error) -> Condition {
+pub(super) fn hand_back_pending(record: &TakeoverRecord, error: &anyhow::Error) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::TakeoverUnfinished,
@@ -84,7 +84,7 @@ pub(super) fn untold(record: &Record, error: &anyhow::Error) -> Condition {
     )
 }
 
-pub(super) fn clash(first: &str, count: usize) -> Condition {
+pub(super) fn address_conflict(first: &str, count: usize) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::TakeoverClash,

@@ -1,4 +1,4 @@
-//! flannel, with its own plugin or, as Canal, with Calico's.
+//! Checks specific to flannel, with its own CNI plugin or with Calico's (Canal).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream};
@@ -9,35 +9,36 @@ use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::{device_names, has_ipsec_for};
 
-use super::networks::Kind;
-use super::survey::{PAUSE_INSTEAD, Plan};
+use super::networks::NetworkKind;
+use super::survey::{Plan, REPLACE_HINT};
 
-/// What the names of its tunnels begin with.
-pub(super) const TUNNELS: &str = "flannel";
-/// Backends that weft does not take over, by their devices.
-const BACKENDS: [(&str, &str); 4] = [
+/// Name prefix of flannel's tunnel interfaces.
+pub(super) const TUNNEL_PREFIX: &str = "flannel";
+/// Interface names of the backends that weft cannot migrate from, with the backend's name.
+const UNSUPPORTED_BACKENDS: [(&str, &str); 4] = [
     ("flannel-wg", "wireguard"),
     ("flannel-wg-v6", "wireguard"),
     ("flannel.ipip", "ipip"),
     ("flannel0", "udp"),
 ];
-/// Where Felix, Calico's agent, says how it is.
-const FELIX_HEALTH: u16 = 9099;
-/// Of a subnet of IPv6 a node takes this much for new pods: all would be 2⁵⁸ blocks.
-const SPARE_LEN: u8 = 120;
+/// Health port of Felix, Calico's node agent.
+const FELIX_HEALTH_PORT: u16 = 9099;
+/// Prefix length of the part of an IPv6 subnet that a node claims for new pods. The whole subnet
+/// would be 2⁵⁸ blocks.
+const IPV6_SPARE_PREFIX_LEN: u8 = 120;
 
-/// Finds the parts of the pod network that this node is to have, and what is in the way.
-pub(super) fn judge(kind: Kind, config: &Config, plan: &mut Plan) -> Result<()> {
-    if let Some(backend) = other_backend(&device_names()?, has_ipsec_for(&config.ranges)) {
-        // All else would only follow from it.
+/// Adds this node's share of the pod CIDR and any obstacles to the plan.
+pub(super) fn examine(kind: NetworkKind, config: &Config, plan: &mut Plan) -> Result<()> {
+    if let Some(backend) = unsupported_backend(&device_names()?, has_ipsec_for(&config.ranges)) {
+        // Any other obstacle would only be a consequence of this one.
         plan.obstacles = vec![format!(
             "flannel has the backend {backend}, and weft takes over vxlan and host-gw only: \
-             {PAUSE_INSTEAD}"
+             {REPLACE_HINT}"
         )];
         return Ok(());
     }
-    // When a device gets another name, Felix deletes the pod's route and its tracked connections.
-    if kind == Kind::Canal && felix_runs() {
+    // When a pod's interface is renamed, Felix deletes the pod's route and its conntrack entries.
+    if kind == NetworkKind::Canal && is_felix_running() {
         plan.obstacles.push(
             "Canal's container calico-node runs, and would cut the connections of pods that change over: \
              take it out of the DaemonSet, as docs/moving-in.md says"
@@ -49,31 +50,34 @@ pub(super) fn judge(kind: Kind, config: &Config, plan: &mut Plan) -> Result<()> 
     Ok(())
 }
 
-fn other_backend(devices: &BTreeSet<String>, ipsec: bool) -> Option<&'static str> {
-    let found = BACKENDS.into_iter().find(|(device, _)| devices.contains(*device));
+fn unsupported_backend(devices: &BTreeSet<String>, ipsec: bool) -> Option<&'static str> {
+    let found = UNSUPPORTED_BACKENDS.into_iter().find(|(device, _)| devices.contains(*device));
     found.map(|(_, backend)| backend).or(ipsec.then_some("ipsec"))
 }
 
-/// A whole subnet of IPv4. Of one of IPv6 the beginning, and the blocks of the addresses in use.
+/// Returns the prefixes to claim: all of an IPv4 subnet, but only the start of an IPv6 subnet and
+/// the blocks with addresses in use.
 fn parts(gateways: &[IpNet], used: &[IpAddr], ranges: &[IpNet]) -> Vec<IpNet> {
-    let around = |ip: IpAddr, length: u8| IpNet::new(ip, length).ok().map(|net| net.trunc());
+    let prefix_of = |ip: IpAddr, length: u8| IpNet::new(ip, length).ok().map(|net| net.trunc());
     let mut out = BTreeSet::new();
     for gateway in gateways {
-        let least = if gateway.addr().is_ipv6() { SPARE_LEN } else { 0 };
-        let Some(first) = around(gateway.addr(), gateway.prefix_len().max(least)) else { continue };
+        let min_len = if gateway.addr().is_ipv6() { IPV6_SPARE_PREFIX_LEN } else { 0 };
+        let Some(first) = prefix_of(gateway.addr(), gateway.prefix_len().max(min_len)) else {
+            continue;
+        };
         let Some(range) = ranges.iter().find(|range| range.contains(&first)) else { continue };
         let beyond = used.iter().filter(|ip| gateway.contains(*ip) && !first.contains(*ip));
-        out.extend(beyond.filter_map(|ip| around(*ip, weft_ipam::block_len(range))));
+        out.extend(beyond.filter_map(|ip| prefix_of(*ip, weft_ipam::block_prefix_len(range))));
         out.insert(first);
     }
     out.into_iter().collect()
 }
 
-/// Calico's agent answers on this node.
-pub(super) fn felix_runs() -> bool {
+/// Returns true if Calico's agent accepts connections on this node.
+pub(super) fn is_felix_running() -> bool {
     let localhost: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     localhost.into_iter().any(|ip| {
-        TcpStream::connect_timeout(&(ip, FELIX_HEALTH).into(), Duration::from_secs(1)).is_ok()
+        TcpStream::connect_timeout(&(ip, FELIX_HEALTH_PORT).into(), Duration::from_secs(1)).is_ok()
     })
 }
 
@@ -86,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_of_ipv6_what_its_pods_need() {
+    fn a_node_claims_only_the_ipv6_blocks_that_its_pods_need() {
         let found = parts(
             &all("10.244.1.1/24 fd00:0:0:1::1/64"),
             &all("10.244.1.200 fd00:0:0:1::c8 fd00:0:0:1::4242 fd00:0:0:1::4243"),
@@ -97,7 +101,8 @@ mod tests {
 
     #[test]
     fn backends_that_encrypt_or_have_other_tunnels_are_named() {
-        let with = |devices: &str, ipsec| other_backend(&all(devices).into_iter().collect(), ipsec);
+        let with =
+            |devices: &str, ipsec| unsupported_backend(&all(devices).into_iter().collect(), ipsec);
         assert_eq!(with("eth0 cni0 flannel.1 flannel-v6.1", false), None);
         assert_eq!(with("cni0 flannel-wg", false), Some("wireguard"));
         assert_eq!(with("cni0 flannel0", false), Some("udp"));

@@ -1,6 +1,6 @@
-//! The files of the plugin `host-local`, which gives out the addresses of flannel and Canal: one for each
-//! address in use, with its container. Beside them, flannel's plugin keeps one for each container, and
-//! frees no address without it.
+//! Manages the state of the `host-local` IPAM plugin, which flannel and Canal use. It keeps one
+//! file per address in use, naming the container. flannel's plugin also keeps one file per
+//! container, and frees no address without it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,9 +13,9 @@ use anyhow::{Context, Result};
 use weft_config::Config;
 use weft_proto::attachment::{Alias, AttachmentKey};
 
-use super::Record;
-use super::cache::{self, Attached};
-use super::networks::Kind;
+use super::TakeoverRecord;
+use super::cache::{self, CachedAttachment};
+use super::networks::NetworkKind;
 
 /// Number of free addresses at the end of the node's subnet that are left to late pods.
 const LATE_POD_ADDRESSES: usize = 16;
@@ -26,8 +26,8 @@ const PENDING_ADD_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// The old plugin may still start a pod after the takeover. It does not know weft's leases, and both
 /// would otherwise assign the lowest free address.
-pub(super) fn move_cursor(config: &Config, record: &Record) -> std::io::Result<()> {
-    let Some(dir) = reservations(&config.cni_cache_dir, &record.name) else { return Ok(()) };
+pub(super) fn move_cursor(config: &Config, record: &TakeoverRecord) -> std::io::Result<()> {
+    let Some(dir) = reservations_dir(&config.cni_cache_dir, &record.name) else { return Ok(()) };
     let _lock = lock(&dir)?;
     let parts = record.parts();
     for (range_index, gateway) in record.gateways().iter().enumerate() {
@@ -41,8 +41,11 @@ pub(super) fn move_cursor(config: &Config, record: &Record) -> std::io::Result<(
 }
 
 /// Returns the addresses that `host-local` has just reserved, whose ADD may still be running.
-pub(super) fn pending(config: &Config, record: &Record) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
-    let dir = reservations(&config.cni_cache_dir, &record.name);
+pub(super) fn pending(
+    config: &Config,
+    record: &TakeoverRecord,
+) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
+    let dir = reservations_dir(&config.cni_cache_dir, &record.name);
     let entries = dir.and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     let recent = entries.filter_map(|entry| {
         let age = entry.metadata().ok()?.modified().ok()?.elapsed().ok()?;
@@ -73,11 +76,11 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     Ok(lock)
 }
 
-/// Frees the addresses of pods that have ended while they were weft's, and takes those of pods that weft
-/// has made. `pods` are all that live.
-pub(super) fn hand_back(config: &Config, record: &Record, pods: &[Alias]) -> Result<()> {
+/// Frees the addresses of pods that were deleted while weft managed them, and reserves those of
+/// pods that weft has created. `pods` lists all running pods.
+pub(super) fn hand_back(config: &Config, record: &TakeoverRecord, pods: &[Alias]) -> Result<()> {
     let root = &config.cni_cache_dir;
-    let Some(dir) = reservations(root, &record.name) else { return Ok(()) };
+    let Some(dir) = reservations_dir(root, &record.name) else { return Ok(()) };
     let write = || {
         let _lock = lock(&dir)?;
         for pod in pods.iter().filter(|pod| pod.origin.is_none()) {
@@ -87,59 +90,62 @@ pub(super) fn hand_back(config: &Config, record: &Record, pods: &[Alias]) -> Res
                 fs::write(dir.join(address.to_string()), holder)?;
             }
         }
-        for ended in cached(root, &record.name) {
-            if pods.iter().any(|pod| pod.key == ended.key) {
+        for deleted in cached_attachments(root, &record.name) {
+            if pods.iter().any(|pod| pod.key == deleted.key) {
                 continue;
             }
-            for file in ended.addresses.iter().map(|address| dir.join(address.to_string())) {
+            for file in deleted.addresses.iter().map(|address| dir.join(address.to_string())) {
                 // Another pod may have the address by now.
                 let holder = fs::read_to_string(&file).unwrap_or_default();
-                if holder.lines().next() == Some(&ended.key.container_id) {
+                if holder.lines().next() == Some(&deleted.key.container_id) {
                     fs::remove_file(file)?;
                 }
             }
-            forget(root, &ended);
+            remove_cached(root, &deleted);
         }
         std::io::Result::Ok(())
     };
     write().with_context(|| format!("cannot write to {}", dir.display()))
 }
 
-/// Removes all that plugins and runtimes have noted of the network. CRI-O would go on calling its plugin
-/// for the pods that it has made, and that may be gone, or have lost its rights.
-pub(super) fn remove(config: &Config, record: &Record) {
+/// Removes all state that plugins and runtimes keep for the old network. Otherwise CRI-O would keep
+/// calling the old plugin for its pods, although it may be gone or have lost its permissions.
+pub(super) fn remove(config: &Config, record: &TakeoverRecord) {
     let root = &config.cni_cache_dir;
-    cached(root, &record.name).for_each(|pod| forget(root, &pod));
-    if let Some(dir) = reservations(root, &record.name) {
+    cached_attachments(root, &record.name).for_each(|pod| remove_cached(root, &pod));
+    if let Some(dir) = reservations_dir(root, &record.name) {
         let _ = fs::remove_dir_all(dir);
     }
-    if record.kind() == Kind::Flannel {
+    if record.kind() == NetworkKind::Flannel {
         let _ = fs::remove_dir_all(root.join("flannel"));
     }
 }
 
-/// Nothing if this is no name of a network.
-fn reservations(root: &Path, network: &str) -> Option<PathBuf> {
-    is_name(network).then(|| root.join("networks").join(network))
+/// Returns the directory of `host-local` for `network`, or `None` if that is not a valid network
+/// name.
+fn reservations_dir(root: &Path, network: &str) -> Option<PathBuf> {
+    is_valid_name(network).then(|| root.join("networks").join(network))
 }
 
-/// As the specification of CNI has it for networks and containers: it leads to no other directory.
-fn is_name(name: &str) -> bool {
+/// Returns true if `name` is a valid network name or container ID according to the CNI
+/// specification. Such a name cannot escape its directory.
+fn is_valid_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
-fn cached(root: &Path, network: &str) -> impl Iterator<Item = Attached> {
+fn cached_attachments(root: &Path, network: &str) -> impl Iterator<Item = CachedAttachment> {
     let all = cache::read(root).into_iter();
-    all.filter(move |pod| pod.network == network && is_name(&pod.key.container_id))
+    all.filter(move |pod| pod.network == network && is_valid_name(&pod.key.container_id))
 }
 
-fn forget(root: &Path, pod: &Attached) {
+fn remove_cached(root: &Path, pod: &CachedAttachment) {
     let _ = fs::remove_file(root.join("flannel").join(&pod.key.container_id));
     let _ = fs::remove_file(&pod.file);
 }
 
-/// What flannel's plugin notes is the same for all containers of a node.
+/// Creates flannel's state file for `container` by copying another one. They are identical for all
+/// containers on a node.
 fn copy_delegation(root: &Path, container: &str) -> std::io::Result<()> {
     let dir = root.join("flannel");
     let other = match fs::read_dir(&dir) {
@@ -148,7 +154,9 @@ fn copy_delegation(root: &Path, container: &str) -> std::io::Result<()> {
     };
     let own = dir.join(container);
     match other {
-        Some(other) if is_name(container) && !own.exists() => fs::copy(other.path(), own).map(drop),
+        Some(other) if is_valid_name(container) && !own.exists() => {
+            fs::copy(other.path(), own).map(drop)
+        }
         _ => Ok(()),
     }
 }

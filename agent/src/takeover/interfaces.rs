@@ -41,8 +41,8 @@ pub(super) fn examine(config: &Config, flannel: &Predecessor, plan: &mut Plan) -
 /// Returns true if a first start with `TAKEOVER=on` would decide before the Node has been read.
 fn awaits_node_address(config: &Config) -> bool {
     let kubernetes = &config.kubernetes;
-    let has_api_server =
-        kubernetes.wanted && (kubernetes.kubeconfig.is_some() || kubernetes.service_host.is_some());
+    let has_api_server = kubernetes.enabled
+        && (kubernetes.kubeconfig.is_some() || kubernetes.service_host.is_some());
     config.takeover == Takeover::On
         && config.node_ip.is_none()
         && has_api_server

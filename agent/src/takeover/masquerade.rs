@@ -13,7 +13,7 @@ use weft_proto::Family;
 use super::survey::Plan;
 
 /// File in `STATE_DIR`. It outlives `--finish`, and `--undo` removes it.
-const FILE: &str = "takeover-masquerade.json";
+const MASQUERADE_FILE: &str = "takeover-masquerade.json";
 const VARIABLES: [&str; 2] = ["MASQUERADE", "NO_MASQUERADE_CIDRS"];
 
 /// Which egress traffic of pods is masqueraded.
@@ -130,7 +130,7 @@ pub(super) fn examine(config: &Config, expected: bool, plan: &mut Plan) -> Resul
 
 /// Stores the behavior to keep, or removes the stored one.
 pub(super) fn store(config: &Config, kept: Option<&Masquerading>) -> Result<()> {
-    let path = config.state_dir.join(FILE);
+    let path = config.state_dir.join(MASQUERADE_FILE);
     let written = match kept {
         Some(kept) => files::replace_json(&path, kept),
         None if path.exists() => files::remove(&path),
@@ -144,7 +144,7 @@ pub(crate) fn apply_stored(config: &mut Config) {
     if is_configured(config) {
         return;
     }
-    let path = config.state_dir.join(FILE);
+    let path = config.state_dir.join(MASQUERADE_FILE);
     let kept = files::read_json_or_none::<Masquerading>(&path, "all egress traffic is masqueraded");
     let Some(kept) = kept else { return };
     let setting = kept.setting();

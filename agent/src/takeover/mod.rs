@@ -1,30 +1,29 @@
-//! Moving in where another network is: its pods become weft's while they run.
+//! Live migration from another CNI plugin: weft adopts that plugin's pods while they keep running.
 //!
-//! A node takes over all its pods at its start, before it touches anything else. What the other
-//! network had is written down first, so that a life that is cut off is followed by one that goes on.
-//! The bridge and the tunnels of that network stay: through them, pods reach the nodes that have yet
-//! to follow.
+//! A node adopts all of its pods at startup, before it changes anything else. The old network's
+//! layout is recorded first, so that the next run can resume an interrupted migration. The old
+//! bridge and tunnels stay, because pods use them to reach nodes that have not migrated yet.
 
 mod cache;
 mod chained;
 pub(crate) mod cni_files;
 mod cni_survey;
 mod conditions;
+pub(crate) mod coordination;
 mod flannel;
 mod host_local;
 mod interfaces;
 pub(crate) mod masquerade;
+pub(crate) mod mode;
 mod networks;
 mod old_agent;
 mod probes;
 mod report;
 mod restore;
-pub(crate) mod steering;
 mod survey;
 pub(crate) mod undo;
 pub(crate) mod waiting;
 mod weave;
-pub(crate) mod wish;
 
 use std::fs;
 use std::net::IpAddr;
@@ -43,115 +42,121 @@ use weft_proto::names;
 use weft_proto::settings::{EncryptionMode, Takeover};
 
 use crate::daemon::App;
-use crate::daemon::range::check_beside;
-use conditions::{block_taken, blocked, blocks_missing, clash, half_way, waiting};
-use networks::Kind;
-use survey::{Network, PAUSE_INSTEAD, Plan};
-use weft_cluster::leases::{BackendError, LeaseFacts, http_key};
+use crate::daemon::range::check_overlaps_with_predecessor;
+use conditions::{
+    address_conflict, block_taken, blocked, blocks_missing, migrated, ready_to_migrate,
+};
+use networks::NetworkKind;
+use survey::{Network, Plan, REPLACE_HINT};
+use weft_cluster::leases::{BackendError, LeaseMetadata, http_key};
 use weft_config::Config;
 use weft_dataplane::takeover::{Layout, Predecessor, missing_kernel_option, suspend_portmap};
 use weft_dataplane::wireguard;
 use weft_host::files;
 
-/// In `STATE_DIR`: what was there before weft, as long as something of it is left.
-const RECORD: &str = "takeover.json";
+/// File in `STATE_DIR` that describes the previous CNI plugin. It exists until the migration is
+/// finished or undone.
+const RECORD_FILE: &str = "takeover.json";
 const UNSUPPORTED: &str = "weft can only take over pods of flannel, Canal and Weave Net, wired in \
      the usual way: docs/install.md, \"Replace another network\"";
-/// Between two tries to get this node's part of the pod network.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long the voters may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Delay before a migration step is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the voters may take to commit a proposal.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The network that this node had.
+/// The persisted description of this node's previous CNI plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    /// Its first plugin.
+pub(crate) struct TakeoverRecord {
+    /// Type of the first plugin in its configuration.
     plugin: String,
     /// Name of its configuration file.
     file: String,
-    /// Its name in there.
+    /// Network name in that file.
     #[serde(default)]
     name: String,
-    /// Empty if its pods are routed.
+    /// Name of its bridge. Empty if its pods are routed.
     bridge: String,
-    /// The node's address among its pods, with the length of their subnet.
+    /// The node's address in the pod subnet, with the subnet's prefix length.
     gateway: IpNet,
-    /// The same for IPv6, where pods have both families.
+    /// The IPv6 gateway, in a dual-stack cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     gateway6: Option<IpNet>,
-    /// This node's part of the pod network, if that length does not say it.
+    /// This node's share of the pod CIDR. Empty if that is just the gateway's subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     parts: Vec<IpNet>,
-    /// The pods go back, and other nodes know it.
+    /// True if the pods are being returned to the old network, and other nodes already know it.
     #[serde(default)]
     undo: bool,
-    /// That network's agent has yet to hear who has which address.
+    /// True if the old network's agent has not been told yet which pod has which address.
     #[serde(default)]
-    untold: bool,
-    /// What the operator has to know until the takeover is finished.
+    #[serde(rename = "untold")]
+    hand_back_pending: bool,
+    /// Notes that the operator needs until the takeover is finished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
 }
 
-impl Record {
+impl TakeoverRecord {
     fn write(&self, config: &Config) -> Result<()> {
-        let path = config.state_dir.join(RECORD);
-        files::replace(&path, &serde_json::to_vec(self)?, files::PRIVATE)
+        let path = config.state_dir.join(RECORD_FILE);
+        files::replace(&path, &serde_json::to_vec(self)?, files::PRIVATE_MODE)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// What the data plane must not take for a mistake.
+    /// Describes the old network's devices and routes, which the data plane must not treat as
+    /// drift.
     pub(crate) fn predecessor(&self) -> Predecessor {
         self.kind().predecessor(&self.bridge, &self.gateways())
     }
 
-    /// The node's addresses among its pods: those that have one as their gateway go on asking for it.
+    /// Returns the node's addresses in the pod subnets. Pods that have one as their gateway keep
+    /// resolving it.
     pub(crate) fn gateways(&self) -> Vec<IpNet> {
         [self.gateway].into_iter().chain(self.gateway6).collect()
     }
 
-    /// Its agents may have this port until they are removed.
-    pub(crate) fn may_have(&self, port: u16) -> bool {
-        self.kind().may_have(port)
+    /// Returns true if the old network's agents may hold this port until they are removed.
+    pub(crate) fn may_use_port(&self, port: u16) -> bool {
+        self.kind().may_use_port(port)
     }
 
-    fn kind(&self) -> Kind {
-        Kind::of(&self.plugin).unwrap_or(Kind::Flannel)
+    fn kind(&self) -> NetworkKind {
+        NetworkKind::from_plugin(&self.plugin).unwrap_or(NetworkKind::Flannel)
     }
 
-    /// The pods that it still has. Its bridge and tunnels may be gone.
+    /// Surveys the pods that are still on the old network. Its bridge and tunnels may be gone.
     fn survey(&self, config: &Config) -> Result<Plan> {
         survey::with_stable_layout(
-            || Ok(Layout { gateways: self.gateways(), ..self.predecessor().find()? }),
+            || Ok(Layout { gateways: self.gateways(), ..self.predecessor().read_layout()? }),
             |layout| survey_node(config, self.kind(), &self.bridge, layout),
         )
     }
 
-    /// This node's part of the pod network.
+    /// Returns this node's share of the pod CIDR.
     fn parts(&self) -> Vec<IpNet> {
         if self.parts.is_empty() { vec![self.gateway.trunc()] } else { self.parts.clone() }
     }
 }
 
-/// Why a start does not go on; the condition says what to do.
+/// An error that blocks startup. The condition tells the operator what to do.
 #[derive(Debug, thiserror::Error)]
 #[error("{}; {}", .0.message, .0.hint)]
 pub(crate) struct Blocked(pub(crate) Condition);
 
-/// What an earlier start wrote down.
-pub(crate) fn record(config: &Config) -> Option<Record> {
-    serde_json::from_slice(&fs::read(config.state_dir.join(RECORD)).ok()?).ok()
+/// Reads the record that an earlier run wrote.
+pub(crate) fn read_record(config: &Config) -> Option<TakeoverRecord> {
+    serde_json::from_slice(&fs::read(config.state_dir.join(RECORD_FILE)).ok()?).ok()
 }
 
-/// Looks whether this node has another network, and writes down what weft takes over of it. An error
-/// if it is not to, or cannot.
-pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
-    if let Some(record) = record(config) {
+/// Detects another CNI plugin on this node and records what to migrate. Fails if the migration has
+/// not been requested or is not possible.
+pub(crate) fn start_migration(config: &Config) -> Result<Option<TakeoverRecord>> {
+    if let Some(record) = read_record(config) {
         if !record.undo {
             return Ok(Some(record));
         }
         masquerade::store(config, None)?;
-        undo::give_back_all(config, &record)?;
+        undo::restore_all_pods(config, &record)?;
     }
     if config.takeover == Takeover::Off {
         return Ok(None);
@@ -168,7 +173,7 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         return Err(blocked(&network.plugin, &plan.obstacles));
     }
     if config.takeover != Takeover::On {
-        return Err(Blocked(waiting(&network, &plan)).into());
+        return Err(Blocked(ready_to_migrate(&network, &plan)).into());
     }
     let Some(gateway) = plan.gateways.first().copied() else { return Ok(None) };
     if let Err(error) = kind.reserve(gateway, &plan.parts) {
@@ -178,7 +183,7 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
     plan.notes.iter().for_each(|note| tracing::info!("{note}"));
     let (bridge, gateway6, parts) = (name.to_owned(), plan.gateways.get(1).copied(), plan.parts);
     let Network { file, name, plugin, .. } = network;
-    let record = Record {
+    let record = TakeoverRecord {
         plugin,
         file,
         name,
@@ -187,7 +192,7 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         gateway6,
         parts,
         undo: false,
-        untold: false,
+        hand_back_pending: false,
         notes: plan.notes,
     };
     record.write(config)?;
@@ -199,26 +204,26 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
     Ok(Some(record))
 }
 
-/// Works out what a takeover would do, and finds all obstacles. `dir` has the network's file.
+/// Plans the takeover and collects all obstacles. `dir` contains the network's configuration file.
 fn examine(
     config: &Config,
     (dir, network): (&Path, &Network),
-    kind: Kind,
+    kind: NetworkKind,
     name: &str,
 ) -> Result<Plan> {
     let mut plan = survey::with_stable_layout(
-        || kind.on_node(name),
+        || kind.read_layout(name),
         |layout| survey_node(config, kind, name, layout),
     )?;
-    if kind != Kind::Weave {
+    if kind != NetworkKind::Weave {
         interfaces::examine(config, &kind.predecessor(name, &plan.gateways), &mut plan)?;
     }
-    kind.judge(config, &mut plan)?;
+    kind.examine(config, &mut plan)?;
     cni_survey::examine(config, dir, network, &mut plan);
     let expects_masquerading = match kind {
-        Kind::Weave => true,
-        Kind::Canal => false,
-        Kind::Flannel => {
+        NetworkKind::Weave => true,
+        NetworkKind::Canal => false,
+        NetworkKind::Flannel => {
             !cni_survey::disables_ip_masq(dir, network)
                 && (plan.pods.is_empty() || host_local::flannel_sets_ip_masq(config))
         }
@@ -228,7 +233,7 @@ fn examine(
     }
     if let Some(option) = missing_kernel_option(plan.gateways.iter().any(|it| it.addr().is_ipv6()))
     {
-        plan.obstacles.push(format!("this kernel has no {option}: {PAUSE_INSTEAD}"));
+        plan.obstacles.push(format!("this kernel has no {option}: {REPLACE_HINT}"));
     }
     if config.encryption == EncryptionMode::Require && !wireguard::is_available() {
         plan.obstacles.push(
@@ -237,24 +242,25 @@ fn examine(
         );
     }
     if plan.obstacles.is_empty() {
-        let beside = check_beside(config, Some(&kind.predecessor(name, &plan.gateways)));
-        plan.obstacles.extend(beside.err().map(|why| format!("{why:#}")));
+        let coexistence =
+            check_overlaps_with_predecessor(config, Some(&kind.predecessor(name, &plan.gateways)));
+        plan.obstacles.extend(coexistence.err().map(|why| format!("{why:#}")));
     }
     Ok(plan)
 }
 
-fn survey_node(config: &Config, kind: Kind, name: &str, layout: &Layout) -> Result<Plan> {
+fn survey_node(config: &Config, kind: NetworkKind, name: &str, layout: &Layout) -> Result<Plan> {
     let mut cache = Vec::new();
     if !layout.devices.is_empty() {
         cache = cache::read(&config.cni_cache_dir);
-        kind.complete(&mut cache, layout)?;
+        kind.resolve_interfaces(&mut cache, layout)?;
     }
     Ok(survey::plan(name, layout, &cache, &config.ranges))
 }
 
-/// Waits for what the other network has to do before weft's data plane starts.
-pub(crate) async fn await_predecessor(config: &Config, record: Option<&Record>) {
-    let Some(record) = record.filter(|record| record.kind() == Kind::Weave) else { return };
+/// Waits until Weave Net's agent has started, which must happen before weft's data plane starts.
+pub(crate) async fn await_predecessor(config: &Config, record: Option<&TakeoverRecord>) {
+    let Some(record) = record.filter(|record| record.kind() == NetworkKind::Weave) else { return };
     if config.takeover != Takeover::Finish
         && let Err(error) = weave::await_start(config, record.gateway, &record.parts).await
     {
@@ -262,45 +268,46 @@ pub(crate) async fn await_predecessor(config: &Config, record: Option<&Record>) 
     }
 }
 
-/// Takes over all pods, before this life touches anything else.
-pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
-    let Some(record) = app.before.clone() else { return Ok(()) };
-    // For pods that are taken over, the ends of their subnet are no hosts; the first is also that of a
-    // tunnel. The last one of IPv6 is in no block of this node.
+/// Adopts all pods of the old network. Must run before the agent changes anything else.
+pub(crate) async fn adopt_at_startup(app: &Arc<App>) -> Result<()> {
+    let Some(record) = app.previous_cni.clone() else { return Ok(()) };
+    // Reserve the network and broadcast addresses of each subnet: adopted pods do not treat them as
+    // hosts, and the first is also a tunnel's address. The last IPv6 address is not in any block of
+    // this node.
     let subnets = record.predecessor().subnets;
     let last = subnets.iter().map(IpNet::broadcast).filter(IpAddr::is_ipv4);
-    let ends: Vec<IpAddr> = subnets.iter().map(IpNet::network).chain(last).collect();
-    if !ends.is_empty() {
-        app.ipam.adopt(&http_key(&record.plugin), &ends, &LeaseFacts::default())?;
+    let reserved: Vec<IpAddr> = subnets.iter().map(IpNet::network).chain(last).collect();
+    if !reserved.is_empty() {
+        app.ipam.adopt(&http_key(&record.plugin), &reserved, &LeaseMetadata::default())?;
     }
-    let here = Arc::clone(app);
-    let all = move || {
-        record.predecessor().answer_for_pods()?;
-        crate::pods::sweep::release_stale_after_undo(&here)?;
-        divert_old_ipam(&here, &record);
-        if adopt(&here, &record)? {
-            spare(&here, &record);
+    let shared = Arc::clone(app);
+    let adopt_all = move || {
+        record.predecessor().proxy_arp_for_pods()?;
+        crate::pods::sweep::release_stale_after_undo(&shared)?;
+        divert_old_ipam(&shared, &record);
+        if adopt(&shared, &record)? {
+            reserve_pending(&shared, &record);
         }
         anyhow::Ok(())
     };
-    machine::blocking(all).await?
+    machine::blocking(adopt_all).await?
 }
 
 /// Keeps the old network's IPAM away from the addresses that weft assigns next.
-fn divert_old_ipam(app: &App, record: &Record) {
-    if record.kind() != Kind::Weave
+fn divert_old_ipam(app: &App, record: &TakeoverRecord) {
+    if record.kind() != NetworkKind::Weave
         && let Err(error) = host_local::move_cursor(&app.config, record)
     {
         tracing::debug!(%error, "cannot move host-local's allocation cursor");
     }
 }
 
-/// Keeps addresses for pods that the other network is attaching. The sweep frees those of which nothing
-/// comes.
-fn spare(app: &App, record: &Record) {
-    for (key, addresses) in record.kind().under_way(&app.config, record) {
+/// Reserves the addresses of pods that the old network is still attaching. The sweep frees those
+/// that are never used.
+fn reserve_pending(app: &App, record: &TakeoverRecord) {
+    for (key, addresses) in record.kind().pending_attachments(&app.config, record) {
         let host_ifname = names::host_ifname(&key.container_id, &key.ifname);
-        let facts = LeaseFacts { host_ifname, ..LeaseFacts::default() };
+        let facts = LeaseMetadata { host_ifname, ..LeaseMetadata::default() };
         if app.ipam.lease(&key).is_none()
             && let Err(error) = app.ipam.adopt(&key, &addresses, &facts)
         {
@@ -309,14 +316,14 @@ fn spare(app: &App, record: &Record) {
     }
 }
 
-/// Takes over all pods that the other network still has: first their leases, which say that their addresses
-/// are in use, then their devices. True if there were any.
-pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
+/// Adopts all pods that are still on the old network: first their leases, which mark the addresses
+/// as in use, then their interfaces. Returns true if any pod was adopted.
+pub(crate) fn adopt(app: &App, record: &TakeoverRecord) -> Result<bool> {
     let plan = record.survey(&app.config)?;
-    let (mut taken, mut clashing) = (Vec::new(), Vec::new());
+    let (mut adopted, mut clashing) = (Vec::new(), Vec::new());
     for pod in plan.pods {
         let key = &pod.alias.key;
-        let facts = LeaseFacts {
+        let facts = LeaseMetadata {
             pod: pod.alias.pod.clone(),
             uid: pod.alias.uid.clone(),
             host_ifname: names::host_ifname(&key.container_id, &key.ifname),
@@ -324,27 +331,30 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
             network: None,
         };
         match app.ipam.adopt(key, &pod.alias.addresses, &facts) {
-            Ok(()) => taken.push(pod.alias),
+            Ok(()) => adopted.push(pod.alias),
             Err(BackendError::Conflict(why)) => {
                 clashing.push(format!("{} ({why})", facts.pod.unwrap_or_else(|| key.to_string())));
             }
             Err(error) => return Err(error.into()),
         }
     }
-    app.condition(Reason::TakeoverClash, clashing.first().map(|pod| clash(pod, clashing.len())));
-    if taken.is_empty() {
+    app.set_condition(
+        Reason::TakeoverClash,
+        clashing.first().map(|pod| address_conflict(pod, clashing.len())),
+    );
+    if adopted.is_empty() {
         return Ok(false);
     }
-    restore::save_bridge_ports(&app.config, &taken)?;
+    restore::save_bridge_ports(&app.config, &adopted)?;
     divert_old_ipam(app, record);
-    weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &record.predecessor())?;
-    tracing::info!(pods = taken.len(), "taken over from {}", record.plugin);
+    weft_dataplane::takeover::adopt(&app.config.node_name, &adopted, &record.predecessor())?;
+    tracing::info!(pods = adopted.len(), "taken over from {}", record.plugin);
     Ok(true)
 }
 
-/// Gets this node's part of the pod network. Nobody else may have any of it: not only pods are there,
-/// but other nodes lead to this one all that is for it.
-async fn claim(app: &App, record: &Record) {
+/// Claims this node's share of the pod CIDR, retrying until it owns every block. No other node may
+/// own any of it: this node has pods there, and other nodes route all of its traffic here.
+async fn claim_blocks(app: &App, record: &TakeoverRecord) {
     loop {
         let ledger = app.consensus.ledger();
         let owned = |block: &IpNet| {
@@ -353,50 +363,50 @@ async fn claim(app: &App, record: &Record) {
         };
         let blocks = record.parts().into_iter().flat_map(|part| {
             let range = ledger.ranges().iter().find(|range| range.contains(&part));
-            let length = range.map_or(0, weft_ipam::block_len).max(part.prefix_len());
+            let length = range.map_or(0, weft_ipam::block_prefix_len).max(part.prefix_len());
             part.subnets(length).into_iter().flatten()
         });
         let missing: Vec<IpNet> = blocks.filter(|block| !owned(block)).collect();
         if ledger.member(app.me).is_some() {
-            let mut refused = None;
+            let mut problem = None;
             for block in &missing {
                 let Some(address) = block.hosts().nth(1) else { continue };
-                match app.claim_block(address, PATIENCE).await {
+                match app.claim_block(address, PROPOSAL_TIMEOUT).await {
                     Ok(true) => {}
-                    Ok(false) => refused = Some(block_taken(block)),
-                    Err(error) => refused = Some(blocks_missing(&error.to_string())),
+                    Ok(false) => problem = Some(block_taken(block)),
+                    Err(error) => problem = Some(blocks_missing(&error.to_string())),
                 }
             }
             let done = missing.is_empty();
-            app.condition(Reason::TakeoverUnfinished, refused);
+            app.set_condition(Reason::TakeoverUnfinished, problem);
             if done {
                 return;
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Gets this node's part of the pod network, and no more: what nobody has may be that of a node that
-/// has yet to follow. Then takes over the pods that the other network goes on making: its agent may
-/// write its configuration again whenever it starts.
-pub(crate) async fn follow(app: Arc<App>, record: Record) {
+/// Drives the migration after startup. Claims only this node's share of the pod CIDR, because
+/// unowned blocks may belong to nodes that have not migrated yet. Then keeps adopting new pods of
+/// the old network, whose agent may rewrite its CNI configuration whenever it starts.
+pub(crate) async fn run_migration(app: Arc<App>, record: TakeoverRecord) {
     if app.config.takeover == Takeover::Undo {
         undo::run(&app, &record).await;
     }
-    claim(&app, &record).await;
+    claim_blocks(&app, &record).await;
     take_host_ports(&app, &record).await;
     if app.config.takeover == Takeover::Finish {
         undo::finish(&app, &record).await;
     }
-    app.condition(Reason::OldNetwork, Some(half_way(&record)));
+    app.set_condition(Reason::OldNetwork, Some(migrated(&record)));
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let (here, before) = (Arc::clone(&app), record.clone());
-        let adopted = machine::blocking(move || adopt(&here, &before)).await;
+        let (shared, old) = (Arc::clone(&app), record.clone());
+        let adopted = machine::blocking(move || adopt(&shared, &old)).await;
         match adopted {
             Ok(Ok(true)) => {
-                app.publish();
+                app.publish_intent();
                 take_host_ports(&app, &record).await;
             }
             Ok(Ok(false)) => {}
@@ -407,9 +417,9 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
 }
 
 /// Suspends the old network's host port rules, once weft's own are in the kernel.
-async fn take_host_ports(app: &App, record: &Record) {
-    while !app.publish() || app.dataplane.settled().await.is_err() {
-        tokio::time::sleep(AGAIN).await;
+async fn take_host_ports(app: &App, record: &TakeoverRecord) {
+    while !app.publish_intent() || app.dataplane.wait_applied().await.is_err() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     let containers = app.ipam.leases().into_iter().map(|lease| lease.key.container_id).collect();
     let network = record.name.clone();
@@ -419,7 +429,7 @@ async fn take_host_ports(app: &App, record: &Record) {
     }
 }
 
-/// A node that gives its pods back makes no new ones.
-pub(crate) fn makes_pods(app: &App) -> bool {
-    app.before.is_none() || app.config.takeover != Takeover::Undo
+/// Returns false while the node is returning its pods to the old network.
+pub(crate) fn accepts_new_pods(app: &App) -> bool {
+    app.previous_cni.is_none() || app.config.takeover != Takeover::Undo
 }

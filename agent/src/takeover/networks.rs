@@ -1,4 +1,4 @@
-//! The networks that weft can take over, and where they differ.
+//! The CNI plugins that weft can migrate from, and how they differ.
 
 use std::net::IpAddr;
 
@@ -6,29 +6,29 @@ use anyhow::Result;
 use ipnet::IpNet;
 use serde_json::Value;
 use weft_config::Config;
-use weft_dataplane::takeover::{Layout, Predecessor, Wiring, macs_behind};
+use weft_dataplane::takeover::{Layout, Predecessor, Wiring, read_pod_macs};
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::host_ifname;
 
-use super::cache::Attached;
+use super::cache::CachedAttachment;
 use super::survey::Plan;
-use super::{Record, flannel, host_local, weave};
+use super::{TakeoverRecord, flannel, host_local, weave};
 
-/// One of them.
+/// A CNI plugin that weft can migrate from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// Each node has a subnet of the pod network, and a bridge for it.
+pub(crate) enum NetworkKind {
+    /// Each node has its own subnet of the pod CIDR, and a bridge for it.
     Flannel,
-    /// flannel's subnets and tunnels, with pods that Calico's plugin wires.
+    /// flannel's subnets and tunnels, with pods attached by Calico's plugin.
     Canal,
-    /// One bridge, as it were, for all nodes, and an agent that carries packets between them. It goes on
-    /// running until all nodes have changed over.
+    /// One virtual bridge that spans all nodes, and an agent that forwards packets between them.
+    /// That agent keeps running until all nodes have migrated.
     Weave,
 }
 
-impl Kind {
-    /// By the name of its plugin.
-    pub(super) fn of(plugin: &str) -> Option<Self> {
+impl NetworkKind {
+    /// Looks up the kind by the plugin's type name.
+    pub(super) fn from_plugin(plugin: &str) -> Option<Self> {
         match plugin {
             "flannel" => Some(Self::Flannel),
             "calico" => Some(Self::Canal),
@@ -37,66 +37,74 @@ impl Kind {
         }
     }
 
-    /// The bridge of its pods, by the plugin's configuration; empty where they have none. Nothing if it is
-    /// not wired in the usual way.
+    /// Returns the pods' bridge according to the plugin's configuration, or an empty string if they
+    /// are routed. Returns `None` for a nonstandard setup.
     pub(super) fn bridge(self, plugin: &Value) -> Option<String> {
-        let (named, usual) = match self {
+        let (configured, default) = match self {
             Self::Flannel => (&plugin["delegate"]["bridge"], "cni0"),
             Self::Canal => return (plugin["ipam"]["type"] == "host-local").then(String::new),
             Self::Weave if plugin["ipam"]["type"].is_string() => return None,
             Self::Weave => (&plugin["bridge"], "weave"),
         };
-        Some(named.as_str().unwrap_or(usual).to_owned())
+        Some(configured.as_str().unwrap_or(default).to_owned())
     }
 
     pub(super) fn predecessor(self, bridge: &str, gateways: &[IpNet]) -> Predecessor {
         let subnets = gateways.iter().map(IpNet::trunc).collect();
         let (wiring, tunnels, subnets) = match self {
-            Self::Flannel => (Wiring::Bridge(bridge.to_owned()), flannel::TUNNELS, subnets),
-            Self::Canal => (Wiring::Routed("cali".to_owned()), flannel::TUNNELS, subnets),
-            Self::Weave => (Wiring::SharedBridge(bridge.to_owned()), weave::TUNNELS, Vec::new()),
+            Self::Flannel => (Wiring::Bridge(bridge.to_owned()), flannel::TUNNEL_PREFIX, subnets),
+            Self::Canal => (Wiring::Routed("cali".to_owned()), flannel::TUNNEL_PREFIX, subnets),
+            Self::Weave => {
+                (Wiring::SharedBridge(bridge.to_owned()), weave::TUNNEL_PREFIX, Vec::new())
+            }
         };
-        Predecessor { wiring, tunnels: tunnels.to_owned(), subnets }
+        Predecessor { wiring, tunnel_prefix: tunnels.to_owned(), subnets }
     }
 
-    /// What it has on this node, or what is known before its first pod.
-    pub(super) fn on_node(self, bridge: &str) -> Result<Layout> {
-        let before = self.predecessor(bridge, &[]);
-        let mut layout = before.find()?;
+    /// Reads the network's layout on this node, or as much of it as is known before the first pod.
+    pub(super) fn read_layout(self, bridge: &str) -> Result<Layout> {
+        let predecessor = self.predecessor(bridge, &[]);
+        let mut layout = predecessor.read_layout()?;
         if layout.gateways.is_empty() && self != Self::Weave {
-            layout.gateways = before.gateways_by_tunnel()?;
+            layout.gateways = predecessor.gateways_from_tunnels()?;
         }
         Ok(layout)
     }
 
-    /// Finds the devices of these pods and their MACs, and leaves out the pods that have none.
-    pub(super) fn complete(self, pods: &mut Vec<Attached>, layout: &Layout) -> Result<()> {
-        let macs = macs_behind(&layout.devices)?;
+    /// Fills in the host-side veth and the MAC address of each pod, and drops pods without an
+    /// interface.
+    pub(super) fn resolve_interfaces(
+        self,
+        pods: &mut Vec<CachedAttachment>,
+        layout: &Layout,
+    ) -> Result<()> {
+        let macs = read_pod_macs(&layout.devices)?;
         pods.retain_mut(|pod| {
             if self == Self::Weave {
-                pod.host_ifname = weave::device(&pod.key);
+                pod.host_ifname = weave::host_veth_name(&pod.key);
             }
-            // The second, if an earlier life was cut off when it had just given that name.
-            let ours = host_ifname(&pod.key.container_id, &pod.key.ifname);
-            let found = macs.get(&pod.host_ifname).or_else(|| macs.get(&ours));
+            // The veth already has weft's name if an earlier run was interrupted right after
+            // renaming it.
+            let weft_name = host_ifname(&pod.key.container_id, &pod.key.ifname);
+            let found = macs.get(&pod.host_ifname).or_else(|| macs.get(&weft_name));
             pod.mac = found.copied().unwrap_or_default();
             found.is_some()
         });
         Ok(())
     }
 
-    /// Finds what this node is to have of the pod network, and what else is in the way.
-    pub(super) fn judge(self, config: &Config, plan: &mut Plan) -> Result<()> {
+    /// Adds this node's share of the pod CIDR and any further obstacles to the plan.
+    pub(super) fn examine(self, config: &Config, plan: &mut Plan) -> Result<()> {
         match self {
-            Self::Flannel | Self::Canal => flannel::judge(self, config, plan),
+            Self::Flannel | Self::Canal => flannel::examine(self, config, plan),
             Self::Weave => {
-                weave::judge(config, plan);
+                weave::examine(config, plan);
                 Ok(())
             }
         }
     }
 
-    /// Makes sure that the old network does not give away what weft is about to.
+    /// Prevents the old network from allocating the addresses that weft is about to use.
     pub(super) fn reserve(self, gateway: IpNet, parts: &[IpNet]) -> Result<()> {
         match self {
             Self::Flannel | Self::Canal => Ok(()),
@@ -104,34 +112,42 @@ impl Kind {
         }
     }
 
-    /// Its agents have this port on each node until they are removed.
-    pub(super) fn may_have(self, port: u16) -> bool {
+    /// Returns true if the old network's agents hold this port on every node until they are
+    /// removed.
+    pub(super) fn may_use_port(self, port: u16) -> bool {
         self == Self::Weave && weave::PORTS.contains(&port)
     }
 
-    /// Its agent is there, and does not say so by making its devices again.
-    pub(super) fn answers(self, config: &Config) -> bool {
+    /// Returns true if the old network's agent responds on its local port. flannel has no such
+    /// port; it reveals itself by recreating its interfaces.
+    pub(super) fn is_agent_running(self, config: &Config) -> bool {
         match self {
             Self::Flannel => false,
-            Self::Canal => flannel::felix_runs(),
-            Self::Weave => weave::answers(config),
+            Self::Canal => flannel::is_felix_running(),
+            Self::Weave => weave::is_agent_running(config),
         }
     }
 
-    /// Pods that the old network is attaching at this moment.
-    pub(super) fn under_way(
+    /// Returns the pods that the old network is attaching right now.
+    pub(super) fn pending_attachments(
         self,
         config: &Config,
-        record: &Record,
+        record: &TakeoverRecord,
     ) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
         match self {
             Self::Flannel | Self::Canal => host_local::pending(config, record),
-            Self::Weave => weave::under_way(&record.parts),
+            Self::Weave => weave::pending_attachments(&record.parts),
         }
     }
 
-    /// Tells the old network who has which address, before it gives out others. `pods` are all that live.
-    pub(super) fn hand_back(self, config: &Config, record: &Record, pods: &[Alias]) -> Result<()> {
+    /// Tells the old network's IPAM which pod has which address, before it allocates new ones.
+    /// `pods` lists all running pods.
+    pub(super) fn hand_back(
+        self,
+        config: &Config,
+        record: &TakeoverRecord,
+        pods: &[Alias],
+    ) -> Result<()> {
         match self {
             Self::Flannel | Self::Canal => host_local::hand_back(config, record, pods),
             Self::Weave => weave::hand_back(record.gateway, &record.parts, pods),

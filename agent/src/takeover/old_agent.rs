@@ -13,8 +13,8 @@ use weft_kube::host_pods::{Container, HostPod};
 use weft_kube::{Kube, KubeError};
 use weft_proto::api::takeover::OldAgent;
 
-use super::Record;
-use super::networks::Kind;
+use super::TakeoverRecord;
+use super::networks::NetworkKind;
 
 const API_TIMEOUT: Duration = Duration::from_secs(3);
 /// The Node annotation in which k3s records its command line and configuration file.
@@ -34,11 +34,11 @@ const CANARY_FILE: &str = "flannel-canary";
 pub(super) async fn detect(
     config: &Config,
     kube: Option<&Kube>,
-    record: &Record,
+    record: &TakeoverRecord,
 ) -> Option<OldAgent> {
     let mut on_k3s = false;
     if let Some(kube) = kube {
-        let (pods, k3s_args) = match ask_api_server(kube).await {
+        let (pods, k3s_args) = match query_api_server(kube).await {
             Ok(found) => found,
             Err(why) => {
                 let plugin = &record.plugin;
@@ -48,7 +48,8 @@ pub(super) async fn detect(
         if let Some(pod) = pods.iter().find(|pod| pod.containers.iter().any(is_old_agent)) {
             return Some(describe_pod(&record.plugin, pod));
         }
-        if k3s_args.as_deref().is_some_and(starts_flannel) && record.kind() == Kind::Flannel {
+        if k3s_args.as_deref().is_some_and(starts_flannel) && record.kind() == NetworkKind::Flannel
+        {
             return running("flannel", &format!("inside the k3s server: {K3S_HINT}"));
         }
         on_k3s = k3s_args.is_some();
@@ -61,12 +62,12 @@ pub(super) async fn detect(
 }
 
 /// Returns this node's host-network pods and, on k3s, its arguments.
-async fn ask_api_server(kube: &Kube) -> Result<(Vec<HostPod>, Option<String>), String> {
+async fn query_api_server(kube: &Kube) -> Result<(Vec<HostPod>, Option<String>), String> {
     let both = async { tokio::join!(kube.host_pods(), kube.own_node()) };
     let (pods, node) =
         tokio::time::timeout(API_TIMEOUT, both).await.map_err(|_| "it does not answer")?;
     let pods = match pods {
-        // The right to list pods is optional without network policy.
+        // The permission to list pods is optional without network policy.
         Err(KubeError::Forbidden(_)) => Vec::new(),
         other => other.map_err(|error| error.to_string())?,
     };
@@ -74,13 +75,17 @@ async fn ask_api_server(kube: &Kube) -> Result<(Vec<HostPod>, Option<String>), S
     Ok((pods, node.and_then(|node| node.metadata.annotations?.remove(K3S_ARGS))))
 }
 
-fn detect_on_host(config: &Config, record: &Record, on_k3s: bool) -> Result<Option<OldAgent>> {
+fn detect_on_host(
+    config: &Config,
+    record: &TakeoverRecord,
+    on_k3s: bool,
+) -> Result<Option<OldAgent>> {
     /// Keeps the canary and its timestamp consistent.
     static CANARY_LOCK: Mutex<()> = Mutex::new(());
-    if record.kind().answers(config) {
+    if record.kind().is_agent_running(config) {
         return Ok(running(&record.plugin, "and answers on its port: delete its DaemonSet"));
     }
-    if record.kind() == Kind::Weave {
+    if record.kind() == NetworkKind::Weave {
         return Ok(None);
     }
     let _guard = lock(&CANARY_LOCK);
@@ -91,11 +96,11 @@ fn detect_on_host(config: &Config, record: &Record, on_k3s: bool) -> Result<Opti
     if canary != Canary::Unavailable && (canary != Canary::Untouched || age.is_none()) {
         fs::write(&path, "\n")?;
     }
-    Ok(judge_canary(canary, age, on_k3s))
+    Ok(evaluate_canary(canary, age, on_k3s))
 }
 
 /// Interprets the canary. `age` is the time since it was armed before this observation.
-fn judge_canary(canary: Canary, age: Option<Duration>, on_k3s: bool) -> Option<OldAgent> {
+fn evaluate_canary(canary: Canary, age: Option<Duration>, on_k3s: bool) -> Option<OldAgent> {
     let (timeout, hint) = match on_k3s {
         true => (K3S_RESYNC_TIMEOUT, K3S_HINT),
         false => (FLANNELD_RESYNC_TIMEOUT, "stop flanneld"),
@@ -198,7 +203,7 @@ mod tests {
     #[test]
     fn flannel_has_stopped_only_after_a_full_resync_period() {
         let running = |canary, seconds, on_k3s| {
-            judge_canary(canary, Some(Duration::from_secs(seconds)), on_k3s).map(|it| it.running)
+            evaluate_canary(canary, Some(Duration::from_secs(seconds)), on_k3s).map(|it| it.running)
         };
         assert_eq!(running(Canary::Planted, 600, false), Some(false));
         assert_eq!(running(Canary::Untouched, 4, false), Some(false));

@@ -1,4 +1,4 @@
-//! What there is to take over on this node, and what is in the way.
+//! Reports what there is to migrate on this node, and any obstacles.
 
 use std::net::IpAddr;
 
@@ -10,21 +10,21 @@ use weft_proto::attachment::Alias;
 
 use super::cni_survey::{find_network, find_unconfigured_network};
 use super::survey::Plan;
-use super::{UNSUPPORTED, examine, record};
+use super::{UNSUPPORTED, examine, read_record};
 use crate::nodes::uplink;
 use weft_config::Config;
 
-/// This node, as it is.
+/// The current migration state of this node.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct NodeSurvey {
     pub(super) stage: Stage,
-    /// The other network's plugin, if there is one.
+    /// The old network's plugin, if there is one.
     pub(super) network: Option<String>,
-    /// Pods that it still has.
+    /// Pods that are still on the old network.
     pub(super) pods: Vec<Alias>,
-    /// The node's own addresses among those pods.
+    /// The node's own addresses in the pod subnets.
     pub(super) gateways: Vec<IpAddr>,
-    /// What stands in the way.
+    /// Problems that prevent the takeover.
     pub(super) obstacles: Vec<String>,
     /// What the takeover keeps, and what the operator still has to do.
     pub(super) notes: Vec<String>,
@@ -32,9 +32,9 @@ pub(super) struct Found {
     pub(super) subnets: Vec<IpNet>,
 }
 
-pub(super) fn find(config: &Config) -> Result<Found> {
+pub(super) fn inspect_node(config: &Config) -> Result<NodeSurvey> {
     let blocked = |obstacle: String| Plan { obstacles: vec![obstacle], ..Plan::default() };
-    let (stage, plugin, plan) = if let Some(record) = record(config) {
+    let (stage, plugin, plan) = if let Some(record) = read_record(config) {
         let (plan, subnets) = (record.survey(config)?, record.predecessor().subnets);
         (Stage::Over, record.plugin, Plan { subnets, notes: record.notes, ..plan })
     } else if let Some((dir, network)) = find_network(config) {
@@ -46,37 +46,37 @@ pub(super) fn find(config: &Config) -> Result<Found> {
     } else if let Some((plugin, obstacle)) = find_unconfigured_network(config)? {
         (Stage::Before, plugin.to_owned(), blocked(obstacle))
     } else {
-        return Ok(Found::default());
+        return Ok(NodeSurvey::default());
     };
     let Plan { pods, obstacles, notes, subnets, gateways, .. } = plan;
     let pods = pods.into_iter().map(|pod| pod.alias).collect();
     let gateways = gateways.iter().map(IpNet::addr).collect();
-    Ok(Found { stage, network: Some(plugin), pods, gateways, obstacles, notes, subnets })
+    Ok(NodeSurvey { stage, network: Some(plugin), pods, gateways, obstacles, notes, subnets })
 }
 
-/// Like [`find`], but also lists the pods that weft has taken over.
-pub(super) fn find_with_adopted(config: &Config) -> Result<Found> {
-    let mut found = find(config)?;
+/// Like [`inspect_node`], but also lists the pods that weft has taken over.
+pub(super) fn inspect_with_adopted(config: &Config) -> Result<NodeSurvey> {
+    let mut found = inspect_node(config)?;
     if found.stage != Stage::Before {
-        let attached = weft_dataplane::attached()?;
+        let attached = weft_dataplane::list_attachments()?;
         found.pods.extend(attached.into_iter().filter(|pod| pod.origin.is_some()));
     }
     Ok(found)
 }
 
-/// `namespace/name`, or its container.
+/// Returns the pod's `namespace/name`, or else its attachment key.
 pub(super) fn name_of(pod: &Alias) -> String {
     pod.pod.clone().unwrap_or_else(|| pod.key.to_string())
 }
 
-/// What `agent takeover` says.
+/// The output of `agent takeover`.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
-    /// The other network's plugin, if there is one.
+    /// The old network's plugin, if there is one.
     network: Option<String>,
-    /// `namespace/name` and addresses of the pods that would be weft's.
+    /// `namespace/name` and addresses of the pods that weft would take over.
     pods: Vec<String>,
-    /// What stands in the way.
+    /// Problems that prevent the takeover.
     pub(crate) obstacles: Vec<String>,
     /// What the takeover keeps, and what the operator still has to do.
     notes: Vec<String>,
@@ -98,12 +98,12 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// What would happen on this node.
+/// Reports what a takeover would do on this node.
 pub(crate) fn report(config: &Config) -> Result<Report> {
     // The daemon does this at startup, but this report runs without it.
     let mut config = config.clone();
     let no_uplink = uplink::apply(&mut config).err();
-    let Found { network, pods, mut obstacles, notes, .. } = find(&config)?;
+    let NodeSurvey { network, pods, mut obstacles, notes, .. } = inspect_node(&config)?;
     obstacles.extend(no_uplink.map(|it| format!("{}; {}", it.message, it.hint)));
     let pods = pods.iter().map(|pod| {
         let addresses: Vec<String> = pod.addresses.iter().map(ToString::to_string).collect();

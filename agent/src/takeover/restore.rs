@@ -11,7 +11,7 @@ use weft_dataplane::takeover::{
 use weft_host::files;
 use weft_proto::attachment::Alias;
 
-use super::report::find;
+use super::report::inspect_node;
 
 /// A file in `RUN_DIR` with the bridge port settings of adopted pods. A reboot removes the file
 /// together with the pods.
@@ -51,7 +51,7 @@ pub(super) fn prune_host_ports(config: &Config) -> Result<()> {
     if kept.is_empty() {
         return Ok(());
     }
-    let pods = weft_dataplane::attached()?.into_iter().chain(find(config)?.pods);
+    let pods = weft_dataplane::list_attachments()?.into_iter().chain(inspect_node(config)?.pods);
     let in_use: BTreeSet<IpAddr> = pods.flat_map(|pod| pod.addresses).collect();
     if !kept.is_subset(&in_use) {
         retain_host_ports(&in_use)?;

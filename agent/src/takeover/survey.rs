@@ -1,84 +1,86 @@
-//! Which network a node has, and what would become of its pods. Pure.
+//! Identifies a node's CNI plugin and plans the migration of its pods. Pure.
 
 use ipnet::IpNet;
 use serde_json::Value;
 use weft_dataplane::takeover::Layout;
-use weft_ipam::block_len;
+use weft_ipam::block_prefix_len;
 use weft_proto::Family;
 use weft_proto::api::PortMapping;
 use weft_proto::attachment::{Alias, Origin};
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 use weft_proto::names::host_ifname;
 
-use super::cache::Attached;
+use super::cache::CachedAttachment;
 use super::masquerade::Masquerading;
-use super::networks::Kind;
+use super::networks::NetworkKind;
 
-/// Names in a message; the rest is a number.
-const NAMED: usize = 5;
-/// What is left to do where weft cannot take over.
-pub(super) const PAUSE_INSTEAD: &str = "replace that network with all its pods instead";
+/// Maximum number of interfaces named in a message. The rest are counted.
+const MAX_LISTED_DEVICES: usize = 5;
+/// The advice for cases in which a live migration is not possible.
+pub(super) const REPLACE_HINT: &str = "replace that network with all its pods instead";
 
-/// What another network's configuration says of it.
+/// Another CNI plugin, as described by its configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Network {
     /// Name of the file.
     pub(crate) file: String,
     /// Name of the network.
     pub(crate) name: String,
-    /// Its first plugin.
+    /// Type of the first plugin in the configuration.
     pub(crate) plugin: String,
-    /// The bridge of its pods, empty if they have none; nothing if weft cannot take it over.
+    /// The pods' bridge, or an empty string if they are routed. `None` if weft cannot take it over.
     pub(crate) bridge: Option<String>,
 }
 
-/// Plugins of networks for whole clusters, whose pods nobody but they can have. A machine may have
-/// others, as for podman, which are in nobody's way.
-const OTHERS: [&str; 4] = ["antrea", "cilium-cni", "kube-router", "ptp"];
+/// Cluster-wide CNI plugins whose pods weft cannot take over. A machine may also have unrelated
+/// networks, such as podman's, which do not interfere.
+const UNSUPPORTED_PLUGINS: [&str; 4] = ["antrea", "cilium-cni", "kube-router", "ptp"];
 
 impl Network {
-    /// What weft needs to know to take it over, if it can.
-    pub(super) fn supported(&self) -> Option<(Kind, &str)> {
-        Kind::of(&self.plugin).zip(self.bridge.as_deref())
+    /// Returns the network's kind and bridge if weft can take it over.
+    pub(super) fn supported(&self) -> Option<(NetworkKind, &str)> {
+        NetworkKind::from_plugin(&self.plugin).zip(self.bridge.as_deref())
     }
 }
 
-/// From the runtime's network configurations, with their names: it takes the first. Nothing if that
-/// leads to weft, or to no network of a cluster.
-pub(crate) fn network(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Option<Network> {
+/// Returns the network that the runtime uses, which is the first of its configuration files (name
+/// and content). Returns `None` if that is weft, or is not a cluster network.
+pub(crate) fn active_network(
+    files: impl IntoIterator<Item = (String, Vec<u8>)>,
+) -> Option<Network> {
     let parsed = files.into_iter().filter_map(|(file, text)| {
         let conf: Value = serde_json::from_slice(&text).ok()?;
         let first = conf.pointer("/plugins/0").unwrap_or(&conf).clone();
         let plugin = first["type"].as_str()?.to_owned();
         let name = conf["name"].as_str().unwrap_or_default().to_owned();
-        // It passes on to the next.
+        // Skip Multus, which delegates to the next file.
         (!plugin.starts_with("multus")).then_some((file, name, plugin, first))
     });
     let (file, name, plugin, first) = parsed.into_iter().next()?;
-    let bridge = match Kind::of(&plugin) {
+    let bridge = match NetworkKind::from_plugin(&plugin) {
         Some(kind) => kind.bridge(&first),
-        None => OTHERS.contains(&plugin.as_str()).then_some(None)?,
+        None => UNSUPPORTED_PLUGINS.contains(&plugin.as_str()).then_some(None)?,
     };
     Some(Network { file, name, plugin, bridge })
 }
 
-/// A pod as weft is to know it, with its host ports.
+/// A pod as weft will record it, with its host ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pod {
     pub(crate) alias: Alias,
     pub(crate) port_mappings: Vec<PortMapping>,
 }
 
-/// What would happen.
+/// What a takeover would do on this node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The node's own address among its pods, with the length of their subnet; one for each family, IPv4
-    /// first.
+    /// The node's own address in each pod subnet, with the subnet's prefix length. One per family,
+    /// IPv4 first.
     pub(crate) gateways: Vec<IpNet>,
     pub(crate) pods: Vec<Pod>,
-    /// What this node is to have of the pod network.
+    /// This node's share of the pod CIDR.
     pub(crate) parts: Vec<IpNet>,
-    /// What stands in the way, with what helps.
+    /// Problems that prevent the takeover, each with its fix.
     pub(crate) obstacles: Vec<String>,
     /// What the takeover keeps, and what the operator still has to do.
     pub(crate) notes: Vec<String>,
@@ -88,17 +90,17 @@ pub(crate) struct Plan {
     pub(super) masquerading: Option<Masquerading>,
 }
 
-/// Why the subnets of these gateways do not fit into weft's ranges.
-fn misfits(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
-    let misfit = |gateway: &IpNet| match ranges.iter().find(|it| it.contains(&gateway.trunc())) {
+/// Returns an obstacle for each mismatch between the gateways' subnets and weft's ranges.
+fn range_mismatches(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
+    let mismatch = |gateway: &IpNet| match ranges.iter().find(|it| it.contains(&gateway.trunc())) {
         None => Some(format!(
             "IPALLOC_RANGE is {}, and the pods here are in {}: set it to that network's ranges",
-            list(ranges),
+            format_ranges(ranges),
             gateway.trunc()
         )),
-        Some(range) if block_len(range) < gateway.prefix_len() => Some(format!(
-            "in {range}, weft gives each node at least a /{}, and this node has a /{}: {PAUSE_INSTEAD}",
-            block_len(range),
+        Some(range) if block_prefix_len(range) < gateway.prefix_len() => Some(format!(
+            "in {range}, weft gives each node at least a /{}, and this node has a /{}: {REPLACE_HINT}",
+            block_prefix_len(range),
             gateway.prefix_len()
         )),
         Some(_) => None,
@@ -108,7 +110,7 @@ fn misfits(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
         let version = Family::of_net(range).version();
         format!("that network has no IPv{version}: take {range} out of IPALLOC_RANGE")
     });
-    gateways.iter().filter_map(misfit).chain(more).collect()
+    gateways.iter().filter_map(mismatch).chain(more).collect()
 }
 
 /// Makes a plan, and makes it again if it has obstacles and the layout has changed meanwhile. A
@@ -133,14 +135,19 @@ pub(super) fn with_stable_layout(
     make_plan(&layout)
 }
 
-/// Looks at what another network has on this node, and at what the runtime remembers of its pods.
-pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[IpNet]) -> Plan {
+/// Builds the plan from the old network's layout on this node and the runtime's CNI cache.
+pub(crate) fn plan(
+    bridge: &str,
+    layout: &Layout,
+    cache: &[CachedAttachment],
+    ranges: &[IpNet],
+) -> Plan {
     let first = |family| layout.gateways.iter().find(|net| Family::of_net(net) == family).copied();
     let gateways = Family::ALL.into_iter().filter_map(first).collect();
     let mut out = Plan { gateways, ..Plan::default() };
     if out.gateways.is_empty() {
         out.obstacles.push(if bridge.is_empty() {
-            format!("it has no VXLAN device of flannel's, as Canal does: {PAUSE_INSTEAD}")
+            format!("it has no VXLAN device of flannel's, as Canal does: {REPLACE_HINT}")
         } else {
             format!(
                 "this node has no pod of that network yet, and no address on {bridge}, so nobody knows \
@@ -149,16 +156,17 @@ pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[
         });
         return out;
     }
-    out.obstacles = misfits(&out.gateways, ranges);
+    out.obstacles = range_mismatches(&out.gateways, ranges);
     let mut unknown = layout.devices.clone();
     for pod in cache {
         let inside = |ip| out.gateways.iter().any(|gateway| gateway.contains(ip));
         if pod.addresses.is_empty() || !pod.addresses.iter().all(inside) {
             continue;
         }
-        // The second, if an earlier life was cut off when it had just given that name.
-        let ours = host_ifname(&pod.key.container_id, &pod.key.ifname);
-        if !unknown.remove(&pod.host_ifname) && !unknown.remove(&ours) {
+        // The veth already has weft's name if an earlier run was interrupted right after renaming
+        // it.
+        let weft_name = host_ifname(&pod.key.container_id, &pod.key.ifname);
+        if !unknown.remove(&pod.host_ifname) && !unknown.remove(&weft_name) {
             continue;
         }
         let origin = Origin {
@@ -177,14 +185,15 @@ pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[
     }
     out.pods.sort_by(|a, b| a.alias.key.cmp(&b.alias.key));
     if !unknown.is_empty() {
-        let some: Vec<&str> = unknown.iter().map(String::as_str).take(NAMED).collect();
-        let more = unknown.len().saturating_sub(some.len());
+        let listed: Vec<&str> =
+            unknown.iter().map(String::as_str).take(MAX_LISTED_DEVICES).collect();
+        let more = unknown.len().saturating_sub(listed.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         out.obstacles.push(format!(
             "nobody knows whose these devices are: {}{more}; the runtime's CNI cache has no \
              entry for them: set CNI_CACHE_DIR to the directory that holds the runtime's `results`, or \
              delete their pods",
-            some.join(", ")
+            listed.join(", ")
         ));
     }
     out
@@ -197,8 +206,8 @@ mod tests {
 
     use super::*;
 
-    fn attached(number: u8) -> Attached {
-        Attached {
+    fn attached(number: u8) -> CachedAttachment {
+        CachedAttachment {
             key: AttachmentKey { container_id: format!("c{number}"), ifname: "eth0".into() },
             network: "cbr0".into(),
             file: std::path::PathBuf::new(),
@@ -217,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_goes_during_the_survey_is_no_obstacle() {
+    fn a_device_removed_during_the_survey_is_no_obstacle() {
         let gateways = vec!["10.244.1.1/24".parse().unwrap()];
         let empty = Layout { gateways, ..Layout::default() };
         let with_device = Layout { devices: ["veth1".to_owned()].into(), ..empty.clone() };
@@ -232,9 +241,9 @@ mod tests {
     }
 
     #[test]
-    fn the_first_plugin_says_whose_network_it_is() {
+    fn the_first_plugin_identifies_the_network() {
         let file = |name: &str, conf: &Value| (name.to_owned(), conf.to_string().into_bytes());
-        let of = |conf: Value| network([file("10-x.conflist", &conf)]);
+        let of = |conf: Value| active_network([file("10-x.conflist", &conf)]);
         let flannel =
             json!({"name": "cbr0", "plugins": [{"type": "flannel"}, {"type": "portmap"}]});
         let found = of(flannel).unwrap();
@@ -243,27 +252,30 @@ mod tests {
         assert_eq!(of(own).unwrap().bridge.as_deref(), Some("br-pods"));
         let calico = |ipam: &str| of(json!({"type": "calico", "ipam": {"type": ipam}})).unwrap();
         assert_eq!(calico("calico-ipam").supported(), None);
-        assert_eq!(calico("host-local").supported(), Some((Kind::Canal, "")));
+        assert_eq!(calico("host-local").supported(), Some((NetworkKind::Canal, "")));
         let weave =
             json!({"plugins": [{"name": "weave", "type": "weave-net", "hairpinMode": true}]});
-        assert_eq!(of(weave).unwrap().supported(), Some((Kind::Weave, "weave")));
+        assert_eq!(of(weave).unwrap().supported(), Some((NetworkKind::Weave, "weave")));
         let foreign = json!({"plugins": [{"type": "weave-net", "ipam": {"type": "host-local"}}]});
         assert_eq!(of(foreign).unwrap().supported(), None);
         assert_eq!(of(json!({"plugins": [{"type": "bridge"}]})), None, "of podman");
         let weft = json!({"plugins": [{"type": "weft"}]});
         let later = json!({"type": "calico"});
-        assert_eq!(network([file("10-weft.conflist", &weft), file("20-c.conf", &later)]), None);
+        assert_eq!(
+            active_network([file("10-weft.conflist", &weft), file("20-c.conf", &later)]),
+            None
+        );
         let multus = json!({"type": "multus-shim"});
-        let found = network([file("00-multus.conf", &multus), file("20-c.conf", &later)]);
+        let found = active_network([file("00-multus.conf", &multus), file("20-c.conf", &later)]);
         assert_eq!(found.unwrap().file, "20-c.conf");
-        assert_eq!(network([("x.conf".to_owned(), b"{".to_vec())]), None);
+        assert_eq!(active_network([("x.conf".to_owned(), b"{".to_vec())]), None);
     }
 
     #[test]
-    fn pods_on_the_bridge_are_taken_and_others_named() {
+    fn cached_pods_are_adopted_and_unknown_interfaces_are_reported() {
         let ranges = ["10.244.0.0/16".parse().unwrap()];
-        let cache: Vec<Attached> = (2..=4).map(attached).collect();
-        // One has no device any more: its DEL is under way.
+        let cache: Vec<CachedAttachment> = (2..=4).map(attached).collect();
+        // One pod no longer has an interface, because its DEL is in progress.
         let found = plan("cni0", &bridge(&[2, 3]), &cache, &ranges);
         assert_eq!((found.pods.len(), found.obstacles.as_slice()), (2, [].as_slice()));
         let origin = found.pods[0].alias.origin.clone().unwrap();
@@ -273,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_does_not_fit_stands_in_the_way() {
+    fn a_range_that_does_not_fit_is_an_obstacle() {
         let nets = |text: &str| text.split_whitespace().map(|net| net.parse().unwrap()).collect();
         let obstacles = |ranges: &str, gateways: &str| {
             let (layout, ranges): (_, Vec<_>) =
@@ -284,7 +296,7 @@ mod tests {
         assert_eq!(obstacles(ipv4, "10.244.1.1/24"), "");
         assert_eq!(obstacles(both, "fd00:0:0:1::1/64 10.244.1.1/24"), "");
         assert_eq!(obstacles("fd00::/56", "fd00:0:0:1::1/64"), "");
-        for (ranges, gateways, said) in [
+        for (ranges, gateways, expected) in [
             ("10.32.0.0/12", "10.244.1.1/24", "the pods here are in 10.244.1.0/24"),
             (ipv4, "10.244.1.1/28", "at least a /26"),
             (ipv4, "10.244.1.1/24 fd00:0:0:1::1/64", "the pods here are in fd00:0:0:1::/64"),
@@ -292,7 +304,7 @@ mod tests {
             (ipv4, "", "start a pod here first"),
         ] {
             let found = obstacles(ranges, gateways);
-            assert!(found.contains(said), "{ranges}, {gateways}: {found}");
+            assert!(found.contains(expected), "{ranges}, {gateways}: {found}");
         }
     }
 }

@@ -1,7 +1,9 @@
-//! A node whose pods have another network, and where weft is only to say what it would do. It starts
-//! nothing that touches them, but is in touch with the other nodes: they can ask it how far it is, and
-//! to go on. If it was in the cluster before, as after `agent takeover --undo`, it goes on voting: else
-//! the last nodes to go back would find no majority.
+//! Standby mode, for a node whose pods are on another CNI plugin and on which weft only reports
+//! what it would do.
+//!
+//! The agent starts nothing that affects the pods, but joins the mesh, so that other nodes can
+//! query its progress and ask it to migrate. If it was a cluster member before, as after `agent
+//! takeover --undo`, it keeps voting. Otherwise the last nodes to undo would have no quorum.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,19 +13,19 @@ use tokio::task::JoinSet;
 use weft_proto::api::{Condition, Health};
 use weft_proto::settings::Takeover;
 
-use super::{Blocked, begin, restore, wish};
+use super::{Blocked, mode, restore, start_migration};
 use crate::api::Token;
 use crate::daemon::listeners::Listeners;
 use crate::daemon::restart;
 use crate::daemon::start::{
-    answer_others, identity_guard, mesh_config, open_leases, shut_down, start_consensus,
-    was_at_work,
+    has_raft_log, identity_guard, mesh_config, open_leases, serve_peer_queries, shut_down,
+    start_consensus,
 };
-use crate::daemon::starting_backend::{StartingBackend, StartingServer, Waits};
-use crate::kubernetes::{self, Boot};
-use crate::nodes::ask::Asked;
-use crate::nodes::peers::PeerBook;
-use weft_cluster::consensus::Founding;
+use crate::daemon::starting_backend::{StartingBackend, StartingServer, StartupConditions};
+use crate::kubernetes::{self, BootParams};
+use crate::nodes::peers::PeerCache;
+use crate::nodes::query::MeshAgent;
+use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::identity::session;
 use weft_config::Config;
 use weft_host::lock;
@@ -32,29 +34,29 @@ use weft_kube::{Kube, contacts};
 use weft_mesh::net::PeerNet;
 use weft_mesh::{Identity, Mesh, MeshHandle};
 
-/// Between two looks at the other network.
-const LOOK: Duration = Duration::from_secs(3);
-/// Between two looks for other nodes, as long as there are none.
-const ALONE: Duration = Duration::from_secs(10);
+/// Interval between checks of the old network.
+const OLD_NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between searches for peers while this node has none.
+const PEER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why this node is not to start yet, where it is to wait for that. Without Kubernetes an agent ends
-/// instead, unless `TAKEOVER=wait` says that somebody will ask it to go on.
-pub(crate) fn reason(config: &Config, kubernetes: bool) -> Option<Condition> {
-    if !(kubernetes || wish::variable(config) == Takeover::Wait) {
+/// Returns why this node must wait in standby instead of starting. Without Kubernetes the agent
+/// exits instead, unless `TAKEOVER=wait` says that it will be asked to migrate.
+pub(crate) fn standby_reason(config: &Config, kubernetes: bool) -> Option<Condition> {
+    if !(kubernetes || mode::configured_mode(config) == Takeover::Wait) {
         return None;
     }
-    if kubernetes && kubernetes::forbidden(config).is_some() {
+    if kubernetes && kubernetes::service_conflict(config).is_some() {
         return None;
     }
-    why(config)
+    blocking_condition(config)
 }
 
-fn why(config: &Config) -> Option<Condition> {
-    begin(config).err()?.downcast().ok().map(|Blocked(condition)| condition)
+fn blocking_condition(config: &Config) -> Option<Condition> {
+    start_migration(config).err()?.downcast().ok().map(|Blocked(condition)| condition)
 }
 
-/// Waits until it is asked to go on, or the other network is gone: the agent starts anew then. `false` if
-/// it was asked to stop.
+/// Waits until the node is asked to migrate or the old network is gone, and returns `true` so that
+/// the agent restarts. Returns `false` if the agent was asked to stop.
 pub(crate) async fn run(
     config: Config,
     identity: Identity,
@@ -64,50 +66,51 @@ pub(crate) async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<bool> {
     tracing::warn!("{}; {}", reason.message, reason.hint);
-    let waits = Waits::default();
+    let waits = StartupConditions::default();
     lock(&waits).push(reason);
     let backend = StartingBackend::new(&config, identity.node(), kube, waits);
     let server = StartingServer::open(backend, local, token)?;
-    let here = Arc::clone(&server.backend);
+    let agent = Arc::clone(&server.backend);
     let mut tasks = JoinSet::new();
-    let meeting = Arc::clone(&here);
+    let for_mesh = Arc::clone(&agent);
     spawn_in(&mut tasks, async move {
-        if let Err(error) = meet(&meeting, identity).await {
-            // What is in the way of a takeover may also be in that of the mesh, as a port.
+        if let Err(error) = join_mesh(&for_mesh, identity).await {
+            // An obstacle to the takeover, such as a port in use, may also prevent the mesh from
+            // starting.
             tracing::warn!("other nodes cannot ask this one how far it is: {error:#}");
         }
     });
-    let looking = Arc::clone(&here);
-    spawn_in(&mut tasks, async move { watch_old_network(&looking).await });
-    let goes_on = tokio::select! {
+    let for_watch = Arc::clone(&agent);
+    spawn_in(&mut tasks, async move { watch_old_network(&for_watch).await });
+    let should_restart = tokio::select! {
         () = stop => false,
-        () = restart::wanted(&here.renewal, here.started) => true,
+        () = restart::wait_for_request(&agent.restart_reason, agent.started) => true,
     };
     tasks.shutdown().await;
     server.close().await;
-    shut_down(here.consensus.get(), here.mesh.get()).await;
-    Ok(goes_on)
+    shut_down(agent.consensus.get(), agent.mesh.get()).await;
+    Ok(should_restart)
 }
 
-/// Follows what the other network does.
-async fn watch_old_network(here: &StartingBackend) {
+/// Polls the old network, and restarts the agent once nothing blocks startup.
+async fn watch_old_network(agent: &StartingBackend) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        let config = here.settings().clone();
+        tokio::time::sleep(OLD_NETWORK_POLL_INTERVAL).await;
+        let config = agent.settings().clone();
         let check = move || {
             if let Err(error) = restore::prune_host_ports(&config) {
                 tracing::warn!("cannot remove the host ports of deleted pods: {error:#}");
             }
-            why(&config)
+            blocking_condition(&config)
         };
         match machine::blocking(check).await {
             Ok(Some(reason)) => {
-                if let Some(first) = lock(&here.waits).first_mut() {
+                if let Some(first) = lock(&agent.waits).first_mut() {
                     *first = reason;
                 }
             }
             Ok(None) => {
-                here.start_anew("nothing is in the way any more".to_owned());
+                agent.request_restart("nothing is in the way any more".to_owned());
                 return std::future::pending().await;
             }
             Err(error) => tracing::warn!("the other network was not looked at: {error}"),
@@ -115,63 +118,67 @@ async fn watch_old_network(here: &StartingBackend) {
     }
 }
 
-/// Gets in touch with the other nodes, and stays so.
-async fn meet(here: &Arc<StartingBackend>, identity: Identity) -> Result<()> {
-    let (config, me) = (here.settings(), identity.node());
-    // One that keeps it from the mesh does not keep pods from their network.
+/// Joins the mesh and stays connected.
+async fn join_mesh(agent: &Arc<StartingBackend>, identity: Identity) -> Result<()> {
+    let (config, me) = (agent.settings(), identity.node());
+    // A problem with joining the mesh does not affect the pods, so it only degrades the node.
     let show = |problem: Option<Condition>| {
-        let mut waits = lock(&here.waits);
+        let mut waits = lock(&agent.waits);
         waits.truncate(1);
         waits.extend(problem.map(|it| Condition { health: Health::Degraded, ..it }));
     };
-    let boot = match here.kube() {
-        None => Boot::plain(config),
-        Some(kube) => kubernetes::outside(config, me, kube.clone(), show).await?,
+    let boot = match agent.kube() {
+        None => BootParams::from_config(config),
+        Some(kube) => kubernetes::boot_as_observer(config, me, kube.clone(), show).await?,
     };
     let session = session(&config.state_dir)?;
     let mtu = config.mtu.unwrap_or_default();
     let mesh = Mesh::start(mesh_config(config, &boot, identity, session, &boot.underlay, mtu))?;
-    answer_others(&mesh, Arc::downgrade(here) as Weak<dyn Asked>);
-    let _ = here.mesh.set(mesh.clone());
-    let stay = async {
-        if was_at_work(config) { vote(here, session).await } else { find_others(here).await }
+    serve_peer_queries(&mesh, Arc::downgrade(agent) as Weak<dyn MeshAgent>);
+    let _ = agent.mesh.set(mesh.clone());
+    let participate = async {
+        if has_raft_log(config) {
+            run_consensus(agent, session).await
+        } else {
+            discover_peers(agent).await
+        }
     };
     tokio::select! {
-        ended = stay => ended,
-        () = remember(config, &mesh) => Ok(()),
-        () = mesh.ended() => {
-            here.start_anew("nobody is heard any more".to_owned());
+        result = participate => result,
+        () = persist_peers(config, &mesh) => Ok(()),
+        () = mesh.closed() => {
+            agent.request_restart("nobody is heard any more".to_owned());
             std::future::pending().await
         }
     }
 }
 
-/// Looks for other nodes as long as there are none.
-async fn find_others(here: &StartingBackend) -> Result<()> {
-    let (Some(kube), Some(mesh)) = (here.kube(), here.mesh()) else {
+/// Searches the Nodes for peers whenever this node has none.
+async fn discover_peers(agent: &StartingBackend) -> Result<()> {
+    let (Some(kube), Some(mesh)) = (agent.kube(), agent.mesh()) else {
         return std::future::pending().await;
     };
     loop {
-        tokio::time::sleep(ALONE).await;
+        tokio::time::sleep(PEER_DISCOVERY_INTERVAL).await;
         let view = mesh.view();
-        let alone = !view.members.keys().any(|node| *node != mesh.me() && view.is_alive(*node));
-        if alone && let Ok((found, _)) = kube.ask_nodes().await {
-            let port = here.settings().mesh_port;
+        let isolated = !view.members.keys().any(|node| *node != mesh.me() && view.is_alive(*node));
+        if isolated && let Ok((found, _)) = kube.discover_contacts().await {
+            let port = agent.settings().mesh_port;
             let found: Vec<_> = found.iter().map(|at| contacts::target(at, port)).collect();
             mesh.connect(&found, false).map_err(anyhow::Error::msg)?;
         }
     }
 }
 
-/// Notes where the others are. The next life of the agent calls them: those that still wait would take it
-/// for gone.
-async fn remember(config: &Config, mesh: &MeshHandle) {
-    let (mut views, mut book) = (mesh.watch(), PeerBook::open(&config.state_dir));
+/// Persists the peers' addresses so that the next run dials them. Otherwise, peers that are still
+/// in standby would consider this node gone.
+async fn persist_peers(config: &Config, mesh: &MeshHandle) {
+    let (mut views, mut peer_store) = (mesh.watch(), PeerCache::open(&config.state_dir));
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        if book.learn(&view, mesh.me()) {
-            let book = book.clone();
-            if let Ok(Err(error)) = machine::blocking(move || book.store()).await {
+        if peer_store.update(&view, mesh.me()) {
+            let peer_store = peer_store.clone();
+            if let Ok(Err(error)) = machine::blocking(move || peer_store.store()).await {
                 tracing::warn!("STATE_DIR cannot be written: {error}");
             }
         }
@@ -182,12 +189,12 @@ async fn remember(config: &Config, mesh: &MeshHandle) {
     }
 }
 
-/// Keeps the seat that this node has among the voters, and follows the ledger.
-async fn vote(here: &StartingBackend, session: u64) -> Result<()> {
-    let (config, mesh) = (here.settings(), here.mesh().context("there is no mesh")?);
+/// Keeps this node's Raft seat and follows the ledger.
+async fn run_consensus(agent: &StartingBackend, session: u64) -> Result<()> {
+    let (config, mesh) = (agent.settings(), agent.mesh().context("there is no mesh")?);
     let me = mesh.me();
-    let consensus = start_consensus(config, mesh, session, Founding::Observer).await?;
-    let _ = here.consensus.set(consensus.clone());
+    let consensus = start_consensus(config, mesh, session, BootstrapMode::Observer).await?;
+    let _ = agent.consensus.set(consensus.clone());
     let ledger = consensus.ledger();
     let (ipam, found) = open_leases(config, me, &ledger).await?;
     let guard = identity_guard(config, mesh, consensus, ipam, &ledger, &found);

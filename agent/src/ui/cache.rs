@@ -1,4 +1,4 @@
-//! Does work once for all who ask the same at about the same time.
+//! A short-lived cache that coalesces concurrent requests for the same key.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -7,23 +7,24 @@ use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 use weft_host::lock;
 
-/// A result, and when it was found.
+/// A result and the time at which it was computed.
 type Slot<T> = Arc<OnceCell<(Instant, T)>>;
 
 pub(crate) struct Cache<T> {
-    fresh: Duration,
+    ttl: Duration,
     capacity: usize,
-    /// The oldest first.
+    /// Oldest first.
     slots: Mutex<Vec<(String, Slot<T>)>>,
 }
 
 impl<T: Clone> Cache<T> {
-    /// Keeps at most `capacity` results, each while it is `fresh`.
-    pub(crate) fn new(fresh: Duration, capacity: usize) -> Self {
-        Self { fresh, capacity, slots: Mutex::default() }
+    /// Creates a cache that holds at most `capacity` results, each for `ttl`.
+    pub(crate) fn new(ttl: Duration, capacity: usize) -> Self {
+        Self { ttl, capacity, slots: Mutex::default() }
     }
 
-    /// The result for `key`. `work` is done only if there is none, and nobody is at it.
+    /// Returns the result for `key`. Runs `work` only if no result is cached and none is being
+    /// computed.
     pub(crate) async fn get(&self, key: &str, work: BoxFuture<'_, T>) -> T {
         self.expire(Instant::now());
         let slot = self.slot(key);
@@ -47,11 +48,11 @@ impl<T: Clone> Cache<T> {
         slot
     }
 
-    /// Drops what is stale or was given up; true if nothing is left.
+    /// Drops expired results and abandoned computations. Returns true if the cache is empty.
     pub(crate) fn expire(&self, now: Instant) -> bool {
         let mut slots = lock(&self.slots);
         slots.retain(|(_, slot)| match slot.get() {
-            Some((at, _)) => now.saturating_duration_since(*at) < self.fresh,
+            Some((at, _)) => now.saturating_duration_since(*at) < self.ttl,
             None => Arc::strong_count(slot) > 1,
         });
         slots.is_empty()
@@ -64,8 +65,8 @@ mod tests {
 
     #[tokio::test]
     async fn callers_share_one_result_until_it_is_stale_or_pushed_out() {
-        let fresh = Duration::from_secs(3600);
-        let cache = Cache::new(fresh, 2);
+        let ttl = Duration::from_secs(3600);
+        let cache = Cache::new(ttl, 2);
         let get = |key, value: u8| {
             cache.get(
                 key,
@@ -77,6 +78,6 @@ mod tests {
         };
         assert_eq!(tokio::join!(get("a", 1), get("a", 2), get("b", 3)), (1, 1, 3));
         assert_eq!((get("c", 4).await, get("b", 5).await, get("a", 6).await), (4, 3, 6));
-        assert!(!cache.expire(Instant::now()) && cache.expire(Instant::now() + fresh));
+        assert!(!cache.expire(Instant::now()) && cache.expire(Instant::now() + ttl));
     }
 }

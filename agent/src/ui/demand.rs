@@ -1,4 +1,4 @@
-//! Whether somebody looks.
+//! Tracks whether a client is watching.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -6,29 +6,29 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use weft_host::lock;
 
-/// Holds for a while after each request. One task can wait for it.
+/// A flag that stays active for some time after each request. Only one task may wait for it.
 #[derive(Default)]
 pub(super) struct Demand {
     until: Mutex<Option<Instant>>,
-    raised: Notify,
+    activated: Notify,
 }
 
 impl Demand {
-    pub(super) fn raise(&self, lasting: Duration) {
-        let before = lock(&self.until).replace(Instant::now() + lasting);
+    pub(super) fn activate(&self, duration: Duration) {
+        let before = lock(&self.until).replace(Instant::now() + duration);
         if before.is_none_or(|until| until <= Instant::now()) {
-            self.raised.notify_one();
+            self.activated.notify_one();
         }
     }
 
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         lock(&self.until).is_some_and(|until| Instant::now() < until)
     }
 
-    /// Returns as soon as it holds. Safe to cancel.
+    /// Waits until the flag is active. Cancel-safe.
     pub(super) async fn wait(&self) {
-        while !self.holds() {
-            self.raised.notified().await;
+        while !self.is_active() {
+            self.activated.notified().await;
         }
     }
 }

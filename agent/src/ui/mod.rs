@@ -1,10 +1,11 @@
-//! The page, and what it shows of the whole cluster.
+//! The web UI, and the cluster-wide data that it shows.
 //!
 //! ```text
-//! page ─► rounds ─► questions over the mesh ─► every node: report, meter
-//!            └─► overview: one document for all who look
+//! page ─► rounds ─► queries over the mesh ─► every node: report, meter
+//!            └─► overview: one document for all clients
 //! ```
-//! All of it runs only while somebody looks, and costs the same however many do.
+//! This work runs only while a client is watching, and its cost does not depend on the number of
+//! clients.
 
 pub(crate) mod cache;
 mod demand;
@@ -13,7 +14,7 @@ pub mod inspect;
 pub(crate) mod meter;
 mod overview;
 pub mod page;
-pub(crate) mod questions;
+pub(crate) mod queries;
 pub(crate) mod report;
 mod rounds;
 
@@ -29,86 +30,88 @@ use weft_proto::api::flows::Flows;
 use weft_proto::api::network::NodeReport;
 
 use self::cache::Cache;
-use self::questions::{Question, ask_one, find};
+use self::queries::{ViewRequest, find_node, query_view};
 use crate::daemon::App;
 use crate::flows::gather::gather;
 use crate::flows::{self, Scope, Selection};
 
-const NODE_PATIENCE: Duration = Duration::from_secs(2);
-/// Between two looks for what can be freed.
-const TIDY: Duration = Duration::from_secs(10);
+const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks for expired cache entries.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A JSON document, shared by all who ask for it.
+/// A JSON document, shared by all clients that request it.
 pub type Document = Result<Bytes, BackendError>;
 
-/// What the page and `agent flows` ask of an agent.
+/// The data that the web UI and `agent flows` request from an agent.
 pub trait Observer: Send + Sync {
-    /// The cluster, as soon as there is another round than `after`.
+    /// Returns the cluster overview, as soon as there is a round other than `after`.
     fn network(&self, after: u64) -> BoxFuture<'_, Document>;
-    /// One node with its pods.
+    /// Returns the details of one node, including its pods.
     fn node(&self, name: String) -> BoxFuture<'_, Document>;
-    /// Who talks to whom.
+    /// Returns the selected flows.
     fn flows(&self, scope: Scope, selection: Selection) -> BoxFuture<'_, Document>;
-    /// This node's flows for Prometheus, if `FLOW_METRICS` asks for any.
+    /// Returns this node's flows for Prometheus, or `None` if `FLOW_METRICS` is 0 or they cannot be
+    /// listed.
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>>;
-    /// What `STATUS_ADDR` shows.
+    /// Returns how much of the web UI is exposed on `STATUS_ADDR`.
     fn exposure(&self) -> weft_config::StatusUi;
 }
 
-/// What is kept while somebody looks.
-pub(crate) struct Watching {
+/// State that is kept while a client is watching.
+pub(crate) struct UiState {
     pub(crate) meter: meter::Meter,
     pub(crate) flows: flows::State,
     rounds: rounds::Rounds,
-    /// This node's answers to questions.
-    answers: Cache<Document>,
-    /// What it has gathered for callers of the API.
+    /// This node's responses to view requests.
+    responses: Cache<Document>,
+    /// Documents gathered for API clients.
     gathered: Cache<Document>,
     used: Notify,
 }
 
-impl Default for Watching {
+impl Default for UiState {
     fn default() -> Self {
         Self {
             meter: meter::Meter::default(),
             flows: flows::State::default(),
             rounds: rounds::Rounds::default(),
-            answers: Cache::new(Duration::from_millis(250), 16),
+            responses: Cache::new(Duration::from_millis(250), 16),
             gathered: Cache::new(Duration::from_millis(900), 16),
             used: Notify::new(),
         }
     }
 }
 
-/// Answers other nodes, and asks them while somebody looks; for ever.
+/// Serves the requests of other nodes, and polls them while a client is watching. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
-    questions::serve(&app);
-    tokio::join!(rounds::run(&app), tidy(&app.health.watching));
+    queries::serve(&app);
+    tokio::join!(rounds::run(&app), expire_caches(&app.health.ui));
 }
 
-/// Gives memory back when nobody looks any more, and then sleeps.
-async fn tidy(watching: &Watching) {
+/// Frees cached data once no client is watching, then sleeps until the next use.
+async fn expire_caches(watching: &UiState) {
     loop {
         watching.used.notified().await;
         loop {
-            tokio::time::sleep(TIDY).await;
-            let Watching { answers, gathered, flows, meter, .. } = watching;
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let UiState { responses, gathered, flows, meter, .. } = watching;
             let now = Instant::now();
-            if answers.expire(now) & gathered.expire(now) & flows.expire(now) & meter.expire(now) {
+            if responses.expire(now) & gathered.expire(now) & flows.expire(now) & meter.expire(now)
+            {
                 break;
             }
         }
     }
 }
 
-fn document<T: Serialize>(value: &T) -> Document {
+fn to_document<T: Serialize>(value: &T) -> Document {
     let json = serde_json::to_vec(value).map_err(|e| BackendError::Internal(e.to_string()))?;
     Ok(json.into())
 }
 
 impl App {
-    async fn gathered(&self, key: &str, work: BoxFuture<'_, Document>) -> Document {
-        let watching = &self.health.watching;
+    async fn cached_document(&self, key: &str, work: BoxFuture<'_, Document>) -> Document {
+        let watching = &self.health.ui;
         let gathered = watching.gathered.get(key, work).await;
         watching.used.notify_one();
         gathered
@@ -117,31 +120,36 @@ impl App {
 
 impl Observer for App {
     fn network(&self, after: u64) -> BoxFuture<'_, Document> {
-        Box::pin(self.health.watching.rounds.next(after))
+        Box::pin(self.health.ui.rounds.wait_for_round(after))
     }
 
     fn node(&self, name: String) -> BoxFuture<'_, Document> {
         Box::pin(async move {
-            let ask = Box::pin(async {
-                let asked = ask_one(self, find(self, &name)?.0, &Question::Details, NODE_PATIENCE);
-                let silent = |why| BackendError::NotReady(format!("{name}: {why}"));
-                document::<NodeReport>(&asked.await.map_err(silent)?)
+            let fetch = Box::pin(async {
+                let query = query_view(
+                    self,
+                    find_node(self, &name)?.0,
+                    &ViewRequest::Details,
+                    NODE_QUERY_TIMEOUT,
+                );
+                let not_ready = |why| BackendError::NotReady(format!("{name}: {why}"));
+                to_document::<NodeReport>(&query.await.map_err(not_ready)?)
             });
-            self.gathered(&format!("node {name}"), ask).await
+            self.cached_document(&format!("node {name}"), fetch).await
         })
     }
 
     fn flows(&self, scope: Scope, selection: Selection) -> BoxFuture<'_, Document> {
         Box::pin(async move {
-            let ask = Box::pin(async { document(&gather(self, &scope, &selection).await?) });
-            self.gathered(&format!("flows {scope:?} {selection:?}"), ask).await
+            let fetch = Box::pin(async { to_document(&gather(self, &scope, &selection).await?) });
+            self.cached_document(&format!("flows {scope:?} {selection:?}"), fetch).await
         })
     }
 
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {
         Box::pin(async move {
             let limit = Some(self.config.flow_metrics).filter(|limit| *limit > 0)?;
-            let flows = self.flows(Scope::Here, Selection { limit, ..Selection::default() });
+            let flows = self.flows(Scope::Local, Selection { limit, ..Selection::default() });
             serde_json::from_slice(&flows.await.ok()?).ok()
         })
     }

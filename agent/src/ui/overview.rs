@@ -1,4 +1,4 @@
-//! One document of what all nodes have said. Pure.
+//! Merges the reports of all nodes into one document. Performs no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,14 +11,15 @@ use weft_proto::id::NodeId;
 
 use crate::nodes::cluster_status::apply_kernel_checks;
 
-const MOST_BLOCKS: usize = 16;
-const MOST_EXAMPLES: usize = 5;
+const MAX_LISTED_BLOCKS: usize = 16;
+const MAX_EXAMPLES: usize = 5;
 
-/// The last word of each node that has been asked.
+/// The latest report of each node that has been queried.
 pub(super) type Reports = BTreeMap<NodeId, NodeReport>;
 
-/// `status` is that of this node; it knows who owns what, and what nodes tell by gossip.
-pub(super) fn overview(
+/// Builds the cluster overview. `status` is this node's; it provides block ownership and the
+/// gossiped state of other nodes.
+pub(super) fn build_overview(
     status: &Status,
     ledger: &Ledger,
     names: &BTreeMap<NodeId, String>,
@@ -35,15 +36,20 @@ pub(super) fn overview(
     for (id, name) in names {
         let (owner, report) = (owners.get(name.as_str()), reports.get(id));
         let mut paths = report.map(|report| report.paths.clone()).unwrap_or_default();
-        // It is the agent that answers probes: the path to a silent one may well work.
+        // Probes are answered by the agent, so the path to a node with an unresponsive agent may
+        // still work.
         paths.retain(|path| !silent.contains(path.to.as_str()));
-        // 0 is "not told": a node has at least its own address.
-        let told = report.map(|report| report.leases).filter(|leases| *leases > 0);
+        // 0 means "not reported", because a node always leases at least its own address.
+        let reported = report.map(|report| report.leases).filter(|leases| *leases > 0);
         let node = NetworkNode {
             name: name.clone(),
-            blocks: ledger.blocks_of(*id).take(MOST_BLOCKS).map(|block| block.prefix).collect(),
+            blocks: ledger
+                .blocks_of(*id)
+                .take(MAX_LISTED_BLOCKS)
+                .map(|block| block.prefix)
+                .collect(),
             addresses: owner.map_or(0, |owner| owner.addresses),
-            leases: told.or(owner.map(|owner| owner.leases.into())).unwrap_or_default(),
+            leases: reported.or(owner.map(|owner| owner.leases.into())).unwrap_or_default(),
             paths,
             ..NetworkNode::default()
         };
@@ -63,7 +69,7 @@ pub(super) fn overview(
     Network {
         seen_from: status.node.name.clone(),
         health: cluster.health,
-        findings: findings(&cluster.nodes),
+        findings: group_findings(&cluster.nodes),
         addresses: AddressUse {
             ranges: status.ipam.ranges.clone(),
             usable: status.ipam.usable,
@@ -76,8 +82,9 @@ pub(super) fn overview(
     }
 }
 
-/// The worst first; of equally bad ones, causes before their effects.
-fn findings(nodes: &[NodeSummary]) -> Vec<Finding> {
+/// Groups the nodes' conditions by severity and reason. The most severe come first; at equal
+/// severity, causes come before their effects.
+fn group_findings(nodes: &[NodeSummary]) -> Vec<Finding> {
     let mut all = BTreeMap::new();
     for node in nodes {
         for condition in &node.conditions {
@@ -85,7 +92,7 @@ fn findings(nodes: &[NodeSummary]) -> Vec<Finding> {
             let new = || Finding { health, reason: reason.clone(), count: 0, examples: Vec::new() };
             let finding = all.entry((Reverse(health), reason)).or_insert_with(new);
             finding.count += 1;
-            if finding.examples.len() < MOST_EXAMPLES {
+            if finding.examples.len() < MAX_EXAMPLES {
                 finding.examples.push((node.name.clone(), condition.clone()));
             }
         }
@@ -117,7 +124,8 @@ mod tests {
             (id(n), NodeReport { summary, paths, leases: 2, ..NodeReport::default() })
         };
         let reports = (1..=8).map(report).collect();
-        let network = overview(&crate::status::sample::status(), &Ledger::new(), &names, &reports);
+        let network =
+            build_overview(&crate::status::sample::status(), &Ledger::new(), &names, &reports);
         let order: Vec<_> = network.nodes.iter().map(|node| node.name.as_str()).collect();
         assert_eq!(order, ["x8", "x7", "x1", "x2", "x3", "x4", "x5", "x6", "x9"]);
         assert!(network.nodes[1].silent && network.nodes[8].health.is_none());

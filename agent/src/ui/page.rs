@@ -1,8 +1,9 @@
-//! The page as one file, put together from its sources in `agent/page`.
+//! Bundles the web UI's sources in `agent/page` into a single HTML file.
 
 const HTML: &str = include_str!("../../page/index.html");
 const STYLE: &str = include_str!("../../page/style.css");
-/// Each after those that it imports. They share one scope, so their names must differ.
+/// Each module must come after the modules that it imports. They share one scope, so their
+/// top-level names must be unique.
 const MODULES: [&str; 10] = [
     include_str!("../../page/names.js"),
     include_str!("../../page/dom.js"),
@@ -16,11 +17,11 @@ const MODULES: [&str; 10] = [
     include_str!("../../page/main.js"),
 ];
 
-/// The page, and the Content-Security-Policy under which only its own script runs, reaches only
-/// the agent, and cannot turn text into markup.
+/// Returns the HTML and its Content-Security-Policy. The policy allows only the page's own script,
+/// restricts connections to the agent, and prevents strings from being inserted as markup.
 pub fn page() -> (String, String) {
     let nonce = format!("{:032x}", rand::random::<u128>());
-    let script: String = MODULES.into_iter().flat_map(linked).collect();
+    let script: String = MODULES.into_iter().flat_map(strip_imports).collect();
     let style = format!("<style nonce=\"{nonce}\">\n{STYLE}</style>");
     let script = format!("<script type=\"module\" nonce=\"{nonce}\">\n{script}</script>");
     let policy = format!(
@@ -31,8 +32,8 @@ pub fn page() -> (String, String) {
     (HTML.replace("<!-- style -->", &style).replace("<!-- script -->", &script), policy)
 }
 
-/// The lines of a module without its imports.
-fn linked(module: &str) -> impl Iterator<Item = &str> {
+/// Returns the lines of a module without its imports.
+fn strip_imports(module: &str) -> impl Iterator<Item = &str> {
     let mut importing = false;
     module.split_inclusive('\n').filter(move |line| {
         let skipped = importing || line.starts_with("import ");
@@ -49,7 +50,7 @@ mod tests {
     fn imports_are_left_out() {
         let module =
             "import { a } from \"./a.js\";\nimport {\n  b,\n} from \"./b.js\";\nexport let c;\n";
-        assert_eq!(linked(module).collect::<String>(), "export let c;\n");
+        assert_eq!(strip_imports(module).collect::<String>(), "export let c;\n");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Asks the nodes again and again, while somebody looks.
+//! Polls the nodes in rounds while a client is watching.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,28 +13,28 @@ use weft_proto::api::Health;
 use weft_proto::api::network::NodeReport;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{Summary, SummaryAsk};
+use weft_proto::wire::v1::{Summary, SummaryQuery};
 
 use super::demand::Demand;
-use super::overview::{Reports, overview};
-use super::questions::{Question, call};
-use super::{Document, document};
+use super::overview::{Reports, build_overview};
+use super::queries::{ViewRequest, query_json};
+use super::{Document, to_document};
 use crate::daemon::App;
-use crate::nodes::ask::{NoAnswer, others, read_json};
-use crate::nodes::cluster_status::unanswered;
+use crate::nodes::cluster_status::error_summary;
+use crate::nodes::query::{QueryError, other_nodes, read_json};
 
-/// Up to so many nodes, all are asked in every round, for all their paths.
-pub(super) const SMALL: usize = 32;
-/// In larger clusters so many are asked each second. Each may take a connection for 20 s, and of the
-/// usual `CONN_LIMIT` enough must be left for flows and for the agent's own work.
-const PER_SECOND: usize = 4;
-/// A round takes one more second for so many nodes, because its document grows with them.
+/// In a cluster of up to this many nodes, every node is queried for all its paths in every round.
+pub(super) const MAX_SMALL_CLUSTER_NODES: usize = 32;
+/// Number of nodes queried per second in larger clusters. Each query may occupy a connection for 20
+/// s, and enough of the default `CONN_LIMIT` must remain for flows and for the agent's own work.
+const QUERIES_PER_SECOND: usize = 4;
+/// A round takes one second per this many nodes, because the document grows with the cluster.
 const NODES_PER_SECOND: usize = 1000;
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Rounds go on for so long after a request.
-const LINGER: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long polling continues after the last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last round, with its number.
+/// The result of the latest round, with its number.
 #[derive(Default)]
 pub(super) struct Rounds {
     demand: Demand,
@@ -42,11 +42,11 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    /// The latest round, as soon as it is another than `after`.
-    pub(super) async fn next(&self, after: u64) -> Document {
+    /// Returns the latest round's document, as soon as its number differs from `after`.
+    pub(super) async fn wait_for_round(&self, after: u64) -> Document {
         let mut latest = self.latest.subscribe();
         loop {
-            self.demand.raise(LINGER);
+            self.demand.activate(IDLE_TIMEOUT);
             if let Some((round, document)) = &*latest.borrow_and_update()
                 && *round != after
             {
@@ -57,67 +57,72 @@ impl Rounds {
     }
 }
 
-/// For ever.
+/// Runs polling rounds whenever a client is watching. Never returns.
 pub(super) async fn run(app: &App) {
-    let rounds = &app.health.watching.rounds;
+    let rounds = &app.health.ui.rounds;
     loop {
         rounds.demand.wait().await;
-        let (mut reports, mut turns) = (Reports::new(), Turns::default());
-        while rounds.demand.holds() {
-            let began = Instant::now();
-            let mut nodes = others(app);
+        let (mut reports, mut scheduler) = (Reports::new(), RoundRobin::default());
+        while rounds.demand.is_active() {
+            let started = Instant::now();
+            let mut nodes = other_nodes(app);
             nodes.insert(app.me, app.config.node_name.clone());
             let seconds = nodes.len().div_ceil(NODES_PER_SECOND);
-            let budget = if reports.is_empty() { SMALL } else { seconds * PER_SECOND };
-            ask(app, &nodes, &mut reports, &mut turns, budget).await;
+            let budget = if reports.is_empty() {
+                MAX_SMALL_CLUSTER_NODES
+            } else {
+                seconds * QUERIES_PER_SECOND
+            };
+            poll_nodes(app, &nodes, &mut reports, &mut scheduler, budget).await;
             let mut network =
-                overview(&app.build_status(), &app.consensus.ledger(), &nodes, &reports);
-            // By the clock, so that it is another one after a restart, too.
-            (network.round, network.complete) = (now_ms(), nodes.len() <= SMALL);
-            rounds.latest.send_replace(Some((network.round, document(&network))));
-            tokio::time::sleep_until((began + Duration::from_secs(seconds as u64)).into()).await;
+                build_overview(&app.build_status(), &app.consensus.ledger(), &nodes, &reports);
+            // Use the time as the round number, so that it also changes across a restart.
+            (network.round, network.complete) = (now_ms(), nodes.len() <= MAX_SMALL_CLUSTER_NODES);
+            rounds.latest.send_replace(Some((network.round, to_document(&network))));
+            tokio::time::sleep_until((started + Duration::from_secs(seconds as u64)).into()).await;
         }
         rounds.latest.send_replace(None);
     }
 }
 
-async fn ask(
+async fn poll_nodes(
     app: &App,
     nodes: &BTreeMap<NodeId, String>,
     reports: &mut Reports,
-    turns: &mut Turns,
+    scheduler: &mut RoundRobin,
     budget: usize,
 ) {
     let view = app.mesh.view();
-    let (living, dead): (Vec<_>, Vec<_>) = nodes.keys().partition(|node| view.is_alive(**node));
+    let (live, dead): (Vec<_>, Vec<_>) = nodes.keys().partition(|node| view.is_alive(**node));
     reports.retain(|node, _| nodes.contains_key(node));
-    let (question, chosen) = if nodes.len() <= SMALL {
-        (Question::Paths, living.iter().copied().collect_tree())
+    let (request, chosen) = if nodes.len() <= MAX_SMALL_CLUSTER_NODES {
+        (ViewRequest::Paths, live.iter().copied().collect_tree())
     } else {
-        let troubled = |node: &&NodeId| {
+        let unhealthy = |node: &&NodeId| {
             reports
                 .get(node)
                 .is_some_and(|it| it.summary.health != Health::Ok || !it.paths.is_empty())
         };
-        let troubled: Vec<NodeId> = living.iter().filter(troubled).copied().collect();
-        (Question::Faults, turns.choose(&living, &troubled, budget))
+        let unhealthy: Vec<NodeId> = live.iter().filter(unhealthy).copied().collect();
+        (ViewRequest::Faults, scheduler.choose(&live, &unhealthy, budget))
     };
-    // This node costs no call, nor does a dead one.
-    let mut asked: BTreeSet<NodeId> = chosen;
-    asked.extend(dead.into_iter().chain([app.me]));
-    let answers = join_all(asked.iter().map(|node| report_of(app, *node, &question))).await;
-    for (node, answer) in asked.into_iter().zip(answers) {
+    // Always include this node and dead nodes, because they need no network call.
+    let mut queried: BTreeSet<NodeId> = chosen;
+    queried.extend(dead.into_iter().chain([app.me]));
+    let responses = join_all(queried.iter().map(|node| fetch_report(app, *node, &request))).await;
+    for (node, response) in queried.into_iter().zip(responses) {
         let name = nodes[&node].clone();
-        let report = match answer {
+        let report = match response {
             Ok(NodeReport { mut summary, leases, paths, .. }) => {
-                // The name by which the cluster knows it counts.
+                // Use the name by which the cluster knows the node.
                 (summary.name, summary.answers) = (name, true);
-                // Between two turns, gossip has the newer number.
-                let leases = if question == Question::Paths { leases } else { 0 };
+                // In a large cluster, gossip has a more recent lease count between polls, so
+                // discard this one.
+                let leases = if request == ViewRequest::Paths { leases } else { 0 };
                 NodeReport { summary, leases, paths, ..NodeReport::default() }
             }
             Err(why) => {
-                let summary = unanswered(name, why, app.kubernetes.is_some());
+                let summary = error_summary(name, why, app.kubernetes.is_some());
                 NodeReport { summary, ..NodeReport::default() }
             }
         };
@@ -125,33 +130,39 @@ async fn ask(
     }
 }
 
-async fn report_of(app: &App, node: NodeId, question: &Question) -> Result<NodeReport, NoAnswer> {
-    let failed = |error: &dyn std::error::Error| NoAnswer::Failed(error.to_string());
-    match call(app, node, question, PATIENCE).await {
-        // The version before, and an agent that waits for a takeover, still tell their conditions.
-        Err(NoAnswer::OlderVersion) => {
-            let asked = Frame::new(&SummaryAsk).map_err(|error| failed(&error))?;
-            let answer = app.mesh.call(node, asked, PATIENCE).await;
-            let summary = read_json(answer, |summary: Summary| summary.json)?;
+async fn fetch_report(
+    app: &App,
+    node: NodeId,
+    request: &ViewRequest,
+) -> Result<NodeReport, QueryError> {
+    let failed = |error: &dyn std::error::Error| QueryError::Failed(error.to_string());
+    match query_json(app, node, request, QUERY_TIMEOUT).await {
+        // The previous release, and an agent that is waiting for a migration, still report their
+        // conditions.
+        Err(QueryError::OlderVersion) => {
+            let frame = Frame::new(&SummaryQuery).map_err(|error| failed(&error))?;
+            let response = app.mesh.call(node, frame, QUERY_TIMEOUT).await;
+            let summary = read_json(response, |summary: Summary| summary.json)?;
             Ok(NodeReport { summary, ..NodeReport::default() })
         }
-        answer => serde_json::from_slice(&answer?).map_err(|error| failed(&error)),
+        response => serde_json::from_slice(&response?).map_err(|error| failed(&error)),
     }
 }
 
-/// Whose turn it is in a large cluster. Pure.
+/// Selects the nodes to poll in a large cluster, in round-robin order.
 #[derive(Debug, Default)]
-struct Turns {
-    /// The last that was asked, of the troubled nodes and of all.
+struct RoundRobin {
+    /// The node that was queried last among the unhealthy nodes, and among all nodes.
     last: [Option<NodeId>; 2],
 }
 
-impl Turns {
-    /// At most `budget` nodes of the sorted lists, up to half of them `troubled`.
-    fn choose(&mut self, all: &[NodeId], troubled: &[NodeId], budget: usize) -> BTreeSet<NodeId> {
+impl RoundRobin {
+    /// Chooses at most `budget` nodes from the sorted lists. Up to half of the budget goes to
+    /// `unhealthy` nodes first.
+    fn choose(&mut self, all: &[NodeId], unhealthy: &[NodeId], budget: usize) -> BTreeSet<NodeId> {
         let mut chosen = BTreeSet::new();
         for (last, (nodes, until)) in
-            self.last.iter_mut().zip([(troubled, budget / 2), (all, budget)])
+            self.last.iter_mut().zip([(unhealthy, budget / 2), (all, budget)])
         {
             let (before, after) =
                 nodes.split_at(nodes.partition_point(|node| Some(*node) <= *last));
@@ -172,18 +183,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn troubled_nodes_are_asked_often_and_all_in_turn() {
+    fn unhealthy_nodes_are_polled_more_often_and_all_nodes_eventually() {
         let all: Vec<NodeId> = (0..100).map(|n| NodeId(std::array::from_fn(|_| n))).collect();
-        for troubled in [&all[..0], &all[40..43], &all[10..90]] {
-            let (mut turns, mut asked) = (Turns::default(), BTreeSet::new());
+        for unhealthy in [&all[..0], &all[40..43], &all[10..90]] {
+            let (mut scheduler, mut queried) = (RoundRobin::default(), BTreeSet::new());
             for _ in 0..13 {
-                let chosen = turns.choose(&all, troubled, 16);
+                let chosen = scheduler.choose(&all, unhealthy, 16);
                 assert_eq!(chosen.len(), 16);
-                let of_them = troubled.iter().filter(|node| chosen.contains(node)).count();
-                assert!(of_them >= troubled.len().min(8));
-                asked.extend(chosen);
+                let of_them = unhealthy.iter().filter(|node| chosen.contains(node)).count();
+                assert!(of_them >= unhealthy.len().min(8));
+                queried.extend(chosen);
             }
-            assert_eq!(asked.len(), all.len());
+            assert_eq!(queried.len(), all.len());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The messages sent.
+//! Builders for the netlink messages that the plugin sends.
 
 use std::net::IpAddr;
 use std::os::fd::RawFd;
@@ -38,14 +38,14 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_F_NODAD: u8 = 2;
 
-/// libc knows it for the GNU C library only.
+/// The `libc` crate defines this only for glibc.
 const RTA_EXPIRES: u16 = 23;
 const RTNH_F_ONLINK: u32 = 4;
-/// Metric of a route that gives way to any other one to the same destination.
-const LAST: u32 = 1_000_000;
+/// Metric of a fallback route, which loses to any other route to the same destination.
+const FALLBACK_METRIC: u32 = 1_000_000;
 const RTM_F_FIB_MATCH: u32 = 0x2000;
-/// Seconds until the kernel has its own route to a new address, at the latest.
-const MOMENT: u32 = 2;
+/// Lifetime of the temporary local route, in seconds. By then the kernel has added its own.
+const LOCAL_ROUTE_TTL_SECS: u32 = 2;
 
 const NDA_PROTOCOL: u16 = 12;
 
@@ -58,7 +58,7 @@ const FR_ACT_TO_TBL: u8 = 1;
 /// A message without its netlink header.
 #[derive(Debug)]
 pub(crate) struct Message {
-    /// Type.
+    /// Message type (`RTM_*`).
     pub kind: u16,
     /// Fixed part and attributes.
     pub body: Writer,
@@ -71,7 +71,7 @@ impl Message {
         Self { kind, body }
     }
 
-    /// With more attributes.
+    /// Appends more attributes.
     fn and(mut self, write: impl FnOnce(&mut Writer)) -> Self {
         write(&mut self.body);
         self
@@ -79,7 +79,7 @@ impl Message {
 }
 
 pub(crate) fn family(address: IpAddr) -> u8 {
-    Family::of(address).number()
+    Family::of(address).af_number()
 }
 
 fn host_prefix(address: IpAddr) -> u8 {
@@ -99,7 +99,7 @@ pub(crate) fn get_link(name: &str) -> Message {
     get_link_at(0).and(|w| w.attr_str(IFLA_IFNAME, name))
 }
 
-/// Looks a link up by index. Its counters, most of what there is to say, are left out.
+/// Looks a link up by index. Skips the statistics, which are most of the reply.
 pub(crate) fn get_link_at(index: u32) -> Message {
     Message::new(RTM_GETLINK, |w| {
         link_header(w, index, 0, 0);
@@ -107,17 +107,17 @@ pub(crate) fn get_link_at(index: u32) -> Message {
     })
 }
 
-/// All addresses (a dump).
+/// Dumps all addresses.
 pub(crate) fn get_addresses() -> Message {
     Message::new(RTM_GETADDR, |w| w.raw(&[0; 8]))
 }
 
-/// All routes of a family (a dump).
+/// Dumps all routes of a family.
 pub(crate) fn get_routes(family: u8) -> Message {
     Message::new(RTM_GETROUTE, |w| w.raw(&[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))
 }
 
-/// The route that packets to `address` take, as it stands in the table.
+/// Looks up the route table entry that matches `address`.
 pub(crate) fn get_route(address: IpAddr) -> Message {
     Message::new(RTM_GETROUTE, |w| {
         w.raw(&[family(address), host_prefix(address), 0, 0, 0, 0, 0, 0]);
@@ -126,29 +126,30 @@ pub(crate) fn get_route(address: IpAddr) -> Message {
     })
 }
 
-/// All neighbours (a dump).
-pub(crate) fn get_neighbours() -> Message {
+/// Dumps all neighbor entries.
+pub(crate) fn get_neighbors() -> Message {
     Message::new(RTM_GETNEIGH, |w| w.raw(&[0; 12]))
 }
 
-/// One neighbour.
-pub(crate) fn get_neighbour(link: u32, address: IpAddr) -> Message {
-    neighbour(RTM_GETNEIGH, link, address, 0)
+/// Looks up one neighbor entry.
+pub(crate) fn get_neighbor(link: u32, address: IpAddr) -> Message {
+    neighbor(RTM_GETNEIGH, link, address, 0)
 }
 
-/// One queue each way, which is what a pair uses anyhow. Unasked the kernel makes one per
-/// processor, with its entries in sysfs, and takes all but one away again: two RCU grace
-/// periods, and the more work the more processors.
-fn one_queue(w: &mut Writer) {
+/// Requests one TX and one RX queue, which is all that a veth uses. By default the kernel creates
+/// one per CPU, with sysfs entries, and then removes all but one. That costs two RCU grace periods,
+/// plus work that grows with the number of CPUs.
+fn set_single_queue(w: &mut Writer) {
     w.attr_u32(IFLA_NUM_TX_QUEUES, 1);
     w.attr_u32(IFLA_NUM_RX_QUEUES, 1);
 }
 
-/// The pair, its peer born where it will live. Both are down, and of no use yet.
+/// Creates a veth pair, with the peer directly in its target namespace. Both ends are down and
+/// unconfigured.
 ///
-/// The host end has the bridge's MAC, which pods know as their gateway's. Given one, udev does not
-/// think of a better one for it.
-pub(crate) fn new_pair(
+/// The host-side veth gets the bridge's MAC, which pods use as their gateway's. An explicit MAC
+/// also keeps udev from assigning a different one.
+pub(crate) fn new_veth_pair(
     host: &str,
     mac: [u8; 6],
     mtu: u32,
@@ -157,7 +158,7 @@ pub(crate) fn new_pair(
 ) -> Message {
     let end = |w: &mut Writer, name: &str| {
         link_header(w, 0, 0, 0);
-        one_queue(w);
+        set_single_queue(w);
         w.attr_str(IFLA_IFNAME, name);
         w.attr_u32(IFLA_MTU, mtu);
     };
@@ -176,12 +177,12 @@ pub(crate) fn new_pair(
     })
 }
 
-/// No IPv6 link-local address for the host end.
+/// Disables the IPv6 link-local address on the host-side veth.
 ///
-/// Pods know their gateway by another one. With such an address, every pod costs the host
-/// three routes, a multicast group and an address, and the kernel goes through all pods' whenever
-/// a device changes its state.
-pub(crate) fn no_link_local(host: &str) -> Message {
+/// Pods use a different address as their gateway. With a link-local address, every pod costs the
+/// host three routes, a multicast group and an address, and the kernel scans those of all pods
+/// whenever a device changes state.
+pub(crate) fn disable_link_local(host: &str) -> Message {
     set_link(0, false, |w| {
         w.attr_str(IFLA_IFNAME, host);
         w.nest(IFLA_AF_SPEC, |w| {
@@ -192,13 +193,13 @@ pub(crate) fn no_link_local(host: &str) -> Message {
     })
 }
 
-/// What the host end is known by, and its MTU. It is no port of anything, and the node routes what
-/// comes from it. Not up yet: on a device that is up, each of these would be a change of its state,
-/// and told to all that listen.
+/// Sets the host-side veth's alias, group, MTU and sysctls, and detaches it from any master, so
+/// that the node routes its traffic. Leaves it down: on a device that is up, each of these changes
+/// would notify all netlink listeners.
 ///
-/// A `mac` is for one that has another: also with the same, the kernel would forget the link's
-/// neighbours.
-pub(crate) fn set_host_end(
+/// Pass `mac` only if it differs from the current one, because setting even the same MAC flushes
+/// the link's neighbor entries.
+pub(crate) fn configure_host_veth(
     index: u32,
     alias: &str,
     mtu: u32,
@@ -207,7 +208,7 @@ pub(crate) fn set_host_end(
 ) -> Message {
     set_link(index, false, |w| {
         w.attr_u32(IFLA_MTU, mtu);
-        // Its bytes are kept as they come: no end mark.
+        // The kernel stores the bytes verbatim, so omit the NUL terminator.
         w.attr(IFLA_IFALIAS, alias.as_bytes());
         w.attr_u32(IFLA_MASTER, 0);
         w.attr_u32(IFLA_GROUP, POD_GROUP);
@@ -229,9 +230,9 @@ pub(super) fn new_qdisc(
     })
 }
 
-/// Room for the agent's programs beside a link's queue. Only as long as the link is down does
-/// it cost no packet.
-pub(crate) fn new_program_place(index: u32) -> Message {
+/// Adds a `clsact` qdisc for the agent's eBPF programs. This drops packets unless the link is still
+/// down.
+pub(crate) fn new_clsact_qdisc(index: u32) -> Message {
     new_qdisc(index, TC_H_INGRESS_MAJOR, TC_H_CLSACT, |w| w.attr_str(TCA_KIND, "clsact"))
 }
 
@@ -240,7 +241,7 @@ pub(crate) fn set_up(index: u32) -> Message {
     set_link(index, true, |_| {})
 }
 
-/// MAC, MTU and state of the container's end, in this order.
+/// Sets the MAC and MTU of the container's interface and brings it up, in that order.
 pub(crate) fn set_pod_link(index: u32, mac: [u8; 6], mtu: u32) -> Message {
     set_link(index, true, |w| {
         w.attr(IFLA_ADDRESS, &mac);
@@ -253,8 +254,8 @@ pub(crate) fn del_link(index: u32) -> Message {
     Message::new(RTM_DELLINK, |w| link_header(w, index, 0, 0))
 }
 
-/// `struct ndmsg`, and the address.
-fn neighbour(kind: u16, link: u32, address: IpAddr, state: u16) -> Message {
+/// Builds a neighbor message: `struct ndmsg`, followed by the address.
+fn neighbor(kind: u16, link: u32, address: IpAddr, state: u16) -> Message {
     Message::new(kind, |w| {
         w.raw(&[family(address), 0, 0, 0]);
         w.raw(&link.to_ne_bytes());
@@ -264,16 +265,16 @@ fn neighbour(kind: u16, link: u32, address: IpAddr, state: u16) -> Message {
     })
 }
 
-/// A permanent neighbour, marked as ours.
-pub(crate) fn new_neighbour(link: u32, address: IpAddr, mac: [u8; 6]) -> Message {
-    neighbour(RTM_NEWNEIGH, link, address, NUD_PERMANENT).and(|w| {
+/// Adds a permanent neighbor entry, tagged with weft's route protocol.
+pub(crate) fn new_neighbor(link: u32, address: IpAddr, mac: [u8; 6]) -> Message {
+    neighbor(RTM_NEWNEIGH, link, address, NUD_PERMANENT).and(|w| {
         w.attr(NDA_LLADDR, &mac);
         w.attr_u8(NDA_PROTOCOL, RT_PROTOCOL);
     })
 }
 
-/// A container's address on its interface. No duplicate address detection:
-/// nobody else can have it, and it would take a second.
+/// Adds a container's address to its interface. Skips duplicate address detection, which would take
+/// a second, because the address is unique.
 pub(crate) fn new_address(link: u32, address: IpAddr) -> Message {
     let flags = if address.is_ipv4() { 0 } else { IFA_F_NODAD };
     Message::new(RTM_NEWADDR, |w| {
@@ -285,7 +286,8 @@ pub(crate) fn new_address(link: u32, address: IpAddr) -> Message {
     })
 }
 
-/// `struct rtmsg` of a route to `dst`, and its device.
+/// Builds a route message for `dst`: `struct rtmsg`, followed by the destination and the output
+/// device.
 fn route(link: u32, dst: IpNet, table: u8, scope: u8, flags: u32) -> Message {
     let to = if table == RT_TABLE_LOCAL { RTN_LOCAL } else { RTN_UNICAST };
     let prefix = dst.prefix_len();
@@ -299,37 +301,40 @@ fn route(link: u32, dst: IpNet, table: u8, scope: u8, flags: u32) -> Message {
     })
 }
 
-/// One address, straight on a link; spoken to from `source`, if there is one given.
+/// Adds a host route to `address` directly on a link, with `source` as the preferred source
+/// address, if given.
 pub(crate) fn new_host_route(link: u32, address: IpAddr, source: Option<IpAddr>) -> Message {
-    // IPv6 has no scopes here.
+    // IPv6 routes do not use scopes.
     let scope = if address.is_ipv4() { RT_SCOPE_LINK } else { 0 };
     route(link, address.into(), RT_TABLE_MAIN, scope, 0)
         .and(|w| source.into_iter().for_each(|source| w.attr_ip(RTA_PREFSRC, source)))
 }
 
-/// What comes for this IPv6 address is the container's own. The kernel has such a route for every
-/// address, but adds it a moment later; that one has another metric.
+/// Adds a local route for a container's IPv6 address. The kernel adds such a route for every
+/// address, but only a moment later, and with a different metric.
 ///
-/// This one runs out. gVisor takes the address off the link, and reads the packets past the kernel:
-/// where the kernel goes on to take them for its own, it refuses every connection.
+/// This route expires, because gVisor removes the address from the link and reads packets directly.
+/// If the kernel still treated them as local, it would reset every connection.
 pub(crate) fn new_local_route(link: u32, address: IpAddr) -> Message {
-    route(link, address.into(), RT_TABLE_LOCAL, 0, 0).and(|w| w.attr_u32(RTA_EXPIRES, MOMENT))
+    route(link, address.into(), RT_TABLE_LOCAL, 0, 0)
+        .and(|w| w.attr_u32(RTA_EXPIRES, LOCAL_ROUTE_TTL_SECS))
 }
 
-/// A route of a container.
+/// A route inside a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PodRoute {
     /// Destination.
     pub dst: IpNet,
-    /// The gateway of its family.
+    /// Gateway of the same address family.
     pub gateway: IpAddr,
     /// Table, if not the main one.
     pub table: Option<u32>,
 }
 
 impl PodRoute {
-    /// As a message. "onlink": the gateway answers on this link, whatever the
-    /// routes to it say (another interface may have one to the same address).
+    /// Builds the message that adds this route. `onlink` says that the gateway is on this link
+    /// regardless of the routes to it, since another interface may have a route to the same
+    /// address.
     pub(crate) fn message(&self, link: u32) -> Message {
         let table = if self.table.is_some() { 0 } else { RT_TABLE_MAIN };
         route(link, self.dst, table, 0, RTNH_F_ONLINK).and(|w| {
@@ -338,13 +343,13 @@ impl PodRoute {
         })
     }
 
-    /// The same, but any other route to this destination comes first.
-    pub(crate) fn last(&self, link: u32) -> Message {
-        self.message(link).and(|w| w.attr_u32(RTA_PRIORITY, LAST))
+    /// Like [`Self::message`], but any other route to this destination takes precedence.
+    pub(crate) fn fallback_message(&self, link: u32) -> Message {
+        self.message(link).and(|w| w.attr_u32(RTA_PRIORITY, FALLBACK_METRIC))
     }
 }
 
-/// "What has this source address looks in that table."
+/// Adds a policy routing rule: packets from `source` use `table`.
 pub(crate) fn new_source_rule(source: IpAddr, table: u32, priority: u32) -> Message {
     Message::new(RTM_NEWRULE, |w| {
         // `struct fib_rule_hdr`: family, dst_len, src_len, tos, table, res, res, action, flags.

@@ -1,4 +1,4 @@
-//! Which routes an interface of a container gets. Pure.
+//! Computes the routes for a container's interface. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,20 +8,20 @@ use weft_proto::cni::RouteConf;
 use weft_proto::names::{POD_GATEWAY4, POD_GATEWAY6};
 
 use super::message::PodRoute;
-use super::view::{NeighbourView, RouteView};
+use super::view::{NeighborView, RouteView};
 
-const MAIN: u32 = 254;
-/// Tables of further interfaces: this plus the interface's index.
-const TABLES: u32 = 117 << 16;
-/// Before the rule for the main table (32766).
+const RT_TABLE_MAIN: u32 = 254;
+/// Base ID of the route tables for secondary interfaces. The interface's index is added to it.
+const TABLE_BASE: u32 = 117 << 16;
+/// Priority of the source rules, ahead of the rule for the main table (32766).
 pub(crate) const RULE_PRIORITY: u32 = 11_700;
 
-/// The gateway every container sees, of an address's family.
+/// Returns the gateway that every container uses for the family of `address`.
 pub(crate) fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { POD_GATEWAY4.into() } else { POD_GATEWAY6.into() }
 }
 
-fn everything(address: IpAddr) -> IpNet {
+fn default_prefix(address: IpAddr) -> IpNet {
     if address.is_ipv4() {
         Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -34,38 +34,40 @@ fn everything(address: IpAddr) -> IpNet {
 pub(crate) struct Routing {
     /// Routes.
     pub routes: Vec<PodRoute>,
-    /// "What has this source address looks in that table."
+    /// Policy routing rules: packets from this source address use this table.
     pub rules: Vec<(IpAddr, u32)>,
-    /// To the pod network, beside the default route: Multus takes that away where another network
-    /// is to have it (`default-route`), and not even the kubelet's probes would be answered.
-    pub spare: Vec<PodRoute>,
+    /// Routes to the pod CIDRs, in addition to the default route. Multus removes the default route
+    /// if another network is to have it (`default-route`), and without these, not even the
+    /// kubelet's probes would get a reply.
+    pub fallback: Vec<PodRoute>,
 }
 
-/// The first interface gets the default route. A further one gets a table of
-/// its own for what it sends from its own address (replies must leave by the
-/// interface they were asked on: by each, the node takes only packets from its own
-/// address) and, in the main table, the pod network, unless the first is weft's too
-/// and reaches it already.
-pub(crate) fn routing(
+/// Computes an interface's routes and rules. The first interface gets the default route.
+///
+/// A secondary interface gets its own table for packets from its address: replies must leave
+/// through the interface that the request came in on, because the node accepts only an interface's
+/// own source address on it. It also gets routes to the pod CIDRs in the main table, unless the
+/// first interface is weft's too and already reaches them.
+pub(crate) fn compute_routing(
     addresses: &[IpAddr],
     ranges: &[IpNet],
     configured: Option<&[RouteConf]>,
     link: u32,
     gateway_mac: [u8; 6],
     others: &[RouteView],
-    neighbours: &[NeighbourView],
+    neighbors: &[NeighborView],
 ) -> Routing {
     let mut routing = Routing::default();
     for address in addresses {
         let family = Family::of(*address);
         let gateway = gateway(*address);
-        let everything = everything(*address);
-        let default = others
-            .iter()
-            .find(|route| route.prefix == 0 && route.table == MAIN && route.family == family);
+        let default_dst = default_prefix(*address);
+        let default = others.iter().find(|route| {
+            route.prefix == 0 && route.table == RT_TABLE_MAIN && route.family == family
+        });
         let first_is_ours = default.is_some_and(|route| {
             route.gateway == Some(gateway)
-                && neighbours.iter().any(|n| {
+                && neighbors.iter().any(|n| {
                     n.address == gateway && Some(n.link) == route.link && n.mac == gateway_mac
                 })
         });
@@ -78,18 +80,18 @@ pub(crate) fn routing(
                 .filter(|dst| Family::of_net(dst) == family)
                 .collect(),
             (None, None) => {
-                let spare = pods.into_iter().map(|dst| PodRoute { dst, gateway, table: None });
-                routing.spare.extend(spare);
-                vec![everything]
+                let fallback = pods.into_iter().map(|dst| PodRoute { dst, gateway, table: None });
+                routing.fallback.extend(fallback);
+                vec![default_dst]
             }
             (None, Some(_)) if first_is_ours => Vec::new(),
             (None, Some(_)) => pods,
         };
-        let has_default = main.contains(&everything);
+        let has_default = main.contains(&default_dst);
         routing.routes.extend(main.into_iter().map(|dst| PodRoute { dst, gateway, table: None }));
         if default.is_some() && !has_default {
-            let table = TABLES | (link & 0xffff);
-            routing.routes.push(PodRoute { dst: everything, gateway, table: Some(table) });
+            let table = TABLE_BASE | (link & 0xffff);
+            routing.routes.push(PodRoute { dst: default_dst, gateway, table: Some(table) });
             routing.rules.push((*address, table));
         }
     }
@@ -104,10 +106,9 @@ mod tests {
 
     fn plan(configured: Option<&[RouteConf]>, others: &[RouteView], mac: [u8; 6]) -> Routing {
         let address = "10.32.0.1".parse().unwrap();
-        let neighbour =
-            NeighbourView { link: 2, permanent: true, address: POD_GATEWAY4.into(), mac };
+        let neighbor = NeighborView { link: 2, permanent: true, address: POD_GATEWAY4.into(), mac };
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00::/48".parse().unwrap()];
-        routing(&[address], &ranges, configured, 5, MAC, others, &[neighbour])
+        compute_routing(&[address], &ranges, configured, 5, MAC, others, &[neighbor])
     }
 
     fn default_via(gateway: &str) -> RouteView {
@@ -115,7 +116,7 @@ mod tests {
             family: Family::from_flag(gateway.contains(':')),
             dst: None,
             prefix: 0,
-            table: MAIN,
+            table: RT_TABLE_MAIN,
             gateway: gateway.parse().ok(),
             link: Some(2),
         }
@@ -126,16 +127,16 @@ mod tests {
     }
 
     #[test]
-    fn first_interface() {
+    fn the_first_interface_gets_the_default_route() {
         let routing = plan(None, &[], MAC);
         assert_eq!(main_table(&routing), ["0.0.0.0/0"]);
         assert!(routing.rules.is_empty());
-        let spare: Vec<_> = routing.spare.iter().map(|route| route.dst.to_string()).collect();
-        assert_eq!(spare, ["10.32.0.0/12"]);
+        let fallback: Vec<_> = routing.fallback.iter().map(|route| route.dst.to_string()).collect();
+        assert_eq!(fallback, ["10.32.0.0/12"]);
     }
 
     #[test]
-    fn behind_another_network() {
+    fn a_secondary_interface_after_another_plugin_routes_the_pod_cidr() {
         for (gateway, mac) in [("192.0.2.1", MAC), ("169.254.1.1", [9; 6])] {
             let routing = plan(None, &[default_via(gateway)], mac);
             assert_eq!(main_table(&routing), ["10.32.0.0/12"], "{gateway}");
@@ -144,15 +145,15 @@ mod tests {
     }
 
     #[test]
-    fn behind_our_own() {
+    fn a_second_weft_interface_only_gets_its_own_table() {
         let routing = plan(None, &[default_via("169.254.1.1")], MAC);
         assert!(main_table(&routing).is_empty());
-        assert_eq!(routing.rules, [("10.32.0.1".parse().unwrap(), TABLES | 5)]);
-        assert_eq!(routing.routes[0].table, Some(TABLES | 5));
+        assert_eq!(routing.rules, [("10.32.0.1".parse().unwrap(), TABLE_BASE | 5)]);
+        assert_eq!(routing.routes[0].table, Some(TABLE_BASE | 5));
     }
 
     #[test]
-    fn as_configured() {
+    fn configured_routes_replace_the_default_route() {
         let routes = [
             RouteConf { dst: "10.0.0.0/8".parse().unwrap(), gw: None },
             RouteConf { dst: "fd00::/8".parse().unwrap(), gw: None },
@@ -168,13 +169,13 @@ mod tests {
         assert_eq!(main_table(&plan(None, &[other_table, v6], MAC)), ["0.0.0.0/0"]);
     }
 
-    /// As a VPN has it.
+    /// VPNs install such routes.
     #[test]
-    fn a_default_route_without_a_gateway_is_of_one_family_too() {
+    fn a_default_route_without_a_gateway_only_affects_its_own_family() {
         let vpn = RouteView { gateway: None, ..default_via("192.0.2.1") };
         let addresses = ["10.32.0.1".parse().unwrap(), "fd00::1".parse().unwrap()];
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00::/48".parse().unwrap()];
-        let routing = routing(&addresses, &ranges, None, 5, MAC, &[vpn], &[]);
+        let routing = compute_routing(&addresses, &ranges, None, 5, MAC, &[vpn], &[]);
         assert_eq!(main_table(&routing), ["10.32.0.0/12", "::/0"]);
     }
 }

@@ -1,11 +1,13 @@
-//! A netlink socket that sends a batch at once and hears every answer.
+//! A netlink socket that sends a batch of requests at once and collects all replies.
 
 use std::io;
 use std::mem::ManuallyDrop;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
-use weft_netlink::codec::{F_ACK, F_DUMP, HEADER, Writer, attr, messages, text, u32_at};
+use weft_netlink::codec::{
+    NLM_F_ACK, NLM_F_DUMP, NLMSG_HDRLEN, Writer, attr, messages, text, u32_at,
+};
 use weft_proto::cni::{CniError, code};
 
 use super::message::Message;
@@ -14,17 +16,17 @@ const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 /// Dumps come in datagrams of up to 32 KiB.
-const RECEIVE: usize = 64 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
-/// What the kernel refused.
+/// A request that the kernel rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {errno}{}", .reason.as_ref().map(|r| format!(" ({r})")).unwrap_or_default())]
 pub(crate) struct KernelError {
-    /// What was tried, on what.
+    /// The operation and its object.
     pub what: String,
-    /// Its error.
+    /// The kernel's error number.
     pub errno: Errno,
-    /// Its own words, if any.
+    /// The kernel's extended ACK message, if any.
     pub reason: Option<String>,
 }
 
@@ -39,10 +41,10 @@ impl From<KernelError> for CniError {
     }
 }
 
-/// One answer to one request of a batch.
+/// A reply to one request of a batch.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
-    /// What follows the netlink header.
+    /// The message without its netlink header.
     pub payload: Vec<u8>,
 }
 
@@ -54,14 +56,14 @@ struct Request {
 }
 
 impl Request {
-    /// It ends with a message of its own.
+    /// Returns true for a dump, which ends with `NLMSG_DONE`.
     fn is_dump(&self) -> bool {
-        self.flags & F_DUMP == F_DUMP
+        self.flags & NLM_F_DUMP == NLM_F_DUMP
     }
 }
 
-/// Requests that are sent together and carried out in order. So only the last is to be
-/// acknowledged: the others are done by then, and what is refused is told in any case.
+/// Requests that are sent together and executed in order. Only the last one needs an ACK, because
+/// the others are done by then, and errors are always reported.
 #[derive(Default)]
 pub(crate) struct Batch(Vec<Request>);
 
@@ -76,7 +78,7 @@ impl Batch {
         self.add_tolerant(message, flags, what, &[])
     }
 
-    /// Adds a request some of whose errors are as good as success.
+    /// Adds a request for which the `tolerated` errors count as success.
     pub(crate) fn add_tolerant(
         &mut self,
         message: Message,
@@ -88,8 +90,8 @@ impl Batch {
         self
     }
 
-    /// Whether the answers to a request have an end that can be waited for.
-    fn ends(&self, index: usize) -> bool {
+    /// Returns true if the replies to this request end with a message that can be waited for.
+    fn has_terminator(&self, index: usize) -> bool {
         index + 1 == self.0.len() || self.0[index].is_dump()
     }
 
@@ -97,34 +99,37 @@ impl Batch {
         let mut bytes = Writer::default();
         for (index, request) in self.0.iter().enumerate() {
             let Request { message, flags, .. } = request;
-            let ack = if self.ends(index) && !request.is_dump() { F_ACK } else { 0 };
-            // From 1: the number minus 1 is the index of the request.
-            let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_add(1);
-            bytes.message(message.kind, flags | ack, number, |w| w.raw(message.body.bytes()));
+            let ack = if self.has_terminator(index) && !request.is_dump() { NLM_F_ACK } else { 0 };
+            // Sequence numbers start at 1, so the request's index is the sequence number minus 1.
+            let seq = u32::try_from(index).unwrap_or(u32::MAX).saturating_add(1);
+            bytes.message(message.kind, flags | ack, seq, |w| w.raw(message.body.bytes()));
         }
         bytes
     }
 }
 
-/// A socket in the namespace it was opened in.
+/// A netlink socket, bound to the namespace in which it was opened.
 pub(crate) struct Socket {
-    /// The end of the process closes it. Earlier, that would have to wait while the kernel tells
-    /// anybody anything, and when an ADD is done it is telling all that the pair has gone up.
+    /// Left for process exit to close. Closing it earlier would block while the kernel sends
+    /// notifications, and at the end of an ADD it is notifying all listeners that the pair is up.
     inner: ManuallyDrop<netlink_sys::Socket>,
     receive: Vec<u8>,
 }
 
 impl Socket {
-    /// Opens one in the current namespace. It gets its address with the first request.
+    /// Opens a socket in the current namespace. It is bound by the first request.
     pub(crate) fn open() -> io::Result<Self> {
         let inner = netlink_sys::Socket::new(NETLINK_ROUTE)?;
-        // Old kernels have neither; errors are then without words.
+        // Old kernels support neither option. Errors then have no message text.
         let _ = inner.set_ext_ack(true);
         let _ = inner.set_cap_ack(true);
-        Ok(Self { inner: ManuallyDrop::new(inner), receive: Vec::with_capacity(RECEIVE) })
+        Ok(Self {
+            inner: ManuallyDrop::new(inner),
+            receive: Vec::with_capacity(RECEIVE_BUFFER_BYTES),
+        })
     }
 
-    /// Sends the batch and waits until all of it is done: one entry per request.
+    /// Sends the batch and waits until all of it is done. Returns one result per request.
     pub(crate) fn exchange(
         &mut self,
         batch: &Batch,
@@ -142,8 +147,8 @@ impl Socket {
         self.inner
             .send(batch.bytes().bytes(), 0)
             .map_err(|error| failed("take netlink requests", &error))?;
-        let mut open = (0..batch.0.len()).filter(|index| batch.ends(*index)).count();
-        while open > 0 {
+        let mut pending = (0..batch.0.len()).filter(|index| batch.has_terminator(*index)).count();
+        while pending > 0 {
             self.receive.clear();
             match self.inner.recv(&mut self.receive, 0) {
                 Ok(_) => {}
@@ -158,7 +163,7 @@ impl Socket {
                 };
                 match message.kind {
                     NLMSG_ERROR | NLMSG_DONE => {
-                        open -= usize::from(batch.ends(index));
+                        pending -= usize::from(batch.has_terminator(index));
                         if let Some(error) = error_of(message.payload, request) {
                             *result = Err(error);
                         }
@@ -174,7 +179,7 @@ impl Socket {
         Ok(results)
     }
 
-    /// As [`Self::exchange`], but the first error ends it.
+    /// Like [`Self::exchange`], but returns the first error.
     pub(crate) fn run(&mut self, batch: &Batch) -> Result<Vec<Vec<Reply>>, KernelError> {
         self.exchange(batch)?.into_iter().collect()
     }
@@ -186,8 +191,9 @@ fn error_of(payload: &[u8], request: &Request) -> Option<KernelError> {
     if number == 0 || request.tolerated.contains(&errno) {
         return None;
     }
-    // After the echoed header, since NETLINK_CAP_ACK cuts the echoed request.
-    let reason = if request.is_dump() { None } else { payload.get(4 + HEADER..) }
+    // The attributes follow the echoed header, because `NETLINK_CAP_ACK` omits the rest of the
+    // request.
+    let reason = if request.is_dump() { None } else { payload.get(4 + NLMSG_HDRLEN..) }
         .and_then(|rest| attr(rest, NLMSGERR_ATTR_MSG))
         .map(text);
     Some(KernelError { what: request.what.clone(), errno, reason })
@@ -198,13 +204,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_request_has_its_own_answer() {
+    fn every_request_has_its_own_result() {
         let mut socket = Socket::open().unwrap();
         let mut batch = Batch::default();
         for name in ["lo", "no-such-link", "lo", "no-such-link"] {
             batch.add(super::super::message::get_link(name), 0, "look at it");
         }
-        // Nothing of the first time is left for the second.
+        // The first exchange leaves no replies behind for the second.
         for _ in 0..2 {
             for (at, result) in socket.exchange(&batch).unwrap().into_iter().enumerate() {
                 match result {
@@ -218,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_its_words() {
+    fn a_rejected_request_reports_its_errno() {
         let mut socket = Socket::open().unwrap();
         let mut batch = Batch::default();
         batch.add(super::super::message::get_link("no-such-link"), 0, "look at no-such-link");

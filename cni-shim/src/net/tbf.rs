@@ -1,15 +1,14 @@
-//! Bandwidth limits: a token bucket at the root of an interface.
+//! Bandwidth limits, implemented as a token bucket filter (`tbf`) root qdisc.
 //!
-//! Both limits are egress limits of one end of the pair: traffic to the
-//! container leaves the host end, traffic from it leaves the container's end,
-//! inside its namespace. The usual way for the latter, an ifb device on the
-//! host, costs a device per container (16 ms each to remove), a module that
-//! not every kernel has, and a redirect per packet. The price of ours: a
-//! container with CAP_NET_ADMIN could lift its own limit, but it could as well
-//! change its addresses; such containers are trusted with the node already.
+//! Both limits are egress limits on one end of the veth pair: traffic to the container leaves the
+//! host-side veth, and traffic from it leaves the container's interface, inside its namespace. The
+//! usual approach for the latter, an ifb device on the host, costs a device per container (16 ms
+//! each to remove), a module that not every kernel has, and a redirect per packet. The drawback
+//! here is that a container with `CAP_NET_ADMIN` can remove its own limit. It could also change its
+//! addresses, so such containers are already trusted with the node.
 
 use nix::libc::TCA_KIND;
-use weft_netlink::codec::{F_CREATE, F_REPLACE};
+use weft_netlink::codec::{NLM_F_CREATE, NLM_F_REPLACE};
 
 use super::message::{Message, new_qdisc};
 use super::socket::Batch;
@@ -20,19 +19,20 @@ const TCA_OPTIONS: u16 = 2;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
-const LINKLAYER_ETHERNET: u8 = 1;
-/// Longest wait in the queue behind the bucket: 25 ms.
-const LATENCY_PER_SECOND: u64 = 40;
-/// Bits. Kubernetes has no way to name a burst, so runtimes send the largest number they know,
-/// each another one. Taken literally, it would let gigabytes through at full speed.
-const NOT_GIVEN: u64 = i32::MAX as u64;
-/// The burst then: 100 ms of the rate, but not less than a packet before it is cut to the MTU.
-const BURSTS_PER_SECOND: u64 = 10;
-const LEAST_BURST: u64 = 64 << 10;
-/// Room in the queue for what comes at once: two such packets at most.
-const AT_ONCE: u64 = 128 << 10;
+const TC_LINKLAYER_ETHERNET: u8 = 1;
+/// The queue holds 1/40 s of traffic, which limits the queuing delay to 25 ms.
+const QUEUE_RATE_DIVISOR: u64 = 40;
+/// Bursts of at least this many bits count as unspecified. Kubernetes has no way to set a burst, so
+/// each runtime sends its own maximum value. Taken literally, that would let gigabytes through at
+/// full speed.
+const UNSPECIFIED_BURST_BITS: u64 = i32::MAX as u64;
+/// The default burst is 100 ms of traffic, but at least one GSO packet before segmentation.
+const BURST_RATE_DIVISOR: u64 = 10;
+const MIN_DEFAULT_BURST_BYTES: u64 = 64 << 10;
+/// Maximum extra queue space for a burst: two GSO packets.
+const MAX_QUEUED_BURST_BYTES: u64 = 128 << 10;
 
-/// Bits to what the kernel counts in.
+/// Token bucket parameters in bytes, the kernel's unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Bucket {
     bytes_per_second: u64,
@@ -43,14 +43,15 @@ struct Bucket {
 fn bucket(rate_bits: u64, burst_bits: u64, mtu: u32) -> Bucket {
     let bytes_per_second = (rate_bits / 8).max(1);
     // A packet larger than the bucket would never leave.
-    let least = u64::from(mtu) + 22;
-    let burst = if burst_bits < NOT_GIVEN {
+    let min_burst = u64::from(mtu) + 22;
+    let burst = if burst_bits < UNSPECIFIED_BURST_BITS {
         burst_bits / 8
     } else {
-        (bytes_per_second / BURSTS_PER_SECOND).max(LEAST_BURST)
+        (bytes_per_second / BURST_RATE_DIVISOR).max(MIN_DEFAULT_BURST_BYTES)
     };
-    let burst = burst.max(least).min(u64::from(u32::MAX));
-    let limit = (bytes_per_second / LATENCY_PER_SECOND).saturating_add(burst.min(AT_ONCE));
+    let burst = burst.max(min_burst).min(u64::from(u32::MAX));
+    let limit =
+        (bytes_per_second / QUEUE_RATE_DIVISOR).saturating_add(burst.min(MAX_QUEUED_BURST_BYTES));
     Bucket {
         bytes_per_second,
         burst: u32::try_from(burst).unwrap_or(u32::MAX),
@@ -59,13 +60,13 @@ fn bucket(rate_bits: u64, burst_bits: u64, mtu: u32) -> Bucket {
 }
 
 fn message(link: u32, bucket: Bucket) -> Message {
-    // struct tc_ratespec: cell_log, linklayer, overhead, cell_align, mpu, rate.
-    // Saying the link layer spares the kernel a rate table.
-    let mut parms = vec![0, LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0];
+    // `struct tc_ratespec`: cell_log, linklayer, overhead, cell_align, mpu, rate. With the link
+    // layer given, the kernel needs no rate table.
+    let mut parms = vec![0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0];
     let rate = u32::try_from(bucket.bytes_per_second).unwrap_or(u32::MAX);
     parms.extend_from_slice(&rate.to_ne_bytes());
     parms.extend_from_slice(&[0; 12]);
-    // struct tc_tbf_qopt goes on: limit, buffer (TCA_TBF_BURST instead), mtu.
+    // The rest of `struct tc_tbf_qopt`: limit, buffer (replaced by `TCA_TBF_BURST`), mtu.
     parms.extend_from_slice(&bucket.limit.to_ne_bytes());
     parms.extend_from_slice(&[0; 8]);
     new_qdisc(link, HANDLE, TC_H_ROOT, |w| {
@@ -80,8 +81,8 @@ fn message(link: u32, bucket: Bucket) -> Message {
     })
 }
 
-/// Limits what leaves `link`, unless the rate is 0.
-pub(crate) fn limit(
+/// Adds an egress limit for `link` to the batch, unless the rate is 0.
+pub(crate) fn add_limit(
     batch: &mut Batch,
     link: u32,
     rate_bits: u64,
@@ -93,7 +94,7 @@ pub(crate) fn limit(
         return;
     }
     let message = message(link, bucket(rate_bits, burst_bits, mtu));
-    batch.add(message, F_CREATE | F_REPLACE, what);
+    batch.add(message, NLM_F_CREATE | NLM_F_REPLACE, what);
 }
 
 #[cfg(test)]
@@ -114,16 +115,16 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_that_nobody_has_named_follows_from_the_rate() {
-        let most = u64::from(u32::MAX);
+    fn an_unspecified_burst_is_derived_from_the_rate() {
+        let max = u64::from(u32::MAX);
         // containerd, CRI-O, and a newer CRI-O.
-        for burst in [most, most * 8, most * 8 - 1] {
+        for burst in [max, max * 8, max * 8 - 1] {
             let slow = bucket(1_000_000, burst, 1500);
             assert_eq!((slow.burst, slow.limit), (65_536, 3_125 + 65_536));
             let fast = bucket(1_000_000_000, burst, 1500);
             assert_eq!((fast.burst, fast.limit), (12_500_000, 3_125_000 + 131_072));
         }
-        let named = bucket(1_000_000_000, 800_000_000, 1500);
-        assert_eq!((named.burst, named.limit), (100_000_000, 3_125_000 + 131_072));
+        let explicit = bucket(1_000_000_000, 800_000_000, 1500);
+        assert_eq!((explicit.burst, explicit.limit), (100_000_000, 3_125_000 + 131_072));
     }
 }

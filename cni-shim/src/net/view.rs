@@ -1,5 +1,5 @@
-//! Reading what the kernel says. Only the attributes needed are looked at, so
-//! that a newer kernel's cannot confuse us.
+//! Parsers for the kernel's netlink replies. They read only the attributes that are needed, so new
+//! attributes from newer kernels are ignored.
 
 use std::net::IpAddr;
 
@@ -7,31 +7,31 @@ use nix::libc::NUD_PERMANENT;
 use weft_netlink::codec::{AF_INET6, attr, attrs, ip, text, u16_at, u32_at};
 use weft_proto::Family;
 
-/// A link.
+/// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LinkView {
-    /// Index.
+    /// Interface index.
     pub index: u32,
-    /// Name.
+    /// Interface name.
     pub name: String,
-    /// IFF_UP.
+    /// True if `IFF_UP` is set.
     pub up: bool,
-    /// `veth`, `bridge`; empty for hardware.
+    /// Link kind, such as `veth` or `bridge`. Empty for physical devices.
     pub kind: String,
-    /// MAC.
+    /// MAC address.
     pub mac: [u8; 6],
     /// MTU.
     pub mtu: u32,
-    /// Index of the other end, in its own namespace.
+    /// Index of the veth peer, in the peer's own namespace.
     pub peer: Option<u32>,
-    /// It belongs to another device, as a port to its bridge.
+    /// True if it has a master device, such as a bridge.
     pub has_master: bool,
-    /// Alias.
+    /// Interface alias (`IFLA_IFALIAS`).
     pub alias: String,
 }
 
 impl LinkView {
-    /// From RTM_NEWLINK.
+    /// Parses the payload of an `RTM_NEWLINK` message.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         const HEADER: usize = 16;
         const IFF_UP: u32 = 1;
@@ -59,21 +59,21 @@ impl LinkView {
 /// An address on a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressView {
-    /// Link.
+    /// Interface index.
     pub link: u32,
-    /// Address.
+    /// IP address.
     pub address: IpAddr,
     /// Prefix length.
     pub prefix: u8,
 }
 
 impl AddressView {
-    /// From RTM_NEWADDR.
+    /// Parses the payload of an `RTM_NEWADDR` message.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let (prefix, link) = (*payload.get(1)?, u32_at(payload, 4)?);
         let mut found = None;
         for (kind, value) in attrs(payload.get(8..)?) {
-            // IFA_LOCAL is the address itself; without it IFA_ADDRESS is.
+            // Prefer `IFA_LOCAL`, and fall back to `IFA_ADDRESS`.
             match kind {
                 1 if found.is_none() => found = ip(value),
                 2 => found = ip(value),
@@ -87,22 +87,22 @@ impl AddressView {
 /// A route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteView {
-    /// Family.
+    /// Address family.
     pub family: Family,
     /// Destination; `None` for the default route.
     pub dst: Option<IpAddr>,
     /// Prefix length.
     pub prefix: u8,
-    /// Table.
+    /// Route table ID.
     pub table: u32,
     /// Next hop.
     pub gateway: Option<IpAddr>,
-    /// Link.
+    /// Index of the output interface.
     pub link: Option<u32>,
 }
 
 impl RouteView {
-    /// From RTM_NEWROUTE.
+    /// Parses the payload of an `RTM_NEWROUTE` message.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut route = Self {
             family: Family::from_flag(*payload.first()? == AF_INET6),
@@ -125,21 +125,21 @@ impl RouteView {
     }
 }
 
-/// A neighbour.
+/// A neighbor table entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NeighbourView {
-    /// Link.
+pub struct NeighborView {
+    /// Interface index.
     pub link: u32,
-    /// NUD_PERMANENT.
+    /// True if its state is `NUD_PERMANENT`.
     pub permanent: bool,
-    /// Address.
+    /// IP address.
     pub address: IpAddr,
-    /// MAC.
+    /// MAC address.
     pub mac: [u8; 6],
 }
 
-impl NeighbourView {
-    /// From RTM_NEWNEIGH; `None` for forwarding entries of bridges.
+impl NeighborView {
+    /// Parses the payload of an `RTM_NEWNEIGH` message. Returns `None` for bridge FDB entries.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let link = u32_at(payload, 4)?;
         let state = u16_at(payload, 8)?;
@@ -165,12 +165,12 @@ mod tests {
             let _ = LinkView::parse(&bytes);
             let _ = AddressView::parse(&bytes);
             let _ = RouteView::parse(&bytes);
-            let _ = NeighbourView::parse(&bytes);
+            let _ = NeighborView::parse(&bytes);
         }
     }
 
     #[test]
-    fn loopback_is_understood() {
+    fn the_loopback_link_is_parsed() {
         let mut socket = super::super::Socket::open().unwrap();
         let lo = super::super::link_named(&mut socket, "lo").unwrap().unwrap();
         assert_eq!((lo.index, lo.name.as_str()), (1, "lo"));

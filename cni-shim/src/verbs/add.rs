@@ -1,24 +1,29 @@
-//! ADD: addresses from the agent, then the wiring, then the result.
+//! ADD: gets addresses from the agent, configures the interfaces, and returns the result.
 
 use std::net::IpAddr;
 
 use weft_proto::api::{AttachRequest, Attachment};
 use weft_proto::attachment::Alias;
-use weft_proto::cni::{CniError, Conf, Env, Interface, IpConfig, Outcome, Route, code};
+use weft_proto::cni::{CniError, CniResult, Conf, Env, Interface, IpConfig, Route, code};
 use weft_proto::names::{MIN_MTU, format_mac};
 
-use super::ahead::{Ahead, Begun};
 use super::del;
+use super::early_setup::{EarlySetup, Prepared};
 use crate::agent::{Agent, run_dir};
 use crate::net::{LinkView, Plan, PodRoute, Wiring, enable_v6, gateway};
 use crate::netns::Sandbox;
-use crate::note;
+use crate::release_marker;
 
-pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent, begun: Begun) -> Result<String, CniError> {
-    // Before an address is taken.
-    let sandbox = begun.sandbox()?;
-    // An old "it is gone" must not outlive what now comes.
-    note::withdraw(&run_dir(conf), &env.key);
+pub(crate) fn run(
+    env: &Env,
+    conf: &Conf,
+    agent: &Agent,
+    early: EarlySetup,
+) -> Result<String, CniError> {
+    // Fail on a bad namespace before an address is leased.
+    let sandbox = early.sandbox()?;
+    // A release marker from an earlier DEL must not apply to the new attachment.
+    release_marker::remove(&run_dir(conf), &env.key);
     let request = AttachRequest {
         key: env.key.clone(),
         netns: env.netns.clone(),
@@ -28,11 +33,12 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent, begun: Begun) -> Result
         network: Some(conf.name.clone()),
     };
     let attachment = agent.attach(request)?;
-    let ahead = begun.finish();
-    let created = ahead.as_ref().is_some_and(Ahead::has_made);
-    // It may be in use, unless its pair is only now made. What is there is yet to be looked at.
+    let prepared = early.finish();
+    let created = prepared.as_ref().is_some_and(Prepared::has_pair);
+    // Assume that an existing lease is in use until the kernel state has been read, unless this
+    // call has just created its pair.
     let mut progress = Progress { reused: attachment.existing && !created, created };
-    match wire(env, conf, agent, &sandbox, &attachment, ahead, &mut progress) {
+    match wire(env, conf, agent, &sandbox, &attachment, prepared, &mut progress) {
         Ok(outcome) => {
             Ok(format!("{}\n", outcome.to_json(conf.version, conf.prev_result.as_ref())))
         }
@@ -57,14 +63,14 @@ fn wire(
     agent: &Agent,
     sandbox: &Sandbox,
     attachment: &Attachment,
-    ahead: Option<Ahead>,
+    prepared: Option<Prepared>,
     progress: &mut Progress,
-) -> Result<Outcome, CniError> {
+) -> Result<CniResult, CniError> {
     let addresses = &attachment.addresses;
     let (v4, v6): (Vec<&IpAddr>, Vec<&IpAddr>) =
         addresses.iter().partition(|address| address.is_ipv4());
     if addresses.is_empty() || v4.len() > 1 || v6.len() > 1 || !addresses.iter().all(is_usable) {
-        return Err(unusable(
+        return Err(invalid_response(
             "its addresses must be unicast, at least one, at most one per family",
         ));
     }
@@ -83,37 +89,40 @@ fn wire(
     let wiring = Wiring {
         key: &env.key,
         host_ifname: &attachment.host_ifname,
-        mac: parse_mac(&attachment.mac).ok_or_else(|| unusable("its mac is not one"))?,
+        mac: parse_mac(&attachment.mac).ok_or_else(|| invalid_response("its mac is not one"))?,
         gateway_mac: parse_mac(&attachment.gateway_mac)
-            .ok_or_else(|| unusable("its gateway_mac is not one"))?,
+            .ok_or_else(|| invalid_response("its gateway_mac is not one"))?,
         mtu: mtu(conf, attachment)?,
         addresses: &attachment.addresses,
         sources: &attachment.sources,
         ranges: &attachment.ranges,
         routes: conf.routes.as_deref(),
         host_ports: !conf.port_mappings.is_empty(),
-        alias: alias.to_text().ok_or_else(|| unusable("its addresses do not fit the alias"))?,
+        alias: alias
+            .to_text()
+            .ok_or_else(|| invalid_response("its addresses do not fit the alias"))?,
         bandwidth: conf.bandwidth,
         fast_path: conf.fast_path && conf.bandwidth.ingress_rate == 0,
     };
     let with_v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-    let mut ahead = ahead.map_or_else(|| Ahead::open(sandbox), Ok)?;
-    let (found, made) = ahead.found(env, attachment)?;
-    let Ahead { mut host, mut inside, .. } = ahead;
-    let plan = Plan::make(found, &mut host, &wiring, |key| {
+    let mut prepared = prepared.map_or_else(|| Prepared::open(sandbox), Ok)?;
+    let (found, precreated) = prepared.take_state(env, attachment)?;
+    let Prepared { mut host, pod: mut pod_socket, .. } = prepared;
+    let plan = Plan::new(found, &mut host, &wiring, |key| {
         agent.attachment(key).map(|lease| lease.is_some()).map_err(CniError::from)
     })?;
     progress.reused = plan.reuse.is_some();
-    let host_end = wiring.wire_host(&mut host, &plan, made, sandbox.fd(), &mut progress.created)?;
+    let host_veth =
+        wiring.wire_host(&mut host, &plan, precreated, sandbox.fd(), &mut progress.created)?;
     if with_v6 {
-        // A pod reaches its own address by `lo`.
+        // A pod reaches its own address through `lo`.
         sandbox.run(|| ["lo", &env.key.ifname].into_iter().try_for_each(enable_v6))?;
     }
-    let link = host_end.peer.ok_or_else(|| {
-        CniError::new(code::KERNEL, format!("{} has no other end", host_end.name))
+    let link = host_veth.peer.ok_or_else(|| {
+        CniError::new(code::KERNEL, format!("{} has no other end", host_veth.name))
     })?;
-    let routes = wiring.wire_pod(&mut inside, &plan, link)?;
-    Ok(outcome(env, conf, &wiring, &host_end, &routes))
+    let routes = wiring.wire_pod(&mut pod_socket, &plan, link)?;
+    Ok(outcome(env, conf, &wiring, &host_veth, &routes))
 }
 
 fn is_usable(address: &IpAddr) -> bool {
@@ -121,21 +130,21 @@ fn is_usable(address: &IpAddr) -> bool {
     !special && *address != IpAddr::V4(std::net::Ipv4Addr::BROADCAST)
 }
 
-fn unusable(why: &str) -> CniError {
-    CniError::new(code::REFUSED, format!("the agent's answer cannot be used: {why}"))
+fn invalid_response(why: &str) -> CniError {
+    CniError::new(code::REJECTED, format!("the agent's answer cannot be used: {why}"))
         .details("agent and plugin may be of different versions; the agent installs the plugin when it starts")
 }
 
 fn mtu(conf: &Conf, attachment: &Attachment) -> Result<u32, CniError> {
-    let Some(wanted) = conf.mtu else { return Ok(attachment.mtu) };
-    // 68: the smallest a node must pass in IPv4 (RFC 791).
-    let least = if attachment.addresses.iter().any(IpAddr::is_ipv6) { MIN_MTU } else { 68 };
-    if (least..=attachment.mtu).contains(&wanted) {
-        return Ok(wanted);
+    let Some(requested) = conf.mtu else { return Ok(attachment.mtu) };
+    // 68 is the minimum MTU for IPv4 (RFC 791).
+    let min_mtu = if attachment.addresses.iter().any(IpAddr::is_ipv6) { MIN_MTU } else { 68 };
+    if (min_mtu..=attachment.mtu).contains(&requested) {
+        return Ok(requested);
     }
     Err(CniError::new(
         code::INVALID_CONFIG,
-        format!("mtu {wanted} must be from {least} to the network's {}", attachment.mtu),
+        format!("mtu {requested} must be from {min_mtu} to the network's {}", attachment.mtu),
     )
     .details("correct or remove \"mtu\"; the network's own is MTU of the agent"))
 }
@@ -144,18 +153,18 @@ fn outcome(
     env: &Env,
     conf: &Conf,
     wiring: &Wiring<'_>,
-    host_end: &LinkView,
+    host_veth: &LinkView,
     routes: &[PodRoute],
-) -> Outcome {
+) -> CniResult {
     let interface = |name: &str, mac, sandbox: &str| Interface {
         name: name.to_owned(),
         mac: format_mac(mac),
         mtu: Some(wiring.mtu),
         sandbox: sandbox.to_owned(),
     };
-    Outcome {
+    CniResult {
         interfaces: vec![
-            interface(&host_end.name, host_end.mac, ""),
+            interface(&host_veth.name, host_veth.mac, ""),
             interface(&env.key.ifname, wiring.mac, &env.netns),
         ],
         ips: wiring
@@ -175,14 +184,14 @@ fn outcome(
     }
 }
 
-/// Takes back what this call did. Its own errors matter less than the one that
-/// led here; what stays is found by the agent's sweep.
+/// Rolls back what this call did. Errors are ignored, because the original error matters more, and
+/// the agent's sweep removes what remains.
 fn undo(env: &Env, conf: &Conf, agent: &Agent, progress: &Progress) {
     if progress.created {
         del::clear_kernel(&env.key);
     }
     if agent.detach(&env.key).is_err() {
-        let _ = note::leave(&run_dir(conf), &env.key);
+        let _ = release_marker::write(&run_dir(conf), &env.key);
     }
 }
 
@@ -203,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn macs() {
+    fn mac_addresses_are_parsed_strictly() {
         assert_eq!(parse_mac("0a:58:0a:20:00:01"), Some([0x0a, 0x58, 0x0a, 0x20, 0, 1]));
         for bad in ["", "0a:58", "0a:58:0a:20:00:01:02", "0a:58:0a:20:00:+1", "xx:58:0a:20:00:01"] {
             assert_eq!(parse_mac(bad), None, "{bad}");

@@ -1,17 +1,17 @@
-//! CHECK: is the attachment as ADD (and later plugins of the chain) left it?
+//! CHECK: verifies that the attachment is still as ADD, and later plugins in the chain, left it.
 
 use std::io::Write;
 use std::net::IpAddr;
 
-use weft_netlink::codec::F_DUMP;
+use weft_netlink::codec::NLM_F_DUMP;
 use weft_proto::attachment::Alias;
-use weft_proto::cni::{CniError, Conf, Env, Outcome, SpecVersion, code};
+use weft_proto::cni::{CniError, CniResult, Conf, Env, SpecVersion, code};
 use weft_proto::names::{self, format_mac};
 
 use crate::agent::Agent;
 use crate::net::{
-    AddressView, Batch, LinkView, NeighbourView, RouteView, Socket, gateway, get_addresses,
-    get_neighbour, get_neighbours, get_route, get_routes, link_named,
+    AddressView, Batch, LinkView, NeighborView, RouteView, Socket, gateway, get_addresses,
+    get_neighbor, get_neighbors, get_route, get_routes, link_named,
 };
 use crate::netns::Sandbox;
 
@@ -25,59 +25,59 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
         CniError::new(code::KERNEL, format!("cannot open a netlink socket: {error}"))
     })?;
     let name = names::host_ifname(&env.key.container_id, &env.key.ifname);
-    let end = link_named(&mut host, &name)?;
-    let alias = end.as_ref().and_then(|end| Alias::parse(&end.alias));
+    let host_veth = link_named(&mut host, &name)?;
+    let alias = host_veth.as_ref().and_then(|host_veth| Alias::parse(&host_veth.alias));
     let adopted = alias.filter(|alias| alias.origin.is_some());
-    let mut wrong = Vec::new();
-    let (inside, addresses) = match adopted {
-        Some(alias) => (check_adopted(env, &alias.addresses, &mut wrong)?, alias.addresses),
-        None => check_result(env, conf, &mut wrong)?,
+    let mut problems = Vec::new();
+    let (pod_link, addresses) = match adopted {
+        Some(alias) => (check_adopted(env, &alias.addresses, &mut problems)?, alias.addresses),
+        None => check_result(env, conf, &mut problems)?,
     };
-    match end {
-        Some(end) => check_host(&mut host, &end, &inside, &addresses, &mut wrong)?,
-        None => wrong.push(format!("host end {name} is gone")),
+    match host_veth {
+        Some(host_veth) => check_host(&mut host, &host_veth, &pod_link, &addresses, &mut problems)?,
+        None => problems.push(format!("host end {name} is gone")),
     }
-    if !wrong.is_empty() {
-        return Err(failed(wrong.join("; ")));
+    if !problems.is_empty() {
+        return Err(failed(problems.join("; ")));
     }
     check_lease(env, agent, &addresses)
 }
 
-/// A pod that another network has wired has that one's gateway and routes, and runtimes have no result
-/// of weft's for it.
+/// Checks a pod that was adopted from another CNI plugin. It has that plugin's gateway and routes,
+/// and the runtime has no weft result for it.
 fn check_adopted(
     env: &Env,
     addresses: &[IpAddr],
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<LinkView, CniError> {
-    let (mut pod, inside) = enter(env, wrong)?;
-    check_addresses(&mut pod, &inside, addresses, wrong)?;
-    Ok(inside)
+    let (mut pod, pod_link) = open_pod(env, problems)?;
+    check_addresses(&mut pod, &pod_link, addresses, problems)?;
+    Ok(pod_link)
 }
 
-/// A socket in the pod's namespace, and its interface.
-fn enter(env: &Env, wrong: &mut Vec<String>) -> Result<(Socket, LinkView), CniError> {
+/// Opens a socket in the pod's namespace, and returns it with the pod's interface.
+fn open_pod(env: &Env, problems: &mut Vec<String>) -> Result<(Socket, LinkView), CniError> {
     let mut pod = Sandbox::open(&env.netns)?.run(Socket::open)?;
-    let inside = link_named(&mut pod, &env.key.ifname)?
+    let pod_link = link_named(&mut pod, &env.key.ifname)?
         .ok_or_else(|| failed(format!("{} is gone from the container", env.key.ifname)))?;
-    if !inside.up {
-        wrong.push(format!("{} is down", env.key.ifname));
+    if !pod_link.up {
+        problems.push(format!("{} is down", env.key.ifname));
     }
-    Ok((pod, inside))
+    Ok((pod, pod_link))
 }
 
 /// Compares the pod with the result of its ADD. Returns its interface and addresses.
 fn check_result(
     env: &Env,
     conf: &Conf,
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<(LinkView, Vec<IpAddr>), CniError> {
     let prev = conf.prev_result.as_ref().ok_or_else(|| {
         CniError::new(code::INVALID_CONFIG, "CHECK without prevResult")
             .details("the runtime must pass what ADD returned")
     })?;
-    let outcome = Outcome::parse(prev)?;
-    let (index, told) = outcome
+    let outcome = CniResult::parse(prev)?;
+    let (index, expected) = outcome
         .interfaces
         .iter()
         .enumerate()
@@ -95,27 +95,27 @@ fn check_result(
         .map(|ip| ip.address.addr())
         .collect();
 
-    let (mut pod, inside) = enter(env, wrong)?;
-    if !told.mac.is_empty() && !told.mac.eq_ignore_ascii_case(&format_mac(inside.mac)) {
-        wrong.push(format!(
+    let (mut pod, pod_link) = open_pod(env, problems)?;
+    if !expected.mac.is_empty() && !expected.mac.eq_ignore_ascii_case(&format_mac(pod_link.mac)) {
+        problems.push(format!(
             "{} has MAC {}, not {}",
             env.key.ifname,
-            format_mac(inside.mac),
-            told.mac
+            format_mac(pod_link.mac),
+            expected.mac
         ));
     }
-    if let Some(mtu) = told.mtu.filter(|mtu| *mtu != inside.mtu) {
-        wrong.push(format!("{} has MTU {}, not {mtu}", env.key.ifname, inside.mtu));
+    if let Some(mtu) = expected.mtu.filter(|mtu| *mtu != pod_link.mtu) {
+        problems.push(format!("{} has MTU {}, not {mtu}", env.key.ifname, pod_link.mtu));
     }
-    check_addresses(&mut pod, &inside, &addresses, wrong)?;
-    check_pod(&mut pod, &inside, &outcome, &addresses, wrong)?;
-    Ok((inside, addresses))
+    check_addresses(&mut pod, &pod_link, &addresses, problems)?;
+    check_pod(&mut pod, &pod_link, &outcome, &addresses, problems)?;
+    Ok((pod_link, addresses))
 }
 
 fn check_lease(env: &Env, agent: &Agent, addresses: &[IpAddr]) -> Result<(), CniError> {
     let lease = match agent.attachment(&env.key) {
-        // Runtimes make a pod anew if this fails, and it has all it needs.
-        Err(error) if error.is_away() => {
+        // Runtimes recreate a pod if CHECK fails, and this pod works without the agent.
+        Err(error) if error.is_unavailable() => {
             let _ = writeln!(std::io::stderr(), "weft: {error}; {} is well without it", env.key);
             return Ok(());
         }
@@ -131,17 +131,17 @@ fn check_lease(env: &Env, agent: &Agent, addresses: &[IpAddr]) -> Result<(), Cni
 
 fn check_addresses(
     pod: &mut Socket,
-    inside: &LinkView,
+    pod_link: &LinkView,
     addresses: &[IpAddr],
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
     let mut batch = Batch::default();
-    batch.add(get_addresses(), F_DUMP, "list addresses");
+    batch.add(get_addresses(), NLM_F_DUMP, "list addresses");
     let replies = pod.run(&batch)?.into_iter().flatten();
-    let there: Vec<_> = replies.filter_map(|reply| AddressView::parse(&reply.payload)).collect();
+    let present: Vec<_> = replies.filter_map(|reply| AddressView::parse(&reply.payload)).collect();
     for address in addresses {
-        if !there.iter().any(|it| it.link == inside.index && it.address == *address) {
-            wrong.push(format!("{} has lost address {address}", inside.name));
+        if !present.iter().any(|it| it.link == pod_link.index && it.address == *address) {
+            problems.push(format!("{} has lost address {address}", pod_link.name));
         }
     }
     Ok(())
@@ -149,43 +149,48 @@ fn check_addresses(
 
 fn check_pod(
     pod: &mut Socket,
-    inside: &LinkView,
-    outcome: &Outcome,
+    pod_link: &LinkView,
+    outcome: &CniResult,
     addresses: &[IpAddr],
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
     let mut dump = |message, what: &str| {
         let mut batch = Batch::default();
-        batch.add(message, F_DUMP, what);
+        batch.add(message, NLM_F_DUMP, what);
         pod.run(&batch).map(|replies| replies.into_iter().flatten().collect::<Vec<_>>())
     };
-    let neighbours: Vec<_> = dump(get_neighbours(), "list neighbours")?
+    let neighbors: Vec<_> = dump(get_neighbors(), "list neighbours")?
         .iter()
-        .filter_map(|r| NeighbourView::parse(&r.payload))
+        .filter_map(|r| NeighborView::parse(&r.payload))
         .collect();
     let mut routes = Vec::new();
     for address in addresses {
         let replies = dump(get_routes(crate::net::family(*address)), "list routes")?;
         routes.extend(replies.iter().filter_map(|r| RouteView::parse(&r.payload)));
         let gateway = gateway(*address);
-        if !neighbours.iter().any(|n| n.link == inside.index && n.permanent && n.address == gateway)
+        if !neighbors
+            .iter()
+            .any(|n| n.link == pod_link.index && n.permanent && n.address == gateway)
         {
-            wrong.push(format!("{} has lost its gateway's neighbour entry {gateway}", inside.name));
+            problems.push(format!(
+                "{} has lost its gateway's neighbour entry {gateway}",
+                pod_link.name
+            ));
         }
     }
-    // Routes of other plugins are theirs to check.
-    for told in outcome.routes.iter().filter(|r| r.gw.is_some_and(|gw| gw == gateway(gw))) {
+    // Other plugins check their own routes.
+    for expected in outcome.routes.iter().filter(|r| r.gw.is_some_and(|gw| gw == gateway(gw))) {
         let found = routes.iter().any(|route| {
-            route.link == Some(inside.index)
-                && route.prefix == told.dst.prefix_len()
-                && route.dst.is_none_or(|dst| dst == told.dst.network())
-                && route.gateway == told.gw
-                && told.table.is_none_or(|table| table == route.table)
+            route.link == Some(pod_link.index)
+                && route.prefix == expected.dst.prefix_len()
+                && route.dst.is_none_or(|dst| dst == expected.dst.network())
+                && route.gateway == expected.gw
+                && expected.table.is_none_or(|table| table == route.table)
         });
         if !found {
-            wrong.push(format!(
+            problems.push(format!(
                 "the container has lost the route to {} by {}",
-                told.dst, inside.name
+                expected.dst, pod_link.name
             ));
         }
     }
@@ -194,35 +199,39 @@ fn check_pod(
 
 fn check_host(
     host: &mut Socket,
-    end: &LinkView,
-    inside: &LinkView,
+    host_veth: &LinkView,
+    pod_link: &LinkView,
     addresses: &[IpAddr],
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
-    let name = &end.name;
-    if end.peer != Some(inside.index) || inside.peer != Some(end.index) {
-        wrong.push(format!("{name} is not the other end of {}", inside.name));
+    let name = &host_veth.name;
+    if host_veth.peer != Some(pod_link.index) || pod_link.peer != Some(host_veth.index) {
+        problems.push(format!("{name} is not the other end of {}", pod_link.name));
     }
-    if !end.up {
-        wrong.push(format!("{name} is down"));
+    if !host_veth.up {
+        problems.push(format!("{name} is down"));
     }
-    if end.has_master {
-        wrong.push(format!("{name} is a port of another device"));
+    if host_veth.has_master {
+        problems.push(format!("{name} is a port of another device"));
     }
     for address in addresses {
         let mut batch = Batch::default();
         batch.add(get_route(*address), 0, format!("look up {address}"));
-        batch.add(get_neighbour(end.index, *address), 0, format!("look up neighbour {address}"));
+        batch.add(
+            get_neighbor(host_veth.index, *address),
+            0,
+            format!("look up neighbour {address}"),
+        );
         let mut results = host.exchange(&batch)?.into_iter();
         let full = if address.is_ipv4() { 32 } else { 128 };
         let mut replies = || results.next().and_then(Result::ok).unwrap_or_default().into_iter();
         let route = replies().find_map(|reply| RouteView::parse(&reply.payload));
-        if !route.is_some_and(|r| r.link == Some(end.index) && r.prefix == full) {
-            wrong.push(format!("the node has lost the route to {address}"));
+        if !route.is_some_and(|r| r.link == Some(host_veth.index) && r.prefix == full) {
+            problems.push(format!("the node has lost the route to {address}"));
         }
-        let neighbour = replies().find_map(|reply| NeighbourView::parse(&reply.payload));
-        if !neighbour.is_some_and(|n| n.permanent && n.mac == inside.mac) {
-            wrong.push(format!("the node has lost the neighbour entry of {address}"));
+        let neighbor = replies().find_map(|reply| NeighborView::parse(&reply.payload));
+        if !neighbor.is_some_and(|n| n.permanent && n.mac == pod_link.mac) {
+            problems.push(format!("the node has lost the neighbour entry of {address}"));
         }
     }
     Ok(())

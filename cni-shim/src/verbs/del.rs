@@ -1,4 +1,5 @@
-//! DEL: with the agent, one request; without it, by hand and with a note.
+//! DEL: a single request to the agent. If that fails, the plugin deletes the veth pair itself and
+//! leaves a release marker.
 
 use std::io::Write;
 
@@ -7,18 +8,19 @@ use weft_proto::cni::{CniError, Conf, Env};
 use weft_proto::names;
 
 use crate::agent::{Agent, run_dir};
-use crate::net::{KernelError, LinkView, Socket, delete, link_named};
-use crate::note;
+use crate::net::{KernelError, LinkView, Socket, delete_veth, link_named};
+use crate::release_marker;
 
 pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError> {
     match agent.detach(&env.key) {
-        // The agent takes the route, the addresses and, in batches, the device.
-        Ok(()) => note::withdraw(&run_dir(conf), &env.key),
+        // The agent removes the route, frees the addresses, and deletes the interface later in a
+        // batch.
+        Ok(()) => release_marker::remove(&run_dir(conf), &env.key),
         Err(error) => {
             log(&format!("{error}; removing {} without it", env.key));
             clear_kernel(&env.key);
-            if let Err(error) = note::leave(&run_dir(conf), &env.key) {
-                // The agent's sweep finds leases without an interface, too, only later.
+            if let Err(error) = release_marker::write(&run_dir(conf), &env.key) {
+                // The agent's sweep also finds leases without an interface, only later.
                 log(&format!("cannot leave a note for the agent: {error}"));
             }
         }
@@ -26,7 +28,8 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
     Ok(())
 }
 
-/// Removes the pair of an attachment, if there is one. The kernel takes routes and neighbours along.
+/// Deletes an attachment's veth pair, if it exists. The kernel removes its routes and neighbor
+/// entries with it.
 pub(crate) fn clear_kernel(key: &AttachmentKey) {
     let cleared = Socket::open()
         .map_err(|error| error.to_string())
@@ -42,7 +45,7 @@ fn clear_with(socket: &mut Socket, key: &AttachmentKey) -> Result<(), KernelErro
         link.kind == "veth" && Alias::parse(&link.alias).is_none_or(|alias| alias.key == *key)
     };
     match link_named(socket, &name)?.filter(is_own) {
-        Some(link) => delete(socket, link.index),
+        Some(link) => delete_veth(socket, link.index),
         None => Ok(()),
     }
 }

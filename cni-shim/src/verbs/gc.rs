@@ -1,4 +1,4 @@
-//! GC: free what is left of attachments of this network that the runtime does not list.
+//! GC: releases the attachments of this network that the runtime does not list.
 
 use std::io::Write;
 
@@ -16,7 +16,7 @@ pub(crate) fn run(conf: &Conf, agent: &Agent) -> Result<(), CniError> {
             "an empty list would mean that no container is left; a missing one means nothing",
         )
     })?;
-    // The agent frees the addresses, and goes on after an error.
+    // The agent frees the addresses, and continues after errors.
     let reply = agent.gc(&conf.name, keep)?;
     for key in reply.released {
         let _ = writeln!(std::io::stderr(), "weft: released {key}");

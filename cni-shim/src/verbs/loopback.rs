@@ -1,25 +1,26 @@
-//! The job of the plugin `loopback`. containerd runs one for every pod beside
-//! that of the network, and starts no pod without it. Where a node has none,
-//! the agent installs this program under that name.
+//! An implementation of the `loopback` plugin. containerd runs that plugin for every pod, in
+//! addition to the network's, and starts no pod without it. If a node lacks it, the agent installs
+//! this binary under that name.
 
 use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
-use weft_proto::cni::{CniError, Command, Conf, Env, Interface, IpConfig, Outcome, code};
+use weft_proto::cni::{CniError, CniResult, Command, Conf, Env, Interface, IpConfig, code};
 
-use crate::net::{Socket, link_named, lo_up};
+use crate::net::{Socket, bring_lo_up, link_named};
 use crate::netns::Sandbox;
 
-/// The name that calls for it.
+/// The binary name that selects this plugin.
 pub(crate) const NAME: &str = "loopback";
 const DEVICE: &str = "lo";
 
-/// Any verb but VERSION. There is nothing to undo: the device is the namespace's.
+/// Executes any verb except VERSION. DEL has nothing to undo, because `lo` belongs to the
+/// namespace.
 pub(crate) fn run(env: &Env, conf: &Conf) -> Result<String, CniError> {
     match env.command {
         Command::Add => {
             let sandbox = Sandbox::open(&env.netns)?;
-            lo_up(&mut sandbox.run(Socket::open)?)?;
+            bring_lo_up(&mut sandbox.run(Socket::open)?)?;
             let outcome = outcome(&env.netns);
             Ok(format!("{}\n", outcome.to_json(conf.version, conf.prev_result.as_ref())))
         }
@@ -35,9 +36,9 @@ pub(crate) fn run(env: &Env, conf: &Conf) -> Result<String, CniError> {
     }
 }
 
-fn outcome(netns: &str) -> Outcome {
+fn outcome(netns: &str) -> CniResult {
     let address = IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8);
-    Outcome {
+    CniResult {
         interfaces: vec![Interface {
             name: DEVICE.to_owned(),
             mac: "00:00:00:00:00:00".to_owned(),
@@ -45,6 +46,6 @@ fn outcome(netns: &str) -> Outcome {
             sandbox: netns.to_owned(),
         }],
         ips: vec![IpConfig { address, gateway: None, interface: Some(0) }],
-        ..Outcome::default()
+        ..CniResult::default()
     }
 }

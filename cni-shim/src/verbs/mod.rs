@@ -1,9 +1,9 @@
-//! The verbs of CNI.
+//! The CNI operations (verbs).
 
 mod add;
-mod ahead;
 mod check;
 mod del;
+mod early_setup;
 mod gc;
 pub(crate) mod loopback;
 mod status;
@@ -12,21 +12,21 @@ use serde_json::json;
 use weft_proto::cni::{CniError, Command, Conf, Env, SUPPORTED, SpecVersion};
 
 use crate::agent::Agent;
-pub(crate) use ahead::Begun;
+pub(crate) use early_setup::EarlySetup;
 
-/// Carries out any verb but VERSION; what it returns goes to standard output. An ADD may have
-/// `begun` already.
+/// Executes any verb except VERSION, and returns the text for standard output. For an ADD, `early`
+/// is the setup that has already been started.
 pub(crate) fn run(
     env: &Env,
     conf: &Conf,
     get: &dyn Fn(&str) -> Option<String>,
-    begun: Option<Begun>,
+    early: Option<EarlySetup>,
 ) -> Result<String, CniError> {
     let agent = Agent::new(conf, get);
     match env.command {
         Command::Add => {
-            let begun = begun.unwrap_or_else(|| Begun::new(env));
-            add::run(env, conf, &agent, begun)
+            let early = early.unwrap_or_else(|| EarlySetup::new(env));
+            add::run(env, conf, &agent, early)
         }
         Command::Del => del::run(env, conf, &agent).map(|()| String::new()),
         Command::Check => check::run(env, conf, &agent).map(|()| String::new()),
@@ -36,10 +36,10 @@ pub(crate) fn run(
     }
 }
 
-/// VERSION: never an error, so that a runtime with a newer specification can ask.
+/// Handles VERSION. Never fails, so that a runtime with a newer specification can still query it.
 pub(crate) fn version(input: &[u8]) -> String {
-    let asked = Conf::version_text(input).and_then(|text| SpecVersion::parse(&text).ok());
+    let requested = Conf::version_text(input).and_then(|text| SpecVersion::parse(&text).ok());
     let all: Vec<_> = SUPPORTED.iter().map(|version| version.as_str()).collect();
-    let version = asked.unwrap_or(SpecVersion::LATEST);
+    let version = requested.unwrap_or(SpecVersion::LATEST);
     format!("{}\n", json!({ "cniVersion": version.as_str(), "supportedVersions": all }))
 }

@@ -1,5 +1,5 @@
-//! A node and its pods as namespaces, a small stand-in for the agent, and the
-//! real plugin driven as a runtime drives it.
+//! Test rig: a node and its pods as network namespaces, a small fake agent, and the real plugin,
+//! called as a runtime would call it.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -24,7 +24,7 @@ use weft_proto::names::{bridge_mac, format_mac, host_ifname, pod_mac};
 pub(crate) const TOKEN: &str = "5ca1ab1e";
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// Runs a command that must succeed; its output.
+/// Runs a command that must succeed, and returns its output.
 pub(crate) fn sh(command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).output().unwrap();
     assert!(
@@ -35,19 +35,19 @@ pub(crate) fn sh(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// What the stand-in holds and how it misbehaves.
+/// The fake agent's state and injected faults.
 #[derive(Default)]
 pub(crate) struct AgentState {
     pub leases: BTreeMap<String, (Vec<IpAddr>, Value)>,
     pub requests: Vec<(String, String, Value)>,
     pub headers: String,
-    /// Answer everything with this.
-    pub refuse: Option<(u16, Value)>,
-    /// Put into every attachment.
+    /// Status and body with which to respond to every request.
+    pub forced_response: Option<(u16, Value)>,
+    /// Fields to override in every attachment.
     pub override_with: Vec<(String, Value)>,
     pub ready: Option<Value>,
     pub dual_stack: bool,
-    /// Answer nothing as long as this holds.
+    /// Delays all responses while true.
     pub hang: bool,
     next: u8,
 }
@@ -113,16 +113,19 @@ fn serve(mut stream: &TcpStream, state: &Mutex<AgentState>, stopped: &AtomicBool
         thread::sleep(Duration::from_millis(5));
     }
     if state.lock().unwrap().hang {
-        // It dies over it.
+        // Simulate an agent that dies during the request.
         return;
     }
-    let (status, answer) = answer(&head, &body, &mut state.lock().unwrap());
-    let answer = answer.to_string();
-    let _ =
-        write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{answer}", answer.len());
+    let (status, response) = handle_request(&head, &body, &mut state.lock().unwrap());
+    let response = response.to_string();
+    let _ = write!(
+        stream,
+        "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{response}",
+        response.len()
+    );
 }
 
-fn answer(head: &str, body: &str, state: &mut AgentState) -> (u16, Value) {
+fn handle_request(head: &str, body: &str, state: &mut AgentState) -> (u16, Value) {
     let mut words = head.split(' ');
     let (method, path) = (words.next().unwrap(), words.next().unwrap());
     let body: Value = serde_json::from_str(body).unwrap_or_default();
@@ -131,8 +134,8 @@ fn answer(head: &str, body: &str, state: &mut AgentState) -> (u16, Value) {
     if method != "GET" && !head.contains(&format!("x-weft-token: {TOKEN}")) {
         return (403, json!({"error": "forbidden", "message": "no token"}));
     }
-    if let Some(refusal) = &state.refuse {
-        return refusal.clone();
+    if let Some(forced) = &state.forced_response {
+        return forced.clone();
     }
     let gone = (404, json!({"error": "not_found", "message": "no such attachment"}));
     let key = path.strip_prefix("/v1/attachments/").unwrap_or_default().to_owned();
@@ -175,7 +178,7 @@ fn attach(body: &Value, state: &mut AgentState) -> Value {
         state.leases.insert(key.clone(), (addresses, body.clone()));
     }
     let addresses = &state.leases[&key].0;
-    let mut answer = json!({
+    let mut response = json!({
         "container_id": id, "ifname": ifname, "host_ifname": host_ifname(id, ifname),
         "mac": format_mac(pod_mac(addresses[0])), "addresses": addresses,
         "gateway_mac": format_mac(bridge_mac("test")), "mtu": 1400,
@@ -183,12 +186,12 @@ fn attach(body: &Value, state: &mut AgentState) -> Value {
         "sources": ["10.47.255.254", "fd00:77::fffe"],
     });
     for (field, value) in &state.override_with {
-        answer[field] = value.clone();
+        response[field] = value.clone();
     }
-    answer
+    response
 }
 
-/// A node with the bridge that the agent would have made.
+/// A node with the bridge that the agent would have created.
 pub(crate) struct Node {
     pub namespace: String,
     pub run_dir: PathBuf,
@@ -216,7 +219,8 @@ impl Node {
         };
         let mac = format_mac(bridge_mac("test"));
         node.sh("ip link set lo up");
-        // As every node has one, outside of the pod network. Unasked, the kernel would take it.
+        // Every node has an address outside the pod CIDR. The kernel would pick it as the source by
+        // default.
         node.sh("ip addr add 198.51.100.1/32 dev lo");
         node.sh(&format!("ip link add weft address {mac} mtu 1400 type bridge"));
         node.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
@@ -239,7 +243,7 @@ impl Node {
         self.state.lock().unwrap()
     }
 
-    /// A new pod namespace.
+    /// Creates a pod namespace.
     pub(crate) fn pod(&mut self) -> String {
         let name = format!("{}p{}", self.namespace, self.pods.len());
         sh(&format!("ip netns add {name}"));
@@ -268,33 +272,34 @@ impl Node {
         self.call("DEL").key(id, "eth0")
     }
 
-    /// STATUS, until it succeeds: the agent has 160 ms to answer, and a busy machine may take
-    /// longer.
-    pub(crate) fn accepted(&self) {
+    /// Retries STATUS until it succeeds. The agent has only 160 ms to respond, and a busy machine
+    /// may take longer.
+    pub(crate) fn wait_status_ok(&self) {
         eventually("a yes in time", || self.call("STATUS").output().status.success());
     }
 
-    /// STATUS, until the agent has said no in time; the error object. A late answer is none: it
-    /// is forgiven for a while, or an error of another kind.
-    pub(crate) fn refused(&self, code: u32) -> Value {
+    /// Retries STATUS until the agent reports in time that it is not ready, and returns the error
+    /// object. A late response does not count, because STATUS then either succeeds or fails with a
+    /// different error.
+    pub(crate) fn wait_status_error(&self, code: u32) -> Value {
         let mut error = Value::Null;
         eventually("a no in time", || {
             let output = self.call("STATUS").output();
             error = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            let said = error["msg"].as_str().unwrap_or_default();
-            !output.status.success() && !said.is_empty() && !said.contains("does not answer")
+            let message = error["msg"].as_str().unwrap_or_default();
+            !output.status.success() && !message.is_empty() && !message.contains("does not answer")
         });
         assert_eq!(error["code"], code, "{error}");
         assert_eq!(error["cniVersion"], "1.1.0", "{error}");
         error
     }
 
-    /// Everything the plugin may have left on the node.
+    /// Returns all kernel state that the plugin may have left on the node.
     pub(crate) fn kernel(&self) -> String {
         let links = self.sh("ip -o link show type veth");
         let routes = self.sh("ip route show proto 117") + &self.sh("ip -6 route show proto 117");
-        let neighbours = self.sh("ip neigh show nud permanent");
-        format!("{links}{routes}{neighbours}")
+        let neighbors = self.sh("ip neigh show nud permanent");
+        format!("{links}{routes}{neighbors}")
     }
 }
 
@@ -342,7 +347,7 @@ impl Call<'_> {
         self.start_with(input).wait_with_output().unwrap()
     }
 
-    /// Starts it, and does not wait.
+    /// Starts the plugin without waiting for it.
     pub(crate) fn start(self) -> Child {
         let conf = self.conf.to_string();
         self.start_with(conf.as_bytes())
@@ -350,12 +355,12 @@ impl Call<'_> {
 
     fn start_with(self, input: &[u8]) -> Child {
         let mut child = self.start_without_input();
-        // The plugin may end without having read it.
+        // The plugin may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input);
         child
     }
 
-    /// Starts it; its input is still to come.
+    /// Starts the plugin without writing to its standard input.
     pub(crate) fn start_without_input(self) -> Child {
         Command::new("ip")
             .args(["netns", "exec", &self.node.namespace, env!("CARGO_BIN_EXE_weft")])
@@ -369,7 +374,7 @@ impl Call<'_> {
             .unwrap()
     }
 
-    /// Must succeed; its result, if any.
+    /// Asserts that the call succeeds, and returns its result, if any.
     pub(crate) fn ok(self) -> Value {
         let output = self.output();
         let text = String::from_utf8(output.stdout).unwrap();
@@ -378,7 +383,7 @@ impl Call<'_> {
         if text.is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() }
     }
 
-    /// Must fail with this code; the error object.
+    /// Asserts that the call fails with `code`, and returns the error object.
     pub(crate) fn fails(self, code: u32) -> Value {
         let version = self.conf["cniVersion"].clone();
         let output = self.output();
@@ -400,7 +405,7 @@ pub(crate) fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until an echo from a namespace to an address is answered.
+/// Waits until a ping from a namespace to an address succeeds.
 pub(crate) fn pings(from: &str, to: &str) {
     eventually(&format!("{from} reaches {to}"), || {
         let mut ping = Command::new("ip");

@@ -1,5 +1,5 @@
-//! Who owns which addresses: the ledger that all nodes agree on, the leases of one node, and the
-//! identity that both go with.
+//! Address ownership: the ledger that all nodes agree on, the leases of one node, and the node
+//! identity that both depend on.
 
 pub mod consensus;
 pub mod identity;

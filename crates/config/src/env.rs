@@ -1,4 +1,4 @@
-//! Where configuration comes from, injected so that tests set nothing global.
+//! Access to the environment, behind a trait so that tests do not have to modify global state.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,33 +9,35 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use super::words;
 
-/// The outside world, as far as configuration reads it.
+/// The environment variables, files and host name that configuration is read from.
 pub trait Env {
-    /// A variable, if it is set (to anything, also to nothing).
+    /// Returns a variable's value if it is set, even if it is empty.
     fn get(&self, name: &str) -> Option<String>;
     /// Returns the names of all variables.
     fn names(&self) -> Vec<String>;
-    /// A file named by a variable (`PASSWORD_FILE`).
+    /// Reads a file that a variable refers to (`PASSWORD_FILE`).
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Other users of this machine can read or change it.
+    /// Returns true if other users of this machine can read or modify the file.
     fn is_public(&self, path: &Path) -> bool;
-    /// The machine's host name.
+    /// Returns the machine's host name.
     fn hostname(&self) -> Option<String>;
 }
 
-/// The process's own environment.
+/// The environment of the current process.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessEnv;
 
 impl Env for ProcessEnv {
     fn get(&self, name: &str) -> Option<String> {
         let value = std::env::var_os(name).or_else(|| {
-            // The first of a file of variables that begins with a byte-order mark.
+            // If an env file starts with a byte-order mark, the mark ends up in the name of its
+            // first variable.
             std::env::vars_os().find_map(|(key, value)| {
                 (key.to_str()?.trim_matches(words::is_blank) == name).then_some(value)
             })
         });
-        // Lossy: a value that is not UTF-8 must be refused as malformed, not taken for unset.
+        // Convert lossily, so that a non-UTF-8 value is rejected as malformed instead of being
+        // treated as unset.
         value.map(|value| value.to_string_lossy().into_owned())
     }
 
@@ -48,7 +50,8 @@ impl Env for ProcessEnv {
     }
 
     fn is_public(&self, path: &Path) -> bool {
-        // Secrets of Kubernetes and podman are: in memory, in a container without other users.
+        // Kubernetes and podman mount secrets with open permissions, but on tmpfs and in a
+        // container that has no other users.
         let is_secret = statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
         !is_secret && std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o026 != 0)
     }
@@ -58,19 +61,19 @@ impl Env for ProcessEnv {
     }
 }
 
-/// An environment made of values: for tests, and for the lab's agents.
+/// An in-memory environment, for tests and for the lab's agents.
 #[derive(Debug, Clone, Default)]
 pub struct MapEnv {
-    /// Variables.
+    /// Variable values by name.
     pub vars: BTreeMap<String, String>,
-    /// Files by path.
+    /// File contents by path.
     pub files: BTreeMap<String, String>,
     /// Host name.
     pub hostname: Option<String>,
 }
 
 impl MapEnv {
-    /// From name and value pairs, on a host called `host`.
+    /// Creates an environment from name-value pairs, with the host name `host`.
     pub fn new<'a>(vars: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         Self {
             vars: vars.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),

@@ -1,56 +1,57 @@
-//! What was wrong with the configuration: everything at once.
+//! Configuration errors, which are collected and reported together.
 
 use std::fmt;
 
 use super::vars::Var;
 
-/// Longest part of a value that an error repeats.
-const SHOWN: usize = 100;
+/// Maximum number of characters of a value that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 100;
 
-/// One wrong value.
+/// An invalid value for one setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The name under which the value was given: the variable, an alias, or the flag.
+    /// The name that was used to set the value: the variable, an alias, or the flag.
     pub given_as: String,
-    /// The variable.
+    /// The variable's canonical name.
     pub variable: &'static str,
-    /// What is wrong, with the value, the form and an example.
-    pub sentence: String,
+    /// The error message, including the value, the expected format and an example.
+    pub message: String,
 }
 
 impl ConfigError {
-    /// `why` may be empty where the form says it all.
+    /// Creates an error. `why` may be empty if the expected format is explanation enough.
     pub fn new(var: &Var, given_as: &str, value: &str, why: &str) -> Self {
-        let shown = if var.secret { "(hidden)".to_owned() } else { shorten(value) };
+        let shown = if var.secret { "(hidden)".to_owned() } else { truncate_and_escape(value) };
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
         Self {
             given_as: given_as.to_owned(),
             variable: var.name,
-            sentence: format!(
+            message: format!(
                 "{given_as}=`{shown}` is not usable{why}; expected {}, for example {}",
-                var.form, var.example
+                var.format, var.example
             ),
         }
     }
 }
 
-fn shorten(value: &str) -> String {
-    // Escaped, so that a value cannot forge lines or colours of the log; but quotes stay what they are.
+fn truncate_and_escape(value: &str) -> String {
+    // Escape the value so that it cannot inject lines or color codes into the log. Quotes are left
+    // unescaped.
     let escaped = |c: char| match c {
         '"' | '\'' | '\\' => c.to_string(),
         _ => c.escape_debug().to_string(),
     };
-    let text: String = value.chars().take(SHOWN).map(escaped).collect();
-    if value.chars().count() > SHOWN { format!("{text}…") } else { text }
+    let text: String = value.chars().take(MAX_QUOTED_CHARS).map(escaped).collect();
+    if value.chars().count() > MAX_QUOTED_CHARS { format!("{text}…") } else { text }
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.sentence)
+        f.write_str(&self.message)
     }
 }
 
-/// All wrong values of one start.
+/// All invalid values found while parsing the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 

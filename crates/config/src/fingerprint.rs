@@ -1,23 +1,24 @@
-//! A short name for a cluster key, so that people can compare two files without reading them.
+//! Fingerprints of cluster keys, so that operators can compare two keys without revealing them.
 
 use std::num::NonZeroU32;
 
 use ring::pbkdf2;
 
-use super::keys::bare;
+use super::keys::bare_key;
 
-/// A guess costs some ten milliseconds: a fingerprint may end up in a chat or a ticket.
-const ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
+/// Makes each brute-force guess cost tens of milliseconds, because a fingerprint may end up in a
+/// chat or a ticket.
+const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
-/// Eight hexadecimal digits that are the same wherever the key is, however it is saved there, and
-/// say nothing else of it.
+/// Returns eight hex digits that identify the key and reveal nothing else about it. The result is
+/// the same on every node, however the key is quoted or padded.
 pub fn fingerprint(key: &str) -> String {
     let mut digest = [0; 4];
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
-        ROUNDS,
+        PBKDF2_ITERATIONS,
         b"weft cluster key fingerprint",
-        bare(key).as_bytes(),
+        bare_key(key).as_bytes(),
         &mut digest,
     );
     format!("{:08x}", u32::from_be_bytes(digest))
@@ -28,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_names_the_key_on_every_node() {
+    fn fingerprint_depends_only_on_the_bare_key() {
         assert_eq!(fingerprint("a long random text"), fingerprint("a long random text"));
         assert_eq!(
             fingerprint("a long random text"),

@@ -1,30 +1,31 @@
-//! Cluster keys as people save them: with comments, quotes, and marks of an editor.
+//! Parses cluster keys from hand-edited text, which may contain comments, quotes and byte-order
+//! marks.
 //!
-//! Earlier versions take every line for a key, to the byte, and sign with the first one. Nodes of
-//! both sorts, with the same file, have to go on understanding each other. So what signs is always
-//! one of their keys, and theirs are accepted. Where two nodes have the same key in another
-//! spelling, each accepts that of the other.
+//! Earlier versions treat every line as a key, byte for byte, and sign with the first one. Old and
+//! new nodes with the same file must stay compatible. So this version always signs with a key that
+//! old nodes accept, and accepts the key that they sign with. Two nodes that have the same key with
+//! different quoting or padding also accept each other.
 
 use std::path::Path;
 
 use super::env::Env;
-use super::saved::{self, Saved};
+use super::text_encoding::{self, DecodedText};
 use super::value::Parsed;
 use super::vars::VARS;
 use super::words::is_blank;
 
-/// Names under which the key stands in a file of variables.
-const NAMES: [&str; 2] = ["PASSWORD=", "WEAVE_PASSWORD="];
+/// Prefixes that the key may have in an env file.
+const KEY_PREFIXES: [&str; 2] = ["PASSWORD=", "WEAVE_PASSWORD="];
 
-/// Shorter ones are guessed too easily.
-const LONG: usize = 20;
+/// Shorter keys are too easy to guess.
+const MIN_STRONG_KEY_LEN: usize = 20;
 
-/// Keys, one per line: first the one that signs.
-pub fn keys(text: &str) -> Parsed<Vec<String>> {
+/// Parses one key per line. The first key returned is the signing key.
+pub fn parse_keys(text: &str) -> Parsed<Vec<String>> {
     let lines = text.split('\n').map(|line| line.trim_end_matches('\r'));
     let lines: Vec<_> = lines.filter(|line| !line.trim_matches(is_blank).is_empty()).collect();
     let mut keys: Vec<_> = lines.iter().filter(|line| is_key(line)).copied().collect();
-    // Earlier versions sign with the first line, whatever it is.
+    // Earlier versions sign with the first line, even if it is a comment.
     keys.extend(lines.first().filter(|line| is_comment(line)));
     if keys.is_empty() {
         let what = if lines.is_empty() { "" } else { ", but other variables" };
@@ -33,7 +34,7 @@ pub fn keys(text: &str) -> Parsed<Vec<String>> {
     Ok(keys.into_iter().map(str::to_owned).collect())
 }
 
-/// Neither a comment nor another variable in a file of them.
+/// Returns true if the line is neither a comment nor an assignment of another weft variable.
 fn is_key(line: &str) -> bool {
     let text = line.trim_matches(is_blank).trim_start_matches("export ");
     let name = text.split_once('=').map_or("", |(name, _)| name);
@@ -42,17 +43,18 @@ fn is_key(line: &str) -> bool {
     !is_other && !is_comment(line)
 }
 
-/// A line for people. A key made by chance may begin with the same character.
+/// Returns true if the line is a comment. A leading `#` is not enough, because a random key may
+/// start with one.
 fn is_comment(line: &str) -> bool {
     let text = line.trim_matches(is_blank);
-    text.starts_with('#') && (text.contains(is_blank) || text.len() < LONG)
+    text.starts_with('#') && (text.contains(is_blank) || text.len() < MIN_STRONG_KEY_LEN)
 }
 
-/// The key without what surrounds it.
-pub(super) fn bare(line: &str) -> &str {
+/// Strips whitespace, quotes and a variable name from around the key.
+pub(super) fn bare_key(line: &str) -> &str {
     let mut key = line.trim_matches(is_blank);
     let value = key.trim_start_matches("export ");
-    if let Some(value) = NAMES.iter().find_map(|name| value.strip_prefix(name)) {
+    if let Some(value) = KEY_PREFIXES.iter().find_map(|name| value.strip_prefix(name)) {
         key = value.trim_matches(is_blank);
     }
     for quote in ['"', '\''] {
@@ -69,15 +71,16 @@ pub fn has_comment_key(keys: &[String]) -> bool {
 }
 
 /// Returns the comment above the real key, if there is one. It is easy to guess, so it must be
-/// accepted only from nodes that are members already.
+/// accepted only from existing members.
 pub fn member_only_key(keys: &[String]) -> Option<&str> {
     keys.iter().skip(1).map(String::as_str).find(|key| is_comment(key))
 }
 
-/// All that a node with these keys accepts as proof; the first still signs.
-pub fn accepted(keys: &[String]) -> Vec<String> {
+/// Returns every spelling of these keys that a node accepts from its peers. The signing key stays
+/// first.
+pub fn accepted_keys(keys: &[String]) -> Vec<String> {
     let mut all = keys.to_vec();
-    for key in keys.iter().filter(|key| !is_comment(key)).map(|key| bare(key)) {
+    for key in keys.iter().filter(|key| !is_comment(key)).map(|key| bare_key(key)) {
         all.extend([format!("\u{feff}{key}"), format!("{key} "), format!(" {key}")]);
         for name in ["", "PASSWORD=", "export PASSWORD=", "WEAVE_PASSWORD="] {
             all.extend(["", "\"", "'"].map(|quote| format!("{name}{quote}{key}{quote}")));
@@ -88,69 +91,70 @@ pub fn accepted(keys: &[String]) -> Vec<String> {
     all
 }
 
-/// The keys in a file.
-pub fn key_file(env: &dyn Env, path: &Path) -> Result<Vec<String>, String> {
+/// Reads and parses the keys in a file.
+pub fn read_key_file(env: &dyn Env, path: &Path) -> Result<Vec<String>, String> {
     let bytes = env.read_file(path).map_err(|error| format!("it cannot be read ({error})"))?;
-    keys(&text(&bytes)?)
+    parse_keys(&decode_key_text(&bytes)?)
 }
 
-/// What an editor has saved. A mark of UTF-8 stays: to earlier versions it is part of the key.
-pub fn text(bytes: &[u8]) -> Result<String, String> {
+/// Decodes the contents of a key file. A UTF-8 byte-order mark is kept, because earlier versions
+/// treat it as part of the key.
+pub fn decode_key_text(bytes: &[u8]) -> Result<String, String> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return match text.trim_end_matches(['\0', '\r', '\n']).contains('\0') {
             false => Ok(text.to_owned()),
             true => Err("there are zero bytes in it, as in UTF-16: save it as UTF-8".to_owned()),
         };
     }
-    match saved::read(bytes) {
-        Saved { text, marked: true, broken: false, .. } => Ok(text),
+    match text_encoding::decode(bytes) {
+        DecodedText { text, has_bom: true, malformed: false, .. } => Ok(text),
         _ => Err("it is not text in UTF-8: save it as UTF-8".to_owned()),
     }
 }
 
-/// What whoever has saved them should know.
-pub fn remarks(keys: &[String]) -> Vec<String> {
+/// Returns warnings for the operator about weak or oddly formatted keys.
+pub fn key_warnings(keys: &[String]) -> Vec<String> {
     let (comments, keys): (Vec<_>, Vec<_>) = keys.iter().partition(|key| is_comment(key));
-    let mut remarks = Vec::new();
+    let mut warnings = Vec::new();
     if keys.is_empty() && comments.is_empty() {
-        return remarks;
+        return warnings;
     }
     if keys.is_empty() {
-        remarks.push("there is a comment only, which therefore is the cluster key".to_owned());
+        warnings.push("there is a comment only, which therefore is the cluster key".to_owned());
     } else if !comments.is_empty() {
-        remarks.push(
+        warnings.push(
             "to nodes with an earlier version of weft, the comment in the first line is a cluster \
              key, so it is accepted from existing members. Move it below the key once all nodes \
              have this version"
                 .to_owned(),
         );
     }
-    if keys.first().is_some_and(|key| bare(key).starts_with('#')) {
-        remarks.push(
+    if keys.first().is_some_and(|key| bare_key(key).starts_with('#')) {
+        warnings.push(
             "the cluster key begins with `#`: if that is to be a comment, put a space behind it"
                 .to_owned(),
         );
     }
-    if keys.iter().any(|key| bare(key) != *key) {
-        remarks.push(
+    if keys.iter().any(|key| bare_key(key) != *key) {
+        warnings.push(
             "there is something around a cluster key: a byte-order mark, quotes, blanks or a name. \
              That does no harm, but to nodes with an earlier version of weft it is part of the key"
                 .to_owned(),
         );
     }
-    if keys.iter().any(|key| bare(key).contains(" #")) {
-        remarks.push(
+    if keys.iter().any(|key| bare_key(key).contains(" #")) {
+        warnings.push(
             "` #` and what follows it belong to the cluster key: a comment needs a line of its own"
                 .to_owned(),
         );
     }
-    if keys.iter().any(|key| bare(key).len() < LONG) {
-        remarks.push(format!(
-            "a cluster key is shorter than {LONG} characters: whoever a node calls can guess it \
+    if keys.iter().any(|key| bare_key(key).len() < MIN_STRONG_KEY_LEN) {
+        warnings.push(format!(
+            "a cluster key is shorter than {MIN_STRONG_KEY_LEN} characters: whoever a node calls can guess it \
              offline; `openssl rand -hex 32` makes a good one"
         ));
     }
-    remarks
+    warnings
 }
 
 #[cfg(test)]
@@ -159,8 +163,8 @@ mod tests {
 
     const KEY: &str = "0123456789abcdef0123";
 
-    /// The keys as the version before took them, of which the first signs.
-    fn released(text: &str) -> Vec<String> {
+    /// Parses keys the way the previous release did. The first is the signing key.
+    fn legacy_keys(text: &str) -> Vec<String> {
         let lines = text.split('\n').map(|line| line.trim_end_matches('\r'));
         lines.filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
     }
@@ -186,43 +190,46 @@ mod tests {
     }
 
     #[test]
-    fn nodes_with_one_key_understand_each_other_however_it_is_saved() {
+    fn all_spellings_of_a_key_accept_each_other() {
         for one in files() {
-            let signs = keys(&one).unwrap().remove(0);
-            assert_eq!(bare(&signs), KEY, "{one:?}");
+            let signing_key = parse_keys(&one).unwrap().remove(0);
+            assert_eq!(bare_key(&signing_key), KEY, "{one:?}");
             for other in files() {
-                let accepts = accepted(&keys(&other).unwrap());
-                assert!(accepts.contains(&signs), "{one:?} is refused by {other:?}");
+                let accepts = accepted_keys(&parse_keys(&other).unwrap());
+                assert!(accepts.contains(&signing_key), "{one:?} is refused by {other:?}");
             }
         }
     }
 
-    /// A rolling update of a cluster whose nodes all have the same file.
+    /// Covers a rolling update of a cluster in which all nodes have the same key file.
     #[test]
-    fn nodes_of_an_earlier_version_with_the_same_file_go_on() {
+    fn stays_compatible_with_earlier_versions_using_the_same_file() {
         let comment = "# the only line, and so the key".to_owned();
         for file in files().into_iter().chain([comment, "#new\nold\n".to_owned()]) {
-            let (new, old) = (keys(&file).unwrap(), released(&file));
+            let (new, old) = (parse_keys(&file).unwrap(), legacy_keys(&file));
             assert!(old.contains(&new[0]), "{file:?}");
-            assert!(accepted(&new).contains(&old[0]), "{file:?}");
-            assert_eq!(accepted(&new)[0], new[0]);
+            assert!(accepted_keys(&new).contains(&old[0]), "{file:?}");
+            assert_eq!(accepted_keys(&new)[0], new[0]);
         }
     }
 
     #[test]
-    fn what_is_no_key_opens_nothing() {
-        let accepts = |text: &str| accepted(&keys(text).unwrap());
+    fn comments_and_other_variables_are_not_accepted_as_keys() {
+        let accepts = |text: &str| accepted_keys(&parse_keys(text).unwrap());
         for (file, line) in [
             (format!("{KEY}\n# of site B"), "# of site B"),
             (format!("MTU=1400\nPASSWORD={KEY}"), "MTU=1400"),
             (format!("\u{feff}\n{KEY}"), "\u{feff}"),
         ] {
             assert!(!accepts(&file).iter().any(|key| key == line), "{file:?}");
-            assert_eq!(bare(&accepts(&file)[0]), KEY);
+            assert_eq!(bare_key(&accepts(&file)[0]), KEY);
         }
-        // Made by chance.
-        assert_eq!(keys("#cdef0123456789abcdef\nold").unwrap(), ["#cdef0123456789abcdef", "old"]);
-        assert_eq!(bare("\"\""), "\"\"");
+        // A random key may start with `#`.
+        assert_eq!(
+            parse_keys("#cdef0123456789abcdef\nold").unwrap(),
+            ["#cdef0123456789abcdef", "old"]
+        );
+        assert_eq!(bare_key("\"\""), "\"\"");
     }
 
     #[test]
@@ -233,33 +240,37 @@ mod tests {
             (format!("{KEY}\n# of site B"), None),
             ("# the only line".to_owned(), None),
         ] {
-            assert_eq!(member_only_key(&keys(&file).unwrap()), expected, "{file:?}");
+            assert_eq!(member_only_key(&parse_keys(&file).unwrap()), expected, "{file:?}");
         }
     }
 
     #[test]
-    fn an_encoding_is_read_or_named() {
+    fn key_files_are_decoded_or_rejected_with_an_encoding_hint() {
         let utf16 = |bytes: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{KEY}\r\n").encode_utf16().flat_map(bytes).collect()
         };
         for bytes in [utf16(u16::to_le_bytes, "\u{feff}"), utf16(u16::to_be_bytes, "\u{feff}")] {
-            assert_eq!(keys(&text(&bytes).unwrap()).unwrap(), [KEY]);
+            assert_eq!(parse_keys(&decode_key_text(&bytes).unwrap()).unwrap(), [KEY]);
         }
-        assert!(text(&utf16(u16::to_le_bytes, "")).unwrap_err().contains("save it as UTF-8"));
-        assert!(text(b"schl\xfcssel").unwrap_err().contains("save it as UTF-8"));
-        assert_eq!(keys(" \n\u{feff}\r\n").unwrap_err(), "there is no key in it");
-        assert!(keys("MTU=1400").unwrap_err().contains("other variables"));
+        assert!(
+            decode_key_text(&utf16(u16::to_le_bytes, "")).unwrap_err().contains("save it as UTF-8")
+        );
+        assert!(decode_key_text(b"schl\xfcssel").unwrap_err().contains("save it as UTF-8"));
+        assert_eq!(parse_keys(" \n\u{feff}\r\n").unwrap_err(), "there is no key in it");
+        assert!(parse_keys("MTU=1400").unwrap_err().contains("other variables"));
     }
 
     #[test]
-    fn what_surprises_is_said() {
-        let said = |text: &str| remarks(&keys(text).unwrap()).join("\n");
-        assert_eq!(said(KEY), "");
-        assert!(said(&format!("# of site B\n{KEY}")).contains("accepted from existing members"));
-        assert!(said("# of site B").contains("a comment only"));
-        assert!(said("#the-key-of-site-B-and-C").contains("put a space behind it"));
-        assert!(said(&format!("{KEY} ")).contains("something around"));
-        assert!(said("sesame").contains("shorter than 20"));
-        assert!(said(&format!("{KEY} # of site B")).contains("a line of its own"));
+    fn weak_or_oddly_formatted_keys_produce_warnings() {
+        let warnings = |text: &str| key_warnings(&parse_keys(text).unwrap()).join("\n");
+        assert_eq!(warnings(KEY), "");
+        assert!(
+            warnings(&format!("# of site B\n{KEY}")).contains("accepted from existing members")
+        );
+        assert!(warnings("# of site B").contains("a comment only"));
+        assert!(warnings("#the-key-of-site-B-and-C").contains("put a space behind it"));
+        assert!(warnings(&format!("{KEY} ")).contains("something around"));
+        assert!(warnings("sesame").contains("shorter than 20"));
+        assert!(warnings(&format!("{KEY} # of site B")).contains("a line of its own"));
     }
 }

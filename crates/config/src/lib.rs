@@ -1,5 +1,5 @@
-//! Effective configuration: environment and flags in, one value out, each
-//! setting with the place it came from. Nothing is bound or opened here.
+//! Parses environment variables and flags into the agent's effective configuration, and records the
+//! source of each setting. Does not bind sockets or keep files open.
 
 mod env;
 mod error;
@@ -8,8 +8,8 @@ pub mod keys;
 mod log;
 mod misspelled;
 mod reader;
-pub mod saved;
 mod shown;
+pub mod text_encoding;
 mod uplink;
 mod value;
 mod vars;
@@ -27,29 +27,33 @@ use tracing_subscriber::filter::Targets;
 pub use env::{Env, MapEnv, ProcessEnv};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
-pub use keys::{accepted, has_comment_key, key_file, keys, member_only_key, remarks, text};
+pub use keys::{
+    accepted_keys, decode_key_text, has_comment_key, key_warnings, member_only_key, parse_keys,
+    read_key_file,
+};
 pub use misspelled::Misspelled;
 pub use uplink::UplinkSelector;
-pub use value::{Callers, Init, LogFormat, duration, is_target, range};
+pub use value::{ApiCallers, IpallocInit, LogFormat, is_target, parse_duration, parse_range};
 pub use vars::{VARS, Var, var};
 
 use reader::Reader;
 use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
 
-/// Flags by variable name (`IPALLOC_RANGE` -> value); they win over the environment.
+/// Command-line flags, keyed by variable name (`IPALLOC_RANGE` -> value). They override the
+/// environment.
 pub type Flags = BTreeMap<&'static str, String>;
 
 /// Where an effective value came from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
-    /// Not given.
+    /// Not set, so the default applies.
     Default,
-    /// The variable of this name.
+    /// The environment variable with this name.
     Env(String),
-    /// The flag of this name.
+    /// The command-line flag with this name.
     Flag(String),
-    /// The agent found the value at startup, in this place.
+    /// Discovered by the agent at startup. The string says where.
     #[serde(rename = "from")]
     Discovered(String),
 }
@@ -65,69 +69,70 @@ impl std::fmt::Display for Source {
     }
 }
 
-/// One effective value, as `agent config` shows it.
+/// The effective value of one setting, as shown by `agent config`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Effective {
-    /// The variable.
+pub struct EffectiveValue {
+    /// Name of the environment variable.
     pub name: &'static str,
-    /// Its value; secrets hidden.
+    /// The value, with secrets redacted.
     pub value: String,
-    /// Where from.
+    /// Where the value came from.
     pub source: Source,
-    /// Set if the value is taken but nothing depends on it: why.
+    /// If the setting is accepted but ignored, the reason why.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub without_effect: Option<&'static str>,
-    /// A short name of the cluster key that signs.
+    /// Fingerprint of the cluster key that is used for signing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
 }
 
-/// What the page shows at `STATUS_ADDR`.
+/// What the web UI shows at `STATUS_ADDR`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum StatusUi {
-    /// There is no page.
+    /// The web UI is disabled.
     #[default]
     Off,
     /// Nodes, paths, addresses and conditions.
     Nodes,
-    /// Also pods and flows.
+    /// Everything in `Nodes`, plus pods and flows.
     All,
 }
 
-/// Everything the agent can be told.
+/// The agent's complete configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// Pod network, at most one range per family.
+    /// Pod CIDRs, at most one per address family.
     pub ranges: Vec<IpNet>,
-    /// How a new cluster is founded.
-    pub ipalloc_init: Init,
-    /// Overlay MTU; `None`: underlay minus overhead.
+    /// How a new cluster is bootstrapped.
+    pub ipalloc_init: IpallocInit,
+    /// Overlay MTU. `None` means the underlay MTU minus the encapsulation overhead.
     pub mtu: Option<u32>,
-    /// `HOST` or `HOST:PORT` of other nodes; without a port, [`Config::mesh_port`].
+    /// `HOST` or `HOST:PORT` of other nodes. The port defaults to [`Config::mesh_port`].
     pub peers: Vec<String>,
-    /// Most connections to peers; 0: no limit.
+    /// Maximum number of peer connections, or 0 for no limit.
     pub conn_limit: usize,
-    /// Cluster keys: the first signs, all verify. Empty: no key was given.
+    /// Cluster keys. The first is used for signing, and all are accepted. Empty if no key was
+    /// configured.
     pub password: Vec<String>,
-    /// File that they are from; others may be put there while the agent runs.
+    /// File that the keys were read from. Its contents may change while the agent runs.
     pub password_file: Option<PathBuf>,
-    /// Enforce NetworkPolicy.
+    /// Whether to enforce NetworkPolicy.
     pub expect_npc: bool,
-    /// What pods may do whose labels are not known.
+    /// How network policy treats pods whose labels are unknown.
     pub policy_unknown: UnknownPods,
-    /// Connections that a change of policy forbids end at once.
+    /// Whether to immediately drop established connections that a policy change denies.
     pub policy_established_drop: bool,
     /// This node's own overlay address.
     pub expose_ip: Option<IpNet>,
-    /// `/metrics` listener.
+    /// Listen address for `/metrics`.
     pub metrics_addr: Option<SocketAddr>,
-    /// Listener of the read-only routes.
+    /// Listen address for the read-only HTTP routes.
     pub status_addr: Option<SocketAddr>,
-    /// What the page shows there.
+    /// What the web UI shows at `status_addr`.
     pub status_ui: StatusUi,
-    /// Flows in the metrics.
+    /// Number of flows to export as metrics.
     pub flow_metrics: usize,
-    /// Keep accepts in iptables' FORWARD chain where it drops.
+    /// Whether to maintain ACCEPT rules in the iptables FORWARD chain if it drops by default.
     pub forward_accept: bool,
     /// Established flows between pods skip the host's network stack.
     pub fast_path: bool,
@@ -135,85 +140,87 @@ pub struct Config {
     pub masquerade: bool,
     /// Destinations that see the pod's own address even though `masquerade` is on.
     pub no_masquerade_cidrs: Vec<IpNet>,
-    /// Masquerading keeps a pod's port where it is free.
+    /// Whether masquerading preserves a pod's source port if that port is free.
     pub masquerade_keeps_ports: bool,
-    /// Local API.
+    /// Listen address of the local API.
     pub http_addr: SocketAddr,
-    /// `http_addr` may be other than loopback.
+    /// Whether `http_addr` may be a non-loopback address.
     pub http_allow_remote: bool,
-    /// Who may use Weave's `/ip` routes.
-    pub api_callers: Callers,
+    /// Which callers may use Weave Net's `/ip` routes.
+    pub api_callers: ApiCallers,
     /// This node's name.
     pub node_name: String,
-    /// This node's underlay address; `None`: found by route.
+    /// This node's underlay address. If `None`, it is detected from the routing table.
     pub node_ip: Option<IpAddr>,
     /// Selects the underlay address; the first entry that matches wins. The daemon replaces
     /// `node_ip` with the result at startup.
     pub uplink: Vec<UplinkSelector>,
-    /// Identity, ledger.
+    /// Directory for the node identity and the ledger.
     pub state_dir: PathBuf,
-    /// Leases, token.
+    /// Directory for the leases and the API token.
     pub run_dir: PathBuf,
     /// UDP port of the mesh.
     pub mesh_port: u16,
     /// UDP port of the overlay.
     pub vxlan_port: u16,
-    /// No encapsulation towards on-link nodes.
+    /// Whether to route to on-link nodes without encapsulation.
     pub direct_routing: bool,
-    /// Where a tunnel fails, packets go through a third node; and this node relays for others.
+    /// Whether to send packets through a third node when a tunnel fails, and to relay for other
+    /// nodes.
     pub detours: bool,
-    /// Whether pods' packets between nodes are encrypted.
+    /// Whether pod traffic between nodes is encrypted.
     pub encryption: EncryptionMode,
-    /// UDP port of encrypted packets.
+    /// UDP port for encrypted traffic.
     pub encryption_port: u16,
-    /// Where the conflist goes; `None`: not installed.
+    /// Directory to install the conflist in, or `None` to skip installation.
     pub cni_conf_dir: Option<PathBuf>,
-    /// Where the plugin goes; `None`: not installed.
+    /// Directory to install the plugin binary in, or `None` to skip installation.
     pub cni_bin_dir: Option<PathBuf>,
-    /// Whether the pods of another network are taken over.
+    /// Whether to migrate pods from another CNI plugin.
     pub takeover: Takeover,
-    /// CNI configuration directory that the runtime uses only while the old network is enabled.
+    /// CNI configuration directory that the runtime uses only while the previous CNI plugin is
+    /// enabled.
     pub old_cni_conf_dir: Option<PathBuf>,
-    /// CNI plugin directory that the runtime uses only while the old network is enabled.
+    /// CNI binary directory that the runtime uses only while the previous CNI plugin is enabled.
     pub old_cni_bin_dir: Option<PathBuf>,
-    /// Where runtimes note who has which interface.
+    /// Directory in which container runtimes record which container owns which interface.
     pub cni_cache_dir: PathBuf,
-    /// How the API server is found.
+    /// How to locate the API server.
     pub kubernetes: Kubernetes,
-    /// Form of the log.
+    /// Log output format.
     pub log_format: LogFormat,
-    /// Filter of the log (`RUST_LOG`, else `LOG_LEVEL`).
+    /// Log filter, from `RUST_LOG` if set, otherwise from `LOG_LEVEL`.
     pub log_filter: String,
-    /// Rest of an evicted node's blocks.
+    /// How long an evicted node's blocks stay unused before they are reassigned.
     pub quarantine: Duration,
-    /// Rest of a freed address.
+    /// How long a released address stays unused before it is leased again.
     pub lease_cooldown: Duration,
     /// Every variable with its value and source.
-    pub values: Vec<Effective>,
-    /// Usable, but worth a line in the log.
+    pub values: Vec<EffectiveValue>,
+    /// Non-fatal configuration problems, to be logged.
     pub warnings: Vec<String>,
     /// Variables that look like misspelled settings. Each has a line in `warnings`, too.
     pub misspelled: Vec<Misspelled>,
 }
 
-/// How the API server is found.
+/// Settings for locating the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kubernetes {
-    /// False: it is not looked for.
-    pub wanted: bool,
-    /// File with server and credentials.
+    /// If false, the agent does not look for an API server.
+    pub enabled: bool,
+    /// Path of a kubeconfig file with the server address and credentials.
     pub kubeconfig: Option<PathBuf>,
-    /// Its address, whatever the rest says.
+    /// API server URL, which overrides the address from any other source.
     pub server: Option<String>,
-    /// Host of its service, in a pod.
+    /// Host of the `kubernetes` Service, when running in a pod.
     pub service_host: Option<String>,
-    /// Port of its service.
+    /// Port of the `kubernetes` Service.
     pub service_port: u16,
-    /// Namespace of ConfigMap and Secret `weft`.
+    /// Namespace of the `weft` ConfigMap and Secret.
     pub namespace: String,
 }
 
-// By hand: a key must not end up in a log by way of `{:?}`.
+// Not derived, so that `{:?}` cannot leak the cluster key into a log.
 impl std::fmt::Debug for Config {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_map().entries(self.values.iter().map(|v| (v.name, &v.value))).finish()
@@ -221,20 +228,20 @@ impl std::fmt::Debug for Config {
 }
 
 impl Config {
-    /// Reads everything; answers with all problems at once.
+    /// Parses all settings. On failure, returns every error rather than only the first.
     pub fn parse(env: &dyn Env, flags: &Flags) -> Result<Self, ConfigErrors> {
         let mut reader = Reader::new(env, flags);
-        let config = read(&mut reader);
+        let config = read_config(&mut reader);
         if reader.errors.is_empty() { Ok(config) } else { Err(ConfigErrors(reader.errors)) }
     }
 
-    /// Where the agent of this machine listens and keeps its token: all that
-    /// a command talking to it needs to know.
+    /// Parses only the local agent's API address and token directory, which is all that a CLI
+    /// command needs to connect to it.
     pub fn endpoint(env: &dyn Env, flags: &Flags) -> Result<Endpoint, ConfigErrors> {
         let mut r = Reader::new(env, flags);
         let loopback = SocketAddr::from(([127, 0, 0, 1], weft_proto::names::VXLAN_PORT));
         let http_addr = r.get("HTTP_ADDR", loopback, |text| value::http_addr(text, true));
-        let run_dir = r.get("RUN_DIR", PathBuf::new(), value::directory);
+        let run_dir = r.get("RUN_DIR", PathBuf::new(), value::absolute_path);
         if r.errors.is_empty() {
             Ok(Endpoint { http_addr, run_dir })
         } else {
@@ -242,8 +249,8 @@ impl Config {
         }
     }
 
-    /// A variable's value as it was understood, or its default.
-    pub fn given(&self, name: &str) -> Option<&str> {
+    /// Returns the normalized value of a variable, or its default.
+    pub fn effective_value(&self, name: &str) -> Option<&str> {
         self.values.iter().find(|value| value.name == name).map(|value| value.value.as_str())
     }
 
@@ -283,17 +290,18 @@ impl Config {
         }
     }
 
-    /// [`Self::log_filter`], read.
+    /// Returns the parsed [`Self::log_filter`].
     pub fn log_targets(&self) -> Targets {
-        log::targets(&self.log_filter).unwrap_or_default()
+        log::parse_targets(&self.log_filter).unwrap_or_default()
     }
 
-    /// What `GET /v1/config` and `agent config -o json` show: no secret in it. `fingerprint` is that
-    /// of the key in use, which may come from elsewhere, and may have changed since the start.
+    /// Returns the output of `GET /v1/config` and `agent config -o json`, which contains no
+    /// secrets. `fingerprint` identifies the key in use, which may come from another source and may
+    /// have changed since startup.
     pub fn report(&self, fingerprint: Option<String>) -> serde_json::Value {
         let mut values = self.values.clone();
-        let holder = if self.password_file.is_some() { "PASSWORD_FILE" } else { "PASSWORD" };
-        if let Some(value) = values.iter_mut().find(|value| value.name == holder) {
+        let key_variable = if self.password_file.is_some() { "PASSWORD_FILE" } else { "PASSWORD" };
+        if let Some(value) = values.iter_mut().find(|value| value.name == key_variable) {
             value.fingerprint = fingerprint;
         }
         serde_json::json!({ "values": values, "warnings": self.warnings })
@@ -303,13 +311,13 @@ impl Config {
 /// See [`Config::endpoint`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Local API.
+    /// Address of the local API.
     pub http_addr: SocketAddr,
-    /// Directory of the token.
+    /// Directory that contains the API token.
     pub run_dir: PathBuf,
 }
 
-/// What `TAKEOVER` can say.
+/// The accepted values of `TAKEOVER`.
 pub const TAKEOVER: [(&str, Takeover); 5] = [
     ("off", Takeover::Off),
     ("wait", Takeover::Wait),
@@ -320,10 +328,10 @@ pub const TAKEOVER: [(&str, Takeover); 5] = [
 const SWITCH: [(&str, bool); 2] = [("0", false), ("1", true)];
 const AUTO: [(&str, bool); 2] = [("off", false), ("auto", true)];
 
-fn read(r: &mut Reader<'_>) -> Config {
+fn read_config(r: &mut Reader<'_>) -> Config {
     let loopback = SocketAddr::from(([127, 0, 0, 1], weft_proto::names::VXLAN_PORT));
     let optional_dir =
-        |text: &str| if text.is_empty() { Ok(None) } else { value::directory(text).map(Some) };
+        |text: &str| if text.is_empty() { Ok(None) } else { value::absolute_path(text).map(Some) };
 
     let ranges = r.get("IPALLOC_RANGE", Vec::new(), value::ranges);
     for net in ranges.iter().filter(|net| !value::is_private(net)) {
@@ -331,34 +339,36 @@ fn read(r: &mut Reader<'_>) -> Config {
             "IPALLOC_RANGE={net} is not for private use: pods cannot reach Internet hosts in it"
         ));
     }
-    let (password, password_file) = passwords(r);
-    if !r.word("NO_MASQ_LOCAL", SWITCH) {
+    let (password, password_file) = read_cluster_keys(r);
+    if !r.keyword("NO_MASQ_LOCAL", SWITCH) {
         r.warnings.push(
             "NO_MASQ_LOCAL=0 has no effect: weft never hides a client's address from a pod"
                 .to_owned(),
         );
     }
-    let http_allow_remote = r.word("HTTP_ALLOW_REMOTE", SWITCH);
+    let http_allow_remote = r.keyword("HTTP_ALLOW_REMOTE", SWITCH);
     let http_addr = r.get("HTTP_ADDR", loopback, |text| value::http_addr(text, http_allow_remote));
     if !http_addr.ip().is_loopback() {
         r.warnings.push(format!("HTTP_ADDR={http_addr} can be reached from other machines"));
     }
     let probes = ("that of probes", weft_proto::names::PROBE_PORT);
-    let mesh_port =
-        r.get("MESH_PORT", weft_proto::names::MESH_PORT, |text| value::free_port(text, &[probes]));
+    let mesh_port = r.get("MESH_PORT", weft_proto::names::MESH_PORT, |text| {
+        value::distinct_port(text, &[probes])
+    });
     let mesh = ("MESH_PORT", mesh_port);
     let vxlan_port = r.get("VXLAN_PORT", weft_proto::names::VXLAN_PORT, |text| {
-        value::free_port(text, &[probes, mesh])
+        value::distinct_port(text, &[probes, mesh])
     });
-    let direct_routing = r.word("DIRECT_ROUTING", SWITCH);
-    // A detour is made of tunnels, and reverse path filters drop what comes by one from a node
-    // that is reached without.
-    let detours = r.word("DETOURS", SWITCH) && !direct_routing;
+    let direct_routing = r.keyword("DIRECT_ROUTING", SWITCH);
+    // A detour consists of tunnels, and reverse path filtering drops tunneled packets from a node
+    // that is routed directly.
+    let detours = r.keyword("DETOURS", SWITCH) && !direct_routing;
     let encryption =
         r.get("ENCRYPTION", EncryptionMode::Off, |text| value::encryption(text, direct_routing));
-    // Who brings this name along may rely on what it did there.
-    let of_weave = Source::Env("WEAVE_PASSWORD".to_owned());
-    if encryption == EncryptionMode::Off && r.values.iter().any(|v| v.source == of_weave) {
+    // An operator who migrates with Weave Net's variable name may expect it to encrypt pod traffic,
+    // as it did there.
+    let weave_password = Source::Env("WEAVE_PASSWORD".to_owned());
+    if encryption == EncryptionMode::Off && r.values.iter().any(|v| v.source == weave_password) {
         r.warnings.push(
             "WEAVE_PASSWORD does not encrypt pods' packets, as it did with Weave Net: it protects \
              the agents' own messages only. ENCRYPTION does: set it to `prefer` on every node, then \
@@ -366,9 +376,9 @@ fn read(r: &mut Reader<'_>) -> Config {
                 .to_owned(),
         );
     }
-    let level = r.get("LOG_LEVEL", String::new(), log::level);
+    let level = r.get("LOG_LEVEL", String::new(), log::parse_level);
 
-    // What they say does not matter, so no value of theirs may stop a start.
+    // These variables are ignored, so no value may prevent startup.
     for var in VARS.iter().filter(|v| v.without_effect.is_some()) {
         r.get(var.name, (), |_| Ok(()));
     }
@@ -378,51 +388,54 @@ fn read(r: &mut Reader<'_>) -> Config {
         }
     }
     let peers = r.get("KUBE_PEERS", Vec::new(), value::peers);
-    let hidden = peers.iter().filter_map(|peer| value::hidden_port(peer, mesh_port));
-    r.warnings.extend(hidden.map(|why| format!("KUBE_PEERS: {why}")));
+    let ambiguous = peers.iter().filter_map(|peer| value::ambiguous_port_warning(peer, mesh_port));
+    r.warnings.extend(ambiguous.map(|why| format!("KUBE_PEERS: {why}")));
     let misspelled = misspelled::find(r.env);
     r.warnings.extend(misspelled.iter().map(ToString::to_string));
 
     Config {
         misspelled,
-        ipalloc_init: r.get("IPALLOC_INIT", Init::Consensus(None), value::init),
+        ipalloc_init: r.get("IPALLOC_INIT", IpallocInit::Consensus(None), value::init),
         mtu: r.get("MTU", None, value::mtu),
         peers,
         conn_limit: r.get("CONN_LIMIT", 0, |text| {
-            value::bounded(text, 0, 100_000)
+            value::integer_in_range(text, 0, 100_000)
                 .and_then(|n| usize::try_from(n).map_err(|_| String::new()))
         }),
         password,
         password_file,
-        expect_npc: r.word("EXPECT_NPC", SWITCH),
-        policy_unknown: r
-            .word("POLICY_UNKNOWN", [("deny", UnknownPods::Deny), ("allow", UnknownPods::Allow)]),
-        policy_established_drop: r.word("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),
-        expose_ip: r.get("EXPOSE_IP", None, |text| value::expose(text, &ranges)),
+        expect_npc: r.keyword("EXPECT_NPC", SWITCH),
+        policy_unknown: r.keyword(
+            "POLICY_UNKNOWN",
+            [("deny", UnknownPods::Deny), ("allow", UnknownPods::Allow)],
+        ),
+        policy_established_drop: r.keyword("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),
+        expose_ip: r.get("EXPOSE_IP", None, |text| value::expose_ip(text, &ranges)),
         ranges,
-        metrics_addr: r.get("METRICS_ADDR", None, value::listen),
-        status_addr: r.get("STATUS_ADDR", None, value::listen),
-        status_ui: r.word(
+        metrics_addr: r.get("METRICS_ADDR", None, value::listen_addr),
+        status_addr: r.get("STATUS_ADDR", None, value::listen_addr),
+        status_ui: r.keyword(
             "STATUS_UI",
             [("off", StatusUi::Off), ("nodes", StatusUi::Nodes), ("all", StatusUi::All)],
         ),
         flow_metrics: r.get("FLOW_METRICS", 0, |text| {
-            value::bounded(text, 0, 1000)
+            value::integer_in_range(text, 0, 1000)
                 .and_then(|n| usize::try_from(n).map_err(|_| String::new()))
         }),
-        forward_accept: r.word("FORWARD_ACCEPT", AUTO),
-        fast_path: r.word("FAST_PATH", AUTO),
-        masquerade: r.word("MASQUERADE", [("on", true), ("off", false)]),
+        forward_accept: r.keyword("FORWARD_ACCEPT", AUTO),
+        fast_path: r.keyword("FAST_PATH", AUTO),
+        masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
-        masquerade_keeps_ports: r.word("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
+        masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
         http_addr,
         http_allow_remote,
-        api_callers: r.word("API_CALLERS", [("token", Callers::Token), ("any", Callers::Any)]),
+        api_callers: r
+            .keyword("API_CALLERS", [("token", ApiCallers::Token), ("any", ApiCallers::Any)]),
         node_name: node_name(r),
         node_ip: r.get("NODE_IP", None, value::node_ip),
         uplink: r.get("UPLINK", Vec::new(), uplink::parse_selectors),
-        state_dir: r.get("STATE_DIR", PathBuf::new(), value::directory),
-        run_dir: r.get("RUN_DIR", PathBuf::new(), value::directory),
+        state_dir: r.get("STATE_DIR", PathBuf::new(), value::absolute_path),
+        run_dir: r.get("RUN_DIR", PathBuf::new(), value::absolute_path),
         mesh_port,
         vxlan_port,
         direct_routing,
@@ -430,19 +443,19 @@ fn read(r: &mut Reader<'_>) -> Config {
         encryption,
         encryption_port: r.get("ENCRYPTION_PORT", weft_proto::names::ENCRYPTION_PORT, |text| {
             match encryption {
-                // Nobody uses it.
+                // The port is unused, so it cannot conflict.
                 EncryptionMode::Off => value::port(text),
-                _ => value::free_port(text, &[probes, mesh, ("VXLAN_PORT", vxlan_port)]),
+                _ => value::distinct_port(text, &[probes, mesh, ("VXLAN_PORT", vxlan_port)]),
             }
         }),
         cni_conf_dir: r.get("CNI_CONF_DIR", None, optional_dir),
         cni_bin_dir: r.get("CNI_BIN_DIR", None, optional_dir),
-        takeover: r.word("TAKEOVER", TAKEOVER),
+        takeover: r.keyword("TAKEOVER", TAKEOVER),
         old_cni_conf_dir: r.get("OLD_CNI_CONF_DIR", None, optional_dir),
         old_cni_bin_dir: r.get("OLD_CNI_BIN_DIR", None, optional_dir),
-        cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::directory),
+        cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::absolute_path),
         kubernetes: Kubernetes {
-            wanted: r.word("KUBERNETES", AUTO),
+            enabled: r.keyword("KUBERNETES", AUTO),
             kubeconfig: r.get("KUBECONFIG", None, optional_dir),
             server: r.get("KUBE_APISERVER", None, |text| value::api_server(text).map(Some)),
             service_host: r
@@ -450,25 +463,25 @@ fn read(r: &mut Reader<'_>) -> Config {
             service_port: r.get("KUBERNETES_SERVICE_PORT", 443, value::port),
             namespace: r.get("POD_NAMESPACE", String::new(), value::namespace),
         },
-        log_format: r.word("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
+        log_format: r.keyword("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
         log_filter: r
-            .get("RUST_LOG", None, |text| log::filter(text).map(Some))
-            .unwrap_or_else(|| log::quiet(&level)),
-        quarantine: r.get("QUARANTINE", Duration::ZERO, duration),
-        lease_cooldown: r.get("LEASE_COOLDOWN", Duration::ZERO, duration),
-        // After all that adds to them.
-        values: r.in_order(),
+            .get("RUST_LOG", None, |text| log::validate_filter(text).map(Some))
+            .unwrap_or_else(|| log::default_filter(&level)),
+        quarantine: r.get("QUARANTINE", Duration::ZERO, parse_duration),
+        lease_cooldown: r.get("LEASE_COOLDOWN", Duration::ZERO, parse_duration),
+        // Must come last, after every call that adds values or warnings.
+        values: r.take_sorted_values(),
         warnings: std::mem::take(&mut r.warnings),
     }
 }
 
-/// The cluster keys, and the file that they are from.
-fn passwords(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
-    let direct = r.get("PASSWORD", Vec::new(), keys);
+/// Returns the cluster keys and the file that they were read from, if any.
+fn read_cluster_keys(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
+    let direct = r.get("PASSWORD", Vec::new(), parse_keys);
     let env = r.env;
     let from_file = r.get("PASSWORD_FILE", None, |path| {
-        let path = value::directory(path)?;
-        Ok(Some((key_file(env, &path)?, path)))
+        let path = value::absolute_path(path)?;
+        Ok(Some((read_key_file(env, &path)?, path)))
     });
     if !direct.is_empty() && from_file.is_some() {
         r.warnings.push("PASSWORD_FILE is not used: PASSWORD is set too".to_owned());
@@ -477,8 +490,10 @@ fn passwords(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
         Some((keys, file)) => (keys, Some(file)),
         None => (direct, None),
     };
-    let holder = if file.is_some() { "PASSWORD_FILE" } else { "PASSWORD" };
-    r.warnings.extend(remarks(&keys).into_iter().map(|remark| format!("{holder}: {remark}")));
+    let key_variable = if file.is_some() { "PASSWORD_FILE" } else { "PASSWORD" };
+    r.warnings.extend(
+        key_warnings(&keys).into_iter().map(|warning| format!("{key_variable}: {warning}")),
+    );
     if let Some(file) = file.as_ref().filter(|file| env.is_public(file)) {
         let file = file.display();
         r.warnings.push(format!(
@@ -491,17 +506,17 @@ fn passwords(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
 
 fn node_name(r: &mut Reader<'_>) -> String {
     let given = r.get("NODE_NAME", None, |text| value::node_name(text).map(Some));
-    let wrong = r.errors.iter().any(|e| e.variable == "NODE_NAME");
+    let already_reported = r.errors.iter().any(|e| e.variable == "NODE_NAME");
     if let Some(name) = given {
         return name;
     }
     let host = r.env.hostname().unwrap_or_default();
     match value::node_name(&host) {
         Ok(name) => {
-            r.show("NODE_NAME", &name);
+            r.set_displayed_value("NODE_NAME", &name);
             name
         }
-        Err(_) if wrong => host,
+        Err(_) if already_reported => host,
         Err(_) => {
             if let Some(var) = var("NODE_NAME") {
                 r.errors.push(ConfigError::new(var, "NODE_NAME", &host, "it is the host name"));

@@ -1,10 +1,10 @@
-//! What is logged.
+//! Parses log levels and log filters.
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::value::Parsed;
 
-pub(super) fn level(text: &str) -> Parsed<String> {
+pub(super) fn parse_level(text: &str) -> Parsed<String> {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
         "error" | "warn" | "info" | "debug" | "trace" => Ok(lower),
@@ -13,8 +13,8 @@ pub(super) fn level(text: &str) -> Parsed<String> {
     }
 }
 
-/// Libraries that tell at `info` and below what only their authors need.
-const TALKATIVE: &[&str] = &[
+/// Libraries whose output at `info` and below is useful only to their own developers.
+const NOISY_LIBRARIES: &[&str] = &[
     "openraft",
     "openraft::core::raft_core",
     "openraft::replication",
@@ -34,34 +34,34 @@ const TALKATIVE: &[&str] = &[
     "hyper_util",
 ];
 
-/// A level for this program, and warnings only of the libraries below it.
-pub(super) fn quiet(level: &str) -> String {
+/// Returns a filter that logs weft at `level`, and noisy libraries at `warn` at most.
+pub(super) fn default_filter(level: &str) -> String {
     if level == "error" {
         return level.to_owned();
     }
-    // A warning of openraft is a step of an ordinary vote, and most of its errors
-    // are voters that are away: `agent status` tells that, and its end, better.
+    // openraft warns about normal steps of an election, and most of its errors mean that a voter is
+    // down. `agent status` is better at reporting such an outage and its end.
     let level_of = |target: &str| match target {
         "openraft" => "error",
         "openraft::core::raft_core" | "openraft::replication" => "off",
-        // An outage is told once, by `kube::ask`, and not with every attempt.
+        // `Kube::request` logs an outage once, rather than on every attempt.
         "kube_client" => "off",
         _ => "warn",
     };
-    let libraries = TALKATIVE.iter().map(|target| format!(",{target}={}", level_of(target)));
+    let libraries = NOISY_LIBRARIES.iter().map(|target| format!(",{target}={}", level_of(target)));
     std::iter::once(level.to_owned()).chain(libraries).collect()
 }
 
-pub(super) fn filter(text: &str) -> Parsed<String> {
-    targets(text).map(|_| text.to_owned())
+pub(super) fn validate_filter(text: &str) -> Parsed<String> {
+    parse_targets(text).map(|_| text.to_owned())
 }
 
-/// What is logged, of directives LEVEL, TARGET or TARGET=LEVEL.
-pub(super) fn targets(text: &str) -> Parsed<Targets> {
+/// Parses comma-separated filter directives: `LEVEL`, `TARGET` or `TARGET=LEVEL`.
+pub(super) fn parse_targets(text: &str) -> Parsed<Targets> {
     let mut directives = text.split(',').map(str::trim).filter(|text| !text.is_empty()).peekable();
     let errors = LevelFilter::ERROR;
-    let nothing = directives.peek().is_none().then(|| Targets::new().with_default(errors));
-    directives.try_fold(nothing.unwrap_or_default(), |all, directive| {
+    let if_empty = directives.peek().is_none().then(|| Targets::new().with_default(errors));
+    directives.try_fold(if_empty.unwrap_or_default(), |all, directive| {
         let (target, level) = match directive.split_once('=') {
             None => match directive.parse::<LevelFilter>() {
                 Ok(level) => return Ok(all.with_default(level)),
@@ -72,16 +72,17 @@ pub(super) fn targets(text: &str) -> Parsed<Targets> {
                 Err(_) => return Err(format!("`{level}` is no level")),
             },
         };
-        let plain = |c: char| c.is_ascii_alphanumeric() || "_:-.".contains(c);
-        if target.is_empty() || !target.chars().all(plain) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_:-.".contains(c);
+        if target.is_empty() || !target.chars().all(is_allowed) {
             return Err(format!("`{target}` is no part of a program"));
         }
-        Ok(all.with_target(source(target), level))
+        Ok(all.with_target(resolve_target(target), level))
     })
 }
 
-/// Parts of weft by the names that directives have for them, and the beginning of their sources.
-const PARTS: &[(&str, &str)] = &[
+/// Maps the target names that directives use for weft's components to the module path prefixes that
+/// they log under.
+const TARGET_ALIASES: &[(&str, &str)] = &[
     ("weft_agent::config", "weft_config"),
     ("weft_agent::consensus", "weft_cluster::consensus"),
     ("weft_agent::dataplane", "weft_dataplane"),
@@ -92,9 +93,9 @@ const PARTS: &[(&str, &str)] = &[
     ("weft_agent::policy", "weft_policy"),
 ];
 
-/// Where the lines of a part come from. `weft_agent` is all of weft.
-fn source(target: &str) -> String {
-    let part = PARTS.iter().find_map(|(name, source)| {
+/// Translates a directive's target to a module path. `weft_agent` matches all of weft.
+fn resolve_target(target: &str) -> String {
+    let part = TARGET_ALIASES.iter().find_map(|(name, source)| {
         let rest = target.strip_prefix(name)?;
         (rest.is_empty() || rest.starts_with("::")).then(|| format!("{source}{rest}"))
     });
@@ -110,25 +111,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directives_are_levels_of_parts() {
-        let all = targets("info, weft_agent::mesh=Debug,quinn=off,hyper,").unwrap();
-        let lets = |target, level: L| all.would_enable(target, &level.into_level().unwrap());
-        assert!(lets("weft_agent::daemon", L::INFO) && !lets("weft_agent::daemon", L::DEBUG));
-        assert!(lets("weft_mesh::transport::conn", L::DEBUG) && !lets("weft_mesh", L::TRACE));
-        assert!(!lets("quinn", L::ERROR) && lets("hyper", L::TRACE));
-        let all = targets("warn,weft_agent=debug,weft_agent::ipam_service::journal=trace").unwrap();
-        let lets = |target, level: L| all.would_enable(target, &level.into_level().unwrap());
+    fn directives_set_the_level_per_target() {
+        let all = parse_targets("info, weft_agent::mesh=Debug,quinn=off,hyper,").unwrap();
+        let enables = |target, level: L| all.would_enable(target, &level.into_level().unwrap());
+        assert!(enables("weft_agent::daemon", L::INFO) && !enables("weft_agent::daemon", L::DEBUG));
+        assert!(enables("weft_mesh::transport::conn", L::DEBUG) && !enables("weft_mesh", L::TRACE));
+        assert!(!enables("quinn", L::ERROR) && enables("hyper", L::TRACE));
+        let all =
+            parse_targets("warn,weft_agent=debug,weft_agent::ipam_service::journal=trace").unwrap();
+        let enables = |target, level: L| all.would_enable(target, &level.into_level().unwrap());
         for target in ["weft_agent::daemon", "weft_mesh", "weft_cluster::leases"] {
-            assert!(lets(target, L::DEBUG) && !lets(target, L::TRACE), "{target}");
+            assert!(enables(target, L::DEBUG) && !enables(target, L::TRACE), "{target}");
         }
-        assert!(lets("weft_cluster::leases::journal", L::TRACE) && !lets("hyper", L::INFO));
-        // As it is with other programs that read RUST_LOG.
-        assert_eq!(targets(",").unwrap().default_level(), Some(L::ERROR));
-        assert_eq!(targets("hyper=warn").unwrap().default_level(), None);
-        assert_eq!(targets("a=loud").unwrap_err(), "`loud` is no level");
-        assert!(targets("weft[=debug").is_err() && targets("=debug").is_err());
+        assert!(enables("weft_cluster::leases::journal", L::TRACE) && !enables("hyper", L::INFO));
+        // Same behavior as other programs that read `RUST_LOG`.
+        assert_eq!(parse_targets(",").unwrap().default_level(), Some(L::ERROR));
+        assert_eq!(parse_targets("hyper=warn").unwrap().default_level(), None);
+        assert_eq!(parse_targets("a=loud").unwrap_err(), "`loud` is no level");
+        assert!(parse_targets("weft[=debug").is_err() && parse_targets("=debug").is_err());
         for level in ["error", "warn", "info", "debug", "trace"] {
-            assert!(targets(&quiet(level)).is_ok(), "{level}");
+            assert!(parse_targets(&default_filter(level)).is_ok(), "{level}");
         }
     }
 }

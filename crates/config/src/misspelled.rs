@@ -9,7 +9,7 @@ use super::env::Env;
 use super::vars::{VARS, Var};
 use super::words;
 
-/// Names that other CNI plugins and tools use for a setting of weft.
+/// Names that other CNI plugins and tools use for weft's settings.
 const SYNONYMS: &[(&str, &[&str])] = &[
     (
         "IPALLOC_RANGE",
@@ -33,7 +33,7 @@ const PREFIXES: [&str; 2] = ["WEFT_", "WEAVE_"];
 pub struct Misspelled {
     /// The name in the environment.
     pub given: String,
-    /// The name of the setting.
+    /// The name of the setting that was probably intended.
     pub meant: &'static str,
 }
 
@@ -52,9 +52,9 @@ pub(super) fn find(env: &dyn Env) -> Vec<Misspelled> {
     let mut names = env.names();
     names.sort_unstable();
     let check = |given: String| {
-        let value = env.get(&given).filter(|value| !words::plain(value).is_empty())?;
+        let value = env.get(&given).filter(|value| !words::bare_value(value).is_empty())?;
         let meant = suggest(&given).filter(|_| !is_service_link(&given, &value))?;
-        // With the same value under the right name, nothing is lost.
+        // No warning is needed if the correct name is also set to the same value.
         (env.get(meant) != Some(value)).then_some(Misspelled { given, meant })
     };
     names.into_iter().filter_map(check).collect()
@@ -93,7 +93,8 @@ fn normalize(name: &str) -> Vec<u8> {
     name.bytes().filter(|byte| *byte != b'_').collect()
 }
 
-/// Counts insertions, deletions, substitutions and swaps of neighbors.
+/// Returns the number of insertions, deletions, substitutions and adjacent transpositions that turn
+/// `a` into `b`.
 fn edit_distance(a: &[u8], b: &[u8]) -> usize {
     let mut rows = vec![(0..=b.len()).collect::<Vec<usize>>()];
     for i in 1..=a.len() {
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_miss_gets_the_right_name_without_its_value() {
+    fn a_near_miss_suggests_the_right_name_and_omits_the_value() {
         for (given, meant) in [
             ("IPALLOC_RANG", "IPALLOC_RANGE"),
             ("IP_ALLOC_RANGE", "IPALLOC_RANGE"),

@@ -1,15 +1,15 @@
-//! Reads one variable after the other, and notes what was understood, and what was not.
+//! Reads variables one at a time, collecting effective values, errors and warnings.
 
 use super::env::Env;
 use super::error::ConfigError;
 use super::shown::Shown;
 use super::vars::{VARS, Var, var};
-use super::{Effective, Flags, Source, words};
+use super::{EffectiveValue, Flags, Source, words};
 
 pub(super) struct Reader<'a> {
     pub(super) env: &'a dyn Env,
     pub(super) flags: &'a Flags,
-    pub(super) values: Vec<Effective>,
+    pub(super) values: Vec<EffectiveValue>,
     pub(super) errors: Vec<ConfigError>,
     pub(super) warnings: Vec<String>,
 }
@@ -19,8 +19,8 @@ impl<'a> Reader<'a> {
         Self { env, flags, values: Vec::new(), errors: Vec::new(), warnings: Vec::new() }
     }
 
-    /// The text of a variable and where it is from; `None` if it is nowhere.
-    fn raw(&mut self, var: &Var) -> Option<(String, Source)> {
+    /// Returns a variable's unparsed value and its source, or `None` if it is not set.
+    fn raw_value(&mut self, var: &Var) -> Option<(String, Source)> {
         if let Some(text) = self.flags.get(var.name) {
             return Some((text.clone(), Source::Flag(format!("--{}", var.flag()))));
         }
@@ -33,17 +33,18 @@ impl<'a> Reader<'a> {
                 ));
                 return None;
             }
-            // Manifests set variables to nothing to say "as if not set".
-            // A key of blanks alone is a mistake that must not pass for "no key".
-            let set = if var.secret { !text.is_empty() } else { !words::plain(&text).is_empty() };
-            // Under Weave's names, empty is the default in any case.
-            let counts = set || (var.empty_counts && *name == var.name);
-            counts.then(|| (text, Source::Env((*name).to_owned())))
+            // Manifests use an empty value to mean "not set". But a key that consists only of
+            // whitespace is a mistake, and must not be treated as "no key".
+            let set =
+                if var.secret { !text.is_empty() } else { !words::bare_value(&text).is_empty() };
+            // An empty value under a Weave Net alias always means the default.
+            let applies = set || (var.allows_empty && *name == var.name);
+            applies.then(|| (text, Source::Env((*name).to_owned())))
         })
     }
 
-    /// Parses a variable; a wrong one is noted, and `fallback` goes on in its
-    /// place so that later ones are checked too.
+    /// Parses a variable. If it is invalid, records the error and returns `fallback`, so that the
+    /// remaining variables are still checked.
     pub(super) fn get<T: Shown>(
         &mut self,
         name: &'static str,
@@ -51,14 +52,14 @@ impl<'a> Reader<'a> {
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> T {
         let Some(var) = var(name) else { return fallback };
-        let given = self.raw(var);
+        let given = self.raw_value(var);
         let (typed, source) = match &given {
             Some((text, source)) => (text.as_str(), source.clone()),
             None => (var.default, Source::Default),
         };
-        let text = if var.secret { typed } else { words::plain(typed) };
-        let text = words::meant(text, var.words).unwrap_or(text);
-        let parsed = if given.is_none() && text.is_empty() && !var.empty_counts {
+        let text = if var.secret { typed } else { words::bare_value(typed) };
+        let text = words::match_keyword(text, var.words).unwrap_or(text);
+        let parsed = if given.is_none() && text.is_empty() && !var.allows_empty {
             Ok(fallback)
         } else {
             parse(text).map_err(|why| (why, fallback))
@@ -74,7 +75,7 @@ impl<'a> Reader<'a> {
                 var.name
             ));
         }
-        self.values.push(Effective {
+        self.values.push(EffectiveValue {
             name: var.name,
             value: shown.replace(char::is_control, " "),
             source: source.clone(),
@@ -94,35 +95,37 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A variable that takes one of these words; the first goes on in the place of a wrong one.
-    pub(super) fn word<T: Shown + Copy, const N: usize>(
+    /// Parses a variable that takes one of these keywords. The first keyword is the fallback for an
+    /// invalid value.
+    pub(super) fn keyword<T: Shown + Copy, const N: usize>(
         &mut self,
         name: &'static str,
         words: [(&str, T); N],
     ) -> T {
         self.get(name, words[0].1, |text| {
-            let meant = words.iter().find(|(word, _)| *word == text);
-            meant.map(|(_, value)| *value).ok_or_else(String::new)
+            let matched = words.iter().find(|(word, _)| *word == text);
+            matched.map(|(_, value)| *value).ok_or_else(String::new)
         })
     }
 
-    /// All effective values, in the order of the table.
-    pub(super) fn in_order(&mut self) -> Vec<Effective> {
+    /// Takes all effective values, sorted in the order of `VARS`.
+    pub(super) fn take_sorted_values(&mut self) -> Vec<EffectiveValue> {
         let mut values = std::mem::take(&mut self.values);
         values.sort_by_key(|value| VARS.iter().position(|var| var.name == value.name));
         values
     }
 
-    /// The effective value was found elsewhere.
-    pub(super) fn show(&mut self, name: &str, value: &str) {
+    /// Overrides the displayed value of a setting whose value came from elsewhere.
+    pub(super) fn set_displayed_value(&mut self, name: &str, value: &str) {
         if let Some(shown) = self.values.iter_mut().find(|v| v.name == name) {
             value.clone_into(&mut shown.value);
         }
     }
 }
 
-/// The Service for which the kubelet has set a variable of this name: `MESH_PORT=tcp://10.96.7.7:80`
-/// in every pod of a namespace with a Service `mesh`.
+/// Returns the name of the Service for which the kubelet injected this variable, if it did. For
+/// example, a Service named `mesh` adds `MESH_PORT=tcp://10.96.7.7:80` to every pod in its
+/// namespace.
 fn linked_service(name: &str, text: &str) -> Option<String> {
     let service = name.strip_suffix("_PORT")?;
     let is_link = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| text.starts_with(scheme));

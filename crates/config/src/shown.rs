@@ -1,4 +1,4 @@
-//! How `agent config` writes a value: as it was understood, not as it was typed.
+//! Formats values for `agent config`, which shows them normalized rather than as they were typed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::value::{Callers, Init, LogFormat};
+use super::value::{ApiCallers, IpallocInit, LogFormat};
 use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
 
+/// A parsed value that `agent config` can display.
 pub(super) trait Shown {
-    /// `text` is what was parsed. For what can only be said by a word, that is the word already.
+    /// Formats the value. `text` is the parser's input, which for keyword settings is already the
+    /// canonical keyword.
     fn shown(&self, text: &str) -> String {
         text.to_owned()
     }
@@ -21,7 +23,7 @@ impl Shown for bool {}
 impl Shown for EncryptionMode {}
 impl Shown for Takeover {}
 impl Shown for UnknownPods {}
-impl Shown for Callers {}
+impl Shown for ApiCallers {}
 impl Shown for LogFormat {}
 impl Shown for super::StatusUi {}
 
@@ -55,14 +57,14 @@ impl<T: Shown> Shown for Vec<T> {
     }
 }
 
-/// What is in a file, and the file.
+/// The keys in a file and the file's path. Only the path is displayed.
 impl Shown for (Vec<String>, PathBuf) {
     fn shown(&self, text: &str) -> String {
         self.1.shown(text)
     }
 }
 
-impl Shown for Init {
+impl Shown for IpallocInit {
     fn shown(&self, text: &str) -> String {
         match self {
             // The number has no effect.

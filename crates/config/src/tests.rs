@@ -4,8 +4,8 @@ fn parse<'a>(vars: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Confi
     Config::parse(&MapEnv::new(vars), &Flags::new())
 }
 
-/// For each variable, values that must be refused.
-const WRONG: &[(&str, &[&str])] = &[
+/// Values that must be rejected, for each variable.
+const INVALID_VALUES: &[(&str, &[&str])] = &[
     (
         "IPALLOC_RANGE",
         &[
@@ -117,8 +117,8 @@ const WRONG: &[(&str, &[&str])] = &[
     ("LEASE_COOLDOWN", &["x", "30", "1h30"]),
 ];
 
-/// Taken whatever they say, because nothing depends on them.
-const ANYTHING: &[&str] = &[
+/// Variables that accept any value, because they are ignored.
+const IGNORED_VARS: &[&str] = &[
     "HAIRPIN_MODE",
     "IPTABLES_BACKEND",
     "CHECKPOINT_DISABLE",
@@ -139,12 +139,12 @@ fn env_with(name: &str, value: &str) -> MapEnv {
 }
 
 #[test]
-fn each_variable_wrong_in_turn_is_named() {
+fn each_invalid_value_is_reported_with_its_variable() {
     for var in VARS {
-        if ANYTHING.contains(&var.name) {
+        if IGNORED_VARS.contains(&var.name) {
             continue;
         }
-        let (_, values) = WRONG
+        let (_, values) = INVALID_VALUES
             .iter()
             .find(|(name, _)| *name == var.name)
             .unwrap_or_else(|| panic!("no wrong value of {} is tested", var.name));
@@ -155,7 +155,7 @@ fn each_variable_wrong_in_turn_is_named() {
                 let text = errors.to_string();
                 assert_eq!(errors.0.len(), 1, "{name}={value:?}: {text}");
                 assert!(text.starts_with(&format!("{name}=`")), "{text}");
-                assert!(text.contains("for example ") && text.contains(var.form), "{text}");
+                assert!(text.contains("for example ") && text.contains(var.format), "{text}");
                 assert!(!text.contains(['\n', '\u{1b}']), "{text:?}");
             }
             let flags = Flags::from([(var.name, (*value).to_owned())]);
@@ -182,7 +182,7 @@ fn every_example_works_under_every_name() {
 }
 
 #[test]
-fn each_variable_is_shown_once_and_the_table_has_no_doubles() {
+fn each_variable_is_shown_once_and_the_table_has_no_duplicates() {
     let config = parse([]).unwrap();
     let names: Vec<_> = config.values.iter().map(|v| v.name).collect();
     let table: Vec<_> = VARS.iter().map(|v| v.name).collect();
@@ -199,7 +199,7 @@ fn each_variable_is_shown_once_and_the_table_has_no_doubles() {
 fn defaults() {
     let config = parse([]).unwrap();
     assert_eq!(config.ranges, ["10.32.0.0/12".parse::<IpNet>().unwrap()]);
-    assert_eq!(config.ipalloc_init, Init::Consensus(None));
+    assert_eq!(config.ipalloc_init, IpallocInit::Consensus(None));
     assert_eq!((config.mtu, config.conn_limit), (None, 200));
     assert_eq!(config.http_addr, "127.0.0.1:6784".parse().unwrap());
     assert_eq!(config.metrics_addr, Some("[::]:6782".parse().unwrap()));
@@ -216,7 +216,7 @@ fn defaults() {
     ));
 }
 
-/// The tables are for people; this keeps them whole.
+/// Keeps the tables in the documentation complete.
 #[test]
 fn the_documentation_names_every_variable() {
     let page = include_str!("../../../docs/configuration.md");
@@ -238,7 +238,8 @@ fn the_documentation_names_every_variable() {
     }
 }
 
-/// As people, templates and other programs write them; what `agent config` makes of it.
+/// Lists spellings that people, templates and other programs use, with the normalized value that
+/// `agent config` shows.
 #[test]
 fn ordinary_spellings_are_understood() {
     for (name, spellings, meaning) in [
@@ -286,7 +287,7 @@ fn ordinary_spellings_are_understood() {
             let config = parse([(name, *spelling)]).unwrap_or_else(|error| panic!("{error}"));
             let shown = config.values.iter().find(|value| value.name == name).unwrap();
             assert_eq!(shown.value, meaning, "{name}={spelling}");
-            // What is printed can be set again.
+            // The displayed value must be valid input.
             let again = parse([(name, meaning)]).unwrap();
             assert_eq!(again.values.iter().find(|value| value.name == name), Some(shown));
         }
@@ -300,7 +301,7 @@ fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
         for (word, boolean) in [("on", "true"), ("off", "false")] {
             let shown = |value| {
                 let config = parse([(var.name, value)]).ok()?;
-                config.given(var.name).map(str::to_owned)
+                config.effective_value(var.name).map(str::to_owned)
             };
             assert_eq!(shown(boolean), shown(word), "{}={boolean}", var.name);
         }
@@ -308,7 +309,7 @@ fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
 }
 
 #[test]
-fn what_is_likely_meant_otherwise_is_named() {
+fn common_mistakes_get_specific_hints() {
     for (name, value, why) in [
         ("KUBE_PEERS", "192.0.2.1-3", "looks like a range: list each address"),
         ("KUBE_PEERS", "192.0.2.0/24", "is a network: list the address of each node"),
@@ -321,16 +322,16 @@ fn what_is_likely_meant_otherwise_is_named() {
         let error = parse([(name, value)]).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     }
-    // It has always been an address.
+    // This has always been parsed as an address, so it only gets a warning.
     let config = parse([("KUBE_PEERS", "fd00::1:6783 fd00::2:1 [fd00::3:6783]")]).unwrap();
     assert_eq!(config.peers, ["fd00::1:6783", "fd00::2:1", "[fd00::3:6783]"]);
     assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
     assert!(config.warnings[0].contains("for port 6783 of fd00::1 write [fd00::1]:6783"));
 }
 
-/// A Service `mesh` in the namespace, and a pod without `enableServiceLinks: false`.
+/// Simulates a Service named `mesh` in the namespace of a pod without `enableServiceLinks: false`.
 #[test]
-fn variables_of_services_are_no_settings() {
+fn service_link_variables_are_ignored() {
     let link = "tcp://10.96.7.7:80";
     for name in ["MESH_PORT", "VXLAN_PORT", "ENCRYPTION_PORT", "KUBERNETES_SERVICE_PORT"] {
         let config = parse([(name, link)]).unwrap();
@@ -351,9 +352,9 @@ fn variables_of_services_are_no_settings() {
     assert!(config.warnings[0].contains("Service called `mesh`"), "{:?}", config.warnings);
 }
 
-/// An upgrade must not move a node's files, nor end its agent.
+/// An upgrade must not relocate a node's files or prevent its agent from starting.
 #[test]
-fn what_was_always_taken_still_is() {
+fn values_accepted_by_earlier_versions_stay_valid() {
     let config = parse([
         ("STATE_DIR", "/disk #1/weft"),
         ("QUARANTINE", "30m1h30s30s"),
@@ -370,7 +371,7 @@ fn what_was_always_taken_still_is() {
 }
 
 #[test]
-fn keys_have_names() {
+fn report_shows_the_key_fingerprint() {
     let mut env = MapEnv::new([("PASSWORD_FILE", "/k")]);
     env.files.insert("/k".into(), "0123456789abcdef0123\nthe key before this one\n".into());
     let report = Config::parse(&env, &Flags::new()).unwrap().report(Some("0badcafe".to_owned()));
@@ -396,14 +397,14 @@ fn sources_and_precedence() {
 }
 
 #[test]
-fn all_problems_at_once() {
+fn all_errors_are_reported_together() {
     let errors = parse([("MTU", "x"), ("CONN_LIMIT", "y"), ("NODE_NAME", "a b")]).unwrap_err();
     assert_eq!(errors.0.len(), 3);
     assert_eq!(errors.to_string().lines().count(), 3);
 }
 
 #[test]
-fn a_misaligned_range_is_told_its_network() {
+fn error_for_a_misaligned_range_names_the_network() {
     let text = parse([("IPALLOC_RANGE", "10.32.7.0/12")]).unwrap_err().to_string();
     assert!(text.contains("the network is 10.32.0.0/12"), "{text}");
 }
@@ -423,72 +424,72 @@ fn secrets_never_show() {
     assert_eq!(config.password, ["new key here", "old key here"]);
     assert_eq!(config.password_file, Some("/k".into()));
     assert!(config.warnings.iter().any(|w| w.contains("shorter than 20")), "{:?}", config.warnings);
-    // Not followed, for it does not count.
+    // The file is not watched, because `PASSWORD` overrides it.
     env.vars.insert("PASSWORD".to_owned(), "0123456789abcdef0123".to_owned());
     let config = Config::parse(&env, &Flags::new()).unwrap();
     assert_eq!((config.password_file, config.warnings.len()), (None, 1), "{:?}", config.warnings);
 }
 
 #[test]
-fn what_has_no_effect_stops_no_start() {
-    for name in ANYTHING {
+fn ignored_variables_never_prevent_startup() {
+    for name in IGNORED_VARS {
         let config = parse([(*name, "what nobody has thought of")]).unwrap();
         assert!(config.warnings.iter().any(|w| w.starts_with(&format!("{name} has no effect"))));
     }
 }
 
 #[test]
-fn who_relies_on_weaves_encryption_is_told() {
-    let told = |name, encryption| {
+fn weave_password_without_encryption_warns() {
+    let warns = |name, encryption| {
         let key = (name, "0123456789abcdef0123");
         let config = parse([key, ("ENCRYPTION", encryption)]).unwrap();
         config.warnings.iter().any(|w| {
             w.contains("does not encrypt pods' packets") && w.contains("ENCRYPTION does: set it")
         })
     };
-    assert!(told("WEAVE_PASSWORD", "off") && !told("PASSWORD", "off"));
-    assert!(!told("WEAVE_PASSWORD", "prefer"));
+    assert!(warns("WEAVE_PASSWORD", "off") && !warns("PASSWORD", "off"));
+    assert!(!warns("WEAVE_PASSWORD", "prefer"));
 }
 
 #[test]
-fn encryption_refuses_what_goes_past_it_and_ports_that_are_taken() {
-    let refused = |more: &[(&'static str, &'static str)]| {
+fn encryption_rejects_direct_routing_and_port_conflicts() {
+    let rejection = |more: &[(&'static str, &'static str)]| {
         let mode = [("ENCRYPTION", "require")];
         let errors = parse(mode.into_iter().chain(more.iter().copied())).unwrap_err();
         assert_eq!(errors.0.len(), 1, "{errors}");
         errors.to_string()
     };
-    let direct = refused(&[("DIRECT_ROUTING", "1")]);
+    let direct = rejection(&[("DIRECT_ROUTING", "1")]);
     assert!(direct.starts_with("ENCRYPTION=`require`") && direct.contains("DIRECT_ROUTING is on"));
-    let port = refused(&[("ENCRYPTION_PORT", "7000"), ("MESH_PORT", "7000")]);
+    let port = rejection(&[("ENCRYPTION_PORT", "7000"), ("MESH_PORT", "7000")]);
     assert!(port.starts_with("ENCRYPTION_PORT=`7000`") && port.contains("also MESH_PORT"));
-    assert!(refused(&[("VXLAN_PORT", "6786")]).contains("also VXLAN_PORT"));
-    assert!(refused(&[("ENCRYPTION_PORT", "6785")]).contains("probes"));
-    // As before there was encryption.
+    assert!(rejection(&[("VXLAN_PORT", "6786")]).contains("also VXLAN_PORT"));
+    assert!(rejection(&[("ENCRYPTION_PORT", "6785")]).contains("probes"));
+    // With encryption off, configurations that predate it stay valid.
     let off = parse([("MESH_PORT", "6786"), ("DIRECT_ROUTING", "1")]).unwrap();
     assert_eq!((off.encryption, off.encryption_port), (EncryptionMode::Off, 6786));
 }
 
-/// What `auto` finds over Tailscale, whose devices have 1280 bytes.
+/// This is the MTU that `auto` selects over Tailscale, whose interfaces have an MTU of 1280.
 #[test]
 fn a_small_mtu_can_be_chosen() {
     assert_eq!(parse([("WEAVE_MTU", "1230")]).unwrap().mtu, Some(1230));
 }
 
 #[test]
-fn an_empty_name_of_weaves_is_not_set() {
+fn an_empty_weave_alias_counts_as_unset() {
     let bin_dir = |name| parse([(name, "")]).unwrap().cni_bin_dir;
     assert_eq!(bin_dir("WEAVE_CNI_PLUGIN_DIR"), Some("/opt/cni/bin".into()));
     assert_eq!(bin_dir("CNI_BIN_DIR"), None);
 }
 
 #[test]
-fn founders_are_named_by_name_or_address() {
+fn seed_nodes_are_given_by_name_or_address() {
     let seed = ["n1", "192.0.2.2", "fd00::3", "[fd00::4]:7000"];
     let text = format!("seed={}", seed.join(","));
     let config = parse([("IPALLOC_INIT", text.as_str())]).unwrap();
-    assert_eq!(config.ipalloc_init, Init::Seed(seed.map(str::to_owned).into()));
-    // As Weave names peers.
+    assert_eq!(config.ipalloc_init, IpallocInit::Seed(seed.map(str::to_owned).into()));
+    // Weave Net's peer names, which look like MAC addresses, are rejected.
     assert!(parse([("IPALLOC_INIT", "seed=ce:31:e0:06:45:1a")]).is_err());
 }
 
@@ -510,7 +511,7 @@ fn values_with_more_than_one_part() {
     assert_eq!(config.ranges.len(), 2);
     assert_eq!(config.kubernetes.server.as_deref(), Some("https://[fd00::1]"));
     assert_eq!(config.peers, ["10.0.0.1", "node-2", "[fd00::3]:7000", "fd00::4", "[fd00::5]"]);
-    assert_eq!(config.ipalloc_init, Init::Seed(vec!["a".into(), "b".into()]));
+    assert_eq!(config.ipalloc_init, IpallocInit::Seed(vec!["a".into(), "b".into()]));
     assert_eq!(config.expose_ip, Some("10.96.0.1/16".parse().unwrap()));
     assert_eq!((config.cni_conf_dir, config.mtu, config.metrics_addr), (None, None, None));
     assert_eq!(config.log_filter, "warn,weft_agent=trace");
@@ -518,7 +519,7 @@ fn values_with_more_than_one_part() {
 }
 
 #[test]
-fn remote_api_needs_consent() {
+fn remote_api_and_public_range_are_accepted_with_a_warning() {
     let config = parse([("HTTP_ADDR", "10.0.0.1:6784"), ("HTTP_ALLOW_REMOTE", "1")]).unwrap();
     assert_eq!(config.http_addr, "10.0.0.1:6784".parse().unwrap());
     assert_eq!(config.warnings.len(), 1);

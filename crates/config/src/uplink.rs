@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::value::{Parsed, short};
-use super::words::items;
+use super::value::{Parsed, escape_excerpt};
+use super::words::split_list;
 
 /// Longest interface name that Linux allows (`IFNAMSIZ` - 1).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
@@ -40,7 +40,7 @@ impl fmt::Display for UplinkSelector {
 }
 
 pub(super) fn parse_selectors(text: &str) -> Parsed<Vec<UplinkSelector>> {
-    let selectors = items(text).map(parse_selector).collect::<Parsed<Vec<_>>>()?;
+    let selectors = split_list(text).map(parse_selector).collect::<Parsed<Vec<_>>>()?;
     if selectors.is_empty() { Err("the list is empty".to_owned()) } else { Ok(selectors) }
 }
 
@@ -48,7 +48,7 @@ fn parse_selector(text: &str) -> Parsed<UplinkSelector> {
     if let Ok(cidr) = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
         return Ok(UplinkSelector::Cidr(IpNet::trunc(&cidr)));
     }
-    let shown = short(text);
+    let shown = escape_excerpt(text);
     let is_numeric = text.contains('.') && text.bytes().all(|b| b"0123456789.*".contains(&b));
     if is_numeric || text.contains(['/', ':']) {
         return Err(format!("`{shown}` is not a CIDR or an interface name"));
@@ -68,12 +68,12 @@ fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
     // `matched[n]` is true if the pattern so far matches the first `n` bytes of the name.
     let mut matched = vec![false; name.len() + 1];
     matched[0] = true;
-    for wanted in pattern {
-        if *wanted == b'*' {
+    for symbol in pattern {
+        if *symbol == b'*' {
             (1..=name.len()).for_each(|n| matched[n] |= matched[n - 1]);
         } else {
             for (n, byte) in name.iter().enumerate().rev() {
-                matched[n + 1] = matched[n] && (*wanted == b'?' || wanted == byte);
+                matched[n + 1] = matched[n] && (*symbol == b'?' || symbol == byte);
             }
             matched[0] = false;
         }

@@ -1,8 +1,8 @@
-//! Text to values, and the types that only configuration has. Every parser
-//! answers with a reason that reads well after "is not usable: ".
+//! Value parsers, and the types that are specific to configuration. Each parser's error is a reason
+//! that reads well after "is invalid: ".
 //!
-//! What can be said by a word comes here as that of the table of variables, however it was typed:
-//! see [`super::words`].
+//! Keywords arrive here in their canonical spelling from the variable table, however they were
+//! typed: see [`super::words`].
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,45 +11,46 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use jiff::{Span, SpanRelativeTo};
 
-use super::words::items;
+use super::words::split_list;
 use weft_proto::settings::EncryptionMode;
 
-/// `Err` is why not; empty where the expected form says it all.
+/// A parse result. The error is the reason, and is empty if the expected format is explanation
+/// enough.
 pub(super) type Parsed<T> = Result<T, String>;
 
-/// How a new cluster is founded.
+/// How a new cluster is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Init {
-    /// A majority of the first peers must agree; with their number, if given.
+pub enum IpallocInit {
+    /// A majority of the initial peers must agree. Holds their number, if specified.
     Consensus(Option<usize>),
     /// These peers own the range from the start.
     Seed(Vec<String>),
-    /// Never founds, only joins.
+    /// Never bootstraps a cluster, only joins one.
     Observer,
 }
 
-/// Who may use Weave's changing routes without the token.
+/// Which callers may use Weave Net's mutating API routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Callers {
-    /// Nobody.
+pub enum ApiCallers {
+    /// Only callers that present the API token.
     #[default]
     Token,
-    /// Any process that reaches the listener.
+    /// Any process that can reach the listener, even without the token.
     Any,
 }
 
-/// Form of the log.
+/// Log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For machines.
+    /// Machine-readable JSON.
     Json,
 }
 
 pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
-    let nets = items(text).map(range).collect::<Parsed<Vec<_>>>()?;
+    let nets = split_list(text).map(parse_range).collect::<Parsed<Vec<_>>>()?;
     if nets.is_empty() {
         return Err("there is no network in it".to_owned());
     }
@@ -64,15 +65,16 @@ pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
     Ok(nets)
 }
 
-/// One range, as a network: aligned, of a size that the ledger takes, usable for pods.
-pub fn range(text: &str) -> Result<IpNet, String> {
-    let net = text.parse().ok().or_else(|| masked(text));
-    let net: IpNet = net.ok_or_else(|| format!("`{}` is not a network", short(text)))?;
+/// Parses one pod CIDR. It must have no host bits set, have a size that the ledger accepts, and not
+/// overlap a reserved range.
+pub fn parse_range(text: &str) -> Result<IpNet, String> {
+    let net = text.parse().ok().or_else(|| parse_with_netmask(text));
+    let net: IpNet = net.ok_or_else(|| format!("`{}` is not a network", escape_excerpt(text)))?;
     if net.addr() != net.network() {
         return Err(format!("host bits are set; the network is {}", net.trunc()));
     }
     weft_ipam::ledger::check_range(&net)?;
-    for (other, what) in UNUSABLE {
+    for (other, what) in RESERVED_RANGES {
         if let Ok(other) = other.parse::<IpNet>()
             && (other.contains(&net) || net.contains(&other))
         {
@@ -86,24 +88,25 @@ pub fn range(text: &str) -> Result<IpNet, String> {
 pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
     let parse = |item: &str| {
         let host = || item.parse::<IpAddr>().ok().map(IpNet::from);
-        let cidr: Option<IpNet> = item.parse().ok().or_else(|| masked(item)).or_else(host);
-        let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", short(item)))?;
+        let cidr: Option<IpNet> =
+            item.parse().ok().or_else(|| parse_with_netmask(item)).or_else(host);
+        let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(item)))?;
         if cidr.addr() != cidr.network() {
             return Err(format!("{cidr} has host bits set; the network is {}", cidr.trunc()));
         }
         Ok(cidr)
     };
-    items(text).map(parse).collect()
+    split_list(text).map(parse).collect()
 }
 
-/// `10.32.0.0/255.240.0.0`.
-fn masked(text: &str) -> Option<IpNet> {
+/// Parses an IPv4 network in netmask notation, such as `10.32.0.0/255.240.0.0`.
+fn parse_with_netmask(text: &str) -> Option<IpNet> {
     let (address, mask) = text.split_once('/')?;
     let net = Ipv4Net::with_netmask(address.parse().ok()?, mask.parse().ok()?);
     net.ok().map(IpNet::V4)
 }
 
-const UNUSABLE: &[(&str, &str)] = &[
+const RESERVED_RANGES: &[(&str, &str)] = &[
     ("0.0.0.0/8", "this network"),
     ("127.0.0.0/8", "loopback"),
     ("169.254.0.0/16", "link-local"),
@@ -113,8 +116,8 @@ const UNUSABLE: &[(&str, &str)] = &[
     ("ff00::/8", "multicast"),
 ];
 
-/// Ranges that nobody on the Internet uses.
-const PRIVATE: &[&str] = &[
+/// Ranges that are not routed on the Internet.
+const PRIVATE_RANGES: &[&str] = &[
     "10.0.0.0/8",
     "172.16.0.0/12",
     "192.168.0.0/16",
@@ -123,24 +126,25 @@ const PRIVATE: &[&str] = &[
     "fc00::/7",
 ];
 
-/// True if pods in this range hide no host of the Internet.
+/// Returns true if pods in this range cannot shadow any Internet host.
 pub(super) fn is_private(net: &IpNet) -> bool {
-    PRIVATE.iter().any(|p| p.parse::<IpNet>().is_ok_and(|p| p.contains(net)))
+    PRIVATE_RANGES.iter().any(|p| p.parse::<IpNet>().is_ok_and(|p| p.contains(net)))
 }
 
-pub(super) fn init(text: &str) -> Parsed<Init> {
+pub(super) fn init(text: &str) -> Parsed<IpallocInit> {
     let (word, rest) = text.split_once('=').map_or((text, None), |(word, rest)| (word, Some(rest)));
     let rest = rest.map(str::trim);
     match (word.trim().to_ascii_lowercase().as_str(), rest) {
-        ("consensus", None | Some("")) => Ok(Init::Consensus(None)),
+        ("consensus", None | Some("")) => Ok(IpallocInit::Consensus(None)),
         ("consensus", Some(n)) => match n.parse() {
-            // Weave's launcher passes the number of other nodes, which is 0 on the first.
-            Ok(0) => Ok(Init::Consensus(None)),
-            Ok(n @ 1..=10_000) => Ok(Init::Consensus(Some(n))),
+            // Weave Net's launch script passes the number of other nodes, which is 0 on the first
+            // node.
+            Ok(0) => Ok(IpallocInit::Consensus(None)),
+            Ok(n @ 1..=10_000) => Ok(IpallocInit::Consensus(Some(n))),
             _ => Err(String::new()),
         },
         ("seed", Some(list)) => {
-            let names: Vec<String> = items(list).map(str::to_owned).collect();
+            let names: Vec<String> = split_list(list).map(str::to_owned).collect();
             if names.is_empty() || names.iter().any(|n| node_name(n).is_err() && !is_target(n)) {
                 return Err("the list is empty, or a name in it malformed".to_owned());
             }
@@ -150,9 +154,9 @@ pub(super) fn init(text: &str) -> Parsed<Init> {
             if sorted.len() != names.len() {
                 return Err("a name is listed twice".to_owned());
             }
-            Ok(Init::Seed(names))
+            Ok(IpallocInit::Seed(names))
         }
-        ("observer", None) => Ok(Init::Observer),
+        ("observer", None) => Ok(IpallocInit::Observer),
         _ => Err(String::new()),
     }
 }
@@ -160,12 +164,12 @@ pub(super) fn init(text: &str) -> Parsed<Init> {
 pub(super) fn mtu(text: &str) -> Parsed<Option<u32>> {
     match text {
         "auto" => Ok(None),
-        _ => bounded(text, u64::from(weft_proto::names::MIN_MTU4), 65_535)
+        _ => integer_in_range(text, u64::from(weft_proto::names::MIN_MTU4), 65_535)
             .map(|n| u32::try_from(n).ok()),
     }
 }
 
-pub(super) fn bounded(text: &str, low: u64, high: u64) -> Parsed<u64> {
+pub(super) fn integer_in_range(text: &str, low: u64, high: u64) -> Parsed<u64> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match text.parse::<u64>() {
         Ok(n) if digits && (low..=high).contains(&n) => Ok(n),
@@ -180,14 +184,14 @@ pub(super) fn port(text: &str) -> Parsed<u16> {
                     set `enableServiceLinks: false` on the pod"
             .to_owned());
     }
-    bounded(text, 1, 65_535).and_then(|n| u16::try_from(n).map_err(|_| String::new()))
+    integer_in_range(text, 1, 65_535).and_then(|n| u16::try_from(n).map_err(|_| String::new()))
 }
 
 pub(super) fn peers(text: &str) -> Parsed<Vec<String>> {
     let mut peers: Vec<String> = Vec::new();
-    for word in items(text) {
+    for word in split_list(text) {
         if !is_target(word) {
-            return Err(format!("`{}` {}", short(word), no_target(word)));
+            return Err(format!("`{}` {}", escape_excerpt(word), invalid_target_reason(word)));
         }
         if !peers.iter().any(|p| p == word) {
             peers.push(word.to_owned());
@@ -196,9 +200,9 @@ pub(super) fn peers(text: &str) -> Parsed<Vec<String>> {
     Ok(peers)
 }
 
-/// What else it is.
-fn no_target(word: &str) -> String {
-    if is_range(word) {
+/// Explains why `word` is not a valid peer address.
+fn invalid_target_reason(word: &str) -> String {
+    if is_address_range(word) {
         return "looks like a range: list each address".to_owned();
     }
     if word.parse::<IpNet>().is_ok() {
@@ -212,8 +216,9 @@ fn no_target(word: &str) -> String {
     }
 }
 
-/// `fd00::1:6783` is an address. Whoever ends one with the port of the mesh may mean something else.
-pub(super) fn hidden_port(target: &str, port: u16) -> Option<String> {
+/// Returns a warning if `target` is an IPv6 address that ends in the mesh port. `fd00::1:6783` is a
+/// valid address, but the operator may have meant `[fd00::1]:6783`.
+pub(super) fn ambiguous_port_warning(target: &str, port: u16) -> Option<String> {
     let host = target.strip_suffix(&format!(":{port}"))?;
     let both = [host, target].iter().all(|text| text.parse::<Ipv6Addr>().is_ok());
     both.then(|| {
@@ -224,7 +229,8 @@ pub(super) fn hidden_port(target: &str, port: u16) -> Option<String> {
     })
 }
 
-/// `HOST`, `HOST:PORT`, `ADDRESS`, `ADDRESS:PORT`, `[V6]`, `[V6]:PORT`.
+/// Returns true if `text` is a peer address: `HOST`, `HOST:PORT`, `ADDRESS`, `ADDRESS:PORT`, `[V6]`
+/// or `[V6]:PORT`.
 pub fn is_target(text: &str) -> bool {
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let is_v6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
@@ -235,20 +241,20 @@ pub fn is_target(text: &str) -> bool {
         return address.port() != 0;
     }
     let (host, rest) = text.rsplit_once(':').map_or((text, None), |(h, p)| (h, Some(p)));
-    // Only digits and dots is an address, and it did not parse as one.
+    // A host that has only digits and dots is a malformed IP address, not a name.
     let digits = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    !digits && !is_range(host) && host_name(host) && rest.is_none_or(|p| port(p).is_ok())
+    !digits && !is_address_range(host) && is_host_name(host) && rest.is_none_or(|p| port(p).is_ok())
 }
 
-/// `192.0.2.1-3`, `192.0.2.1-192.0.2.3`.
-fn is_range(text: &str) -> bool {
+/// Returns true for an address range such as `192.0.2.1-3` or `192.0.2.1-192.0.2.3`.
+fn is_address_range(text: &str) -> bool {
     text.split_once('-').is_some_and(|(first, last)| {
         first.parse::<IpAddr>().is_ok()
             && (last.parse::<IpAddr>().is_ok() || last.bytes().all(|b| b.is_ascii_digit()))
     })
 }
 
-fn host_name(text: &str) -> bool {
+fn is_host_name(text: &str) -> bool {
     text.len() <= 253
         && text.split('.').all(|label| {
             !label.is_empty()
@@ -265,7 +271,7 @@ pub(super) fn node_name(text: &str) -> Parsed<String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn expose(text: &str, ranges: &[IpNet]) -> Parsed<Option<IpNet>> {
+pub(super) fn expose_ip(text: &str, ranges: &[IpNet]) -> Parsed<Option<IpNet>> {
     let net = if let Ok(address) = text.parse::<IpAddr>() {
         let Some(range) = ranges.iter().find(|r| r.contains(&address)) else {
             return Err("outside IPALLOC_RANGE it needs a prefix length".to_owned());
@@ -274,17 +280,17 @@ pub(super) fn expose(text: &str, ranges: &[IpNet]) -> Parsed<Option<IpNet>> {
     } else {
         text.parse::<IpNet>().map_err(|_| String::new())?
     };
-    unicast(net.addr())?;
+    require_unicast(net.addr())?;
     Ok(Some(net))
 }
 
 pub(super) fn node_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let address = text.parse().map_err(|_| String::new())?;
-    unicast(address)?;
+    require_unicast(address)?;
     Ok(Some(address))
 }
 
-fn unicast(address: IpAddr) -> Parsed<()> {
+fn require_unicast(address: IpAddr) -> Parsed<()> {
     let broadcast = matches!(address, IpAddr::V4(v4) if v4.is_broadcast());
     if address.is_unspecified() || address.is_multicast() || broadcast {
         return Err(format!("{address} is not the address of a host"));
@@ -292,20 +298,20 @@ fn unicast(address: IpAddr) -> Parsed<()> {
     Ok(())
 }
 
-pub(super) fn listen(text: &str) -> Parsed<Option<SocketAddr>> {
+pub(super) fn listen_addr(text: &str) -> Parsed<Option<SocketAddr>> {
     match text {
         "off" => Ok(None),
         _ => {
             if text.bytes().all(|b| b.is_ascii_digit()) {
                 return Err(format!("no address; `:{text}` means every address"));
             }
-            // Weave takes `:6782` for "every address".
+            // As in Weave Net, `:6782` listens on all addresses.
             match text.strip_prefix('*').unwrap_or(text).strip_prefix(':') {
                 Some(number) => {
                     let any = Ipv6Addr::UNSPECIFIED.into();
                     port(number).map(|port| Some(SocketAddr::new(any, port)))
                 }
-                None => socket(text).map(Some),
+                None => socket_addr(text).map(Some),
             }
         }
     }
@@ -313,10 +319,10 @@ pub(super) fn listen(text: &str) -> Parsed<Option<SocketAddr>> {
 
 pub(super) fn http_addr(text: &str, remote: bool) -> Parsed<SocketAddr> {
     if text.starts_with('/') {
-        // Weave takes a path for a socket file.
+        // Weave Net accepts the path of a Unix socket here.
         return Err("the API has a socket file in any case: `agent.sock` in RUN_DIR".to_owned());
     }
-    let address = socket(text)?;
+    let address = socket_addr(text)?;
     if !address.ip().is_loopback() && !remote {
         return Err(format!(
             "{} is not a loopback address, and HTTP_ALLOW_REMOTE is not set",
@@ -326,7 +332,7 @@ pub(super) fn http_addr(text: &str, remote: bool) -> Parsed<SocketAddr> {
     Ok(address)
 }
 
-fn socket(text: &str) -> Parsed<SocketAddr> {
+fn socket_addr(text: &str) -> Parsed<SocketAddr> {
     let text = match text.strip_prefix("localhost:") {
         Some(port) => format!("127.0.0.1:{port}"),
         None => text.to_owned(),
@@ -338,7 +344,7 @@ fn socket(text: &str) -> Parsed<SocketAddr> {
     Ok(address)
 }
 
-pub(super) fn directory(text: &str) -> Parsed<PathBuf> {
+pub(super) fn absolute_path(text: &str) -> Parsed<PathBuf> {
     if !text.starts_with('/') || text.contains('\0') {
         return Err("the path is not absolute".to_owned());
     }
@@ -348,9 +354,10 @@ pub(super) fn directory(text: &str) -> Parsed<PathBuf> {
     Ok(PathBuf::from(text))
 }
 
-/// `500ms`, `30s`, `1h30m`, `1.5 hours`: the sum of its parts, at most a week.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    const MOST: Duration = Duration::from_secs(168 * 3600);
+/// Parses a duration of at most one week, such as `500ms`, `30s`, `1h30m` or `1.5 hours`. Multiple
+/// parts are added up.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    const MAX_DURATION: Duration = Duration::from_secs(168 * 3600);
     match text.parse::<u64>() {
         Ok(0) => return Ok(Duration::ZERO),
         Ok(_) => return Err("no unit".to_owned()),
@@ -363,22 +370,23 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         let unit = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or("no unit")?;
         let end = rest[unit..].find(|c: char| !c.is_ascii_alphabetic());
         let (part, after) = rest.split_at(end.map_or(rest.len(), |end| unit + end));
-        total = total.saturating_add(amount(part)?);
+        total = total.saturating_add(parse_duration_part(part)?);
         rest = after.trim_start_matches([' ', ',']);
     }
-    if total > MOST { Err("too long".to_owned()) } else { Ok(total) }
+    if total > MAX_DURATION { Err("too long".to_owned()) } else { Ok(total) }
 }
 
-/// One number with its unit.
-fn amount(text: &str) -> Parsed<Duration> {
+/// Parses one number with its unit.
+fn parse_duration_part(text: &str) -> Parsed<Duration> {
     let span: Span = text.parse().map_err(|_| String::new())?;
-    // Months have no length of their own.
+    // Fails for months, which have no fixed length.
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let length = length.map_err(|_| String::new())?;
     Duration::try_from(length).map_err(|_| "it is less than nothing".to_owned())
 }
 
-/// `direct`: plain routes are wanted as well.
+/// Parses the encryption mode. `direct` is true if direct routing is enabled, which conflicts with
+/// encryption.
 pub(super) fn encryption(text: &str, direct: bool) -> Parsed<EncryptionMode> {
     let mode = match text {
         "off" => return Ok(EncryptionMode::Off),
@@ -393,8 +401,8 @@ pub(super) fn encryption(text: &str, direct: bool) -> Parsed<EncryptionMode> {
     Ok(mode)
 }
 
-/// None of `taken`: these are other UDP sockets of this node.
-pub(super) fn free_port(text: &str, taken: &[(&str, u16)]) -> Parsed<u16> {
+/// Parses a port that must differ from those in `taken`, which are this node's other UDP ports.
+pub(super) fn distinct_port(text: &str, taken: &[(&str, u16)]) -> Parsed<u16> {
     let port = port(text)?;
     match taken.iter().find(|(_, other)| *other == port) {
         Some((what, _)) => Err(format!("it is also {what}")),
@@ -402,7 +410,7 @@ pub(super) fn free_port(text: &str, taken: &[(&str, u16)]) -> Parsed<u16> {
     }
 }
 
-/// `https://HOST[:PORT]`; `http` too, for tests and proxies on this machine.
+/// Parses `https://HOST[:PORT]`. Also accepts `http`, for tests and local proxies.
 pub(super) fn api_server(text: &str) -> Parsed<String> {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let Some(rest) = rest else { return Err("it begins with neither https:// nor http://".into()) };
@@ -412,7 +420,7 @@ pub(super) fn api_server(text: &str) -> Parsed<String> {
     }
     is_target(host)
         .then(|| text.trim_end_matches('/').to_owned())
-        .ok_or_else(|| format!("`{}` is not HOST:PORT", short(host)))
+        .ok_or_else(|| format!("`{}` is not HOST:PORT", escape_excerpt(host)))
 }
 
 pub(super) fn host(text: &str) -> Parsed<String> {
@@ -420,7 +428,7 @@ pub(super) fn host(text: &str) -> Parsed<String> {
     named.then(|| text.to_owned()).ok_or_else(String::new)
 }
 
-/// RFC 1123 label, as namespaces are named.
+/// Parses a namespace name, which must be an RFC 1123 label.
 pub(super) fn namespace(text: &str) -> Parsed<String> {
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -431,6 +439,6 @@ pub(super) fn namespace(text: &str) -> Parsed<String> {
     good.then(|| text.to_owned()).ok_or_else(String::new)
 }
 
-pub(super) fn short(text: &str) -> String {
+pub(super) fn escape_excerpt(text: &str) -> String {
     text.chars().take(60).flat_map(char::escape_debug).collect()
 }

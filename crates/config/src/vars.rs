@@ -1,50 +1,51 @@
-//! The table of all variables: the one place that lists names, aliases,
-//! defaults and forms. Flags, help, errors and `agent config` are made from it.
+//! The table of all environment variables: the single source of their names, aliases, defaults and
+//! formats. Flags, help, error messages and `agent config` are generated from it.
 
 use weft_proto::names;
 
-/// One variable.
+/// Definition of one environment variable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Var {
-    /// Environment name; the flag is the same in kebab-case.
+    /// Name of the variable. The flag has the same name in kebab-case.
     pub name: &'static str,
-    /// Weave's names for it, asked in this order after `name`.
+    /// Weave Net's names for the variable, looked up in this order after `name`.
     pub aliases: &'static [&'static str],
-    /// Default as shown by `agent config`; empty where there is none.
+    /// Default as shown by `agent config`, or empty if there is none.
     pub default: &'static str,
-    /// What a value looks like.
-    pub form: &'static str,
-    /// A value that works.
+    /// Description of the expected format.
+    pub format: &'static str,
+    /// A valid example value.
     pub example: &'static str,
-    /// What it is for.
+    /// Help text.
     pub help: &'static str,
-    /// The words it takes, in lower case; others that mean the same are read as these.
+    /// The accepted keywords, in lowercase. Synonyms are normalized to these.
     pub words: &'static [&'static str],
-    /// Never shown.
+    /// Whether the value must never be displayed.
     pub secret: bool,
-    /// Empty means something other than "not set".
-    pub empty_counts: bool,
-    /// Taken so that existing manifests start, but nothing depends on it: why.
+    /// Whether an empty value is meaningful, rather than equivalent to "not set".
+    pub allows_empty: bool,
+    /// If the variable is accepted only so that existing manifests keep working, the reason why it
+    /// is ignored.
     pub without_effect: Option<&'static str>,
 }
 
 impl Var {
-    const fn new(name: &'static str, default: &'static str, form: &'static str) -> Self {
+    const fn new(name: &'static str, default: &'static str, format: &'static str) -> Self {
         Self {
             name,
             aliases: &[],
             default,
-            form,
+            format,
             example: default,
             help: "",
             words: &[],
             secret: false,
-            empty_counts: false,
+            allows_empty: false,
             without_effect: None,
         }
     }
 
-    const fn accepted(name: &'static str, why: &'static str) -> Self {
+    const fn ignored(name: &'static str, why: &'static str) -> Self {
         let mut var = Self::new(name, "", "any text");
         var.help = why;
         var.without_effect = Some(why);
@@ -76,12 +77,12 @@ impl Var {
         self
     }
 
-    const fn empty_counts(mut self) -> Self {
-        self.empty_counts = true;
+    const fn allow_empty(mut self) -> Self {
+        self.allows_empty = true;
         self
     }
 
-    /// Long flag, without the dashes.
+    /// Returns the name of the long flag, without the leading dashes.
     pub fn flag(&self) -> String {
         self.name.to_ascii_lowercase().replace('_', "-")
     }
@@ -209,11 +210,11 @@ pub const VARS: &[Var] = &[
     Var::new("ENCRYPTION_PORT", "6786", "a port number from 1 to 65535, other than MESH_PORT, VXLAN_PORT and 6785")
         .help("UDP port of encrypted packets"),
     Var::new("CNI_CONF_DIR", "/etc/cni/net.d", "an absolute path, or empty: do not install").words(&[""])
-        .empty_counts()
+        .allow_empty()
         .help("where the CNI configuration is written"),
     Var::new("CNI_BIN_DIR", "/opt/cni/bin", "an absolute path, or empty: do not install").words(&[""])
         .alias(&["WEAVE_CNI_PLUGIN_DIR"])
-        .empty_counts()
+        .allow_empty()
         .help("where the CNI plugin is installed"),
     Var::new("TAKEOVER", "off", "off, wait, on, undo or finish")
         .words(&["off", "wait", "on", "undo", "finish"])
@@ -255,24 +256,24 @@ pub const VARS: &[Var] = &[
         .help("how long an evicted node's blocks rest before reuse"),
     Var::new("LEASE_COOLDOWN", "30s", DURATION)
         .help("how long a freed address rests before reuse"),
-    Var::accepted("HAIRPIN_MODE", "a pod always reaches itself through a service")
+    Var::ignored("HAIRPIN_MODE", "a pod always reaches itself through a service")
         .alias(&["WEAVE_HAIRPIN_MODE"])
         .example("true"),
-    Var::accepted("IPTABLES_BACKEND", "weft talks to nftables itself").example("nft"),
-    Var::accepted("CHECKPOINT_DISABLE", "weft never phones home").example("1"),
-    Var::accepted("INIT_CONTAINER", "no init container is needed").example("true"),
-    Var::accepted("WEAVE_NO_FASTDP", "there is one data path, in the kernel").example("1"),
-    Var::accepted("HOST_ROOT", "host directories are named one by one").example("/host"),
-    Var::accepted("DB_PREFIX", "see STATE_DIR").example("/weavedb/weave-net"),
-    Var::accepted("EXTRA_ARGS", "weaver's own flags do not exist here")
+    Var::ignored("IPTABLES_BACKEND", "weft talks to nftables itself").example("nft"),
+    Var::ignored("CHECKPOINT_DISABLE", "weft never phones home").example("1"),
+    Var::ignored("INIT_CONTAINER", "no init container is needed").example("true"),
+    Var::ignored("WEAVE_NO_FASTDP", "there is one data path, in the kernel").example("1"),
+    Var::ignored("HOST_ROOT", "host directories are named one by one").example("/host"),
+    Var::ignored("DB_PREFIX", "see STATE_DIR").example("/weavedb/weave-net"),
+    Var::ignored("EXTRA_ARGS", "weaver's own flags do not exist here")
         .example("--log-level=debug")
-        // `--password` is one of them.
+        // The flags may include `--password`.
         .secret(),
-    Var::accepted("WEAVE_KUBERNETES_VERSION", "weft never phones home").example("v1.30"),
-    Var::accepted("WEAVE_KUBERNETES_UID", "weft never phones home").example("uid"),
+    Var::ignored("WEAVE_KUBERNETES_VERSION", "weft never phones home").example("v1.30"),
+    Var::ignored("WEAVE_KUBERNETES_UID", "weft never phones home").example("uid"),
 ];
 
-/// The variable of that name.
+/// Returns the definition of the variable with this name.
 pub fn var(name: &str) -> Option<&'static Var> {
     VARS.iter().find(|v| v.name == name)
 }

@@ -1,22 +1,25 @@
-//! What people mean by what they type: one reader for the words of all variables.
+//! Lenient parsing that all variables share: quotes, trailing comments, keyword synonyms and lists.
 
-/// "Off" in the words of YAML, of files of variables and of other programs.
-const NO: [&str; 8] = ["0", "false", "no", "off", "none", "n", "disable", "disabled"];
-const YES: [&str; 7] = ["1", "true", "yes", "on", "y", "enable", "enabled"];
-/// How variables say it, if they can: not at all, nowhere, or "find out yourself".
-const SWITCHED_OFF: [&str; 4] = ["0", "off", "", "auto"];
+/// Spellings of "off" in YAML, env files and other programs.
+const FALSE_WORDS: [&str; 8] = ["0", "false", "no", "off", "none", "n", "disable", "disabled"];
+const TRUE_WORDS: [&str; 7] = ["1", "true", "yes", "on", "y", "enable", "enabled"];
+/// The keywords that "off" can map to, in order of preference. They mean disabled, no path, or
+/// autodetect.
+const OFF_KEYWORDS: [&str; 4] = ["0", "off", "", "auto"];
 
-/// Pairs of quotes, those of word processors included.
+/// Pairs of quotes, including typographic ones.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// Blanks, and characters that nobody sees: a byte-order mark, or what web pages break lines at.
+/// Returns true for whitespace and for invisible characters, such as a byte-order mark or a
+/// zero-width space copied from a web page.
 pub(super) fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\u{2060}' | '\0')
 }
 
-/// The value alone. `podman --env-file` and `kubectl create configmap --from-env-file` leave the
-/// quotes around it, and the comment behind it. A path stays whole: there may be such a directory.
-pub(super) fn plain(text: &str) -> &str {
+/// Strips whitespace, quotes and a trailing comment, which `podman --env-file` and `kubectl create
+/// configmap --from-env-file` leave in the value. A comment is not stripped from a path, because
+/// the directory may really have that name.
+pub(super) fn bare_value(text: &str) -> &str {
     let text = text.trim_matches(is_blank);
     if text.starts_with('/') {
         return text;
@@ -24,7 +27,7 @@ pub(super) fn plain(text: &str) -> &str {
     for (open, close) in QUOTES {
         let quoted = text.strip_prefix(open).and_then(|rest| rest.split_once(close));
         if let Some((inner, rest)) = quoted
-            && is_comment(rest)
+            && is_blank_or_comment(rest)
         {
             return inner.trim_matches(is_blank);
         }
@@ -32,44 +35,44 @@ pub(super) fn plain(text: &str) -> &str {
     before_comment(text).unwrap_or(text)
 }
 
-/// What stands before the comment, if there is one.
+/// Returns the text before the comment, or `None` if there is no comment.
 pub(super) fn before_comment(text: &str) -> Option<&str> {
-    let begins = |at: usize| at == 0 || text[..at].ends_with(is_blank);
-    let (at, _) = text.match_indices('#').find(|(at, _)| begins(*at))?;
+    let starts_word = |at: usize| at == 0 || text[..at].ends_with(is_blank);
+    let (at, _) = text.match_indices('#').find(|(at, _)| starts_word(*at))?;
     Some(text[..at].trim_end_matches(is_blank))
 }
 
-/// Nothing is left, or a comment.
-fn is_comment(rest: &str) -> bool {
+/// Returns true if `rest` is blank, or is whitespace followed by a comment.
+fn is_blank_or_comment(rest: &str) -> bool {
     let text = rest.trim_start_matches(is_blank);
     text.is_empty() || text.starts_with('#') && text.len() < rest.len()
 }
 
-/// Which of a variable's words is meant, in whatever case. That something is to be off can be said
-/// in many ways; that it is to be on, only where there is one way of being so.
-pub(super) fn meant(text: &str, words: &[&'static str]) -> Option<&'static str> {
+/// Maps `text` to one of a variable's keywords, ignoring case. Any spelling of "off" is recognized.
+/// A spelling of "on" is recognized only if the variable has a single way of being enabled.
+pub(super) fn match_keyword(text: &str, words: &[&'static str]) -> Option<&'static str> {
     let text = text.to_ascii_lowercase();
-    let known = |wanted: &str| words.iter().copied().find(|word| *word == wanted);
+    let known = |keyword: &str| words.iter().copied().find(|word| *word == keyword);
     if let Some(word) = known(&text) {
         return Some(word);
     }
-    if NO.contains(&text.as_str()) {
-        return SWITCHED_OFF.into_iter().find_map(known);
+    if FALSE_WORDS.contains(&text.as_str()) {
+        return OFF_KEYWORDS.into_iter().find_map(known);
     }
     let switch = || known("1").or_else(|| known("on")).or_else(|| known("off").and(known("auto")));
-    YES.contains(&text.as_str()).then(switch).flatten()
+    TRUE_WORDS.contains(&text.as_str()).then(switch).flatten()
 }
 
-/// The items of a list, however they are separated: also one of YAML or JSON that a template has
-/// put into a variable.
-pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
+/// Splits a list on any common separator. Also handles a YAML or JSON list that a template has put
+/// into a variable.
+pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
     let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     // `[fd00::1]` is an address, `[fd00::1] [fd00::2]` are two.
     let is_list = |inner: &&str| {
         !inner.contains(']') && (inner.contains([',', '"', '\'']) || !inner.contains(':'))
     };
-    let separates = |c: char| is_blank(c) || matches!(c, ',' | ';');
-    let items = inner.filter(is_list).unwrap_or(text).split(separates).map(plain);
+    let is_separator = |c: char| is_blank(c) || matches!(c, ',' | ';');
+    let items = inner.filter(is_list).unwrap_or(text).split(is_separator).map(bare_value);
     items.filter(|item| !item.is_empty() && *item != "-")
 }
 
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_surrounds_a_value_is_no_part_of_it() {
+    fn quotes_whitespace_and_comments_are_stripped() {
         for text in [
             "off",
             " off\r\n",
@@ -91,18 +94,18 @@ mod tests {
             "off\t#not yet",
             "off\u{a0}",
         ] {
-            assert_eq!(plain(text), "off", "{text:?}");
+            assert_eq!(bare_value(text), "off", "{text:?}");
         }
         for text in ["a#b", "\"a", "a\"b\"", "'a'b", "\"a\"#b", "/disk #1/weft"] {
-            assert_eq!(plain(text), text);
+            assert_eq!(bare_value(text), text);
         }
         for text in ["\"\"", "# nothing", " #nothing", ""] {
-            assert_eq!(plain(text), "");
+            assert_eq!(bare_value(text), "");
         }
     }
 
     #[test]
-    fn off_has_many_names_and_on_one_meaning() {
+    fn synonyms_map_to_keywords_unless_ambiguous() {
         const AUTO: &[&str] = &["auto", "off"];
         const MODES: &[&str] = &["off", "prefer", "require"];
         for (text, words, meaning) in [
@@ -120,12 +123,12 @@ mod tests {
             ("no", &["deny", "allow"], None),
             ("maybe", AUTO, None),
         ] {
-            assert_eq!(meant(text, words), meaning, "{text} of {words:?}");
+            assert_eq!(match_keyword(text, words), meaning, "{text} of {words:?}");
         }
     }
 
     #[test]
-    fn lists_are_lists_however_they_are_written() {
+    fn lists_are_split_in_any_notation() {
         for text in [
             "a b",
             "a,b",
@@ -138,11 +141,11 @@ mod tests {
             "[\"a\",\"b\"]",
             "\"a\" \"b\"",
         ] {
-            assert_eq!(items(text).collect::<Vec<_>>(), ["a", "b"], "{text:?}");
+            assert_eq!(split_list(text).collect::<Vec<_>>(), ["a", "b"], "{text:?}");
         }
         for text in ["[fd00::1]", "[fd00::1] [fd00::2]", "[fd00::1]:1 [fd00::2]"] {
-            assert_eq!(items(text).collect::<Vec<_>>().join(" "), text);
+            assert_eq!(split_list(text).collect::<Vec<_>>().join(" "), text);
         }
-        assert_eq!(items("[fd00::1, fd00::2]").collect::<Vec<_>>(), ["fd00::1", "fd00::2"]);
+        assert_eq!(split_list("[fd00::1, fd00::2]").collect::<Vec<_>>(), ["fd00::1", "fd00::2"]);
     }
 }

@@ -1,12 +1,11 @@
-//! Writing to the kernel: every [`Op`], most of them in batches.
+//! Applies each [`Op`] to the kernel, in batches where possible.
 //!
-//! Routes to remote blocks name a nexthop object. `ip route flush proto 117`
-//! stops at the first of them with EINVAL: it sends each route back as it was
-//! listed, the object's id together with what the kernel spelled out of the
-//! object, and the kernel takes only one of the two. No attribute of ours
-//! changes that; `net.ipv4.nexthop_compat_mode=0` does, for the whole host and
-//! at the price of an `ip route` that shows bare ids, so it stays as it is.
-//! `ip nexthop flush proto 117` removes the objects and their routes at once.
+//! Routes to remote blocks refer to a nexthop object. `ip route flush proto 117` fails with EINVAL
+//! at the first such route: it sends each route back as it was dumped, with both the nexthop ID and
+//! the expanded nexthop attributes, and the kernel accepts only one of the two. No attribute that
+//! weft could set avoids this. `net.ipv4.nexthop_compat_mode=0` does, but it affects the whole host
+//! and makes `ip route` show bare IDs, so weft leaves it unchanged. `ip nexthop flush proto 117`
+//! removes the objects together with their routes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,32 +20,32 @@ use nix::libc::{
 use weft_proto::Family;
 use weft_proto::names::{POD_GROUP, RELAY_VNI, RT_PROTOCOL, VNI, vxlan_gateway};
 
-use super::fastpath::make_place;
-use super::model::{HOLD, Kind, Mac, Nexthop, Op, Route, RouteKey, Target, Via};
+use super::fastpath::add_clsact_qdisc;
+use super::model::{LinkKind, Mac, Nexthop, Op, PLACEHOLDER_ADDR, Route, RouteKey, Target, Via};
 use super::netlink::Kernel;
 use weft_netlink::codec::{
-    AF_BRIDGE, AF_INET, AF_INET6, F_ACK, F_CREATE, F_EXCL, F_REPLACE, Writer,
+    AF_BRIDGE, AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Writer,
 };
 use weft_netlink::{devconf, sysctl};
 
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 pub(crate) const RTM_NEWNEXTHOP: u16 = 104;
 const RTM_DELNEXTHOP: u16 = 105;
 const RTNH_F_ONLINK: u32 = 4;
-/// Of packets in a tunnel.
-pub(crate) const HOP_LIMIT: u8 = 64;
-/// Among the flags of a tunnel: its packets have UDP checksums.
-pub(crate) const CHECKSUMS: u16 = 1;
+/// TTL or hop limit of the outer header of tunnel packets.
+pub(crate) const TUNNEL_TTL: u8 = 64;
+/// Tunnel flag that enables outer UDP checksums.
+pub(crate) const TUNNEL_CSUM: u16 = 1;
 
-/// Messages per datagram: their acknowledgements must fit the receive buffer.
-pub(crate) const BATCH: usize = 256;
+/// Maximum number of netlink messages per datagram. Their ACKs must fit in the receive buffer.
+pub(crate) const MAX_BATCH_SIZE: usize = 256;
 
-/// A change that failed.
+/// An operation that failed.
 #[derive(Debug, Clone)]
 pub(crate) struct OpError<O = Op> {
     pub op: O,
-    pub why: Refused,
+    pub why: NetlinkError,
 }
 
 impl<O: std::fmt::Display> std::fmt::Display for OpError<O> {
@@ -56,66 +55,79 @@ impl<O: std::fmt::Display> std::fmt::Display for OpError<O> {
 }
 
 impl OpError {
-    /// The pod's device that is not there any more, if that is why.
-    pub(crate) fn gone_host_end(&self) -> Option<&str> {
+    /// Returns the name of the host-side veth if the operation failed because that veth no longer
+    /// exists.
+    pub(crate) fn missing_host_veth(&self) -> Option<&str> {
         let gone = [nix::libc::ENODEV, nix::libc::ENOENT].contains(&self.why.errno);
-        self.op.host_end().filter(|_| gone)
+        self.op.host_veth().filter(|_| gone)
     }
 }
 
 /// Device indexes by name.
 pub(crate) type Indexes = BTreeMap<String, u32>;
 
-/// Applies `ops` in order, in batches; goes on after a failure. `done` hears of everything that is now
-/// as it should be, and whether this has changed it.
+/// Applies `ops` in order and in batches, and continues after a failure. Calls `on_success` for
+/// each operation whose target is now in the desired state, with a flag that is true if the
+/// operation changed anything.
 pub(crate) fn apply(
     kernel: &mut Kernel,
     indexes: &mut Indexes,
     ops: &[Op],
-    mut done: impl FnMut(&Op, bool),
+    mut on_success: impl FnMut(&Op, bool),
 ) -> Vec<OpError> {
     let mut errors = Vec::new();
     let mut rest = ops;
     while let Some(first) = rest.first() {
         if matches!(first, Op::SetSysctl(path, _) if !sysctl::exists(path)) {
-            // Of a device that could not be made, or of IPv6 where there is none.
+            // The sysctl belongs to a device that could not be created, or the kernel has no IPv6.
             rest = &rest[1..];
             continue;
         }
-        if let Some(result) = alone(kernel, indexes, first) {
+        if let Some(result) = apply_unbatched(kernel, indexes, first) {
             rest = &rest[1..];
             match result {
-                Ok(()) => done(first, true),
-                Err(why) if is_done_already(first, why.errno) => done(first, false),
+                Ok(()) => on_success(first, true),
+                Err(why) if is_already_applied(first, why.errno) => on_success(first, false),
                 Err(why) => errors.push(OpError { op: first.clone(), why }),
             }
             continue;
         }
-        let count = rest.iter().take(BATCH).take_while(|op| is_batched(op)).count();
-        let (now, later) = rest.split_at(count);
-        rest = later;
+        let count = rest.iter().take(MAX_BATCH_SIZE).take_while(|op| is_batched(op)).count();
+        let (current, remaining) = rest.split_at(count);
+        rest = remaining;
         let write = |w: &mut Writer, seq: u32, op: &Op| write_op(w, seq, op, indexes);
-        errors.extend(batch(&mut kernel.raw, now, write, is_done_already, &mut done));
+        errors.extend(send_batch(
+            &mut kernel.raw,
+            current,
+            write,
+            is_already_applied,
+            &mut on_success,
+        ));
     }
     errors
 }
 
-/// The few that rtnetlink has types for, or that are no netlink messages.
-fn alone(kernel: &mut Kernel, indexes: &mut Indexes, op: &Op) -> Option<Result<(), Refused>> {
+/// Applies `op` if it is one of the few that use typed rtnetlink messages or no netlink at all.
+/// Returns `None` for batched operations.
+fn apply_unbatched(
+    kernel: &mut Kernel,
+    indexes: &mut Indexes,
+    op: &Op,
+) -> Option<Result<(), NetlinkError>> {
     let Kernel { raw, rtnl } = kernel;
     let index = |name: &str| indexes.get(name).copied().unwrap_or(0);
     Some(match op {
         Op::AddLink(name, spec) => {
-            let made = rtnl.add_link(name, spec);
+            let result = rtnl.add_link(name, spec);
             if let Ok(index) = nix::net::if_::if_nametoindex(name.as_str()) {
                 indexes.insert(name.clone(), index);
-                if matches!(spec.kind, Kind::Vxlan { external: true, .. }) {
-                    // The fast path may come later, and tunnels would stop for it then. A
-                    // kernel that has none of it does without.
-                    let _ = make_place(raw, index, &[]);
+                if matches!(spec.kind, LinkKind::Vxlan { external: true, .. }) {
+                    // Add the clsact qdisc now: adding it when the fast path is enabled later would
+                    // stall the tunnels. Errors are ignored because the kernel may not support it.
+                    let _ = add_clsact_qdisc(raw, index, &[]);
                 }
             }
-            made
+            result
         }
         Op::SetMac(name, mac) => rtnl.set_mac(index(name), *mac),
         Op::SetLink(name, spec) => rtnl.set_link(index(name), spec),
@@ -140,14 +152,15 @@ fn is_batched(op: &Op) -> bool {
     )
 }
 
-/// Sends at most [`BATCH`] changes at once, and tells which were refused. `write` writes one, under
-/// a number; `is_done` knows refusals that are no failure. `done` as for [`apply`].
-pub(crate) fn batch<O: Clone>(
-    route: &mut Requests,
+/// Sends at most [`MAX_BATCH_SIZE`] operations in one datagram and returns those that the kernel
+/// rejected. `write` encodes one operation with a sequence number. `is_done` recognizes errors that
+/// do not count as failures. `on_success` is called as in [`apply`].
+pub(crate) fn send_batch<O: Clone>(
+    route: &mut NetlinkSocket,
     ops: &[O],
     write: impl Fn(&mut Writer, u32, &O),
     is_done: impl Fn(&O, i32) -> bool,
-    mut done: impl FnMut(&O, bool),
+    mut on_success: impl FnMut(&O, bool),
 ) -> Vec<OpError<O>> {
     let mut writer = Writer::default();
     let seqs: Vec<u32> = ops
@@ -158,138 +171,144 @@ pub(crate) fn batch<O: Clone>(
             seq
         })
         .collect();
-    let refused = match route.send(&writer) {
-        Ok(refused) => refused,
+    let rejected = match route.send(&writer) {
+        Ok(rejected) => rejected,
         Err(e) => {
-            let why = Refused::from(e);
+            let why = NetlinkError::from(e);
             return ops.iter().map(|op| OpError { op: op.clone(), why: why.clone() }).collect();
         }
     };
     let mut errors = Vec::new();
     for (op, seq) in ops.iter().zip(seqs) {
-        match refused.iter().find(|r| r.seq == seq) {
-            None => done(op, true),
-            Some(why) if is_done(op, why.errno) => done(op, false),
+        match rejected.iter().find(|r| r.seq == seq) {
+            None => on_success(op, true),
+            Some(why) if is_done(op, why.errno) => on_success(op, false),
             Some(why) => errors.push(OpError { op: op.clone(), why: why.clone() }),
         }
     }
     errors
 }
 
-/// Removing what is gone, or making what is there, is no failure.
-fn is_done_already(op: &Op, errno: i32) -> bool {
+/// Returns true if `errno` means that the object to delete is already gone, or the object to create
+/// already exists.
+fn is_already_applied(op: &Op, errno: i32) -> bool {
     use nix::libc::{EADDRNOTAVAIL, EEXIST, ENODEV, ENOENT, ESRCH};
     match op {
         Op::DelLink(_)
         | Op::DelAddr(..)
         | Op::DelNeigh(..)
-        | Op::DelForwarding(..)
+        | Op::DelFdb(..)
         | Op::DelNexthop(_)
         | Op::DelRoute(_)
         | Op::DelPodRoute(..)
         | Op::DelDefault(_) => matches!(errno, ENODEV | EADDRNOTAVAIL | ENOENT | ESRCH),
-        Op::AddAddr(..) | Op::Hold(_) => errno == EEXIST,
+        Op::AddAddr(..) | Op::AddPlaceholder(_) => errno == EEXIST,
         _ => false,
     }
 }
 
 fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
     let index = |name: &str| indexes.get(name).copied().unwrap_or(0);
-    let set = F_CREATE | F_REPLACE | F_ACK;
+    let set = NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK;
     match op {
-        Op::SetHostEnd(name, end) => w.message(RTM_SETLINK, F_ACK, seq, |w| {
+        Op::SetHostVeth(name, end) => w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
             link_header(w, index(name), 1, 1);
             w.attr(1, &end.mac);
             w.attr_u32(10, 0);
             if end.answers_arp {
-                devconf::write_answering(w, end.local_net);
+                devconf::write_with_proxy_arp(w, end.local_net);
             } else {
                 devconf::write(w, end.local_net);
             }
             w.attr_u32(27, POD_GROUP);
         }),
-        Op::DelNeigh(dev, ip) => w.message(RTM_DELNEIGH, F_ACK, seq, |w| {
-            neighbour(w, *ip, index(dev), NUD_PERMANENT);
+        Op::DelNeigh(dev, ip) => w.message(RTM_DELNEIGH, NLM_F_ACK, seq, |w| {
+            write_neighbor(w, *ip, index(dev), NUD_PERMANENT);
         }),
-        Op::SetNeigh(dev, ip, mac) => set_neighbour(w, seq, index(dev), *ip, mac),
-        Op::DelForwarding(dev, mac) => w.message(RTM_DELNEIGH, F_ACK, seq, |w| {
-            forwarding(w, index(dev), mac);
+        Op::SetNeigh(dev, ip, mac) => set_neighbor(w, seq, index(dev), *ip, mac),
+        Op::DelFdb(dev, mac) => w.message(RTM_DELNEIGH, NLM_F_ACK, seq, |w| {
+            write_fdb_entry(w, index(dev), mac);
         }),
-        Op::SetForwarding(dev, mac, end) => w.message(RTM_NEWNEIGH, set, seq, |w| {
-            forwarding(w, index(dev), mac);
+        Op::SetFdb(dev, mac, end) => w.message(RTM_NEWNEIGH, set, seq, |w| {
+            write_fdb_entry(w, index(dev), mac);
             w.attr_ip(1, *end);
         }),
-        Op::DelNexthop(id) => w.message(RTM_DELNEXTHOP, F_ACK, seq, |w| {
+        Op::DelNexthop(id) => w.message(RTM_DELNEXTHOP, NLM_F_ACK, seq, |w| {
             w.raw(&[0; 8]);
             w.attr_u32(1, *id);
         }),
         Op::SetNexthop(id, nexthop) => w.message(RTM_NEWNEXTHOP, set, seq, |w| {
             write_nexthop(w, *id, index(nexthop.via.device()), nexthop);
         }),
-        Op::DelRoute(key) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
+        Op::DelRoute(key) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
             route_header(w, key.0, 0, RT_SCOPE_NOWHERE);
             w.attr_u32(6, key.1);
         }),
         Op::SetRoute(key, route) => w.message(RTM_NEWROUTE, set, seq, |w| {
             write_route(w, *key, route);
         }),
-        Op::DelPodRoute(net, dev) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
+        Op::DelPodRoute(net, dev) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
             route_header(w, *net, 0, RT_SCOPE_NOWHERE);
             w.attr_u32(4, index(dev));
         }),
         Op::SetPodRoute(net, route) => w.message(RTM_NEWROUTE, set, seq, |w| {
             route_header(w, *net, 1, RT_SCOPE_LINK);
             w.attr_u32(4, index(&route.dev));
-            source(w, route.src);
+            write_prefsrc(w, route.src);
         }),
-        Op::Hold(dev) => w.message(RTM_NEWADDR, F_CREATE | F_EXCL | F_ACK, seq, |w| {
-            // With this scope, nothing is sent from it.
-            w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
-            w.raw(&index(dev).to_ne_bytes());
-            w.attr_ip(2, HOLD.into());
-        }),
-        Op::DelDefault(route) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
-            w.raw(&[route.family.number(), 0, 0, 0, RT_TABLE_MAIN, 0, RT_SCOPE_NOWHERE, 0]);
+        Op::AddPlaceholder(dev) => {
+            w.message(RTM_NEWADDR, NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK, seq, |w| {
+                // With this scope, nothing is sent from it.
+                w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
+                w.raw(&index(dev).to_ne_bytes());
+                w.attr_ip(2, PLACEHOLDER_ADDR.into());
+            })
+        }
+        Op::DelDefault(route) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
+            w.raw(&[route.family.af_number(), 0, 0, 0, RT_TABLE_MAIN, 0, RT_SCOPE_NOWHERE, 0]);
             w.raw(&[0; 4]);
             w.attr_u32(4, index(&route.dev));
             w.attr_u32(6, route.metric);
         }),
-        // Never part of a batch.
+        // The other operations are never batched.
         _ => {}
     }
 }
 
-pub(crate) fn family(ip: IpAddr) -> u8 {
-    Family::of(ip).number()
+pub(crate) fn address_family(ip: IpAddr) -> u8 {
+    Family::of(ip).af_number()
 }
 
-/// The request for a permanent neighbour.
-pub(crate) fn set_neighbour(w: &mut Writer, seq: u32, index: u32, ip: IpAddr, mac: &Mac) {
-    w.message(RTM_NEWNEIGH, F_CREATE | F_REPLACE | F_ACK, seq, |w| {
-        neighbour(w, ip, index, NUD_PERMANENT);
+/// Writes a request that creates or replaces a permanent neighbor entry.
+pub(crate) fn set_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr, mac: &Mac) {
+    w.message(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK, seq, |w| {
+        write_neighbor(w, ip, index, NUD_PERMANENT);
         w.attr(2, mac);
         w.attr_u8(12, RT_PROTOCOL);
     });
 }
 
-/// The request that makes packets for a neighbour wait until it is set again.
-pub(crate) fn hold_neighbour(w: &mut Writer, seq: u32, index: u32, ip: IpAddr) {
+/// Writes a request that marks a neighbor entry incomplete, so that the kernel queues packets until
+/// the entry is set again.
+pub(crate) fn hold_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr) {
     let state = nix::libc::NUD_INCOMPLETE;
-    w.message(RTM_NEWNEIGH, F_CREATE | F_REPLACE | F_ACK, seq, |w| neighbour(w, ip, index, state));
+    w.message(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK, seq, |w| {
+        write_neighbor(w, ip, index, state)
+    });
 }
 
-/// `struct ndmsg` of a neighbour, and its address.
-fn neighbour(w: &mut Writer, ip: IpAddr, index: u32, state: u16) {
-    w.raw(&[family(ip), 0, 0, 0]);
+/// Writes the `struct ndmsg` and IP address of a neighbor entry.
+fn write_neighbor(w: &mut Writer, ip: IpAddr, index: u32, state: u16) {
+    w.raw(&[address_family(ip), 0, 0, 0]);
     w.raw(&index.to_ne_bytes());
     w.raw(&state.to_ne_bytes());
     w.raw(&[0; 2]);
     w.attr_ip(1, ip);
 }
 
-/// `struct ndmsg` of a permanent forwarding entry, and its MAC.
-pub(crate) fn forwarding(w: &mut Writer, index: u32, mac: &Mac) {
-    /// Of the device itself, and not of a bridge that it may belong to.
+/// Writes the `struct ndmsg` and MAC of a permanent FDB entry.
+pub(crate) fn write_fdb_entry(w: &mut Writer, index: u32, mac: &Mac) {
+    /// Selects the device's own FDB instead of that of its master bridge.
     const NTF_SELF: u8 = 2;
     w.raw(&[AF_BRIDGE, 0, 0, 0]);
     w.raw(&index.to_ne_bytes());
@@ -299,7 +318,7 @@ pub(crate) fn forwarding(w: &mut Writer, index: u32, mac: &Mac) {
 }
 
 pub(crate) fn write_nexthop(w: &mut Writer, id: u32, index: u32, nexthop: &Nexthop) {
-    w.raw(&[nexthop.family.number(), RT_SCOPE_UNIVERSE, RT_PROTOCOL, 0]);
+    w.raw(&[nexthop.family.af_number(), RT_SCOPE_UNIVERSE, RT_PROTOCOL, 0]);
     w.raw(&RTNH_F_ONLINK.to_ne_bytes());
     w.attr_u32(1, id);
     w.attr_u32(5, index);
@@ -312,19 +331,21 @@ pub(crate) fn write_nexthop(w: &mut Writer, id: u32, index: u32, nexthop: &Nexth
             w.nest(8, |w| {
                 w.attr(1, &u64::from(vni).to_be_bytes());
                 w.attr_ip(2, *dst);
-                w.attr_u8(4, HOP_LIMIT);
+                w.attr_u8(4, TUNNEL_TTL);
                 if dst.is_ipv6() {
-                    // There UDP needs them: some network cards and firewalls drop what has none.
-                    w.attr(6, &CHECKSUMS.to_be_bytes());
+                    // UDP over IPv6 requires checksums: some NICs and firewalls drop packets
+                    // without one.
+                    w.attr(6, &TUNNEL_CSUM.to_be_bytes());
                 }
             });
         }
     }
 }
 
-/// `struct rtmsg`; for a removal, kind 0 and scope "nowhere" match any.
+/// Writes a `struct rtmsg` and the destination. In a delete request, `kind` 0 and
+/// `RT_SCOPE_NOWHERE` are wildcards.
 pub(crate) fn route_header(w: &mut Writer, dst: IpNet, kind: u8, scope: u8) {
-    let family = family(dst.addr());
+    let family = address_family(dst.addr());
     w.raw(&[family, dst.prefix_len(), 0, 0, RT_TABLE_MAIN, RT_PROTOCOL, scope, kind]);
     w.raw(&[0; 4]);
     w.attr_ip(1, dst.network());
@@ -333,8 +354,8 @@ pub(crate) fn route_header(w: &mut Writer, dst: IpNet, kind: u8, scope: u8) {
     }
 }
 
-/// Preferred source address of a route.
-fn source(w: &mut Writer, src: Option<IpAddr>) {
+/// Writes the preferred source address of a route, if it has one.
+fn write_prefsrc(w: &mut Writer, src: Option<IpAddr>) {
     if let Some(src) = src {
         w.attr_ip(7, src);
     }
@@ -347,7 +368,7 @@ fn write_route(w: &mut Writer, (dst, metric): RouteKey, route: &Route) {
         _ => route_header(w, dst, 1, RT_SCOPE_UNIVERSE),
     }
     w.attr_u32(6, metric);
-    source(w, route.src);
+    write_prefsrc(w, route.src);
     if let Target::Nexthop(id) = route.to {
         w.attr_u32(30, id);
     }
@@ -361,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tunnel_over_ipv6_without_checksums_is_made_anew() {
+    fn ipv6_tunnel_without_checksums_is_recreated() {
         let names = BTreeMap::from([(7, VXLAN)]);
         let mut written = Vec::new();
         for dst in ["192.0.2.2", "fd00:99::2"] {

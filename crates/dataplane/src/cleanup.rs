@@ -1,5 +1,5 @@
-//! The calls that need no running data plane: overlaps before a start, who is
-//! attached, and removing everything of ours.
+//! Operations that need no running data plane: checking for overlaps before startup, listing
+//! attachments, and removing all of weft's kernel objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,28 +12,29 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
 use super::DataplaneError;
 use super::apply::{Indexes, apply};
-use super::model::{Kind, Link, Observed, Op};
+use super::model::{Link, LinkKind, Observed, Op};
 use super::netlink::Kernel;
 use super::takeover::{self, Predecessor};
 use super::{facts, observe, reaper, tunnels};
 use crate::firewall::ruleset::host_ports_only;
 use crate::firewall::transaction;
 use crate::foreign::{forward_chains, policy_routing};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// Host routes and addresses that are in the way of one of `ranges`, each with a
-/// description; our own objects do not count, nor those of the network `before` that is taken over.
+/// Returns the host routes and addresses that conflict with one of `ranges`, each with a
+/// description. Ignores weft's own objects and those of `previous_cni`, the CNI plugin that is
+/// being migrated.
 pub fn overlaps(
     ranges: &[IpNet],
-    before: Option<&Predecessor>,
+    previous_cni: Option<&Predecessor>,
 ) -> Result<Vec<(IpNet, String)>, DataplaneError> {
     let read = || {
-        let mut kernel = open()?;
-        observe::host(&mut kernel).map_err(|e| failed("read routes", &e))
+        let mut kernel = open_kernel()?;
+        observe::host_facts(&mut kernel).map_err(|e| netlink_error("read routes", &e))
     };
-    let mut host = aside(read)??;
-    if let Some(before) = before {
-        before.forget(&mut host);
+    let mut host = run_off_runtime(read)??;
+    if let Some(previous_cni) = previous_cni {
+        previous_cni.exclude_from(&mut host);
     }
     Ok(facts::overlaps(&host, ranges))
 }
@@ -53,13 +54,15 @@ pub struct HostAddress {
 /// devices and IPVS service addresses are left out.
 pub fn global_addresses() -> Result<Vec<HostAddress>, DataplaneError> {
     let read = || {
-        let mut kernel = open()?;
-        let links = observe::all_links(&mut kernel.raw).map_err(|e| failed("read links", &e))?;
-        let host = observe::host(&mut kernel).map_err(|e| failed("read addresses", &e))?;
+        let mut kernel = open_kernel()?;
+        let links =
+            observe::all_links(&mut kernel.raw).map_err(|e| netlink_error("read links", &e))?;
+        let host =
+            observe::host_facts(&mut kernel).map_err(|e| netlink_error("read addresses", &e))?;
         Ok::<_, DataplaneError>((links, host.addrs))
     };
-    let (links, mut addresses) = aside(read)??;
-    addresses.retain(|(interface, _, global)| *global && interface != facts::SERVICES);
+    let (links, mut addresses) = run_off_runtime(read)??;
+    addresses.retain(|(interface, _, global)| *global && interface != facts::IPVS_DEVICE);
     let with_carrier = |(interface, cidr, _): (String, IpNet, bool)| {
         let has_carrier = links.get(&interface).is_some_and(|link| link.carrier);
         HostAddress { interface, cidr, has_carrier }
@@ -67,104 +70,113 @@ pub fn global_addresses() -> Result<Vec<HostAddress>, DataplaneError> {
     Ok(addresses.into_iter().map(with_carrier).collect())
 }
 
-/// Who has an interface of ours on this host.
-pub fn attached() -> Result<Vec<Alias>, DataplaneError> {
-    let read = || observe::all_links(&mut open()?.raw).map_err(|e| failed("read links", &e));
-    Ok(aside(read)??.into_values().filter_map(|link| link.alias).collect())
+/// Returns the aliases of all pods that have a weft interface on this host.
+pub fn list_attachments() -> Result<Vec<Alias>, DataplaneError> {
+    let read =
+        || observe::all_links(&mut open_kernel()?.raw).map_err(|e| netlink_error("read links", &e));
+    Ok(run_off_runtime(read)??.into_values().filter_map(|link| link.alias).collect())
 }
 
-/// Removes every kernel object of ours: rules, routes, nexthops, pods' host
-/// ends, the VXLAN device and the bridge. Goes on after a failure and tells all.
+/// Removes all of weft's kernel objects: rules, routes, nexthops, host-side veths, the VXLAN device
+/// and the bridge. Continues after a failure and returns all errors.
 pub fn cleanup() -> Result<(), Vec<DataplaneError>> {
-    if let Ok(mut nft) = Requests::open(NETLINK_NETFILTER) {
-        takeover::remove(&mut nft);
+    if let Ok(mut nft) = NetlinkSocket::open(NETLINK_NETFILTER) {
+        takeover::remove_ingress_chains(&mut nft);
     }
-    clean(false, &BTreeSet::new())
+    remove_all(false, &BTreeSet::new())
 }
 
-/// The same, but pods of ours go on reaching their node, and whoever is led to it.
-/// The pods at the addresses `host_ports` also keep their host ports.
-pub(crate) fn cleanup_but_pods(host_ports: &BTreeSet<IpAddr>) -> Result<(), Vec<DataplaneError>> {
-    clean(true, host_ports)
+/// Like [`cleanup`], but weft's pods can still reach their node and whatever is routed to it. Pods
+/// with an address in `host_ports` also keep their host ports.
+pub(crate) fn cleanup_except_pods(
+    host_ports: &BTreeSet<IpAddr>,
+) -> Result<(), Vec<DataplaneError>> {
+    remove_all(true, host_ports)
 }
 
-/// With `but_pods`, those keep their devices, routes and neighbours.
-fn clean(but_pods: bool, host_ports: &BTreeSet<IpAddr>) -> Result<(), Vec<DataplaneError>> {
+/// Removes rules and other kernel objects. With `keep_pods`, pods keep their devices, routes and
+/// neighbor entries.
+fn remove_all(keep_pods: bool, host_ports: &BTreeSet<IpAddr>) -> Result<(), Vec<DataplaneError>> {
     let mut errors = Vec::new();
     if let Err(e) = remove_rules(host_ports) {
         errors.push(e);
     }
-    match aside(|| remove_objects(but_pods)).flatten() {
+    match run_off_runtime(|| remove_objects(keep_pods)).flatten() {
         Ok(more) => errors.extend(more),
         Err(e) => errors.push(e),
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-pub(crate) fn open() -> Result<Kernel, DataplaneError> {
-    Kernel::open().map_err(|e| failed("open socket", &e.into()))
+pub(crate) fn open_kernel() -> Result<Kernel, DataplaneError> {
+    Kernel::open().map_err(|e| netlink_error("open socket", &e.into()))
 }
 
-/// On a thread that belongs to no async runtime, as the caller's may; a new
-/// thread stays in the network namespace of its maker.
-pub(crate) fn aside<R: Send>(f: impl FnOnce() -> R + Send) -> Result<R, DataplaneError> {
+/// Runs `f` on a new thread, because the caller's thread may belong to an async runtime. The new
+/// thread inherits the caller's network namespace.
+pub(crate) fn run_off_runtime<R: Send>(f: impl FnOnce() -> R + Send) -> Result<R, DataplaneError> {
     let mut result = None;
-    on_a_thread(Box::new(|| result = Some(f())));
+    spawn_and_join(Box::new(|| result = Some(f())));
     result.ok_or(DataplaneError::Stopped)
 }
 
-/// Not generic: the code that starts a thread is large.
-fn on_a_thread(work: Box<dyn FnOnce() + Send + '_>) {
+/// Deliberately not generic, because the code that spawns a thread is large.
+fn spawn_and_join(work: Box<dyn FnOnce() + Send + '_>) {
     let _ = std::thread::scope(|scope| scope.spawn(work).join());
 }
 
 fn remove_rules(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
-    let rules =
-        |e: Refused| DataplaneError::Nftables { what: "remove table weft".to_owned(), why: e };
-    let mut nft = Requests::open(NETLINK_NETFILTER).map_err(|e| rules(e.into()))?;
+    let table_error =
+        |e: NetlinkError| DataplaneError::Nftables { what: "remove table weft".to_owned(), why: e };
+    let mut nft = NetlinkSocket::open(NETLINK_NETFILTER).map_err(|e| table_error(e.into()))?;
     if host_ports.is_empty() {
-        transaction::remove(&mut nft).map_err(rules)?;
+        transaction::remove(&mut nft).map_err(table_error)?;
     } else {
-        host_ports_only::reduce(&mut nft, host_ports).map_err(rules)?;
+        host_ports_only::reduce(&mut nft, host_ports).map_err(table_error)?;
     }
-    transaction::remove_for_bridge(&mut nft);
-    let accepts = |e: Refused| DataplaneError::Nftables {
+    transaction::remove_legacy_bridge_table(&mut nft);
+    let accepts_error = |e: NetlinkError| DataplaneError::Nftables {
         what: "remove the accepts from iptables' FORWARD chain".to_owned(),
         why: e,
     };
-    let found = forward_chains::observe(&mut nft, &[]).map_err(accepts)?;
-    let edits = forward_chains::edits(&found.forward, &[], false);
-    if edits.is_empty() { Ok(()) } else { forward_chains::apply(&mut nft, &edits).map_err(accepts) }
+    let found = forward_chains::observe(&mut nft, &[]).map_err(accepts_error)?;
+    let edits = forward_chains::plan_edits(&found.forward, &[], false);
+    if edits.is_empty() {
+        Ok(())
+    } else {
+        forward_chains::apply(&mut nft, &edits).map_err(accepts_error)
+    }
 }
 
-fn remove_objects(but_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError> {
-    let mut kernel = open()?;
-    let observed = observe::observe(&mut kernel, || false).map_err(|e| failed("read links", &e))?;
+fn remove_objects(keep_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError> {
+    let mut kernel = open_kernel()?;
+    let observed =
+        observe::observe(&mut kernel, || false).map_err(|e| netlink_error("read links", &e))?;
     let mut observed = observed.unwrap_or_default();
     let mut errors = Vec::new();
-    if but_pods {
+    if keep_pods {
         observed.pod_routes.clear();
-    } else if let Err(e) = reaper::reap(&pod_links(&observed)) {
-        errors.push(failed("delete the pods' host ends", &e));
+    } else if let Err(e) = reaper::reap(&pod_link_indexes(&observed)) {
+        errors.push(netlink_error("delete the pods' host ends", &e));
     }
     let mut indexes: Indexes =
         observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
-    let failures = apply(&mut kernel, &mut indexes, &removals(&observed), |_, _| {});
+    let failures = apply(&mut kernel, &mut indexes, &removal_ops(&observed), |_, _| {});
     errors.extend(policy_routing::remove(&mut kernel.raw).err());
-    errors.extend(failures.into_iter().map(|e| failed(&e.op.to_string(), &e.why)));
+    errors.extend(failures.into_iter().map(|e| netlink_error(&e.op.to_string(), &e.why)));
     Ok(errors)
 }
 
-fn pod_links(observed: &Observed) -> Vec<u32> {
-    let of_pod = |(name, link): &(&String, &Link)| {
-        let begun = link.group == POD_GROUP || link.is_unfinished();
-        link.alias.is_some() || is_host_ifname(name) && begun
+fn pod_link_indexes(observed: &Observed) -> Vec<u32> {
+    let is_pod_link = |(name, link): &(&String, &Link)| {
+        let created_by_plugin = link.group == POD_GROUP || link.is_unfinished();
+        link.alias.is_some() || is_host_ifname(name) && created_by_plugin
     };
-    observed.links.iter().filter(of_pod).map(|(_, link)| link.index).collect()
+    observed.links.iter().filter(is_pod_link).map(|(_, link)| link.index).collect()
 }
 
-/// Routes before nexthops before links.
-fn removals(observed: &Observed) -> Vec<Op> {
+/// Returns the delete operations in dependency order: routes, nexthops, links.
+fn removal_ops(observed: &Observed) -> Vec<Op> {
     let mut ops: Vec<Op> = Vec::new();
     ops.extend(observed.routes.keys().map(|key| Op::DelRoute(*key)));
     let pods = observed.pod_routes.iter();
@@ -173,9 +185,9 @@ fn removals(observed: &Observed) -> Vec<Op> {
     let kinds = BTreeMap::from([(BRIDGE, true), (VXLAN, false), (tunnels::VXLAN6, false)]);
     for (name, bridge) in kinds {
         let ours = observed.links.get(name).is_some_and(|link| match link.kind {
-            Kind::Bridge => bridge,
-            Kind::Vxlan { .. } => !bridge,
-            Kind::Other(_) => false,
+            LinkKind::Bridge => bridge,
+            LinkKind::Vxlan { .. } => !bridge,
+            LinkKind::Other(_) => false,
         });
         if ours {
             ops.push(Op::DelLink(name.to_owned()));
@@ -184,7 +196,7 @@ fn removals(observed: &Observed) -> Vec<Op> {
     ops
 }
 
-/// A refusal of netlink, with what was tried.
-pub fn failed(what: &str, why: &Refused) -> DataplaneError {
+/// Wraps a netlink error together with the operation that failed.
+pub fn netlink_error(what: &str, why: &NetlinkError) -> DataplaneError {
     DataplaneError::Netlink { what: what.to_owned(), why: why.clone() }
 }

@@ -1,12 +1,13 @@
-//! UDP connections that go where a host port led before.
+//! Deletes UDP conntrack entries that still point to the previous target of a host port.
 //!
-//! The kernel translates the first packet of a connection and keeps to that. A client that goes
-//! on sending from one socket, as syslog and statsd do, so keeps a connection for ever: one
-//! without any translation, if the port was nobody's for a moment, or one to a pod that is gone.
-//! It has to end once another pod has the port, and also if none has it: a process of the node may
-//! take the port, and another pod the address. The next packet makes a new one.
+//! The kernel makes its NAT decision on the first packet of a connection and never revisits it. A
+//! client that keeps sending from one socket, as syslog and statsd do, therefore keeps its entry
+//! alive forever. That entry has no DNAT if the port was briefly unassigned, or points to a deleted
+//! pod. It must be deleted when another pod takes the port, and also when no pod does, because a
+//! host process may bind the port and another pod may get the address. The next packet creates a
+//! new entry.
 
-mod begun;
+mod missing_snat;
 
 use std::net::IpAddr;
 
@@ -14,16 +15,18 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::Family;
 
 use crate::firewall::ruleset::{Elements, HostPort, moved_ports};
-pub(crate) use begun::anew;
+pub(crate) use missing_snat::flush_missing_snat;
 use weft_netlink::UDP;
 use weft_netlink::codec::{Writer, attr, ip};
-use weft_netlink::conntrack::{GET, end, name, own_addresses, source};
-use weft_netlink::nft::batch::header;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::conntrack::{
+    IPCTNL_MSG_CT_GET, delete_entries, entry_key, local_addresses, tuple_source,
+};
+use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// Host ports lead elsewhere now, or nowhere: ends the UDP connections to them that do not, by a
-/// thread of its own, since a table may hold a million entries.
-pub(crate) fn follow(before: &Elements, after: &Elements) {
+/// Deletes the stale UDP conntrack entries of host ports that were added, moved or removed. Runs on
+/// its own thread because the table may hold a million entries.
+pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
     let udp = |from, to| -> Vec<HostPort> {
         moved_ports(from, to).into_iter().filter(|port| port.protocol == UDP).collect()
     };
@@ -31,7 +34,7 @@ pub(crate) fn follow(before: &Elements, after: &Elements) {
     if new.is_empty() && old.is_empty() {
         return;
     }
-    let work = move || match free(&new, &old) {
+    let work = move || match delete_stale_entries(&new, &old) {
         Ok(0) => {}
         Ok(count) => {
             tracing::info!(count, "UDP connections ended: their host port has moved or is gone");
@@ -46,60 +49,61 @@ pub(crate) fn follow(before: &Elements, after: &Elements) {
     }
 }
 
-/// Ends what misses the `new` host ports, and what goes by the `old` ones.
-fn free(new: &[HostPort], old: &[HostPort]) -> Result<u64, Refused> {
-    let own = own_addresses(&mut Requests::open(NETLINK_ROUTE)?)?;
-    let mut netfilter = Requests::open(NETLINK_NETFILTER)?;
+/// Deletes entries that bypass the `new` host ports or still use the `old` ones. Returns how many
+/// were deleted.
+fn delete_stale_entries(new: &[HostPort], old: &[HostPort]) -> Result<u64, NetlinkError> {
+    let own = local_addresses(&mut NetlinkSocket::open(NETLINK_ROUTE)?)?;
+    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let mut stale = Vec::new();
     for family in Family::ALL {
         if !new.iter().chain(old).any(|port| Family::of(port.pod) == family) {
             continue;
         }
-        let ask = |w: &mut Writer| header(w, family.number(), 0);
-        netfilter.dump(GET, ask, |_, payload| {
+        let request = |w: &mut Writer| nfgen_header(w, family.af_number(), 0);
+        netfilter.dump(IPCTNL_MSG_CT_GET, request, |_, payload| {
             let Some(body) = payload.get(4..) else { return };
-            let seen = Seen::of(body).filter(|seen| own.contains(&seen.to));
-            if seen.is_some_and(|seen| seen.is_stale(new, old)) {
-                stale.extend(name(body).map(|name| (family, name)));
+            let entry = UdpEntry::parse(body).filter(|entry| own.contains(&entry.dst));
+            if entry.is_some_and(|entry| entry.is_stale(new, old)) {
+                stale.extend(entry_key(body).map(|name| (family, name)));
             }
         })?;
     }
-    Ok(end(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
+    Ok(delete_entries(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
 }
 
-/// A UDP connection.
+/// The conntrack entry of a UDP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
-    /// As the client wrote it.
-    to: IpAddr,
+struct UdpEntry {
+    /// Original destination address, before DNAT.
+    dst: IpAddr,
     port: u16,
-    /// Who answers.
-    by: IpAddr,
+    /// Source address of replies, which is the destination after DNAT.
+    reply_src: IpAddr,
 }
 
-impl Seen {
-    fn of(body: &[u8]) -> Option<Self> {
+impl UdpEntry {
+    fn parse(body: &[u8]) -> Option<Self> {
         let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
         let addresses = attr(orig, 1)?;
         let proto = attr(orig, 2)?;
         let port = attr(proto, 3).filter(|_| attr(proto, 1) == Some(&[UDP]))?;
         Some(Self {
-            to: attr(addresses, 2).or_else(|| attr(addresses, 4)).and_then(ip)?,
+            dst: attr(addresses, 2).or_else(|| attr(addresses, 4)).and_then(ip)?,
             port: u16::from_be_bytes(port.get(..2)?.try_into().ok()?),
-            by: source(reply)?,
+            reply_src: tuple_source(reply)?,
         })
     }
 
-    /// It is for one of the `new` ports, and another one answers than who has that; or for one of
-    /// the `old`, and who had that answers.
+    /// Returns true if the entry is for one of the `new` ports but does not lead to its pod, or for
+    /// one of the `old` ports and still leads to its former pod.
     fn is_stale(&self, new: &[HostPort], old: &[HostPort]) -> bool {
-        let meant = |port: &&HostPort| {
+        let is_target = |port: &&HostPort| {
             port.port == self.port
-                && port.on.is_none_or(|on| on == self.to)
-                && port.pod.is_ipv6() == self.to.is_ipv6()
+                && port.host_ip.is_none_or(|on| on == self.dst)
+                && port.pod.is_ipv6() == self.dst.is_ipv6()
         };
-        new.iter().filter(meant).any(|port| port.pod != self.by)
-            || old.iter().filter(meant).any(|port| port.pod == self.by)
+        new.iter().filter(is_target).any(|port| port.pod != self.reply_src)
+            || old.iter().filter(is_target).any(|port| port.pod == self.reply_src)
     }
 }
 
@@ -108,19 +112,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_leads_elsewhere_than_the_port_is_stale() {
+    fn entry_is_stale_only_if_it_misses_the_current_port_owner() {
         let ip = |n: u8| IpAddr::from([10, 0, 0, n]);
-        let port = HostPort { protocol: UDP, on: None, port: 514, pod: ip(9) };
-        let seen = Seen { to: ip(1), port: 514, by: ip(1) };
-        let misses = |seen: Seen, port: HostPort| seen.is_stale(&[port], &[]);
-        assert!(misses(seen, port), "never translated");
-        assert!(misses(Seen { by: ip(8), ..seen }, port), "to a pod that was there before");
-        assert!(!misses(Seen { by: ip(9), ..seen }, port));
-        assert!(!misses(Seen { port: 53, ..seen }, port));
-        assert!(!misses(seen, HostPort { on: Some(ip(2)), ..port }), "on another address");
-        assert!(misses(seen, HostPort { on: Some(ip(1)), ..port }));
-        // Nobody has it any more.
-        assert!(Seen { by: ip(9), ..seen }.is_stale(&[], &[port]), "to the pod that had it");
-        assert!(!seen.is_stale(&[], &[port]), "to a process of the node");
+        let port = HostPort { protocol: UDP, host_ip: None, port: 514, pod: ip(9) };
+        let entry = UdpEntry { dst: ip(1), port: 514, reply_src: ip(1) };
+        let is_stale_for = |entry: UdpEntry, port: HostPort| entry.is_stale(&[port], &[]);
+        assert!(is_stale_for(entry, port), "never translated");
+        assert!(
+            is_stale_for(UdpEntry { reply_src: ip(8), ..entry }, port),
+            "to a pod that was there before"
+        );
+        assert!(!is_stale_for(UdpEntry { reply_src: ip(9), ..entry }, port));
+        assert!(!is_stale_for(UdpEntry { port: 53, ..entry }, port));
+        assert!(
+            !is_stale_for(entry, HostPort { host_ip: Some(ip(2)), ..port }),
+            "on another address"
+        );
+        assert!(is_stale_for(entry, HostPort { host_ip: Some(ip(1)), ..port }));
+        // The host port was removed.
+        assert!(
+            UdpEntry { reply_src: ip(9), ..entry }.is_stale(&[], &[port]),
+            "to the pod that had it"
+        );
+        assert!(!entry.is_stale(&[], &[port]), "to a process of the node");
     }
 }

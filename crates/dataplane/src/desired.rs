@@ -1,4 +1,4 @@
-//! From the agent's intent to kernel objects: a pure function.
+//! Computes the desired kernel objects from the agent's intent. Everything here is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,178 +10,185 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, VXLAN, bridge_mac, vxlan_mac};
 
-use super::facts::{IP_FORWARD, accept_ra, disable_ipv6, forwarding, medium, rp_filter};
+use super::facts::{
+    IP_FORWARD, accept_ra_path, disable_ipv6_path, ipv6_forwarding_path, medium_id_path,
+    rp_filter_path,
+};
 use super::intent::{Intent, PodIntent};
-use super::model::{Kind, LinkSpec, Mac, Nexthop, Route, RouteKey, Target};
+use super::model::{LinkKind, LinkSpec, Mac, Nexthop, Route, RouteKey, Target};
 use super::peers;
-use super::tunnels::{VXLAN6, device};
+use super::tunnels::{VXLAN6, tunnel_device};
 use weft_netlink::devconf::UNKNOWN_MEDIUM;
 
-/// Metric of routes that lead nowhere: after every other one, also of the same destination. A block
-/// may be a single address, and that a pod's.
-pub(crate) const NOWHERE_METRIC: u32 = 65_535;
+/// Metric of blackhole and unreachable routes. It ranks them below all other routes to the same
+/// destination, because a block may be a single address that belongs to a pod.
+pub(crate) const REJECT_ROUTE_METRIC: u32 = 65_535;
 
-/// What a node knows besides the intent.
+/// Node-local inputs to the desired state, in addition to the intent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Node name: the bridge's MAC comes from it.
+    /// Node name. The bridge's MAC is derived from it.
     pub name: String,
-    /// Identity: the VXLAN device's MAC comes from it.
+    /// Node ID. The VXLAN device's MAC is derived from it.
     pub id: NodeId,
     /// Underlay device, if one was found.
     pub device: Option<String>,
-    /// Own underlay addresses with their on-link prefixes, preferred first.
+    /// The node's underlay addresses with their on-link prefixes, in order of preference.
     pub underlay: Vec<IpNet>,
     /// Overlay MTU.
     pub mtu: u32,
     /// VXLAN port.
     pub vxlan_port: u16,
-    /// Plain routes to on-link peers.
+    /// Uses plain routes instead of tunnels for on-link peers.
     pub direct_routing: bool,
-    /// `net.ipv4.conf.all.rp_filter`: what counts is the larger of it and the device's.
+    /// `net.ipv4.conf.all.rp_filter`. The kernel applies the maximum of this and the device's
+    /// value.
     pub rp_filter_all: u8,
-    /// Devices that take router advertisements, but not (accept_ra is 1) once we forward.
+    /// Devices with `accept_ra=1`, which would ignore router advertisements once weft enables
+    /// forwarding.
     pub accepts_ra: Vec<String>,
-    /// The kernel has lightweight tunnels (see [`tunnels`](super::tunnels)).
+    /// Whether the kernel supports lightweight tunnels (see [`tunnels`](super::tunnels)).
     pub lightweight: bool,
-    /// The fast path is on.
+    /// Whether the fast path is enabled.
     pub fast_path: bool,
-    /// The bridge gets its IPv6 address as a /128. With the range's length, the kernel would claim
-    /// the range's first address as subnet-router anycast, and flannel gives that one to a node.
+    /// Assigns the bridge's IPv6 address as a /128. With the range's prefix length, the kernel
+    /// would claim the range's first address as subnet-router anycast, and flannel assigns that
+    /// address to a node.
     pub avoids_anycast: bool,
 }
 
-/// A pod's wiring on the host side.
+/// The host-side configuration of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodWiring {
     /// MAC of the pod's interface.
     pub mac: Mac,
-    /// Its addresses.
+    /// The pod's IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// It has host ports: 127.0.0.1 of the node is to reach it.
+    /// Whether the pod has host ports. If so, it needs `route_localnet` to be reachable through the
+    /// node's 127.0.0.1.
     pub local_net: bool,
 }
 
-/// What should be there.
+/// The desired kernel state, excluding pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Desired {
-    /// Bridge and devices of tunnels; empty until there is a range to serve.
+    /// The bridge and the tunnel devices. Empty until the cluster has a range.
     pub links: BTreeMap<String, LinkSpec>,
-    /// Addresses of these.
+    /// Addresses of these devices.
     pub addrs: BTreeSet<(String, IpNet)>,
-    /// Ranges of the pod network.
+    /// The pod CIDRs.
     pub ranges: Vec<IpNet>,
-    /// Peers' gateways on the devices of tunnels.
+    /// Neighbor entries for the peers' gateways on the tunnel devices.
     pub neighs: BTreeMap<(&'static str, IpAddr), Mac>,
-    /// Where the tunnels to peers end, by device and MAC, unless nexthops say it.
-    pub forwarding: BTreeMap<(&'static str, Mac), IpAddr>,
-    /// One per peer and family.
+    /// FDB entries: the peer's VTEP address by device and MAC. Used only without lightweight
+    /// tunnels.
+    pub fdb: BTreeMap<(&'static str, Mac), IpAddr>,
+    /// One nexthop object per peer and address family.
     pub nexthops: BTreeMap<u32, Nexthop>,
-    /// One per block, and the blackholes.
+    /// One route per block, plus a blackhole route per range.
     pub routes: BTreeMap<RouteKey, Route>,
-    /// Path below `/proc/sys/` and value.
+    /// Sysctl values by path below `/proc/sys/`.
     pub sysctls: BTreeMap<String, String>,
-    /// What is wrong with the intent itself.
+    /// Problems with the intent itself.
     pub conditions: Vec<Condition>,
-    /// Two peers want the same neighbour, nexthop object or route: who gets it depends on
-    /// their order.
+    /// Whether two peers claim the same neighbor entry, nexthop object or route. The result then
+    /// depends on the order of the peers.
     pub contended: bool,
 }
 
 impl Desired {
-    /// What the node sends to the pod network from, in one of the families.
+    /// Returns the source address that the node uses toward pods in `family`.
     pub(crate) fn source(&self, family: Family) -> Option<IpAddr> {
         source(self.addrs.iter().map(|(_, net)| net.addr()), family)
     }
 }
 
-/// The same from the node's own addresses.
+/// Picks the source address toward pods in `family` from the node's overlay addresses.
 pub fn source(own: impl Iterator<Item = IpAddr>, family: Family) -> Option<IpAddr> {
     own.filter(|own| Family::of(*own) == family).min()
 }
 
-/// The pods' share of what should be there, by the names of their host ends: changes often, apart
-/// from the rest.
+/// The desired state of pods, by host-side veth name. Separate from [`Desired`] because it changes
+/// often.
 pub type DesiredPods = BTreeMap<String, PodWiring>;
 
-/// Everything but the pods.
+/// Computes the desired state of everything except pods.
 pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
     if intent.ranges.is_empty() {
         return Desired::default();
     }
-    let vxlan = Kind::Vxlan { port: facts.vxlan_port, external: facts.lightweight };
-    let vxlan = spec(vxlan, vxlan_mac(&facts.id.0), facts.mtu);
+    let vxlan = LinkKind::Vxlan { port: facts.vxlan_port, external: facts.lightweight };
+    let vxlan = link_spec(vxlan, vxlan_mac(&facts.id.0), facts.mtu);
     let mut tunnels = vec![VXLAN];
-    if intent.peers.values().any(|peer| device(facts.lightweight, peer.underlay) == VXLAN6) {
+    if intent.peers.values().any(|peer| tunnel_device(facts.lightweight, peer.underlay) == VXLAN6) {
         tunnels.push(VXLAN6);
     }
-    let bridge = spec(Kind::Bridge, bridge_mac(&facts.name), facts.mtu);
+    let bridge = link_spec(LinkKind::Bridge, bridge_mac(&facts.name), facts.mtu);
     let mut out = Desired {
         links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect_tree(),
-        addrs: own_addresses(intent, facts, &tunnels),
+        addrs: overlay_addresses(intent, facts, &tunnels),
         ranges: intent.ranges.clone(),
-        sysctls: sysctls(intent, facts, &tunnels),
+        sysctls: desired_sysctls(intent, facts, &tunnels),
         ..Desired::default()
     };
     out.links.insert(BRIDGE.to_owned(), bridge);
-    // Of its own blocks a node knows that nobody has what is no pod's, and says so. Of the others it
-    // may not have heard yet: whoever is told nothing tries again. Blocks come last, since one may
-    // be a whole range.
+    // In its own blocks, the node knows that an address without a pod is unused, so it replies with
+    // ICMP unreachable. For the rest of the range its information may be outdated, so it drops
+    // silently and clients retry. Blocks are inserted last because a block may equal a whole range.
     let ranges = intent.ranges.iter().map(|range| (range, Target::Blackhole));
     let blocks = intent.blocks.iter().map(|block| (block, Target::Unreachable));
     for (net, to) in ranges.chain(blocks) {
-        out.routes.insert((net.trunc(), NOWHERE_METRIC), Route { to, src: None });
+        out.routes.insert((net.trunc(), REJECT_ROUTE_METRIC), Route { to, src: None });
     }
-    peers::add(intent.peers.iter(), facts, &mut out);
+    peers::add_peers(intent.peers.iter(), facts, &mut out);
     out
 }
 
-/// The pods.
+/// Computes the desired state of all pods.
 pub fn desired_pods(intent: &Intent) -> DesiredPods {
     intent.pods.values().map(desired_pod).collect_tree()
 }
 
-/// One pod: its host interface, and what belongs to it.
+/// Returns the host-side veth name and the desired state of one pod.
 pub(crate) fn desired_pod(pod: &PodIntent) -> (String, PodWiring) {
     let local_net = !pod.port_mappings.is_empty();
     let addresses = pod.addresses.clone();
     (pod.host_ifname.clone(), PodWiring { mac: pod.mac, addresses, local_net })
 }
 
-/// The host route of one address.
+/// Returns the /32 or /128 prefix of `address`.
 pub(crate) fn host_net(address: IpAddr) -> IpNet {
     IpNet::from(address)
 }
 
-/// Metric of our ordinary routes: what the kernel itself takes for "none".
-pub(crate) fn metric(net: &IpNet) -> u32 {
+/// Returns the metric of weft's normal routes, which is the kernel's default for the family.
+pub(crate) fn default_metric(net: &IpNet) -> u32 {
     if net.addr().is_ipv6() { 1024 } else { 0 }
 }
 
-fn spec(kind: Kind, mac: Mac, mtu: u32) -> LinkSpec {
+fn link_spec(kind: LinkKind, mac: Mac, mtu: u32) -> LinkSpec {
     LinkSpec { kind, mac, mtu }
 }
 
-/// The pod network has a range of IPv6.
+/// Returns true if one of the pod CIDRs is IPv6.
 pub(crate) fn has_v6(intent: &Intent) -> bool {
     intent.ranges.iter().any(|range| range.addr().is_ipv6())
 }
 
-/// Own addresses carry the length of the range they are from, so that looking
-/// at the bridge tells the range.
+/// Returns the node's overlay addresses by device. On the bridge they have the prefix length of
+/// their range, so that listing the bridge's addresses shows the range.
 ///
-/// The tunnels have them too: masquerading (kube-proxy's, of node ports) takes an
-/// address of the device a packet leaves by. Without one it would take the
-/// underlay's, and the answer would come outside the tunnel. IPv6 then looks at
-/// all devices, and avoids those that are to prefer temporary addresses: on
-/// Ubuntu new ones are, the bridge among them.
-fn own_addresses(
+/// The tunnel devices get the addresses too, because masquerading (kube-proxy's, for NodePorts)
+/// picks an address of the output device. Without one, it would pick the underlay address and the
+/// reply would bypass the tunnel. IPv6 would then consider all devices and avoid those that prefer
+/// temporary addresses. On Ubuntu all new devices do, including the bridge.
+fn overlay_addresses(
     intent: &Intent,
     facts: &NodeFacts,
     tunnels: &[&str],
 ) -> BTreeSet<(String, IpNet)> {
     let mut out = BTreeSet::new();
-    for own in &intent.own {
+    for own in &intent.own_addresses {
         let Some(range) = intent.ranges.iter().find(|range| range.contains(own)) else { continue };
         let length = if own.is_ipv6() && facts.avoids_anycast { 128 } else { range.prefix_len() };
         out.extend(IpNet::new(*own, length).ok().map(|net| (BRIDGE.to_owned(), net)));
@@ -190,59 +197,65 @@ fn own_addresses(
     out
 }
 
-fn sysctls(intent: &Intent, facts: &NodeFacts, tunnels: &[&str]) -> BTreeMap<String, String> {
+fn desired_sysctls(
+    intent: &Intent,
+    facts: &NodeFacts,
+    tunnels: &[&str],
+) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
     let mut set = |path: String, value: &str| {
         out.insert(path, value.to_owned());
     };
     set(IP_FORWARD.to_owned(), "1");
-    // The larger of "all" and the device's own counts: strict for all can only
-    // be softened by loose here.
+    // The kernel applies the maximum of `all` and the device's value, so strict mode (1) on `all`
+    // can only be relaxed by loose mode (2) here.
     let filter = if facts.rp_filter_all == 1 { "2" } else { "0" };
     let ipv6 = has_v6(intent) || intent.peers.values().any(|peer| peer.underlay.is_ipv6());
     for tunnel in tunnels {
-        set(rp_filter(tunnel), filter);
-        set(accept_ra(tunnel), "0");
-        set(medium(tunnel), UNKNOWN_MEDIUM);
-        // What comes in by a device is forwarded if that one says so. On hardened hosts (CIS
-        // benchmark) new ones do not. By the bridge nothing comes in.
+        set(rp_filter_path(tunnel), filter);
+        set(accept_ra_path(tunnel), "0");
+        set(medium_id_path(tunnel), UNKNOWN_MEDIUM);
+        // Forwarding is controlled by the input device's sysctl, which is off for new devices on
+        // hardened hosts (CIS benchmark). The bridge does not need it because it receives no
+        // packets.
         set(format!("net/ipv4/conf/{tunnel}/forwarding"), "1");
         if ipv6 {
-            // To a peer with such an address IPv4 goes by a gateway of IPv6, too.
-            set(disable_ipv6(tunnel), "0");
+            // IPv4 traffic to a peer with an IPv6 underlay address also uses an IPv6 gateway.
+            set(disable_ipv6_path(tunnel), "0");
         }
     }
-    // Own addresses are of one range. With 0, the first of them would take all others along when it
-    // goes, and with them the pods' routes, which prefer one of them.
+    // The node's addresses share a subnet. With 0, deleting the primary address would delete the
+    // secondaries too, and with them the pod routes that use one as preferred source.
     set(format!("net/ipv4/conf/{BRIDGE}/promote_secondaries"), "1");
-    // By the windows that connection tracking knows, a late packet of TCP is invalid, and with the
-    // fast path, where it sees few of them, any may be. What is invalid keeps its address: a client
-    // would have the answer of a service from a pod, and reset the connection. kube-proxy drops
-    // such packets, but not in its nftables mode.
+    // Conntrack marks TCP packets outside its tracked window as invalid. That affects late packets,
+    // and potentially any packet with the fast path, where conntrack sees few of them. Invalid
+    // packets skip NAT, so a client would get a service's reply from the pod's address and reset
+    // the connection. kube-proxy drops such packets, except in nftables mode.
     set("net/netfilter/nf_conntrack_tcp_be_liberal".to_owned(), "1");
     if facts.fast_path {
-        // After 2 GB that it has not seen, tracking would take a reset for an old one, and so invalid.
+        // After missing 2 GB of a connection, conntrack would treat a RST as old and thus invalid.
         set("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".to_owned(), "1");
     }
-    // Bytes for `agent flows`. Always, because a connection gets its counters only when it begins.
+    // Byte counters for `agent flows`. Always on, because a connection only gets counters when it
+    // is created.
     set("net/netfilter/nf_conntrack_acct".to_owned(), "1");
     // Start times, so that a connection is not attributed to a later owner of its address.
     set("net/netfilter/nf_conntrack_timestamp".to_owned(), "1");
     if has_v6(intent) {
-        set(forwarding("all"), "1");
-        set(disable_ipv6(BRIDGE), "0");
-        // A forwarding host ignores router advertisements at 1.
-        facts.accepts_ra.iter().for_each(|dev| set(accept_ra(dev), "2"));
+        set(ipv6_forwarding_path("all"), "1");
+        set(disable_ipv6_path(BRIDGE), "0");
+        // With `accept_ra=1`, a forwarding host ignores router advertisements.
+        facts.accepts_ra.iter().for_each(|dev| set(accept_ra_path(dev), "2"));
     }
     out
 }
 
-/// Some pod has a host port.
-pub(crate) fn has_ports(intent: &Intent) -> bool {
+/// Returns true if any pod has a host port.
+pub(crate) fn has_host_ports(intent: &Intent) -> bool {
     intent.pods.values().any(|pod| !pod.port_mappings.is_empty())
 }
 
-/// A degraded condition.
+/// Builds a condition with health `Degraded`.
 pub fn condition(reason: Reason, message: String, hint: &str) -> Condition {
     Condition::new(Health::Degraded, reason, message, hint)
 }

@@ -1,12 +1,12 @@
-//! The thread that owns the kernel side.
+//! The thread that owns the kernel state.
 //!
-//! It sleeps until an intent, a kernel event or the next full look is due.
-//! An intent is applied at once against the last picture of the kernel; events
-//! are gathered for a moment, then the kernel is looked at as a whole.
+//! It sleeps until an intent or a kernel event arrives, or the next full reconcile is due. An
+//! intent is applied immediately against the cached kernel state. Events are debounced briefly and
+//! then trigger a full reconcile.
 
-mod executing;
-mod incremental;
-mod peering;
+mod execute;
+mod peer_updates;
+mod pod_updates;
 mod reaping;
 mod reconcile;
 mod reporting;
@@ -25,56 +25,60 @@ use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{MIN_MTU, MIN_MTU4};
 
-use super::cleanup::failed;
+use super::cleanup::netlink_error;
 use super::desired::{
-    Desired, DesiredPods, NodeFacts, condition, desired, desired_pods, has_ports, has_v6,
+    Desired, DesiredPods, NodeFacts, condition, desired, desired_pods, has_host_ports, has_v6,
 };
-use super::events::{nft_matters, route_matters};
-use super::facts::{Mtu, is_ours, node_facts, own_addresses, underlay};
+use super::events::{is_relevant_nft_event, is_relevant_route_event};
+use super::facts::{Mtu, explicit_node_addresses, is_weft_device, node_facts, underlay};
 use super::fastpath::FastPath;
 use super::handle::{Applied, Command, Inbox, Shared, WiredPod};
 use super::intent::Intent;
 use super::model::Observed;
 use super::netlink::Kernel;
 use super::plan::{Plan, plan, plan_pods};
-use super::{DataplaneConfig, DataplaneError, conntrack, observe, refusal, tunnels};
-use crate::firewall::ruleset::{Elements, Ruleset, Wanted, elements, has_host_port, ruleset};
+use super::{DataplaneConfig, DataplaneError, conntrack, hints, observe, tunnels};
+use crate::firewall::ruleset::{
+    Elements, Ruleset, RulesetParams, build_ruleset, elements, has_host_port,
+};
 use crate::firewall::transaction::{self, ObservedRules};
 use crate::repair_conflicts::RepairConflicts;
 use crate::rp_filter_check;
-use reaping::{Reaping, Unfinished};
+use reaping::{ReapJob, UnfinishedVeths};
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::events::{Events, Source};
-use weft_netlink::socket::{Refused, Requests};
-use weft_netlink::thread::GATHER_MAX;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::thread::MAX_DEBOUNCE_DELAY;
 use weft_netlink::{sysctl, thread};
 
-/// A full look catches what no event told.
-const RECONCILE_EVERY: Duration = Duration::from_secs(30);
-/// No event tells of most parameters: whoever changes one must not cut pods off for longer.
-const GLANCE: Duration = Duration::from_secs(2);
-/// A change that the kernel refused is tried again after this.
-const RETRY: Duration = Duration::from_secs(2);
-/// Pods with host ports are often replaced: their chains outlive them by this.
-const PORTS_STAY: Duration = Duration::from_secs(60);
+/// Interval between full reconciles, which catch changes that no event reported.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between sysctl checks. Most sysctls generate no event, so this bounds how long a
+/// foreign change can disconnect pods.
+const SYSCTL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay before a change that the kernel rejected is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the host port chains outlive the last pod with a host port. Such pods are often
+/// replaced.
+const PORT_CHAINS_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The ways to and from the kernel, and from whoever wakes this thread.
+/// The netlink sockets and the thread's wake-up pipe.
 pub(crate) struct Sockets {
-    pub(crate) woken: UnixStream,
+    pub(crate) wakeup: UnixStream,
     pub(crate) kernel: Kernel,
-    pub(crate) nft: Requests,
+    pub(crate) nft: NetlinkSocket,
     pub(crate) route_events: Events,
     pub(crate) nft_events: Events,
 }
 
-/// What the kernel should hold.
+/// The desired state and its inputs.
 #[derive(Default)]
-pub(crate) struct Goal {
+pub(crate) struct DesiredState {
     pub(crate) intent: Option<Arc<Intent>>,
-    /// The intent before the last one. It is freed only once the last one is in the kernel, since
-    /// that takes time where there are many peers.
-    pub(crate) former: Option<Arc<Intent>>,
+    /// The previous intent. Dropping it is slow with many peers, so it is kept until the current
+    /// intent is applied.
+    pub(crate) previous_intent: Option<Arc<Intent>>,
     pub(crate) generation: u64,
     pub(crate) facts: Option<NodeFacts>,
     pub(crate) desired: Desired,
@@ -84,174 +88,180 @@ pub(crate) struct Goal {
     pub(crate) mtu: Mtu,
 }
 
-/// What the kernel holds, as far as is known.
+/// The cached kernel state.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct KernelCache {
     pub(crate) observed: Observed,
-    /// As far as is known, the kernel holds exactly what is desired of peers: it took the last plan
-    /// for all of them, and nothing foreign was in the way.
-    pub(crate) clean: bool,
+    /// Whether the kernel is known to match the desired state of all peers: it accepted the last
+    /// plan for all of them, and no foreign object conflicted.
+    pub(crate) peers_in_sync: bool,
     pub(crate) rules: ObservedRules,
-    /// The kernel refused elements: only the whole rule set will do.
-    pub(crate) rules_behind: bool,
-    /// The rule set has the chains for host ports.
-    pub(crate) port_chains: bool,
-    /// Those chains stay until then, even if no pod has a host port any more.
-    pub(crate) ports_until: Option<Instant>,
+    /// Whether the kernel rejected a set element update, so that only a full ruleset update can
+    /// recover.
+    pub(crate) rules_stale: bool,
+    /// Whether the ruleset includes the host port chains.
+    pub(crate) has_port_chains: bool,
+    /// The host port chains are kept until this time, even if no pod has a host port anymore.
+    pub(crate) keep_port_chains_until: Option<Instant>,
 }
 
-/// What is told of it.
+/// Conditions, errors and counters that the driver reports.
 #[derive(Default)]
-pub(crate) struct Findings {
-    /// Conditions by where they come from.
+pub(crate) struct Diagnostics {
+    /// Conditions, by the check that raised them.
     pub(crate) conditions: BTreeMap<&'static str, Vec<Condition>>,
-    /// Chains of others that let in, or out, only what a rule names.
+    /// Foreign input and output chains that deny by default.
     pub(crate) firewall: BTreeSet<String>,
     pub(crate) errors: Vec<String>,
-    /// The last change touched something that the report shows.
-    pub(crate) news: bool,
+    /// Whether the last change affected anything in the report.
+    pub(crate) report_dirty: bool,
     pub(crate) repairs: u64,
     pub(crate) last_repair: Option<String>,
-    /// What the log has said of failures, and of repairs.
-    pub(crate) said: LogDedup,
-    pub(crate) told_repairs: LogSampler,
+    /// Suppress repeated log messages about failures and repairs.
+    pub(crate) failure_log: LogDedup,
+    pub(crate) repair_log: LogSampler,
     pub(crate) conflicts: RepairConflicts,
 }
 
-/// When the kernel is looked at next.
+/// Scheduling state for reconciles and sysctl checks.
 pub(crate) struct Schedule {
     pub(crate) reconcile_at: Instant,
     pub(crate) sysctl_check_at: Instant,
-    /// Events said that a look is due: until then no more need be read.
-    pub(crate) gathering: bool,
-    /// Looks in a row that had to repair something.
-    pub(crate) busy: u32,
-    /// The generation at the last look.
-    pub(crate) looked_for: u64,
-    /// How long the last look took.
-    pub(crate) cost: Duration,
-    /// Looks in a row that were broken off.
-    pub(crate) broken_off: u32,
+    /// Whether events have already scheduled a reconcile. No more events are read until it runs.
+    pub(crate) debouncing: bool,
+    /// Number of consecutive reconciles that had to repair something.
+    pub(crate) repair_streak: u32,
+    /// The intent generation at the last reconcile.
+    pub(crate) reconciled_generation: u64,
+    /// Duration of the last reconcile.
+    pub(crate) last_duration: Duration,
+    /// Number of consecutive reconciles that were aborted.
+    pub(crate) abort_streak: u32,
 }
 
-/// Devices of pods that are gone.
+/// State for deleting the veths of released pods.
 #[derive(Default)]
-pub(crate) struct Removal {
+pub(crate) struct VethRemoval {
     pub(crate) reap_at: Option<Instant>,
-    pub(crate) reaping: Option<Reaping>,
-    pub(crate) unfinished: Unfinished,
+    pub(crate) running: Option<ReapJob>,
+    pub(crate) unfinished: UnfinishedVeths,
 }
 
 pub(crate) struct Driver {
     config: DataplaneConfig,
     shared: Arc<Shared>,
-    fast: FastPath,
+    fast_path: FastPath,
     stop: bool,
     pub(crate) sockets: Sockets,
-    pub(crate) goal: Goal,
-    pub(crate) seen: Seen,
-    pub(crate) findings: Findings,
+    pub(crate) target: DesiredState,
+    pub(crate) cache: KernelCache,
+    pub(crate) diagnostics: Diagnostics,
     pub(crate) schedule: Schedule,
-    pub(crate) removal: Removal,
+    pub(crate) removal: VethRemoval,
 }
 
 impl Driver {
     pub(crate) fn new(
         config: DataplaneConfig,
         shared: Arc<Shared>,
-        woken: UnixStream,
+        wakeup: UnixStream,
     ) -> Result<Self, DataplaneError> {
-        let open = |what: &'static str| move |e: std::io::Error| failed(what, &e.into());
-        let mut nft = Requests::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
+        let open_error =
+            |what: &'static str| move |e: std::io::Error| netlink_error(what, &e.into());
+        let mut nft = NetlinkSocket::open(NETLINK_NETFILTER)
+            .map_err(open_error("open a netfilter socket"))?;
         let flows = Arc::clone(&shared.flows);
         let fast = FastPath::new(config.fast_path, config.run_dir.clone(), flows, &mut nft);
-        // Subscribe first, then look: nothing falls between.
+        // Subscribe before the first read, so that no change is missed.
         let mut driver = Self {
             config,
             shared,
-            fast,
+            fast_path: fast,
             stop: false,
             sockets: Sockets {
                 route_events: Events::open(Source::Route)
-                    .map_err(open("listen to links and routes"))?,
-                nft_events: Events::open(Source::Nftables).map_err(open("listen to nftables"))?,
-                kernel: Kernel::open().map_err(open("open a route socket"))?,
+                    .map_err(open_error("listen to links and routes"))?,
+                nft_events: Events::open(Source::Nftables)
+                    .map_err(open_error("listen to nftables"))?,
+                kernel: Kernel::open().map_err(open_error("open a route socket"))?,
                 nft,
-                woken,
+                wakeup,
             },
-            goal: Goal::default(),
-            seen: Seen::default(),
-            findings: Findings::default(),
+            target: DesiredState::default(),
+            cache: KernelCache::default(),
+            diagnostics: Diagnostics::default(),
             schedule: Schedule {
-                reconcile_at: Instant::now() + RECONCILE_EVERY,
-                sysctl_check_at: Instant::now() + GLANCE,
-                gathering: false,
-                busy: 0,
-                looked_for: 0,
-                cost: Duration::ZERO,
-                broken_off: 0,
+                reconcile_at: Instant::now() + RECONCILE_INTERVAL,
+                sysctl_check_at: Instant::now() + SYSCTL_CHECK_INTERVAL,
+                debouncing: false,
+                repair_streak: 0,
+                reconciled_generation: 0,
+                last_duration: Duration::ZERO,
+                abort_streak: 0,
             },
-            removal: Removal::default(),
+            removal: VethRemoval::default(),
         };
         driver.observe(true)?;
-        if driver.config.lightweight && !tunnels::are_lightweight(&mut driver.sockets.kernel.raw) {
-            driver.do_without_lightweight();
+        if driver.config.lightweight && !tunnels::supports_lwtunnel(&mut driver.sockets.kernel.raw)
+        {
+            driver.fall_back_to_fdb();
         }
-        // By what an earlier agent has left: else they would be loaded again in a moment.
-        let mut own = driver.seen.observed.addrs.keys().map(|(_, net)| net.addr());
+        // Infer IPv6 from the addresses that a previous agent left. Otherwise the programs would
+        // have to be reloaded as soon as the first intent arrives.
+        let mut own = driver.cache.observed.addrs.keys().map(|(_, net)| net.addr());
         let ipv6 = own.any(|own| matches!(own, IpAddr::V6(own) if !own.is_unicast_link_local()));
-        driver.fast.load(&driver.config, &driver.seen.observed, ipv6);
-        // An earlier agent's programs go by entries that this one cannot void: before
-        // anything changes.
-        driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed, true);
-        driver.want();
-        driver.report(false);
+        driver.fast_path.load(&driver.config, &driver.cache.observed, ipv6);
+        // A previous agent's programs use flow entries that this agent cannot invalidate, so
+        // replace or remove them before anything changes.
+        driver.fast_path.reconcile(&mut driver.sockets.kernel.raw, &driver.cache.observed, true);
+        driver.compute_desired();
+        driver.publish_report(false);
         Ok(driver)
     }
 
     pub(crate) fn run(mut self) {
         while !self.stop {
-            if let Err(error) = self.turn() {
-                self.note_failure("data plane", &error);
-                self.report(false);
-                self.schedule.reconcile_at = Instant::now() + RETRY;
+            if let Err(error) = self.run_once() {
+                self.record_failure("data plane", &error);
+                self.publish_report(false);
+                self.schedule.reconcile_at = Instant::now() + RETRY_DELAY;
             }
         }
     }
 
-    /// Logs a failure, and shows it until a look finds nothing wrong any more.
-    fn note_failure(&mut self, what: &str, error: &DataplaneError) {
-        if self.findings.said.is_news(what, &error.to_string(), Instant::now()) {
+    /// Logs a failure and reports it until a reconcile finds nothing wrong.
+    fn record_failure(&mut self, what: &str, error: &DataplaneError) {
+        if self.diagnostics.failure_log.should_log(what, &error.to_string(), Instant::now()) {
             tracing::error!(%error, "{what}");
         }
-        self.findings.errors = vec![error.to_string()];
-        self.findings.conditions.insert("apply", vec![refusal::condition_of(error)]);
+        self.diagnostics.errors = vec![error.to_string()];
+        self.diagnostics.conditions.insert("apply", vec![hints::error_condition(error)]);
     }
 
-    fn turn(&mut self) -> Result<(), DataplaneError> {
-        let [woken, route, nft] = self.wait()?;
-        if woken {
-            self.inbox();
+    fn run_once(&mut self) -> Result<(), DataplaneError> {
+        let [has_input, route, nft] = self.wait()?;
+        if has_input {
+            self.process_inbox();
         }
-        if !self.schedule.gathering && (route || nft) && self.read_notifications([route, nft]) {
-            self.gather();
+        if !self.schedule.debouncing && (route || nft) && self.read_notifications([route, nft]) {
+            self.debounce_reconcile();
         }
         let now = Instant::now();
         if now >= self.schedule.sysctl_check_at {
-            self.schedule.sysctl_check_at = now + GLANCE;
-            if self.parameters_changed() {
+            self.schedule.sysctl_check_at = now + SYSCTL_CHECK_INTERVAL;
+            if self.has_sysctl_drift() {
                 self.schedule.reconcile_at = now;
             }
-            self.tend_fast_path()?;
+            self.tick_fast_path()?;
         }
         if now >= self.schedule.reconcile_at {
-            self.schedule.reconcile_at = now + RECONCILE_EVERY;
-            // What was said before the look, it sees.
-            if std::mem::take(&mut self.schedule.gathering) {
+            self.schedule.reconcile_at = now + RECONCILE_INTERVAL;
+            // Discard the pending events, because the reconcile will see their effects.
+            if std::mem::take(&mut self.schedule.debouncing) {
                 self.read_notifications([true, true]);
             }
             if self.reconcile_full()? {
-                self.schedule.cost = now.elapsed();
+                self.schedule.last_duration = now.elapsed();
             } else {
                 self.schedule.reconcile_at = now;
             }
@@ -262,282 +272,305 @@ impl Driver {
         Ok(())
     }
 
-    /// Makes a look due in a moment. Until then no event is read.
-    fn gather(&mut self) {
-        self.schedule.gathering = true;
-        // Looking takes at most a tenth of the time, however busy others are.
-        let gather = thread::gather(self.schedule.busy).max(self.schedule.cost * 9).min(GATHER_MAX);
+    /// Schedules a reconcile after the debounce delay. No events are read until then.
+    fn debounce_reconcile(&mut self) {
+        self.schedule.debouncing = true;
+        // Spend at most 10% of the time reconciling, however many changes other software makes.
+        let gather = thread::debounce_delay(self.schedule.repair_streak)
+            .max(self.schedule.last_duration * 9)
+            .min(MAX_DEBOUNCE_DELAY);
         self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + gather);
     }
 
-    /// Reads the events that wait; true if one is a reason to look.
+    /// Drains the pending events. Returns true if any of them requires a reconcile.
     fn read_notifications(&mut self, [route, nft]: [bool; 2]) -> bool {
-        let own = [
+        let own_ports = [
             self.sockets.kernel.raw.port(),
             self.sockets.kernel.rtnl.port(),
             self.sockets.nft.port(),
         ];
-        let devices = self.devices();
-        let ranges = &self.goal.desired.ranges;
-        let concerns = |kind, payload: &[u8]| route_matters(kind, payload, &devices, ranges);
-        let route = route && self.sockets.route_events.drain(&own, concerns);
-        let mut any_rules = false;
-        let concerns = |kind, payload: &[u8]| {
-            any_rules = true;
-            nft_matters(kind, payload)
+        let devices = self.watched_ifindexes();
+        let ranges = &self.target.desired.ranges;
+        let is_relevant =
+            |kind, payload: &[u8]| is_relevant_route_event(kind, payload, &devices, ranges);
+        let route = route && self.sockets.route_events.drain(&own_ports, is_relevant);
+        let mut any_nft_event = false;
+        let is_relevant = |kind, payload: &[u8]| {
+            any_nft_event = true;
+            is_relevant_nft_event(kind, payload)
         };
-        let nft = nft && self.sockets.nft_events.drain(&own, concerns);
-        if any_rules || nft {
-            self.fast.rules_changed();
+        let nft = nft && self.sockets.nft_events.drain(&own_ports, is_relevant);
+        if any_nft_event || nft {
+            self.fast_path.rules_changed();
         }
         route || nft
     }
 
-    /// Which have something to say: the inbox, and the events unless a look is due anyway.
-    /// An attach is some thirty events; waking for each would slow it down.
+    /// Waits for input or the next deadline. Returns which of the wake-up pipe, the route events
+    /// and the nftables events are readable. Events are not polled while a reconcile is already
+    /// scheduled: attaching a pod causes about 30 of them, and waking for each would slow it down.
     fn wait(&self) -> Result<[bool; 3], DataplaneError> {
         let due = self.schedule.reconcile_at.min(self.schedule.sysctl_check_at);
         let due = self.removal.reap_at.map_or(due, |at| at.min(due));
         let fds = [
-            self.sockets.woken.as_fd(),
+            self.sockets.wakeup.as_fd(),
             self.sockets.route_events.fd(),
             self.sockets.nft_events.fd(),
         ];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        let some = if self.schedule.gathering { &mut fds[..1] } else { &mut fds[..] };
-        thread::poll(some, due).map_err(|e| failed("wait for events", &e.into()))?;
+        let polled = if self.schedule.debouncing { &mut fds[..1] } else { &mut fds[..] };
+        thread::poll(polled, due).map_err(|e| netlink_error("wait for events", &e.into()))?;
         Ok(fds.map(|fd| fd.any().unwrap_or(false)))
     }
 
-    fn inbox(&mut self) {
-        thread::drain(&self.sockets.woken);
+    fn process_inbox(&mut self) {
+        thread::drain(&self.sockets.wakeup);
         let (intent, changes, generation, commands) = {
             let mut inbox = lock(&self.shared.inbox);
             let Inbox { intent, changes, generation, commands } = &mut *inbox;
             (intent.take(), std::mem::take(changes), *generation, std::mem::take(commands))
         };
         if let Some(mut intent) = intent {
-            incremental::change(Arc::make_mut(&mut intent), &changes);
-            self.settle(generation, false, |driver| driver.take_intent(&intent));
-            self.goal.former = None;
+            pod_updates::update_intent(Arc::make_mut(&mut intent), &changes);
+            self.apply_and_notify(generation, false, |driver| driver.apply_intent(&intent));
+            self.target.previous_intent = None;
         } else if !changes.is_empty() {
-            self.settle(generation, true, |driver| driver.take_changes(&changes));
-            // The plugin is at work, or a device about to go: a look has to follow, and
-            // whoever waits for the answer needs the processor more than their events.
-            self.gather();
+            self.apply_and_notify(generation, true, |driver| driver.apply_pod_changes(&changes));
+            // The plugin is wiring a pod, or a veth is about to be deleted, so a reconcile must
+            // follow anyway. Skip the resulting events to leave the CPU to the process that waits
+            // for the reply.
+            self.debounce_reconcile();
         }
         for command in commands {
             match command {
-                Command::Wired(tell) => {
-                    let _ = tell.send(self.wired());
+                Command::ListWiredPods(reply) => {
+                    let _ = reply.send(self.list_wired_pods());
                 }
                 Command::Stop => self.stop = true,
             }
         }
     }
 
-    /// Applies something, and tells those who wait for it how that went. To renew the report takes
-    /// time where there are many pods. So after a `incremental` change, which touched nothing else that
-    /// the report shows, that is left to the look that follows every attach and release.
-    fn settle(
+    /// Runs `apply` and publishes the result to waiters. Refreshing the report is slow with many
+    /// pods. After an `incremental` change that affected nothing else in the report, the refresh is
+    /// left to the reconcile that follows every attach and release.
+    fn apply_and_notify(
         &mut self,
         generation: u64,
         incremental: bool,
         apply: impl FnOnce(&mut Self) -> Result<(), DataplaneError>,
     ) {
-        self.findings.news = false;
+        self.diagnostics.report_dirty = false;
         let result = apply(self).err();
-        self.goal.generation = generation;
-        self.seen.rules_behind = result.is_some();
+        self.target.generation = generation;
+        self.cache.rules_stale = result.is_some();
         if let Some(error) = &result {
-            self.note_failure("rules not applied", error);
-            self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + RETRY);
+            self.record_failure("rules not applied", error);
+            self.schedule.reconcile_at =
+                self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
         }
-        if !incremental || self.findings.news || result.is_some() {
-            self.report(false);
+        if !incremental || self.diagnostics.report_dirty || result.is_some() {
+            self.publish_report(false);
         }
         self.shared.applied.send_replace(Applied { generation, result });
     }
 
-    /// The quick way: no look at the kernel.
-    fn take_intent(&mut self, intent: &Arc<Intent>) -> Result<(), DataplaneError> {
-        let alike = self.goal.intent.as_ref().filter(|old| {
+    /// Applies a new intent against the cached state, without reading the kernel.
+    fn apply_intent(&mut self, intent: &Arc<Intent>) -> Result<(), DataplaneError> {
+        let similar = self.target.intent.as_ref().filter(|old| {
             old.ranges == intent.ranges
-                && old.own == intent.own
+                && old.own_addresses == intent.own_addresses
                 && old.blocks == intent.blocks
-                && old.settling == intent.settling
-                && has_ports(old) == has_ports(intent)
+                && old.defer_removals == intent.defer_removals
+                && has_host_ports(old) == has_host_ports(intent)
         });
-        let alike = alike.map(Arc::clone);
-        if self.goal.intent.as_ref().is_none_or(|old| old.ranges != intent.ranges) {
-            // What others' rules do to the range is not known yet.
+        let similar = similar.map(Arc::clone);
+        if self.target.intent.as_ref().is_none_or(|old| old.ranges != intent.ranges) {
+            // The effect of foreign rules on the new ranges is not known yet.
             self.schedule.reconcile_at = Instant::now();
         }
-        self.goal.former = self.goal.intent.replace(Arc::clone(intent));
+        self.target.previous_intent = self.target.intent.replace(Arc::clone(intent));
         self.wait_for_reaper();
-        let result = match alike {
-            Some(old) => self.take_peers(&old, intent),
-            None => self.renew_all(),
+        let result = match similar {
+            Some(old) => self.apply_peer_changes(&old, intent),
+            None => self.sync_all(),
         };
-        if self.goal.former.is_none() {
-            // Not before the last pod has left the bridge.
-            transaction::remove_for_bridge(&mut self.sockets.nft);
+        if self.target.previous_intent.is_none() {
+            // This must wait until the last pod has been detached from the bridge.
+            transaction::remove_legacy_bridge_table(&mut self.sockets.nft);
         }
         result
     }
 
-    /// True as long as it is not known yet what all should be there. Then nothing is removed unless
-    /// something replaces it.
-    fn is_settling(&self) -> bool {
-        self.goal.intent.as_ref().is_none_or(|intent| intent.settling)
+    /// Returns true while the desired state may be incomplete. Objects are then removed only if
+    /// something replaces them.
+    fn defers_removals(&self) -> bool {
+        self.target.intent.as_ref().is_none_or(|intent| intent.defer_removals)
     }
 
-    /// Brings the kernel from the last picture of it to what the intent says.
-    fn renew_all(&mut self) -> Result<(), DataplaneError> {
+    /// Applies the difference between the cached kernel state and the intent.
+    fn sync_all(&mut self) -> Result<(), DataplaneError> {
         let plan = self.plan_all();
-        let result = self.carry_out(&plan);
-        self.seen.clean = self.took(&plan);
+        let result = self.apply_rules_and_plan(&plan);
+        self.cache.peers_in_sync = self.is_fully_applied(&plan);
         result
     }
 
-    /// The same for all pods, and nothing else.
-    fn renew_pods(&mut self) -> Result<(), DataplaneError> {
-        self.want_pods();
-        let plan =
-            plan_pods(&self.goal.desired, &self.goal.pods, &self.seen.observed, self.is_settling());
-        self.carry_out(&plan)
+    /// Like `sync_all`, but only for pods.
+    fn sync_pods(&mut self) -> Result<(), DataplaneError> {
+        self.compute_desired_pods();
+        let plan = plan_pods(
+            &self.target.desired,
+            &self.target.pods,
+            &self.cache.observed,
+            self.defers_removals(),
+        );
+        self.apply_rules_and_plan(&plan)
     }
 
-    fn carry_out(&mut self, plan: &Plan) -> Result<(), DataplaneError> {
-        // Rules first: no pod is reachable before its isolation.
+    fn apply_rules_and_plan(&mut self, plan: &Plan) -> Result<(), DataplaneError> {
+        // Apply rules first, so that no pod is reachable before it is isolated.
         let result = self.apply_rules().map(drop);
         self.execute(plan);
         self.schedule_reap();
         result
     }
 
-    /// Computes everything that should be there, and what is to be done for it.
+    /// Recomputes the whole desired state and returns the plan to reach it.
     fn plan_all(&mut self) -> Plan {
-        self.want();
-        let plan =
-            plan(&self.goal.desired, &self.goal.pods, &self.seen.observed, self.is_settling());
-        self.findings.conditions.insert("plan", plan.conditions.clone());
+        self.compute_desired();
+        let plan = plan(
+            &self.target.desired,
+            &self.target.pods,
+            &self.cache.observed,
+            self.defers_removals(),
+        );
+        self.diagnostics.conditions.insert("plan", plan.conditions.clone());
         plan
     }
 
-    /// Computes everything that should be there.
-    fn want(&mut self) {
-        let intent = self.goal.intent.clone().unwrap_or_default();
-        self.fast.load(&self.config, &self.seen.observed, has_v6(&intent));
-        self.config.fast_path = self.fast.needs_rules();
+    /// Recomputes the whole desired state.
+    fn compute_desired(&mut self) {
+        let intent = self.target.intent.clone().unwrap_or_default();
+        self.fast_path.load(&self.config, &self.cache.observed, has_v6(&intent));
+        self.config.fast_path = self.fast_path.needs_rules();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
-        let (mut facts, mut mtu) = node_facts(&self.config, &self.seen.observed, ipv6);
+        let (mut facts, mut mtu) = node_facts(&self.config, &self.cache.observed, ipv6);
         // A VPN recreates its interface when it restarts. Pods that start meanwhile keep their MTU
         // for life, so the last known one is better than a guess.
-        if facts.device.is_none() && self.goal.facts.is_some() {
-            mtu = self.goal.mtu.clone();
+        if facts.device.is_none() && self.target.facts.is_some() {
+            mtu = self.target.mtu.clone();
             facts.mtu = mtu.value;
         }
-        let too_large = super::mtu::too_large(&self.config, &facts, &self.seen.observed, ipv6);
+        let too_large =
+            super::mtu::check_configured_mtu(&self.config, &facts, &self.cache.observed, ipv6);
         let ipv6 = ipv6 || has_v6(&intent);
         let mut conditions = underlay_conditions(&facts, &mtu, ipv6, self.config.underlay.first());
         conditions.extend(too_large);
         if !intent.peers.is_empty() {
-            conditions.extend(rp_filter_check::strict_uplink(&self.config, &self.seen.observed));
+            conditions.extend(rp_filter_check::strict_uplink(&self.config, &self.cache.observed));
         }
-        self.goal.mtu = mtu;
-        self.goal.desired = desired(&intent, &facts);
-        conditions.append(&mut self.goal.desired.conditions);
-        self.findings.conditions.insert("intent", conditions);
+        self.target.mtu = mtu;
+        self.target.desired = desired(&intent, &facts);
+        conditions.append(&mut self.target.desired.conditions);
+        self.diagnostics.conditions.insert("intent", conditions);
         let missing: Vec<String> = self
-            .goal
+            .target
             .desired
             .sysctls
             .keys()
-            .filter(|path| !self.seen.observed.sysctls.contains_key(*path))
+            .filter(|path| !self.cache.observed.sysctls.contains_key(*path))
             .cloned()
             .collect();
-        self.seen.observed.sysctls.extend(sysctl::read(missing));
+        self.cache.observed.sysctls.extend(sysctl::read(missing));
         let underlay: Vec<_> = facts.underlay.iter().map(IpNet::addr).collect();
-        self.goal.facts = Some(facts);
+        self.target.facts = Some(facts);
         if !intent.ranges.is_empty() {
             let now = Instant::now();
-            if has_ports(&intent) {
-                self.seen.ports_until = Some(now + PORTS_STAY);
+            if has_host_ports(&intent) {
+                self.cache.keep_port_chains_until = Some(now + PORT_CHAINS_GRACE_PERIOD);
             }
-            // While settling, nothing of an earlier life goes.
-            let earlier = || has_host_port(&self.seen.rules.elements);
-            let stay = self.seen.ports_until.is_some_and(|until| now < until);
-            self.seen.port_chains = stay || intent.settling && earlier();
-            let own = own_addresses(&self.seen.observed, &intent.own);
-            self.goal.ruleset = ruleset(Wanted {
+            // While removals are deferred, keep the chains of a previous agent run.
+            let had_host_ports = || has_host_port(&self.cache.rules.elements);
+            let in_grace_period =
+                self.cache.keep_port_chains_until.is_some_and(|until| now < until);
+            self.cache.has_port_chains =
+                in_grace_period || intent.defer_removals && had_host_ports();
+            let own = explicit_node_addresses(&self.cache.observed, &intent.own_addresses);
+            self.target.ruleset = build_ruleset(RulesetParams {
                 ranges: &intent.ranges,
-                host_ports: self.seen.port_chains,
-                own: own.as_deref(),
-                overlay: overlay4(&self.goal.desired),
+                host_ports: self.cache.has_port_chains,
+                node_addresses: own.as_deref(),
+                overlay: overlay_ipv4(&self.target.desired),
                 underlay: &underlay,
                 config: &self.config,
             });
         }
-        self.want_pods();
+        self.compute_desired_pods();
     }
 
-    fn want_pods(&mut self) {
-        self.findings.news = true;
-        let intent = self.goal.intent.clone().unwrap_or_default();
-        self.goal.pods = desired_pods(&intent);
+    fn compute_desired_pods(&mut self) {
+        self.diagnostics.report_dirty = true;
+        let intent = self.target.intent.clone().unwrap_or_default();
+        self.target.pods = desired_pods(&intent);
         let (elements, conflicts) = elements(&intent);
-        self.goal.elements = elements;
-        self.findings.conditions.insert("ports", conflicts);
+        self.target.elements = elements;
+        self.diagnostics.conditions.insert("ports", conflicts);
     }
 
-    /// Brings the rule set up to date; tells what was repaired, if anything.
+    /// Brings the ruleset up to date. Returns a description of what was changed, if anything.
     fn apply_rules(&mut self) -> Result<Option<&'static str>, DataplaneError> {
-        let Some(intent) = self.goal.intent.as_ref().filter(|intent| !intent.ranges.is_empty())
+        let Some(intent) = self.target.intent.as_ref().filter(|intent| !intent.ranges.is_empty())
         else {
             return Ok(None);
         };
-        let mut wanted = self.goal.elements.clone();
-        if intent.settling {
-            for (key, value) in &self.seen.rules.elements {
-                wanted.entry(key.clone()).or_insert_with(|| value.clone());
+        let mut desired_elements = self.target.elements.clone();
+        if intent.defer_removals {
+            for (key, value) in &self.cache.rules.elements {
+                desired_elements.entry(key.clone()).or_insert_with(|| value.clone());
             }
         }
-        if self.seen.rules.table == self.goal.ruleset.table {
-            if self.seen.rules.elements == wanted {
+        if self.cache.rules.table == self.target.ruleset.table {
+            if self.cache.rules.elements == desired_elements {
                 return Ok(None);
             }
-            if transaction::edit(&mut self.sockets.nft, &self.seen.rules.elements, &wanted).is_ok()
+            if transaction::update_elements(
+                &mut self.sockets.nft,
+                &self.cache.rules.elements,
+                &desired_elements,
+            )
+            .is_ok()
             {
-                conntrack::follow(&self.seen.rules.elements, &wanted);
-                self.seen.rules.elements = wanted;
+                conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
+                self.cache.rules.elements = desired_elements;
                 return Ok(Some("elements of the rule set"));
             }
-            // The picture was old; the next line does not depend on it.
+            // The cached state was outdated. The full replacement below does not depend on it.
         }
-        transaction::replace(&mut self.sockets.nft, &self.goal.ruleset, &wanted)
-            .map_err(|e| rules_failed("replace table weft", e))?;
-        conntrack::anew(intent);
-        conntrack::follow(&self.seen.rules.elements, &wanted);
-        self.seen.rules =
-            ObservedRules { table: self.goal.ruleset.table.clone(), elements: wanted };
+        transaction::replace(&mut self.sockets.nft, &self.target.ruleset, &desired_elements)
+            .map_err(|e| nftables_error("replace table weft", e))?;
+        conntrack::flush_missing_snat(intent);
+        conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
+        self.cache.rules =
+            ObservedRules { table: self.target.ruleset.table.clone(), elements: desired_elements };
         Ok(Some("rule set"))
     }
 
-    fn devices(&self) -> Vec<u32> {
-        let own = underlay(&self.seen.observed, &self.config.underlay);
-        self.seen
+    /// Returns the indexes of weft's devices and the underlay devices.
+    fn watched_ifindexes(&self) -> Vec<u32> {
+        let own = underlay(&self.cache.observed, &self.config.underlay);
+        self.cache
             .observed
             .links
             .iter()
-            .filter(|(name, _)| is_ours(name) || own.iter().any(|(dev, _)| dev == *name))
+            .filter(|(name, _)| is_weft_device(name) || own.iter().any(|(dev, _)| dev == *name))
             .map(|(_, link)| link.index)
             .collect()
     }
 
-    fn wired(&mut self) -> Result<Vec<WiredPod>, DataplaneError> {
+    fn list_wired_pods(&mut self) -> Result<Vec<WiredPod>, DataplaneError> {
         let links = observe::all_links(&mut self.sockets.kernel.raw);
-        let links = links.map_err(|e| failed("read links", &e))?;
+        let links = links.map_err(|e| netlink_error("read links", &e))?;
         let pod = |(host_ifname, link): (String, super::model::Link)| {
             Some(WiredPod { host_ifname, ifindex: link.index, alias: link.alias? })
         };
@@ -545,16 +578,16 @@ impl Driver {
     }
 }
 
-/// The node's own address in the pod network.
-fn overlay4(desired: &Desired) -> Option<Ipv4Addr> {
+/// Returns the node's IPv4 overlay address.
+fn overlay_ipv4(desired: &Desired) -> Option<Ipv4Addr> {
     match desired.source(Family::V4)? {
         IpAddr::V4(own) => Some(own),
         IpAddr::V6(_) => None,
     }
 }
 
-/// What is wrong with the network between the nodes, as far as this node can tell. `ipv6`: pods or
-/// tunnels use it. `configured` is the underlay address that was given to this node.
+/// Returns the underlay problems that this node can detect locally. `ipv6` is true if pods or
+/// tunnels use IPv6. `configured` is the node's configured underlay address.
 fn underlay_conditions(
     facts: &NodeFacts,
     mtu: &Mtu,
@@ -562,13 +595,13 @@ fn underlay_conditions(
     configured: Option<&IpAddr>,
 ) -> Vec<Condition> {
     let mut found = Vec::new();
-    // On a device that takes less than that, the kernel has no IPv6. IPv4 does with what some VPNs
-    // leave, as Tailscale with 1280 bytes.
-    let least = if ipv6 { MIN_MTU } else { MIN_MTU4 };
-    if mtu.value < least {
+    // The kernel disables IPv6 on a device with an MTU below `MIN_MTU`. IPv4 still works with the
+    // smaller MTU that some VPNs leave, such as Tailscale's 1280 bytes.
+    let min_mtu = if ipv6 { MIN_MTU } else { MIN_MTU4 };
+    if mtu.value < min_mtu {
         found.push(condition(
             Reason::MtuTooSmall,
-            format!("overlay MTU {} ({}) is below {least}", mtu.value, mtu.source),
+            format!("overlay MTU {} ({}) is below {min_mtu}", mtu.value, mtu.source),
             "raise the MTU of the underlay device; if the variable MTU is set, unset it",
         ));
     }
@@ -591,6 +624,6 @@ fn underlay_conditions(
     found
 }
 
-fn rules_failed(what: &str, why: Refused) -> DataplaneError {
+fn nftables_error(what: &str, why: NetlinkError) -> DataplaneError {
     DataplaneError::Nftables { what: what.to_owned(), why }
 }

@@ -1,5 +1,5 @@
-//! What the host tells: underlay address and MTU, overlaps. Pure functions of
-//! an observation.
+//! Derives host facts (underlay address, MTU, overlaps) from the observed state. Everything here is
+//! pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,53 +14,61 @@ use weft_proto::names::{
 
 use super::DataplaneConfig;
 use super::desired::NodeFacts;
-use super::model::{HostFacts, Kind, Link, Observed};
+use super::model::{HostFacts, Link, LinkKind, Observed};
 use super::tunnels::is_tunnel;
 use weft_proto::settings::EncryptionMode;
 
-/// Where kube-proxy in IPVS mode keeps the services' addresses, all of them local.
-pub(crate) const SERVICES: &str = "kube-ipvs0";
+/// The device to which kube-proxy in IPVS mode assigns all service addresses, which makes them
+/// local.
+pub(crate) const IPVS_DEVICE: &str = "kube-ipvs0";
 /// Underlay MTU assumed when no underlay device is found.
 const ETHERNET_MTU: u32 = 1500;
 
-/// Where an MTU comes from, for reports.
+/// The overlay MTU and how it was derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mtu {
-    /// Of the overlay.
+    /// The overlay MTU in bytes.
     pub value: u32,
-    /// In words.
+    /// Human-readable derivation, for reports.
     pub source: String,
 }
 
-/// Own underlay addresses, preferred first: the steady ones, else any global address.
+/// Returns the node's underlay addresses in order of preference: the stable ones, or else any
+/// global address.
 pub fn underlay(observed: &Observed, configured: &[IpAddr]) -> Vec<(String, IpNet)> {
-    let mut out = steady(observed, configured);
+    let mut out = stable_underlay(observed, configured);
     if out.is_empty() && configured.is_empty() {
-        let global = || own(&observed.host).filter(|a| a.2);
+        let global = || node_addrs(&observed.host).filter(|a| a.2);
         let first = global().find(|(_, net, _)| net.addr().is_ipv4()).or_else(|| global().next());
         out.extend(first.map(|(dev, net, _)| (dev.clone(), *net)));
     }
     out
 }
 
-/// The node's own addresses, where those of services are local as well, or the kernel cannot say
-/// which are.
-pub(crate) fn own_addresses(observed: &Observed, overlay: &[IpAddr]) -> Option<Vec<IpNet>> {
-    if !observed.links.contains_key(SERVICES) && !weft_netlink::nft::fib::is_missing() {
+/// Returns an explicit list of the node's addresses if the firewall cannot rely on a `fib` lookup,
+/// either because IPVS service addresses are local too or because the kernel lacks `fib`.
+pub(crate) fn explicit_node_addresses(
+    observed: &Observed,
+    overlay: &[IpAddr],
+) -> Option<Vec<IpNet>> {
+    if !observed.links.contains_key(IPVS_DEVICE) && !weft_netlink::nft::fib::is_missing() {
         return None;
     }
-    let host = own(&observed.host).filter(|(_, _, global)| *global);
+    let host = node_addrs(&observed.host).filter(|(_, _, global)| *global);
     let single = host.map(|(_, net, _)| net.addr()).chain(overlay.iter().copied());
     let all: BTreeSet<_> =
         single.map(IpNet::from).chain(observed.host.local.iter().copied()).collect_tree();
     Some(all.into_iter().collect())
 }
 
-/// Those of them that have a reason: the configured ones, else those of the default routes,
-/// IPv4 first. Any other may only have been there earlier than these.
-pub fn steady(observed: &Observed, configured: &[IpAddr]) -> Vec<(String, IpNet)> {
+/// Returns the configured underlay addresses, or else those of the default routes, IPv4 first. Any
+/// other address may just have come up earlier than these.
+pub fn stable_underlay(observed: &Observed, configured: &[IpAddr]) -> Vec<(String, IpNet)> {
     let found: Vec<_> = if configured.is_empty() {
-        Family::ALL.into_iter().filter_map(|family| routed(observed, family)).collect()
+        Family::ALL
+            .into_iter()
+            .filter_map(|family| default_route_address(observed, family))
+            .collect()
     } else {
         let all = &observed.host.addrs;
         configured.iter().filter_map(|own| all.iter().find(|a| a.1.addr() == *own)).collect()
@@ -68,125 +76,137 @@ pub fn steady(observed: &Observed, configured: &[IpAddr]) -> Vec<(String, IpNet)
     found.into_iter().map(|(dev, net, _)| (dev.clone(), *net)).collect()
 }
 
-/// What is on this machine's devices but for those of services.
-fn own(host: &HostFacts) -> impl Iterator<Item = &(String, IpNet, bool)> {
-    host.addrs.iter().filter(|(dev, ..)| dev != SERVICES)
+/// Returns the addresses of all foreign devices except [`IPVS_DEVICE`].
+fn node_addrs(host: &HostFacts) -> impl Iterator<Item = &(String, IpNet, bool)> {
+    host.addrs.iter().filter(|(dev, ..)| dev != IPVS_DEVICE)
 }
 
-/// All addresses of this machine but those of services.
+/// Returns all of the host's addresses except IPVS service addresses.
 pub(crate) fn addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
-    own(host).map(|(_, net, _)| net.addr())
+    node_addrs(host).map(|(_, net, _)| net.addr())
 }
 
-/// Those of them that stay. A deprecated one may work for hours: it counts as long as its device
-/// has no other global one of its family.
-pub(crate) fn lasting(host: &HostFacts) -> Vec<IpAddr> {
-    let stays = |net: &IpNet| !host.deprecated.contains(&net.addr());
-    let others = own(host).filter(|(_, net, global)| *global && stays(net));
-    let others: BTreeSet<_> = others.map(|(dev, net, _)| (dev, Family::of_net(net))).collect_tree();
-    own(host)
-        .filter(|(dev, net, _)| stays(net) || !others.contains(&(dev, Family::of_net(net))))
+/// Returns the host's addresses without deprecated ones that have a successor. A deprecated address
+/// may work for hours, so it counts until its device has another global address of the same family.
+pub(crate) fn usable_addresses(host: &HostFacts) -> Vec<IpAddr> {
+    let is_preferred = |net: &IpNet| !host.deprecated.contains(&net.addr());
+    let successors = node_addrs(host).filter(|(_, net, global)| *global && is_preferred(net));
+    let successors: BTreeSet<_> =
+        successors.map(|(dev, net, _)| (dev, Family::of_net(net))).collect_tree();
+    node_addrs(host)
+        .filter(|(dev, net, _)| {
+            is_preferred(net) || !successors.contains(&(dev, Family::of_net(net)))
+        })
         .map(|(_, net, _)| net.addr())
         .collect()
 }
 
-/// The address that goes with the default route: the one it names, on whatever device that is,
-/// else one of its device.
-fn routed(observed: &Observed, family: Family) -> Option<&(String, IpNet, bool)> {
+/// Returns the address that belongs to the default route: its preferred source, on whichever device
+/// that is, or else an address of its output device.
+fn default_route_address(observed: &Observed, family: Family) -> Option<&(String, IpNet, bool)> {
     let host = &observed.host;
-    let ways = || host.defaults.iter().filter(|way| way.0 == family);
-    let (_, metric, dev, src) = ways().min_by_key(|(_, metric, ..)| *metric)?;
+    let defaults = || host.defaults.iter().filter(|route| route.0 == family);
+    let (_, metric, dev, src) = defaults().min_by_key(|(_, metric, ..)| *metric)?;
     let global = || host.addrs.iter().filter(|a| a.2 && Family::of_net(&a.1) == family);
-    if let Some(named) = global().find(|(_, net, _)| Some(net.addr()) == *src) {
-        return Some(named);
+    if let Some(preferred) = global().find(|(_, net, _)| Some(net.addr()) == *src) {
+        return Some(preferred);
     }
     let first = global().find(|(name, ..)| name == dev);
-    // With routing on the host, an address between it and one router is that wire's. Devices
-    // that hold the addresses of services, as kube-proxy's, are down.
-    let several = ways().any(|(_, other, name, _)| other == metric && name != dev);
-    let of_wire = |net: &IpNet| several && net.max_prefix_len() - net.prefix_len() <= 2;
+    // With routing on the host, a point-to-point address toward one router identifies that link,
+    // not the node. Devices that hold service addresses, such as kube-proxy's, are down.
+    let is_multipath = defaults().any(|(_, other, name, _)| other == metric && name != dev);
+    let is_point_to_point =
+        |net: &IpNet| is_multipath && net.max_prefix_len() - net.prefix_len() <= 2;
     let is_up = |name: &str| observed.links.get(name).is_some_and(|link| link.up);
-    let on_no_wire: Vec<_> = global()
-        .filter(|(name, net, _)| !carries(observed, name) && is_up(name) && !is_link_local(net))
+    let on_virtual_device: Vec<_> = global()
+        .filter(|(name, net, _)| {
+            !can_be_uplink(observed, name) && is_up(name) && !is_link_local(net)
+        })
         .collect();
-    // Among several there are some that other nodes have as well, of a service say.
-    let is_own = on_no_wire.len() == 1;
-    first.filter(|(_, net, _)| !(is_own && of_wire(net))).or_else(|| on_no_wire.first().copied())
+    // If there are several candidates, some are shared with other nodes, such as service addresses.
+    let is_unique = on_virtual_device.len() == 1;
+    first
+        .filter(|(_, net, _)| !(is_unique && is_point_to_point(net)))
+        .or_else(|| on_virtual_device.first().copied())
 }
 
-/// As resolvers on the node have it, the same on every node.
+/// Returns true for an IPv4 link-local address. Node-local DNS resolvers use the same one on every
+/// node.
 fn is_link_local(net: &IpNet) -> bool {
     matches!(net.addr(), IpAddr::V4(ip) if ip.is_link_local())
 }
 
-/// Devices that may have a router's advertisements to thank for a route or an address; and
-/// `default`, which is what those begin with that come later.
-pub(crate) fn routers<'a>(
+/// Returns the devices whose routes or addresses may depend on router advertisements, plus
+/// `default`, whose sysctls new devices inherit.
+pub(crate) fn ra_dependent_devices<'a>(
     host: &'a HostFacts,
     underlay: Option<&'a str>,
 ) -> impl Iterator<Item = &'a str> {
     let defaults = host.defaults.iter().filter(|(family, ..)| *family == Family::V6);
     let defaults = defaults.map(|(_, _, dev, _)| &**dev);
-    let lent = host.lent.iter().map(String::as_str);
-    let all = underlay.into_iter().chain(defaults).chain(lent).filter(|dev| *dev != "lo");
+    let dynamic = host.dynamic_ipv6.iter().map(String::as_str);
+    let all = underlay.into_iter().chain(defaults).chain(dynamic).filter(|dev| *dev != "lo");
     all.chain(["default"]).collect_tree::<BTreeSet<_>>().into_iter()
 }
 
-/// The setting that says whether IPv4 is forwarded at all. Whoever changes it sets that of every
-/// device as well.
+/// Path of the global IPv4 forwarding sysctl. Changing it also changes the setting of every device.
 pub(crate) const IP_FORWARD: &str = "net/ipv4/ip_forward";
 
-/// The setting that says whether a device takes router advertisements.
-pub fn accept_ra(dev: &str) -> String {
+/// Returns the path of the sysctl that controls whether `dev` accepts router advertisements.
+pub fn accept_ra_path(dev: &str) -> String {
     format!("net/ipv6/conf/{dev}/accept_ra")
 }
 
-/// The setting that says whether IPv4 comes in by a device only if a route leads to the sender.
-pub(crate) fn rp_filter(dev: &str) -> String {
+/// Returns the path of the IPv4 reverse path filter sysctl of `dev`.
+pub(crate) fn rp_filter_path(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/rp_filter")
 }
 
-/// The setting that says for whom other devices answer ARP.
-pub(crate) fn medium(dev: &str) -> String {
+/// Returns the path of the `medium_id` sysctl, which controls whether other devices do proxy ARP
+/// for hosts behind `dev`.
+pub(crate) fn medium_id_path(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/medium_id")
 }
 
-/// The setting that says whether a device does without IPv6.
-pub(crate) fn disable_ipv6(dev: &str) -> String {
+/// Returns the path of the sysctl that disables IPv6 on `dev`.
+pub(crate) fn disable_ipv6_path(dev: &str) -> String {
     format!("net/ipv6/conf/{dev}/disable_ipv6")
 }
 
-/// The setting that says whether packets are forwarded that come in by a device.
-pub(crate) fn forwarding(dev: &str) -> String {
+/// Returns the path of the IPv6 forwarding sysctl of `dev`.
+pub(crate) fn ipv6_forwarding_path(dev: &str) -> String {
     format!("net/ipv6/conf/{dev}/forwarding")
 }
 
-/// True for a device that packets can leave the node by: neither `lo` nor a dummy.
-fn carries(observed: &Observed, dev: &str) -> bool {
-    let dummy = |link: &Link| matches!(&link.kind, Kind::Other(kind) if kind == "dummy");
+/// Returns true if packets can leave the node through `dev`, that is, it is neither `lo` nor a
+/// dummy device.
+fn can_be_uplink(observed: &Observed, dev: &str) -> bool {
+    let dummy = |link: &Link| matches!(&link.kind, LinkKind::Other(kind) if kind == "dummy");
     dev != "lo" && !observed.links.get(dev).is_some_and(dummy)
 }
 
-/// The devices that packets between nodes leave by. With routing on the host (BGP) the underlay
-/// address is on none of them but on `lo`, or on a dummy.
-pub(crate) fn carriers<'a>(observed: &'a Observed, device: &'a str) -> Vec<&'a str> {
-    if carries(observed, device) {
+/// Returns the uplinks for an address on `device`. With routing on the host (BGP), the underlay
+/// address is on `lo` or a dummy device, and the uplinks are the devices of the default routes.
+pub(crate) fn uplinks_of<'a>(observed: &'a Observed, device: &'a str) -> Vec<&'a str> {
+    if can_be_uplink(observed, device) {
         return vec![device];
     }
     let defaults = observed.host.defaults.iter().map(|(_, _, dev, _)| dev.as_str());
-    defaults.filter(|dev| carries(observed, dev)).collect()
+    defaults.filter(|dev| can_be_uplink(observed, dev)).collect()
 }
 
-/// The node's addresses from which nothing gets to other nodes, and why.
-pub(crate) fn cut_off(observed: &Observed) -> BTreeMap<IpAddr, String> {
-    let told = |(dev, net, _): &(String, IpNet, bool)| Some((net.addr(), ailing(observed, dev)?));
-    own(&observed.host).filter_map(told).collect_tree()
+/// Returns the node's addresses that have no working uplink, each with the reason.
+pub(crate) fn uplink_failures(observed: &Observed) -> BTreeMap<IpAddr, String> {
+    let with_reason = |(dev, net, _): &(String, IpNet, bool)| {
+        Some((net.addr(), describe_uplink_failure(observed, dev)?))
+    };
+    node_addrs(&observed.host).filter_map(with_reason).collect_tree()
 }
 
-/// What ails the devices by which packets leave from an address of this one, if none can send.
-fn ailing(observed: &Observed, device: &str) -> Option<String> {
+/// Describes the state of the uplinks of `device` if none of them can send.
+fn describe_uplink_failure(observed: &Observed, device: &str) -> Option<String> {
     let mut all = BTreeSet::new();
-    for dev in carriers(observed, device) {
+    for dev in uplinks_of(observed, device) {
         let link = observed.links.get(dev).filter(|link| !link.carrier)?;
         let what = if link.up { "has no carrier" } else { "is down" };
         all.insert(format!("{dev} {what}"));
@@ -194,7 +214,7 @@ fn ailing(observed: &Observed, device: &str) -> Option<String> {
     (!all.is_empty()).then(|| all.into_iter().collect::<Vec<_>>().join(", "))
 }
 
-/// Bytes that a packet of a pod grows by on its way to another node, over an underlay of this family.
+/// Returns the encapsulation overhead in bytes for an underlay of the given family.
 pub fn overhead(underlay: Family, encryption: EncryptionMode) -> u32 {
     let (tunnel, encrypted) = match underlay {
         Family::V4 => (OVERHEAD4, ENCRYPTION_OVERHEAD4),
@@ -203,12 +223,17 @@ pub fn overhead(underlay: Family, encryption: EncryptionMode) -> u32 {
     if encryption == EncryptionMode::Off { tunnel } else { tunnel + encrypted }
 }
 
-/// The overlay MTU for an underlay device and what tunnels take of it.
-pub fn mtu(observed: &Observed, device: Option<&str>, overhead: u32, fixed: Option<u32>) -> Mtu {
+/// Returns the overlay MTU: `fixed` if it is set, or else the smallest uplink MTU minus `overhead`.
+pub fn overlay_mtu(
+    observed: &Observed,
+    device: Option<&str>,
+    overhead: u32,
+    fixed: Option<u32>,
+) -> Mtu {
     if let Some(value) = fixed {
         return Mtu { value, source: "MTU".to_owned() };
     }
-    let carriers = device.map(|dev| carriers(observed, dev)).unwrap_or_default();
+    let carriers = device.map(|dev| uplinks_of(observed, dev)).unwrap_or_default();
     let mtus = carriers.iter().filter_map(|dev| Some((*dev, observed.links.get(*dev)?.mtu)));
     match mtus.min_by_key(|(_, mtu)| *mtu) {
         Some((dev, mtu)) => Mtu {
@@ -222,7 +247,7 @@ pub fn mtu(observed: &Observed, device: Option<&str>, overhead: u32, fixed: Opti
     }
 }
 
-/// All facts of the node, and where the MTU comes from.
+/// Derives the node facts and the overlay MTU from the observed state.
 pub(crate) fn node_facts(
     config: &DataplaneConfig,
     observed: &Observed,
@@ -232,7 +257,7 @@ pub(crate) fn node_facts(
     let device = own.first().map(|(dev, _)| dev.clone());
     let ipv6 = peers_ipv6 || own.first().is_some_and(|(_, net)| net.addr().is_ipv6());
     let overhead = overhead(Family::from_flag(ipv6), config.encryption);
-    let mtu = mtu(observed, device.as_deref(), overhead, config.mtu);
+    let mtu = overlay_mtu(observed, device.as_deref(), overhead, config.mtu);
     let sysctl = |path: &str| observed.sysctls.get(path).map(String::as_str);
     let facts = NodeFacts {
         name: config.node_name.clone(),
@@ -241,13 +266,14 @@ pub(crate) fn node_facts(
         mtu: mtu.value,
         vxlan_port: config.vxlan_port,
         direct_routing: config.direct_routing,
-        rp_filter_all: sysctl(&rp_filter("all")).and_then(|v| v.parse().ok()).unwrap_or(0),
-        accepts_ra: routers(&observed.host, device.as_deref())
-            .filter(|dev| sysctl(&accept_ra(dev)) == Some("1"))
-            // A host that forwarded before us has no router by them, and is to have none.
+        rp_filter_all: sysctl(&rp_filter_path("all")).and_then(|v| v.parse().ok()).unwrap_or(0),
+        accepts_ra: ra_dependent_devices(&observed.host, device.as_deref())
+            .filter(|dev| sysctl(&accept_ra_path(dev)) == Some("1"))
+            // A host that already forwarded before weft ignores router advertisements, and must
+            // keep doing so.
             .filter(|dev| {
-                observed.host.forwards_by_us
-                    || sysctl(&forwarding(dev)) == Some("0")
+                observed.host.weft_enabled_forwarding
+                    || sysctl(&ipv6_forwarding_path(dev)) == Some("0")
                     || observed.host.advertised.contains(*dev)
             })
             .map(str::to_owned)
@@ -255,27 +281,27 @@ pub(crate) fn node_facts(
         lightweight: config.lightweight,
         fast_path: config.fast_path,
         // Connections that were masqueraded to flannel's address outlive the takeover, so a /128 stays.
-        avoids_anycast: config.before.is_some()
+        avoids_anycast: config.previous_cni.is_some()
             || (observed.addrs.keys()).any(|(dev, net)| dev == BRIDGE && net.prefix_len() == 128),
         device,
     };
     (facts, mtu)
 }
 
-/// What of the host is in the way of one of `ranges`, with a description: routes into it,
-/// and networks of the host itself. A route that only contains it (`10.0.0.0/8` of a VPN)
-/// takes nothing from pods: theirs are more specific.
+/// Returns the host objects that conflict with one of `ranges`, each with a description: routes
+/// into a range, and the host's own subnets. A route that merely covers a range (such as a VPN's
+/// `10.0.0.0/8`) does not conflict, because pod routes are more specific.
 pub fn overlaps(host: &HostFacts, ranges: &[IpNet]) -> Vec<(IpNet, String)> {
     let inside = |net: &IpNet| ranges.iter().any(|range| range.contains(net));
-    let around = |net: &IpNet| ranges.iter().any(|range| net.contains(range));
+    let covers = |net: &IpNet| ranges.iter().any(|range| net.contains(range));
     let routes = host.routes.iter().filter(|route| inside(&route.net));
     let routes = routes.map(|route| (route.net, route.to_string()));
-    let addrs = host.addrs.iter().filter(|(_, net, _)| inside(&net.addr().into()) || around(net));
+    let addrs = host.addrs.iter().filter(|(_, net, _)| inside(&net.addr().into()) || covers(net));
     let addrs = addrs.map(|(dev, net, _)| (net.trunc(), format!("address {net} of {dev}")));
     routes.chain(addrs).collect()
 }
 
-/// True for a device that we or the shim made.
-pub fn is_ours(name: &str) -> bool {
+/// Returns true for a device that the agent or the CNI plugin created.
+pub fn is_weft_device(name: &str) -> bool {
     [BRIDGE, WIREGUARD].contains(&name) || is_tunnel(name) || is_host_ifname(name)
 }

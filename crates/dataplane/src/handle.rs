@@ -1,4 +1,4 @@
-//! How the agent talks to the data plane's thread.
+//! The agent's interface to the data plane thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,59 +17,59 @@ use super::{DataplaneConfig, DataplaneError};
 use weft_host::lock;
 use weft_netlink::thread;
 
-/// The host end of a pod's veth, as found in the kernel.
+/// A pod's host-side veth, as found in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WiredPod {
-    /// Name.
+    /// Interface name.
     pub host_ifname: String,
-    /// Index.
+    /// Interface index.
     pub ifindex: u32,
-    /// What its alias says.
+    /// Parsed interface alias.
     pub alias: Alias,
 }
 
-/// What is asked of the thread.
+/// A request to the data plane thread.
 pub(crate) enum Command {
-    Wired(oneshot::Sender<Result<Vec<WiredPod>, DataplaneError>>),
+    ListWiredPods(oneshot::Sender<Result<Vec<WiredPod>, DataplaneError>>),
     Stop,
 }
 
-/// What the thread has not seen yet.
+/// Input that the thread has not processed yet.
 #[derive(Default)]
 pub(crate) struct Inbox {
     pub intent: Option<Arc<Intent>>,
-    /// What became of pods since that intent, or since the last one taken: the
-    /// later of two about one pod counts.
+    /// Pod changes since `intent`, or since the last processed intent. If a pod appears twice, the
+    /// later change wins.
     pub changes: Vec<PodChange>,
-    /// Counts intents and changes.
+    /// Incremented for every intent and every batch of changes.
     pub generation: u64,
     pub commands: Vec<Command>,
 }
 
-/// A pod as it now is; `None`: it is no more.
+/// The new state of a pod, or `None` if it was removed.
 pub(crate) type PodChange = (AttachmentKey, Option<PodIntent>);
 
-/// What the thread tells.
+/// The state that the thread publishes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Report {
     pub status: DataplaneStatus,
     pub conditions: Vec<Condition>,
     pub underlay: Vec<IpAddr>,
-    pub steady: Vec<IpAddr>,
-    /// Those that go with the default routes, whichever are configured.
-    pub routed: Vec<IpAddr>,
-    /// Addresses of devices that are not ours.
+    pub stable_underlay: Vec<IpAddr>,
+    /// Addresses of the default routes, regardless of the configured underlay addresses.
+    pub default_route_addresses: Vec<IpAddr>,
+    /// Addresses of foreign devices.
     pub addresses: Vec<IpAddr>,
-    /// Without deprecated ones that have a successor.
-    pub lasting: Vec<IpAddr>,
-    /// Those from which nothing gets to other nodes, and why.
-    pub cut_off: BTreeMap<IpAddr, String>,
-    /// Chains of others that let in, or out, only what a rule names.
+    /// `addresses` without deprecated ones that have a successor.
+    pub usable_addresses: Vec<IpAddr>,
+    /// Addresses that have no working uplink, each with the reason.
+    pub uplink_failures: BTreeMap<IpAddr, String>,
+    /// Foreign input and output chains that deny by default.
     pub firewall: BTreeSet<String>,
     pub lightweight: bool,
 }
 
-/// The last intent or change that was applied, and how that went.
+/// The generation and result of the last intent or change that was applied.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Applied {
     pub generation: u64,
@@ -90,11 +90,11 @@ impl Shared {
     }
 }
 
-/// The data plane.
+/// Entry point for starting the data plane.
 pub struct Dataplane;
 
-/// Handle of the running data plane. When the last one is dropped the thread
-/// ends and leaves everything in the kernel as it is.
+/// Handle to the running data plane. When the last handle is dropped, the thread exits and leaves
+/// the kernel state unchanged.
 #[derive(Clone)]
 pub struct DataplaneHandle {
     owner: Arc<Owner>,
@@ -112,9 +112,8 @@ impl Drop for Owner {
 }
 
 impl Dataplane {
-    /// Opens the sockets, takes a first look and starts the thread, in the
-    /// network namespace of the calling thread. Nothing is changed before the
-    /// first intent.
+    /// Opens the sockets, reads the kernel state and starts the thread, all in the caller's network
+    /// namespace. Changes nothing until the first intent arrives.
     pub fn start(config: DataplaneConfig) -> Result<DataplaneHandle, DataplaneError> {
         if let Some(value) = config.mtu.filter(|mtu| *mtu < MIN_MTU4) {
             return Err(DataplaneError::MtuTooSmall { value });
@@ -123,7 +122,7 @@ impl Dataplane {
             let what = what.to_owned();
             move |e: std::io::Error| DataplaneError::Netlink { what, why: e.into() }
         };
-        let (waker, woken) = thread::pipe().map_err(io("make a wake-up pipe"))?;
+        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("make a wake-up pipe"))?;
         let shared = Arc::new(Shared {
             inbox: Mutex::default(),
             report: Mutex::default(),
@@ -131,16 +130,16 @@ impl Dataplane {
             flows: Arc::default(),
             waker,
         });
-        let theirs = shared.clone();
-        let make = move || Driver::new(config, theirs, woken);
-        let started = thread::start("dataplane", make, Driver::run);
+        let driver_shared = shared.clone();
+        let make = move || Driver::new(config, driver_shared, wakeup);
+        let started = thread::spawn_driver("dataplane", make, Driver::run);
         started.map_err(io("start the data plane thread"))?.ok_or(DataplaneError::Stopped)??;
         Ok(DataplaneHandle { owner: Arc::new(Owner { shared }) })
     }
 }
 
 impl DataplaneHandle {
-    /// What the kernel should hold from now on.
+    /// Replaces the intent.
     pub fn set_intent(&self, intent: Intent) {
         let shared = &self.owner.shared;
         {
@@ -152,7 +151,7 @@ impl DataplaneHandle {
         shared.wake();
     }
 
-    /// The last intent, but for these pods.
+    /// Applies pod changes on top of the last intent.
     pub fn change_pods(&self, changes: Vec<PodChange>) {
         let shared = &self.owner.shared;
         {
@@ -163,85 +162,87 @@ impl DataplaneHandle {
         shared.wake();
     }
 
-    /// Waits until the last intent or change before this call is in the kernel. An
-    /// error means that rules (isolation, host ports) are not.
-    pub async fn settled(&self) -> Result<(), DataplaneError> {
+    /// Waits until all intents and changes submitted before this call are applied to the kernel. An
+    /// error means that the rules (isolation, host ports) were not applied.
+    pub async fn wait_applied(&self) -> Result<(), DataplaneError> {
         let shared = &self.owner.shared;
-        let wanted = lock(&shared.inbox).generation;
+        let generation = lock(&shared.inbox).generation;
         let mut applied = shared.applied.subscribe();
         let applied = applied
-            .wait_for(|applied| applied.generation >= wanted)
+            .wait_for(|applied| applied.generation >= generation)
             .await
             .map_err(|_| DataplaneError::Stopped)?;
         applied.result.clone().map_or(Ok(()), Err)
     }
 
-    /// The host ends of pods that are in the kernel now.
-    pub async fn wired(&self) -> Result<Vec<WiredPod>, DataplaneError> {
-        let (tell, told) = oneshot::channel();
-        lock(&self.owner.shared.inbox).commands.push(Command::Wired(tell));
+    /// Lists the host-side veths that currently exist in the kernel.
+    pub async fn wired_pods(&self) -> Result<Vec<WiredPod>, DataplaneError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        lock(&self.owner.shared.inbox).commands.push(Command::ListWiredPods(reply_tx));
         self.owner.shared.wake();
-        told.await.map_err(|_| DataplaneError::Stopped)?
+        reply_rx.await.map_err(|_| DataplaneError::Stopped)?
     }
 
-    /// State of the kernel objects.
+    /// Returns the status of the kernel objects.
     pub fn status(&self) -> DataplaneStatus {
         lock(&self.owner.shared.report).status.clone()
     }
 
-    /// What an operator should know.
+    /// Returns the data plane's current conditions.
     pub fn conditions(&self) -> Vec<Condition> {
         lock(&self.owner.shared.report).conditions.clone()
     }
 
-    /// This node's underlay addresses, preferred first.
+    /// Returns this node's underlay addresses in order of preference.
     pub fn underlay(&self) -> Vec<IpAddr> {
         lock(&self.owner.shared.report).underlay.clone()
     }
 
-    /// Those of them that are configured, or go with a default route; without such, others
-    /// are used as long as there is nothing better.
-    pub fn steady_underlay(&self) -> Vec<IpAddr> {
-        lock(&self.owner.shared.report).steady.clone()
+    /// Returns the underlay addresses that are configured or belong to a default route. If there
+    /// are none, [`Self::underlay`] falls back to other addresses until one appears.
+    pub fn stable_underlay(&self) -> Vec<IpAddr> {
+        lock(&self.owner.shared.report).stable_underlay.clone()
     }
 
-    /// The addresses that go with the default routes, whichever are configured.
-    pub fn routed_underlay(&self) -> Vec<IpAddr> {
-        lock(&self.owner.shared.report).routed.clone()
+    /// Returns the addresses of the default routes, regardless of the configured underlay
+    /// addresses.
+    pub fn default_route_addresses(&self) -> Vec<IpAddr> {
+        lock(&self.owner.shared.report).default_route_addresses.clone()
     }
 
-    /// All addresses of this machine, but those of our own devices and of services.
+    /// Returns all of the host's addresses except those of weft's devices and of IPVS services.
     pub fn addresses(&self) -> Vec<IpAddr> {
         lock(&self.owner.shared.report).addresses.clone()
     }
 
-    /// The same without those that are deprecated, as when a provider has given the node others.
-    pub fn lasting_addresses(&self) -> Vec<IpAddr> {
-        lock(&self.owner.shared.report).lasting.clone()
+    /// Like [`Self::addresses`], but omits deprecated addresses that have a successor, as after the
+    /// provider renumbers the node.
+    pub fn usable_addresses(&self) -> Vec<IpAddr> {
+        lock(&self.owner.shared.report).usable_addresses.clone()
     }
 
-    /// Why nothing gets from this address of the node to others: `eth0 has no carrier`.
-    pub fn cut_off(&self, address: IpAddr) -> Option<String> {
-        lock(&self.owner.shared.report).cut_off.get(&address).cloned()
+    /// Returns why `address` has no working uplink, for example `eth0 has no carrier`.
+    pub fn uplink_failure(&self, address: IpAddr) -> Option<String> {
+        lock(&self.owner.shared.report).uplink_failures.get(&address).cloned()
     }
 
-    /// The firewall of this node: chains that let in, or out, only what a rule names, as `nft`
-    /// calls them.
-    pub fn firewall(&self) -> Vec<String> {
+    /// Returns the input and output chains of the host firewall that deny by default, named as in
+    /// `nft`.
+    pub fn default_deny_chains(&self) -> Vec<String> {
         lock(&self.owner.shared.report).firewall.iter().cloned().collect()
     }
 
-    /// Routes can take detours: that needs lightweight tunnels.
-    pub fn takes_detours(&self) -> bool {
+    /// Returns true if routes can take detours, which requires lightweight tunnels.
+    pub fn supports_detours(&self) -> bool {
         lock(&self.owner.shared.report).lightweight
     }
 
-    /// The flows that take the short way.
+    /// Returns the flows on the fast path.
     pub fn flows(&self) -> Arc<Flows> {
         Arc::clone(&self.owner.shared.flows)
     }
 
-    /// MTU of the overlay.
+    /// Returns the overlay MTU.
     pub fn mtu(&self) -> u32 {
         lock(&self.owner.shared.report).status.mtu
     }

@@ -1,6 +1,7 @@
-//! What the rest of the agent wants of the kernel, in overlay terms.
+//! The agent's input to the data plane, expressed in overlay terms.
 //!
-//! One value, replaced as a whole; `desired` turns it into kernel objects.
+//! The intent is a single value that is replaced as a whole. The `desired` module turns it into
+//! kernel objects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,20 +15,20 @@ use weft_proto::id::NodeId;
 /// Everything the data plane needs to know.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intent {
-    /// The pod network. Empty until the cluster's ranges are known.
+    /// The pod CIDRs. Empty until the cluster's ranges are known.
     pub ranges: Vec<IpNet>,
-    /// This node's own overlay addresses: on the bridge, with the range's prefix length.
-    pub own: Vec<IpAddr>,
+    /// This node's overlay addresses. They are assigned to the bridge with their range's prefix
+    /// length.
+    pub own_addresses: Vec<IpAddr>,
     /// This node's own blocks.
     pub blocks: Vec<IpNet>,
-    /// Where to send packets for whose blocks; shared with whoever made the list, which
-    /// may be of thousands.
+    /// The peers and their blocks. Shared with the producer because there may be thousands.
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
     /// Attachments of this node.
     pub pods: BTreeMap<AttachmentKey, PodIntent>,
-    /// While true, objects are added and changed but none is removed, unless it refuses packets: for
-    /// the time after a start when peers or leases are not all known yet.
-    pub settling: bool,
+    /// While true, objects are added and changed but not removed, except those that reject packets.
+    /// Set after startup until all peers and leases are known.
+    pub defer_removals: bool,
 }
 
 /// A peer and its blocks.
@@ -35,16 +36,16 @@ pub struct Intent {
 pub struct PeerIntent {
     /// Outer destination address.
     pub underlay: IpAddr,
-    /// Its blocks.
+    /// The blocks that the peer owns.
     pub blocks: Vec<IpNet>,
-    /// The node through which its packets go, while the direct tunnel fails.
+    /// The node that relays packets to this peer while the direct tunnel is down.
     pub relay: Option<Relay>,
 }
 
-/// A node that passes packets on to a peer.
+/// A node that forwards packets to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Relay {
-    /// Who.
+    /// The relay's node ID.
     pub node: NodeId,
     /// Outer destination address.
     pub underlay: IpAddr,
@@ -53,12 +54,12 @@ pub struct Relay {
 /// One attachment of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodIntent {
-    /// Host end of its veth.
+    /// Name of the host-side veth.
     pub host_ifname: String,
-    /// MAC of its interface.
+    /// MAC of the pod's interface.
     pub mac: [u8; 6],
-    /// Its addresses.
+    /// The pod's IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its host ports.
+    /// The pod's host ports.
     pub port_mappings: Vec<PortMapping>,
 }

@@ -1,14 +1,15 @@
-//! Data plane: what the kernel should hold, what it holds, and the difference.
+//! Data plane: computes the desired kernel state, reads the actual state and applies the
+//! difference.
 //!
 //! ```text
 //! Intent --desired--> Desired --+
 //!                               +--plan--> [Op] --apply--> kernel
 //! kernel --observe--> Observed -+                             |
-//!    ^----------------- netlink events: "look again" ---------+
+//!    ^----------------- netlink events trigger a reconcile ---+
 //! ```
-//! The pure part is [`desired`], [`peers`], [`plan`], [`model`], [`facts`] and the
-//! rule set in [`firewall`]; the rest reads or writes netlink. One thread
-//! ([`driver`]) owns the kernel side; [`handle`] is how the agent talks to it.
+//! [`desired`], [`peers`], [`plan`], [`model`], [`facts`] and the ruleset in [`firewall`] are pure.
+//! The other modules read or write netlink. One thread ([`driver`]) owns the kernel state, and the
+//! agent talks to it through [`handle`].
 
 mod addresses;
 mod apply;
@@ -24,7 +25,8 @@ mod firewall;
 #[doc(hidden)]
 pub mod foreign;
 mod handle;
-pub mod host_parameters;
+mod hints;
+pub mod host_sysctls;
 pub mod intent;
 pub mod model;
 mod mtu;
@@ -34,7 +36,6 @@ pub mod observe;
 pub mod peers;
 pub mod plan;
 mod reaper;
-mod refusal;
 mod repair_conflicts;
 mod rp_filter_check;
 pub mod takeover;
@@ -46,65 +47,69 @@ pub mod wireguard;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-pub(crate) use apply::{BATCH, OpError, batch, route_header};
-pub use cleanup::{HostAddress, attached, cleanup, failed, global_addresses, overlaps};
+pub(crate) use apply::{MAX_BATCH_SIZE, OpError, route_header, send_batch};
+pub use cleanup::{
+    HostAddress, cleanup, global_addresses, list_attachments, netlink_error, overlaps,
+};
 pub use fastpath::{FlowBytes, Flows};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};
+pub use hints::RETRY_HINT;
 use ipnet::IpNet;
 pub use observe::link_named;
-pub use refusal::AGAIN;
-use weft_netlink::socket::Refused;
+use weft_netlink::socket::NetlinkError;
 use weft_proto::id::NodeId;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, MIN_MTU4, VXLAN_PORT};
 
 use weft_proto::settings::EncryptionMode;
 
-/// What does not change while the agent runs.
+/// Settings that do not change while the agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataplaneConfig {
-    /// Node name: the bridge's MAC comes from it.
+    /// Node name. The bridge's MAC is derived from it.
     pub node_name: String,
-    /// Node identity: the VXLAN device's MAC comes from it, and peers must agree.
+    /// Node ID. The VXLAN device's MAC is derived from it, and peers must derive the same MAC.
     pub node_id: NodeId,
-    /// Underlay addresses, preferred first, if they are not to be found out.
+    /// Underlay addresses in order of preference. They are autodetected if this is empty.
     pub underlay: Vec<IpAddr>,
-    /// Overlay MTU, if it is not to be found out.
+    /// Overlay MTU. It is autodetected if this is `None`.
     pub mtu: Option<u32>,
     /// UDP port of the mesh.
     pub mesh_port: u16,
     /// UDP port of VXLAN.
     pub vxlan_port: u16,
-    /// Tunnels go through WireGuard: there is less room in them, and perhaps no other way.
+    /// Whether VXLAN traffic goes through WireGuard. That lowers the MTU, and may be the only
+    /// permitted path.
     pub encryption: EncryptionMode,
     /// UDP port of WireGuard.
     pub encryption_port: u16,
-    /// Plain routes instead of tunnels to on-link peers.
+    /// Uses plain routes instead of tunnels for on-link peers.
     pub direct_routing: bool,
-    /// Packets on a detour are relayed, and the kernel notes which tunnels are used.
+    /// Relays packets that are on a detour, and makes the kernel record which tunnels carry
+    /// traffic.
     pub detours: bool,
-    /// Keep accepts of ours in iptables' FORWARD chain where it drops.
+    /// Maintains accept rules for pod traffic in iptables' FORWARD chain if that chain drops it.
     pub forward_accept: bool,
-    /// The agent enforces network policy: nobody else should.
+    /// Whether the agent enforces network policy, in which case no other software should.
     pub enforces_policy: bool,
-    /// Packets of busy connections between pods skip the host's network stack.
+    /// Lets packets of busy pod-to-pod connections bypass the host's network stack.
     pub fast_path: bool,
-    /// Tunnels are lightweight, if the kernel has such.
+    /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
     pub lightweight: bool,
-    /// Traffic that leaves the pod CIDR is masqueraded.
+    /// Masquerades traffic that leaves the pod CIDR.
     pub masquerade: bool,
     /// Destinations that are exempt from masquerading.
     pub no_masquerade_cidrs: Vec<IpNet>,
-    /// Pods keep their source ports towards the outside, where those are free.
-    pub keeps_ports: bool,
-    /// The network that this node had before, as long as something of it is left.
-    pub before: Option<takeover::Predecessor>,
-    /// RUN_DIR, which the plugin sees, too.
+    /// Preserves the source ports of masqueraded egress traffic if those ports are free.
+    pub preserve_ports: bool,
+    /// The node's previous CNI plugin, as long as any of its state remains.
+    pub previous_cni: Option<takeover::Predecessor>,
+    /// `RUN_DIR`, which is shared with the CNI plugin.
     pub run_dir: Option<PathBuf>,
 }
 
 impl DataplaneConfig {
-    /// Defaults for a node.
+    /// Returns the default configuration for a node.
     pub fn new(node_name: impl Into<String>, node_id: NodeId) -> Self {
         Self {
             node_name: node_name.into(),
@@ -123,46 +128,47 @@ impl DataplaneConfig {
             lightweight: true,
             masquerade: true,
             no_masquerade_cidrs: Vec::new(),
-            keeps_ports: false,
-            before: None,
+            preserve_ports: false,
+            previous_cni: None,
             run_dir: None,
         }
     }
 
-    /// File that says that forwarding of IPv6 is on by us; vanishes with a reboot, as that does.
-    fn forwarding_note(&self) -> Option<PathBuf> {
+    /// Returns the path of the marker file that records that weft enabled IPv6 forwarding. Like the
+    /// sysctl, the file does not survive a reboot.
+    fn forwarding_marker(&self) -> Option<PathBuf> {
         self.run_dir.as_ref().map(|dir| dir.join("forwarding"))
     }
 }
 
-/// What can go wrong between the agent and the kernel.
+/// An error in programming or reading the kernel.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DataplaneError {
     /// A socket could not be opened or used.
-    #[error("netlink: {what}: {}", refusal::with_advice(.why, refusal::of_netlink(.why.errno)))]
+    #[error("netlink: {what}: {}", hints::with_hint(.why, hints::netlink_hint(.why.errno)))]
     Netlink {
-        /// Doing what.
+        /// The operation that failed.
         what: String,
-        /// The kernel's reason.
-        why: Refused,
+        /// The kernel's error.
+        why: NetlinkError,
     },
-    /// The kernel refused a rule set.
-    #[error("nftables: {what}: {}", refusal::with_advice(.why, refusal::of_nftables(.why.errno)))]
+    /// The kernel rejected a ruleset.
+    #[error("nftables: {what}: {}", hints::with_hint(.why, hints::nftables_hint(.why.errno)))]
     Nftables {
-        /// Doing what.
+        /// The operation that failed.
         what: String,
-        /// The kernel's reason.
-        why: Refused,
+        /// The kernel's error.
+        why: NetlinkError,
     },
-    /// An MTU that cannot work.
+    /// The configured MTU is below the minimum.
     #[error(
         "MTU {value} is too small: the overlay needs at least {MIN_MTU4}; unset MTU to have it found out"
     )]
     MtuTooSmall {
-        /// What was asked for.
+        /// The configured MTU.
         value: u32,
     },
-    /// The data plane thread is gone.
+    /// The data plane thread has exited.
     #[error("the data plane has stopped; see the log for its last error, then restart the agent")]
     Stopped,
 }

@@ -1,8 +1,7 @@
-//! What the kernel holds for us, as values, and what each change does to it.
+//! A model of weft's kernel objects and of each operation's effect on them.
 //!
-//! [`Observed::apply`] is the one description of an operation's effect: the
-//! driver uses it to keep its picture current between looks, the property
-//! tests use it as the kernel.
+//! [`Observed::apply`] is the only description of an operation's effect. The driver uses it to keep
+//! its cache current between reconciles, and the property tests use it as a simulated kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,15 +11,15 @@ use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, VXLAN, format_mac, is_host_ifname};
 
-use super::facts::{IP_FORWARD, accept_ra, rp_filter};
-use weft_netlink::devconf::Conf;
+use super::facts::{IP_FORWARD, accept_ra_path, rp_filter_path};
+use weft_netlink::devconf::DevConf;
 
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];
 
-/// What a link is, as far as we care.
+/// The type of a link, to the extent that weft distinguishes types.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
+pub enum LinkKind {
     /// A bridge.
     Bridge,
     /// A VXLAN device.
@@ -30,68 +29,69 @@ pub enum Kind {
         /// Collect-metadata mode.
         external: bool,
     },
-    /// Anything else, by the kernel's word for it (empty for hardware).
+    /// Any other type, by its `IFLA_INFO_KIND` (empty for physical devices).
     Other(String),
 }
 
 /// A network device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// Index, 0 if not known yet.
+    /// Interface index, or 0 if not known yet.
     pub index: u32,
-    /// Kind.
-    pub kind: Kind,
-    /// Address.
+    /// Link type.
+    pub kind: LinkKind,
+    /// MAC address.
     pub mac: Mac,
     /// MTU.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// Up, and so is what is below it: a wire, a port of a switch, another device.
+    /// Up, with the lower layer (cable, switch port or parent device) up too.
     pub carrier: bool,
-    /// Parsed alias, if it is one of ours.
+    /// Parsed interface alias, if weft set it.
     pub alias: Option<Alias>,
-    /// It belongs to another device, as a port to its bridge.
+    /// Whether the link has a master device, such as a bridge.
     pub has_master: bool,
-    /// Group: [`POD_GROUP`] for host ends.
+    /// Interface group. It is [`POD_GROUP`] for host-side veths.
     pub group: u32,
-    /// How it treats packets.
-    pub conf: Conf,
+    /// Per-device sysctls.
+    pub conf: DevConf,
 }
 
 impl Link {
-    /// The host end of a pair that an ADD has made and not wired yet, or never will: its
-    /// alias comes with the agent's answer, and only then is it brought up.
+    /// Returns true for a host-side veth that a CNI ADD has created but not configured yet, and may
+    /// never configure. The plugin sets the alias after the agent replies, and only then brings the
+    /// link up.
     pub(crate) fn is_unfinished(&self) -> bool {
-        !self.up && self.alias.is_none() && self.kind == Kind::Other("veth".to_owned())
+        !self.up && self.alias.is_none() && self.kind == LinkKind::Other("veth".to_owned())
     }
 }
 
-/// Where a nexthop object leads.
+/// The target of a nexthop object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Via {
-    /// Encapsulated, to this VTEP: a lightweight tunnel.
+    /// Encapsulates packets to this VTEP with a lightweight tunnel.
     Tunnel {
         /// Outer destination.
         dst: IpAddr,
     },
-    /// The same to a node that passes it on: a detour.
+    /// Like `Tunnel`, but to a node that relays the packets (a detour).
     Relay {
         /// Outer destination.
         dst: IpAddr,
     },
-    /// As it is, to an on-link node; or by a device of tunnels that knows by itself where this one
-    /// ends.
+    /// Sends packets unencapsulated to an on-link node, or through a tunnel device that looks up
+    /// the VTEP in its FDB.
     Direct {
-        /// Device of the underlay, or of tunnels.
+        /// The underlay device or tunnel device.
         dev: String,
-        /// The node, or what stands for it in the tunnel.
+        /// The peer's address, or its gateway address on the tunnel device.
         gateway: IpAddr,
     },
 }
 
 impl Via {
-    /// The device that packets leave by.
+    /// Returns the output device.
     pub fn device(&self) -> &str {
         match self {
             Self::Tunnel { .. } | Self::Relay { .. } => VXLAN,
@@ -103,45 +103,46 @@ impl Via {
 /// A nexthop object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nexthop {
-    /// That of its gateway.
+    /// Address family of the gateway.
     pub family: Family,
-    /// Where to.
+    /// The target.
     pub via: Via,
 }
 
-/// What [`Op::DelDefault`] is called, before the device.
-pub(crate) const DEL_DEFAULT: &str = "delete default route from ";
+/// Text of [`Op::DelDefault`] up to the device name.
+pub(crate) const DEL_DEFAULT_PREFIX: &str = "delete default route from ";
 
-/// See [`Op::Hold`]. Every machine has it anyway.
-pub(crate) const HOLD: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
+/// The address that [`Op::AddPlaceholder`] assigns. It is a loopback address, so it is already
+/// local on every host.
+pub(crate) const PLACEHOLDER_ADDR: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
 
-/// What makes a route distinct: destination and metric.
+/// Identifies a route by destination and metric.
 pub(crate) type RouteKey = (IpNet, u32);
 
-/// Where a route leads.
+/// The target of a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// A nexthop object.
     Nexthop(u32),
-    /// Nowhere.
+    /// Drops packets silently.
     Blackhole,
-    /// Nowhere, and the sender is told.
+    /// Rejects packets with ICMP unreachable.
     Unreachable,
-    /// Something we never write; found only if somebody edited our route.
+    /// A target that weft never writes. It appears only if other software edited a weft route.
     Unknown,
 }
 
 /// A route, without its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Where to.
+    /// The target.
     pub to: Target,
     /// Preferred source address.
     pub src: Option<IpAddr>,
 }
 
 impl Route {
-    /// It leads to another node.
+    /// Returns true if the route leads to another node.
     pub(crate) fn is_to_peer(&self) -> bool {
         matches!(self.to, Target::Nexthop(_))
     }
@@ -150,82 +151,82 @@ impl Route {
 /// The route to a pod of this node, without its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodRoute {
-    /// The pod's host end.
+    /// The pod's host-side veth.
     pub dev: String,
     /// Preferred source address.
     pub src: Option<IpAddr>,
 }
 
-/// What makes a device the host end of a pod.
+/// The settings of a pod's host-side veth.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HostEnd {
-    /// Address: pods know their gateway by the bridge's.
+pub struct HostVeth {
+    /// MAC address. Pods use the bridge's MAC for their gateway.
     pub mac: Mac,
-    /// 127.0.0.0/8 may leave by it, which host ports need.
+    /// Enables `route_localnet`, which host ports on 127.0.0.1 need.
     pub local_net: bool,
-    /// Another network has wired the pod: it asks for MACs.
+    /// Whether the veth answers ARP. Pods that another CNI plugin wired depend on that.
     pub answers_arp: bool,
 }
 
 /// One change to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Removes a link of ours.
+    /// Deletes one of weft's links.
     DelLink(String),
-    /// Makes a link, and brings it up.
+    /// Creates a link and brings it up.
     AddLink(String, LinkSpec),
-    /// Sets a link's address, at which the kernel forgets the neighbours there.
+    /// Sets a link's MAC, which makes the kernel flush the link's neighbor entries.
     SetMac(String, Mac),
-    /// Sets the MTU, and brings it up.
+    /// Sets a link's MTU and brings it up.
     SetLink(String, LinkSpec),
-    /// Takes a host end off any bridge, sets its address, group and parameters, and brings it up.
-    /// The kernel forgets the neighbours there.
-    SetHostEnd(String, HostEnd),
+    /// Detaches a host-side veth from any bridge, sets its MAC, group and sysctls, and brings it
+    /// up. The kernel flushes the veth's neighbor entries.
+    SetHostVeth(String, HostVeth),
     /// Removes an address from a device.
     DelAddr(String, IpNet),
     /// Adds an address to a device, without a prefix route.
     AddAddr(String, IpNet),
-    /// Gives a device an address that nobody uses ([`HOLD`]): with the last address of IPv4, the kernel
-    /// would end IPv4 there.
-    Hold(String),
-    /// Removes a neighbour.
+    /// Adds the unused address [`PLACEHOLDER_ADDR`] to a device. The kernel tears down IPv4 on a
+    /// device when its last IPv4 address is removed, and the placeholder prevents that.
+    AddPlaceholder(String),
+    /// Deletes a neighbor entry.
     DelNeigh(String, IpAddr),
-    /// Sets a permanent neighbour.
+    /// Creates or replaces a permanent neighbor entry.
     SetNeigh(String, IpAddr, Mac),
-    /// Removes a forwarding entry.
-    DelForwarding(String, Mac),
-    /// Sets where the tunnel to a MAC ends.
-    SetForwarding(String, Mac, IpAddr),
+    /// Deletes an FDB entry.
+    DelFdb(String, Mac),
+    /// Creates or replaces the FDB entry that maps a MAC to a VTEP.
+    SetFdb(String, Mac, IpAddr),
     /// Removes a nexthop object.
     DelNexthop(u32),
-    /// Makes or replaces a nexthop object.
+    /// Creates or replaces a nexthop object.
     SetNexthop(u32, Nexthop),
     /// Removes a route.
     DelRoute(RouteKey),
-    /// Makes or replaces a route.
+    /// Creates or replaces a route.
     SetRoute(RouteKey, Route),
     /// Removes the route to a pod of this node, if it leads to this device.
     DelPodRoute(IpNet, String),
-    /// Makes or replaces the route to a pod of this node.
+    /// Creates or replaces the route to a pod of this node.
     SetPodRoute(IpNet, PodRoute),
-    /// Removes a default route that leads to a device of ours.
+    /// Removes a default route through a weft device.
     DelDefault(DhcpDefault),
     /// Writes a sysctl (path below `/proc/sys/`).
     SetSysctl(String, String),
 }
 
-/// A link we want.
+/// The desired settings of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// Kind: immutable.
-    pub kind: Kind,
-    /// Address.
+    /// Link type. It cannot be changed on an existing link.
+    pub kind: LinkKind,
+    /// MAC address.
     pub mac: Mac,
     /// MTU.
     pub mtu: u32,
 }
 
-/// A route that is not ours.
+/// A foreign route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoute {
     /// Destination.
@@ -234,7 +235,7 @@ pub struct HostRoute {
     pub metric: u32,
     /// Device, or `-`.
     pub dev: String,
-    /// Number of who made it.
+    /// Routing protocol number, which identifies the route's creator.
     pub protocol: u8,
 }
 
@@ -244,72 +245,75 @@ impl std::fmt::Display for HostRoute {
     }
 }
 
-/// Facts about the host that are not ours, but decide what ours should be.
+/// Host state that weft does not own, but that affects the desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostFacts {
-    /// Devices of the default routes: (family, metric, device, preferred source).
+    /// Default routes as (family, metric, device, preferred source).
     pub defaults: Vec<(Family, u32, String, Option<IpAddr>)>,
-    /// Devices with a default route that a router advertised.
+    /// Devices with a default route from a router advertisement.
     pub advertised: BTreeSet<String>,
-    /// Devices with an IPv6 address that runs out unless a router, or DHCP, renews it.
-    pub lent: BTreeSet<String>,
-    /// Addresses of devices that are not ours: (device, address, global scope). Of one device
-    /// and family, those come first that are most likely to stay.
+    /// Devices with an IPv6 address that expires unless a router or DHCP renews it.
+    pub dynamic_ipv6: BTreeSet<String>,
+    /// Addresses of foreign devices as (device, address, has global scope). For each device and
+    /// family, the most permanent addresses come first.
     pub addrs: Vec<(String, IpNet, bool)>,
-    /// Those of them that are not to be used any more, and go some day: a provider has others now.
+    /// The addresses in `addrs` that are deprecated and will expire, as after the provider
+    /// renumbers the node.
     pub deprecated: BTreeSet<IpAddr>,
-    /// Routes that are not ours.
+    /// Foreign routes.
     pub routes: Vec<HostRoute>,
-    /// What is the node's own by a route alone, and on no device: as clouds' agents do it.
+    /// Prefixes that are local only through a route and not assigned to a device. Cloud guest
+    /// agents create such routes.
     pub local: Vec<IpNet>,
-    /// Default routes to devices of ours.
+    /// Default routes through weft devices.
     pub dhcp_defaults: BTreeSet<DhcpDefault>,
-    /// IPv6 is forwarded since we turned that on.
-    pub forwards_by_us: bool,
+    /// Whether it was weft that enabled IPv6 forwarding.
+    pub weft_enabled_forwarding: bool,
 }
 
-/// A default route to a device of ours: a client of DHCP has taken that for a network card.
+/// A default route through a weft device, added by a DHCP client that mistook the device for a NIC.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DhcpDefault {
-    /// The device.
+    /// Output device.
     pub dev: String,
-    /// Its family.
+    /// Address family.
     pub family: Family,
-    /// Its metric.
+    /// Route metric.
     pub metric: u32,
 }
 
-/// What is there.
+/// The observed kernel state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
     /// All links, by name.
     pub links: BTreeMap<String, Link>,
-    /// Addresses of our devices, and whether they come without a prefix route.
+    /// Addresses of weft's devices. The value is true if the address has the `noprefixroute` flag.
     pub addrs: BTreeMap<(String, IpNet), bool>,
-    /// Addresses that a client of DHCP has given to devices of ours.
+    /// Addresses that a DHCP client has assigned to weft's devices.
     pub dhcp_addrs: BTreeSet<(String, IpNet)>,
-    /// Devices that have [`HOLD`].
-    pub held: BTreeSet<String>,
-    /// Permanent neighbours on the devices of tunnels, and on pods' host ends.
+    /// Devices that have [`PLACEHOLDER_ADDR`].
+    pub with_placeholder: BTreeSet<String>,
+    /// Permanent neighbor entries on tunnel devices and host-side veths.
     pub neighs: BTreeMap<(String, IpAddr), Mac>,
-    /// Where the tunnels to other nodes end, by device and MAC, unless nexthops say it.
-    pub forwarding: BTreeMap<(String, Mac), IpAddr>,
-    /// Our nexthop objects.
+    /// FDB entries: the peer's VTEP address by device and MAC. Used only without lightweight
+    /// tunnels.
+    pub fdb: BTreeMap<(String, Mac), IpAddr>,
+    /// weft's nexthop objects.
     pub nexthops: BTreeMap<u32, Nexthop>,
-    /// Our routes, without those to pods of this node.
+    /// weft's routes, except those to pods of this node.
     pub routes: BTreeMap<RouteKey, Route>,
-    /// Our routes straight onto pods' host ends.
+    /// weft's routes to host-side veths.
     pub pod_routes: BTreeMap<IpNet, PodRoute>,
-    /// Nexthop ids somebody else uses.
+    /// Nexthop IDs that other software uses.
     pub foreign_nexthops: BTreeSet<u32>,
-    /// The sysctls of interest that exist.
+    /// Values of the relevant sysctls, omitting those that do not exist.
     pub sysctls: BTreeMap<String, String>,
-    /// The rest.
+    /// State that weft does not own.
     pub host: HostFacts,
 }
 
 impl Observed {
-    /// The effect of one successful change.
+    /// Updates the model with the effect of a successful operation.
     pub fn apply(&mut self, op: &Op) {
         match op {
             Op::DelLink(name) => self.drop_link(name),
@@ -328,10 +332,10 @@ impl Observed {
                     (link.mtu, link.up) = (spec.mtu, true);
                 }
             }
-            Op::SetHostEnd(name, end) => {
+            Op::SetHostVeth(name, end) => {
                 if let Some(link) = self.links.get_mut(name) {
                     (link.mac, link.group, link.up) = (end.mac, POD_GROUP, true);
-                    link.conf = Conf {
+                    link.conf = DevConf {
                         forwards: true,
                         local_net: end.local_net,
                         ignores_arp: !end.answers_arp,
@@ -346,8 +350,8 @@ impl Observed {
             Op::AddAddr(dev, net) => {
                 self.addrs.insert((dev.clone(), *net), true);
             }
-            Op::Hold(dev) => {
-                self.held.insert(dev.clone());
+            Op::AddPlaceholder(dev) => {
+                self.with_placeholder.insert(dev.clone());
             }
             Op::DelNeigh(dev, ip) => {
                 self.neighs.remove(&(dev.clone(), *ip));
@@ -355,11 +359,11 @@ impl Observed {
             Op::SetNeigh(dev, ip, mac) => {
                 self.neighs.insert((dev.clone(), *ip), *mac);
             }
-            Op::DelForwarding(dev, mac) => {
-                self.forwarding.remove(&(dev.clone(), *mac));
+            Op::DelFdb(dev, mac) => {
+                self.fdb.remove(&(dev.clone(), *mac));
             }
-            Op::SetForwarding(dev, mac, end) => {
-                self.forwarding.insert((dev.clone(), *mac), *end);
+            Op::SetFdb(dev, mac, end) => {
+                self.fdb.insert((dev.clone(), *mac), *end);
             }
             Op::DelNexthop(id) => {
                 self.nexthops.remove(id);
@@ -392,35 +396,37 @@ impl Observed {
         }
     }
 
-    /// What a parameter changes that links tell.
+    /// Mirrors a sysctl write in the `conf` of the affected links.
     fn set_sysctl(&mut self, path: &str, on: bool) {
         if path == IP_FORWARD {
-            // The kernel sets that of every device as well.
+            // The kernel propagates this setting to every device.
             self.links.values_mut().for_each(|link| link.conf.forwards = on);
         }
         let Some(dev) = device_of(path) else { return };
         let Some(link) = self.links.get_mut(dev) else { return };
-        if path == accept_ra(dev) {
+        if path == accept_ra_path(dev) {
             link.conf.accepts_ra = on;
-        } else if path == rp_filter(dev) {
+        } else if path == rp_filter_path(dev) {
             link.conf.rp_filter = on;
         }
     }
 
-    /// Pods' host ends that go: the kernel takes everything on them along.
-    pub(crate) fn drop_host_ends(&mut self, gone: &BTreeSet<String>) {
+    /// Removes host-side veths from the model, along with everything that the kernel deletes with
+    /// them.
+    pub(crate) fn drop_host_veths(&mut self, gone: &BTreeSet<String>) {
         self.links.retain(|name, _| !gone.contains(name));
         self.dhcp_addrs.retain(|(dev, _)| !gone.contains(dev));
-        self.held.retain(|dev| !gone.contains(dev));
+        self.with_placeholder.retain(|dev| !gone.contains(dev));
         self.host.dhcp_defaults.retain(|route| !gone.contains(&route.dev));
         self.neighs.retain(|(dev, _), _| !gone.contains(dev));
         self.pod_routes.retain(|_, route| !gone.contains(&route.dev));
     }
 
-    /// The same for any link; on our own there is more.
+    /// Like `drop_host_veths`, but for any link. The bridge and tunnel devices have more dependent
+    /// objects.
     fn drop_link(&mut self, name: &str) {
-        self.drop_host_ends(&BTreeSet::from([name.to_owned()]));
-        self.forwarding.retain(|(dev, _), _| dev != name);
+        self.drop_host_veths(&BTreeSet::from([name.to_owned()]));
+        self.fdb.retain(|(dev, _), _| dev != name);
         let gone = self.nexthops.iter().filter(|(_, nexthop)| nexthop.via.device() == name);
         for id in gone.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.apply(&Op::DelNexthop(id));
@@ -432,34 +438,38 @@ impl Observed {
         }
     }
 
-    /// Routes of IPv4 that prefer an address go with it, unless the device has it with another
-    /// prefix, too; those of IPv6 stay, and prefer none. With the last address of IPv4, the kernel
-    /// ends IPv4 on the device: its neighbours and routes go.
+    /// Removes an address and models the kernel's side effects. IPv4 routes with it as preferred
+    /// source are deleted, unless the device also has the address with another prefix length. IPv6
+    /// routes stay but lose their preferred source. Removing the last IPv4 address tears down IPv4
+    /// on the device, including its neighbor entries and routes.
     fn drop_addr(&mut self, dev: &str, net: IpNet) {
         let key = (dev.to_owned(), net);
         self.addrs.remove(&key);
         self.dhcp_addrs.remove(&key);
-        let left = self.addrs.keys().chain(&self.dhcp_addrs).filter(|(other, _)| other == dev);
-        let left: Vec<_> = left.map(|(_, net)| net.addr()).collect();
+        let remaining = self.addrs.keys().chain(&self.dhcp_addrs).filter(|(other, _)| other == dev);
+        let remaining: Vec<_> = remaining.map(|(_, net)| net.addr()).collect();
         let address = net.addr();
-        if left.contains(&address) {
+        if remaining.contains(&address) {
             return;
         }
-        let goes = |src: &mut Option<IpAddr>| {
+        let clear_source = |src: &mut Option<IpAddr>| {
             let preferred = *src == Some(address);
             *src = src.filter(|_| !preferred);
             preferred && address.is_ipv4()
         };
-        self.routes.retain(|_, route| !goes(&mut route.src));
-        self.pod_routes.retain(|_, route| !goes(&mut route.src));
-        if address.is_ipv4() && !left.iter().any(IpAddr::is_ipv4) && !self.held.contains(dev) {
+        self.routes.retain(|_, route| !clear_source(&mut route.src));
+        self.pod_routes.retain(|_, route| !clear_source(&mut route.src));
+        if address.is_ipv4()
+            && !remaining.iter().any(IpAddr::is_ipv4)
+            && !self.with_placeholder.contains(dev)
+        {
             self.neighs.retain(|(other, ip), _| other != dev || ip.is_ipv6());
             self.pod_routes.retain(|net, route| route.dev != dev || net.addr().is_ipv6());
         }
     }
 }
 
-/// The device whose parameter that is: `net/ipv4/conf/DEVICE/forwarding`.
+/// Returns the device name in a sysctl path such as `net/ipv4/conf/DEVICE/forwarding`.
 fn device_of(path: &str) -> Option<&str> {
     path.split('/').nth(3)
 }
@@ -476,16 +486,16 @@ impl Link {
             alias: None,
             has_master: false,
             group: 0,
-            conf: Conf { forwards: true, ..Conf::default() },
+            conf: DevConf { forwards: true, ..DevConf::default() },
         }
     }
 }
 
 impl Op {
-    /// The pod's host end it is about, if it is about one.
-    pub fn host_end(&self) -> Option<&str> {
+    /// Returns the host-side veth that the operation concerns, if any.
+    pub fn host_veth(&self) -> Option<&str> {
         let device: &str = match self {
-            Self::SetHostEnd(name, _)
+            Self::SetHostVeth(name, _)
             | Self::SetNeigh(name, ..)
             | Self::DelNeigh(name, _)
             | Self::DelPodRoute(_, name) => name,
@@ -496,9 +506,10 @@ impl Op {
         is_host_ifname(device).then_some(device)
     }
 
-    /// Every new host end needs it once: neither a repair, nor anything that packets go by.
-    pub(crate) fn is_last_touch(&self) -> bool {
-        matches!(self, Self::SetSysctl(..)) && self.host_end().is_some()
+    /// Returns true for a sysctl write that every new host-side veth needs once. It is not a repair
+    /// and does not affect the packet path.
+    pub(crate) fn is_veth_sysctl(&self) -> bool {
+        matches!(self, Self::SetSysctl(..)) && self.host_veth().is_some()
     }
 }
 
@@ -509,16 +520,16 @@ impl std::fmt::Display for Op {
             Self::AddLink(name, _) => write!(f, "create link {name}"),
             Self::SetMac(name, _) => write!(f, "set address of link {name}"),
             Self::SetLink(name, spec) => write!(f, "set link {name} up, mtu {}", spec.mtu),
-            Self::SetHostEnd(name, _) => write!(f, "set host end {name}"),
+            Self::SetHostVeth(name, _) => write!(f, "set host end {name}"),
             Self::DelAddr(dev, net) => write!(f, "delete address {net} from {dev}"),
             Self::AddAddr(dev, net) => write!(f, "add address {net} to {dev}"),
-            Self::Hold(dev) => write!(f, "add address {HOLD} to {dev}"),
+            Self::AddPlaceholder(dev) => write!(f, "add address {PLACEHOLDER_ADDR} to {dev}"),
             Self::DelNeigh(dev, ip) => write!(f, "delete neighbour {ip} on {dev}"),
             Self::SetNeigh(dev, ip, _) => write!(f, "set neighbour {ip} on {dev}"),
-            Self::DelForwarding(dev, mac) => {
+            Self::DelFdb(dev, mac) => {
                 write!(f, "delete forwarding entry {} from {dev}", format_mac(*mac))
             }
-            Self::SetForwarding(dev, mac, end) => {
+            Self::SetFdb(dev, mac, end) => {
                 write!(f, "set forwarding entry {} to {end} on {dev}", format_mac(*mac))
             }
             Self::DelNexthop(id) => write!(f, "delete nexthop {id}"),
@@ -539,7 +550,7 @@ impl std::fmt::Display for Op {
             Self::SetRoute((net, _), _) => write!(f, "set route {net}"),
             Self::DelPodRoute(net, dev) => write!(f, "delete pod route {net} from {dev}"),
             Self::SetPodRoute(net, route) => write!(f, "set pod route {net} on {}", route.dev),
-            Self::DelDefault(route) => write!(f, "{DEL_DEFAULT}{}", route.dev),
+            Self::DelDefault(route) => write!(f, "{DEL_DEFAULT_PREFIX}{}", route.dev),
             Self::SetSysctl(path, value) => write!(f, "write {value} to /proc/sys/{path}"),
         }
     }

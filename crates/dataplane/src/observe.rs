@@ -1,5 +1,5 @@
-//! Reading the kernel: everything at once; links, neighbours and nexthops here,
-//! addresses and routes in [`inet`](crate::addresses).
+//! Reads the complete kernel state. Links, neighbors and nexthops are parsed here, addresses and
+//! routes in [`crate::addresses`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,90 +9,96 @@ use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{RELAY_VNI, RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
 
-use super::apply::CHECKSUMS;
-use super::model::{HostFacts, Kind, Link, Mac, Nexthop, Observed, Via};
+use super::apply::TUNNEL_CSUM;
+use super::model::{HostFacts, Link, LinkKind, Mac, Nexthop, Observed, Via};
 use super::netlink::Kernel;
-use super::tunnels::{TUNNELS, is_tunnel};
+use super::tunnels::{TUNNEL_DEVICES, is_tunnel};
 use crate::addresses;
 use weft_netlink::codec::{
     AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, be16, ip, text, u16_at, u32_at,
 };
-use weft_netlink::devconf::{self, Conf, IFLA_AF_SPEC};
-use weft_netlink::lists::joined;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::devconf::{self, DevConf, IFLA_AF_SPEC};
+use weft_netlink::dump_retry::merge_interrupted;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 const RTM_GETNEXTHOP: u16 = 106;
 
 const IFLA_IFNAME: u16 = 3;
 const IFLA_EXT_MASK: u16 = 29;
-/// Counters are more than half of what a link has to say, and nothing to us.
+/// Omits the statistics, which weft does not need and which make up more than half of a link
+/// message.
 const RTEXT_FILTER_SKIP_STATS: u32 = 8;
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
 
-/// Everything of interest, except sysctls. Asked between two lists whether to give up; nothing, if so.
+/// Reads all relevant kernel state except sysctls. Calls `should_abort` between dumps and returns
+/// `None` if it returns true.
 pub(crate) fn observe(
     kernel: &mut Kernel,
-    give_up: impl Fn() -> bool,
-) -> Result<Option<Observed>, Refused> {
-    if give_up() {
+    should_abort: impl Fn() -> bool,
+) -> Result<Option<Observed>, NetlinkError> {
+    if should_abort() {
         return Ok(None);
     }
     let Kernel { raw, rtnl } = kernel;
     let links = all_links(raw)?;
-    let names = names(&links);
+    let names = names_by_index(&links);
     let mut out = Observed::default();
-    addresses::addresses(rtnl, &names, &mut out)?;
-    neighbours(raw, &names, &mut out)?;
-    forwarding(raw, &links, &mut out)?;
-    if give_up() {
+    addresses::read_addresses(rtnl, &names, &mut out)?;
+    read_neighbors(raw, &names, &mut out)?;
+    read_fdb(raw, &links, &mut out)?;
+    if should_abort() {
         return Ok(None);
     }
-    nexthops(raw, &names, &mut out)?;
-    if give_up() {
+    read_nexthops(raw, &names, &mut out)?;
+    if should_abort() {
         return Ok(None);
     }
-    addresses::routes(raw, &names, &mut out)?;
+    addresses::read_routes(raw, &names, &mut out)?;
     out.links = links;
-    Ok((!give_up()).then_some(out))
+    Ok((!should_abort()).then_some(out))
 }
 
-/// What the host says apart from anything of ours.
-pub(crate) fn host(kernel: &mut Kernel) -> Result<HostFacts, Refused> {
+/// Reads the host state that weft does not own.
+pub(crate) fn host_facts(kernel: &mut Kernel) -> Result<HostFacts, NetlinkError> {
     let links = all_links(&mut kernel.raw)?;
-    addresses::host(&mut kernel.rtnl, &names(&links))
+    addresses::read_host_facts(&mut kernel.rtnl, &names_by_index(&links))
 }
 
-fn names(links: &BTreeMap<String, Link>) -> BTreeMap<u32, &str> {
+fn names_by_index(links: &BTreeMap<String, Link>) -> BTreeMap<u32, &str> {
     links.iter().map(|(name, link)| (link.index, name.as_str())).collect()
 }
 
-/// All links by name, also while others come and go. None is left out that stays.
-pub(crate) fn all_links(route: &mut Requests) -> Result<BTreeMap<String, Link>, Refused> {
-    joined(|found| links(route, found), BTreeMap::extend)
+/// Returns all links by name. Links that exist throughout the call are never missed, even if others
+/// are added or removed concurrently.
+pub(crate) fn all_links(route: &mut NetlinkSocket) -> Result<BTreeMap<String, Link>, NetlinkError> {
+    merge_interrupted(|found| dump_links(route, found), BTreeMap::extend)
 }
 
-/// The link of this name, if there is one.
-pub fn link_named(route: &mut Requests, name: &str) -> Result<Option<Link>, Refused> {
-    let ask = |w: &mut Writer| {
+/// Returns the link with the given name, if it exists.
+pub fn link_named(route: &mut NetlinkSocket, name: &str) -> Result<Option<Link>, NetlinkError> {
+    let request = |w: &mut Writer| {
         w.raw(&[0; 16]);
         w.attr_str(IFLA_IFNAME, name);
         w.attr_u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
     };
     let mut found = None;
-    match route.ask(RTM_GETLINK, ask, |_, payload| found = parse_link(payload)) {
+    match route.request(RTM_GETLINK, request, |_, payload| found = parse_link(payload)) {
         Err(error) if error.errno != nix::libc::ENODEV => Err(error),
         _ => Ok(found.map(|(_, link)| link)),
     }
 }
 
-/// All links in one reading.
-fn links(route: &mut Requests, found: &mut BTreeMap<String, Link>) -> Result<(), Refused> {
-    let ask = |w: &mut Writer| {
+/// Dumps all links once.
+fn dump_links(
+    route: &mut NetlinkSocket,
+    found: &mut BTreeMap<String, Link>,
+) -> Result<(), NetlinkError> {
+    let request = |w: &mut Writer| {
         w.raw(&[0; 16]);
         w.attr_u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
     };
-    route.dump(RTM_GETLINK, ask, |_, payload| found.extend(parse_link(payload)))
+    route.dump(RTM_GETLINK, request, |_, payload| found.extend(parse_link(payload)))
 }
 
 pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
@@ -101,7 +107,7 @@ pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
     let mut name = None;
     let mut link = Link {
         index,
-        kind: Kind::Other(String::new()),
+        kind: LinkKind::Other(String::new()),
         mac: [0; 6],
         mtu: 0,
         up: flags & IFF_UP != 0,
@@ -109,7 +115,7 @@ pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
         alias: None,
         has_master: false,
         group: 0,
-        conf: Conf::default(),
+        conf: DevConf::default(),
     };
     for (kind, value) in attrs(payload.get(16..)?) {
         match kind {
@@ -120,9 +126,9 @@ pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
             18 => {
                 let data = attr(value, 2).unwrap_or_default();
                 link.kind = match attr(value, 1).map(text).unwrap_or_default().as_str() {
-                    "bridge" => Kind::Bridge,
-                    "vxlan" => vxlan(data),
-                    other => Kind::Other(other.to_owned()),
+                    "bridge" => LinkKind::Bridge,
+                    "vxlan" => parse_vxlan(data),
+                    other => LinkKind::Other(other.to_owned()),
                 };
             }
             20 => link.alias = Alias::parse(&text(value)),
@@ -134,19 +140,20 @@ pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
     Some((name?, link))
 }
 
-/// One that has tunnels of another network gets no port: it is none of ours.
-fn vxlan(data: &[u8]) -> Kind {
+/// Parses VXLAN link data. A device with a foreign VNI gets port 0, so that it never matches weft's
+/// own.
+fn parse_vxlan(data: &[u8]) -> LinkKind {
     let external = attr(data, 25) == Some(&[1]);
     let ours = external || attr(data, 1).and_then(|id| u32_at(id, 0)) == Some(VNI);
     let port = attr(data, 15).and_then(be16).filter(|_| ours);
-    Kind::Vxlan { port: port.unwrap_or_default(), external }
+    LinkKind::Vxlan { port: port.unwrap_or_default(), external }
 }
 
-fn neighbours(
-    route: &mut Requests,
+fn read_neighbors(
+    route: &mut NetlinkSocket,
     names: &BTreeMap<u32, &str>,
     out: &mut Observed,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     for family in [AF_INET, AF_INET6] {
         let mut header = [0; 12];
         header[0] = family;
@@ -175,36 +182,36 @@ pub fn parse_neigh<'a>(
     Some((dev, state, attr(body, 1).and_then(ip)?, mac))
 }
 
-/// Which tunnel leads to which MAC, where nexthops do not say it.
-fn forwarding(
-    route: &mut Requests,
+/// Reads the FDB entries of tunnel devices that are not in collect-metadata mode.
+fn read_fdb(
+    route: &mut NetlinkSocket,
     links: &BTreeMap<String, Link>,
     out: &mut Observed,
-) -> Result<(), Refused> {
-    for name in TUNNELS {
-        let plain = |link: &&Link| matches!(link.kind, Kind::Vxlan { external: false, .. });
+) -> Result<(), NetlinkError> {
+    for name in TUNNEL_DEVICES {
+        let plain = |link: &&Link| matches!(link.kind, LinkKind::Vxlan { external: false, .. });
         let Some(link) = links.get(name).filter(plain) else { continue };
-        // Of this device only, since the header is that of a link.
-        let ask = |w: &mut Writer| {
+        // The header is a `struct ifinfomsg`, which restricts the dump to this device.
+        let request = |w: &mut Writer| {
             w.raw(&[AF_BRIDGE, 0, 0, 0]);
             w.raw(&link.index.to_ne_bytes());
             w.raw(&[0; 8]);
         };
         let names = BTreeMap::from([(link.index, name)]);
-        route.dump(RTM_GETNEIGH, ask, |_, payload| {
-            if let Some((dev, _, end, mac)) = parse_neigh(payload, &names) {
-                out.forwarding.insert((dev.to_owned(), mac), end);
+        route.dump(RTM_GETNEIGH, request, |_, payload| {
+            if let Some((dev, _, vtep, mac)) = parse_neigh(payload, &names) {
+                out.fdb.insert((dev.to_owned(), mac), vtep);
             }
         })?;
     }
     Ok(())
 }
 
-fn nexthops(
-    route: &mut Requests,
+fn read_nexthops(
+    route: &mut NetlinkSocket,
     names: &BTreeMap<u32, &str>,
     out: &mut Observed,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let read = |found: &mut Vec<(u32, Option<Nexthop>)>| {
         route.dump(
             RTM_GETNEXTHOP,
@@ -213,15 +220,16 @@ fn nexthops(
                 let body = payload.get(8..).unwrap_or_default();
                 let Some(id) = attr(body, 1).and_then(|v| u32_at(v, 0)) else { return };
                 let ours = payload.get(2) == Some(&RT_PROTOCOL);
-                // Ours by its number, but not as we write it: to be replaced.
+                // A nexthop with weft's protocol number but unexpected contents gets a dummy value,
+                // so that the plan replaces it.
                 let via = || Via::Tunnel { dst: Ipv4Addr::UNSPECIFIED.into() };
-                let other = || Nexthop { family: Family::V4, via: via() };
-                let nexthop = ours.then(|| parse_nexthop(payload, names).unwrap_or_else(other));
+                let dummy = || Nexthop { family: Family::V4, via: via() };
+                let nexthop = ours.then(|| parse_nexthop(payload, names).unwrap_or_else(dummy));
                 found.push((id, nexthop));
             },
         )
     };
-    for (id, nexthop) in joined(read, Vec::extend)? {
+    for (id, nexthop) in merge_interrupted(read, Vec::extend)? {
         match nexthop {
             Some(nexthop) => drop(out.nexthops.insert(id, nexthop)),
             None => drop(out.foreign_nexthops.insert(id)),
@@ -238,9 +246,9 @@ pub fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Option<Next
     let via = match attr(body, 8) {
         Some(encap) if dev == VXLAN => {
             let dst = ip(attr(encap, 2)?)?;
-            // Earlier versions sent without checksums over IPv6, too.
+            // Older releases disabled checksums over IPv6 too.
             let flags = attr(encap, 6).and_then(be16).unwrap_or_default();
-            if dst.is_ipv6() && flags & CHECKSUMS == 0 {
+            if dst.is_ipv6() && flags & TUNNEL_CSUM == 0 {
                 return None;
             }
             let relayed = attr(encap, 1) == Some(&u64::from(RELAY_VNI).to_be_bytes());

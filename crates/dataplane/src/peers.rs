@@ -1,9 +1,9 @@
-//! What peers add to what should be there, and what a few of them change of it.
+//! Computes the desired state for peers, both in full and incrementally.
 //!
-//! No two peers share a neighbour, a nexthop object or a route, unless something
-//! is wrong or one relays for another: then [`Desired::contended`] is set, and who has
-//! what depends on all of them. As long as it is not, what one peer adds can be taken out or put in
-//! with no regard to the others, which costs the same however many there are.
+//! Peers share no neighbor entry, nexthop object or route, unless something is misconfigured or one
+//! peer relays for another. In those cases [`Desired::contended`] is set and the result depends on
+//! all peers. Otherwise one peer's objects can be added or removed independently, at a cost that
+//! does not depend on the number of peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,29 +14,30 @@ use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, VXLAN, vxlan_gateway, vxlan_mac};
 
-use super::desired::{Desired, NodeFacts, condition, metric};
+use super::desired::{Desired, NodeFacts, condition, default_metric};
 use super::intent::PeerIntent;
 use super::model::{Mac, Nexthop, Observed, Route, Target, Via};
 use super::plan::{Plan, plan_peers};
-use super::tunnels::{TUNNELS, device};
+use super::tunnels::{TUNNEL_DEVICES, tunnel_device};
 use weft_host::merge_join::merge_join;
 
-/// More than so many at once are no few: all is computed anew.
-const FEW: usize = 64;
+/// If more peers than this change at once, the whole desired state is recomputed.
+const MAX_INCREMENTAL_CHANGES: usize = 64;
 
-/// Peers by name.
+/// Peers by node ID.
 pub type Peers = BTreeMap<NodeId, PeerIntent>;
 
-/// A peer that differs, before and after; nothing when it was not there, or is gone.
+/// A changed peer with its old and new state. `None` means that the peer did not exist or was
+/// removed.
 pub type Change<'a> = (&'a NodeId, Option<&'a PeerIntent>, Option<&'a PeerIntent>);
 
-/// Adds what these want, which come in the order of their names.
-pub(crate) fn add<'a>(
+/// Adds the objects for `peers` to `out`. The peers must be sorted by node ID.
+pub(crate) fn add_peers<'a>(
     peers: impl IntoIterator<Item = (&'a NodeId, &'a PeerIntent)>,
     facts: &NodeFacts,
     out: &mut Desired,
 ) {
-    // Of the peer at hand: blocks of one family have them in common.
+    // Gateways and nexthop IDs of the current peer. Its blocks of one family share them.
     let (mut gateways, mut ids) = (Vec::new(), Vec::new());
     for (node, peer) in peers {
         gateways.clear();
@@ -60,13 +61,13 @@ pub(crate) fn add<'a>(
                 continue;
             }
             let family = Family::of_net(block);
-            let mut via = via(peer.underlay, family, facts);
+            let mut via = select_via(peer.underlay, family, facts);
             let mut gateway = vxlan_gateway(peer.underlay, family);
             if let Via::Tunnel { dst } = via {
-                let (dev, mac) = (device(facts.lightweight, dst), vxlan_mac(&node.0));
+                let (dev, mac) = (tunnel_device(facts.lightweight, dst), vxlan_mac(&node.0));
                 if !facts.lightweight {
                     via = Via::Direct { dev: dev.to_owned(), gateway };
-                    let before = out.forwarding.insert((dev, mac), dst);
+                    let before = out.fdb.insert((dev, mac), dst);
                     out.contended |= before.is_some() && gateways.is_empty();
                 }
                 if !gateways.contains(&gateway) {
@@ -74,7 +75,8 @@ pub(crate) fn add<'a>(
                     out.contended |= out.neighs.insert((dev, gateway), mac).is_some();
                 }
             }
-            // The peer keeps its own neighbour, so that to come back is one step for the kernel.
+            // Keep the peer's own neighbor entry, so that ending the detour takes a single kernel
+            // operation.
             if let (Via::Tunnel { .. }, Some(relay)) = (&via, peer.relay) {
                 via = Via::Relay { dst: relay.underlay };
                 gateway = vxlan_gateway(relay.underlay, family);
@@ -91,13 +93,13 @@ pub(crate) fn add<'a>(
                 out.contended |= out.nexthops.insert(id, nexthop).is_some();
             }
             let route = Route { to: Target::Nexthop(id), src: out.source(family) };
-            let before = out.routes.insert((block.trunc(), metric(block)), route);
+            let before = out.routes.insert((block.trunc(), default_metric(block)), route);
             out.contended |= before.is_some();
         }
     }
 }
 
-fn via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
+fn select_via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
     let on_link = facts.underlay.iter().any(|own| own.contains(&underlay));
     match &facts.device {
         Some(dev) if facts.direct_routing && on_link && Family::of(underlay) == family => {
@@ -107,80 +109,82 @@ fn via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
     }
 }
 
-const BASE: u32 = 0x4000_0000;
+const NEXTHOP_ID_BASE: u32 = 0x4000_0000;
 
-/// An id that stays with the peer: a hash of who and which family, in a range of ours.
+/// Returns a stable nexthop ID in weft's ID range by hashing the node ID and the address family.
 fn nexthop_hash(node: &[u8; 16], family: Family) -> u32 {
     let mut hash = 0x811c_9dc5_u32;
     for byte in node.iter().chain(&[u8::from(family.is_ipv6())]) {
         hash = (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     }
-    BASE | (hash & 0x3fff_ffff)
+    NEXTHOP_ID_BASE | (hash & 0x3fff_ffff)
 }
 
-/// The next free id in the rare case that two peers share one. Peers come in the
-/// order of their names, so everyone walks the same way.
+/// Returns `first`, or the next free ID after a rare hash collision. Peers are processed in node ID
+/// order, so the result is deterministic.
 fn nexthop_id(first: u32, nexthop: &Nexthop, taken: &BTreeMap<u32, Nexthop>) -> u32 {
     let mut id = first;
     while taken.get(&id).is_some_and(|other| other != nexthop) {
-        id = BASE | (id.wrapping_add(1) & 0x3fff_ffff);
+        id = NEXTHOP_ID_BASE | (id.wrapping_add(1) & 0x3fff_ffff);
     }
     id
 }
 
-/// The peers in which two lists differ; `None` if those are not few.
-pub fn differing<'a>(old: &'a Peers, new: &'a Peers) -> Option<Vec<Change<'a>>> {
+/// Returns the peers that differ between `old` and `new`, or `None` if there are too many for an
+/// incremental update.
+pub fn diff_peers<'a>(old: &'a Peers, new: &'a Peers) -> Option<Vec<Change<'a>>> {
     let all = merge_join(old, new);
-    let changes: Vec<_> = all.filter(|(_, old, new)| old != new).take(FEW + 1).collect();
-    (changes.len() <= FEW).then_some(changes)
+    let changes: Vec<_> =
+        all.filter(|(_, old, new)| old != new).take(MAX_INCREMENTAL_CHANGES + 1).collect();
+    (changes.len() <= MAX_INCREMENTAL_CHANGES).then_some(changes)
 }
 
-/// The difference that a few peers make: `desired` becomes what `desired()` of all
-/// peers would be, and the plan is what `plan()` would find if, but for these
-/// peers, all that is desired was there. `None` if something about them is unusual:
-/// then `desired` is to be computed anew.
-pub fn change(
+/// Applies peer changes incrementally. Updates `desired` to what `desired()` would compute for all
+/// peers, and returns the plan that `plan()` would produce if everything else were already in sync.
+/// Returns `None` if the changes need special handling, in which case the caller must recompute
+/// `desired`.
+pub fn apply_changes(
     changes: &[Change<'_>],
     facts: &NodeFacts,
     desired: &mut Desired,
     observed: &Observed,
-    settling: bool,
+    defer_removals: bool,
 ) -> Option<Plan> {
     if desired.contended || desired.links.is_empty() {
         return None;
     }
-    // The same way as for all, only alone.
-    let alone = |peers: Vec<(&NodeId, &PeerIntent)>| {
+    // Uses the same code as the full computation, but for these peers only.
+    let desired_for = |peers: Vec<(&NodeId, &PeerIntent)>| {
         let mut part = Desired {
             ranges: desired.ranges.clone(),
             addrs: desired.addrs.clone(),
             ..Desired::default()
         };
-        add(peers, facts, &mut part);
-        // A block of one address may be that of a pod of this node.
+        add_peers(peers, facts, &mut part);
+        // A single-address block may be the address of a local pod.
         let host = part.routes.keys().any(|(net, _)| net.prefix_len() == net.max_prefix_len());
         (!part.contended && part.conditions.is_empty() && !host).then_some(part)
     };
     let before = changes.iter().filter_map(|(node, old, _)| Some((*node, (*old)?)));
-    let before = alone(before.collect())?;
+    let before = desired_for(before.collect())?;
     let after = changes.iter().filter_map(|(node, _, new)| Some((*node, (*new)?)));
-    let mut after = alone(after.collect())?;
-    let replaced = replace(&mut desired.neighs, &before.neighs, &after.neighs)
-        && replace(&mut desired.forwarding, &before.forwarding, &after.forwarding)
-        && replace(&mut desired.nexthops, &before.nexthops, &after.nexthops)
-        && replace(&mut desired.routes, &before.routes, &after.routes);
-    let seen = seen(observed, &before, &after);
+    let mut after = desired_for(after.collect())?;
+    let replaced = replace_entries(&mut desired.neighs, &before.neighs, &after.neighs)
+        && replace_entries(&mut desired.fdb, &before.fdb, &after.fdb)
+        && replace_entries(&mut desired.nexthops, &before.nexthops, &after.nexthops)
+        && replace_entries(&mut desired.routes, &before.routes, &after.routes);
+    let seen = observed_subset(observed, &before, &after);
     if !replaced || !seen.foreign_nexthops.is_empty() {
         return None;
     }
     after.links.clone_from(&desired.links);
-    let plan = plan_peers(&after, &seen, settling);
+    let plan = plan_peers(&after, &seen, defer_removals);
     plan.conditions.is_empty().then_some(plan)
 }
 
-/// Takes some entries out, and puts others in where nothing is; false if the first were
-/// not there, or others have taken the place.
-fn replace<K: Ord + Clone, V: Eq + Clone>(
+/// Removes `before` from `all` and inserts `after`. Returns false if an entry of `before` was
+/// missing or a key of `after` was taken.
+fn replace_entries<K: Ord + Clone, V: Eq + Clone>(
     all: &mut BTreeMap<K, V>,
     before: &BTreeMap<K, V>,
     after: &BTreeMap<K, V>,
@@ -189,8 +193,8 @@ fn replace<K: Ord + Clone, V: Eq + Clone>(
         && after.iter().all(|(key, value)| all.insert(key.clone(), value.clone()).is_none())
 }
 
-/// What was last seen of all that these want, or wanted.
-fn seen(all: &Observed, before: &Desired, after: &Desired) -> Observed {
+/// Returns the part of the observed state that concerns the objects in `before` and `after`.
+fn observed_subset(all: &Observed, before: &Desired, after: &Desired) -> Observed {
     let link = |name: &str| all.links.get(name).map(|link| (name.to_owned(), link.clone()));
     let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect_tree();
     let routes: BTreeSet<_> = before.routes.keys().chain(after.routes.keys()).collect_tree();
@@ -199,15 +203,15 @@ fn seen(all: &Observed, before: &Desired, after: &Desired) -> Observed {
         let key = ((*dev).to_owned(), *ip);
         all.neighs.get(&key).map(|mac| (key, *mac))
     };
-    let macs = before.forwarding.keys().chain(after.forwarding.keys());
-    let end = |(dev, mac): &(&str, Mac)| {
+    let macs = before.fdb.keys().chain(after.fdb.keys());
+    let vtep = |(dev, mac): &(&str, Mac)| {
         let key = ((*dev).to_owned(), *mac);
-        all.forwarding.get(&key).map(|end| (key, *end))
+        all.fdb.get(&key).map(|vtep| (key, *vtep))
     };
     Observed {
-        links: [BRIDGE].into_iter().chain(TUNNELS).filter_map(link).collect_tree(),
+        links: [BRIDGE].into_iter().chain(TUNNEL_DEVICES).filter_map(link).collect_tree(),
         neighs: gateways.filter_map(neigh).collect_tree(),
-        forwarding: macs.filter_map(end).collect_tree(),
+        fdb: macs.filter_map(vtep).collect_tree(),
         foreign_nexthops: ids
             .iter()
             .copied()

@@ -1,4 +1,5 @@
-//! Does somebody keep undoing our work? A pure function of repairs and their times.
+//! Detects other software that keeps reverting weft's changes. The result depends only on the
+//! repairs and their times.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -7,48 +8,51 @@ use std::time::{Duration, Instant};
 use weft_proto::api::{Condition, Reason};
 
 use super::desired::condition;
-use super::model::{DEL_DEFAULT, Link, Op};
+use super::model::{DEL_DEFAULT_PREFIX, Link, Op};
 
 /// Repairs older than this are forgotten.
-const WINDOW: Duration = Duration::from_secs(60);
-/// So many repairs of one thing within the window are no accident.
-const ENOUGH: usize = 5;
-/// Things named in the condition.
-const NAMED: usize = 3;
-/// Things watched at a time; whoever undoes more of them is seen by these.
-const MOST: usize = 1024;
+const REPAIR_WINDOW: Duration = Duration::from_secs(60);
+/// Number of repairs of one object within the window that indicates a conflict.
+const CONFLICT_THRESHOLD: usize = 5;
+/// Maximum number of repairs that the condition lists.
+const MAX_LISTED_REPAIRS: usize = 3;
+/// Maximum number of repairs tracked at once. Software that reverts more objects is still detected
+/// through the tracked ones.
+const MAX_TRACKED_REPAIRS: usize = 1024;
 
-/// Of whoever it is.
-const FIND: &str = "find and stop it: `nft monitor` names the process that changes rules, `ip -ts monitor \
+/// Hint for a conflict with unknown software.
+const GENERIC_HINT: &str = "find and stop it: `nft monitor` names the process that changes rules, `ip -ts monitor \
      all` shows what else goes when. Network managers must leave the devices weft, weft-vx and weft*, \
      and routes of protocol 117, alone";
-/// Of who makes pods' devices the way out. dhcpcd reads this line only above what is for one device.
-const DHCP: &str = "a client of DHCP takes pods' interfaces for network cards: keep it from devices called \
+/// Hint for a DHCP client that adds default routes through pod veths. The line is inserted first
+/// because dhcpcd only honors it above the per-interface sections.
+const DHCP_HINT: &str = "a client of DHCP takes pods' interfaces for network cards: keep it from devices called \
      weft*. If it is dhcpcd: `sed -i '1i denyinterfaces weft*' /etc/dhcpcd.conf && systemctl restart \
      dhcpcd`";
 
-/// What was put right, and the index of the pod's interface, if it was one: the next
-/// interface of that name is another thing.
+/// Identifies a repair by its description and the index of the pod veth that it concerns, or 0. The
+/// index distinguishes a later veth of the same name.
 pub(crate) type Repair = (String, u32);
 
-/// Repairs of the last minute, by what was repaired.
+/// The repairs of the last minute, by repaired object.
 #[derive(Debug, Default)]
 pub(crate) struct RepairConflicts {
-    repairs: BTreeMap<Repair, Past>,
+    repairs: BTreeMap<Repair, RepairHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Past {
+struct RepairHistory {
     times: VecDeque<Instant>,
-    /// Place in its plan: what comes first is what the rest needs.
+    /// Position in the plan. Later operations depend on earlier ones.
     rank: usize,
 }
 
-/// A change as a repair, if it is one. Around pods that come and go the kernel is found half
-/// done all the time: what is of a pod counts by its interface, and what is of none only while
-/// no pod did.
-pub(crate) fn repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) -> Option<Repair> {
-    match op.host_end().map(|name| links.get(name).map_or(0, |link| link.index)) {
+/// Returns `op` as a repair, or `None` if it does not count as one. While pods are added and
+/// removed (`churn`), reconciles constantly see half-finished state. Operations for a pod are
+/// therefore keyed by its veth index, and those without an existing veth count only if there was no
+/// churn.
+pub(crate) fn as_repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) -> Option<Repair> {
+    match op.host_veth().map(|name| links.get(name).map_or(0, |link| link.index)) {
         None => Some((op.to_string(), 0)),
         Some(0) if churn => None,
         Some(index) => Some((op.to_string(), index)),
@@ -56,56 +60,60 @@ pub(crate) fn repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) -> Op
 }
 
 impl RepairConflicts {
-    /// These were put right, in this order, that were right before.
-    pub(crate) fn note(&mut self, now: Instant, repairs: impl IntoIterator<Item = Repair>) {
-        self.forget(now);
+    /// Records repairs of objects that were previously correct, in plan order.
+    pub(crate) fn record(&mut self, now: Instant, repairs: impl IntoIterator<Item = Repair>) {
+        self.expire(now);
         for (rank, what) in repairs.into_iter().enumerate() {
-            if self.repairs.len() >= MOST && !self.repairs.contains_key(&what) {
+            if self.repairs.len() >= MAX_TRACKED_REPAIRS && !self.repairs.contains_key(&what) {
                 continue;
             }
-            let past = self.repairs.entry(what).or_default();
-            // Once, however many requests it took.
-            if past.times.back() != Some(&now) {
-                past.times.push_back(now);
-                past.rank = rank;
+            let history = self.repairs.entry(what).or_default();
+            // Count a repair once per reconcile, however many requests it took.
+            if history.times.back() != Some(&now) {
+                history.times.push_back(now);
+                history.rank = rank;
             }
         }
     }
 
-    /// What an operator should know by now.
+    /// Returns a condition if any object was repaired too often within the window.
     pub(crate) fn condition(&mut self, now: Instant) -> Option<Condition> {
-        self.forget(now);
-        let mut fought: Vec<_> =
-            self.repairs.iter().filter(|(_, past)| past.times.len() >= ENOUGH).collect();
-        if fought.is_empty() {
+        self.expire(now);
+        let mut contested: Vec<_> = self
+            .repairs
+            .iter()
+            .filter(|(_, history)| history.times.len() >= CONFLICT_THRESHOLD)
+            .collect();
+        if contested.is_empty() {
             return None;
         }
-        fought.sort_by_key(|(_, past)| (past.rank, Reverse(past.times.len())));
-        let named = fought.iter().take(NAMED);
-        let named: Vec<_> =
-            named.map(|((what, _), past)| format!("`{what}` {} times", past.times.len())).collect();
-        let more = match fought.len().saturating_sub(NAMED) {
+        contested.sort_by_key(|(_, history)| (history.rank, Reverse(history.times.len())));
+        let listed = contested.iter().take(MAX_LISTED_REPAIRS);
+        let listed: Vec<_> = listed
+            .map(|((what, _), history)| format!("`{what}` {} times", history.times.len()))
+            .collect();
+        let more = match contested.len().saturating_sub(MAX_LISTED_REPAIRS) {
             0 => String::new(),
             n => format!(", and {n} more things"),
         };
-        let by_dhcp = fought.iter().any(|((what, _), _)| what.starts_with(DEL_DEFAULT));
+        let by_dhcp = contested.iter().any(|((what, _), _)| what.starts_with(DEL_DEFAULT_PREFIX));
         Some(condition(
             Reason::KernelFight,
             format!(
                 "another program keeps changing what weft keeps in the kernel: in the last \
                  minute weft had to {}{more}",
-                named.join(", ")
+                listed.join(", ")
             ),
-            if by_dhcp { DHCP } else { FIND },
+            if by_dhcp { DHCP_HINT } else { GENERIC_HINT },
         ))
     }
 
-    fn forget(&mut self, now: Instant) {
-        self.repairs.retain(|_, past| {
-            while past.times.front().is_some_and(|at| now.duration_since(*at) > WINDOW) {
-                past.times.pop_front();
+    fn expire(&mut self, now: Instant) {
+        self.repairs.retain(|_, history| {
+            while history.times.front().is_some_and(|at| now.duration_since(*at) > REPAIR_WINDOW) {
+                history.times.pop_front();
             }
-            !past.times.is_empty()
+            !history.times.is_empty()
         });
     }
 }
@@ -117,7 +125,7 @@ mod tests {
     use ipnet::IpNet;
     use weft_proto::names::host_ifname;
 
-    use super::super::model::{DhcpDefault, Kind, LinkSpec, Observed, PodRoute};
+    use super::super::model::{DhcpDefault, LinkKind, LinkSpec, Observed, PodRoute};
     use super::*;
 
     fn route(n: u32) -> Repair {
@@ -125,37 +133,37 @@ mod tests {
     }
 
     #[test]
-    fn one_thing_again_and_again_is_a_fight() {
+    fn repeated_repair_of_one_object_is_a_conflict() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut conflicts = RepairConflicts::default();
         for second in 0..4 {
-            conflicts.note(at(second), [route(40), route(40)]);
+            conflicts.record(at(second), [route(40), route(40)]);
         }
         assert_eq!(conflicts.condition(at(4)), None);
-        // Many different things once, as after a flush, are an accident.
+        // Repairing many different objects once, as after a flush, is not a conflict.
         for n in 0..2000 {
-            conflicts.note(at(5), [route(100 + n), ("set host end wefta".to_owned(), n)]);
+            conflicts.record(at(5), [route(100 + n), ("set host end wefta".to_owned(), n)]);
         }
         assert_eq!(conflicts.condition(at(5)), None);
-        assert!(conflicts.repairs.len() <= MOST);
-        conflicts.note(at(6), [route(40)]);
-        let told = conflicts.condition(at(6)).unwrap();
-        assert_eq!(told.reason, Reason::KernelFight);
-        assert!(told.message.contains("`set route 40` 5 times"), "{}", told.message);
-        // A minute after most of it, it is over.
+        assert!(conflicts.repairs.len() <= MAX_TRACKED_REPAIRS);
+        conflicts.record(at(6), [route(40)]);
+        let reported = conflicts.condition(at(6)).unwrap();
+        assert_eq!(reported.reason, Reason::KernelFight);
+        assert!(reported.message.contains("`set route 40` 5 times"), "{}", reported.message);
+        // The condition clears once most of the repairs are a minute old.
         assert_eq!(conflicts.condition(at(64)), None);
         assert_eq!(conflicts.condition(at(200)), None);
         assert!(conflicts.repairs.is_empty());
     }
 
     #[test]
-    fn who_fights_with_a_client_of_dhcp_is_told_how_to_stop_it() {
+    fn conflict_with_dhcp_client_gets_dhcp_hint() {
         let hint = |op: &Op| {
             let (mut conflicts, start) = (RepairConflicts::default(), Instant::now());
             for second in 0..5 {
-                let repair = repair(op, &BTreeMap::new(), false);
-                conflicts.note(start + Duration::from_secs(second), repair);
+                let repair = as_repair(op, &BTreeMap::new(), false);
+                conflicts.record(start + Duration::from_secs(second), repair);
             }
             conflicts.condition(start + Duration::from_secs(5)).unwrap().hint
         };
@@ -165,24 +173,24 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_come_and_go_are_no_fight() {
+    fn pod_churn_is_not_a_conflict() {
         let net: IpNet = "10.32.0.5/32".parse().unwrap();
         let [own, other] = ["a", "b"].map(|id| host_ifname(id, "eth0"));
         let mut observed = Observed::default();
-        let spec = LinkSpec { kind: Kind::Bridge, mac: [2; 6], mtu: 1450 };
+        let spec = LinkSpec { kind: LinkKind::Bridge, mac: [2; 6], mtu: 1450 };
         observed.apply(&Op::AddLink(own.clone(), spec));
         observed.links.get_mut(&own).unwrap().index = 7;
-        let one = |op: &Op, churn| repair(op, &observed.links, churn);
+        let classify = |op: &Op, churn| as_repair(op, &observed.links, churn);
         for op in [Op::DelPodRoute(net, other.clone()), Op::DelNeigh(other, net.addr())] {
-            assert_eq!(one(&op, true), None);
-            assert_eq!(one(&op, false), Some((op.to_string(), 0)));
+            assert_eq!(classify(&op, true), None);
+            assert_eq!(classify(&op, false), Some((op.to_string(), 0)));
         }
         let route = PodRoute { dev: own.clone(), src: None };
         for op in [Op::SetPodRoute(net, route), Op::SetNeigh(own, net.addr(), [2; 6])] {
-            let seen = Some((op.to_string(), 7));
-            assert_eq!(one(&op, true), seen, "the next one has another index");
+            let expected = Some((op.to_string(), 7));
+            assert_eq!(classify(&op, true), expected, "the next one has another index");
         }
-        let far = Op::SetNeigh("weft-vx".to_owned(), net.addr(), [2; 6]);
-        assert_eq!(one(&far, true), Some((far.to_string(), 0)));
+        let peer_neigh = Op::SetNeigh("weft-vx".to_owned(), net.addr(), [2; 6]);
+        assert_eq!(classify(&peer_neigh, true), Some((peer_neigh.to_string(), 0)));
     }
 }

@@ -1,13 +1,11 @@
-//! Which devices carry the tunnels to other nodes.
+//! The VXLAN devices that carry the tunnels to other nodes.
 //!
-//! As a rule it is one, [`VXLAN`], and the nexthop of a route says where the tunnel ends: what the
-//! kernel calls a lightweight tunnel. Kernels without `CONFIG_LWTUNNEL` refuse such nexthops: that
-//! of WSL2, and those of many single-board computers. There each device knows by the MAC of the
-//! other node where the tunnel ends (a forwarding entry), and there are two devices, since one has
-//! tunnels over IPv4 or over IPv6.
+//! Normally there is one device, [`VXLAN`], and each route's nexthop holds the remote VTEP address
+//! (a lightweight tunnel). Kernels without `CONFIG_LWTUNNEL`, such as those of WSL2 and many
+//! single-board computers, reject such nexthops. On them, FDB entries map each peer's MAC to its
+//! VTEP, and there are two devices, because one device supports either an IPv4 or an IPv6 underlay.
 //!
-//! What is on the wire is the same: network identifier, port and MACs. So a cluster may have nodes of
-//! both kinds.
+//! The wire format (VNI, port and MACs) is the same in both modes, so a cluster can mix them.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -20,56 +18,57 @@ use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::apply::{OpError, RTM_NEWNEXTHOP, write_nexthop};
 use super::model::{Link, Nexthop, Op, Via};
-use weft_netlink::codec::{F_ACK, F_REPLACE, Writer};
-use weft_netlink::socket::Requests;
+use weft_netlink::codec::{NLM_F_ACK, NLM_F_REPLACE, Writer};
+use weft_netlink::socket::NetlinkSocket;
 
-/// Device of the tunnels over IPv6 where tunnels are not lightweight.
+/// Tunnel device for an IPv6 underlay on kernels without lightweight tunnels.
 pub(crate) const VXLAN6: &str = "weft-vx6";
-/// All that there may be.
-pub(crate) const TUNNELS: [&str; 2] = [VXLAN, VXLAN6];
-/// What `agent status` adds about the fast path there: its programs ask packets where their tunnel
-/// ends.
-pub(crate) const NO_FAST_PATH: &str =
+/// All possible tunnel devices.
+pub(crate) const TUNNEL_DEVICES: [&str; 2] = [VXLAN, VXLAN6];
+/// Appended to the fast path line of `agent status` on kernels without lightweight tunnels. The
+/// eBPF programs need the packet's tunnel metadata to find the VTEP.
+pub(crate) const NO_FAST_PATH_NOTE: &str =
     "off between nodes, because this kernel has no lightweight tunnels (CONFIG_LWTUNNEL)";
-/// For tests: if this variable is set, all is as with a kernel that has none.
-const WITHOUT: &str = "WEFT_TEST_WITHOUT_LWTUNNEL";
+/// Environment variable that lets tests simulate a kernel without lightweight tunnels.
+const NO_LWTUNNEL_ENV: &str = "WEFT_TEST_WITHOUT_LWTUNNEL";
 
-/// True for a device of tunnels.
+/// Returns true if `name` is a tunnel device.
 pub(crate) fn is_tunnel(name: &str) -> bool {
-    TUNNELS.contains(&name)
+    TUNNEL_DEVICES.contains(&name)
 }
 
-/// The device of a tunnel that ends at `end`.
-pub(crate) fn device(lightweight: bool, end: IpAddr) -> &'static str {
-    if !lightweight && end.is_ipv6() { VXLAN6 } else { VXLAN }
+/// Returns the device for a tunnel to `vtep`.
+pub(crate) fn tunnel_device(lightweight: bool, vtep: IpAddr) -> &'static str {
+    if !lightweight && vtep.is_ipv6() { VXLAN6 } else { VXLAN }
 }
 
-/// The bridge and the devices of tunnels are those that were seen last, or none as then.
-pub(crate) fn are_as_seen(links: &BTreeMap<String, Link>) -> bool {
-    let seen = |name: &str| links.get(name).map(|link| link.index);
-    let same = |name: &str| seen(name) == if_nametoindex(name).ok();
-    same(BRIDGE) && TUNNELS.into_iter().all(same)
+/// Returns true if the bridge and the tunnel devices still have the indexes in `links`, or are
+/// still absent.
+pub(crate) fn are_devices_unchanged(links: &BTreeMap<String, Link>) -> bool {
+    let cached_index = |name: &str| links.get(name).map(|link| link.index);
+    let same = |name: &str| cached_index(name) == if_nametoindex(name).ok();
+    same(BRIDGE) && TUNNEL_DEVICES.into_iter().all(same)
 }
 
-/// Whether the kernel knows lightweight tunnels. It is asked for a nexthop that it cannot make: the
-/// gateway is this machine.
-pub(crate) fn are_lightweight(route: &mut Requests) -> bool {
-    const LOOPBACK: u32 = 1;
-    if env::var_os(WITHOUT).is_some() {
+/// Returns true if the kernel supports lightweight tunnels. The probe requests a nexthop that the
+/// kernel cannot create, because its gateway is a local address, and checks the errno.
+pub(crate) fn supports_lwtunnel(route: &mut NetlinkSocket) -> bool {
+    const LOOPBACK_IFINDEX: u32 = 1;
+    if env::var_os(NO_LWTUNNEL_ENV).is_some() {
         return false;
     }
     let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
     let nexthop = Nexthop { family: Family::V4, via };
-    let mut question = Writer::default();
-    question.message(RTM_NEWNEXTHOP, F_REPLACE | F_ACK, route.next_seq(), |w| {
-        write_nexthop(w, u32::MAX, LOOPBACK, &nexthop);
+    let mut request = Writer::default();
+    request.message(RTM_NEWNEXTHOP, NLM_F_REPLACE | NLM_F_ACK, route.next_seq(), |w| {
+        write_nexthop(w, u32::MAX, LOOPBACK_IFINDEX, &nexthop);
     });
-    let refused = route.send(&question).unwrap_or_default();
-    refused.iter().all(|why| why.errno != EOPNOTSUPP)
+    let errors = route.send(&request).unwrap_or_default();
+    errors.iter().all(|why| why.errno != EOPNOTSUPP)
 }
 
-/// The kernel has refused a lightweight tunnel because it knows none.
-pub(crate) fn is_unknown(error: &OpError) -> bool {
+/// Returns true if the kernel rejected a nexthop because it does not support lightweight tunnels.
+pub(crate) fn is_lwtunnel_unsupported(error: &OpError) -> bool {
     let lightweight = |nexthop: &Nexthop| matches!(nexthop.via, Via::Tunnel { .. });
     error.why.errno == EOPNOTSUPP
         && matches!(&error.op, Op::SetNexthop(_, nexthop) if lightweight(nexthop))

@@ -1,10 +1,11 @@
-//! Building B-trees from iterators without the code that `collect` brings.
+//! Builds B-trees from iterators without the code bloat of `collect`.
 
-/// `collect` into a `BTreeMap` or `BTreeSet` sorts first, and the compiler makes a copy of that sort
-/// for each type of iterator: some 7 KB at each call, and a fifteenth of the agent in all.
+/// A smaller alternative to `collect` for `BTreeMap` and `BTreeSet`. `collect` sorts first, and the
+/// compiler instantiates that sort for each iterator type: about 7 KB per call site, or about 7% of
+/// the agent binary in total.
 pub trait CollectTree: Iterator + Sized {
-    /// The same result as `collect`, by inserting one item after the other. For many thousands of
-    /// items that are sorted already, `collect` is faster and leaves a smaller tree.
+    /// Returns the same result as `collect`, but inserts the items one by one. For many thousands
+    /// of already sorted items, `collect` is faster and builds a more compact tree.
     fn collect_tree<Tree: Default + Extend<Self::Item> + FromIterator<Self::Item>>(self) -> Tree {
         let mut tree = Tree::default();
         tree.extend(self);
@@ -21,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_value_of_a_key_counts_as_with_collect() {
+    fn last_value_of_a_key_wins_as_with_collect() {
         let pairs = [(2, 'a'), (1, 'b'), (2, 'c')];
         assert_eq!(pairs.into_iter().collect_tree::<BTreeMap<_, _>>(), BTreeMap::from(pairs));
     }

@@ -1,4 +1,4 @@
-//! Writing files whole: after a crash there is the old one or the new one.
+//! Atomic file replacement: after a crash, a file has either its old or its new content.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -10,17 +10,18 @@ use serde::de::DeserializeOwned;
 
 use crate::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 
-/// Nobody but the owner.
-pub const PRIVATE: u32 = 0o600;
+/// File mode that gives access to the owner only.
+pub const PRIVATE_MODE: u32 = 0o600;
 
-/// Replaces a file: temporary file in the same directory, fsync, rename, fsync
-/// of the directory. Runtimes that watch the directory see a rename into place.
+/// Replaces a file atomically: writes a temporary file in the same directory, fsyncs it, renames
+/// it, and fsyncs the directory. Container runtimes that watch the directory see a rename into
+/// place.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let fresh = path.with_file_name(format!(".{name}.weft-new"));
-    let written = write_new(&fresh, content, mode).and_then(|()| fs::rename(&fresh, path));
+    let temp = path.with_file_name(format!(".{name}.weft-new"));
+    let written = write_new(&temp, content, mode).and_then(|()| fs::rename(&temp, path));
     if let Err(error) = written {
-        let _ = fs::remove_file(&fresh);
+        let _ = fs::remove_file(&temp);
         return Err(error);
     }
     match path.parent() {
@@ -40,24 +41,24 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         _ => {}
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    // The umask can only take away; be exact.
+    // Set the exact mode, because the umask may have cleared bits.
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()
 }
 
-/// Replaces a private file by JSON of `value`.
-/// It is sealed, see [`seal`].
+/// Atomically replaces a private file with `value` as JSON, followed by a checksum (see
+/// [`add_checksum`]).
 pub fn replace_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    replace(path, &seal(&serde_json::to_vec_pretty(value)?), PRIVATE)
+    replace(path, &add_checksum(&serde_json::to_vec_pretty(value)?), PRIVATE_MODE)
 }
 
-/// What [`replace_json`] wrote; `None` if there is no file. A file that is not what was
-/// written is an error of kind `InvalidData`.
+/// Reads a file written by [`replace_json`]. Returns `None` if it does not exist, and an
+/// `InvalidData` error if it is corrupt.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(bytes) => {
-            let value = serde_json::from_slice(unseal(&bytes)?);
+            let value = serde_json::from_slice(strip_checksum(&bytes)?);
             value.map(Some).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -65,8 +66,8 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// The same, but a damaged file counts as absent, and the log says so.
-pub fn read_json_if_whole<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+/// Like [`read_json`], but logs a warning and treats a corrupt file as missing.
+pub fn read_json_if_intact<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match read_json(path) {
         Err(e) if e.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!("{}: {e}; it counts as absent", path.display());
@@ -76,51 +77,51 @@ pub fn read_json_if_whole<T: DeserializeOwned>(path: &Path) -> io::Result<Option
     }
 }
 
-/// The same for a file that can be done without: one that cannot be read counts as absent. The log
-/// says so, and what `follows`.
-pub fn read_json_or_none<T: DeserializeOwned>(path: &Path, follows: &str) -> Option<T> {
+/// Like [`read_json`], for an optional file. On any error, logs a warning that includes
+/// `consequence` and treats the file as missing.
+pub fn read_json_or_none<T: DeserializeOwned>(path: &Path, consequence: &str) -> Option<T> {
     read_json(path).unwrap_or_else(|e| {
-        tracing::warn!("{}: {e}; {follows}", path.display());
+        tracing::warn!("{}: {e}; {consequence}", path.display());
         None
     })
 }
 
-/// JSON with its checksum behind it. JSON alone would not do: with one digit changed it is
-/// still JSON. The checksum is written in blanks, 0 as a space, 1 as a tab: every reader of
-/// JSON, and an earlier version of the agent, takes the text as ever.
-pub fn seal(json: &[u8]) -> Vec<u8> {
+/// Appends a checksum to JSON, because JSON with a corrupted digit still parses. The checksum is
+/// encoded as whitespace (0 as a space, 1 as a tab), so any JSON parser, including earlier versions
+/// of the agent, can still read the text.
+pub fn add_checksum(json: &[u8]) -> Vec<u8> {
     [json, &checksum(json), b"\n"].concat()
 }
 
-/// The JSON of a sealed text. Text without blanks at its end was written by an earlier
-/// version, and is taken for what it is.
-pub fn unseal(text: &[u8]) -> io::Result<&[u8]> {
+/// Verifies and removes the checksum that [`add_checksum`] appended. Text without trailing spaces
+/// or tabs was written by an earlier version and is accepted unverified.
+pub fn strip_checksum(text: &[u8]) -> io::Result<&[u8]> {
     let text = text.strip_suffix(b"\n").unwrap_or(text);
-    let blanks = text.iter().rev().take_while(|byte| BLANKS.contains(byte)).count();
-    let (json, seal) = text.split_at(text.len() - blanks);
-    if blanks == 0 || seal == checksum(json) {
+    let checksum_len = text.iter().rev().take_while(|byte| CHECKSUM_DIGITS.contains(byte)).count();
+    let (json, stored) = text.split_at(text.len() - checksum_len);
+    if checksum_len == 0 || stored == checksum(json) {
         return Ok(json);
     }
     Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum does not fit"))
 }
 
-const BLANKS: [u8; 2] = *b" \t";
+const CHECKSUM_DIGITS: [u8; 2] = *b" \t";
 
-/// 32 bits.
+/// Returns the first 32 bits of the SHA-256 hash, encoded as whitespace.
 fn checksum(bytes: &[u8]) -> Vec<u8> {
     let hash = digest(&SHA256, bytes);
     let bits = hash.as_ref().iter().take(4).flat_map(|byte| (0..8).map(move |n| byte >> n & 1));
-    bits.map(|bit| BLANKS[usize::from(bit)]).collect()
+    bits.map(|bit| CHECKSUM_DIGITS[usize::from(bit)]).collect()
 }
 
-/// Makes a directory for the owner alone. One that exists stays as it is: it
-/// may be shared, and every file in it is private by itself.
-pub fn private_dir(path: &Path) -> io::Result<()> {
+/// Creates a directory that only the owner can access. An existing directory keeps its mode: it may
+/// be shared, and each file in it is private anyway.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Removes a directory with all that is in it. One that is a mount point, as in
-/// a container, can only be emptied.
+/// Removes a directory recursively. A directory that is a mount point, as in a container, is only
+/// emptied.
 pub fn remove_dir(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -131,23 +132,24 @@ pub fn remove_dir(path: &Path) -> io::Result<()> {
         }
     }
     match fs::remove_dir(path) {
-        Err(e) if mounted(&e) => Ok(()),
+        Err(e) if is_mount_point_error(&e) => Ok(()),
         other => other,
     }
 }
 
-/// A mount point, or one in a root that is read-only.
-fn mounted(error: &io::Error) -> bool {
+/// Returns true if `rmdir` failed because the directory is a mount point, possibly on a read-only
+/// root file system.
+fn is_mount_point_error(error: &io::Error) -> bool {
     [io::ErrorKind::ResourceBusy, io::ErrorKind::ReadOnlyFilesystem].contains(&error.kind())
 }
 
-/// Takes everybody else's rights from a file; true if they had any.
+/// Removes group and other permissions from a file. Returns true if it had any.
 pub fn make_private(path: &Path) -> io::Result<bool> {
-    let open = fs::metadata(path)?.permissions().mode() & 0o077 != 0;
-    if open {
-        fs::set_permissions(path, Permissions::from_mode(PRIVATE))?;
+    let exposed = fs::metadata(path)?.permissions().mode() & 0o077 != 0;
+    if exposed {
+        fs::set_permissions(path, Permissions::from_mode(PRIVATE_MODE))?;
     }
-    Ok(open)
+    Ok(exposed)
 }
 
 #[cfg(test)]
@@ -156,14 +158,14 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn whole_private_and_nothing_left_over() {
+    fn replace_is_atomic_sets_the_mode_and_leaves_no_temporary_file() {
         let temp = TempDir::new();
         let dir = temp.join("private");
-        private_dir(&dir).unwrap();
+        create_private_dir(&dir).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&dir), 0o700);
         let path = dir.join("file");
-        // A crash in between left this.
+        // A temporary file left behind by a crash.
         std::fs::write(dir.join(".file.weft-new"), "half").unwrap();
         replace(&path, b"one", 0o644).unwrap();
         assert_eq!((fs::read(&path).unwrap(), mode(&path)), (b"one".to_vec(), 0o644));
@@ -183,25 +185,25 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_to_a_sealed_text_is_seen() {
+    fn checksum_detects_truncation_and_bit_flips() {
         let json = serde_json::to_vec_pretty(&["10.32.0.4/30", "x"]).unwrap();
-        let sealed = seal(&json);
-        assert_eq!(unseal(&sealed).unwrap(), json);
+        let sealed = add_checksum(&json);
+        assert_eq!(strip_checksum(&sealed).unwrap(), json);
         let parse = |text: &[u8]| -> Option<Vec<String>> {
-            unseal(text).ok().and_then(|json| serde_json::from_slice(json).ok())
+            strip_checksum(text).ok().and_then(|json| serde_json::from_slice(json).ok())
         };
-        let whole = parse(&sealed);
-        // What an earlier version wrote, and what it reads.
-        assert_eq!(parse(&json), whole);
-        assert_eq!(serde_json::from_slice::<Vec<String>>(&sealed).ok(), whole);
+        let intact = parse(&sealed);
+        // Compatibility with earlier versions, in both directions.
+        assert_eq!(parse(&json), intact);
+        assert_eq!(serde_json::from_slice::<Vec<String>>(&sealed).ok(), intact);
         for at in 0..sealed.len() {
-            let cut = parse(&sealed[..at]);
-            assert!(cut.is_none() || cut == whole, "cut at {at}");
+            let truncated = parse(&sealed[..at]);
+            assert!(truncated.is_none() || truncated == intact, "cut at {at}");
             for flip in 0..8 {
-                let mut spoilt = sealed.clone();
-                spoilt[at] ^= 1 << flip;
-                let found = parse(&spoilt);
-                assert!(found.is_none() || found == whole, "bit {flip} of byte {at}");
+                let mut corrupt = sealed.clone();
+                corrupt[at] ^= 1 << flip;
+                let found = parse(&corrupt);
+                assert!(found.is_none() || found == intact, "bit {flip} of byte {at}");
             }
         }
     }

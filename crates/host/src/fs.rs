@@ -1,5 +1,5 @@
-//! The part of `std::fs` that durable state is written with. A simulator can put other disks in the
-//! place of the system's: see [`machine`].
+//! The subset of `std::fs` that is used to write durable state. The simulator can substitute its
+//! own disks; see [`machine`](crate::machine).
 
 use std::fs;
 use std::io::{self, Write};
@@ -20,7 +20,8 @@ pub fn exists(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Of a simulated file only its rights are of interest: everybody may read it.
+/// See [`fs::metadata`]. For a simulated file only the permissions are meaningful: it is
+/// world-readable.
 pub fn metadata(path: impl AsRef<Path>) -> io::Result<fs::Metadata> {
     match disk(path.as_ref()) {
         Some(disk) => disk.find(path.as_ref()).and_then(|_| fs::metadata("/dev/null")),
@@ -58,24 +59,24 @@ pub fn set_permissions(path: &Path, permissions: Permissions) -> io::Result<()> 
     if disk(path).is_some() { Ok(()) } else { fs::set_permissions(path, permissions) }
 }
 
-/// A file (or a directory, to sync it).
+/// An open file, or a directory that was opened to fsync it.
 #[derive(Debug)]
 pub enum File {
-    /// On a disk of the system.
+    /// A file on the real file system.
     System(fs::File),
-    /// On a simulated one.
+    /// A file on a simulated disk.
     Simulated(Handle),
-    /// A directory on a simulated one.
+    /// A directory on a simulated disk.
     Directory(PathBuf),
 }
 
-/// A file on a simulated disk, opened in one life of the agent.
+/// A file on a simulated disk, valid for the agent run that opened it.
 #[derive(Clone)]
 pub struct Handle {
     disk: Arc<dyn Disk>,
     id: FileId,
-    life: u64,
-    /// Where the next sequential write goes.
+    run: u64,
+    /// Offset of the next sequential write.
     at: usize,
     readonly: bool,
 }
@@ -86,13 +87,13 @@ impl std::fmt::Debug for Handle {
     }
 }
 
-/// What is asked of a file's metadata.
+/// The subset of file metadata that callers need.
 pub struct Metadata {
     links: u64,
 }
 
 impl Metadata {
-    /// How many names it has.
+    /// Returns the link count.
     pub fn nlink(&self) -> u64 {
         self.links
     }
@@ -105,8 +106,8 @@ impl File {
         let Some(disk) = disk(path) else { return fs::File::open(path).map(Self::System) };
         match disk.find(path) {
             Ok(id) => {
-                let life = disk.life();
-                Ok(Self::Simulated(Handle { disk, id, life, at: 0, readonly: true }))
+                let run = disk.current_run();
+                Ok(Self::Simulated(Handle { disk, id, run, at: 0, readonly: true }))
             }
             Err(_) => Ok(Self::Directory(path.to_owned())),
         }
@@ -116,8 +117,8 @@ impl File {
     pub fn sync_all(&self) -> io::Result<()> {
         match self {
             Self::System(file) => file.sync_all(),
-            Self::Simulated(h) => h.disk.sync(h.life, h.id),
-            Self::Directory(path) => disk(path).map_or(Ok(()), |disk| disk.sync_names(path)),
+            Self::Simulated(h) => h.disk.sync(h.run, h.id),
+            Self::Directory(path) => disk(path).map_or(Ok(()), |disk| disk.sync_dir(path)),
         }
     }
 
@@ -133,7 +134,7 @@ impl File {
     pub fn set_len(&self, length: u64) -> io::Result<()> {
         match self {
             Self::System(file) => file.set_len(length),
-            Self::Simulated(h) => h.disk.set_len(h.life, h.id, length as usize),
+            Self::Simulated(h) => h.disk.set_len(h.run, h.id, length as usize),
             Self::Directory(_) => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
@@ -143,7 +144,7 @@ impl File {
         match self {
             Self::System(file) => file.write_all_at(bytes, at),
             Self::Simulated(h) if h.readonly => Err(io::ErrorKind::PermissionDenied.into()),
-            Self::Simulated(h) => h.disk.write(h.life, h.id, at as usize, bytes),
+            Self::Simulated(h) => h.disk.write(h.run, h.id, at as usize, bytes),
             Self::Directory(_) => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
@@ -163,7 +164,7 @@ impl Write for File {
         match self {
             Self::System(file) => file.write(bytes),
             Self::Simulated(h) => {
-                h.disk.write(h.life, h.id, h.at, bytes)?;
+                h.disk.write(h.run, h.id, h.at, bytes)?;
                 h.at += bytes.len();
                 Ok(bytes.len())
             }
@@ -176,7 +177,7 @@ impl Write for File {
     }
 }
 
-/// How a file is opened.
+/// Options for opening a file, like [`fs::OpenOptions`].
 pub struct OpenOptions {
     system: fs::OpenOptions,
     create: bool,
@@ -186,7 +187,7 @@ pub struct OpenOptions {
 
 #[allow(clippy::new_without_default, reason = "as in the standard library")]
 impl OpenOptions {
-    /// Nothing is set.
+    /// Creates options with all flags off.
     pub fn new() -> Self {
         let system = fs::OpenOptions::new();
         Self { system, create: false, create_new: false, truncate: false }
@@ -233,47 +234,47 @@ impl OpenOptions {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let id = if self.create || self.create_new { disk.create(path)? } else { disk.find(path)? };
-        let life = disk.life();
+        let run = disk.current_run();
         if self.truncate {
-            disk.set_len(life, id, 0)?;
+            disk.set_len(run, id, 0)?;
         }
-        Ok(File::Simulated(Handle { disk, id, life, at: 0, readonly: false }))
+        Ok(File::Simulated(Handle { disk, id, run, at: 0, readonly: false }))
     }
 }
 
-/// The database file of that name, if its disk is a simulated one.
-pub fn simulated(path: &Path, create: bool) -> Option<io::Result<Handle>> {
+/// Opens a database file on a simulated disk. Returns `None` if `path` is on the real file system.
+pub fn open_simulated(path: &Path, create: bool) -> Option<io::Result<Handle>> {
     let disk = disk(path)?;
     let id = if create { disk.create(path) } else { disk.find(path) };
-    let life = disk.life();
-    Some(id.map(|id| Handle { disk, id, life, at: 0, readonly: false }))
+    let run = disk.current_run();
+    Some(id.map(|id| Handle { disk, id, run, at: 0, readonly: false }))
 }
 
-/// Reading and writing at any place, as databases do.
+/// Random-access I/O for databases.
 #[allow(clippy::len_without_is_empty, reason = "a database asks for the length alone")]
 impl Handle {
-    /// Length of the file.
+    /// Returns the length of the file.
     pub fn len(&self) -> u64 {
         self.disk.len(self.id) as u64
     }
 
-    /// Reads from `offset` on.
+    /// Reads from `offset`.
     pub fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.disk.read(self.id, offset as usize, out)
     }
 
-    /// Cuts the file, or adds zeros.
+    /// Truncates the file, or extends it with zeros.
     pub fn set_len(&self, length: u64) -> io::Result<()> {
-        self.disk.set_len(self.life, self.id, length as usize)
+        self.disk.set_len(self.run, self.id, length as usize)
     }
 
     /// Makes the content durable.
     pub fn sync_data(&self) -> io::Result<()> {
-        self.disk.sync(self.life, self.id)
+        self.disk.sync(self.run, self.id)
     }
 
-    /// Writes from `offset` on.
+    /// Writes at `offset`.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.disk.write(self.life, self.id, offset as usize, bytes)
+        self.disk.write(self.run, self.id, offset as usize, bytes)
     }
 }

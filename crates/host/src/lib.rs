@@ -1,7 +1,6 @@
-//! What every part of the agent takes from its surroundings, and small tools that know nothing of
-//! networks.
+//! Host services that every part of the agent uses, and small utilities unrelated to networking.
 //!
-//! [`machine`] (clock, chance, tasks) and [`fs`] are what a simulator replaces.
+//! The simulator replaces [`machine`] (clock, random numbers, tasks) and [`fs`].
 
 pub mod active_since;
 pub mod aligned_timer;

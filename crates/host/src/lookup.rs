@@ -1,7 +1,7 @@
-//! Looking up the names of hosts.
+//! DNS resolution with bounded concurrency.
 //!
-//! The system's lookup keeps a thread until every name server had its time, long after whoever
-//! asked has given up. The consensus log needs such threads as well, and there are few.
+//! The system resolver blocks a thread until every name server has timed out, long after the caller
+//! has given up. The blocking thread pool is small, and the consensus log needs it too.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -11,42 +11,44 @@ use tokio::sync::Semaphore;
 
 use crate::machine;
 
-/// So many lookups at a time.
-const MOST: usize = 2;
-/// For one lookup, once it has begun.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent lookups per [`Resolver`].
+const MAX_CONCURRENT_LOOKUPS: usize = 2;
+/// Timeout of one lookup, not counting the wait for a permit.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The lookups of one part of the agent; others do not wait for them.
+/// A resolver for one component of the agent. Each has its own concurrency limit, so components do
+/// not wait for each other.
 #[derive(Debug)]
-pub struct Lookups(Semaphore);
+pub struct Resolver(Semaphore);
 
 #[allow(clippy::new_without_default, reason = "for a static")]
-impl Lookups {
-    /// None is under way.
+impl Resolver {
+    /// Creates an idle resolver.
     pub const fn new() -> Self {
-        Self(Semaphore::const_new(MOST))
+        Self(Semaphore::const_new(MAX_CONCURRENT_LOOKUPS))
     }
 
-    /// The addresses of a host, with this port.
-    pub async fn find(&'static self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    /// Resolves `host` to socket addresses with the given port.
+    pub async fn resolve(&'static self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         let host = host.to_owned();
         self.run(move || Ok((host.as_str(), port).to_socket_addrs()?.collect())).await
     }
 
-    /// Does it when it is its turn, which ends with the work and not with the patience.
+    /// Runs `work` once a permit is free. The permit is held until `work` finishes, even after the
+    /// timeout.
     async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let turn = self.0.acquire().await.map_err(io::Error::other)?;
+        let permit = self.0.acquire().await.map_err(io::Error::other)?;
         let work = machine::blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         });
-        match tokio::time::timeout(PATIENCE, work).await {
+        match tokio::time::timeout(LOOKUP_TIMEOUT, work).await {
             Ok(done) => done.map_err(io::Error::other)?,
             Err(_) => {
-                let why = format!("no answer in {} s", PATIENCE.as_secs());
+                let why = format!("no answer in {} s", LOOKUP_TIMEOUT.as_secs());
                 Err(io::Error::new(io::ErrorKind::TimedOut, why))
             }
         }
@@ -60,28 +62,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_lookup_that_was_given_up_keeps_its_turn_until_it_ends() {
-        static LOOKUPS: Lookups = Lookups::new();
+    async fn abandoned_lookup_holds_its_permit_until_it_finishes() {
+        static LOOKUPS: Resolver = Resolver::new();
         let (server, answer) = mpsc::channel::<()>();
-        let mut mute = Box::pin(LOOKUPS.run(move || answer.recv().map_err(io::Error::other)));
+        let mut stalled = Box::pin(LOOKUPS.run(move || answer.recv().map_err(io::Error::other)));
         tokio::select! {
             biased;
-            _ = &mut mute => panic!("nobody has answered"),
+            _ = &mut stalled => panic!("nobody has answered"),
             () = std::future::ready(()) => {}
         }
-        drop(mute);
-        assert_eq!(LOOKUPS.0.available_permits(), MOST - 1);
-        // There is another thread for others.
+        drop(stalled);
+        assert_eq!(LOOKUPS.0.available_permits(), MAX_CONCURRENT_LOOKUPS - 1);
+        // The second permit is still available to other callers.
         assert!(LOOKUPS.run(|| Ok(())).await.is_ok());
         drop(server);
-        let _all = LOOKUPS.0.acquire_many(MOST as u32).await.unwrap();
+        let _all = LOOKUPS.0.acquire_many(MAX_CONCURRENT_LOOKUPS as u32).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_host_has_addresses() {
-        static LOOKUPS: Lookups = Lookups::new();
-        let found = LOOKUPS.find("localhost", 7).await.unwrap();
+    async fn resolves_localhost_and_fails_for_an_invalid_name() {
+        static LOOKUPS: Resolver = Resolver::new();
+        let found = LOOKUPS.resolve("localhost", 7).await.unwrap();
         assert!(found.iter().any(|a| a.ip().is_loopback() && a.port() == 7), "{found:?}");
-        assert!(LOOKUPS.find("no host", 7).await.is_err());
+        assert!(LOOKUPS.resolve("no host", 7).await.is_err());
     }
 }

@@ -1,8 +1,8 @@
-//! What the cores take from the machine: wall clock, chance, tasks, blocking calls.
+//! Access to the wall clock, random numbers, tasks and blocking calls.
 //!
-//! Decisions get time and chance as values. The tasks around them ask here and nowhere else, so that
-//! a simulator can answer from its seed. It does so for one thread; everywhere else, and without one,
-//! the answers are the system's own.
+//! Decision logic takes time and randomness as arguments. The tasks that drive it get them only
+//! from this module, so that the simulator can derive them from its seed. A simulation applies to
+//! one thread. On other threads, and without a simulation, the real system is used.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -17,29 +17,29 @@ use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use crate::disk::Disk;
 
-/// What answers instead of the machine.
+/// A simulated replacement for the host's clock, random numbers and disks.
 pub trait Simulation: Sync {
-    /// Unix time in milliseconds; `None`: the system's.
+    /// Returns the Unix time in milliseconds, or `None` to use the system clock.
     fn now_ms(&self) -> Option<u64>;
-    /// A random number; `None`: the system's.
+    /// Returns a random number, or `None` to use the system's generator.
     fn random(&self) -> Option<u64>;
-    /// The disk on which this path is; `None`: the system's.
+    /// Returns the simulated disk that holds `path`, or `None` to use the real file system.
     fn disk(&self, path: &Path) -> Option<Arc<dyn Disk>>;
 }
 
-/// A simulated process: its tasks run, stand still or end together.
+/// A simulated process, whose tasks are paused, resumed and killed together.
 pub trait Process: Send + Sync {
-    /// The number of a new task.
+    /// Allocates the number of a new task.
     fn next_task(&self) -> u64;
-    /// A task has been started; `handle` ends it.
-    fn started(&self, task: u64, handle: AbortHandle);
-    /// A task has ended.
-    fn ended(&self, task: u64);
-    /// False: its tasks stand still. `waker` is then woken when they go on.
+    /// Registers a spawned task; `handle` aborts it.
+    fn task_started(&self, task: u64, handle: AbortHandle);
+    /// Unregisters a task that has finished or was aborted.
+    fn task_ended(&self, task: u64);
+    /// Returns false while the process is paused. In that case `waker` is woken when it resumes.
     fn may_run(&self, waker: &Waker) -> bool;
-    /// How long its disk takes for a blocking call.
+    /// Returns the simulated disk latency of a blocking call.
     fn disk_delay(&self) -> Duration;
-    /// How wrong its wall clock is.
+    /// Returns the offset of the process's wall clock from the true time.
     fn clock_error_ms(&self) -> i64;
 }
 
@@ -48,36 +48,36 @@ thread_local! {
     static PROCESS: RefCell<Option<Arc<dyn Process>>> = const { RefCell::new(None) };
 }
 
-/// From now on this thread gets its answers there, or from the machine again.
-pub fn simulate(simulation: Option<&'static dyn Simulation>) {
+/// Installs a simulation on this thread. `None` switches back to the real system.
+pub fn set_simulation(simulation: Option<&'static dyn Simulation>) {
     SIMULATION.set(simulation);
     PROCESS.set(None);
 }
 
-/// The simulated disk of a path.
+/// Returns the simulated disk that holds `path`, if any.
 pub fn disk(path: &Path) -> Option<Arc<dyn Disk>> {
     SIMULATION.get()?.disk(path)
 }
 
-fn process() -> Option<Arc<dyn Process>> {
+fn current_process() -> Option<Arc<dyn Process>> {
     PROCESS.with_borrow(Clone::clone)
 }
 
-/// Unix time in milliseconds.
+/// Returns the Unix time in milliseconds.
 pub fn now_ms() -> u64 {
     if let Some(now) = SIMULATION.get().and_then(Simulation::now_ms) {
-        let wrong = process().map_or(0, |process| process.clock_error_ms());
-        return now.saturating_add_signed(wrong);
+        let skew = current_process().map_or(0, |process| process.clock_error_ms());
+        return now.saturating_add_signed(skew);
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Random numbers of this thread.
+/// A random number generator that uses this thread's simulation, if there is one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Random;
 
-/// See [`Random`].
+/// Returns a [`Random`] generator.
 pub fn rng() -> Random {
     Random
 }
@@ -98,7 +98,7 @@ impl rand::RngCore for Random {
     }
 }
 
-/// The same for the consensus engine, which knows an older generation of the trait.
+/// The consensus engine uses an older version of `rand`.
 impl rand08::RngCore for Random {
     fn next_u32(&mut self) -> u32 {
         rand::RngCore::next_u32(self)
@@ -118,64 +118,67 @@ impl rand08::RngCore for Random {
     }
 }
 
-/// What a task does, behind one type for each kind of result. Tokio compiles the code of each type
-/// of future into each of its schedulers, and a simulated process takes another copy: they would be
-/// a twentieth of the agent.
-type Work<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+/// A type-erased task future, so that there is one type per output type. tokio instantiates its
+/// code for each future type and each scheduler, and simulated processes add another copy: together
+/// about 5% of the agent binary.
+type TaskFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A task of this agent that goes on if nobody waits for it.
+/// Spawns a task. It keeps running if the handle is dropped.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    let work: Work<F::Output> = Box::pin(future);
-    match process() {
-        Some(process) => start(&process, work),
+    let work: TaskFuture<F::Output> = Box::pin(future);
+    match current_process() {
+        Some(process) => spawn_simulated(&process, work),
         None => tokio::spawn(work),
     }
 }
 
-/// A task of a simulated process.
-pub fn spawn_by<F>(process: &Arc<dyn Process>, future: F) -> JoinHandle<F::Output>
+/// Spawns a task that belongs to the given simulated process.
+pub fn spawn_in_process<F>(process: &Arc<dyn Process>, future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    start(process, Box::pin(future))
+    spawn_simulated(process, Box::pin(future))
 }
 
-fn start<T: Send + 'static>(process: &Arc<dyn Process>, work: Work<T>) -> JoinHandle<T> {
+fn spawn_simulated<T: Send + 'static>(
+    process: &Arc<dyn Process>,
+    work: TaskFuture<T>,
+) -> JoinHandle<T> {
     let task = Task::new(process, work);
     let number = task.number;
     let handle = tokio::spawn(task);
-    process.started(number, handle.abort_handle());
+    process.task_started(number, handle.abort_handle());
     handle
 }
 
-/// A task of this agent that ends with its set.
+/// Spawns a task in `set`. It is aborted when the set is dropped.
 pub fn spawn_in<F>(set: &mut JoinSet<F::Output>, future: F) -> AbortHandle
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    let work: Work<F::Output> = Box::pin(future);
-    match process() {
+    let work: TaskFuture<F::Output> = Box::pin(future);
+    match current_process() {
         Some(process) => {
             let task = Task::new(&process, work);
             let (number, handle) = (task.number, set.spawn(task));
-            process.started(number, handle.clone());
+            process.task_started(number, handle.clone());
             handle
         }
         None => set.spawn(work),
     }
 }
 
-/// Work that may block, off the reactor. It is done to its end even if nobody waits for it any
-/// longer. In a simulation it is done at once, or, on a slow disk, after a while.
+/// Runs blocking work off the reactor. The work runs to completion even if the caller stops
+/// waiting. In a simulation it runs immediately, or after a delay if the disk is slow.
 pub async fn blocking<T, F>(work: F) -> Result<T, JoinError>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    // tokio's code for a task takes some kilobytes for each type of work and of result.
+    // Erase the types: tokio's task code takes several kilobytes per closure type and result type.
     let result = run_blocking(Box::new(move || Box::new(work()))).await?;
     Ok(*result.downcast().unwrap_or_else(|_| unreachable!("the work has returned this type")))
 }
@@ -183,34 +186,34 @@ where
 type AnyResult = Box<dyn Any + Send>;
 
 async fn run_blocking(work: Box<dyn FnOnce() -> AnyResult + Send>) -> Result<AnyResult, JoinError> {
-    let Some(process) = process() else { return tokio::task::spawn_blocking(work).await };
+    let Some(process) = current_process() else { return tokio::task::spawn_blocking(work).await };
     let delay = process.disk_delay();
     if delay.is_zero() {
         return Ok(work());
     }
-    let late = async move {
+    let delayed = async move {
         tokio::time::sleep(delay).await;
         work()
     };
-    spawn_by(&process, late).await
+    spawn_in_process(&process, delayed).await
 }
 
 /// A task of a simulated process.
 struct Task<T> {
     process: Arc<dyn Process>,
     number: u64,
-    work: Work<T>,
+    work: TaskFuture<T>,
 }
 
 impl<T> Task<T> {
-    fn new(process: &Arc<dyn Process>, work: Work<T>) -> Self {
+    fn new(process: &Arc<dyn Process>, work: TaskFuture<T>) -> Self {
         Self { process: Arc::clone(process), number: process.next_task(), work }
     }
 }
 
 impl<T> Drop for Task<T> {
     fn drop(&mut self) {
-        self.process.ended(self.number);
+        self.process.task_ended(self.number);
     }
 }
 

@@ -1,9 +1,10 @@
-//! Two sorted lists, walked side by side: pure.
+//! Merge join of two sorted sequences.
 
 use std::cmp::Ordering;
 
-/// Every key of two lists, in order, with what each of them has for it. Both are sorted by key, as
-/// maps are. Each entry costs one step, where a lookup costs more the longer the list is.
+/// Returns every key of two sequences in order, with the value that each sequence has for it. Both
+/// must be sorted by key, as maps are. Each entry costs constant time, whereas the cost of a lookup
+/// grows with the length.
 pub fn merge_join<K: Copy + Ord, A, B>(
     one: impl IntoIterator<Item = (K, A)>,
     other: impl IntoIterator<Item = (K, B)>,

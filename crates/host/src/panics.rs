@@ -1,10 +1,10 @@
-//! What a panic ends: the whole agent, or only the work for one caller.
+//! Panic policy: whether a panic aborts the whole agent or only one request.
 //!
-//! An agent that goes on without one of its tasks only looks alive: perhaps nobody keeps the
-//! kernel's state any more, and the status says that all is well. So the process ends, and the
-//! kubelet or systemd starts it again; the kernel carries packets meanwhile. But work for a caller
-//! from outside (a request, a handshake) ends alone. Otherwise a request that runs into a defect
-//! would be a way to stop the agent.
+//! An agent that has lost one of its tasks only looks alive: it may no longer reconcile the kernel
+//! state while its status reports healthy. So a panic aborts the process, and the kubelet or
+//! systemd restarts it; the kernel keeps forwarding packets meanwhile. The exception is work for an
+//! external caller (a request, a handshake), where a panic ends only that task. Otherwise a request
+//! that triggers a bug could be used to stop the agent.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -18,24 +18,25 @@ thread_local! {
     static CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Work for one caller: a panic in it ends only its task.
-pub fn contained<F: Future>(work: F) -> impl Future<Output = F::Output> {
+/// Wraps work for an external caller, so that a panic in it ends only its task.
+pub fn contain_panic<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CONTAINED.scope((), work)
 }
 
-/// Runs code of a library that panics where it should return an error. `None` if it did.
-pub fn caught<T>(work: impl FnOnce() -> T + UnwindSafe) -> Option<T> {
+/// Runs library code that panics where it should return an error. Returns `None` if it panicked.
+pub fn catch_panic<T>(work: impl FnOnce() -> T + UnwindSafe) -> Option<T> {
     let before = CAUGHT.replace(true);
     let done = catch_unwind(work).ok();
     CAUGHT.set(before);
     done
 }
 
-/// From now on every other panic ends the process.
-pub fn end_the_process() {
-    let tell = std::panic::take_hook();
+/// Installs a hook that aborts the process on any panic outside [`contain_panic`] and
+/// [`catch_panic`].
+pub fn abort_on_panic() {
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tell(panic);
+        previous_hook(panic);
         if !CAUGHT.get() && CONTAINED.try_with(|()| ()).is_err() {
             std::process::abort();
         }
@@ -50,23 +51,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_callers_work_ends_alone() {
+    fn only_uncontained_panics_abort_the_process() {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--ignored", "--exact", "--nocapture", "panics::tests::panics"])
             .output()
             .unwrap();
         assert_eq!(child.status.signal(), Some(nix::libc::SIGABRT), "{child:?}");
-        let told = String::from_utf8(child.stdout).unwrap();
-        assert!(told.contains("one request failed") && !told.contains("alive"), "{told}");
+        let stdout = String::from_utf8(child.stdout).unwrap();
+        assert!(stdout.contains("one request failed") && !stdout.contains("alive"), "{stdout}");
     }
 
     #[tokio::test]
     #[ignore = "ends the process: for the test above"]
     async fn panics() {
-        end_the_process();
-        let request = tokio::spawn(contained(async { panic!("a defect that a caller found") }));
+        abort_on_panic();
+        let request = tokio::spawn(contain_panic(async { panic!("a defect that a caller found") }));
         assert!(request.await.unwrap_err().is_panic());
-        assert_eq!(caught(|| -> u8 { panic!("a damaged file") }), None);
+        assert_eq!(catch_panic(|| -> u8 { panic!("a damaged file") }), None);
         println!("one request failed");
         let _ = std::thread::spawn(|| panic!("a defect that nobody asked for")).join();
         println!("still alive");

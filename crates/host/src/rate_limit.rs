@@ -1,119 +1,124 @@
-//! Rate limits and log de-duplication: pure.
+//! Rate limits and log deduplication. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Bounds how often something is done in the long run: each time has a price in time, and some
-/// of it may be owed.
+/// Limits the long-term rate of an action while allowing bursts. Each use consumes one token, which
+/// takes `cost` to refill.
 #[derive(Debug, Default)]
 pub struct TokenBucket {
-    /// By then all of it is paid for.
-    paid: Option<Instant>,
+    /// When the bucket will be full again.
+    full_at: Option<Instant>,
 }
 
 impl TokenBucket {
-    /// How long to wait before it may be done again; `burst` times it may be done at once.
-    pub fn wait(&self, price: Duration, burst: u32, now: Instant) -> Duration {
-        let owed = self.paid.map_or(Duration::ZERO, |paid| paid.saturating_duration_since(now));
-        owed.saturating_sub(price * burst.saturating_sub(1))
+    /// Returns the time until a token is available, in a bucket that holds `burst` tokens.
+    pub fn wait_time(&self, cost: Duration, burst: u32, now: Instant) -> Duration {
+        let deficit =
+            self.full_at.map_or(Duration::ZERO, |full_at| full_at.saturating_duration_since(now));
+        deficit.saturating_sub(cost * burst.saturating_sub(1))
     }
 
-    /// It was done.
-    pub fn spend(&mut self, price: Duration, now: Instant) {
-        self.paid = Some(self.paid.map_or(now, |paid| paid.max(now)) + price);
+    /// Consumes a token, even if none is available.
+    pub fn consume(&mut self, cost: Duration, now: Instant) {
+        self.full_at = Some(self.full_at.map_or(now, |full_at| full_at.max(now)) + cost);
     }
 
-    /// Spends, or says how long to wait for that.
-    pub fn take(&mut self, price: Duration, burst: u32, now: Instant) -> Result<(), Duration> {
-        let wait = self.wait(price, burst, now);
+    /// Consumes a token, or returns the time until one is available.
+    pub fn take(&mut self, cost: Duration, burst: u32, now: Instant) -> Result<(), Duration> {
+        let wait = self.wait_time(cost, burst, now);
         if !wait.is_zero() {
             return Err(wait);
         }
-        self.spend(price, now);
+        self.consume(cost, now);
         Ok(())
     }
 }
 
-/// Pause after writing a file of so many bytes that changes all the time, as one with something of
-/// each member does in a large cluster: no disk is to be worn out by that.
-pub fn write_pause(bytes: usize) -> Duration {
+/// Returns the cooldown after writing `bytes` to a frequently changing file, such as one with an
+/// entry per member in a large cluster. It limits disk wear.
+pub fn write_cooldown(bytes: usize) -> Duration {
     Duration::from_micros(100).saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX))
 }
 
-/// Counts what somebody may make happen again and again: told some times at once, then once a
-/// minute with how often it was.
+/// Rate-limits the logging of an event that can be triggered repeatedly: an initial burst is
+/// logged, then one line per minute with the number of occurrences.
 #[derive(Debug, Default)]
 pub struct LogSampler {
     budget: TokenBucket,
-    untold: usize,
+    unlogged: usize,
 }
 
 impl LogSampler {
-    const MINUTE: Duration = Duration::from_secs(60);
-    const BURST: u32 = 10;
+    const LOG_INTERVAL: Duration = Duration::from_secs(60);
+    const MAX_BURST: u32 = 10;
 
-    /// How many there were since this last said so, or `None`: not to be told now.
+    /// Adds `count` occurrences. Returns the total since the last log line, or `None` if nothing
+    /// should be logged now.
     pub fn add(&mut self, count: usize, now: Instant) -> Option<usize> {
-        self.untold += count;
-        self.budget.take(Self::MINUTE, Self::BURST, now).ok()?;
-        Some(std::mem::take(&mut self.untold))
+        self.unlogged += count;
+        self.budget.take(Self::LOG_INTERVAL, Self::MAX_BURST, now).ok()?;
+        Some(std::mem::take(&mut self.unlogged))
     }
 }
 
-/// What the log has said of matters that last, and when. There are few of them, by names that are
-/// in the program.
+/// Deduplicates log lines about ongoing problems, per topic. Topic names are hard-coded, so there
+/// are few of them.
 #[derive(Debug, Default)]
-pub struct LogDedup(BTreeMap<String, Matter>);
+pub struct LogDedup(BTreeMap<String, Topic>);
 
 #[derive(Debug, Default)]
-struct Matter {
-    /// What was said last, and when; nothing since it was over.
-    said: Option<(String, Instant)>,
-    /// For its beginnings.
+struct Topic {
+    /// The last logged text and its time. `None` once the problem is resolved.
+    last_logged: Option<(String, Instant)>,
+    /// Rate limit for logging that the problem has started.
     budget: TokenBucket,
 }
 
 impl LogDedup {
-    /// Between two texts of one matter; and between two beginnings of one that comes and goes.
-    const PAUSE: Duration = Duration::from_secs(600);
-    /// So many beginnings are said at once.
-    const BURST: u32 = 10;
+    /// Minimum interval between two different texts of a topic, and between two onsets of a
+    /// flapping problem.
+    const MIN_LOG_INTERVAL: Duration = Duration::from_secs(600);
+    /// Number of onsets that are logged before the rate limit applies.
+    const MAX_BURST: u32 = 10;
 
-    /// True if this is to be said now: the same is said once, what changes now and then.
-    pub fn is_news(&mut self, matter: &str, text: &str, now: Instant) -> bool {
-        let matter = self.0.entry(matter.to_owned()).or_default();
-        let is_news = match &matter.said {
-            Some((said, at)) => {
-                !alike(said, text) && now.saturating_duration_since(*at) >= Self::PAUSE
+    /// Returns true if `text` should be logged now. An unchanged text is logged once, a changed one
+    /// at a limited rate.
+    pub fn should_log(&mut self, topic: &str, text: &str, now: Instant) -> bool {
+        let topic = self.0.entry(topic.to_owned()).or_default();
+        let should_log = match &topic.last_logged {
+            Some((logged, at)) => {
+                !is_same_message(logged, text)
+                    && now.saturating_duration_since(*at) >= Self::MIN_LOG_INTERVAL
             }
-            None => matter.budget.take(Self::PAUSE, Self::BURST, now).is_ok(),
+            None => topic.budget.take(Self::MIN_LOG_INTERVAL, Self::MAX_BURST, now).is_ok(),
         };
-        if is_news {
-            matter.said = Some((text.to_owned(), now));
+        if should_log {
+            topic.last_logged = Some((text.to_owned(), now));
         }
-        is_news
+        should_log
     }
 
-    /// The matter is over; true if anything was said of it.
-    pub fn over(&mut self, matter: &str) -> bool {
-        self.0.get_mut(matter).is_some_and(|matter| matter.said.take().is_some())
+    /// Marks the problem of a topic as resolved. Returns true if it had been logged.
+    pub fn resolve(&mut self, topic: &str) -> bool {
+        self.0.get_mut(topic).is_some_and(|topic| topic.last_logged.take().is_some())
     }
 
-    /// All matters are over; true if anything was said of one.
-    pub fn all_over(&mut self) -> bool {
-        self.0.values_mut().filter_map(|matter| matter.said.take()).count() > 0
+    /// Marks all problems as resolved. Returns true if any had been logged.
+    pub fn resolve_all(&mut self) -> bool {
+        self.0.values_mut().filter_map(|topic| topic.last_logged.take()).count() > 0
     }
 }
 
-/// The same text but for ages and counts.
-pub fn alike(one: &str, other: &str) -> bool {
+/// Returns true if two texts are equal except for ages and counts.
+pub fn is_same_message(one: &str, other: &str) -> bool {
     fn words(text: &str) -> impl Iterator<Item = &str> {
         text.split_whitespace().filter(|word| !is_number(word))
     }
     one == other || words(one).eq(words(other))
 }
 
-/// `12`, `97%`, `1h2m`; not `10.32.0.5`, `n3` or `3-east`.
+/// Returns true for `12`, `97%` and `1h2m`, but not for `10.32.0.5`, `n3` or `3-east`.
 fn is_number(word: &str) -> bool {
     let word = word.trim_end_matches([',', ';', ':', '.', ')']);
     word.starts_with(|c: char| c.is_ascii_digit())
@@ -131,59 +136,61 @@ mod tests {
     }
 
     #[test]
-    fn a_matter_that_lasts_is_said_now_and_then() {
+    fn ongoing_problem_is_logged_at_a_limited_rate() {
         let start = Instant::now();
-        let mut said = LogDedup::default();
+        let mut dedup = LogDedup::default();
         let texts = ["get nodes: refused", "get secrets: timed out"];
         let lines = (0..=3600_u64).step_by(10).filter(|&s| {
             let text = texts[usize::from(s % 20 == 0)];
-            said.is_news("KubernetesAway", text, start + second(s))
+            dedup.should_log("KubernetesAway", text, start + second(s))
         });
         assert!((2..=7).contains(&lines.count()));
-        assert!(said.over("KubernetesAway") && !said.over("KubernetesAway"));
-        // The same is said once, also where it gets older; and again after it was over.
+        assert!(dedup.resolve("KubernetesAway") && !dedup.resolve("KubernetesAway"));
+        // The same text is logged once even though its age changes, and again after it was
+        // resolved.
         let mut lines = 0;
         for s in 0..86_400 {
-            lines += u32::from(said.is_news("x", &format!("silent for {s}s"), start + second(s)));
+            lines +=
+                u32::from(dedup.should_log("x", &format!("silent for {s}s"), start + second(s)));
         }
         assert_eq!(lines, 1);
-        assert!(said.all_over() && !said.all_over());
-        assert!(said.is_news("x", "silent for 1s", start));
+        assert!(dedup.resolve_all() && !dedup.resolve_all());
+        assert!(dedup.should_log("x", "silent for 1s", start));
     }
 
     #[test]
-    fn a_matter_that_comes_and_goes_fills_no_log() {
+    fn flapping_problem_does_not_flood_the_log() {
         let start = Instant::now();
-        let mut said = LogDedup::default();
-        let (mut begun, mut ended) = (0, 0);
+        let mut dedup = LogDedup::default();
+        let (mut onsets, mut resolutions) = (0, 0);
         for s in (0..86_400).step_by(10) {
-            begun += u32::from(said.is_news("x", "no answer", start + second(s)));
-            ended += u32::from(said.over("x"));
+            onsets += u32::from(dedup.should_log("x", "no answer", start + second(s)));
+            resolutions += u32::from(dedup.resolve("x"));
         }
-        assert!((144..=154).contains(&begun), "{begun}");
-        assert_eq!(begun, ended, "what was said is taken back");
+        assert!((144..=154).contains(&onsets), "{onsets}");
+        assert_eq!(onsets, resolutions, "what was said is taken back");
     }
 
     #[test]
-    fn numbers_that_name_something_are_words() {
-        assert!(alike("silent for 1h2m, 3 times", "silent for 59s, 12 times"));
-        assert!(!alike("node n3 does not answer", "node n4 does not answer"));
-        assert!(!alike("route 10.32.0.0/26", "route 10.32.0.64/26"));
+    fn numbers_in_names_and_addresses_are_significant() {
+        assert!(is_same_message("silent for 1h2m, 3 times", "silent for 59s, 12 times"));
+        assert!(!is_same_message("node n3 does not answer", "node n4 does not answer"));
+        assert!(!is_same_message("route 10.32.0.0/26", "route 10.32.0.64/26"));
     }
 
     #[test]
-    fn a_fight_is_told_once_a_minute_with_all_of_it() {
+    fn frequent_event_is_logged_once_a_minute_with_its_full_count() {
         let start = Instant::now();
-        let mut tally = LogSampler::default();
-        let looks = (0..86_400_000).step_by(640).map(|ms| start + Duration::from_millis(ms));
-        let told: Vec<usize> = looks.filter_map(|now| tally.add(2, now)).collect();
-        assert!((1440..=1450).contains(&told.len()), "{}", told.len());
-        assert_eq!(told[0], 2);
-        assert_eq!(told.iter().sum::<usize>() + tally.untold, 2 * 135_000);
+        let mut sampler = LogSampler::default();
+        let times = (0..86_400_000).step_by(640).map(|ms| start + Duration::from_millis(ms));
+        let logged: Vec<usize> = times.filter_map(|now| sampler.add(2, now)).collect();
+        assert!((1440..=1450).contains(&logged.len()), "{}", logged.len());
+        assert_eq!(logged[0], 2);
+        assert_eq!(logged.iter().sum::<usize>() + sampler.unlogged, 2 * 135_000);
     }
 
     proptest! {
-        /// However often something is wanted, so many pass and no more.
+        /// No request pattern exceeds the burst plus the long-term rate.
         #[test]
         fn the_rate_is_bounded(pauses in prop::collection::vec(0u64..9000, 1..400)) {
             const PRICE: Duration = Duration::from_secs(6);
@@ -199,8 +206,8 @@ mod tests {
                     prop_assert!(budget.take(PRICE, BURST, now).is_ok());
                 }
                 passed += 1;
-                let most = BURST + u32::try_from((now - start).as_secs() / PRICE.as_secs()).unwrap();
-                prop_assert!(passed <= most, "{} of {}", passed, most);
+                let limit = BURST + u32::try_from((now - start).as_secs() / PRICE.as_secs()).unwrap();
+                prop_assert!(passed <= limit, "{} of {}", passed, limit);
             }
         }
     }

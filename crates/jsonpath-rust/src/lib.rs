@@ -1,13 +1,14 @@
-//! In the place of a crate that takes an eighth of a first build.
+//! A stub for the `jsonpath-rust` crate, which accounts for an eighth of the time of a clean build.
 //!
-//! kube-client reads the answers of programs with it that a kubeconfig names to log in
-//! (`auth-provider`). The agent refuses such a kubeconfig by name, so none of this is ever called.
+//! kube-client uses it to parse the output of the login commands that a kubeconfig can specify
+//! (`auth-provider`). The agent explicitly rejects such a kubeconfig, so none of this is ever
+//! called.
 
 use std::fmt;
 
 use serde_json::Value;
 
-/// Nothing is looked for.
+/// The error that every query returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoJsonPath;
 
@@ -19,9 +20,9 @@ impl fmt::Display for NoJsonPath {
 
 impl std::error::Error for NoJsonPath {}
 
-/// What kube-client calls.
+/// The part of the API that kube-client uses.
 pub trait JsonPath {
-    /// The values at a path: always an error.
+    /// Would return the values at `path`. Always fails.
     fn query(&self, path: &str) -> Result<Vec<&Value>, NoJsonPath>;
 }
 

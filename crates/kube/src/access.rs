@@ -1,4 +1,4 @@
-//! Who the agent is to the API server, and whom it trusts there.
+//! The agent's credentials for the API server, and verification of the server's certificate.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::path::PathBuf;
@@ -19,53 +19,53 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme,
 };
 
-use super::connect::chain;
+use super::connect::format_error_chain;
 use weft_host::lock;
 
-/// Files that are rotated are read again after this.
-const AGAIN: Duration = Duration::from_secs(50);
+/// Interval for rereading token and CA files, which may be rotated.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(50);
 
-/// Why there is no access.
-pub(crate) type Why = String;
+/// Explains why the credentials or TLS settings cannot be used.
+pub(crate) type AccessError = String;
 
-/// What an API server is trusted by.
+/// How the API server's certificate is verified.
 pub(crate) enum Trust {
-    /// These certificates.
+    /// Against these CA certificates.
     Roots(Vec<CertificateDer<'static>>),
-    /// Those in a file, which may be replaced while the agent runs.
+    /// Against the CA certificates in a file, which may be replaced while the agent runs.
     File(PathBuf),
-    /// What this machine trusts.
+    /// Against the system trust store.
     System,
-    /// It is not asked who it is.
-    Anybody,
+    /// Not at all (`insecure-skip-tls-verify`).
+    SkipVerify,
 }
 
-/// What tells the server who asks.
+/// The credential that is sent with each request.
 pub(crate) enum Credential {
-    /// Nothing, or the client certificate.
+    /// No header: anonymous, or authenticated by the client certificate.
     None,
-    /// The header `Authorization`.
+    /// A fixed `Authorization` header.
     Header(HeaderValue),
     /// A bearer token in a file, which may be replaced while the agent runs.
     File(TokenFile),
 }
 
-/// All that is needed to ask.
+/// Everything that is needed to send requests to the API server.
 pub(crate) struct Access {
-    /// Where; requests go below its path.
+    /// Base URL. Request paths are appended to its path.
     pub(crate) url: Uri,
     pub(crate) trust: Trust,
-    /// The name in the server's certificate, if it is another than in the URL.
+    /// The name to expect in the server's certificate, if it differs from the host in the URL.
     pub(crate) server_name: Option<ServerName<'static>>,
     /// Client certificate and its key.
     pub(crate) identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     pub(crate) credential: Credential,
-    /// Headers of every request.
+    /// Headers to add to every request.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Access {
-    /// For anybody, by what this machine trusts.
+    /// Creates anonymous access that uses the system trust store.
     pub(crate) fn new(url: Uri) -> Self {
         Self {
             url,
@@ -77,28 +77,28 @@ impl Access {
         }
     }
 
-    /// A number that changes with the address, certificates, key and token that are read once.
-    /// What is in files that are read again does not count.
-    pub(crate) fn mark(&self) -> u64 {
-        let mut mark = DefaultHasher::new();
-        mark.write(self.url.to_string().as_bytes());
+    /// Returns a hash of the settings that are read only once: address, certificates, key and
+    /// token. The contents of files that are reloaded periodically are not included.
+    pub(crate) fn settings_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(self.url.to_string().as_bytes());
         if let Trust::Roots(roots) = &self.trust {
-            roots.iter().for_each(|root| mark.write(root));
+            roots.iter().for_each(|root| hasher.write(root));
         }
         if let Some((chain, key)) = &self.identity {
-            chain.iter().for_each(|certificate| mark.write(certificate));
-            mark.write(key.secret_der());
+            chain.iter().for_each(|certificate| hasher.write(certificate));
+            hasher.write(key.secret_der());
         }
         if let Credential::Header(value) = &self.credential {
-            mark.write(value.as_bytes());
+            hasher.write(value.as_bytes());
         }
-        mark.finish()
+        hasher.finish()
     }
 
-    /// Connections of `connector`, in TLS if the URL says so.
-    pub(crate) fn tls<C>(&self, connector: C) -> Result<HttpsConnector<C>, Why> {
+    /// Wraps `connector` so that it uses TLS if the URL's scheme is `https`.
+    pub(crate) fn tls<C>(&self, connector: C) -> Result<HttpsConnector<C>, AccessError> {
         let config = if self.url.scheme_str() == Some("http") {
-            // Nothing to trust is needed, and an empty image has nothing.
+            // Plain HTTP needs no CA certificates, and a scratch image has none.
             ClientConfig::builder()
                 .with_root_certificates(RootCertStore::empty())
                 .with_no_client_auth()
@@ -116,20 +116,22 @@ impl Access {
         Ok(builder.enable_http1().wrap_connector(connector))
     }
 
-    fn tls_config(&self) -> Result<ClientConfig, Why> {
+    fn tls_config(&self) -> Result<ClientConfig, AccessError> {
         let builder = ClientConfig::builder();
         let builder = match &self.trust {
-            Trust::Roots(roots) => builder.with_root_certificates(store(roots.clone())?),
+            Trust::Roots(roots) => builder.with_root_certificates(root_store(roots.clone())?),
             Trust::File(path) => {
-                let verifier = Rotated::new(path.clone())?;
+                let verifier = ReloadingVerifier::new(path.clone())?;
                 builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
             }
             Trust::System => builder.with_native_roots().map_err(|e| {
                 format!("it has no certificate authority, and this machine trusts none: {e}")
             })?,
-            Trust::Anybody => {
+            Trust::SkipVerify => {
                 let provider = Arc::clone(builder.crypto_provider());
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(provider)))
+                builder
+                    .dangerous()
+                    .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
             }
         };
         match &self.identity {
@@ -144,9 +146,13 @@ impl Access {
         }
     }
 
-    /// Makes a request for a path one of this server.
-    pub(crate) fn prepare(&self, uri: &mut Uri, headers: &mut HeaderMap) -> Result<(), Why> {
-        *uri = below(&self.url, uri.path_and_query()).map_err(|e| e.to_string())?;
+    /// Resolves the request's path against the base URL, and adds the headers and credentials.
+    pub(crate) fn prepare(
+        &self,
+        uri: &mut Uri,
+        headers: &mut HeaderMap,
+    ) -> Result<(), AccessError> {
+        *uri = join_url(&self.url, uri.path_and_query()).map_err(|e| e.to_string())?;
         for (name, value) in &self.headers {
             headers.append(name, value.clone());
         }
@@ -161,7 +167,8 @@ impl Access {
 }
 
 /// Pairs a client certificate with its key. rustls cannot parse X.509 v1 certificates, which
-/// `openssl x509 -req` makes and the API server accepts, so for those the server checks the pair.
+/// `openssl x509 -req` creates and the API server accepts, so for those only the server checks that
+/// the two match.
 fn certified_key(
     chain: &[CertificateDer<'static>],
     key: &PrivateKeyDer<'static>,
@@ -176,7 +183,7 @@ fn certified_key(
     }
 }
 
-fn below(base: &Uri, path: Option<&PathAndQuery>) -> Result<Uri, hyper::http::Error> {
+fn join_url(base: &Uri, path: Option<&PathAndQuery>) -> Result<Uri, hyper::http::Error> {
     let mut parts = base.clone().into_parts();
     let base = base.path().trim_end_matches('/');
     let path = format!("{base}{}", path.map_or("/", PathAndQuery::as_str));
@@ -184,43 +191,47 @@ fn below(base: &Uri, path: Option<&PathAndQuery>) -> Result<Uri, hyper::http::Er
     Ok(Uri::from_parts(parts)?)
 }
 
-/// `Authorization: Bearer TOKEN`.
-pub(crate) fn bearer(token: &str) -> Result<HeaderValue, Why> {
+/// Builds the header value for `Authorization: Bearer TOKEN`.
+pub(crate) fn bearer(token: &str) -> Result<HeaderValue, AccessError> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", token.trim()))
         .map_err(|_| "the token has bytes that no header can have".to_owned())?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// A token that is read again every minute. If it cannot be, the last one is kept: some
-/// take the file away after the start.
+/// A token file that is reloaded about once a minute. If reloading fails, the last token stays in
+/// use, because some setups remove the file after startup.
 pub(crate) struct TokenFile {
     path: PathBuf,
     last: Mutex<(HeaderValue, Instant)>,
 }
 
 impl TokenFile {
-    /// Reads it.
-    pub(crate) fn new(path: PathBuf) -> Result<Self, Why> {
-        Self::or(path, None)
+    /// Reads the token from `path`.
+    pub(crate) fn new(path: PathBuf) -> Result<Self, AccessError> {
+        Self::with_fallback(path, None)
     }
 
-    /// Reads it. If it cannot be read, this other `token` is used until it can.
-    pub(crate) fn or(path: PathBuf, token: Option<HeaderValue>) -> Result<Self, Why> {
+    /// Reads the token from `path`. If that fails, `token` is used until the file becomes readable.
+    pub(crate) fn with_fallback(
+        path: PathBuf,
+        token: Option<HeaderValue>,
+    ) -> Result<Self, AccessError> {
         let first = Self::read(&path).or_else(|why| token.ok_or(why))?;
         Ok(Self { path, last: Mutex::new((first, Instant::now())) })
     }
 
-    fn read(path: &PathBuf) -> Result<HeaderValue, Why> {
-        let wrong = |why: &dyn std::fmt::Display| format!("its token, {}: {why}", path.display());
-        let token = std::fs::read_to_string(path).map_err(|e| wrong(&e))?;
-        // Whoever renews it may be about to write.
-        if token.trim().is_empty() { Err(wrong(&"it is empty")) } else { bearer(&token) }
+    fn read(path: &PathBuf) -> Result<HeaderValue, AccessError> {
+        let describe =
+            |why: &dyn std::fmt::Display| format!("its token, {}: {why}", path.display());
+        let token = std::fs::read_to_string(path).map_err(|e| describe(&e))?;
+        // The process that rotates the token may have truncated the file and not yet written it.
+        if token.trim().is_empty() { Err(describe(&"it is empty")) } else { bearer(&token) }
     }
 
     fn header(&self, now: Instant) -> HeaderValue {
         let mut last = lock(&self.last);
-        if now.saturating_duration_since(last.1) >= AGAIN {
+        if now.saturating_duration_since(last.1) >= RELOAD_INTERVAL {
             match Self::read(&self.path) {
                 Ok(token) => last.0 = token,
                 Err(why) => tracing::debug!("the token before is used on: {why}"),
@@ -231,8 +242,8 @@ impl TokenFile {
     }
 }
 
-/// The certificates in PEM text, of which there must be one at least.
-pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Why> {
+/// Parses the certificates in PEM text. Fails if there are none.
+pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, AccessError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if found.is_empty() => Err("there is no certificate in it".to_owned()),
@@ -240,12 +251,12 @@ pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, W
     }
 }
 
-/// The private key in PEM text.
-pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Why> {
+/// Parses the private key in PEM text.
+pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, AccessError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|e| format!("it has no usable key: {e}"))
 }
 
-fn store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Why> {
+fn root_store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, AccessError> {
     let mut store = RootCertStore::empty();
     for root in roots {
         store.add(root).map_err(|e| format!("a certificate authority cannot be used: {e}"))?;
@@ -253,31 +264,34 @@ fn store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Why> {
     Ok(store)
 }
 
-/// Trusts what is in a file that is read again every minute; if it cannot be, what was.
+/// Verifies against a CA file that is reloaded about once a minute. If reloading fails, the
+/// previous certificates stay in use.
 #[derive(Debug)]
-struct Rotated {
+struct ReloadingVerifier {
     path: PathBuf,
     last: Mutex<(Arc<WebPkiServerVerifier>, Instant)>,
 }
 
-impl Rotated {
-    fn new(path: PathBuf) -> Result<Self, Why> {
+impl ReloadingVerifier {
+    fn new(path: PathBuf) -> Result<Self, AccessError> {
         let last = Mutex::new((Self::read(&path)?, Instant::now()));
         Ok(Self { path, last })
     }
 
-    fn read(path: &PathBuf) -> Result<Arc<WebPkiServerVerifier>, Why> {
-        let wrong = |why: &dyn std::fmt::Display| {
+    fn read(path: &PathBuf) -> Result<Arc<WebPkiServerVerifier>, AccessError> {
+        let describe = |why: &dyn std::fmt::Display| {
             format!("its certificate authority, {}: {why}", path.display())
         };
-        let pem = std::fs::read(path).map_err(|e| wrong(&e))?;
-        let roots = certificates(&pem).and_then(store).map_err(|e| wrong(&e))?;
-        WebPkiServerVerifier::builder(Arc::new(roots)).build().map_err(|e| wrong(&chain(&e)))
+        let pem = std::fs::read(path).map_err(|e| describe(&e))?;
+        let roots = certificates(&pem).and_then(root_store).map_err(|e| describe(&e))?;
+        WebPkiServerVerifier::builder(Arc::new(roots))
+            .build()
+            .map_err(|e| describe(&format_error_chain(&e)))
     }
 
-    fn now(&self) -> Arc<WebPkiServerVerifier> {
+    fn current(&self) -> Arc<WebPkiServerVerifier> {
         let mut last = lock(&self.last);
-        if last.1.elapsed() >= AGAIN {
+        if last.1.elapsed() >= RELOAD_INTERVAL {
             match Self::read(&self.path) {
                 Ok(verifier) => last.0 = verifier,
                 Err(why) => tracing::warn!("what was trusted before is trusted on: {why}"),
@@ -288,7 +302,7 @@ impl Rotated {
     }
 }
 
-impl ServerCertVerifier for Rotated {
+impl ServerCertVerifier for ReloadingVerifier {
     fn verify_server_cert(
         &self,
         end: &CertificateDer<'_>,
@@ -297,7 +311,7 @@ impl ServerCertVerifier for Rotated {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.now().verify_server_cert(end, intermediates, name, ocsp, now)
+        self.current().verify_server_cert(end, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -306,7 +320,7 @@ impl ServerCertVerifier for Rotated {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.now().verify_tls12_signature(message, certificate, signature)
+        self.current().verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -315,19 +329,20 @@ impl ServerCertVerifier for Rotated {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.now().verify_tls13_signature(message, certificate, signature)
+        self.current().verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.now().supported_verify_schemes()
+        self.current().supported_verify_schemes()
     }
 }
 
-/// `insecure-skip-tls-verify`: whoever answers has some key.
+/// Implements `insecure-skip-tls-verify`: accepts any certificate, and only checks the handshake
+/// signatures.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

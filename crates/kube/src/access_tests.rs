@@ -1,12 +1,12 @@
-//! TLS with a server of our own; its certificates, valid until 2126, are made with
+//! Tests TLS against a local server. Its certificates are valid until 2126 and were created with
 //! `openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 36500`.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use super::*;
-use crate::connect::through;
-use crate::fallback::Reach;
+use crate::connect::build_client;
+use crate::fallback::Connectivity;
 use weft_testkit::TempDir;
 
 const AUTHORITY: &str = "-----BEGIN CERTIFICATE-----
@@ -20,7 +20,7 @@ Af8EBTADAQH/MAoGCCqGSM49BAMCA0gAMEUCIBkFsspxjBdFAcCLylTWd9H/Z3ms
 Hax3SQ3gzG8SfTTuAiEA4oJzYWbI1GsuDFvnS1V/9afEpfsCw8n4fh8ip9sPJos=
 -----END CERTIFICATE-----
 ";
-/// For 127.0.0.1 and `kubernetes`, by the authority above.
+/// Server certificate for 127.0.0.1 and `kubernetes`, signed by `AUTHORITY`.
 const SERVER: &str = "-----BEGIN CERTIFICATE-----
 MIIBkjCCATegAwIBAgIUKydCD1Txpf2KwylTUSuMvmwrGpIwCgYIKoZIzj0EAwIw
 EjEQMA4GA1UEAwwHdGVzdC1jYTAgFw0yNjExMjEyMzAxNDFaGA8yMTI2MTAyODIz
@@ -33,7 +33,7 @@ AiEAwqjik+EntYcucMqTxxfVEcsppGcQ9ksKnFzUWPBJYHYCIQDg8OXBDQxPjzge
 4n40vGygpqXvzsYeT1j/L7dYU+A9Xw==
 -----END CERTIFICATE-----
 ";
-/// Of the server above; it guards nothing.
+/// Private key for `SERVER`. It is used only in tests and is not a secret.
 const SERVER_KEY: &str = "-----BEGIN PRIVATE KEY-----
 MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgvQvyrsCneTxzXKU+
 D9iA0JV00qVz8ROOfo3wgaUN4U2hRANCAARBy+zF1FGNAmKotZmp6NCq70P78f2Y
@@ -41,7 +41,8 @@ D9iA0JV00qVz8ROOfo3wgaUN4U2hRANCAARBy+zF1FGNAmKotZmp6NCq70P78f2Y
 -----END PRIVATE KEY-----
 ";
 
-/// Answers one request a connection, `connections` times; gives what it was asked.
+/// Serves one request on each of `connections` connections. The thread returns the requests that it
+/// received.
 fn serve(connections: usize) -> (SocketAddr, std::thread::JoinHandle<Vec<String>>) {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
@@ -56,15 +57,15 @@ fn serve(connections: usize) -> (SocketAddr, std::thread::JoinHandle<Vec<String>
     let config = Arc::new(config);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let answer = move || -> std::io::Result<String> {
+    let respond = move || -> std::io::Result<String> {
         let (mut tcp, _) = listener.accept()?;
         let mut tls = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut stream = rustls::Stream::new(&mut tls, &mut tcp);
-        let (mut asked, mut part) = (Vec::new(), [0; 1024]);
-        while !asked.ends_with(b"\r\n\r\n") {
+        let (mut request, mut part) = (Vec::new(), [0; 1024]);
+        while !request.ends_with(b"\r\n\r\n") {
             match stream.read(&mut part)? {
                 0 => break,
-                n => asked.extend_from_slice(&part[..n]),
+                n => request.extend_from_slice(&part[..n]),
             }
         }
         let body = r#"{"major":"1","minor":"30","gitVersion":"v1.30.0","gitCommit":"","gitTreeState":"",
@@ -76,22 +77,26 @@ fn serve(connections: usize) -> (SocketAddr, std::thread::JoinHandle<Vec<String>
              content-length: {length}\r\n\r\n{body}"
         )?;
         stream.flush()?;
-        Ok(String::from_utf8_lossy(&asked).into_owned())
+        Ok(String::from_utf8_lossy(&request).into_owned())
     };
     let serve = move || {
-        (0..connections).map(|_| answer().unwrap_or_else(|error| error.to_string())).collect()
+        (0..connections).map(|_| respond().unwrap_or_else(|error| error.to_string())).collect()
     };
     (address, std::thread::spawn(serve))
 }
 
 fn access(address: SocketAddr, trust: Trust) -> Access {
-    let _already_there = rustls::crypto::ring::default_provider().install_default();
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
     Access { trust, ..Access::new(format!("https://{address}").parse().unwrap()) }
 }
 
-async fn ask(access: Access) -> Result<String, String> {
-    let client = through(access, &Reach::new("x")).unwrap();
-    client.apiserver_version().await.map(|info| info.git_version).map_err(|e| chain(&e))
+async fn fetch_version(access: Access) -> Result<String, String> {
+    let client = build_client(access, &Connectivity::new("x")).unwrap();
+    client
+        .apiserver_version()
+        .await
+        .map(|info| info.git_version)
+        .map_err(|e| format_error_chain(&e))
 }
 
 fn file(dir: &TempDir, name: &str, text: &str) -> PathBuf {
@@ -101,7 +106,7 @@ fn file(dir: &TempDir, name: &str, text: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_server_is_trusted_by_its_authority_and_nobody_else() {
+async fn the_server_certificate_must_match_the_ca_and_the_name() {
     let (address, server) = serve(5);
     let roots = certificates(AUTHORITY.as_bytes()).unwrap();
     let wrong = certificates(SERVER.as_bytes()).unwrap();
@@ -111,26 +116,26 @@ async fn a_server_is_trusted_by_its_authority_and_nobody_else() {
 
     let mut pod = access(address, Trust::File(authority.clone()));
     pod.credential = Credential::File(TokenFile::new(token.clone()).unwrap());
-    assert_eq!(ask(pod).await, Ok("v1.30.0".to_owned()));
+    assert_eq!(fetch_version(pod).await, Ok("v1.30.0".to_owned()));
     let named = ServerName::try_from("kubernetes").unwrap();
     let named = Access { server_name: Some(named), ..access(address, Trust::Roots(roots.clone())) };
-    assert_eq!(ask(named).await, Ok("v1.30.0".to_owned()));
-    assert_eq!(ask(access(address, Trust::Anybody)).await, Ok("v1.30.0".to_owned()));
-    let stranger = ask(access(address, Trust::Roots(wrong))).await.unwrap_err();
-    assert!(stranger.contains("invalid peer certificate"), "{stranger}");
+    assert_eq!(fetch_version(named).await, Ok("v1.30.0".to_owned()));
+    assert_eq!(fetch_version(access(address, Trust::SkipVerify)).await, Ok("v1.30.0".to_owned()));
+    let untrusted = fetch_version(access(address, Trust::Roots(wrong))).await.unwrap_err();
+    assert!(untrusted.contains("invalid peer certificate"), "{untrusted}");
     let other = ServerName::try_from("other").unwrap();
     let other = Access { server_name: Some(other), ..access(address, Trust::Roots(roots)) };
-    let other = ask(other).await.unwrap_err();
+    let other = fetch_version(other).await.unwrap_err();
     assert!(other.contains("invalid peer certificate"), "{other}");
 
-    let asked = server.join().unwrap();
-    assert!(asked[0].contains("authorization: Bearer first\r\n"), "{}", asked[0]);
-    assert!(!asked[1].contains("authorization"), "{}", asked[1]);
-    assert!(asked[3].contains("alert") || asked[3].contains("Alert"), "{}", asked[3]);
+    let requests = server.join().unwrap();
+    assert!(requests[0].contains("authorization: Bearer first\r\n"), "{}", requests[0]);
+    assert!(!requests[1].contains("authorization"), "{}", requests[1]);
+    assert!(requests[3].contains("alert") || requests[3].contains("Alert"), "{}", requests[3]);
 }
 
 #[test]
-fn a_token_that_is_replaced_is_used_soon_and_one_that_is_gone_stays() {
+fn a_rotated_token_is_reloaded_and_a_missing_one_is_kept() {
     let dir = TempDir::new();
     let path = file(&dir, "rotated", "one");
     let token = TokenFile::new(path.clone()).unwrap();
@@ -147,9 +152,9 @@ fn a_token_that_is_replaced_is_used_soon_and_one_that_is_gone_stays() {
 }
 
 #[test]
-fn requests_go_below_the_path_of_the_server() {
+fn request_paths_are_appended_to_the_server_path() {
     let at = |base: &str, path: &str| {
-        below(&base.parse().unwrap(), path.parse::<Uri>().unwrap().path_and_query()).unwrap()
+        join_url(&base.parse().unwrap(), path.parse::<Uri>().unwrap().path_and_query()).unwrap()
     };
     assert_eq!(at("https://a:1", "/api?x=1"), "https://a:1/api?x=1");
     assert_eq!(at("https://a:1/", "/api"), "https://a:1/api");
@@ -157,8 +162,8 @@ fn requests_go_below_the_path_of_the_server() {
 }
 
 #[test]
-fn files_that_are_none_are_named() {
-    let why = Rotated::new("/none".into()).err().unwrap();
+fn invalid_credential_files_produce_specific_errors() {
+    let why = ReloadingVerifier::new("/none".into()).err().unwrap();
     assert!(why.starts_with("its certificate authority, /none: No such file"), "{why}");
     assert!(certificates(b"x").unwrap_err().contains("there is no certificate"));
     assert!(private_key(AUTHORITY.as_bytes()).unwrap_err().contains("no usable key"));
@@ -182,10 +187,10 @@ async fn a_version_1_client_certificate_is_accepted_but_a_wrong_key_is_not() {
     let with = |certificate: &str| {
         let chain = certificates(certificate.as_bytes()).unwrap();
         let identity = Some((chain, private_key(SERVER_KEY.as_bytes()).unwrap()));
-        Access { identity, ..access(address, Trust::Anybody) }
+        Access { identity, ..access(address, Trust::SkipVerify) }
     };
     assert!(with(VERSION_1).tls_config().unwrap().client_auth_cert_resolver.has_certs());
-    assert_eq!(ask(with(VERSION_1)).await, Ok("v1.30.0".to_owned()));
+    assert_eq!(fetch_version(with(VERSION_1)).await, Ok("v1.30.0".to_owned()));
     server.join().unwrap();
     assert!(with(AUTHORITY).tls_config().unwrap_err().contains("KeyMismatch"));
 }

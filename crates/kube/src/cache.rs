@@ -1,4 +1,5 @@
-//! What is kept in `STATE_DIR`, so that a start does not wait for the API server.
+//! Caches data from the API server in `STATE_DIR`, so that the agent can start without waiting for
+//! the server.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,28 +12,29 @@ use weft_proto::id::{ClusterId, NodeId};
 
 use weft_host::{files, lock};
 
-/// File below `STATE_DIR`, readable by its owner alone.
+/// Name of the cache file in `STATE_DIR`. Only its owner can read it.
 pub const FILE: &str = "kubernetes.json";
 
-/// What was last heard.
+/// The last known values from the API server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cache {
-    /// Cluster keys; the first signs.
+    /// Cluster keys. The first is used for signing.
     pub keys: Vec<String>,
     /// The cluster this node is a member of.
     pub cluster: Option<ClusterId>,
-    /// The Kubernetes it belongs to: [`super::Kube::origin`].
+    /// Identifies the Kubernetes cluster that this node belongs to: see
+    /// [`super::Kube::kubernetes_uid`].
     pub origin: Option<String>,
-    /// Name of its founder.
+    /// Name of the cluster's bootstrap node.
     pub founder: Option<String>,
     /// Addresses of voters.
     pub contacts: Vec<String>,
     /// This Node's InternalIPs.
     pub addresses: Vec<IpAddr>,
-    /// The API server's own addresses, behind that of its service.
+    /// The API server's endpoint addresses, behind its Service address.
     pub endpoints: Vec<SocketAddr>,
-    /// Members, and former ones, that were seen to have a Node (voters know).
+    /// Current and former members that were seen to have a Node. Tracked by voters.
     pub had_node: BTreeSet<NodeId>,
 }
 
@@ -41,34 +43,34 @@ pub struct Cache {
 pub struct Store {
     path: PathBuf,
     cache: Mutex<Cache>,
-    /// Held while the file is written: one state after the other, and nobody who reads waits.
-    writing: Mutex<()>,
+    /// Held while the file is written. Serializes updates without blocking readers.
+    write_lock: Mutex<()>,
 }
 
 impl Store {
-    /// Reads it; a damaged one is as good as none.
+    /// Loads the cache. A corrupt file is treated as missing.
     pub fn open(state_dir: &Path) -> Self {
         let path = state_dir.join(FILE);
         let cache = files::read_json_or_none(&path, "the API server is asked again");
-        Self { path, cache: Mutex::new(cache.unwrap_or_default()), writing: Mutex::default() }
+        Self { path, cache: Mutex::new(cache.unwrap_or_default()), write_lock: Mutex::default() }
     }
 
-    /// What it holds. Not for long: others read too.
+    /// Locks and returns the cache. Hold the guard only briefly, because it blocks other readers.
     pub fn get(&self) -> MutexGuard<'_, Cache> {
         lock(&self.cache)
     }
 
-    /// What a change makes of it, if that is something new.
-    pub fn news(&self, change: impl Fn(&mut Cache)) -> Option<Cache> {
+    /// Applies `change` to a copy of the cache, and returns the copy if it differs.
+    pub fn preview_update(&self, change: impl Fn(&mut Cache)) -> Option<Cache> {
         let mut next = self.get().clone();
         change(&mut next);
         (next != *self.get()).then_some(next)
     }
 
-    /// Changes it; written only if something is new. Waits for the disk.
-    pub fn change(&self, change: impl Fn(&mut Cache)) -> io::Result<()> {
-        let _turn = lock(&self.writing);
-        if let Some(next) = self.news(change) {
+    /// Applies `change`, and writes the file only if something changed. Blocks on disk I/O.
+    pub fn update(&self, change: impl Fn(&mut Cache)) -> io::Result<()> {
+        let _guard = lock(&self.write_lock);
+        if let Some(next) = self.preview_update(change) {
             files::replace_json(&self.path, &next)?;
             *self.get() = next;
         }
@@ -82,12 +84,12 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn comes_back_private_and_survives_damage() {
+    fn cache_round_trips_is_private_and_tolerates_corruption() {
         use std::os::unix::fs::PermissionsExt;
         let dir = TempDir::new();
         let store = Store::open(&dir);
-        store.change(|c| c.keys = vec!["secret".into()]).unwrap();
-        store.change(|c| c.cluster = Some(ClusterId([1; 16]))).unwrap();
+        store.update(|c| c.keys = vec!["secret".into()]).unwrap();
+        store.update(|c| c.cluster = Some(ClusterId([1; 16]))).unwrap();
         assert_eq!(*Store::open(&dir).get(), *store.get());
         let path = dir.join(FILE);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -98,25 +100,25 @@ mod tests {
     }
 
     #[test]
-    fn changes_take_turns_and_readers_do_not_wait() {
+    fn updates_are_serialized_and_do_not_block_readers() {
         let dir = TempDir::new();
         let store = Store::open(&dir);
-        let (begun, end) = (std::sync::Barrier::new(2), std::sync::Barrier::new(2));
+        let (locked, release) = (std::sync::Barrier::new(2), std::sync::Barrier::new(2));
         std::thread::scope(|threads| {
             threads.spawn(|| {
-                let _turn = lock(&store.writing);
-                begun.wait();
-                end.wait();
+                let _guard = lock(&store.write_lock);
+                locked.wait();
+                release.wait();
             });
-            begun.wait();
-            // Somebody writes.
+            locked.wait();
+            // Another thread holds the write lock.
             assert_eq!(store.get().keys.len(), 0);
             for n in 0..8 {
                 let store = &store;
                 let add = move |cache: &mut Cache| cache.keys.push(n.to_string());
-                threads.spawn(move || store.change(add).unwrap());
+                threads.spawn(move || store.update(add).unwrap());
             }
-            end.wait();
+            release.wait();
         });
         assert_eq!(store.get().keys.len(), 8);
         assert_eq!(*Store::open(&dir).get(), *store.get());

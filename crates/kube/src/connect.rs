@@ -1,4 +1,4 @@
-//! Where the API server is, and who this agent is to it.
+//! Determines the API server's address and the agent's credentials, and builds the client.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,26 +8,26 @@ use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
 use kube::client::ClientBuilder;
 
-use super::access::{Access, Credential, TokenFile, Trust, Why};
-use super::fallback::{Connector, Reach, Sender};
+use super::access::{Access, AccessError, Credential, TokenFile, Trust};
+use super::fallback::{Connectivity, Connector, Sender};
 use super::kubeconfig;
 use weft_config::Kubernetes;
 
-/// Time to get a connection, over all ways there are, and a TLS session in it.
-const CONNECT: Duration = Duration::from_secs(8);
-/// Time to send a request.
-const SEND: Duration = Duration::from_secs(295);
-/// What a pod with a service account finds here.
-const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
-const AUTHORITY: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
+/// Timeout for connecting, including all fallback endpoints and the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for sending a request.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(295);
+/// Files that are mounted into a pod that has a service account.
+const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+const CA_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
 
-/// Why there is no client. None of them heals by waiting: they stop the start.
+/// Why the client could not be created. Retrying does not help, so these errors abort startup.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The file is not there or malformed.
+    /// The kubeconfig is missing or malformed.
     #[error("KUBECONFIG={}: {why}", path.display())]
     Kubeconfig {
-        /// Which.
+        /// Path of the kubeconfig.
         path: PathBuf,
         /// What is wrong.
         why: String,
@@ -38,113 +38,119 @@ pub enum ConnectError {
          (automountServiceAccountToken), or set KUBECONFIG, or KUBERNETES=off"
     )]
     ServiceAccount(String),
-    /// An address that is no URL.
+    /// The server address is not a valid URL.
     #[error(
         "the API server's address `{0}` is malformed: {1}; set KUBE_APISERVER to https://HOST:PORT"
     )]
     Address(String, String),
-    /// TLS or credentials.
+    /// The TLS settings or credentials are invalid.
     #[error("no client for the API server {server} can be made: {why}")]
     Client {
-        /// Its address.
+        /// Address of the API server.
         server: String,
         /// What is wrong.
         why: String,
     },
 }
 
-/// Where the API server's address was found.
+/// Where the API server's address and credentials come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// Nowhere: this is not Kubernetes, or it is not wanted.
+pub(crate) enum ConfigSource {
+    /// Nowhere: the agent is not running on Kubernetes, or the integration is disabled.
     None,
-    /// In a file.
+    /// A kubeconfig file.
     Kubeconfig(PathBuf),
-    /// In the pod's environment; `token` is there.
-    Pod,
+    /// The pod's environment and service account token.
+    InCluster,
 }
 
-/// Is this Kubernetes?
-pub(crate) fn place(config: &Kubernetes, token: bool) -> Place {
+/// Selects the configuration source. `has_token` is true if a service account token is mounted.
+pub(crate) fn config_source(config: &Kubernetes, has_token: bool) -> ConfigSource {
     match (&config.kubeconfig, &config.service_host) {
-        _ if !config.wanted => Place::None,
-        (Some(path), _) => Place::Kubeconfig(path.clone()),
-        (None, Some(_)) if token => Place::Pod,
-        _ => Place::None,
+        _ if !config.enabled => ConfigSource::None,
+        (Some(path), _) => ConfigSource::Kubeconfig(path.clone()),
+        (None, Some(_)) if has_token => ConfigSource::InCluster,
+        _ => ConfigSource::None,
     }
 }
 
-/// A client for the API server, its address, the ways it goes, and the [mark](Access::mark) of who
-/// it is; `None` where there is none. Nothing is sent.
+/// Returns a client, the server's URL, the shared connectivity state and the [settings
+/// hash](Access::settings_hash), or `None` if there is no API server. Does not send any request.
 pub(crate) fn client(
     config: &Kubernetes,
-) -> Result<Option<(kube::Client, String, Reach, u64)>, ConnectError> {
-    // More than one crypto provider may be linked in; the one of the mesh counts.
-    let _already_there = rustls::crypto::ring::default_provider().install_default();
-    let mut access = match place(config, Path::new(TOKEN).exists()) {
-        Place::None => return Ok(None),
-        Place::Kubeconfig(path) => kubeconfig::read(&path)
+) -> Result<Option<(kube::Client, String, Connectivity, u64)>, ConnectError> {
+    // More than one crypto provider may be linked in. Use the same one as the mesh.
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let mut access = match config_source(config, Path::new(TOKEN_PATH).exists()) {
+        ConfigSource::None => return Ok(None),
+        ConfigSource::Kubeconfig(path) => kubeconfig::read(&path)
             .map_err(|why| ConnectError::Kubeconfig { path: path.clone(), why })?,
-        Place::Pod => {
+        ConfigSource::InCluster => {
             let host = config.service_host.as_deref().unwrap_or_default();
-            let address = url(&format!("https://{}", bracketed(host, config.service_port)))?;
-            pod(address).map_err(ConnectError::ServiceAccount)?
+            let address =
+                parse_url(&format!("https://{}", join_host_port(host, config.service_port)))?;
+            service_account_access(address).map_err(ConnectError::ServiceAccount)?
         }
     };
-    // Of what the file says, also where another address is used.
-    let mark = access.mark();
+    // Hash the settings from the file, before `KUBE_APISERVER` overrides the address.
+    let hash = access.settings_hash();
     if let Some(server) = &config.server {
-        access.url = url(server)?;
+        access.url = parse_url(server)?;
     }
     let server = access.url.to_string().trim_end_matches('/').to_owned();
-    let reach = Reach::new(&server);
-    let client = through(access, &reach)
+    let connectivity = Connectivity::new(&server);
+    let client = build_client(access, &connectivity)
         .map_err(|why| ConnectError::Client { server: server.clone(), why })?;
-    Ok(Some((client, server, reach, mark)))
+    Ok(Some((client, server, connectivity, hash)))
 }
 
-/// True if this kubeconfig now has another address, other certificates or another token than those
-/// of `mark`, and they can be used. Blocking.
-pub(crate) fn is_renewed(path: &Path, mark: u64) -> bool {
-    kubeconfig::read(path).is_ok_and(|access| access.mark() != mark && access.tls(()).is_ok())
+/// Returns true if the kubeconfig's address, certificates or token no longer match `hash`, and the
+/// new settings are usable. Blocks on file I/O.
+pub(crate) fn has_kubeconfig_changed(path: &Path, hash: u64) -> bool {
+    kubeconfig::read(path)
+        .is_ok_and(|access| access.settings_hash() != hash && access.tls(()).is_ok())
 }
 
-/// The access of a pod's service account. Its files are replaced while the pod runs.
-fn pod(url: hyper::Uri) -> Result<Access, Why> {
-    let trust = Trust::File(AUTHORITY.into());
-    let credential = Credential::File(TokenFile::new(TOKEN.into())?);
+/// Returns access through the pod's service account, whose files are rotated while the pod runs.
+fn service_account_access(url: hyper::Uri) -> Result<Access, AccessError> {
+    let trust = Trust::File(CA_PATH.into());
+    let credential = Credential::File(TokenFile::new(TOKEN_PATH.into())?);
     Ok(Access { trust, credential, ..Access::new(url) })
 }
 
-/// A client that is connected by [`Reach`], and without retries: whoever asks here has a
-/// pause of his own, and wants to see the code. kube would make one that also knows every
-/// way to log in that command lines have, which doubles its size.
-pub(crate) fn through(access: Access, reach: &Reach) -> Result<kube::Client, Why> {
-    let tls = access.tls(Connector::new(reach.clone()))?;
+/// Builds a client that connects through [`Connectivity`]. It does not retry, because callers have
+/// their own backoff and need to see the status code. kube's default client is not used because it
+/// supports every login method of command-line tools, which doubles its size.
+pub(crate) fn build_client(
+    access: Access,
+    connectivity: &Connectivity,
+) -> Result<kube::Client, AccessError> {
+    let tls = access.tls(Connector::new(connectivity.clone()))?;
     let mut connector = hyper_timeout::TimeoutConnector::new(tls);
-    connector.set_connect_timeout(Some(CONNECT));
-    connector.set_write_timeout(Some(SEND));
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    connector.set_write_timeout(Some(WRITE_TIMEOUT));
     let client = legacy::Client::builder(TokioExecutor::new()).build(connector);
-    let sender = Sender { client, reach: reach.clone(), access: Arc::new(access) };
+    let sender = Sender { client, connectivity: connectivity.clone(), access: Arc::new(access) };
     Ok(ClientBuilder::new(sender, "default").build())
 }
 
-fn url<T: std::str::FromStr>(text: &str) -> Result<T, ConnectError>
+fn parse_url<T: std::str::FromStr>(text: &str) -> Result<T, ConnectError>
 where
     T::Err: std::fmt::Display,
 {
     text.parse().map_err(|e: T::Err| ConnectError::Address(text.to_owned(), e.to_string()))
 }
 
-fn bracketed(host: &str, port: u16) -> String {
+fn join_host_port(host: &str, port: u16) -> String {
     match host.parse::<std::net::IpAddr>() {
         Ok(ip) => std::net::SocketAddr::new(ip, port).to_string(),
         Err(_) => format!("{host}:{port}"),
     }
 }
 
-/// An error with its causes, each said once: the outermost alone says little.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error with its chain of causes, omitting repeated text. The outermost error alone
+/// says little.
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -162,7 +168,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 mod tests {
     use super::*;
     use weft_config::{Config, Flags, MapEnv};
-    use weft_testkit::{TempDir, plain_kubeconfig};
+    use weft_testkit::{TempDir, write_plain_kubeconfig};
 
     fn config(vars: &[(&str, &str)]) -> Kubernetes {
         let env = MapEnv::new(vars.iter().copied());
@@ -170,39 +176,39 @@ mod tests {
     }
 
     #[test]
-    fn what_counts_as_kubernetes() {
+    fn config_source_depends_on_variables_and_token() {
         let pod = [("KUBERNETES_SERVICE_HOST", "10.96.0.1")];
         let file = [("KUBECONFIG", "/k"), ("KUBERNETES_SERVICE_HOST", "10.96.0.1")];
         let off = [("KUBECONFIG", "/k"), ("KUBERNETES", "off")];
-        assert_eq!(place(&config(&[]), true), Place::None);
-        assert_eq!(place(&config(&pod), true), Place::Pod);
-        assert_eq!(place(&config(&pod), false), Place::None);
-        assert_eq!(place(&config(&file), true), Place::Kubeconfig("/k".into()));
-        assert_eq!(place(&config(&off), true), Place::None);
+        assert_eq!(config_source(&config(&[]), true), ConfigSource::None);
+        assert_eq!(config_source(&config(&pod), true), ConfigSource::InCluster);
+        assert_eq!(config_source(&config(&pod), false), ConfigSource::None);
+        assert_eq!(config_source(&config(&file), true), ConfigSource::Kubeconfig("/k".into()));
+        assert_eq!(config_source(&config(&off), true), ConfigSource::None);
     }
 
     #[tokio::test]
     async fn plain_http_needs_no_certificates_and_the_override_wins() {
         let dir = TempDir::new();
         let path = dir.join("kubeconfig");
-        plain_kubeconfig(&path).unwrap();
+        write_plain_kubeconfig(&path).unwrap();
         let text = path.to_str().unwrap().to_owned();
         let (_, server, ..) = client(&config(&[("KUBECONFIG", &text)])).unwrap().unwrap();
         assert_eq!(server, "http://127.0.0.1:1");
         let other = config(&[("KUBECONFIG", &text), ("KUBE_APISERVER", "http://127.0.0.1:2")]);
         assert_eq!(client(&other).unwrap().unwrap().1, "http://127.0.0.1:2");
-        let (.., mark) = client(&other).unwrap().unwrap();
-        assert!(!is_renewed(&path, mark));
+        let (.., hash) = client(&other).unwrap().unwrap();
+        assert!(!has_kubeconfig_changed(&path, hash));
         let renewed = std::fs::read_to_string(&path).unwrap().replace("token: t", "token: new");
         std::fs::write(&path, renewed).unwrap();
-        assert!(is_renewed(&path, mark));
-        plain_kubeconfig(&path).unwrap();
-        assert!(!is_renewed(&path, mark));
+        assert!(has_kubeconfig_changed(&path, hash));
+        write_plain_kubeconfig(&path).unwrap();
+        assert!(!has_kubeconfig_changed(&path, hash));
         let moved = std::fs::read_to_string(&path).unwrap().replace("127.0.0.1:1", "127.0.0.1:3");
         std::fs::write(&path, moved).unwrap();
-        assert!(is_renewed(&path, mark), "the API server has moved");
+        assert!(has_kubeconfig_changed(&path, hash), "the API server has moved");
         std::fs::write(&path, "clusters: 7").unwrap();
-        assert!(!is_renewed(&path, mark), "somebody is writing it");
+        assert!(!has_kubeconfig_changed(&path, hash), "somebody is writing it");
         let error = client(&other).err().unwrap().to_string();
         assert!(error.starts_with("KUBECONFIG="), "{error}");
         std::fs::remove_file(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Whom to call first: a few addresses, not all nodes.
+//! Contacts: the few peer addresses that an agent dials first to join the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,30 +13,30 @@ use super::node::{CLUSTER, Node, UNDERLAY};
 use super::{ApiPermission, Kube, KubeError};
 use weft_config::is_target;
 
-/// So many contacts are enough to meet everybody else through gossip.
-pub const ENOUGH: usize = 16;
-/// Nodes read at once.
-const PAGE: u32 = 500;
-/// Longest list of contacts that is taken from anywhere.
-const MOST: usize = 64;
+/// Number of contacts that is enough to discover all other nodes through gossip.
+pub const TARGET_CONTACT_COUNT: usize = 16;
+/// Number of Nodes per list request.
+const PAGE_SIZE: u32 = 500;
+/// Maximum number of contacts that are accepted from any one source.
+const MAX_CONTACTS: usize = 64;
 
-/// A list of contacts in text: `HOST` or `HOST:PORT`, separated by spaces or
-/// commas; what is malformed is left out.
+/// Parses a list of `HOST` or `HOST:PORT` entries, separated by spaces or commas. Skips malformed
+/// entries.
 pub fn parse(text: &str) -> Vec<String> {
     text.split([' ', ',', '\n', '\t'])
         .filter(|word| !word.is_empty() && is_target(word))
-        .take(MOST)
+        .take(MAX_CONTACTS)
         .map(str::to_owned)
         .collect()
 }
 
-/// How others call a node at this address.
+/// Formats the contact that other nodes use to dial this address. The default mesh port is omitted.
 pub fn contact(address: IpAddr, port: u16) -> String {
     if port == MESH_PORT { address.to_string() } else { SocketAddr::new(address, port).to_string() }
 }
 
-/// A contact as a target of this node: without a port the one means [`MESH_PORT`], the other
-/// the port that this node is configured with.
+/// Converts a contact to a dial target for this node. A contact without a port means [`MESH_PORT`],
+/// whereas a target without a port means this node's configured port.
 pub fn target(contact: &str, own_port: u16) -> String {
     match contact.parse() {
         Ok(address) if own_port != MESH_PORT => SocketAddr::new(address, MESH_PORT).to_string(),
@@ -44,58 +44,65 @@ pub fn target(contact: &str, own_port: u16) -> String {
     }
 }
 
-/// What Nodes say of the mesh: contacts other than `own`, and the cluster.
-pub fn of_nodes<'a>(
+/// Returns the contacts and the cluster ID from the annotations of all Nodes except `own`.
+pub fn from_annotations<'a>(
     nodes: impl Iterator<Item = &'a ObjectMeta>,
     own: &str,
 ) -> (Vec<String>, Option<ClusterId>) {
     let mut contacts = Vec::new();
     let mut clusters: BTreeMap<ClusterId, usize> = BTreeMap::new();
     for meta in nodes.filter(|meta| meta.name.as_deref() != Some(own)) {
-        let Some(notes) = &meta.annotations else { continue };
-        if let Some(first) = notes.get(UNDERLAY).map(|text| parse(text)).unwrap_or_default().first()
+        let Some(annotations) = &meta.annotations else { continue };
+        if let Some(first) =
+            annotations.get(UNDERLAY).map(|text| parse(text)).unwrap_or_default().first()
         {
             contacts.push(first.clone());
         }
-        if let Some(cluster) = notes.get(CLUSTER).and_then(|text| text.parse().ok()) {
+        if let Some(cluster) = annotations.get(CLUSTER).and_then(|text| text.parse().ok()) {
             *clusters.entry(cluster).or_default() += 1;
         }
     }
-    // Several would be remains of clusters that are gone: most nodes decide.
+    // If Nodes disagree, some have stale annotations from earlier clusters. The most common ID
+    // wins.
     let cluster = clusters.into_iter().max_by_key(|(_, count)| *count).map(|(id, _)| id);
     (contacts, cluster)
 }
 
-/// Which targets to drop and which to add so that `wanted` are called; those
-/// that somebody else asked for stay.
-pub fn change(mine: &BTreeSet<String>, wanted: &BTreeSet<String>) -> (Vec<String>, Vec<String>) {
-    let drop = mine.difference(wanted).cloned().collect();
-    let add = wanted.difference(mine).cloned().collect();
+/// Returns the dial targets to remove and to add to get from `current` to `desired`. Targets that
+/// were added by other components are not affected.
+pub fn diff_targets(
+    current: &BTreeSet<String>,
+    desired: &BTreeSet<String>,
+) -> (Vec<String>, Vec<String>) {
+    let drop = current.difference(desired).cloned().collect();
+    let add = desired.difference(current).cloned().collect();
     (drop, add)
 }
 
 impl Kube {
-    /// Contacts from the Nodes' annotations, read page by page until there are
-    /// [`ENOUGH`], in random order; and the cluster they name.
-    pub async fn ask_nodes(&self) -> Result<(Vec<String>, Option<ClusterId>), KubeError> {
+    /// Returns up to [`TARGET_CONTACT_COUNT`] contacts from the Nodes' annotations in random order,
+    /// and the cluster ID that the annotations name. Stops paging once it has enough.
+    pub async fn discover_contacts(&self) -> Result<(Vec<String>, Option<ClusterId>), KubeError> {
         const LIST: ApiPermission = ApiPermission::cluster("list", "nodes");
         let nodes: Api<Node> = Api::all(self.client());
-        let mut params = ListParams::default().limit(PAGE);
+        let mut params = ListParams::default().limit(PAGE_SIZE);
         let (mut found, mut cluster) = (Vec::new(), None);
         loop {
-            let page = self.ask(LIST, nodes.list_metadata(&params)).await?;
-            let (contacts, named) =
-                of_nodes(page.items.iter().map(|node| &node.metadata), self.node_name());
+            let page = self.request(LIST, nodes.list_metadata(&params)).await?;
+            let (contacts, cluster_id) =
+                from_annotations(page.items.iter().map(|node| &node.metadata), self.node_name());
             found.extend(contacts);
-            cluster = cluster.or(named);
+            cluster = cluster.or(cluster_id);
             let next = page.metadata.continue_.filter(|token| !token.is_empty());
             match next {
-                Some(token) if found.len() < ENOUGH => params = params.continue_token(&token),
+                Some(token) if found.len() < TARGET_CONTACT_COUNT => {
+                    params = params.continue_token(&token)
+                }
                 _ => break,
             }
         }
         found.shuffle(&mut rand::rng());
-        found.truncate(ENOUGH);
+        found.truncate(TARGET_CONTACT_COUNT);
         Ok((found, cluster))
     }
 }
@@ -106,11 +113,11 @@ mod tests {
 
     use super::*;
 
-    fn meta(name: &str, notes: &[(&str, &str)]) -> ObjectMeta {
+    fn meta(name: &str, annotations: &[(&str, &str)]) -> ObjectMeta {
         ObjectMeta {
             name: Some(name.into()),
             annotations: Some(
-                notes.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect(),
+                annotations.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect(),
             ),
             ..ObjectMeta::default()
         }
@@ -125,13 +132,13 @@ mod tests {
             meta("n3", &[(UNDERLAY, "rubbish/"), (CLUSTER, "x")]),
             ObjectMeta::default(),
         ];
-        let (contacts, named) = of_nodes(nodes.iter(), "n1");
+        let (contacts, cluster_id) = from_annotations(nodes.iter(), "n1");
         assert_eq!(contacts, ["10.0.0.2"]);
-        assert_eq!(named, cluster.parse().ok());
+        assert_eq!(cluster_id, cluster.parse().ok());
     }
 
     #[test]
-    fn addresses_as_others_call_them() {
+    fn contacts_are_formatted_and_parsed() {
         assert_eq!(contact("10.0.0.1".parse().unwrap(), 6783), "10.0.0.1");
         assert_eq!(contact("fd00::1".parse().unwrap(), 7000), "[fd00::1]:7000");
         assert_eq!(
@@ -141,24 +148,24 @@ mod tests {
     }
 
     #[test]
-    fn a_contact_is_where_its_writer_meant() {
-        for (own_port, wanted) in [
+    fn a_contact_without_a_port_means_the_default_mesh_port() {
+        for (own_port, expected) in [
             (6783, ["10.0.0.1", "fd00::1", "[fd00::1]:7000"]),
             (7000, ["10.0.0.1:6783", "[fd00::1]:6783", "[fd00::1]:7000"]),
         ] {
             assert_eq!(
                 ["10.0.0.1", "fd00::1", "[fd00::1]:7000"].map(|c| target(c, own_port)),
-                wanted
+                expected
             );
         }
     }
 
     proptest! {
-        /// Whatever stands in an annotation: no more than a bounded list of targets.
+        /// Any annotation text yields a bounded list of valid targets.
         #[test]
         fn any_text_is_bounded(text in ".{0,400}") {
             let parsed = parse(&text);
-            prop_assert!(parsed.len() <= MOST && parsed.iter().all(|word| is_target(word)));
+            prop_assert!(parsed.len() <= MAX_CONTACTS && parsed.iter().all(|word| is_target(word)));
         }
     }
 }

@@ -1,14 +1,15 @@
-//! Which members' Nodes are gone: pure.
+//! Tracks members whose Nodes have been deleted. Does no I/O.
 //!
-//! A member is evicted when it had a Node, the complete list of Nodes has been
-//! without it for [`GRACE`], some living member's Node is in that list (one that
-//! lacks them all is of another cluster, or wrong), and the member is not alive in
-//! the mesh. One that is alive stays, and is named; so is this node itself. Members
-//! that never had a Node are others' business.
+//! A member is evicted if it once had a Node, that Node has been missing from the complete Node
+//! list for [`EVICTION_GRACE_PERIOD`], and the member is not alive in the mesh. The list must also
+//! contain the Node of at least one live member; otherwise it belongs to another cluster or is
+//! wrong. A member that is still alive, including this node itself, is reported instead of evicted.
+//! Members that never had a Node are not handled here.
 //!
-//! Before that, members whose Nodes have been gone for [`LEAVING`] are *leaving*: Kubernetes
-//! ends their agents in a minute, all at once, so their votes must be elsewhere by then. The
-//! leader's record names them to voters that have never seen their Nodes.
+//! Before that, a member whose Node has been missing for [`LEAVING_DELAY`] is considered *leaving*.
+//! Kubernetes stops the agents of deleted Nodes a minute later, all at once, so their votes must
+//! have moved by then. The leader lists these members in the ConfigMap, for voters that never saw
+//! their Nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,76 +17,78 @@ use std::time::{Duration, Instant};
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
-/// How long a Node must be gone.
-pub const GRACE: Duration = Duration::from_secs(20);
-/// How long a Node must be gone for its member to be leaving.
-pub const LEAVING: Duration = Duration::from_secs(5);
-/// Nodes that are remembered although they are no members any more.
-const FORMER: usize = 1000;
+/// How long a Node must be missing before its member is evicted.
+pub const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// How long a Node must be missing before its member is considered leaving.
+pub const LEAVING_DELAY: Duration = Duration::from_secs(5);
+/// Maximum number of former members to remember.
+const MAX_FORMER_MEMBERS: usize = 1000;
 
-/// The Nodes, as the watch knows them.
+/// The cluster's Nodes, as seen by the watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Nodes {
-    /// The list was read to its end and is being followed.
+    /// Whether the list has been read completely and is being watched.
     pub complete: bool,
-    /// Names.
+    /// Names of all Nodes.
     pub names: BTreeSet<String>,
-    /// Names that went since the last look.
-    pub went: BTreeSet<String>,
-    /// Nodes of the control plane: they stay when others come and go.
-    pub lasting: BTreeSet<String>,
-    /// Names of which something has changed since somebody looked closely.
+    /// Nodes that were deleted since the last snapshot.
+    pub deleted: BTreeSet<String>,
+    /// Control plane Nodes, which stay while other Nodes come and go.
+    pub control_plane: BTreeSet<String>,
+    /// Nodes that have changed since they were last fetched in full.
     pub changed: BTreeSet<String>,
 }
 
 impl Nodes {
-    /// What a look finds. Who went is told once, also if no look has found them there.
+    /// Returns the current state. Each deleted Node is reported once, even if no earlier snapshot
+    /// contained it.
     pub fn snapshot(&mut self) -> Self {
-        let went = std::mem::take(&mut self.went);
-        let Self { complete, names, lasting, .. } = self;
-        let (names, lasting) = (names.clone(), lasting.clone());
-        Self { complete: *complete, names, went, lasting, changed: BTreeSet::new() }
+        let deleted = std::mem::take(&mut self.deleted);
+        let Self { complete, names, control_plane, .. } = self;
+        let (names, control_plane) = (names.clone(), control_plane.clone());
+        Self { complete: *complete, names, deleted, control_plane, changed: BTreeSet::new() }
     }
 }
 
 /// A member of the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Name.
+    /// Name of the member's node.
     pub name: String,
-    /// Alive in the mesh.
+    /// Whether the member is alive in the mesh.
     pub alive: bool,
 }
 
-/// What to do.
+/// The result of [`DepartureTracker::evaluate`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Gone: to be evicted, after one more question for its Node.
+    /// Members to evict, after one more request has confirmed that their Nodes are gone.
     pub evict: Vec<NodeId>,
-    /// Alive without a Node, by name.
+    /// Names of members that are alive although their Nodes are gone.
     pub alive: Vec<String>,
 }
 
-/// Memory between two looks.
+/// Tracks how long each member's Node has been missing.
 #[derive(Debug, Default)]
-pub struct Departed {
-    /// Members that had a Node, and former ones: a machine that was removed while it slept joins
-    /// again when it wakes up, before its kubelet finds no Node and ends the agent for good.
+pub struct DepartureTracker {
+    /// Current and former members that had a Node. Former members are kept because a machine that
+    /// was removed while suspended rejoins when it resumes, before its kubelet notices the missing
+    /// Node and stops the agent for good.
     had_node: BTreeSet<NodeId>,
-    /// Those that have none now, and since when.
+    /// Members whose Nodes are missing, and since when.
     absent: BTreeMap<NodeId, Instant>,
-    /// Since when absence means something.
-    sound: Option<Instant>,
+    /// Since when the Node list has been reliable enough for a missing Node to count.
+    reliable_since: Option<Instant>,
 }
 
-impl Departed {
-    /// With what an earlier life saw.
+impl DepartureTracker {
+    /// Creates a tracker with the members that an earlier run of the agent saw with a Node.
     pub fn new(had_node: BTreeSet<NodeId>) -> Self {
         Self { had_node, ..Self::default() }
     }
 
-    /// Takes over whom another voter has found to be leaving. The record names some for a
-    /// while after they were evicted: those are no news.
+    /// Adopts the members that another voter has marked as leaving. The ConfigMap keeps listing
+    /// some for a while after their eviction; those are ignored.
     pub fn learn(
         &mut self,
         leaving: &BTreeSet<NodeId>,
@@ -94,40 +97,45 @@ impl Departed {
     ) {
         for node in leaving {
             if is_member(*node) && self.had_node.insert(*node) {
-                self.absent.insert(*node, now.checked_sub(LEAVING).unwrap_or(now));
+                self.absent.insert(*node, now.checked_sub(LEAVING_DELAY).unwrap_or(now));
             }
         }
-        // A node without a vote never looks at Nodes, and hears of every one that goes.
-        self.forget(is_member);
+        // Prune here too: a non-voter never evaluates Nodes, but learns of every member that
+        // leaves.
+        self.prune_former_members(is_member);
     }
 
-    /// Nodes come and go for years: not all of them are remembered.
-    fn forget(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    /// Drops former members, so that memory stays bounded as nodes come and go for years.
+    fn prune_former_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.absent.retain(|node, _| is_member(*node));
-        if self.had_node.iter().filter(|node| !is_member(**node)).count() > FORMER {
+        if self.had_node.iter().filter(|node| !is_member(**node)).count() > MAX_FORMER_MEMBERS {
             self.had_node.retain(|node| is_member(*node));
         }
     }
 
-    /// Members that are leaving; `None` where the Nodes have not been known for long enough.
+    /// Returns the members that are leaving, or `None` if the Node list has not been reliable for
+    /// long enough.
     pub fn leaving(&self, now: Instant) -> Option<BTreeSet<NodeId>> {
-        let long = |since: Instant| now.saturating_duration_since(since) >= LEAVING;
-        let absent = self.absent.iter().filter(|(_, since)| long(**since));
-        self.sound.is_some_and(long).then(|| absent.map(|(node, _)| *node).collect_tree())
+        let has_elapsed = |since: Instant| now.saturating_duration_since(since) >= LEAVING_DELAY;
+        let absent = self.absent.iter().filter(|(_, since)| has_elapsed(**since));
+        self.reliable_since
+            .is_some_and(has_elapsed)
+            .then(|| absent.map(|(node, _)| *node).collect_tree())
     }
 
-    /// Members, and former ones, that had a Node.
+    /// Returns the current and former members that had a Node.
     pub fn had_node(&self) -> &BTreeSet<NodeId> {
         &self.had_node
     }
 
-    /// Absence means nothing for now; it must last from when it means something.
-    pub fn pause(&mut self) {
+    /// Resets the timers while the Node list is unreliable. Grace periods start over once it is
+    /// reliable again.
+    pub fn reset_timers(&mut self) {
         self.absent.clear();
-        self.sound = None;
+        self.reliable_since = None;
     }
 
-    /// Looks at Nodes and members.
+    /// Compares the Nodes with the members, and returns the members whose grace period has expired.
     pub fn evaluate(
         &mut self,
         nodes: &Nodes,
@@ -138,23 +146,23 @@ impl Departed {
         let alive = |member: &Member| member.alive || member.name == own;
         let known = |member: &Member| alive(member) && nodes.names.contains(&member.name);
         if !nodes.complete || !members.values().any(known) {
-            self.pause();
+            self.reset_timers();
             return Verdict::default();
         }
-        self.sound.get_or_insert(now);
-        self.forget(|node| members.contains_key(&node));
+        self.reliable_since.get_or_insert(now);
+        self.prune_former_members(|node| members.contains_key(&node));
         let mut verdict = Verdict::default();
         for (node, member) in members {
-            let is_there = nodes.names.contains(&member.name);
-            if is_there || nodes.went.contains(&member.name) {
+            let has_node = nodes.names.contains(&member.name);
+            if has_node || nodes.deleted.contains(&member.name) {
                 self.had_node.insert(*node);
                 self.absent.remove(node);
             }
-            if is_there || !self.had_node.contains(node) {
+            if has_node || !self.had_node.contains(node) {
                 continue;
             }
             let since = *self.absent.entry(*node).or_insert(now);
-            if now.saturating_duration_since(since) < GRACE {
+            if now.saturating_duration_since(since) < EVICTION_GRACE_PERIOD {
                 continue;
             }
             if alive(member) {
@@ -187,44 +195,53 @@ mod tests {
     }
 
     #[test]
-    fn only_after_grace_and_only_the_dead() {
+    fn only_dead_members_are_evicted_and_only_after_the_grace_period() {
         let start = Instant::now();
-        let mut departed = Departed::default();
+        let mut departed = DepartureTracker::default();
         let all = members(&[(1, "n1", true), (2, "n2", false), (3, "n3", true), (4, "s", false)]);
-        let look = |d: &mut Departed, names: &[&str], at: Duration| {
+        let evaluate = |d: &mut DepartureTracker, names: &[&str], at: Duration| {
             d.evaluate(&nodes(names), "n1", &all, start + at)
         };
-        assert_eq!(look(&mut departed, &["n1", "n2", "n3"], Duration::ZERO), Verdict::default());
-        assert_eq!(look(&mut departed, &["n1"], Duration::from_secs(1)), Verdict::default());
-        let late = GRACE + Duration::from_secs(1);
-        let verdict = look(&mut departed, &["n1"], late);
+        assert_eq!(
+            evaluate(&mut departed, &["n1", "n2", "n3"], Duration::ZERO),
+            Verdict::default()
+        );
+        assert_eq!(evaluate(&mut departed, &["n1"], Duration::from_secs(1)), Verdict::default());
+        let late = EVICTION_GRACE_PERIOD + Duration::from_secs(1);
+        let verdict = evaluate(&mut departed, &["n1"], late);
         assert_eq!(verdict, Verdict { evict: vec![NodeId([2; 16])], alive: vec!["n3".into()] });
-        // Came back: the time starts anew.
-        look(&mut departed, &["n1", "n2", "n3"], late);
-        assert_eq!(look(&mut departed, &["n1"], late * 2), Verdict::default());
+        // The Node is back, so the grace period starts over.
+        evaluate(&mut departed, &["n1", "n2", "n3"], late);
+        assert_eq!(evaluate(&mut departed, &["n1"], late * 2), Verdict::default());
         assert_eq!(departed.had_node().len(), 3);
     }
 
     #[test]
-    fn what_an_earlier_life_saw_counts() {
+    fn nodes_seen_in_an_earlier_run_count() {
         let start = Instant::now();
         let all = members(&[(1, "n1", true), (2, "n2", false)]);
-        let mut departed = Departed::new(BTreeSet::from([NodeId([2; 16])]));
+        let mut departed = DepartureTracker::new(BTreeSet::from([NodeId([2; 16])]));
         assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, start), Verdict::default());
-        assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, start + GRACE).evict.len(), 1);
+        assert_eq!(
+            departed
+                .evaluate(&nodes(&["n1"]), "n1", &all, start + EVICTION_GRACE_PERIOD)
+                .evict
+                .len(),
+            1
+        );
     }
 
     #[test]
-    fn who_was_removed_and_is_back_without_its_node_goes_again() {
+    fn a_removed_member_that_rejoins_without_a_node_is_evicted_again() {
         let start = Instant::now();
         let all = members(&[(1, "n1", true), (2, "n2", false)]);
         let left = members(&[(1, "n1", true)]);
-        let mut departed = Departed::default();
+        let mut departed = DepartureTracker::default();
         departed.evaluate(&nodes(&["n1", "n2"]), "n1", &all, start);
-        departed.evaluate(&nodes(&["n1"]), "n1", &left, start + GRACE);
-        let back = start + GRACE * 2;
+        departed.evaluate(&nodes(&["n1"]), "n1", &left, start + EVICTION_GRACE_PERIOD);
+        let back = start + EVICTION_GRACE_PERIOD * 2;
         assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, back), Verdict::default());
-        let verdict = departed.evaluate(&nodes(&["n1"]), "n1", &all, back + GRACE);
+        let verdict = departed.evaluate(&nodes(&["n1"]), "n1", &all, back + EVICTION_GRACE_PERIOD);
         assert_eq!(verdict.evict, [NodeId([2; 16])]);
         // Nodes come and go for months.
         let id = |n: usize| {
@@ -232,30 +249,32 @@ mod tests {
             id[..8].copy_from_slice(&n.to_be_bytes());
             NodeId(id)
         };
-        let mut departed = Departed::new((0..FORMER * 2).map(id).collect());
+        let mut departed = DepartureTracker::new((0..MAX_FORMER_MEMBERS * 2).map(id).collect());
         departed.evaluate(&nodes(&["n1"]), "n1", &left, start);
         assert_eq!(departed.had_node().len(), 1);
-        // Of a node that has no vote in all that time, and only reads of those that go.
-        for n in 0..FORMER * 10 {
+        // A node that is never a voter only learns of the members that leave.
+        for n in 0..MAX_FORMER_MEMBERS * 10 {
             departed.learn(&BTreeSet::from([id(n)]), |node| node == id(n), start);
-            assert!(departed.had_node().len() <= FORMER + 2 && departed.absent.len() == 1);
+            assert!(
+                departed.had_node().len() <= MAX_FORMER_MEMBERS + 2 && departed.absent.len() == 1
+            );
         }
     }
 
     #[test]
-    fn who_has_no_node_is_leaving_soon_and_alive() {
+    fn a_live_member_without_a_node_is_soon_marked_as_leaving() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let all = members(&[(1, "n1", true), (2, "n2", true), (3, "s", true)]);
         let leaving = |ids: &[u8]| Some(ids.iter().map(|id| NodeId([*id; 16])).collect());
-        let mut departed = Departed::default();
+        let mut departed = DepartureTracker::default();
         departed.evaluate(&nodes(&["n1", "n2"]), "n2", &all, start);
         assert_eq!(departed.leaving(at(4)), None, "nothing is known yet");
         departed.evaluate(&nodes(&["n2"]), "n2", &all, at(10));
         assert_eq!(departed.leaving(at(14)), leaving(&[]));
         assert_eq!(departed.leaving(at(15)), leaving(&[1]));
         // A new voter has never seen that Node.
-        let mut other = Departed::default();
+        let mut other = DepartureTracker::default();
         other.evaluate(&nodes(&["n2"]), "n2", &all, at(10));
         assert_eq!(other.leaving(at(16)), leaving(&[]));
         other.learn(&leaving(&[1]).unwrap(), |_| false, at(16));
@@ -264,37 +283,38 @@ mod tests {
         assert_eq!(other.leaving(at(16)), leaving(&[1]));
         other.evaluate(&nodes(&["n2"]), "n2", &all, at(17));
         assert_eq!(other.leaving(at(17)), leaving(&[1]));
-        // It came back.
+        // The Node is back.
         other.evaluate(&nodes(&["n1", "n2"]), "n2", &all, at(18));
         assert_eq!(other.leaving(at(18)), leaving(&[]));
-        // A server that has lost all Nodes says nothing of anybody.
+        // A server that has lost all Nodes is not reliable.
         departed.evaluate(&nodes(&[]), "n2", &all, at(20));
         assert_eq!(departed.leaving(at(40)), None);
     }
 
     #[derive(Debug, Clone)]
-    struct Look {
+    struct Observation {
         complete: bool,
         present: [bool; 4],
         alive: [bool; 4],
-        pause: u64,
+        delay_s: u64,
     }
 
-    fn look() -> impl Strategy<Value = Look> {
-        (prop::bool::weighted(0.9), any::<[bool; 4]>(), any::<[bool; 4]>(), 0u64..30)
-            .prop_map(|(complete, present, alive, pause)| Look { complete, present, alive, pause })
+    fn observation() -> impl Strategy<Value = Observation> {
+        (prop::bool::weighted(0.9), any::<[bool; 4]>(), any::<[bool; 4]>(), 0u64..30).prop_map(
+            |(complete, present, alive, delay_s)| Observation { complete, present, alive, delay_s },
+        )
     }
 
     proptest! {
-        /// Against the naive reading of the rule, over the whole history.
+        /// Compares the tracker with a naive implementation of the rule over the whole history.
         #[test]
-        fn nobody_is_evicted_but_by_the_rule(looks in prop::collection::vec(look(), 1..40)) {
+        fn evictions_match_a_naive_model(looks in prop::collection::vec(observation(), 1..40)) {
             let start = Instant::now();
             let mut now = start;
-            let mut departed = Departed::default();
-            let mut history: Vec<(Instant, Look)> = Vec::new();
+            let mut departed = DepartureTracker::default();
+            let mut history: Vec<(Instant, Observation)> = Vec::new();
             for look in looks {
-                now += Duration::from_secs(look.pause);
+                now += Duration::from_secs(look.delay_s);
                 let seen = Nodes {
                     complete: look.complete,
                     names: (0..4).filter(|n| look.present[*n]).map(|n| format!("n{n}")).collect(),
@@ -308,13 +328,13 @@ mod tests {
                 let verdict = departed.evaluate(&seen, "n0", &all, now);
                 for n in 0..4usize {
                     let id = NodeId([u8::try_from(n).unwrap(); 16]);
-                    let lives = |l: &Look, n: usize| n == 0 || l.alive[n];
-                    let sound = |l: &Look| l.complete && (0..4).any(|n| lives(l, n) && l.present[n]);
+                    let lives = |l: &Observation, n: usize| n == 0 || l.alive[n];
+                    let sound = |l: &Observation| l.complete && (0..4).any(|n| lives(l, n) && l.present[n]);
                     let had = history.iter().any(|(_, l)| sound(l) && l.present[n]);
                     let gone = history.iter().rev()
                         .take_while(|(_, l)| sound(l) && !l.present[n])
                         .last().map(|(since, _)| now - *since);
-                    let due = had && gone.is_some_and(|gone| gone >= GRACE);
+                    let due = had && gone.is_some_and(|gone| gone >= EVICTION_GRACE_PERIOD);
                     let living = lives(&look, n);
                     prop_assert_eq!(verdict.evict.contains(&id), due && !living);
                     prop_assert_eq!(verdict.alive.contains(&format!("n{n}")), due && living);

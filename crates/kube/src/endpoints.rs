@@ -1,7 +1,8 @@
-//! The endpoints behind the API server's service.
+//! Looks up the endpoints behind the API server's Service.
 //!
-//! Of `discovery.k8s.io/v1` EndpointSlices. Servers before 1.21 have none, and an older manifest
-//! does not allow them: then of core/v1 `Endpoints`, which are deprecated since 1.33.
+//! Uses `discovery.k8s.io/v1` EndpointSlices. Servers before 1.21 do not have them, and an older
+//! manifest does not grant access to them. In those cases it falls back to core/v1 `Endpoints`,
+//! which are deprecated since 1.33.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,14 +13,15 @@ use serde::de::DeserializeOwned;
 
 use super::{ApiPermission, Kube, KubeError, fallback};
 
-/// Where `kubernetes` is: the API server keeps it under this name in both.
-const NAME: &str = "kubernetes";
-const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-const GET_SLICE: ApiPermission = ApiPermission::of("get", "discovery.k8s.io", "endpointslices");
-const ENDPOINTS: &str = "/api/v1/namespaces/default/endpoints";
+/// The API server uses this name for both its EndpointSlice and its Endpoints.
+const SERVICE_NAME: &str = "kubernetes";
+const SLICES_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+const GET_SLICE: ApiPermission =
+    ApiPermission::in_group("get", "discovery.k8s.io", "endpointslices");
+const ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints";
 const GET_ENDPOINTS: ApiPermission = ApiPermission::cluster("get", "endpoints");
 
-/// Whatever is empty may be missing or null.
+/// An EndpointSlice. Empty fields may be missing or null.
 #[derive(Debug, Default, Deserialize)]
 struct Slice {
     endpoints: Option<Vec<Endpoint>>,
@@ -61,7 +63,7 @@ struct Port {
 
 impl Slice {
     fn sockets(self) -> Vec<SocketAddr> {
-        // Not to say whether it is ready means that it is.
+        // An endpoint without a `ready` condition counts as ready.
         let ready = |one: &Endpoint| {
             one.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
         };
@@ -81,7 +83,7 @@ impl Endpoints {
     }
 }
 
-/// These addresses, with the port `https`, or the only one.
+/// Combines the addresses with the port named `https`, or else with the only port.
 fn with_port(addresses: impl Iterator<Item = String>, ports: &[Port]) -> Vec<SocketAddr> {
     let named = ports.iter().find(|port| port.name.as_deref() == Some("https"));
     let only = || ports.first().filter(|_| ports.len() == 1);
@@ -94,41 +96,46 @@ fn with_port(addresses: impl Iterator<Item = String>, ports: &[Port]) -> Vec<Soc
 fn sorted(mut all: Vec<SocketAddr>) -> Vec<SocketAddr> {
     all.sort_unstable();
     all.dedup();
-    all.truncate(fallback::MOST);
+    all.truncate(fallback::MAX_KNOWN_ENDPOINTS);
     all
 }
 
 impl Kube {
-    /// The API server's endpoints; `None` where it does not tell. Rules of an earlier
-    /// manifest may allow neither: that is no fault.
+    /// Returns the API server's endpoints, or `None` if they are unavailable. The RBAC rules of an
+    /// older manifest may allow neither resource, which is not an error.
     pub async fn endpoints(&self) -> Option<Vec<SocketAddr>> {
-        let some = |found: Vec<SocketAddr>| (!found.is_empty()).then_some(found);
-        match self.look_up::<Slice>(GET_SLICE, SLICES).await.map(|slice| some(slice.sockets())) {
+        let non_empty = |found: Vec<SocketAddr>| (!found.is_empty()).then_some(found);
+        match self
+            .get_endpoints_object::<Slice>(GET_SLICE, SLICES_PATH)
+            .await
+            .map(|slice| non_empty(slice.sockets()))
+        {
             Ok(Some(found)) => Some(found),
-            Err(error) if error.is_away() => None,
+            Err(error) if error.is_outage() => None,
             _ => {
-                let found = self.look_up::<Endpoints>(GET_ENDPOINTS, ENDPOINTS).await;
-                found.ok().and_then(|found| some(found.sockets()))
+                let found =
+                    self.get_endpoints_object::<Endpoints>(GET_ENDPOINTS, ENDPOINTS_PATH).await;
+                found.ok().and_then(|found| non_empty(found.sockets()))
             }
         }
     }
 
-    async fn look_up<T: DeserializeOwned>(
+    async fn get_endpoints_object<T: DeserializeOwned>(
         &self,
-        ask: ApiPermission,
+        permission: ApiPermission,
         path: &str,
     ) -> Result<T, KubeError> {
-        let request = Request::new(path).get(NAME, &GetParams::any());
+        let request = Request::new(path).get(SERVICE_NAME, &GetParams::any());
         let found = async {
             let request = request.map_err(kube::Error::BuildRequest)?;
             self.client().request::<T>(request).await
         };
-        self.try_hint(ask, found).await
+        self.try_request_optional(permission, found).await
     }
 
-    /// Remembers endpoints, for when the server's address does not answer.
-    pub fn remember(&self, endpoints: &[SocketAddr]) {
-        self.inner.reach.remember(endpoints);
+    /// Stores endpoints to use when the configured address does not respond.
+    pub fn set_fallback_endpoints(&self, endpoints: &[SocketAddr]) {
+        self.inner.connectivity.set_endpoints(endpoints);
     }
 }
 

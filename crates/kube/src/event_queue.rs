@@ -1,70 +1,72 @@
-//! From conditions to Events: pure. A condition that holds for a while is told, and told again
-//! when it is over; a changed text at most every [`REPEAT`], the same one every [`AGAIN`], or sooner
-//! where Events vanish sooner.
+//! Turns conditions into Kubernetes Events. Does no I/O. A condition is reported once it has
+//! persisted for a while, and again when it is resolved. A changed message is reported at most
+//! every [`MIN_UPDATE_INTERVAL`]. An unchanged one is repeated every [`EVENT_REPEAT_INTERVAL`], or
+//! more often if Events expire sooner.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_proto::api::{Condition, Health};
 
-use weft_host::rate_limit::alike;
+use weft_host::rate_limit::is_same_message;
 
-/// What passes sooner is not told: a start goes through some.
-pub const HOLD: Duration = Duration::from_secs(5);
-/// Between two tellings of one reason whose text changes.
-const REPEAT: Duration = Duration::from_secs(600);
-/// Between two tellings of what does not change: most API servers keep Events for an hour.
-pub const AGAIN: Duration = Duration::from_secs(3000);
-/// Between the first two. It shows whether the Event of before is still there.
-const CHECK: Duration = Duration::from_secs(300);
+/// How long a condition must persist before it is reported. Startup raises some conditions briefly.
+pub const EVENT_DEBOUNCE: Duration = Duration::from_secs(5);
+/// Minimum interval between two Events for one reason whose message changes.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval for repeating an unchanged Event. Most API servers keep Events for an hour.
+pub const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(3000);
+/// Delay before the first repetition, which reveals whether the server still has the first Event.
+const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(300);
 
-/// Something to tell.
+/// An Event to publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueuedEvent {
-    /// The condition's reason, or one that only the Node has.
+    /// The condition's reason, or a reason that is only used for the Node.
     pub reason: String,
-    /// A warning, or that it is over.
+    /// True for a warning, false if the condition is resolved.
     pub warning: bool,
-    /// Message and hint.
+    /// The condition's message and hint.
     pub note: String,
 }
 
 #[derive(Debug, Clone)]
-struct Seen {
+struct TrackedCondition {
     since: Instant,
     last: Instant,
     note: String,
-    /// What was told, and when.
-    told: Option<(Instant, String)>,
-    /// How often.
-    times: u32,
+    /// Time and text of the last published Event.
+    published: Option<(Instant, String)>,
+    /// Number of times that it was published.
+    publish_count: u32,
 }
 
-/// What was told so far.
+/// Tracks which conditions have been published as Events.
 #[derive(Debug)]
 pub struct EventQueue {
-    seen: BTreeMap<String, Seen>,
-    again: Duration,
+    seen: BTreeMap<String, TrackedCondition>,
+    repeat_interval: Duration,
 }
 
 impl Default for EventQueue {
     fn default() -> Self {
-        Self { seen: BTreeMap::new(), again: AGAIN }
+        Self { seen: BTreeMap::new(), repeat_interval: EVENT_REPEAT_INTERVAL }
     }
 }
 
 impl EventQueue {
-    /// From now on, what does not change is told every `again`.
-    pub fn repeat(&mut self, again: Duration) {
-        self.again = again;
+    /// Sets the interval for repeating unchanged Events.
+    pub fn set_repeat_interval(&mut self, interval: Duration) {
+        self.repeat_interval = interval;
     }
 
-    /// What is to be told now: what has held, or been over, for `hold`. It is
-    /// asked for again until [`Self::delivered`].
+    /// Returns the Events to publish now, for conditions that have been active or resolved for at
+    /// least `debounce`. An Event is returned on every call until it is passed to
+    /// [`Self::mark_delivered`].
     pub fn due(
         &mut self,
         conditions: &[Condition],
-        hold: Duration,
+        debounce: Duration,
         now: Instant,
     ) -> Vec<QueuedEvent> {
         let mut notes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -77,41 +79,43 @@ impl EventQueue {
         }
         for (reason, notes) in &notes {
             let note = notes.join("\n");
-            let seen = self.seen.entry((*reason).to_owned()).or_insert_with(|| Seen {
+            let seen = self.seen.entry((*reason).to_owned()).or_insert_with(|| TrackedCondition {
                 since: now,
                 last: now,
                 note: note.clone(),
-                told: None,
-                times: 0,
+                published: None,
+                publish_count: 0,
             });
             seen.last = now;
             seen.note = note;
         }
-        // What has become a note is told no more, but it is not over either.
+        // A condition that was downgraded to informational is no longer reported, but it is not
+        // resolved either.
         for condition in conditions.iter().filter(|c| c.health == Health::Ok) {
             if let Some(seen) =
-                self.seen.get_mut(condition.reason.as_str()).filter(|s| s.told.is_some())
+                self.seen.get_mut(condition.reason.as_str()).filter(|s| s.published.is_some())
             {
                 seen.last = now;
             }
         }
-        let over = |seen: &Seen| now.saturating_duration_since(seen.last) >= hold;
-        // What came and went untold is forgotten.
+        let is_resolved =
+            |seen: &TrackedCondition| now.saturating_duration_since(seen.last) >= debounce;
+        // Forget conditions that were resolved before they were published.
         self.seen.retain(|reason, seen| {
-            notes.contains_key(reason.as_str()) || seen.told.is_some() || !over(seen)
+            notes.contains_key(reason.as_str()) || seen.published.is_some() || !is_resolved(seen)
         });
         let mut due = Vec::new();
         for (reason, seen) in &self.seen {
-            let holds = notes.contains_key(reason.as_str());
-            let warning = match &seen.told {
-                None => holds && now.saturating_duration_since(seen.since) >= hold,
+            let active = notes.contains_key(reason.as_str());
+            let warning = match &seen.published {
+                None => active && now.saturating_duration_since(seen.since) >= debounce,
                 Some((at, note)) => {
-                    let pause = match (alike(note, &seen.note), seen.times) {
-                        (false, _) => REPEAT,
-                        (true, 1) => self.again.min(CHECK),
-                        (true, _) => self.again,
+                    let interval = match (is_same_message(note, &seen.note), seen.publish_count) {
+                        (false, _) => MIN_UPDATE_INTERVAL,
+                        (true, 1) => self.repeat_interval.min(FIRST_REPEAT_DELAY),
+                        (true, _) => self.repeat_interval,
                     };
-                    holds && now.saturating_duration_since(*at) >= pause
+                    active && now.saturating_duration_since(*at) >= interval
                 }
             };
             if warning {
@@ -120,7 +124,7 @@ impl EventQueue {
                     warning: true,
                     note: seen.note.clone(),
                 });
-            } else if !holds && seen.told.is_some() && over(seen) {
+            } else if !active && seen.published.is_some() && is_resolved(seen) {
                 let note = format!("resolved: {}", seen.note);
                 due.push(QueuedEvent { reason: reason.clone(), warning: false, note });
             }
@@ -128,13 +132,13 @@ impl EventQueue {
         due
     }
 
-    /// This one was delivered.
-    pub fn delivered(&mut self, event: &QueuedEvent, now: Instant) {
+    /// Records that the Event was delivered.
+    pub fn mark_delivered(&mut self, event: &QueuedEvent, now: Instant) {
         if !event.warning {
             self.seen.remove(&event.reason);
         } else if let Some(seen) = self.seen.get_mut(&event.reason) {
-            seen.told = Some((now, event.note.clone()));
-            seen.times = seen.times.saturating_add(1);
+            seen.published = Some((now, event.note.clone()));
+            seen.publish_count = seen.publish_count.saturating_add(1);
         }
     }
 }
@@ -150,100 +154,106 @@ mod tests {
     }
 
     #[test]
-    fn told_once_and_once_more_at_the_end() {
+    fn a_condition_is_reported_once_and_again_when_resolved() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let mut queue = EventQueue::default();
         let lasting = [condition(Reason::NoQuorum, "m")];
-        assert_eq!(queue.due(&lasting, HOLD, at(0)), []);
-        let due = queue.due(&lasting, HOLD, at(5));
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(0)), []);
+        let due = queue.due(&lasting, EVENT_DEBOUNCE, at(5));
         assert_eq!(due[0].note, "m. Do: do x");
         // Not delivered: due again.
-        assert_eq!(queue.due(&lasting, HOLD, at(6)), due);
-        queue.delivered(&due[0], at(6));
-        assert_eq!(queue.due(&lasting, HOLD, at(7)), []);
-        assert_eq!(queue.due(&[], HOLD, at(8)), []);
-        let due = queue.due(&[], HOLD, at(12));
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(6)), due);
+        queue.mark_delivered(&due[0], at(6));
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(7)), []);
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(8)), []);
+        let due = queue.due(&[], EVENT_DEBOUNCE, at(12));
         assert!(!due[0].warning && due[0].note.starts_with("resolved: m"));
-        queue.delivered(&due[0], at(12));
-        assert_eq!(queue.due(&[], HOLD, at(60)), []);
+        queue.mark_delivered(&due[0], at(12));
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(60)), []);
     }
 
     #[test]
-    fn what_passes_is_not_told_and_flapping_is_one_tale() {
+    fn brief_conditions_are_suppressed_and_flapping_is_merged() {
         let start = Instant::now();
         let mut queue = EventQueue::default();
         for s in 0..4 {
-            queue.due(&[condition(Reason::NotJoined, "m")], HOLD, start + Duration::from_secs(s));
+            queue.due(
+                &[condition(Reason::NotJoined, "m")],
+                EVENT_DEBOUNCE,
+                start + Duration::from_secs(s),
+            );
         }
         for s in 4..20 {
-            assert_eq!(queue.due(&[], HOLD, start + Duration::from_secs(s)), []);
+            assert_eq!(queue.due(&[], EVENT_DEBOUNCE, start + Duration::from_secs(s)), []);
         }
         let flapping = [condition(Reason::PeerDead, "m")];
-        let mut told = 0;
+        let mut published = 0;
         for s in 20..600 {
             let now = start + Duration::from_secs(s);
             let conditions: &[Condition] = if s % 3 == 0 { &[] } else { &flapping };
-            for event in queue.due(conditions, HOLD, now) {
-                queue.delivered(&event, now);
-                told += 1;
+            for event in queue.due(conditions, EVENT_DEBOUNCE, now) {
+                queue.mark_delivered(&event, now);
+                published += 1;
             }
         }
-        assert_eq!(told, 2, "once more, to see whether it is kept");
+        assert_eq!(published, 2, "once more, to see whether it is kept");
     }
 
     #[test]
-    fn what_has_become_a_note_is_not_over() {
+    fn a_condition_downgraded_to_informational_is_not_resolved() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let mut queue = EventQueue::default();
         let lasting = [condition(Reason::PeerDead, "m")];
-        queue.due(&lasting, HOLD, at(0));
-        let due = queue.due(&lasting, HOLD, at(5));
-        queue.delivered(&due[0], at(5));
+        queue.due(&lasting, EVENT_DEBOUNCE, at(0));
+        let due = queue.due(&lasting, EVENT_DEBOUNCE, at(5));
+        queue.mark_delivered(&due[0], at(5));
         let note = [Condition { health: Health::Ok, ..condition(Reason::PeerDead, "m") }];
         for s in 6..60 {
-            assert_eq!(queue.due(&note, HOLD, at(s)), []);
+            assert_eq!(queue.due(&note, EVENT_DEBOUNCE, at(s)), []);
         }
-        assert_eq!(queue.due(&[], HOLD, at(60)), []);
-        assert!(!queue.due(&[], HOLD, at(64))[0].warning);
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(60)), []);
+        assert!(!queue.due(&[], EVENT_DEBOUNCE, at(64))[0].warning);
     }
 
     #[test]
-    fn what_lasts_is_told_before_its_event_vanishes() {
+    fn a_persistent_condition_is_repeated_before_its_event_expires() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let texts: [fn(u64) -> String; 2] = [|_| "m".into(), |s| format!("silent for {s}s")];
         for text in texts {
             let mut queue = EventQueue::default();
-            let mut told = vec![0];
+            let mut published = vec![0];
             for s in (0..86_400).step_by(2) {
-                for event in queue.due(&[condition(Reason::PeerDead, &text(s))], HOLD, at(s)) {
-                    queue.delivered(&event, at(s));
-                    told.push(s);
+                for event in
+                    queue.due(&[condition(Reason::PeerDead, &text(s))], EVENT_DEBOUNCE, at(s))
+                {
+                    queue.mark_delivered(&event, at(s));
+                    published.push(s);
                 }
             }
-            assert_eq!(told.len() - 1, 30);
-            assert!(told.windows(2).all(|pair| pair[1] - pair[0] < 3600), "{told:?}");
+            assert_eq!(published.len() - 1, 30);
+            assert!(published.windows(2).all(|pair| pair[1] - pair[0] < 3600), "{published:?}");
         }
     }
 
     /// As on MicroK8s, whose API server keeps Events for five minutes.
     #[test]
-    fn what_vanishes_soon_is_told_sooner() {
+    fn events_are_repeated_sooner_if_they_expire_sooner() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let mut queue = EventQueue::default();
-        let mut told = Vec::new();
+        let mut published = Vec::new();
         for s in 0..3600 {
-            for event in queue.due(&[condition(Reason::PeerDead, "m")], HOLD, at(s)) {
-                queue.delivered(&event, at(s));
-                told.push(s);
-                if told.len() == 2 {
-                    queue.repeat(Duration::from_secs(270));
+            for event in queue.due(&[condition(Reason::PeerDead, "m")], EVENT_DEBOUNCE, at(s)) {
+                queue.mark_delivered(&event, at(s));
+                published.push(s);
+                if published.len() == 2 {
+                    queue.set_repeat_interval(Duration::from_secs(270));
                 }
             }
         }
-        assert_eq!(told[..4], [5, 305, 575, 845]);
+        assert_eq!(published[..4], [5, 305, 575, 845]);
     }
 }

@@ -1,10 +1,10 @@
-//! Ways to the API server, when its address leads nowhere.
+//! Falls back to the API server's endpoints when its configured address is unreachable.
 //!
-//! The address that pods are given is a service's: it needs kube-proxy, which may not
-//! run yet, or have lost its rules. The endpoints behind it are remembered and tried in
-//! its stead. Only the TCP connection goes elsewhere: requests, and the name that the
-//! certificate must have, stay those of the configured address, so that a machine that
-//! took an old endpoint's address is refused.
+//! Pods are given the address of a Service, which depends on kube-proxy. kube-proxy may not be
+//! running yet, or may have lost its rules. So the agent remembers the endpoints behind the Service
+//! and tries them instead. Only the TCP connection is redirected. Requests and certificate
+//! verification still use the configured address, so a machine that has taken over an old
+//! endpoint's address is rejected.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -27,178 +27,184 @@ use tokio::task::JoinSet;
 use tower_service::Service;
 
 use super::access::Access;
-use super::outage::{Comeback, Outages};
-use super::{connect, pace, retry_after};
+use super::outage::{OutageEndSignal, Outages};
+use super::{connect, retry_after, timing};
 use weft_host::lock;
-use weft_host::lookup::Lookups;
+use weft_host::lookup::Resolver;
 
-/// For the configured address, where no other is known.
-const ALONE: Duration = Duration::from_secs(5);
-/// For each address, where there are several.
-const EACH: Duration = Duration::from_secs(2);
-/// The next address is tried beside one that is not connected by then: a pod that
-/// starts waits two seconds for what is asked of it.
-const SLOW: Duration = Duration::from_millis(500);
-/// So many endpoints are tried after the configured address.
-const OTHERS: usize = 2;
-/// The configured address is tried again after this, spread over half to one and a half.
-const RETURN: Duration = Duration::from_secs(30);
-/// So many endpoints are remembered.
-pub(crate) const MOST: usize = 16;
-/// A watch says nothing for minutes, and so does a server that has lost its power. Who is silent
-/// for this long is asked for a sign of life, which is repeated [`PROBES`] times: then the
-/// connection ends.
-const QUIET: Duration = Duration::from_secs(30);
-const PROBE: Duration = Duration::from_secs(10);
-const PROBES: u32 = 3;
+/// Connect timeout for the configured address if no endpoints are known.
+const SINGLE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connect timeout for each address if there are several.
+const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before the next address is tried in parallel with a pending attempt. It is short because a
+/// starting pod waits only two seconds for its API lookup.
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(500);
+/// Number of endpoints to try in addition to the configured address.
+const MAX_FALLBACK_ENDPOINTS: usize = 2;
+/// Interval for retrying the configured address, with ±50% jitter.
+const FAILBACK_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of endpoints to remember.
+pub(crate) const MAX_KNOWN_ENDPOINTS: usize = 16;
+/// TCP keepalive settings. A watch can be idle for minutes, which looks the same as a server that
+/// has lost power. After this idle time the kernel sends up to [`KEEPALIVE_PROBES`] probes and then
+/// closes the connection.
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
 
-/// An error that is longer is no message.
-const LONGEST: usize = 64 << 10;
-/// Who asks, for the logs and statistics of the API server.
-const AGENT: HeaderValue = HeaderValue::from_static(concat!("weft/", env!("CARGO_PKG_VERSION")));
+/// A larger response body is not a plausible error message.
+const MAX_ERROR_BODY_LEN: usize = 64 << 10;
+/// Identifies the agent in the API server's logs and metrics.
+const WEFT_USER_AGENT: HeaderValue =
+    HeaderValue::from_static(concat!("weft/", env!("CARGO_PKG_VERSION")));
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Where to connect to.
+/// An address to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Endpoint {
     Configured,
     Listed(SocketAddr),
 }
 
-/// An endpoint that stands in.
+/// The endpoint that is in use instead of the configured address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Fallback {
     endpoint: SocketAddr,
-    /// From then on the configured address comes first again.
-    again: Instant,
-    /// It was connected to, but gave no answer.
-    doubted: bool,
-    /// First and last try of the configured address that failed since it last worked.
+    /// From this time on, the configured address is tried first again.
+    failback_at: Instant,
+    /// True if the endpoint accepted a connection but did not respond.
+    suspect: bool,
+    /// Times of the first and last failed attempt on the configured address since it last worked.
     failed: (Instant, Instant),
 }
 
-/// Which ways there are, and which one worked: pure.
+/// The known endpoints, and which of them is in use. Does no I/O.
 #[derive(Debug, Default)]
-struct Ways {
+struct EndpointSelector {
     endpoints: Vec<SocketAddr>,
-    via: Option<Fallback>,
+    active: Option<Fallback>,
 }
 
-impl Ways {
-    /// In which order to try; `random` is from 0 to 1, so that agents spread.
+impl EndpointSelector {
+    /// Returns the addresses in the order to try them. `random`, from 0 to 1, spreads agents across
+    /// the endpoints.
     fn order(&self, now: Instant, random: f64) -> Vec<Endpoint> {
         let mut others = self.endpoints.clone();
         if !others.is_empty() {
-            let turn = (random.clamp(0.0, 1.0) * others.len() as f64) as usize;
-            let turn = turn % others.len();
-            others.rotate_left(turn);
+            let offset = (random.clamp(0.0, 1.0) * others.len() as f64) as usize;
+            let offset = offset % others.len();
+            others.rotate_left(offset);
         }
         let mut order = vec![Endpoint::Configured];
-        if let Some(via) = self.via {
+        if let Some(via) = self.active {
             others.retain(|endpoint| *endpoint != via.endpoint);
-            let at = if via.doubted { others.len() } else { 0 };
+            let at = if via.suspect { others.len() } else { 0 };
             others.insert(at, via.endpoint);
-            if now < via.again {
+            if now < via.failback_at {
                 order.insert(0, Endpoint::Listed(others.remove(0)));
-                others.truncate(OTHERS - 1);
+                others.truncate(MAX_FALLBACK_ENDPOINTS - 1);
             }
         }
-        order.extend(others.into_iter().take(OTHERS).map(Endpoint::Listed));
+        order.extend(others.into_iter().take(MAX_FALLBACK_ENDPOINTS).map(Endpoint::Listed));
         order
     }
 
-    fn connected(&mut self, way: Endpoint, now: Instant, random: f64) {
-        self.via = match way {
+    fn record_connected(&mut self, target: Endpoint, now: Instant, random: f64) {
+        self.active = match target {
             Endpoint::Configured => None,
             Endpoint::Listed(endpoint) => {
-                let first = self.via.map_or(now, |via| via.failed.0);
-                let (again, last) = match self.via {
-                    // Passed over on the way here, and not tried.
-                    Some(via) if now < via.again => (via.again, via.failed.1),
-                    _ => (now + pace::spread(RETURN, random), now),
+                let first = self.active.map_or(now, |via| via.failed.0);
+                let (failback_at, last) = match self.active {
+                    // The configured address was skipped this time, so it has not failed again.
+                    Some(via) if now < via.failback_at => (via.failback_at, via.failed.1),
+                    _ => (now + timing::jitter(FAILBACK_INTERVAL, random), now),
                 };
-                Some(Fallback { endpoint, again, doubted: false, failed: (first, last) })
+                Some(Fallback { endpoint, failback_at, suspect: false, failed: (first, last) })
             }
         };
     }
 
-    /// The endpoint that stands in, and the time from the first to the last failed try of the
-    /// configured address.
+    /// Returns the fallback endpoint in use, and the time between the first and last failed attempt
+    /// on the configured address.
     fn fallback(&self) -> Option<(SocketAddr, Duration)> {
-        let Fallback { endpoint, failed: (first, last), .. } = self.via?;
+        let Fallback { endpoint, failed: (first, last), .. } = self.active?;
         Some((endpoint, last.saturating_duration_since(first)))
     }
 
-    fn doubt(&mut self, now: Instant) {
-        if let Some(via) = &mut self.via {
-            (via.again, via.doubted) = (now, true);
+    fn mark_suspect(&mut self, now: Instant) {
+        if let Some(via) = &mut self.active {
+            (via.failback_at, via.suspect) = (now, true);
         }
     }
 
-    fn returns(&self, now: Instant) -> bool {
-        self.via.is_some_and(|via| now >= via.again)
+    fn is_failback_due(&self, now: Instant) -> bool {
+        self.active.is_some_and(|via| now >= via.failback_at)
     }
 }
 
-/// The ways to one API server. Clones are the same.
+/// Fallback endpoints and outage state for one API server. Clones share their state.
 #[derive(Debug, Clone)]
-pub(crate) struct Reach {
+pub(crate) struct Connectivity {
     server: String,
-    ways: Arc<Mutex<Ways>>,
+    selector: Arc<Mutex<EndpointSelector>>,
     outages: Arc<Outages>,
 }
 
-impl Reach {
-    /// To this configured address.
+impl Connectivity {
+    /// Creates the state for this configured address.
     pub(crate) fn new(server: &str) -> Self {
-        Self { server: server.to_owned(), ways: Arc::default(), outages: Arc::default() }
+        Self { server: server.to_owned(), selector: Arc::default(), outages: Arc::default() }
     }
 
-    /// Tells when the server is back after an outage.
-    pub(crate) fn comeback(&self) -> Comeback {
+    /// Returns a signal that fires when the server recovers from an outage.
+    pub(crate) fn outage_end_signal(&self) -> OutageEndSignal {
         self.outages.watch()
     }
 
-    fn ways(&self) -> MutexGuard<'_, Ways> {
-        lock(&self.ways)
+    fn selector(&self) -> MutexGuard<'_, EndpointSelector> {
+        lock(&self.selector)
     }
 
-    /// Remembers these endpoints; none means that nothing is known of them.
-    pub(crate) fn remember(&self, endpoints: &[SocketAddr]) {
+    /// Stores the endpoints. An empty list means that they are unknown, so the previous ones are
+    /// kept.
+    pub(crate) fn set_endpoints(&self, endpoints: &[SocketAddr]) {
         if !endpoints.is_empty() {
-            self.ways().endpoints = endpoints.iter().take(MOST).copied().collect();
+            self.selector().endpoints =
+                endpoints.iter().take(MAX_KNOWN_ENDPOINTS).copied().collect();
         }
     }
 
-    /// The endpoint that the last connection was made to, in place of the configured
-    /// address.
-    pub(crate) fn via(&self) -> Option<SocketAddr> {
-        self.ways().via.map(|via| via.endpoint)
+    /// Returns the endpoint that the last connection used instead of the configured address, if
+    /// any.
+    pub(crate) fn active_endpoint(&self) -> Option<SocketAddr> {
+        self.selector().active.map(|via| via.endpoint)
     }
 
-    /// The same endpoint, and for how long tries of the configured address have failed.
+    /// Returns the same endpoint, and how long connections to the configured address have been
+    /// failing.
     pub(crate) fn fallback(&self) -> Option<(SocketAddr, Duration)> {
-        self.ways().fallback()
+        self.selector().fallback()
     }
 
-    /// No answer came in time.
-    pub(crate) fn silent(&self) {
+    /// Records that a request got no response in time.
+    pub(crate) fn record_no_response(&self) {
         self.outages.record(None);
-        self.doubt();
+        self.mark_suspect();
     }
 
-    /// No answer came, or none of use: another endpoint may give one.
-    fn doubt(&self) {
-        self.ways().doubt(Instant::now());
+    /// Deprioritizes the current endpoint after a missing or unusable response, because another one
+    /// may work.
+    fn mark_suspect(&self) {
+        self.selector().mark_suspect(Instant::now());
     }
 
-    fn connected(&self, way: Endpoint) {
-        let mut ways = self.ways();
-        let before = ways.via.map(|via| via.endpoint);
-        ways.connected(way, Instant::now(), rand::random());
-        let now = ways.via.map(|via| via.endpoint);
-        drop(ways);
+    fn record_connected(&self, target: Endpoint) {
+        let mut selector = self.selector();
+        let before = selector.active.map(|via| via.endpoint);
+        selector.record_connected(target, Instant::now(), rand::random());
+        let now = selector.active.map(|via| via.endpoint);
+        drop(selector);
         match (before, now) {
             (None, Some(endpoint)) => tracing::warn!(
                 server = self.server, %endpoint,
@@ -212,16 +218,16 @@ impl Reach {
     }
 }
 
-/// No way leads to the API server.
+/// None of the API server's addresses accepted a connection.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct NoConnection(String);
 
-/// Looks the name of the API server up, where its address is one.
+/// Resolves the API server's host name, if its address is not an IP address.
 #[derive(Debug, Clone)]
-struct Names;
+struct DnsResolver;
 
-impl Service<Name> for Names {
+impl Service<Name> for DnsResolver {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -231,46 +237,48 @@ impl Service<Name> for Names {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        static LOOKUPS: Lookups = Lookups::new();
+        static LOOKUPS: Resolver = Resolver::new();
         // The connector sets the port.
-        Box::pin(async move { LOOKUPS.find(name.as_str(), 0).await.map(Vec::into_iter) })
+        Box::pin(async move { LOOKUPS.resolve(name.as_str(), 0).await.map(Vec::into_iter) })
     }
 }
 
-/// Makes TCP connections to whatever answers.
+/// Opens a TCP connection to the configured address or to a fallback endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Connector {
-    tcp: HttpConnector<Names>,
-    reach: Reach,
+    tcp: HttpConnector<DnsResolver>,
+    connectivity: Connectivity,
 }
 
 impl Connector {
-    pub(crate) fn new(reach: Reach) -> Self {
-        let mut tcp = HttpConnector::new_with_resolver(Names);
-        // TLS is the business of whoever wraps this.
+    pub(crate) fn new(connectivity: Connectivity) -> Self {
+        let mut tcp = HttpConnector::new_with_resolver(DnsResolver);
+        // The connector that wraps this one handles TLS.
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(QUIET));
-        tcp.set_keepalive_interval(Some(PROBE));
-        tcp.set_keepalive_retries(Some(PROBES));
-        Self { tcp, reach }
+        tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
+        tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+        tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+        Self { tcp, connectivity }
     }
 
-    /// The first way that works; the next is tried when one fails, or is slow.
+    /// Returns the first connection that succeeds. The next address is tried when an attempt fails
+    /// or is slow.
     async fn connect(self, uri: Uri) -> Result<TokioIo<TcpStream>, NoConnection> {
-        let mut order = self.reach.ways().order(Instant::now(), rand::random()).into_iter();
-        let patience = if order.len() == 1 { ALONE } else { EACH };
-        let mut tries = JoinSet::new();
+        let mut order =
+            self.connectivity.selector().order(Instant::now(), rand::random()).into_iter();
+        let timeout = if order.len() == 1 { SINGLE_CONNECT_TIMEOUT } else { PER_ADDRESS_TIMEOUT };
+        let mut attempts = JoinSet::new();
         let mut failures = Vec::new();
         let mut next = order.next();
         loop {
-            if let Some(way) = next.take() {
-                tries.spawn(one(self.tcp.clone(), way, uri.clone(), patience));
+            if let Some(target) = next.take() {
+                attempts.spawn(connect_one(self.tcp.clone(), target, uri.clone(), timeout));
             }
             tokio::select! {
-                done = tries.join_next() => match done {
-                    Some(Ok((way, Ok(stream)))) => {
-                        self.reach.connected(way);
+                done = attempts.join_next() => match done {
+                    Some(Ok((target, Ok(stream)))) => {
+                        self.connectivity.record_connected(target);
                         return Ok(stream);
                     }
                     Some(Ok((Endpoint::Configured, Err(why)))) => failures.push(why),
@@ -280,31 +288,34 @@ impl Connector {
                     Some(Err(e)) => failures.push(e.to_string()),
                     None => return Err(NoConnection(failures.join("; "))),
                 },
-                () = tokio::time::sleep(SLOW), if order.len() > 0 => {}
+                () = tokio::time::sleep(NEXT_ATTEMPT_DELAY), if order.len() > 0 => {}
             }
             next = order.next();
         }
     }
 }
 
-async fn one(
-    mut tcp: HttpConnector<Names>,
-    way: Endpoint,
+async fn connect_one(
+    mut tcp: HttpConnector<DnsResolver>,
+    address: Endpoint,
     configured: Uri,
-    patience: Duration,
+    timeout: Duration,
 ) -> (Endpoint, Result<TokioIo<TcpStream>, String>) {
-    let made = async {
-        let target = match way {
+    let attempt = async {
+        let target = match address {
             Endpoint::Configured => configured,
-            Endpoint::Listed(endpoint) => {
-                format!("http://{endpoint}").parse::<Uri>().map_err(|e| connect::chain(&e))?
-            }
+            Endpoint::Listed(endpoint) => format!("http://{endpoint}")
+                .parse::<Uri>()
+                .map_err(|e| connect::format_error_chain(&e))?,
         };
-        poll_fn(|cx| tcp.poll_ready(cx)).await.map_err(|e| connect::chain(&e))?;
-        tcp.call(target).await.map_err(|e| connect::chain(&e))
+        poll_fn(|cx| tcp.poll_ready(cx)).await.map_err(|e| connect::format_error_chain(&e))?;
+        tcp.call(target).await.map_err(|e| connect::format_error_chain(&e))
     };
-    let made = tokio::time::timeout(patience, made).await;
-    (way, made.unwrap_or_else(|_| Err(format!("no connection within {} s", patience.as_secs()))))
+    let attempt = tokio::time::timeout(timeout, attempt).await;
+    (
+        address,
+        attempt.unwrap_or_else(|_| Err(format!("no connection within {} s", timeout.as_secs()))),
+    )
 }
 
 impl Service<Uri> for Connector {
@@ -321,15 +332,16 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Sends requests. One that goes through an endpoint for long enough is the last on its
-/// connection: the next makes a new one, and so finds the way back.
+/// Sends requests. Once a fallback endpoint has been in use for long enough, the next request
+/// closes its connection, so that the following one reconnects and tries the configured address
+/// again.
 ///
-/// So is one that the server could not answer. Behind one address there may be several servers, and
-/// a connection stays with one of them, also after everybody else was led away from it.
+/// A connection is also closed after a 5xx or 429 response. Several servers may share one address,
+/// and a connection stays with its server even after new connections have been directed elsewhere.
 #[derive(Clone)]
 pub(crate) struct Sender<C> {
     pub(crate) client: legacy::Client<C, Body>,
-    pub(crate) reach: Reach,
+    pub(crate) connectivity: Connectivity,
     pub(crate) access: Arc<Access>,
 }
 
@@ -350,37 +362,39 @@ where
         if let Err(why) = self.access.prepare(&mut parts.uri, &mut parts.headers) {
             return Box::pin(std::future::ready(Err(why.into())));
         }
-        parts.headers.insert(USER_AGENT, AGENT);
+        parts.headers.insert(USER_AGENT, WEFT_USER_AGENT);
         let mut request = hyper::Request::from_parts(parts, body);
-        if self.reach.ways().returns(Instant::now()) {
+        if self.connectivity.selector().is_failback_due(Instant::now()) {
             request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        let made = capture_connection(&mut request);
-        let (answer, reach) = (self.client.call(request), self.reach.clone());
+        let captured = capture_connection(&mut request);
+        let (response, connectivity) = (self.client.call(request), self.connectivity.clone());
         Box::pin(async move {
-            let answer = answer.await;
-            reach.outages.record(answer.as_ref().ok().map(hyper::Response::status));
-            let answer = answer?.map(Answer::new);
-            let status = answer.status();
+            let response = response.await;
+            connectivity.outages.record(response.as_ref().ok().map(hyper::Response::status));
+            let response = response?.map(Answer::new);
+            let status = response.status();
             if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-                if let Some(connection) = made.connection_metadata().as_ref() {
+                if let Some(connection) = captured.connection_metadata().as_ref() {
                     connection.poison();
                 }
-                reach.doubt();
-                return with_pause(answer).await;
+                connectivity.mark_suspect();
+                return embed_retry_after(response).await;
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }
 
-/// Keeps when to ask again, which is in a header, where the client library finds it.
-async fn with_pause(answer: hyper::Response<Answer>) -> Result<hyper::Response<Answer>, BoxError> {
-    let Some(seconds) = retry_after::seconds(answer.headers()) else { return Ok(answer) };
-    let (mut parts, body) = answer.into_parts();
-    let body = to_bytes(body, LONGEST).await?;
+/// Copies the `Retry-After` header into the response body, where the client library can see it.
+async fn embed_retry_after(
+    response: hyper::Response<Answer>,
+) -> Result<hyper::Response<Answer>, BoxError> {
+    let Some(seconds) = retry_after::parse_seconds(response.headers()) else { return Ok(response) };
+    let (mut parts, body) = response.into_parts();
+    let body = to_bytes(body, MAX_ERROR_BODY_LEN).await?;
     parts.headers.remove(CONTENT_LENGTH);
-    let status = retry_after::status(parts.status.as_u16(), seconds, &body);
+    let status = retry_after::to_status_body(parts.status.as_u16(), seconds, &body);
     Ok(hyper::Response::from_parts(parts, status.into()))
 }
 
@@ -395,8 +409,11 @@ mod tests {
         SocketAddr::from(([192, 0, 2, n], 6443))
     }
 
-    fn ways(endpoints: &[u8]) -> Ways {
-        Ways { endpoints: endpoints.iter().map(|n| endpoint(*n)).collect(), via: None }
+    fn selector(endpoints: &[u8]) -> EndpointSelector {
+        EndpointSelector {
+            endpoints: endpoints.iter().map(|n| endpoint(*n)).collect(),
+            active: None,
+        }
     }
 
     #[test]
@@ -408,62 +425,63 @@ mod tests {
             Endpoint::Listed(endpoint(2)),
             Endpoint::Listed(endpoint(3)),
         );
-        assert_eq!(ways(&[]).order(start, 0.0), [Endpoint::Configured]);
-        let mut ways = ways(&[1, 2, 3]);
-        assert_eq!(ways.order(start, 0.0), [Endpoint::Configured, first, second]);
-        assert_eq!(ways.order(start, 0.5), [Endpoint::Configured, second, third]);
-        ways.connected(second, start, 0.5);
-        // For a while it comes first; then it is second.
-        assert_eq!(ways.order(at(29), 0.0), [second, Endpoint::Configured, first]);
-        assert!(!ways.returns(at(29)) && ways.returns(at(30)));
-        assert_eq!(ways.order(at(30), 0.0), [Endpoint::Configured, second, first]);
-        // Another stands in while it fails: that does not put off the way back.
-        ways.connected(first, at(15), 0.5);
-        assert!(ways.returns(at(30)));
-        // Still the endpoint: for another while.
-        ways.connected(second, at(30), 0.5);
-        assert!(!ways.returns(at(59)));
-        // It connects, and does not answer: others are tried before it.
-        ways.doubt(at(31));
-        assert_eq!(ways.order(at(31), 0.0), [Endpoint::Configured, first, third]);
-        ways.connected(Endpoint::Configured, at(32), 0.5);
-        assert_eq!((ways.via, ways.returns(at(1000))), (None, false));
+        assert_eq!(selector(&[]).order(start, 0.0), [Endpoint::Configured]);
+        let mut selector = selector(&[1, 2, 3]);
+        assert_eq!(selector.order(start, 0.0), [Endpoint::Configured, first, second]);
+        assert_eq!(selector.order(start, 0.5), [Endpoint::Configured, second, third]);
+        selector.record_connected(second, start, 0.5);
+        // It comes first until the failback time, and second after that.
+        assert_eq!(selector.order(at(29), 0.0), [second, Endpoint::Configured, first]);
+        assert!(!selector.is_failback_due(at(29)) && selector.is_failback_due(at(30)));
+        assert_eq!(selector.order(at(30), 0.0), [Endpoint::Configured, second, first]);
+        // Switching to another endpoint does not postpone the failback.
+        selector.record_connected(first, at(15), 0.5);
+        assert!(selector.is_failback_due(at(30)));
+        // The configured address still fails, so the endpoint stays first for another interval.
+        selector.record_connected(second, at(30), 0.5);
+        assert!(!selector.is_failback_due(at(59)));
+        // It accepts connections but does not respond, so the others are tried first.
+        selector.mark_suspect(at(31));
+        assert_eq!(selector.order(at(31), 0.0), [Endpoint::Configured, first, third]);
+        selector.record_connected(Endpoint::Configured, at(32), 0.5);
+        assert_eq!((selector.active, selector.is_failback_due(at(1000))), (None, false));
     }
 
     #[test]
-    fn only_tries_tell_how_long_the_configured_address_has_failed() {
+    fn failure_duration_counts_only_actual_attempts() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
-        let (mut ways, way) = (ways(&[1]), Endpoint::Listed(endpoint(1)));
-        let failed = |ways: &Ways| ways.fallback().map(|(_, failed)| failed.as_secs());
-        assert_eq!(failed(&ways), None);
-        ways.connected(way, start, 0.5);
-        // The endpoint comes first now: the other one may have come back meanwhile.
-        ways.connected(way, at(29), 0.5);
-        assert_eq!(failed(&ways), Some(0));
-        ways.connected(way, at(40), 0.5);
-        assert_eq!(failed(&ways), Some(40));
-        ways.connected(Endpoint::Configured, at(80), 0.5);
-        assert_eq!(failed(&ways), None);
-        ways.connected(way, at(90), 0.5);
-        assert_eq!(failed(&ways), Some(0), "it has worked in between");
+        let (mut selector, target) = (selector(&[1]), Endpoint::Listed(endpoint(1)));
+        let failed =
+            |selector: &EndpointSelector| selector.fallback().map(|(_, failed)| failed.as_secs());
+        assert_eq!(failed(&selector), None);
+        selector.record_connected(target, start, 0.5);
+        // The endpoint is now tried first, so the configured address may have recovered unnoticed.
+        selector.record_connected(target, at(29), 0.5);
+        assert_eq!(failed(&selector), Some(0));
+        selector.record_connected(target, at(40), 0.5);
+        assert_eq!(failed(&selector), Some(40));
+        selector.record_connected(Endpoint::Configured, at(80), 0.5);
+        assert_eq!(failed(&selector), None);
+        selector.record_connected(target, at(90), 0.5);
+        assert_eq!(failed(&selector), Some(0), "it has worked in between");
     }
 
     #[tokio::test]
-    async fn a_server_that_vanishes_without_a_word_is_missed_within_a_minute() {
+    async fn tcp_keepalive_detects_a_dead_server_within_a_minute() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let connection = Connector::new(Reach::new("x")).connect(uri).await.unwrap();
+        let connection = Connector::new(Connectivity::new("x")).connect(uri).await.unwrap();
         let socket = connection.inner();
         assert!(getsockopt(socket, sockopt::KeepAlive).unwrap());
-        let quiet = getsockopt(socket, sockopt::TcpKeepIdle).unwrap();
+        let idle = getsockopt(socket, sockopt::TcpKeepIdle).unwrap();
         let probe = getsockopt(socket, sockopt::TcpKeepInterval).unwrap();
         let probes = getsockopt(socket, sockopt::TcpKeepCount).unwrap();
-        assert!(quiet + probe * probes <= 60, "{quiet} + {probe} * {probes}");
+        assert!(idle + probe * probes <= 60, "{idle} + {probe} * {probes}");
     }
 
     proptest! {
-        /// Each address once, few of them, the configured one always.
+        /// The list is short, has no duplicates, and always includes the configured address.
         #[test]
         fn tries_are_bounded(
             known in prop::collection::btree_set(0u8..20, 0..12),
@@ -472,19 +490,19 @@ mod tests {
             random in 0.0..=1.0,
         ) {
             let start = Instant::now();
-            let mut ways = ways(&known.iter().copied().collect::<Vec<_>>());
-            ways.via = via.map(|(n, again, doubted)| Fallback {
+            let mut selector = selector(&known.iter().copied().collect::<Vec<_>>());
+            selector.active = via.map(|(n, again, doubted)| Fallback {
                 endpoint: endpoint(n),
-                again: start + Duration::from_secs(again),
-                doubted,
+                failback_at: start + Duration::from_secs(again),
+                suspect: doubted,
                 failed: (start, start),
             });
-            let order = ways.order(start + Duration::from_secs(now), random);
+            let order = selector.order(start + Duration::from_secs(now), random);
             prop_assert!(order.contains(&Endpoint::Configured));
-            prop_assert!(order.len() <= 1 + OTHERS);
-            prop_assert!(order.len() > OTHERS.min(known.len()));
-            for (at, way) in order.iter().enumerate() {
-                prop_assert!(!order[..at].contains(way), "{:?}", order);
+            prop_assert!(order.len() <= 1 + MAX_FALLBACK_ENDPOINTS);
+            prop_assert!(order.len() > MAX_FALLBACK_ENDPOINTS.min(known.len()));
+            for (at, target) in order.iter().enumerate() {
+                prop_assert!(!order[..at].contains(target), "{:?}", order);
             }
         }
     }

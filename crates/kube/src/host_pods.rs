@@ -1,4 +1,5 @@
-//! Lists this node's host-network pods, among which a takeover looks for the old network's agent.
+//! Lists this node's host-network pods, so that a migration can find the previous CNI plugin's
+//! agent.
 
 use kube::core::params::ListParams;
 use kube::core::{ObjectList, ObjectMeta, Request};
@@ -8,7 +9,7 @@ use super::{ApiPermission, Kube, KubeError};
 
 const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
 
-/// A host-network pod that runs or is about to.
+/// A host-network pod that is running or about to start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostPod {
     /// The pod's namespace.
@@ -23,7 +24,7 @@ pub struct HostPod {
     pub containers: Vec<Container>,
 }
 
-/// What a container runs.
+/// The image and command of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Container {
@@ -76,6 +77,12 @@ impl Kube {
             let request = request.map_err(kube::Error::BuildRequest)?;
             self.client().request::<ObjectList<Pod>>(request).await
         };
-        Ok(self.try_hint(LIST, found).await?.items.into_iter().filter_map(host_pod).collect())
+        Ok(self
+            .try_request_optional(LIST, found)
+            .await?
+            .items
+            .into_iter()
+            .filter_map(host_pod)
+            .collect())
     }
 }

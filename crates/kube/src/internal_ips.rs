@@ -20,9 +20,9 @@ impl Kube {
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut found = BTreeMap::new();
         loop {
-            let page = self.ask(LIST, nodes.list(&params)).await?;
+            let page = self.request(LIST, nodes.list(&params)).await?;
             for node in &page.items {
-                found.insert(node.metadata.name.clone().unwrap_or_default(), node.internal());
+                found.insert(node.metadata.name.clone().unwrap_or_default(), node.internal_ips());
             }
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => params = params.continue_token(&token),
@@ -31,12 +31,12 @@ impl Kube {
         }
     }
 
-    /// Returns the InternalIPs of those of the named Nodes that exist.
+    /// Returns the InternalIPs of the named Nodes, skipping Nodes that do not exist.
     pub async fn get_internal_ips(&self, names: &[&str]) -> Result<InternalIpsByName, KubeError> {
         let mut found = BTreeMap::new();
         for name in names {
             if let Some(node) = self.node(name).await? {
-                found.insert((*name).to_owned(), node.internal());
+                found.insert((*name).to_owned(), node.internal_ips());
             }
         }
         Ok(found)

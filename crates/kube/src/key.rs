@@ -1,4 +1,4 @@
-//! The cluster key: Secret `weft`, made by whoever comes first.
+//! Stores the cluster key in the `weft` Secret, which the first agent creates.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +8,28 @@ use kube::api::{Api, PostParams};
 use kube::core::ObjectMeta;
 use ring::rand::SecureRandom;
 
-use super::{ApiPermission, Kube, KubeError, NAME};
+use super::{ApiPermission, Kube, KubeError, OBJECT_NAME};
 
-/// Entry of the Secret: keys, one per line; the first signs, all are accepted.
+/// Name of the Secret's data entry, which holds one key per line. The first is used for signing,
+/// and all are accepted.
 pub(crate) const ENTRY: &str = "key";
 
-const GET: ApiPermission = ApiPermission::own("get", "secrets");
-const CREATE: ApiPermission = ApiPermission::own("create", "secrets");
+const GET: ApiPermission = ApiPermission::in_namespace("get", "secrets");
+const CREATE: ApiPermission = ApiPermission::in_namespace("create", "secrets");
 
-/// The keys in a Secret's data.
-pub(crate) fn read(data: Option<&BTreeMap<String, ByteString>>) -> Result<Vec<String>, String> {
+/// Parses the keys in a Secret's data.
+pub(crate) fn parse_secret(
+    data: Option<&BTreeMap<String, ByteString>>,
+) -> Result<Vec<String>, String> {
     let Some(bytes) = data.and_then(|data| data.get(ENTRY)) else {
         return Err(format!("it has no entry `{ENTRY}`"));
     };
-    let text = weft_config::text(&bytes.0).map_err(|why| format!("`{ENTRY}`: {why}"))?;
-    weft_config::keys(&text).map_err(|why| format!("`{ENTRY}`: {why}"))
+    let text = weft_config::decode_key_text(&bytes.0).map_err(|why| format!("`{ENTRY}`: {why}"))?;
+    weft_config::parse_keys(&text).map_err(|why| format!("`{ENTRY}`: {why}"))
 }
 
-/// A new key: 32 random bytes as text.
-fn fresh() -> Result<String, KubeError> {
+/// Generates a new key: 32 random bytes, hex-encoded.
+fn generate_key() -> Result<String, KubeError> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
@@ -35,20 +38,20 @@ fn fresh() -> Result<String, KubeError> {
 }
 
 impl Kube {
-    /// The keys of the Secret; `None` if there is none.
+    /// Returns the keys in the Secret, or `None` if the Secret does not exist.
     pub async fn keys(&self) -> Result<Option<Vec<String>>, KubeError> {
         let secrets: Api<Secret> = Api::namespaced(self.client(), self.namespace());
-        let found = self.ask(GET, secrets.get(NAME)).await;
+        let found = self.request(GET, secrets.get(OBJECT_NAME)).await;
         let secret = match found {
             Ok(secret) => secret,
             Err(KubeError::NotFound(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        read(secret.data.as_ref()).map(Some).map_err(|why| {
+        parse_secret(secret.data.as_ref()).map(Some).map_err(|why| {
             KubeError::Other(
                 200,
                 format!(
-                    "Secret {}/{NAME} cannot be used: {why}; put a key there, or delete the \
+                    "Secret {}/{OBJECT_NAME} cannot be used: {why}; put a key there, or delete the \
                      Secret while no agent runs",
                     self.namespace()
                 ),
@@ -56,33 +59,36 @@ impl Kube {
         })
     }
 
-    /// The keys of the Secret, which is made if there is none.
-    pub async fn keys_or_new(&self) -> Result<Vec<String>, KubeError> {
+    /// Returns the keys in the Secret. If it does not exist, creates it with a new key.
+    pub async fn get_or_create_keys(&self) -> Result<Vec<String>, KubeError> {
         loop {
             if let Some(keys) = self.keys().await? {
                 return Ok(keys);
             }
-            let keys = vec![fresh()?];
-            // If somebody was faster, its key counts.
-            if self.put_keys(&keys).await? {
+            let keys = vec![generate_key()?];
+            // If another agent created the Secret first, loop to read its key.
+            if self.create_key_secret(&keys).await? {
                 return Ok(keys);
             }
         }
     }
 
-    /// Creates the Secret; false if there is one.
-    pub async fn put_keys(&self, keys: &[String]) -> Result<bool, KubeError> {
+    /// Creates the Secret. Returns false if it already exists.
+    pub async fn create_key_secret(&self, keys: &[String]) -> Result<bool, KubeError> {
         let text = ByteString(keys.join("\n").into_bytes());
         let secret = Secret {
-            metadata: ObjectMeta { name: Some(NAME.into()), ..ObjectMeta::default() },
+            metadata: ObjectMeta { name: Some(OBJECT_NAME.into()), ..ObjectMeta::default() },
             data: Some(BTreeMap::from([(ENTRY.to_owned(), text)])),
             type_: Some("Opaque".to_owned()),
             ..Secret::default()
         };
         let secrets: Api<Secret> = Api::namespaced(self.client(), self.namespace());
-        match self.ask(CREATE, secrets.create(&PostParams::default(), &secret)).await {
+        match self.request(CREATE, secrets.create(&PostParams::default(), &secret)).await {
             Ok(_) => {
-                tracing::info!(namespace = self.namespace(), "cluster key written: Secret {NAME}");
+                tracing::info!(
+                    namespace = self.namespace(),
+                    "cluster key written: Secret {OBJECT_NAME}"
+                );
                 Ok(true)
             }
             Err(KubeError::Conflict(_)) => Ok(false),
@@ -100,21 +106,21 @@ mod tests {
         let secret = |entry: &str, bytes: &[u8]| {
             BTreeMap::from([(entry.to_owned(), ByteString(bytes.to_vec()))])
         };
-        assert_eq!(read(Some(&secret("key", b"new\nold\n"))).unwrap(), ["new", "old"]);
+        assert_eq!(parse_secret(Some(&secret("key", b"new\nold\n"))).unwrap(), ["new", "old"]);
         for (data, why) in [
             (None, "no entry"),
             (Some(secret("kee", b"x")), "no entry"),
             (Some(secret("key", b" \n")), "no key"),
             (Some(secret("key", b"schl\xfcssel")), "not text"),
         ] {
-            let error = read(data.as_ref()).unwrap_err();
+            let error = parse_secret(data.as_ref()).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
     }
 
     #[test]
-    fn fresh_keys_differ() {
-        let (a, b) = (fresh().unwrap(), fresh().unwrap());
+    fn generated_keys_differ() {
+        let (a, b) = (generate_key().unwrap(), generate_key().unwrap());
         assert!(a.len() == 64 && a != b);
     }
 }

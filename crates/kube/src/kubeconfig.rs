@@ -1,4 +1,4 @@
-//! A kubeconfig file: where the API server is, and who asks.
+//! Reads the API server's address and the agent's credentials from a kubeconfig file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,14 @@ use k8s_openapi::ByteString;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::access::{Access, Credential, TokenFile, Trust, Why, bearer, certificates, private_key};
+use super::access::{
+    Access, AccessError, Credential, TokenFile, Trust, bearer, certificates, private_key,
+};
 
-/// The file. What is not named here, the agent does not use.
+/// A kubeconfig file. The agent ignores all fields that are not listed here.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
-struct File {
+struct Kubeconfig {
     clusters: Option<Vec<NamedCluster>>,
     users: Option<Vec<NamedUser>>,
     contexts: Option<Vec<NamedContext>>,
@@ -76,34 +78,34 @@ struct User {
     auth_provider: Option<IgnoredAny>,
 }
 
-/// Secrets stay out of messages.
+/// Omits all fields, to keep secrets out of messages.
 impl std::fmt::Debug for User {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("User").finish_non_exhaustive()
     }
 }
 
-/// Returns the access that the current context gives. `path` is one file, or a list separated by
-/// colons. As with kubectl, missing files of a list are skipped, and the first definition wins.
-pub(crate) fn read(path: &Path) -> Result<Access, Why> {
+/// Returns the access settings of the current context. `path` is one file, or a colon-separated
+/// list. As with kubectl, missing files in a list are skipped, and the first definition wins.
+pub(crate) fn read(path: &Path) -> Result<Access, AccessError> {
     let paths: Vec<PathBuf> = std::env::split_paths(path).collect();
     if paths.len() == 1 || path.exists() {
-        return access(load(path)?, path.parent().unwrap_or(Path::new("/")));
+        return resolve_context(load(path)?, path.parent().unwrap_or(Path::new("/")));
     }
     let existing: Vec<&PathBuf> = paths.iter().filter(|path| path.exists()).collect();
     if existing.is_empty() {
         return Err("none of these files exists".to_owned());
     }
-    let mut merged = File::default();
+    let mut merged = Kubeconfig::default();
     for path in existing {
         let file = load(path).map_err(|why| format!("{}: {why}", path.display()))?;
         merged.append(file, path.parent().unwrap_or(Path::new("/")));
     }
-    access(merged, Path::new("/"))
+    resolve_context(merged, Path::new("/"))
 }
 
-impl File {
-    /// Adds the entries of `other` behind the own ones, with its paths resolved against `dir`.
+impl Kubeconfig {
+    /// Appends the entries of `other`, after resolving its paths against `dir`.
     fn append(&mut self, mut other: Self, dir: &Path) {
         let clusters = other.clusters.iter_mut().flatten().filter_map(|it| it.cluster.as_mut());
         let users = other.users.iter_mut().flatten().filter_map(|it| it.user.as_mut());
@@ -116,20 +118,21 @@ impl File {
         self.clusters.get_or_insert_default().extend(other.clusters.into_iter().flatten());
         self.users.get_or_insert_default().extend(other.users.into_iter().flatten());
         self.contexts.get_or_insert_default().extend(other.contexts.into_iter().flatten());
-        self.current_context = some(self.current_context.take()).or(other.current_context);
+        self.current_context = non_blank(self.current_context.take()).or(other.current_context);
     }
 }
 
-fn load(path: &Path) -> Result<File, Why> {
+fn load(path: &Path) -> Result<Kubeconfig, AccessError> {
     let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    // The first lines say what and where; more would show the file, and secrets are in it.
+    // The first line says what is wrong and where. The rest would quote the file, which contains
+    // secrets.
     serde_saphyr::from_str(text)
         .map_err(|e| e.to_string().lines().next().unwrap_or_default().to_owned())
 }
 
-/// Paths are relative to `dir`.
-fn access(file: File, dir: &Path) -> Result<Access, Why> {
+/// Builds the access settings of the current context. Relative paths are resolved against `dir`.
+fn resolve_context(file: Kubeconfig, dir: &Path) -> Result<Access, AccessError> {
     let name = file.current_context.unwrap_or_default();
     if name.is_empty() {
         return Err("it has no current-context".to_owned());
@@ -140,18 +143,20 @@ fn access(file: File, dir: &Path) -> Result<Access, Why> {
     let mut clusters = file.clusters.unwrap_or_default().into_iter();
     let cluster = clusters.find(|one| one.name == context.cluster).and_then(|one| one.cluster);
     let cluster = cluster.ok_or_else(|| format!("it has no cluster `{}`", context.cluster))?;
-    // As with kubectl, a user that is missing is nobody.
+    // As with kubectl, a missing user means anonymous access.
     let mut users = file.users.unwrap_or_default().into_iter();
     let user = users.find(|one| Some(&one.name) == context.user.as_ref()).and_then(|one| one.user);
 
-    let place = format!("cluster `{}`", context.cluster);
-    let mut access = at(cluster, dir).map_err(|why| format!("{place}: {why}"))?;
-    let who = format!("user `{}`", context.user.unwrap_or_default());
-    identify(&mut access, user.unwrap_or_default(), dir).map_err(|why| format!("{who}: {why}"))?;
+    let cluster_label = format!("cluster `{}`", context.cluster);
+    let mut access =
+        cluster_access(cluster, dir).map_err(|why| format!("{cluster_label}: {why}"))?;
+    let user_label = format!("user `{}`", context.user.unwrap_or_default());
+    apply_user(&mut access, user.unwrap_or_default(), dir)
+        .map_err(|why| format!("{user_label}: {why}"))?;
     Ok(access)
 }
 
-fn at(cluster: Cluster, dir: &Path) -> Result<Access, Why> {
+fn cluster_access(cluster: Cluster, dir: &Path) -> Result<Access, AccessError> {
     let server = cluster.server.ok_or("it has no server")?;
     let url = server.parse().map_err(|e| format!("its server `{server}` is no address: {e}"))?;
     let mut access = Access::new(url);
@@ -161,10 +166,11 @@ fn at(cluster: Cluster, dir: &Path) -> Result<Access, Why> {
     if cluster.proxy_url.is_some_and(|url| !url.is_empty()) {
         return Err("its proxy-url is not supported: the agent connects without a proxy".into());
     }
-    let authority = loaded(cluster.certificate_authority_data, cluster.certificate_authority, dir);
+    let authority =
+        load_inline_or_file(cluster.certificate_authority_data, cluster.certificate_authority, dir);
     let authority = authority.map_err(|why| format!("its certificate-authority: {why}"))?;
     if cluster.insecure_skip_tls_verify == Some(true) {
-        access.trust = Trust::Anybody;
+        access.trust = Trust::SkipVerify;
     } else if let Some(pem) = authority {
         let roots =
             certificates(&pem).map_err(|why| format!("its certificate-authority: {why}"))?;
@@ -178,7 +184,7 @@ fn at(cluster: Cluster, dir: &Path) -> Result<Access, Why> {
     Ok(access)
 }
 
-fn identify(access: &mut Access, user: User, dir: &Path) -> Result<(), Why> {
+fn apply_user(access: &mut Access, user: User, dir: &Path) -> Result<(), AccessError> {
     for (field, given) in [
         ("exec", user.exec.is_some()),
         ("auth-provider", user.auth_provider.is_some()),
@@ -190,9 +196,9 @@ fn identify(access: &mut Access, user: User, dir: &Path) -> Result<(), Why> {
             ));
         }
     }
-    let chain = loaded(user.client_certificate_data, user.client_certificate, dir)
+    let chain = load_inline_or_file(user.client_certificate_data, user.client_certificate, dir)
         .map_err(|why| format!("its client-certificate: {why}"))?;
-    let key = loaded(user.client_key_data, user.client_key, dir)
+    let key = load_inline_or_file(user.client_key_data, user.client_key, dir)
         .map_err(|why| format!("its client-key: {why}"))?;
     access.identity = match (chain, key) {
         (None, None) => None,
@@ -203,17 +209,20 @@ fn identify(access: &mut Access, user: User, dir: &Path) -> Result<(), Why> {
             private_key(&key).map_err(|why| format!("its client-key: {why}"))?,
         )),
     };
-    let token = some(user.token).map(|token| bearer(&token)).transpose()?;
+    let token = non_blank(user.token).map(|token| bearer(&token)).transpose()?;
     let file = user.token_file.filter(|path| !path.as_os_str().is_empty());
-    access.credential = match (some(user.username), user.password, token, file) {
-        (Some(name), Some(password), ..) => Credential::Header(basic(&name, &password)?),
-        // The file is renewed; the token beside it is of when that was first written.
-        (_, _, token, Some(path)) => Credential::File(TokenFile::or(dir.join(path), token)?),
+    access.credential = match (non_blank(user.username), user.password, token, file) {
+        (Some(name), Some(password), ..) => Credential::Header(basic_auth(&name, &password)?),
+        // The token file takes precedence because it is rotated. The inline token dates from when
+        // the kubeconfig was written.
+        (_, _, token, Some(path)) => {
+            Credential::File(TokenFile::with_fallback(dir.join(path), token)?)
+        }
         (_, _, Some(token), None) => Credential::Header(token),
         _ => Credential::None,
     };
-    let users = some(user.acts_as).into_iter().map(|name| ("impersonate-user", name));
-    let uids = some(user.as_uid).into_iter().map(|uid| ("impersonate-uid", uid));
+    let users = non_blank(user.acts_as).into_iter().map(|name| ("impersonate-user", name));
+    let uids = non_blank(user.as_uid).into_iter().map(|uid| ("impersonate-uid", uid));
     let groups = user.as_groups.into_iter().flatten().map(|group| ("impersonate-group", group));
     for (name, value) in users.chain(uids).chain(groups) {
         let value = HeaderValue::try_from(&value)
@@ -223,16 +232,16 @@ fn identify(access: &mut Access, user: User, dir: &Path) -> Result<(), Why> {
     Ok(())
 }
 
-/// Programs that write these files leave empty what is not set.
-fn some(text: Option<String>) -> Option<String> {
+/// Treats a blank string as unset, because tools that write kubeconfigs leave unset fields empty.
+fn non_blank(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.trim().is_empty())
 }
 
-fn loaded(
+fn load_inline_or_file(
     data: Option<ByteString>,
     path: Option<PathBuf>,
     dir: &Path,
-) -> Result<Option<Vec<u8>>, Why> {
+) -> Result<Option<Vec<u8>>, AccessError> {
     match (data, path) {
         (Some(ByteString(bytes)), _) if !bytes.is_empty() => Ok(Some(bytes)),
         (_, Some(path)) if !path.as_os_str().is_empty() => {
@@ -243,8 +252,8 @@ fn loaded(
     }
 }
 
-/// `Authorization: Basic …`.
-fn basic(name: &str, password: &str) -> Result<HeaderValue, Why> {
+/// Builds the header value for `Authorization: Basic …`.
+fn basic_auth(name: &str, password: &str) -> Result<HeaderValue, AccessError> {
     let both = ByteString(format!("{name}:{password}").into_bytes());
     let text = serde_json::to_value(both).map_err(|e| e.to_string())?;
     let mut value = HeaderValue::try_from(format!("Basic {}", text.as_str().unwrap_or_default()))
@@ -258,17 +267,17 @@ mod tests {
     use super::*;
     use weft_testkit::TempDir;
 
-    fn given(user: &str, cluster: &str) -> Result<Access, Why> {
+    fn access_for(user: &str, cluster: &str) -> Result<Access, AccessError> {
         let text = format!(
             "apiVersion: v1\nkind: Config\npreferences: {{}}\ncurrent-context: c\n\
              clusters: [{{name: k, cluster: {{server: \"https://a:1/k8s\", {cluster}}}}}]\n\
              users: [{{name: u, user: {{{user}}}}}]\n\
              contexts: [{{name: x}}, {{name: c, context: {{cluster: k, user: u, namespace: n}}}}]\n",
         );
-        access(serde_saphyr::from_str(&text).unwrap(), Path::new("/dir"))
+        resolve_context(serde_saphyr::from_str(&text).unwrap(), Path::new("/dir"))
     }
 
-    fn asks(access: &Access) -> (String, Vec<(String, String)>) {
+    fn prepared_request(access: &Access) -> (String, Vec<(String, String)>) {
         let mut uri = "/version?x=1".parse().unwrap();
         let mut headers = hyper::HeaderMap::new();
         access.prepare(&mut uri, &mut headers).unwrap();
@@ -277,8 +286,8 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_and_where() {
-        let of = |user: &str| asks(&given(user, "").unwrap());
+    fn requests_use_the_configured_url_and_credentials() {
+        let of = |user: &str| prepared_request(&access_for(user, "").unwrap());
         let header = |value: &str| vec![("authorization".to_owned(), value.to_owned())];
         assert_eq!(of("token: t"), ("https://a:1/k8s/version?x=1".into(), header("Bearer t")));
         assert_eq!(of("username: a, password: b").1, header("Basic YTpi"));
@@ -286,33 +295,35 @@ mod tests {
         let acting = of("token: t, as: bob, as-groups: [x, y], as-uid: \"7\"").1;
         let groups = acting.iter().filter(|(name, _)| name == "impersonate-group").count();
         assert_eq!((acting.len(), groups), (5, 2));
-        let skipped = given("", "insecure-skip-tls-verify: true").unwrap();
-        assert!(matches!(skipped.trust, Trust::Anybody));
-        assert!(matches!(given("", "").unwrap().trust, Trust::System));
+        let skipped = access_for("", "insecure-skip-tls-verify: true").unwrap();
+        assert!(matches!(skipped.trust, Trust::SkipVerify));
+        assert!(matches!(access_for("", "").unwrap().trust, Trust::System));
     }
 
-    /// As with kubectl, and as a node has it whose token expires.
+    /// Matches kubectl, and matters on a node whose token expires.
     #[test]
-    fn the_token_in_a_file_comes_before_the_one_beside_it() {
+    fn token_file_takes_precedence_over_the_inline_token() {
         let dir = TempDir::new();
         let path = dir.join("token");
         std::fs::write(&path, "new\n").unwrap();
         let file = format!("tokenFile: {}", path.display());
-        let of = |user: &str| asks(&given(user, "").unwrap()).1.first().map(|(_, v)| v.clone());
+        let of = |user: &str| {
+            prepared_request(&access_for(user, "").unwrap()).1.first().map(|(_, v)| v.clone())
+        };
         assert_eq!(of(&format!("token: old, {file}")).as_deref(), Some("Bearer new"));
         for empty in ["token: \"\"", "username: \"\", password: \"\", as: \"\", as-user-extra: {}"]
         {
             assert_eq!(of(&format!("{empty}, {file}")).as_deref(), Some("Bearer new"));
         }
         assert_eq!(of("token: \"\", tokenFile: \"\""), None);
-        // It may come later.
+        // The file may be created later.
         std::fs::remove_file(&path).unwrap();
         assert_eq!(of(&format!("token: old, {file}")).as_deref(), Some("Bearer old"));
     }
 
     #[test]
-    fn what_cannot_be_used_is_named() {
-        let why = |user: &str, cluster: &str| given(user, cluster).err().unwrap();
+    fn errors_name_the_invalid_or_unsupported_field() {
+        let why = |user: &str, cluster: &str| access_for(user, cluster).err().unwrap();
         for field in ["exec: {command: x}", "auth-provider: {name: oidc}"] {
             let text = why(field, "");
             assert!(text.starts_with("user `u`: `"), "{text}");
@@ -324,7 +335,7 @@ mod tests {
         assert!(why("", "certificate-authority-data: YQ==").contains("there is no certificate"));
         assert!(why("", "proxy-url: \"http://p\"").contains("proxy-url is not supported"));
         let none = |text: &str| {
-            access(serde_saphyr::from_str(text).unwrap(), Path::new("/")).err().unwrap()
+            resolve_context(serde_saphyr::from_str(text).unwrap(), Path::new("/")).err().unwrap()
         };
         assert_eq!(none("clusters: null"), "it has no current-context");
         assert_eq!(none("current-context: c"), "it has no context `c`");

@@ -1,17 +1,18 @@
-//! Kubernetes: where nodes, founder and key are found, and who is told what.
+//! Kubernetes integration: discovers nodes, the bootstrap node and the cluster key, and publishes
+//! the agent's status.
 //!
 //! ```text
-//! own Node ──► underlay address          ConfigMap weft ──► founder, contacts
+//! own Node ──► underlay address          ConfigMap weft ──► bootstrap node, contacts
 //! Secret weft ──► cluster key            Nodes (voters only) ──► evictions
 //!                      own Node ◄── condition, annotations, Events
 //! ```
-//! Decisions are pure: [`founding`], [`contacts`], [`departed`], [`event_queue`], [`mounts`],
-//! [`recovery`], most of [`missing_agents`] and `fallback`. Requests are bounded in time and
-//! counted by [`Kube::ask`]. Nothing here is needed to carry packets or to serve an ADD.
+//! The decision logic is pure: [`bootstrap`], [`contacts`], [`departed`], [`event_queue`],
+//! [`mounts`], [`recovery`], and most of [`missing_agents`] and `fallback`. [`Kube::request`]
+//! applies a timeout to requests and counts them. Nothing here is needed to forward packets or to
+//! serve a CNI ADD.
 
 mod access;
-mod ask;
-mod book;
+pub mod bootstrap;
 pub mod cache;
 mod connect;
 pub mod contacts;
@@ -20,32 +21,33 @@ mod endpoints;
 pub mod event_queue;
 pub mod events;
 mod fallback;
-pub mod founding;
 pub mod host_pods;
 mod internal_ips;
 mod key;
 mod kubeconfig;
+mod kubernetes_uid;
 pub mod missing_agents;
 pub mod mounts;
 pub mod node;
 pub mod nodes;
-mod origin;
 mod outage;
-pub mod pace;
 mod pod_cidr;
 mod pod_names;
 pub mod proxy;
 pub mod record;
 pub mod recovery;
+mod request;
+mod request_stats;
 mod retry_after;
 pub mod service_backends;
 pub mod service_names;
 mod services;
+pub mod timing;
 pub mod watch;
 
-pub use ask::{ApiPermission, KubeError, remedy};
-pub use connect::{ConnectError, chain};
-pub use outage::Comeback;
+pub use connect::{ConnectError, format_error_chain};
+pub use outage::OutageEndSignal;
+pub use request::{ApiPermission, KubeError, hint_for_error};
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -54,15 +56,15 @@ use std::time::{Duration, Instant};
 
 use weft_proto::api::{KubernetesRequests, KubernetesStatus};
 
-use book::Book;
-use fallback::Reach;
+use fallback::Connectivity;
+use request_stats::RequestStats;
 use weft_config::Config;
 use weft_host::lock;
 
 /// Name of the ConfigMap and of the Secret.
-pub const NAME: &str = "weft";
+pub const OBJECT_NAME: &str = "weft";
 
-/// The API server, as this agent sees it. Clones are the same.
+/// The agent's handle to the API server. Clones share their state.
 #[derive(Clone)]
 pub struct Kube {
     inner: Arc<Inner>,
@@ -71,117 +73,122 @@ pub struct Kube {
 struct Inner {
     client: kube::Client,
     server: String,
-    reach: Reach,
-    /// The file that says who asks, and the mark of what it said.
+    connectivity: Connectivity,
+    /// Path of the kubeconfig, and the hash of its settings at the time it was read.
     kubeconfig: Option<(PathBuf, u64)>,
     namespace: String,
     node: String,
-    book: Mutex<Book>,
+    stats: Mutex<RequestStats>,
 }
 
 impl Kube {
-    /// Finds the API server; `None` where there is none. Nothing is sent yet.
-    pub fn find(config: &Config) -> Result<Option<Self>, ConnectError> {
-        let Some((client, server, reach, mark)) = connect::client(&config.kubernetes)? else {
+    /// Creates a client from the configuration, or returns `None` if there is no API server. Does
+    /// not send any request.
+    pub fn from_config(config: &Config) -> Result<Option<Self>, ConnectError> {
+        let Some((client, server, connectivity, hash)) = connect::client(&config.kubernetes)?
+        else {
             return Ok(None);
         };
         let inner = Inner {
             client,
             server,
-            reach,
-            kubeconfig: config.kubernetes.kubeconfig.clone().map(|path| (path, mark)),
+            connectivity,
+            kubeconfig: config.kubernetes.kubeconfig.clone().map(|path| (path, hash)),
             namespace: config.kubernetes.namespace.clone(),
             node: config.node_name.clone(),
-            book: Mutex::new(Book::new(Instant::now())),
+            stats: Mutex::new(RequestStats::new(Instant::now())),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }
 
-    /// A client, for watches of other modules. It is there before the server
-    /// answers; rotated tokens are its own matter.
+    /// Returns the underlying client, for the watches of other modules. It is available before the
+    /// server is reachable, and picks up rotated tokens by itself.
     pub fn client(&self) -> kube::Client {
         self.inner.client.clone()
     }
 
-    /// Name of this node's Node.
+    /// Returns the name of this node's Node object.
     pub fn node_name(&self) -> &str {
         &self.inner.node
     }
 
-    /// Where ConfigMap and Secret are.
+    /// Returns the namespace of the `weft` ConfigMap and Secret.
     pub fn namespace(&self) -> &str {
         &self.inner.namespace
     }
 
-    /// Address of the server.
+    /// Returns the URL of the API server.
     pub fn server(&self) -> &str {
         &self.inner.server
     }
 
-    fn book(&self) -> std::sync::MutexGuard<'_, Book> {
-        lock(&self.inner.book)
+    fn stats(&self) -> std::sync::MutexGuard<'_, RequestStats> {
+        lock(&self.inner.stats)
     }
 
-    /// True if `KUBECONFIG` has another address, other certificates or another token by now: they
-    /// are read once, and renewed in place. Blocking.
-    pub fn is_renewed(&self) -> bool {
+    /// Returns true if `KUBECONFIG` now has a different address, certificates or token. These are
+    /// read only once, but may be renewed in place. Blocks on file I/O.
+    pub fn has_kubeconfig_changed(&self) -> bool {
         let kubeconfig = self.inner.kubeconfig.as_ref();
-        kubeconfig.is_some_and(|(path, mark)| connect::is_renewed(path, *mark))
+        kubeconfig.is_some_and(|(path, hash)| connect::has_kubeconfig_changed(path, *hash))
     }
 
-    /// How long requests have gone unanswered; `None` while they are answered.
-    pub fn away_for(&self) -> Option<Duration> {
-        let book = self.book();
-        (!book.reachable).then(|| book.since.elapsed())
+    /// Returns how long the API server has been unreachable, or `None` if it is reachable.
+    pub fn outage_duration(&self) -> Option<Duration> {
+        let stats = self.stats();
+        (!stats.reachable).then(|| stats.since.elapsed())
     }
 
-    /// Tells when the server is back after an outage.
-    pub fn comeback(&self) -> Comeback {
-        self.inner.reach.comeback()
+    /// Returns a signal that fires when the API server recovers from an outage.
+    pub fn outage_end_signal(&self) -> OutageEndSignal {
+        self.inner.connectivity.outage_end_signal()
     }
 
-    /// How long the server still wants to be left alone.
-    pub fn rest(&self) -> Duration {
-        let again = self.book().again;
-        again.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
+    /// Returns the remaining `Retry-After` delay that an overloaded server requested.
+    pub fn retry_after(&self) -> Duration {
+        let retry_at = self.stats().retry_at;
+        retry_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
     }
 
-    /// The endpoint that answers in place of the configured address, if one has to, and for how
-    /// long tries of that address have failed.
+    /// Returns the endpoint in use instead of the configured address, if any, and how long
+    /// connections to that address have been failing.
     pub fn fallback(&self) -> Option<(SocketAddr, Duration)> {
-        let reachable = self.book().reachable;
-        self.inner.reach.fallback().filter(|_| reachable)
+        let reachable = self.stats().reachable;
+        self.inner.connectivity.fallback().filter(|_| reachable)
     }
 
-    /// What is refused for want of a right, and not only because the server has
-    /// just started: what was asked, and the server's words.
-    pub fn denied(&self) -> Vec<(ApiPermission, String)> {
-        let book = self.book();
-        let lasting = book.denied.iter().filter(|(_, denial)| denial.lasts && !denial.stranger);
-        lasting.map(|(ask, denial)| (*ask, denial.why.clone())).collect()
+    /// Returns the missing RBAC permissions, each with the server's message. Excludes denials that
+    /// may only be due to the server having just started.
+    pub fn missing_permissions(&self) -> Vec<(ApiPermission, String)> {
+        let stats = self.stats();
+        let persistent =
+            stats.denied.iter().filter(|(_, denial)| denial.persistent && !denial.unauthenticated);
+        persistent.map(|(permission, denial)| (*permission, denial.why.clone())).collect()
     }
 
-    /// The server does not know who asks, and not only because it has just started.
-    pub fn stranger(&self) -> Option<KubeError> {
-        let book = self.book();
-        let found = book.denied.values().find(|denial| denial.lasts && denial.stranger);
+    /// Returns the error if the server rejects this agent's credentials (401), unless that may only
+    /// be due to the server having just started.
+    pub fn authentication_error(&self) -> Option<KubeError> {
+        let stats = self.stats();
+        let found =
+            stats.denied.values().find(|denial| denial.persistent && denial.unauthenticated);
         found.map(|denial| KubeError::Unauthorized(denial.why.clone()))
     }
 
-    /// For `agent status`.
-    pub fn status(&self, founder: Option<String>) -> KubernetesStatus {
-        let book = self.book();
-        let (last_error, at) = book.last_error(Instant::now()).unzip();
+    /// Returns the Kubernetes section of `agent status`.
+    pub fn status(&self, bootstrapper: Option<String>) -> KubernetesStatus {
+        let stats = self.stats();
+        let (last_error, at) = stats.last_error(Instant::now()).unzip();
         KubernetesStatus {
             server: self.inner.server.clone(),
-            via: self.inner.reach.via().map(|endpoint| endpoint.to_string()),
-            reachable: book.reachable,
-            since_s: book.since.elapsed().as_secs(),
-            last_answer_s: book.answered.map(|t| t.elapsed().as_secs()),
-            founder,
+            via: self.inner.connectivity.active_endpoint().map(|endpoint| endpoint.to_string()),
+            reachable: stats.reachable,
+            since_s: stats.since.elapsed().as_secs(),
+            last_answer_s: stats.last_response_at.map(|t| t.elapsed().as_secs()),
+            bootstrapper,
             last_error,
             last_error_s: at.map(|at| at.elapsed().as_secs()),
-            requests: book
+            requests: stats
                 .requests
                 .iter()
                 .map(|((verb, resource, code), count)| KubernetesRequests {

@@ -1,15 +1,17 @@
-//! Agents that are missing, and who of the others says so where Kubernetes looks.
+//! Detects agents that are down, and marks their Nodes so that Kubernetes schedules no new pods
+//! there.
 //!
-//! Pods that run need no agent. So a kubelet whose agent is away goes on calling its Node ready
-//! (STATUS of the plugin), and nobody is evicted. But no new pod can start there. Another member
-//! says so: it sets the Node's condition `NetworkUnavailable`, by which Kubernetes keeps new pods
-//! away, and evicts none. The agent itself takes that back as soon as it is ready (`node.rs`).
+//! Running pods do not need the agent. So a kubelet whose agent is down keeps reporting its Node as
+//! ready (based on the plugin's STATUS), and no pod is evicted. But new pods cannot start there.
+//! Another member therefore sets the Node's `NetworkUnavailable` condition, which keeps new pods
+//! away without evicting any. The agent clears the condition itself as soon as it is ready again
+//! (`node.rs`).
 //!
-//! All members see the same silence, and one of them is enough. Whose turn it is follows from the
-//! ids of those that live, so that they need no leader for it. If that one does nothing, since it
-//! does not reach the API server or is of an older version, it is the next one's turn a minute later.
+//! All members see the same failure, but only one needs to act. The order is derived from the IDs
+//! of the live members, so no leader is needed. If the first member does nothing, because it cannot
+//! reach the API server or runs an older version, the next one acts a minute later.
 //!
-//! Everything up to [`Kube`] is pure.
+//! The code above the [`Kube`] methods does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,185 +24,202 @@ use serde::Deserialize;
 use weft_proto::id::NodeId;
 
 use super::events::Emitter;
-use super::node::{Condition, DOWN, NODE_ID, Node, now};
-use super::{ApiPermission, Kube, KubeError, pace};
+use super::node::{Condition, NODE_ID, Node, REASON_DOWN, now};
+use super::{ApiPermission, Kube, KubeError, timing};
 use crate::event_queue::QueuedEvent;
 
-/// The label by which an operator stops an agent, and its value.
-const SWITCH: (&str, &str) = ("weft.io/agent", "off");
-/// Pods of agents have this label, in the agent's namespace.
-const PODS: &str = "name=weft";
-/// So many members have a turn.
-const TURNS: usize = 5;
-/// So many Nodes are looked at in a row, if the agents of a whole room are missing.
-const AT_ONCE: usize = 16;
-/// An Event that waits for its turn keeps no other Node waiting for longer.
-const TELL: Duration = Duration::from_secs(5);
+/// Key and value of the Node label that an operator sets to stop an agent.
+const DISABLE_LABEL: (&str, &str) = ("weft.io/agent", "off");
+/// Label selector for the agents' pods, in the agent's namespace.
+const AGENT_POD_SELECTOR: &str = "name=weft";
+/// Number of members that take turns checking a missing agent's Node.
+const MAX_CHECKERS: usize = 5;
+/// Maximum number of Nodes to check in one pass, in case many agents are down at once.
+const MAX_CHECKS_PER_PASS: usize = 16;
+/// Limits how long a rate-limited Event can delay the checks of other Nodes.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long things last.
+/// Timing parameters for detecting missing agents.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
-    /// An agent is missing after so long a silence. Restarts are over by then.
-    pub silence: Duration,
-    /// From one member's turn to the next one's.
-    pub turn: Duration,
-    /// A Node whose agent goes on being missing is looked at again after so long.
-    pub again: Duration,
+pub struct MissingAgentTimings {
+    /// How long an agent must be unresponsive to count as missing. Long enough for a restart to
+    /// finish.
+    pub grace_period: Duration,
+    /// Delay between one member's turn and the next member's.
+    pub turn_delay: Duration,
+    /// Interval for rechecking a Node whose agent is still missing.
+    pub recheck_interval: Duration,
 }
 
-impl Default for Times {
+impl Default for MissingAgentTimings {
     fn default() -> Self {
         Self {
-            silence: Duration::from_secs(120),
-            turn: Duration::from_secs(60),
-            again: Duration::from_secs(300),
+            grace_period: Duration::from_secs(120),
+            turn_delay: Duration::from_secs(60),
+            recheck_interval: Duration::from_secs(300),
         }
     }
 }
 
-/// The members of the cluster, as one of them hears them.
+/// The members of the cluster, as seen from this node.
 #[derive(Debug, Clone, Default)]
 pub struct Members {
-    /// Those that answer, this one included.
-    pub living: BTreeSet<NodeId>,
-    /// Those that do not, by name.
-    pub silent: BTreeMap<NodeId, String>,
+    /// Members that respond, including this node.
+    pub alive: BTreeSet<NodeId>,
+    /// Members that do not respond, with their names.
+    pub unresponsive: BTreeMap<NodeId, String>,
 }
 
 impl Members {
-    /// Where most are silent, it may be this node that is cut off.
-    fn hears_half(&self) -> bool {
-        self.living.len() >= self.silent.len()
+    /// Returns true if at least half of the members respond. Otherwise this node may be the one
+    /// that is cut off.
+    fn is_half_alive(&self) -> bool {
+        self.alive.len() >= self.unresponsive.len()
     }
 
-    /// How many living members have their turn before `me` when this one is missing; `None` if there
-    /// are too many. The members are a ring, in which those come first that follow the missing one.
-    /// So the work is spread when many are missing.
-    fn place(&self, me: NodeId, missing: NodeId) -> Option<u32> {
-        let after = self.living.range((Bound::Excluded(missing), Bound::Unbounded));
-        let ring = after.chain(self.living.range(..missing)).take(TURNS);
-        (0..).zip(ring).find(|(_, node)| **node == me).map(|(place, _)| place)
+    /// Returns how many live members have their turn before `me` for the `missing` member, or
+    /// `None` if there are too many. Members form a ring that starts after the missing one, which
+    /// spreads the work when many are missing.
+    fn turn_index(&self, me: NodeId, missing: NodeId) -> Option<u32> {
+        let after = self.alive.range((Bound::Excluded(missing), Bound::Unbounded));
+        let ring = after.chain(self.alive.range(..missing)).take(MAX_CHECKERS);
+        (0..).zip(ring).find(|(_, node)| **node == me).map(|(index, _)| index)
     }
 }
 
-/// A member whose Node is to be looked at.
+/// A member whose Node is due to be checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PendingCheck {
     member: NodeId,
     name: String,
     silent_for: Duration,
-    /// An Event is due as well, also if the Node says it already.
-    tells: bool,
-    /// Half of the members are heard at least.
-    sure: bool,
+    /// Whether an Event is due, even if the Node is already marked.
+    event_due: bool,
+    /// Whether at least half of the members respond.
+    half_alive: bool,
 }
 
 #[derive(Debug)]
-struct Silence {
+struct Absence {
     since: Instant,
-    looked: Option<Instant>,
-    told: Option<Instant>,
+    checked_at: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
-/// What one member remembers of the silence of others.
+/// Tracks how long other members have been unresponsive.
 #[derive(Debug)]
-struct Missing {
+struct AbsenceTracker {
     me: NodeId,
-    times: Times,
-    silent: BTreeMap<NodeId, Silence>,
+    timings: MissingAgentTimings,
+    absences: BTreeMap<NodeId, Absence>,
 }
 
-impl Missing {
-    fn new(me: NodeId, times: Times) -> Self {
-        Self { me, times, silent: BTreeMap::new() }
+impl AbsenceTracker {
+    fn new(me: NodeId, timings: MissingAgentTimings) -> Self {
+        Self { me, timings, absences: BTreeMap::new() }
     }
 
-    /// Whose Nodes this member has to look at now. An Event is told anew after `event`.
-    fn due(&mut self, members: &Members, event: Duration, now: Instant) -> Vec<PendingCheck> {
-        self.silent.retain(|node, _| members.silent.contains_key(node));
+    /// Returns the Nodes that this member must check now. An Event is repeated after
+    /// `event_interval`.
+    fn due(
+        &mut self,
+        members: &Members,
+        event_interval: Duration,
+        now: Instant,
+    ) -> Vec<PendingCheck> {
+        self.absences.retain(|node, _| members.unresponsive.contains_key(node));
         let mut due = Vec::new();
-        for (member, name) in &members.silent {
-            let silence = self.silent.entry(*member).or_insert(Silence {
+        for (member, name) in &members.unresponsive {
+            let absence = self.absences.entry(*member).or_insert(Absence {
                 since: now,
-                looked: None,
-                told: None,
+                checked_at: None,
+                reported_at: None,
             });
-            let silent_for = now.saturating_duration_since(silence.since);
-            let rests = |at: Instant| now.saturating_duration_since(at) < self.times.again;
-            if silent_for < self.times.silence || silence.looked.is_some_and(rests) {
+            let silent_for = now.saturating_duration_since(absence.since);
+            let checked_recently =
+                |at: Instant| now.saturating_duration_since(at) < self.timings.recheck_interval;
+            if silent_for < self.timings.grace_period
+                || absence.checked_at.is_some_and(checked_recently)
+            {
                 continue;
             }
-            let Some(place) = members.place(self.me, *member) else { continue };
-            if silent_for >= self.times.silence + self.times.turn * place {
-                let recent = |at: Instant| now.saturating_duration_since(at) < event;
-                let tells = place == 0 && !silence.told.is_some_and(recent);
-                let (name, sure) = (name.clone(), members.hears_half());
-                due.push(PendingCheck { member: *member, name, silent_for, tells, sure });
+            let Some(index) = members.turn_index(self.me, *member) else { continue };
+            if silent_for >= self.timings.grace_period + self.timings.turn_delay * index {
+                let recent = |at: Instant| now.saturating_duration_since(at) < event_interval;
+                let event_due = index == 0 && !absence.reported_at.is_some_and(recent);
+                let (name, half_alive) = (name.clone(), members.is_half_alive());
+                due.push(PendingCheck { member: *member, name, silent_for, event_due, half_alive });
             }
         }
-        due.truncate(AT_ONCE);
+        due.truncate(MAX_CHECKS_PER_PASS);
         due
     }
 
-    /// That Node was looked at; `told`: there is an Event.
-    fn checked(&mut self, member: NodeId, told: bool, now: Instant) {
-        if let Some(silence) = self.silent.get_mut(&member) {
-            silence.looked = Some(now);
-            silence.told = if told { Some(now) } else { silence.told };
+    /// Records that the member's Node was checked. `reported` is true if an Event was published.
+    fn mark_checked(&mut self, member: NodeId, reported: bool, now: Instant) {
+        if let Some(absence) = self.absences.get_mut(&member) {
+            absence.checked_at = Some(now);
+            absence.reported_at = if reported { Some(now) } else { absence.reported_at };
         }
     }
 }
 
-/// What a Node says of its missing agent.
+/// The state of a Node whose agent is unresponsive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finding {
-    /// There is nothing to say.
-    Well,
-    /// New pods still come.
-    Open,
-    /// Somebody has said so already.
+    /// No action is needed.
+    NoAction,
+    /// New pods can still be scheduled on the Node.
+    Schedulable,
+    /// The Node is already marked as having a missing agent.
     Marked,
 }
 
-/// Looks at the Node of a member whose agent fell silent at this moment. There is nothing to say
+/// Assesses the Node of a member whose agent has been unresponsive since `silent_since`. No action
+/// is needed if:
 ///
-/// - if the Node is not that member's, or not weft's any more;
-/// - if its kubelet does not call it ready: then Kubernetes keeps pods away already, and looks
-///   after those of a dead machine;
-/// - if somebody has said since then that there is a network: the agent itself, which only the mesh
-///   does not hear, or another network that has taken weft's place;
-/// - if another program says that there is none.
+/// - the Node does not belong to that member, or no longer runs weft;
+/// - the Node is not ready, in which case Kubernetes already keeps pods away and handles those of a
+///   dead machine;
+/// - the network has been reported as available since then, either by the agent itself (which is
+///   then unreachable only over the mesh) or by another CNI plugin that has replaced weft;
+/// - other software reports the network as unavailable.
 fn assess(node: &Node, member: NodeId, silent_since: Timestamp) -> Finding {
-    let notes = node.metadata.annotations.as_ref();
-    let is_its_own = notes.and_then(|notes| notes.get(NODE_ID)) == Some(&member.to_string());
-    let is_ready = node.state("Ready").is_some_and(|ready| ready.status == "True");
-    if !is_its_own || !is_ready {
-        return Finding::Well;
+    let annotations = node.metadata.annotations.as_ref();
+    let belongs_to_member =
+        annotations.and_then(|annotations| annotations.get(NODE_ID)) == Some(&member.to_string());
+    let is_ready = node.condition("Ready").is_some_and(|ready| ready.status == "True");
+    if !belongs_to_member || !is_ready {
+        return Finding::NoAction;
     }
-    let since = |there: &Condition| there.since.as_ref()?.parse::<Timestamp>().ok();
-    match node.network() {
-        Some(there) if there.status == "True" => {
-            if there.reason == DOWN {
+    let since = |condition: &Condition| condition.since.as_ref()?.parse::<Timestamp>().ok();
+    match node.network_condition() {
+        Some(condition) if condition.status == "True" => {
+            if condition.reason == REASON_DOWN {
                 Finding::Marked
             } else {
-                Finding::Well
+                Finding::NoAction
             }
         }
-        Some(there) if since(there).is_some_and(|since| since > silent_since) => Finding::Well,
-        _ => Finding::Open,
+        Some(condition) if since(condition).is_some_and(|since| since > silent_since) => {
+            Finding::NoAction
+        }
+        _ => Finding::Schedulable,
     }
 }
 
-/// An operator has stopped this node's agent.
-fn is_switched_off(node: &Node) -> bool {
+/// Returns true if an operator has stopped this node's agent with the label.
+fn is_agent_disabled(node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
-    labels.and_then(|labels| labels.get(SWITCH.0)).is_some_and(|value| value == SWITCH.1)
+    labels
+        .and_then(|labels| labels.get(DISABLE_LABEL.0))
+        .is_some_and(|value| value == DISABLE_LABEL.1)
 }
 
-/// What is said of a missing agent, and what to do about it.
-fn words(node: &Node, name: &str, namespace: &str) -> (String, String) {
-    let (label, value) = SWITCH;
-    let (what, hint) = if is_switched_off(node) {
+/// Returns the message and the hint for a missing agent.
+fn message_and_hint(node: &Node, name: &str, namespace: &str) -> (String, String) {
+    let (label, value) = DISABLE_LABEL;
+    let (what, hint) = if is_agent_disabled(node) {
         (
             format!("was stopped by the label {label}={value}"),
             format!("`kubectl label node {name} {label}-` starts it again"),
@@ -209,16 +228,16 @@ fn words(node: &Node, name: &str, namespace: &str) -> (String, String) {
         (
             "does not answer".to_owned(),
             format!(
-                "`kubectl -n {namespace} get pods -l {PODS} -o wide --field-selector \
+                "`kubectl -n {namespace} get pods -l {AGENT_POD_SELECTOR} -o wide --field-selector \
                  spec.nodeName={name}` shows its pod, and what that waits for"
             ),
         )
     };
-    let keeps = "pods that run here keep their network, but new ones cannot start";
-    (format!("weft's agent on this node {what}: {keeps}"), hint)
+    let impact = "pods that run here keep their network, but new ones cannot start";
+    (format!("weft's agent on this node {what}: {impact}"), hint)
 }
 
-/// As much of a pod as is read.
+/// The fields of a Pod that are used here.
 #[derive(Debug, Clone, Default, Deserialize)]
 struct Pod {
     #[serde(default)]
@@ -240,11 +259,13 @@ impl Pod {
 const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
 
 impl Kube {
-    /// Whether the kubelet of this node finds its agent ready; `None` if that runs in no pod, or the
-    /// server does not tell.
+    /// Returns whether the kubelet reports the agent's pod on `node` as ready. Returns `None` if
+    /// the agent does not run in a pod, or the request fails.
     async fn is_agent_ready(&self, node: &str) -> Option<bool> {
         let pods = Request::new(format!("/api/v1/namespaces/{}/pods", self.namespace()));
-        let which = ListParams::default().labels(PODS).fields(&format!("spec.nodeName={node}"));
+        let which = ListParams::default()
+            .labels(AGENT_POD_SELECTOR)
+            .fields(&format!("spec.nodeName={node}"));
         let found = async {
             let request = pods.list(&which).map_err(kube::Error::BuildRequest)?;
             self.client().request::<ObjectList<Pod>>(request).await
@@ -253,22 +274,22 @@ impl Kube {
         (!found.is_empty()).then(|| found.iter().any(Pod::is_ready))
     }
 
-    /// Looks at the Node of a missing agent, and says there what is to be said. True if there is an
-    /// Event.
+    /// Checks the Node of a missing agent, and marks it if necessary. Returns true if an Event was
+    /// published.
     async fn check_node(&self, events: &Emitter, due: &PendingCheck) -> Result<bool, KubeError> {
-        let Some(node) = self.node_now(&due.name).await? else { return Ok(false) };
+        let Some(node) = self.node_uncached(&due.name).await? else { return Ok(false) };
         let silent_since = Timestamp::now().checked_sub(due.silent_for);
         let finding = assess(&node, due.member, silent_since.unwrap_or(Timestamp::MIN));
-        let (message, hint) = words(&node, &due.name, self.namespace());
+        let (message, hint) = message_and_hint(&node, &due.name, self.namespace());
         match finding {
-            Finding::Well => return Ok(false),
-            Finding::Marked if !due.tells => return Ok(false),
+            Finding::NoAction => return Ok(false),
+            Finding::Marked if !due.event_due => return Ok(false),
             Finding::Marked => {}
-            Finding::Open => {
+            Finding::Schedulable => {
                 let missing = match self.is_agent_ready(&due.name).await {
-                    // It is only the mesh that does not hear it.
+                    // If the pod is ready, the agent is unreachable only over the mesh.
                     Some(ready) => !ready,
-                    None => due.sure || is_switched_off(&node),
+                    None => due.half_alive || is_agent_disabled(&node),
                 };
                 if !missing {
                     return Ok(false);
@@ -281,48 +302,48 @@ impl Kube {
             }
         }
         let note = format!("{message}. Do: {hint}");
-        let event = QueuedEvent { reason: DOWN.to_owned(), warning: true, note };
+        let event = QueuedEvent { reason: REASON_DOWN.to_owned(), warning: true, note };
         let about = Emitter::node(&due.name);
-        let told = tokio::time::timeout(TELL, events.emit(&about, &event)).await;
-        Ok(told.is_ok_and(|told| told.is_ok()))
+        let result = tokio::time::timeout(EVENT_TIMEOUT, events.emit(&about, &event)).await;
+        Ok(result.is_ok_and(|result| result.is_ok()))
     }
 }
 
-/// Looks after the Nodes of missing agents for ever. `members` are those that are heard now; none
-/// where this node cannot tell, or must not.
+/// Checks and marks the Nodes of missing agents, forever. `members` returns the current view of the
+/// cluster, or `None` if this node cannot or must not judge other members.
 pub async fn watch(
     kube: &Kube,
     events: &Emitter,
     me: NodeId,
-    times: Times,
+    timings: MissingAgentTimings,
     members: impl Fn() -> Option<Members> + Send,
 ) {
-    let mut missing = Missing::new(me, times);
+    let mut missing = AbsenceTracker::new(me, timings);
     let mut failures = 0;
     loop {
-        let pause = match failures {
-            0 => times.turn / 12,
-            _ => pace::after_failures(failures, rand::random()).max(kube.rest()),
+        let delay = match failures {
+            0 => timings.turn_delay / 12,
+            _ => timing::backoff(failures, rand::random()).max(kube.retry_after()),
         };
-        tokio::time::sleep(pause).await;
-        let heard = members().unwrap_or_default();
-        for due in missing.due(&heard, events.again(), Instant::now()) {
-            // The Nodes before it took their time.
-            if members().is_none_or(|heard| !heard.silent.contains_key(&due.member)) {
+        tokio::time::sleep(delay).await;
+        let view = members().unwrap_or_default();
+        for due in missing.due(&view, events.repeat_interval(), Instant::now()) {
+            // Checking the earlier Nodes took time, so this agent may be back.
+            if members().is_none_or(|view| !view.unresponsive.contains_key(&due.member)) {
                 continue;
             }
             match kube.check_node(events, &due).await {
-                Err(error) if error.is_away() => {
+                Err(error) if error.is_outage() => {
                     failures += 1;
                     break;
                 }
-                // Its kubelet writes to it every few seconds, or the agent itself was faster: the
-                // next look tells, and does not wait.
+                // The kubelet updates the Node every few seconds, or the agent itself wrote first.
+                // The next pass retries without backoff.
                 Err(KubeError::Conflict(_)) => failures = 0,
-                looked => {
+                result => {
                     failures = 0;
-                    // A right that is missing is told by its own condition.
-                    missing.checked(due.member, looked == Ok(true), Instant::now());
+                    // A missing RBAC permission is reported by a separate condition.
+                    missing.mark_checked(due.member, result == Ok(true), Instant::now());
                 }
             }
         }
@@ -334,89 +355,92 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::event_queue::AGAIN;
+    use crate::event_queue::EVENT_REPEAT_INTERVAL;
 
-    const TIMES: Times = Times {
-        silence: Duration::from_secs(120),
-        turn: Duration::from_secs(60),
-        again: Duration::from_secs(300),
+    const TIMINGS: MissingAgentTimings = MissingAgentTimings {
+        grace_period: Duration::from_secs(120),
+        turn_delay: Duration::from_secs(60),
+        recheck_interval: Duration::from_secs(300),
     };
 
     fn id(n: u8) -> NodeId {
         NodeId([n; 16])
     }
 
-    fn members(living: &[u8], silent: &[u8]) -> Members {
+    fn members(alive: &[u8], silent: &[u8]) -> Members {
         Members {
-            living: living.iter().map(|n| id(*n)).collect(),
-            silent: silent.iter().map(|n| (id(*n), format!("n{n}"))).collect(),
+            alive: alive.iter().map(|n| id(*n)).collect(),
+            unresponsive: silent.iter().map(|n| (id(*n), format!("n{n}"))).collect(),
         }
     }
 
     #[test]
-    fn one_member_after_the_other_has_its_turn() {
+    fn members_take_turns_in_ring_order() {
         let all = members(&[1, 2, 4], &[3]);
         let start = Instant::now();
-        let mut first_looks = Vec::new();
+        let mut first_checks = Vec::new();
         for me in [1, 2, 4] {
-            let mut missing = Missing::new(id(me), TIMES);
-            let due =
-                |s: &u64| !missing.due(&all, AGAIN, start + Duration::from_secs(*s)).is_empty();
-            first_looks.push((me, (0..).find(due).unwrap()));
+            let mut missing = AbsenceTracker::new(id(me), TIMINGS);
+            let due = |s: &u64| {
+                !missing
+                    .due(&all, EVENT_REPEAT_INTERVAL, start + Duration::from_secs(*s))
+                    .is_empty()
+            };
+            first_checks.push((me, (0..).find(due).unwrap()));
         }
-        assert_eq!(first_looks, [(1, 180), (2, 240), (4, 120)]);
+        assert_eq!(first_checks, [(1, 180), (2, 240), (4, 120)]);
     }
 
     #[test]
     fn a_cluster_of_two_needs_no_majority() {
         let start = Instant::now();
-        let mut missing = Missing::new(id(1), TIMES);
+        let mut missing = AbsenceTracker::new(id(1), TIMINGS);
         let all = members(&[1], &[2]);
-        assert!(missing.due(&all, AGAIN, start).is_empty());
-        let due = missing.due(&all, AGAIN, start + TIMES.silence);
+        assert!(missing.due(&all, EVENT_REPEAT_INTERVAL, start).is_empty());
+        let due = missing.due(&all, EVENT_REPEAT_INTERVAL, start + TIMINGS.grace_period);
         assert_eq!(due.len(), 1);
-        assert!(due[0].name == "n2" && due[0].sure && due[0].tells);
-        // It was back in between.
-        missing.due(&members(&[1, 2], &[]), AGAIN, start + TIMES.silence);
-        assert!(missing.due(&all, AGAIN, start + TIMES.silence).is_empty());
+        assert!(due[0].name == "n2" && due[0].half_alive && due[0].event_due);
+        // The agent was back in between, so the grace period starts over.
+        missing.due(&members(&[1, 2], &[]), EVENT_REPEAT_INTERVAL, start + TIMINGS.grace_period);
+        assert!(missing.due(&all, EVENT_REPEAT_INTERVAL, start + TIMINGS.grace_period).is_empty());
     }
 
     #[test]
-    fn a_node_is_looked_at_now_and_then_and_its_events_do_not_vanish() {
+    fn a_node_is_rechecked_and_its_event_repeated_before_it_expires() {
         let start = Instant::now();
-        let mut missing = Missing::new(id(1), TIMES);
+        let mut missing = AbsenceTracker::new(id(1), TIMINGS);
         let all = members(&[1, 3], &[2]);
-        // The third has its turn first, and its Events.
-        let mut other = Missing::new(id(3), TIMES);
-        let (mut looks, mut told) = (0, vec![0]);
+        // Member 3 has the first turn, so it publishes the Events.
+        let mut other = AbsenceTracker::new(id(3), TIMINGS);
+        let (mut checks, mut reported) = (0, vec![0]);
         for s in (0..86_400).step_by(5) {
             let now = start + Duration::from_secs(s);
-            for due in missing.due(&all, AGAIN, now) {
-                assert!(!due.tells);
-                missing.checked(due.member, false, now);
-                looks += 1;
+            for due in missing.due(&all, EVENT_REPEAT_INTERVAL, now) {
+                assert!(!due.event_due);
+                missing.mark_checked(due.member, false, now);
+                checks += 1;
             }
-            for due in other.due(&all, AGAIN, now) {
-                told.extend(due.tells.then_some(s));
-                other.checked(due.member, due.tells, now);
+            for due in other.due(&all, EVENT_REPEAT_INTERVAL, now) {
+                reported.extend(due.event_due.then_some(s));
+                other.mark_checked(due.member, due.event_due, now);
             }
         }
-        assert!((280..=288).contains(&looks), "{looks}");
-        assert!(told.windows(2).all(|pair| pair[1] - pair[0] <= 3600), "{told:?}");
+        assert!((280..=288).contains(&checks), "{checks}");
+        assert!(reported.windows(2).all(|pair| pair[1] - pair[0] <= 3600), "{reported:?}");
     }
 
-    /// The power of a whole hall has failed.
+    /// Simulates a power failure in a whole server room.
     #[test]
-    fn many_missing_agents_are_shared_among_the_living() {
-        let (living, silent): (Vec<u8>, Vec<u8>) = (0..=255).partition(|n| n % 4 == 0);
-        let all = members(&living, &silent);
+    fn checks_of_many_missing_agents_are_spread_over_live_members() {
+        let (alive, silent): (Vec<u8>, Vec<u8>) = (0..=255).partition(|n| n % 4 == 0);
+        let all = members(&alive, &silent);
         let start = Instant::now();
         let mut sum = 0;
-        for me in &living {
-            let mut missing = Missing::new(id(*me), TIMES);
-            missing.due(&all, AGAIN, start);
-            let due = missing.due(&all, AGAIN, start + TIMES.silence).len();
-            assert!(due <= AT_ONCE);
+        for me in &alive {
+            let mut missing = AbsenceTracker::new(id(*me), TIMINGS);
+            missing.due(&all, EVENT_REPEAT_INTERVAL, start);
+            let due = missing.due(&all, EVENT_REPEAT_INTERVAL, start + TIMINGS.grace_period).len();
+            assert!(due <= MAX_CHECKS_PER_PASS);
             sum += due;
         }
         assert_eq!(sum, silent.len(), "each of them once");
@@ -439,11 +463,11 @@ mod tests {
         let found = |conditions: &[_]| assess(&node(conditions), id(3), silent_since);
         let ready = ("Ready", "True", "KubeletReady", EARLY);
         let network = |status, reason, since| ("NetworkUnavailable", status, reason, since);
-        assert_eq!(found(&[ready]), Finding::Open);
-        assert_eq!(found(&[ready, network("False", "WeftIsUp", EARLY)]), Finding::Open);
-        // As of the network that was there before weft.
-        assert_eq!(found(&[ready, network("False", "CalicoIsUp", EARLY)]), Finding::Open);
-        assert_eq!(found(&[ready, network("True", DOWN, LATE)]), Finding::Marked);
+        assert_eq!(found(&[ready]), Finding::Schedulable);
+        assert_eq!(found(&[ready, network("False", "WeftIsUp", EARLY)]), Finding::Schedulable);
+        // Left over from the previous CNI plugin.
+        assert_eq!(found(&[ready, network("False", "CalicoIsUp", EARLY)]), Finding::Schedulable);
+        assert_eq!(found(&[ready, network("True", REASON_DOWN, LATE)]), Finding::Marked);
         for (why, conditions) in [
             ("it lives", [ready, network("False", "WeftIsUp", LATE)]),
             ("another network is there", [ready, network("False", "CiliumIsUp", LATE)]),
@@ -452,26 +476,30 @@ mod tests {
             ("its kubelet says so", [("Ready", "False", "x", EARLY), network("False", "", EARLY)]),
             ("the machine is off", [("Ready", "Unknown", "x", LATE), network("False", "", EARLY)]),
         ] {
-            assert_eq!(found(&conditions), Finding::Well, "{why}");
+            assert_eq!(found(&conditions), Finding::NoAction, "{why}");
         }
-        assert_eq!(assess(&node(&[ready]), id(4), silent_since), Finding::Well, "another machine");
-        assert_eq!(assess(&Node::default(), id(3), silent_since), Finding::Well, "cleaned up");
+        assert_eq!(
+            assess(&node(&[ready]), id(4), silent_since),
+            Finding::NoAction,
+            "another machine"
+        );
+        assert_eq!(assess(&Node::default(), id(3), silent_since), Finding::NoAction, "cleaned up");
     }
 
     #[test]
-    fn whoever_stopped_the_agent_is_told_how_to_start_it() {
+    fn hint_explains_how_to_restart_a_disabled_agent() {
         let mut node = node(&[]);
-        let (message, hint) = words(&node, "n3", "kube-system");
+        let (message, hint) = message_and_hint(&node, "n3", "kube-system");
         assert!(message.contains("does not answer: pods that run here keep their network"));
         assert!(hint.contains("`kubectl -n kube-system get pods -l name=weft -o wide"), "{hint}");
         node.metadata.labels = Some([("weft.io/agent".to_owned(), "off".to_owned())].into());
-        let (message, hint) = words(&node, "n3", "kube-system");
+        let (message, hint) = message_and_hint(&node, "n3", "kube-system");
         assert!(message.contains("was stopped by the label weft.io/agent=off"), "{message}");
         assert!(hint.starts_with("`kubectl label node n3 weft.io/agent-`"), "{hint}");
     }
 
     #[test]
-    fn a_pod_is_ready_if_its_kubelet_says_so() {
+    fn pod_readiness_follows_the_ready_condition() {
         let pod = |status: Value| {
             serde_json::from_value::<Pod>(json!({ "status": status })).unwrap().is_ready()
         };

@@ -1,42 +1,42 @@
-//! Are the directories that must outlive the pod really the host's? Pure, on
-//! the text of `/proc/self/mountinfo`.
+//! Checks whether the directories that must outlive the pod are mounted from the host. Works on the
+//! text of `/proc/self/mountinfo` and does no I/O.
 
 use std::path::Path;
 
-/// How a directory is kept.
+/// The kind of storage that backs a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
-    /// On a mount of its own.
+pub enum MountKind {
+    /// A separate mount.
     Mounted,
-    /// In the container's own file system: lost with the container.
+    /// The container's own file system, which is lost with the container.
     Container,
-    /// In an emptyDir: lost with the pod.
+    /// An emptyDir volume, which is lost with the pod.
     EmptyDir,
 }
 
-/// How `path` is kept, by the longest mount point above it. Of two mounts at
-/// one place the later one covers the earlier.
-pub fn kept(mountinfo: &str, path: &Path) -> Kept {
+/// Classifies `path` by the longest mount point that contains it. If two mounts have the same mount
+/// point, the later one hides the earlier one.
+pub fn mount_kind(mountinfo: &str, path: &Path) -> MountKind {
     let mut best: Option<(usize, &str)> = None;
     for line in mountinfo.lines() {
         // Fields: id, parent, device, root within the file system, mount point, ….
         let mut fields = line.split(' ').skip(3);
         let (Some(root), Some(point)) = (fields.next(), fields.next()) else { continue };
-        let point = unescaped(point);
+        let point = unescape(point);
         if path.starts_with(&point) && best.is_none_or(|(length, _)| point.len() >= length) {
             best = Some((point.len(), root));
         }
     }
     match best {
-        None => Kept::Container,
-        Some((length, _)) if length <= 1 => Kept::Container,
-        Some((_, root)) if root.contains("/kubernetes.io~empty-dir/") => Kept::EmptyDir,
-        Some(_) => Kept::Mounted,
+        None => MountKind::Container,
+        Some((length, _)) if length <= 1 => MountKind::Container,
+        Some((_, root)) if root.contains("/kubernetes.io~empty-dir/") => MountKind::EmptyDir,
+        Some(_) => MountKind::Mounted,
     }
 }
 
-/// The kernel writes blanks, tabs, line ends and backslashes in octal.
-fn unescaped(text: &str) -> String {
+/// Decodes the octal escapes that the kernel uses for spaces, tabs, newlines and backslashes.
+fn unescape(text: &str) -> String {
     ["\\040 ", "\\011\t", "\\012\n", "\\134\\"].iter().fold(text.to_owned(), |text, pair| {
         let (code, plain) = pair.split_at(4);
         text.replace(code, plain)
@@ -57,15 +57,15 @@ mod tests {
 ";
 
     #[test]
-    fn mounts_are_told_from_the_container() {
-        let of = |path: &str| kept(INFO, Path::new(path));
-        assert_eq!(of("/var/lib/weft"), Kept::Mounted);
-        assert_eq!(of("/var/lib/weft/deeper"), Kept::Mounted);
-        assert_eq!(of("/var/lib/weftless"), Kept::Container);
-        assert_eq!(of("/run/weft"), Kept::Mounted);
-        assert_eq!(of("/etc/cni/net.d"), Kept::EmptyDir);
-        assert_eq!(of("/opt/cni/bin"), Kept::Container);
-        assert_eq!(of("/opt/with blank/x"), Kept::Mounted);
-        assert_eq!(kept("rubbish\n\n1 2", Path::new("/x")), Kept::Container);
+    fn mounts_are_distinguished_from_the_container_file_system() {
+        let of = |path: &str| mount_kind(INFO, Path::new(path));
+        assert_eq!(of("/var/lib/weft"), MountKind::Mounted);
+        assert_eq!(of("/var/lib/weft/deeper"), MountKind::Mounted);
+        assert_eq!(of("/var/lib/weftless"), MountKind::Container);
+        assert_eq!(of("/run/weft"), MountKind::Mounted);
+        assert_eq!(of("/etc/cni/net.d"), MountKind::EmptyDir);
+        assert_eq!(of("/opt/cni/bin"), MountKind::Container);
+        assert_eq!(of("/opt/with blank/x"), MountKind::Mounted);
+        assert_eq!(mount_kind("rubbish\n\n1 2", Path::new("/x")), MountKind::Container);
     }
 }

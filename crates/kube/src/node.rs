@@ -1,4 +1,4 @@
-//! This node's Node: what is read from it, what is written to it.
+//! Reads and patches Node objects, mainly this node's own.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,87 +13,88 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::ClusterId;
 
 use super::{ApiPermission, Kube, KubeError};
-use weft_host::rate_limit::alike;
+use weft_host::rate_limit::is_same_message;
 
-/// Annotation: the agent's identity.
+/// Annotation that holds the agent's node ID.
 pub const NODE_ID: &str = "weft.io/node-id";
-/// Annotation: where its mesh listens, best first.
+/// Annotation that lists the agent's mesh addresses, in order of preference.
 pub const UNDERLAY: &str = "weft.io/underlay";
-/// Annotation: the cluster it is a member of.
+/// Annotation that holds the ID of the cluster that the agent is a member of.
 pub const CLUSTER: &str = "weft.io/cluster";
-/// Annotation: the cluster it is to join, or to stay in, by the operator's word. No agent writes
-/// it: what agents wrote comes back with a backup of the API server, and means nothing then.
+/// Annotation with which the operator selects the cluster that the node should join or stay in.
+/// Agents never write it, because a value written by an agent would be meaningless after the API
+/// server is restored from a backup.
 pub const JOIN: &str = "weft.io/join";
-/// Type of the condition that keeps new pods away while it is true, and evicts none.
-const NETWORK: &str = "NetworkUnavailable";
-/// Our reason for its being false.
-const UP: &str = "WeftIsUp";
-/// That of an agent for its being true: it lives, and no pod can start.
-const UNREADY: &str = "WeftIsNotReady";
-/// That of other nodes' agents: this one's is missing.
-pub const DOWN: &str = "WeftIsDown";
+/// The Node condition that, while true, keeps new pods away without evicting any.
+const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+/// Reason that an agent sets when the condition is false.
+const REASON_UP: &str = "WeftIsUp";
+/// Reason that an agent sets on its own Node when it is running but pods cannot start.
+const REASON_NOT_READY: &str = "WeftIsNotReady";
+/// Reason that other nodes' agents set when this node's agent is missing.
+pub const REASON_DOWN: &str = "WeftIsDown";
 
-/// As much of a Node as is used: one of 33 KB becomes one of less than 1 KB.
+/// The fields of a Node that weft uses. This reduces a 33 KB object to less than 1 KB.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Node {
-    /// Metadata.
+    /// Standard object metadata.
     #[serde(default)]
     pub metadata: ObjectMeta,
-    /// Status.
+    /// The Node's status.
     #[serde(default)]
     pub status: Status,
 }
 
-/// See [`Node`].
+/// The status fields of a [`Node`] that weft uses.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// Addresses by type.
+    /// The Node's addresses.
     #[serde(default)]
     pub addresses: Vec<Address>,
-    /// Conditions by type.
+    /// The Node's conditions.
     #[serde(default)]
     pub conditions: Vec<Condition>,
 }
 
-/// `InternalIP`, `Hostname`, ….
+/// An entry in a Node's `status.addresses`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Address {
-    /// Which kind.
+    /// Address type, such as `InternalIP` or `Hostname`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Its text.
+    /// The IP address or host name.
     #[serde(default)]
     pub address: String,
 }
 
-/// See the field's standard words.
+/// A Kubernetes status condition, with the standard fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Condition {
-    /// Which.
+    /// Condition type, such as `Ready`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// `True`, `False`, `Unknown`.
+    /// `True`, `False` or `Unknown`.
     #[serde(default)]
     pub status: String,
-    /// Why.
+    /// Machine-readable reason.
     #[serde(default)]
     pub reason: String,
-    /// The same, for people.
+    /// Human-readable explanation.
     #[serde(default)]
     pub message: String,
-    /// Since when it has this status, in RFC 3339.
+    /// When the status last changed, in RFC 3339 format.
     #[serde(rename = "lastTransitionTime", default)]
     pub since: Option<String>,
 }
 
-/// What an agent says of the network in the condition of its own Node.
+/// What an agent reports in the `NetworkUnavailable` condition of its own Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Network {
-    /// Nothing: what is there stays.
-    Unsaid,
+pub enum NetworkReport {
+    /// Leave the condition as it is.
+    Unchanged,
     /// Pods can start.
     Up,
-    /// None could start for long, for this reason.
+    /// Pods have been unable to start for a long time, for this reason.
     Down(String),
 }
 
@@ -127,103 +128,110 @@ impl kube::Resource for Node {
 }
 
 impl Node {
-    /// Its InternalIPs, in the server's order.
-    pub fn internal(&self) -> Vec<IpAddr> {
+    /// Returns the Node's InternalIPs, in the server's order.
+    pub fn internal_ips(&self) -> Vec<IpAddr> {
         let internal = self.status.addresses.iter().filter(|a| a.kind == "InternalIP");
         internal.filter_map(|a| a.address.parse().ok()).collect()
     }
 
-    /// The cluster that it is to be in: see [`JOIN`].
-    pub fn told_to_join(&self) -> Option<ClusterId> {
+    /// Returns the cluster that the operator wants this node to be in: see [`JOIN`].
+    pub fn requested_cluster(&self) -> Option<ClusterId> {
         self.metadata.annotations.as_ref()?.get(JOIN)?.parse().ok()
     }
 
-    /// What it says of its network, if anything.
-    pub fn network(&self) -> Option<&Condition> {
-        self.state(NETWORK)
+    /// Returns the `NetworkUnavailable` condition, if present.
+    pub fn network_condition(&self) -> Option<&Condition> {
+        self.condition(NETWORK_UNAVAILABLE)
     }
 
-    /// The condition of this type.
-    pub fn state(&self, kind: &str) -> Option<&Condition> {
+    /// Returns the condition of this type.
+    pub fn condition(&self, kind: &str) -> Option<&Condition> {
         self.status.conditions.iter().find(|condition| condition.kind == kind)
     }
 
-    /// The reason of a program that is not weft, if that says that there is no network.
-    pub fn denies_network(&self) -> Option<&str> {
-        let there = self.network().filter(|there| there.status == "True")?;
-        Some(there.reason.as_str()).filter(|reason| ![UNREADY, DOWN].contains(reason))
+    /// Returns the condition's reason if software other than weft reports the network as
+    /// unavailable.
+    pub fn foreign_unavailable_reason(&self) -> Option<&str> {
+        let current = self.network_condition().filter(|current| current.status == "True")?;
+        Some(current.reason.as_str())
+            .filter(|reason| ![REASON_NOT_READY, REASON_DOWN].contains(reason))
     }
 
-    /// Others have said that this node's agent is missing.
-    pub fn was_missed(&self) -> bool {
-        self.network().is_some_and(|there| there.status == "True" && there.reason == DOWN)
+    /// Returns true if another agent has marked this node's agent as missing.
+    pub fn is_marked_down(&self) -> bool {
+        self.network_condition()
+            .is_some_and(|current| current.status == "True" && current.reason == REASON_DOWN)
     }
 
-    /// A patch of `nodes/status` that makes annotations and condition what they should be; `None` if
-    /// they are. `now` is in RFC 3339.
+    /// Returns a `nodes/status` patch that brings the annotations and the condition to their
+    /// desired state, or `None` if they already match. `now` is in RFC 3339 format.
     pub fn patch(
         &self,
-        notes: &BTreeMap<&'static str, String>,
-        network: &Network,
+        annotations: &BTreeMap<&'static str, String>,
+        network: &NetworkReport,
         now: &str,
     ) -> Option<Value> {
-        let have = self.metadata.annotations.as_ref();
-        let has = |key: &str| have.and_then(|have| have.get(key));
-        let news: BTreeMap<_, _> =
-            notes.iter().filter(|(key, value)| has(key) != Some(*value)).collect_tree();
+        let existing = self.metadata.annotations.as_ref();
+        let has = |key: &str| existing.and_then(|existing| existing.get(key));
+        let changed: BTreeMap<_, _> =
+            annotations.iter().filter(|(key, value)| has(key) != Some(*value)).collect_tree();
         let mut patch = json!({});
-        if !news.is_empty() {
-            patch["metadata"] = json!({ "annotations": news });
+        if !changed.is_empty() {
+            patch["metadata"] = json!({ "annotations": changed });
         }
-        if let Some(condition) = self.change(network, now) {
+        if let Some(condition) = self.condition_update(network, now) {
             patch["status"] = json!({ "conditions": [condition] });
         }
         (patch != json!({})).then_some(patch)
     }
 
-    /// What of the condition has to change.
-    fn change(&self, network: &Network, now: &str) -> Option<Value> {
-        let there = self.network();
-        let is = |status: &str| there.is_some_and(|there| there.status == status);
+    /// Returns the new condition, if it needs to change.
+    fn condition_update(&self, network: &NetworkReport, now: &str) -> Option<Value> {
+        let current = self.network_condition();
+        let is = |status: &str| current.is_some_and(|current| current.status == status);
         match network {
-            Network::Unsaid => None,
-            Network::Up if is("False") => None,
-            Network::Up => Some(entry("False", UP, "weft serves pods on this node", Some(now))),
-            Network::Down(why) => {
+            NetworkReport::Unchanged => None,
+            NetworkReport::Up if is("False") => None,
+            NetworkReport::Up => {
+                Some(condition_json("False", REASON_UP, "weft serves pods on this node", Some(now)))
+            }
+            NetworkReport::Down(why) => {
                 let message = format!("weft can start no pods on this node: {why}");
-                let told = |there: &Condition| {
-                    there.reason == UNREADY && alike(&there.message, &message)
-                        || ![UNREADY, DOWN].contains(&there.reason.as_str())
+                let already_reported = |current: &Condition| {
+                    current.reason == REASON_NOT_READY
+                        && is_same_message(&current.message, &message)
+                        || ![REASON_NOT_READY, REASON_DOWN].contains(&current.reason.as_str())
                 };
-                if is("True") && there.is_some_and(told) {
+                if is("True") && current.is_some_and(already_reported) {
                     return None;
                 }
                 let since = Some(now).filter(|_| !is("True"));
-                Some(entry("True", UNREADY, &message, since))
+                Some(condition_json("True", REASON_NOT_READY, &message, since))
             }
         }
     }
 
-    /// The status of a patch that deletes the condition, if weft has written it.
-    pub fn unmarked(&self) -> Option<Value> {
-        self.network().filter(|there| [UP, UNREADY, DOWN].contains(&there.reason.as_str()))?;
-        Some(json!({ "conditions": [{ "$patch": "delete", "type": NETWORK }] }))
+    /// Returns the `status` part of a patch that deletes the condition, if weft wrote it.
+    pub fn delete_condition_patch(&self) -> Option<Value> {
+        self.network_condition().filter(|current| {
+            [REASON_UP, REASON_NOT_READY, REASON_DOWN].contains(&current.reason.as_str())
+        })?;
+        Some(json!({ "conditions": [{ "$patch": "delete", "type": NETWORK_UNAVAILABLE }] }))
     }
 
-    /// A patch of `nodes/status` by which another node's agent says that this one's is missing. It is
-    /// refused if the Node has changed since it was read.
+    /// Returns a `nodes/status` patch with which another node's agent marks this Node's agent as
+    /// missing. The server rejects it if the Node has changed since it was read.
     pub(crate) fn mark_down(&self, message: &str, now: &str) -> Value {
         json!({
             "metadata": { "resourceVersion": self.metadata.resource_version },
-            "status": { "conditions": [entry("True", DOWN, message, Some(now))] },
+            "status": { "conditions": [condition_json("True", REASON_DOWN, message, Some(now))] },
         })
     }
 }
 
-/// `since`: from when on it has this status, if that is new.
-fn entry(status: &str, reason: &str, message: &str, since: Option<&str>) -> Value {
-    let mut condition =
-        json!({ "type": NETWORK, "status": status, "reason": reason, "message": message });
+/// Builds a `NetworkUnavailable` condition. `since` is the transition time, if the status changes.
+fn condition_json(status: &str, reason: &str, message: &str, since: Option<&str>) -> Value {
+    let mut condition = json!({ "type": NETWORK_UNAVAILABLE, "status": status, "reason": reason, "message": message });
     if let Some(since) = since {
         condition["lastHeartbeatTime"] = json!(since);
         condition["lastTransitionTime"] = json!(since);
@@ -235,58 +243,58 @@ const GET: ApiPermission = ApiPermission::cluster("get", "nodes");
 const PATCH: ApiPermission = ApiPermission::cluster("patch", "nodes/status");
 
 impl Kube {
-    /// This node's Node; `None` if it has none. From the server's cache: it is
-    /// looked at again and again.
+    /// Returns this node's Node, or `None` if it does not exist. Reads from the API server's cache,
+    /// because the agent polls it.
     pub async fn own_node(&self) -> Result<Option<Node>, KubeError> {
         self.node(self.node_name()).await
     }
 
-    /// The Node of this name, in the same way.
+    /// Returns the named Node, also from the API server's cache.
     pub async fn node(&self, name: &str) -> Result<Option<Node>, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
         let any = GetParams::any();
-        match self.ask(GET, nodes.get_with(name, &any)).await {
+        match self.request(GET, nodes.get_with(name, &any)).await {
             Ok(node) => Ok(Some(node)),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// The Node of this name as it is now.
-    pub(crate) async fn node_now(&self, name: &str) -> Result<Option<Node>, KubeError> {
+    /// Returns the named Node, bypassing the API server's cache.
+    pub(crate) async fn node_uncached(&self, name: &str) -> Result<Option<Node>, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
-        match self.ask(GET, nodes.get(name)).await {
+        match self.request(GET, nodes.get(name)).await {
             Ok(node) => Ok(Some(node)),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// True if there is a Node of this name now, by the latest word.
+    /// Returns true if the named Node exists, bypassing the API server's cache.
     pub async fn node_exists(&self, name: &str) -> Result<bool, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
-        match self.ask(GET, nodes.get_metadata(name)).await {
+        match self.request(GET, nodes.get_metadata(name)).await {
             Ok(_) => Ok(true),
             Err(KubeError::NotFound(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes a patch made by [`Node::patch`].
+    /// Applies a patch from [`Node::patch`] to this node's Node.
     pub async fn patch_own_node(&self, patch: &Value) -> Result<(), KubeError> {
         self.patch_node(self.node_name(), patch).await
     }
 
-    /// Writes a patch of the status of any Node.
+    /// Patches the status of any Node.
     pub(crate) async fn patch_node(&self, name: &str, patch: &Value) -> Result<(), KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
         let params = PatchParams::default();
         let patch = Patch::Strategic(patch);
-        self.ask(PATCH, nodes.patch_status(name, &params, &patch)).await.map(|_| ())
+        self.request(PATCH, nodes.patch_status(name, &params, &patch)).await.map(|_| ())
     }
 }
 
-/// This moment as the API writes it, in whole seconds.
+/// Returns the current time as the API formats it: RFC 3339, in whole seconds.
 pub fn now() -> String {
     let now = jiff::Timestamp::now();
     jiff::Timestamp::from_second(now.as_second()).unwrap_or(now).to_string()
@@ -309,75 +317,82 @@ mod tests {
             "address":"?"}],"images":[{"names":["a"]}]}}"#,
         );
         assert_eq!(
-            found.internal(),
+            found.internal_ips(),
             ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]
         );
-        assert!(node(r#"{"metadata":{"name":"n1"}}"#).internal().is_empty());
+        assert!(node(r#"{"metadata":{"name":"n1"}}"#).internal_ips().is_empty());
     }
 
     #[test]
     fn only_what_differs_is_patched() {
-        let notes = BTreeMap::from([(NODE_ID, "aa".to_owned()), (UNDERLAY, "10.0.0.1".to_owned())]);
+        let annotations =
+            BTreeMap::from([(NODE_ID, "aa".to_owned()), (UNDERLAY, "10.0.0.1".to_owned())]);
         let fresh = node(r#"{"metadata":{"name":"n1"}}"#);
-        let patch = fresh.patch(&notes, &Network::Unsaid, "t").unwrap();
+        let patch = fresh.patch(&annotations, &NetworkReport::Unchanged, "t").unwrap();
         assert_eq!(patch["metadata"]["annotations"][UNDERLAY], "10.0.0.1");
         assert_eq!(patch.get("status"), None);
-        let patch = fresh.patch(&notes, &Network::Up, "t").unwrap();
-        assert_eq!(patch["status"]["conditions"][0]["reason"], UP);
-        let told = node(
+        let patch = fresh.patch(&annotations, &NetworkReport::Up, "t").unwrap();
+        assert_eq!(patch["status"]["conditions"][0]["reason"], REASON_UP);
+        let up_to_date = node(
             r#"{"metadata":{"annotations":{"weft.io/node-id":"aa","weft.io/underlay":"10.0.0.1",
             "x":"y"}},"status":{"conditions":[{"type":"Ready","status":"True"},
             {"type":"NetworkUnavailable","status":"False","reason":"Other"}]}}"#,
         );
-        assert_eq!(told.patch(&notes, &Network::Up, "t"), None);
-        assert_eq!(told.patch(&notes, &Network::Unsaid, "t"), None);
+        assert_eq!(up_to_date.patch(&annotations, &NetworkReport::Up, "t"), None);
+        assert_eq!(up_to_date.patch(&annotations, &NetworkReport::Unchanged, "t"), None);
     }
 
-    fn said(status: &str, reason: &str, message: &str) -> Node {
-        let condition = entry(status, reason, message, Some("before"));
+    fn node_with_condition(status: &str, reason: &str, message: &str) -> Node {
+        let condition = condition_json(status, reason, message, Some("before"));
         serde_json::from_value(json!({ "status": { "conditions": [condition] } })).unwrap()
     }
 
-    /// What the patch changes of the condition: status, reason, and since when.
-    fn change(there: &Node, network: &Network) -> Option<[Value; 3]> {
-        let mut patch = there.patch(&BTreeMap::new(), network, "now")?;
+    /// Returns the status, reason and transition time that the patch would set.
+    fn change(current: &Node, network: &NetworkReport) -> Option<[Value; 3]> {
+        let mut patch = current.patch(&BTreeMap::new(), network, "now")?;
         let condition = patch["status"]["conditions"][0].take();
         Some(["status", "reason", "lastTransitionTime"].map(|field| condition[field].clone()))
     }
 
     #[test]
-    fn whoever_said_that_there_is_no_network_is_corrected_once_there_is() {
-        for reason in ["NoRouteCreated", DOWN, UNREADY] {
-            let there = said("True", reason, "m");
-            assert_eq!(change(&there, &Network::Up).unwrap(), ["False", UP, "now"]);
-            assert_eq!(change(&there, &Network::Unsaid), None);
-            assert_eq!(there.was_missed(), reason == DOWN);
-            assert_eq!(there.unmarked().is_some(), reason != "NoRouteCreated");
-            assert_eq!(there.denies_network().is_some(), reason == "NoRouteCreated");
+    fn a_ready_agent_clears_network_unavailable_for_any_reason() {
+        for reason in ["NoRouteCreated", REASON_DOWN, REASON_NOT_READY] {
+            let current = node_with_condition("True", reason, "m");
+            assert_eq!(change(&current, &NetworkReport::Up).unwrap(), ["False", REASON_UP, "now"]);
+            assert_eq!(change(&current, &NetworkReport::Unchanged), None);
+            assert_eq!(current.is_marked_down(), reason == REASON_DOWN);
+            assert_eq!(current.delete_condition_patch().is_some(), reason != "NoRouteCreated");
+            assert_eq!(current.foreign_unavailable_reason().is_some(), reason == "NoRouteCreated");
         }
     }
 
     #[test]
     fn cleanup_deletes_only_the_condition_that_weft_has_written() {
-        assert!(said("False", UP, "m").unmarked().is_some());
-        assert!(said("False", "CalicoIsUp", "m").unmarked().is_none());
+        assert!(node_with_condition("False", REASON_UP, "m").delete_condition_patch().is_some());
+        assert!(node_with_condition("False", "CalicoIsUp", "m").delete_condition_patch().is_none());
     }
 
     #[test]
-    fn a_node_that_can_start_no_pods_says_why() {
-        let down = Network::Down("no peer answers for 5s".to_owned());
-        assert_eq!(change(&said("False", UP, "m"), &down).unwrap(), ["True", UNREADY, "now"]);
-        // Missed before: it is back, and there is another reason now.
-        let still = [json!("True"), json!(UNREADY), Value::Null];
-        assert_eq!(change(&said("True", DOWN, "m"), &down).unwrap(), still);
-        assert_eq!(change(&said("True", "NoRouteCreated", "m"), &down), None);
-        let told = "weft can start no pods on this node: no peer answers for 90s";
-        assert_eq!(change(&said("True", UNREADY, told), &down), None);
-        assert_eq!(change(&said("True", UNREADY, "disk full"), &down).unwrap(), still);
+    fn a_node_that_cannot_start_pods_reports_why() {
+        let down = NetworkReport::Down("no peer answers for 5s".to_owned());
+        assert_eq!(
+            change(&node_with_condition("False", REASON_UP, "m"), &down).unwrap(),
+            ["True", REASON_NOT_READY, "now"]
+        );
+        // The agent was marked as missing. It is back, so only the reason changes.
+        let still = [json!("True"), json!(REASON_NOT_READY), Value::Null];
+        assert_eq!(change(&node_with_condition("True", REASON_DOWN, "m"), &down).unwrap(), still);
+        assert_eq!(change(&node_with_condition("True", "NoRouteCreated", "m"), &down), None);
+        let reported = "weft can start no pods on this node: no peer answers for 90s";
+        assert_eq!(change(&node_with_condition("True", REASON_NOT_READY, reported), &down), None);
+        assert_eq!(
+            change(&node_with_condition("True", REASON_NOT_READY, "disk full"), &down).unwrap(),
+            still
+        );
     }
 
     #[test]
-    fn a_mark_is_based_on_what_was_read() {
+    fn mark_down_is_conditional_on_the_resource_version() {
         let read = node(r#"{"metadata":{"name":"n1","resourceVersion":"7"}}"#);
         let patch = read.mark_down("its agent is missing", "now");
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
@@ -385,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_as_the_api_writes_them() {
+    fn timestamps_use_the_api_format() {
         let now = now();
         assert!(now.len() == 20 && now.ends_with('Z') && now.contains('T'), "{now}");
     }

@@ -1,8 +1,10 @@
-//! The Nodes of the cluster, watched by voters: names, and which of them last.
+//! The voters' watch of all Nodes, which tracks their names and which of them belong to the control
+//! plane.
 //!
-//! The watch has metadata only: of thousands of Nodes, more would be dear. Marks that say that a
-//! machine is about to go are in the rest. So a Node that matters, as that of a voter, is [looked
-//! at](Kube::node_fate) whenever the watch says that something of it has changed.
+//! The watch requests only metadata, because full objects would be expensive with thousands of
+//! Nodes. But the signs that a machine is about to be removed are in the spec. So an important
+//! Node, such as a voter's, is [fetched in full](Kube::node_removal_status) whenever the watch
+//! reports a change to it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,19 +18,19 @@ use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
 use super::node::{CLUSTER, Node};
-use super::watch::{Asked, Collection, Outcome, Update, Versioned, follow};
-use super::{ApiPermission, Kube, KubeError, pace};
+use super::watch::{Collection, ObservedClient, Outcome, Update, Versioned, list_and_watch};
+use super::{ApiPermission, Kube, KubeError, timing};
 use weft_host::lock;
 
-/// Messages between watch and reader: what is beyond waits in the connection.
-const QUEUE: usize = 64;
-/// Nodes read at once.
-const PAGE: u32 = 500;
+/// Capacity of the channel from the watch to its reader. Further updates wait in the connection.
+const UPDATE_QUEUE_CAPACITY: usize = 64;
+/// Number of Nodes per list request.
+const PAGE_SIZE: u32 = 500;
 const PATH: &str = "/api/v1/nodes";
-/// Taints that a Node gets right before its machine is removed or turned off: by the Cluster
-/// Autoscaler (which waits for five seconds then), by Karpenter, by cloud providers, and by
-/// whoever drains machines that a cloud takes back.
-const GOING: [&str; 9] = [
+/// Taints that a Node gets just before its machine is removed or shut down. They are set by the
+/// Cluster Autoscaler (which then waits five seconds), Karpenter, cloud providers, and handlers
+/// that drain machines that a cloud is reclaiming.
+const IMMINENT_REMOVAL_TAINTS: [&str; 9] = [
     "ToBeDeletedByClusterAutoscaler",
     "karpenter.sh/disrupted",
     "karpenter.sh/disruption",
@@ -39,30 +41,30 @@ const GOING: [&str; 9] = [
     "aws-node-termination-handler/asg-lifecycle-termination",
     "aws-node-termination-handler/scheduled-maintenance",
 ];
-/// Taints of Nodes that may be removed soon, or not. Cluster API has the last one on all that it is
-/// going to replace, and cordons one when its turn has come.
-const PERHAPS: [&str; 3] = [
+/// Taints of Nodes that may be removed soon. Cluster API sets the last one on all Nodes that it is
+/// going to replace, and cordons each Node when its turn comes.
+const POSSIBLE_REMOVAL_TAINTS: [&str; 3] = [
     "DeletionCandidateOfClusterAutoscaler",
     "aws-node-termination-handler/rebalance-recommendation",
-    OUTDATED,
+    OUTDATED_TAINT,
 ];
-const OUTDATED: &str = "node.cluster.x-k8s.io/outdated-revision";
+const OUTDATED_TAINT: &str = "node.cluster.x-k8s.io/outdated-revision";
 
-/// What a Node says of how long its machine will be there.
+/// Whether a Node's machine is about to be removed, judging by the Node object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
-    /// It says nothing of that.
-    Stays,
-    /// It may go soon: it is cordoned, or a candidate for removal.
-    MayGo,
-    /// It goes now.
-    Goes,
+pub enum RemovalStatus {
+    /// There is no sign of removal.
+    NotPlanned,
+    /// The machine may be removed soon: the Node is cordoned, or is a candidate for removal.
+    Possible,
+    /// The machine is being removed now.
+    Imminent,
 }
 
-/// As much of a Node as carries marks.
+/// The fields of a Node that can signal its removal.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Marked {
+struct RemovalSignals {
     metadata: Metadata,
     spec: Spec,
 }
@@ -80,24 +82,24 @@ struct Taint {
     key: String,
 }
 
-impl Marked {
-    fn fate(&self) -> Fate {
+impl RemovalSignals {
+    fn removal_status(&self) -> RemovalStatus {
         let has = |keys: &[&str]| self.spec.taints.iter().any(|t| keys.contains(&t.key.as_str()));
-        let replaced = self.spec.unschedulable && has(&[OUTDATED]);
-        if self.metadata.is_ending() || has(&GOING) || replaced {
-            Fate::Goes
-        } else if self.spec.unschedulable || has(&PERHAPS) {
-            Fate::MayGo
+        let replaced = self.spec.unschedulable && has(&[OUTDATED_TAINT]);
+        if self.metadata.is_terminating() || has(&IMMINENT_REMOVAL_TAINTS) || replaced {
+            RemovalStatus::Imminent
+        } else if self.spec.unschedulable || has(&POSSIBLE_REMOVAL_TAINTS) {
+            RemovalStatus::Possible
         } else {
-            Fate::Stays
+            RemovalStatus::NotPlanned
         }
     }
 }
 
-/// As much of a Node as is asked for and read.
+/// The fields of a Node that the watch requests and parses.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
-pub struct Named {
+pub struct WatchedNode {
     metadata: Metadata,
 }
 
@@ -110,7 +112,7 @@ struct Metadata {
     labels: Option<Labels>,
 }
 
-/// Roles of Nodes that stay when others come and go.
+/// Role labels of control plane Nodes, which stay while other Nodes come and go.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 struct Labels {
@@ -123,129 +125,138 @@ struct Labels {
 }
 
 impl Metadata {
-    /// It was deleted, and is there until somebody has removed its machine.
-    fn is_ending(&self) -> bool {
+    /// Returns true if the Node has been deleted and remains only until its machine is removed.
+    fn is_terminating(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
-    fn lasts(&self) -> bool {
+    fn is_control_plane(&self) -> bool {
         let labels = self.labels.as_ref();
         let roles = labels.map(|labels| [&labels.control_plane, &labels.master, &labels.etcd]);
         roles.is_some_and(|roles| roles.into_iter().any(Option::is_some))
     }
 }
 
-impl Versioned for Named {
+impl Versioned for WatchedNode {
     fn version(&self) -> &str {
         &self.metadata.resource_version
     }
 }
 
-fn note(nodes: &mut Nodes, node: Named) {
+fn insert_node(nodes: &mut Nodes, node: WatchedNode) {
     let Metadata { name, .. } = &node.metadata;
-    match node.metadata.lasts() {
-        true => nodes.lasting.insert(name.clone()),
-        false => nodes.lasting.remove(name),
+    match node.metadata.is_control_plane() {
+        true => nodes.control_plane.insert(name.clone()),
+        false => nodes.control_plane.remove(name),
     };
     nodes.names.insert(node.metadata.name);
 }
 
-/// Applies what was heard; what is being listed anew shows once it is whole.
-fn apply(nodes: &mut Nodes, fresh: &mut Nodes, heard: Update<Named>) {
-    match heard {
-        Update::Begin(_) => *fresh = Nodes::default(),
-        Update::Items(items) => items.into_iter().for_each(|node| note(fresh, node)),
+/// Applies a watch update. A new list is collected in `pending`, and replaces the old one only when
+/// it is complete.
+fn apply(nodes: &mut Nodes, pending: &mut Nodes, update: Update<WatchedNode>) {
+    match update {
+        Update::Begin(_) => *pending = Nodes::default(),
+        Update::Items(items) => items.into_iter().for_each(|node| insert_node(pending, node)),
         Update::End(_) => {
-            let Nodes { names, lasting, .. } = std::mem::take(fresh);
+            let Nodes { names, control_plane, .. } = std::mem::take(pending);
             let before = std::mem::replace(&mut nodes.names, names);
-            nodes.went.extend(before.difference(&nodes.names).cloned());
+            nodes.deleted.extend(before.difference(&nodes.names).cloned());
             nodes.changed.extend(nodes.names.iter().cloned());
-            (nodes.lasting, nodes.complete) = (lasting, true);
+            (nodes.control_plane, nodes.complete) = (control_plane, true);
         }
         Update::Put(node) => {
             nodes.changed.insert(node.metadata.name.clone());
-            note(nodes, node);
+            insert_node(nodes, node);
         }
-        Update::Gone(node) => {
+        Update::Deleted(node) => {
             nodes.names.remove(&node.metadata.name);
-            nodes.lasting.remove(&node.metadata.name);
-            nodes.went.insert(node.metadata.name);
+            nodes.control_plane.remove(&node.metadata.name);
+            nodes.deleted.insert(node.metadata.name);
         }
-        Update::Answer(_) | Update::Alive(_) | Update::Failed(_) => {}
+        Update::Fetched(_) | Update::Alive(_) | Update::Failed(_) => {}
     }
 }
 
 impl Kube {
-    /// Follows the Nodes for ever: a list in pages, then changes, from where it stood
-    /// when a connection breaks, with growing pauses.
+    /// Keeps `nodes` up to date, forever: lists the Nodes in pages, then watches them. If the
+    /// connection breaks, resumes from the last position with exponential backoff.
     pub async fn watch_nodes(&self, nodes: &Mutex<Nodes>) {
         let kube = self.clone();
-        let note = move |verb, resource, outcome: Outcome<'_>| {
-            kube.note_outcome(ApiPermission::cluster(verb, resource), outcome);
+        let observer = move |verb, resource, outcome: Outcome<'_>| {
+            kube.record_outcome(ApiPermission::cluster(verb, resource), outcome);
         };
         let collection = Collection {
             path: PATH,
-            other: None,
+            alternate_path: None,
             resource: "nodes",
             fields: None,
             large: true,
             metadata_only: true,
-            longest: pace::WATCH,
+            max_backoff: timing::MAX_VOTER_WATCH_BACKOFF,
         };
-        let (heard, mut hear) = mpsc::channel(QUEUE);
+        let (update, mut updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let listen = async {
-            let mut fresh = Nodes::default();
-            while let Some(heard) = hear.recv().await {
-                apply(&mut lock(nodes), &mut fresh, heard);
+            let mut pending = Nodes::default();
+            while let Some(update) = updates.recv().await {
+                apply(&mut lock(nodes), &mut pending, update);
             }
         };
-        let asked = Asked::new(self.client(), Arc::new(note)).until(self.comeback());
-        tokio::join!(follow(asked, collection, heard, |heard| heard), listen);
+        let client = ObservedClient::new(self.client(), Arc::new(observer))
+            .with_outage_end_signal(self.outage_end_signal());
+        tokio::join!(list_and_watch(client, collection, update, |update| update), listen);
     }
 
-    /// What a Node says of its machine's future; `None` if there is no such Node.
-    pub async fn node_fate(&self, name: &str) -> Result<Option<Fate>, KubeError> {
+    /// Returns whether the Node's machine is about to be removed, or `None` if the Node does not
+    /// exist.
+    pub async fn node_removal_status(
+        &self,
+        name: &str,
+    ) -> Result<Option<RemovalStatus>, KubeError> {
         let request = Request::new(PATH).get(name, &GetParams::default());
         let found = async {
             let request = request.map_err(kube::Error::BuildRequest)?;
-            self.client().request::<Marked>(request).await
+            self.client().request::<RemovalSignals>(request).await
         };
-        match self.ask(ApiPermission::cluster("get", "nodes"), found).await {
-            Ok(node) => Ok(Some(node.fate())),
+        match self.request(ApiPermission::cluster("get", "nodes"), found).await {
+            Ok(node) => Ok(Some(node.removal_status())),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Every Node, by the latest word, and whether it says that it is in this cluster.
-    pub async fn every_node(
+    /// Returns every Node's name, and whether its annotation names `cluster`. Bypasses the API
+    /// server's cache.
+    pub async fn node_memberships(
         &self,
         cluster: ClusterId,
     ) -> Result<BTreeMap<String, bool>, KubeError> {
-        let says = |notes: &BTreeMap<String, String>| notes.get(CLUSTER)?.parse().ok();
+        let cluster_of =
+            |annotations: &BTreeMap<String, String>| annotations.get(CLUSTER)?.parse().ok();
         let joined = |node: ObjectMeta| {
-            let joined = node.annotations.as_ref().and_then(says) == Some(cluster);
+            let joined = node.annotations.as_ref().and_then(cluster_of) == Some(cluster);
             Some((node.name?, joined))
         };
         Ok(self.list_nodes(joined).await?.into_iter().collect_tree())
     }
 
-    /// The names of all Nodes, by the latest word.
+    /// Returns the names of all Nodes, bypassing the API server's cache.
     pub async fn node_names(&self) -> Result<Vec<String>, KubeError> {
         self.list_nodes(|node| node.name).await
     }
 
-    /// What `take` makes of each Node: of thousands, all would be much to keep.
+    /// Lists all Nodes and keeps only what `take` extracts, because the full metadata of thousands
+    /// of Nodes is large.
     async fn list_nodes<T>(
         &self,
         take: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
-        let mut params = ListParams::default().limit(PAGE);
+        let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut all = Vec::new();
         loop {
             let page = self
-                .ask(ApiPermission::cluster("list", "nodes"), nodes.list_metadata(&params))
+                .request(ApiPermission::cluster("list", "nodes"), nodes.list_metadata(&params))
                 .await?;
             all.extend(page.items.into_iter().filter_map(|node| take(node.metadata)));
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
@@ -262,48 +273,51 @@ mod tests {
 
     use weft_proto::id::NodeId;
 
-    use super::super::departed::{Departed, GRACE, Member};
+    use super::super::departed::{DepartureTracker, EVICTION_GRACE_PERIOD, Member};
     use super::*;
 
-    fn named(name: &str) -> Named {
+    fn named(name: &str) -> WatchedNode {
         let text =
             format!(r#"{{"kind":"x","metadata":{{"name":"{name}","resourceVersion":"7"}}}}"#);
         serde_json::from_str(&text).unwrap()
     }
 
     #[test]
-    fn a_machine_that_is_about_to_go_is_marked_in_many_ways() {
-        let mark = |metadata: &str, spec: &str| {
+    fn taints_cordoning_and_deletion_signal_removal() {
+        let status = |metadata: &str, spec: &str| {
             let text = format!(r#"{{"metadata":{{"name":"n1"{metadata}}},"spec":{{{spec}}}}}"#);
-            serde_json::from_str::<Marked>(&text).unwrap().fate()
+            serde_json::from_str::<RemovalSignals>(&text).unwrap().removal_status()
         };
         let taint = |key: &str| {
             format!(r#""taints":[{{"key":"x"}},{{"key":"{key}","effect":"NoSchedule"}}]"#)
         };
-        assert_eq!(mark("", r#""podCIDR":"10.0.0.0/24""#), Fate::Stays);
-        assert_eq!(mark("", &taint("node.kubernetes.io/not-ready")), Fate::Stays);
-        for key in GOING {
-            assert_eq!(mark("", &taint(key)), Fate::Goes, "{key}");
+        assert_eq!(status("", r#""podCIDR":"10.0.0.0/24""#), RemovalStatus::NotPlanned);
+        assert_eq!(status("", &taint("node.kubernetes.io/not-ready")), RemovalStatus::NotPlanned);
+        for key in IMMINENT_REMOVAL_TAINTS {
+            assert_eq!(status("", &taint(key)), RemovalStatus::Imminent, "{key}");
         }
-        for key in PERHAPS {
-            assert_eq!(mark("", &taint(key)), Fate::MayGo, "{key}");
+        for key in POSSIBLE_REMOVAL_TAINTS {
+            assert_eq!(status("", &taint(key)), RemovalStatus::Possible, "{key}");
         }
-        let ending = r#","deletionTimestamp":"2026-01-01T00:00:00Z""#;
-        assert_eq!(mark(ending, ""), Fate::Goes);
+        let terminating = r#","deletionTimestamp":"2026-01-01T00:00:00Z""#;
+        assert_eq!(status(terminating, ""), RemovalStatus::Imminent);
         let cordoned = r#""unschedulable":true"#;
-        assert_eq!(mark("", cordoned), Fate::MayGo);
-        // Cluster API drains it, to put another one in its place.
-        assert_eq!(mark("", &format!("{cordoned},{}", taint(OUTDATED))), Fate::Goes);
+        assert_eq!(status("", cordoned), RemovalStatus::Possible);
+        // Cluster API is draining the Node in order to replace it.
+        assert_eq!(
+            status("", &format!("{cordoned},{}", taint(OUTDATED_TAINT))),
+            RemovalStatus::Imminent
+        );
     }
 
     #[test]
-    fn servers_are_known_by_their_labels() {
+    fn control_plane_nodes_are_recognized_by_their_labels() {
         let mut nodes = Nodes::default();
         let mut put = |labels: &str| {
             let text = format!(r#"{{"metadata":{{"name":"n1","labels":{{{labels}}}}}}}"#);
             let node = serde_json::from_str(&text).unwrap();
             apply(&mut nodes, &mut Nodes::default(), Update::Put(node));
-            (nodes.lasting.len(), std::mem::take(&mut nodes.changed).len())
+            (nodes.control_plane.len(), std::mem::take(&mut nodes.changed).len())
         };
         assert_eq!(put(r#""a":"b""#), (0, 1));
         for role in ["control-plane", "master", "etcd"] {
@@ -314,9 +328,9 @@ mod tests {
 
     #[test]
     fn a_new_list_replaces_the_old_one_at_its_end() {
-        let (mut nodes, mut fresh) = (Nodes::default(), Nodes::default());
-        let mut play = |heard| {
-            apply(&mut nodes, &mut fresh, heard);
+        let (mut nodes, mut pending) = (Nodes::default(), Nodes::default());
+        let mut play = |update| {
+            apply(&mut nodes, &mut pending, update);
             (nodes.complete, nodes.names.iter().cloned().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(play(Update::Begin("7".into())), (false, String::new()));
@@ -324,19 +338,19 @@ mod tests {
         assert_eq!(play(Update::End("7".into())), (true, "a".into()));
         assert_eq!(play(Update::Put(named("b"))), (true, "a b".into()));
         assert_eq!(play(Update::Put(named("b"))), (true, "a b".into()));
-        // A list that breaks off is begun anew.
+        // An interrupted list starts over.
         assert_eq!(play(Update::Begin("7".into())), (true, "a b".into()));
         play(Update::Items(vec![named("c")]));
         assert_eq!(play(Update::Begin("7".into())), (true, "a b".into()));
         assert_eq!(play(Update::Items(vec![named("b")])), (true, "a b".into()));
         assert_eq!(play(Update::Alive(None)), (true, "a b".into()));
         assert_eq!(play(Update::End("9".into())), (true, "b".into()));
-        assert_eq!(play(Update::Gone(named("b"))), (true, String::new()));
+        assert_eq!(play(Update::Deleted(named("b"))), (true, String::new()));
         assert_eq!(named("a").version(), "7");
     }
 
     #[test]
-    fn a_node_that_was_there_only_between_two_looks_is_gone_too() {
+    fn a_node_that_existed_only_between_two_snapshots_counts_as_deleted() {
         let member = |name: &str| Member { name: name.to_owned(), alive: true };
         let ids = [1, 2].map(|id| NodeId([id; 16]));
         let members = ids.into_iter().zip(["n1", "n2"].map(member)).collect();
@@ -344,17 +358,17 @@ mod tests {
             let items = names.iter().copied().map(named).collect();
             vec![Update::Begin("7".into()), Update::Items(items), Update::End("7".into())]
         };
-        for goes in [vec![Update::Gone(named("n2"))], list(&["n1"])] {
-            let (mut nodes, mut fresh) = (Nodes::default(), Nodes::default());
-            let (mut departed, start) = (Departed::default(), Instant::now());
-            // This look comes before the list, the next one after the Node was deleted.
+        for deletion in [vec![Update::Deleted(named("n2"))], list(&["n1"])] {
+            let (mut nodes, mut pending) = (Nodes::default(), Nodes::default());
+            let (mut departed, start) = (DepartureTracker::default(), Instant::now());
+            // This snapshot precedes the list, and the next one follows the Node's deletion.
             departed.evaluate(&nodes.snapshot(), "n1", &members, start);
-            for heard in list(&["n1", "n2"]).into_iter().chain(goes) {
-                apply(&mut nodes, &mut fresh, heard);
+            for update in list(&["n1", "n2"]).into_iter().chain(deletion) {
+                apply(&mut nodes, &mut pending, update);
             }
             let mut alive = |at| departed.evaluate(&nodes.snapshot(), "n1", &members, at).alive;
             assert!(alive(start).is_empty());
-            assert_eq!(alive(start + GRACE), ["n2"]);
+            assert_eq!(alive(start + EVICTION_GRACE_PERIOD), ["n2"]);
         }
     }
 }

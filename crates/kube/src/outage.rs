@@ -1,7 +1,7 @@
-//! Ends the pauses of all who wait for the API server, once one of them is answered.
+//! Wakes all tasks that are backing off from the API server as soon as one of them gets a response.
 //!
-//! While nobody answers, everybody's pause grows, to half a minute and more. So after an outage
-//! some would go on waiting for a server that has long been back.
+//! During an outage, every task's backoff grows to half a minute or more. Without this, some tasks
+//! would keep waiting long after the server has recovered.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -11,85 +11,86 @@ use tokio::sync::watch;
 
 use weft_host::lock;
 
-/// A server that has just started refuses what its rules allow, until it has read them.
-pub(crate) const WARMING: Duration = Duration::from_secs(25);
+/// How long a server that has just started may deny allowed requests, because it has not loaded its
+/// RBAC rules yet.
+pub(crate) const SERVER_WARMUP_PERIOD: Duration = Duration::from_secs(25);
 
-/// What requests tell of an outage: pure.
+/// Detects the start and end of an outage from request outcomes. Does no I/O.
 #[derive(Debug, Default)]
 struct OutageState {
-    away: bool,
-    /// When the last outage was over.
-    back: Option<Instant>,
-    /// Somebody was refused since then.
-    refused: bool,
+    down: bool,
+    /// When the last outage ended.
+    recovered_at: Option<Instant>,
+    /// Whether a request has been denied since then.
+    denied: bool,
 }
 
 impl OutageState {
-    /// Takes in the code of an answer, or that there was none. True if it is worth asking again for
-    /// whoever was not answered, or refused.
+    /// Records a response's status code, or `None` if there was no response. Returns true if
+    /// requests that failed or were denied are now worth retrying.
     fn record(&mut self, code: Option<StatusCode>, now: Instant) -> bool {
         match code {
-            // It lives, and wants to be asked less.
+            // The server is up, but wants fewer requests.
             Some(StatusCode::TOO_MANY_REQUESTS) => false,
-            Some(code) if !code.is_server_error() => self.answered(code, now),
+            Some(code) if !code.is_server_error() => self.record_response(code, now),
             _ => {
-                self.away = true;
+                self.down = true;
                 false
             }
         }
     }
 
-    fn answered(&mut self, code: StatusCode, now: Instant) -> bool {
-        let returned = std::mem::take(&mut self.away);
-        if returned {
-            (self.back, self.refused) = (Some(now), false);
+    fn record_response(&mut self, code: StatusCode, now: Instant) -> bool {
+        let recovered = std::mem::take(&mut self.down);
+        if recovered {
+            (self.recovered_at, self.denied) = (Some(now), false);
         }
         if matches!(code, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
-            self.refused = true;
+            self.denied = true;
             return false;
         }
-        let warms = self.back.is_some_and(|back| now < back + WARMING);
-        returned || std::mem::take(&mut self.refused) && warms
+        let warming_up = self.recovered_at.is_some_and(|back| now < back + SERVER_WARMUP_PERIOD);
+        recovered || std::mem::take(&mut self.denied) && warming_up
     }
 }
 
-/// What is known of outages of one API server.
+/// Tracks the outages of one API server.
 #[derive(Debug)]
 pub(crate) struct Outages {
     state: Mutex<OutageState>,
-    ends: watch::Sender<u64>,
+    recoveries: watch::Sender<u64>,
 }
 
 impl Default for Outages {
     fn default() -> Self {
-        Self { state: Mutex::default(), ends: watch::Sender::new(0) }
+        Self { state: Mutex::default(), recoveries: watch::Sender::new(0) }
     }
 }
 
 impl Outages {
-    /// Takes in how a request went.
+    /// Records the outcome of a request.
     pub(crate) fn record(&self, code: Option<StatusCode>) {
         if lock(&self.state).record(code, Instant::now()) {
-            self.ends.send_modify(|count| *count += 1);
+            self.recoveries.send_modify(|count| *count += 1);
         }
     }
 
-    /// Tells of their ends.
-    pub(crate) fn watch(&self) -> Comeback {
-        Comeback(self.ends.subscribe())
+    /// Subscribes to the ends of outages.
+    pub(crate) fn watch(&self) -> OutageEndSignal {
+        OutageEndSignal(self.recoveries.subscribe())
     }
 }
 
-/// Tells when the API server is back after an outage. Clones are independent.
+/// Signals that the API server has recovered from an outage. Clones are independent.
 #[derive(Debug, Clone)]
-pub struct Comeback(watch::Receiver<u64>);
+pub struct OutageEndSignal(watch::Receiver<u64>);
 
-impl Comeback {
-    /// Waits for the end of an outage that ends from now on.
-    pub async fn next(&mut self) {
+impl OutageEndSignal {
+    /// Waits for the next end of an outage. Outages that ended before this call are ignored.
+    pub async fn wait(&mut self) {
         self.0.mark_unchanged();
         if self.0.changed().await.is_err() {
-            // Nobody asks any more.
+            // The sender is gone, so no more requests will be made.
             std::future::pending::<()>().await;
         }
     }
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_answer_after_an_outage_wakes_the_others_and_no_other_does() {
+    fn only_the_first_response_after_an_outage_wakes_waiters() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let (ok, busy, broken) = (
@@ -110,16 +111,16 @@ mod tests {
         );
         let mut state = OutageState::default();
         assert!(!state.record(ok, at(0)), "there was no outage");
-        for silence in [None, broken] {
-            assert!(!state.record(silence, at(10)) && !state.record(busy, at(11)));
-            // Something that is not there is an answer, too.
+        for failure in [None, broken] {
+            assert!(!state.record(failure, at(10)) && !state.record(busy, at(11)));
+            // A 404 also shows that the server is up.
             assert!(state.record(Some(StatusCode::NOT_FOUND), at(12)));
             assert!(!state.record(ok, at(13)));
         }
     }
 
     #[test]
-    fn a_server_that_has_read_its_rules_wakes_whom_it_refused_before() {
+    fn the_first_success_after_warmup_denials_wakes_waiters() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let (ok, forbidden) = (Some(StatusCode::OK), Some(StatusCode::FORBIDDEN));
@@ -127,24 +128,24 @@ mod tests {
         state.record(None, at(0));
         assert!(!state.record(forbidden, at(10)), "whoever comes now is refused as well");
         assert!(state.record(ok, at(12)));
-        // A right that is missing for good makes nobody ask all the time.
+        // A permanently missing permission does not cause constant retries.
         for s in [40, 50, 60] {
             assert!(!state.record(forbidden, at(s)) && !state.record(ok, at(s + 1)));
         }
     }
 
     #[tokio::test]
-    async fn an_end_of_before_is_no_news() {
+    async fn an_outage_that_ended_earlier_does_not_wake_waiters() {
         let outages = Outages::default();
-        let mut comeback = outages.watch();
+        let mut signal = outages.watch();
         let outage = || {
             outages.record(None);
             outages.record(Some(StatusCode::OK));
         };
         outage();
-        let late = tokio::time::timeout(Duration::from_millis(20), comeback.next()).await;
+        let late = tokio::time::timeout(Duration::from_millis(20), signal.wait()).await;
         assert!(late.is_err());
-        let (mut waits, ends) = (comeback.clone(), async { outage() });
-        tokio::join!(waits.next(), ends);
+        let (mut waits, ends) = (signal.clone(), async { outage() });
+        tokio::join!(waits.wait(), ends);
     }
 }

@@ -48,19 +48,19 @@ fn parse_flannel(json: &str) -> Vec<IpNet> {
 /// caller would otherwise fall back to a pod CIDR that can never be changed.
 fn optional<T>(result: Result<T, KubeError>) -> Result<Option<T>, KubeError> {
     match result {
-        Err(error) if error.is_away() => Err(error),
+        Err(error) if error.is_outage() => Err(error),
         result => Ok(result.ok()),
     }
 }
 
 impl Kube {
-    /// Returns kubeadm's `podSubnet`, or nothing if it is not set.
+    /// Returns kubeadm's `podSubnet`, or an empty list if it is not set.
     pub async fn kubeadm_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
         let yaml = self.config_map_entry("kube-system", "kubeadm-config", "ClusterConfiguration");
         Ok(yaml.await?.as_deref().map(parse_kubeadm).unwrap_or_default())
     }
 
-    /// Returns flannel's `Network` and `IPv6Network`, or nothing if flannel has no ConfigMap.
+    /// Returns flannel's `Network` and `IPv6Network`, or an empty list if flannel has no ConfigMap.
     pub async fn flannel_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
         for (namespace, name) in FLANNEL_CONFIG_MAPS {
             if let Some(json) = self.config_map_entry(namespace, name, "net-conf.json").await? {
@@ -76,7 +76,7 @@ impl Kube {
             let request = Request::new("/api/v1/nodes").get(self.node_name(), &GetParams::any());
             self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
         };
-        let node = optional(self.try_hint(GET_NODE, get).await)?.unwrap_or_default();
+        let node = optional(self.try_request_optional(GET_NODE, get).await)?.unwrap_or_default();
         Ok(node["spec"]["podCIDR"].as_str().is_some_and(|cidr| !cidr.is_empty()))
     }
 
@@ -87,14 +87,14 @@ impl Kube {
         key: &str,
     ) -> Result<Option<String>, KubeError> {
         let maps: Api<ConfigMap> = Api::namespaced(self.client(), namespace);
-        let map = optional(self.try_hint(GET_CONFIG_MAP, maps.get(name)).await)?;
+        let map = optional(self.try_request_optional(GET_CONFIG_MAP, maps.get(name)).await)?;
         Ok(map.and_then(|map| map.data?.remove(key)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::ledger::list;
+    use weft_proto::ledger::format_ranges;
 
     use super::*;
 
@@ -105,7 +105,7 @@ mod tests {
             parse_kubeadm(&yaml)
         };
         let dual = parse("networking:\n  dnsDomain: a\n  podSubnet: fd00:1::/56,10.244.0.0/16\n");
-        assert_eq!(list(&dual), "fd00:1::/56,10.244.0.0/16");
+        assert_eq!(format_ranges(&dual), "fd00:1::/56,10.244.0.0/16");
         for without in ["networking:\n  serviceSubnet: 10.96.0.0/12\n", "", "networking: ["] {
             assert_eq!(parse(without), []);
         }
@@ -118,9 +118,12 @@ mod tests {
                 r#"{{{switches}"Network":"10.244.0.0/16","IPv6Network":"fd00:1::/56"}}"#
             ))
         };
-        assert_eq!(list(&parse("")), "10.244.0.0/16");
+        assert_eq!(format_ranges(&parse("")), "10.244.0.0/16");
         assert_eq!(parse(r#""EnableIPv6":true,"#).len(), 2);
-        assert_eq!(list(&parse(r#""EnableIPv4":false,"EnableIPv6":true,"#)), "fd00:1::/56");
+        assert_eq!(
+            format_ranges(&parse(r#""EnableIPv4":false,"EnableIPv6":true,"#)),
+            "fd00:1::/56"
+        );
         assert_eq!(parse_flannel("[]"), []);
     }
 }

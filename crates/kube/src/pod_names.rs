@@ -1,4 +1,4 @@
-//! Names of the pods of a node whose agent cannot be asked.
+//! Looks up the pod names of a node whose agent is unreachable.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use super::{ApiPermission, Kube, KubeError};
 const LIST_PODS: ApiPermission = ApiPermission::cluster("list", "pods");
 
 impl Kube {
-    /// Returns `namespace/name` by address for the pods that have an address in a node's pod network.
+    /// Maps the pod network addresses on `node` to the `namespace/name` of their pods.
     pub async fn pod_names(&self, node: &str) -> Result<BTreeMap<IpAddr, String>, KubeError> {
         // The API server's watch cache has an index by node; etcd has none.
         let params = ListParams::default().fields(&format!("spec.nodeName={node}")).match_any();

@@ -1,4 +1,5 @@
-//! Whom kube-proxy takes for a pod. It serves its configuration on every node.
+//! Finds out how kube-proxy recognizes pod traffic, from the configuration that it serves on every
+//! node.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -10,147 +11,155 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weft_proto::names::VETH_PREFIX;
 
-/// Where its metrics are, unless told otherwise.
-const PORT: u16 = 10249;
-/// It is on this machine.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Much more than it has to say: while it is away, anybody may have the port.
-const LARGEST: u64 = 256 << 10;
-/// One that is updated is away for seconds. Who is silent for longer does not follow the services.
-const STOPPED: Duration = Duration::from_secs(60);
-/// Who is silent for so long does not just restart: there is no kube-proxy any more.
-const GONE: Duration = Duration::from_secs(180);
+/// kube-proxy's default metrics port.
+const METRICS_PORT: u16 = 10249;
+/// Short, because kube-proxy runs on this machine.
+const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Far more than kube-proxy's response. The limit is needed because any process may bind the port
+/// while kube-proxy is down.
+const MAX_RESPONSE_LEN: u64 = 256 << 10;
+/// An update takes kube-proxy down for seconds. If it is unresponsive for longer than this, it is
+/// no longer syncing Services.
+const STOPPED_THRESHOLD: Duration = Duration::from_secs(60);
+/// If kube-proxy is unresponsive for this long, it has been removed rather than restarted, and its
+/// settings no longer apply.
+const SETTINGS_TTL: Duration = Duration::from_secs(180);
 
-/// What of its configuration decides whether pods reach services with their own address.
+/// The kube-proxy settings that determine whether pods keep their source address when they connect
+/// to Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The ranges of `clusterCIDR`; none if it takes everybody for a pod, or does not go by ranges.
-    pub pods: Vec<IpNet>,
-    /// What hides pods behind their node, wherever their addresses are.
-    pub hiding: Vec<Hiding>,
+    /// The CIDRs in `clusterCIDR`. Empty if kube-proxy treats all traffic as pod traffic, or does
+    /// not detect it by CIDR.
+    pub cluster_cidrs: Vec<IpNet>,
+    /// Settings that make kube-proxy masquerade pod traffic regardless of the pod's address.
+    pub masquerade_causes: Vec<MasqueradeCause>,
 }
 
-/// A setting by which pods reach services with their node's address.
+/// A setting that makes kube-proxy SNAT traffic from pods to Services to the node's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Hiding {
-    /// `masqueradeAll`: nobody keeps his address.
-    Everybody {
-        /// The key that has it.
-        under: &'static str,
+pub enum MasqueradeCause {
+    /// `masqueradeAll`: all Service traffic is masqueraded.
+    MasqueradeAll {
+        /// The configuration section that contains the setting.
+        section: &'static str,
     },
-    /// A pod is who has an address of its Node's `podCIDR`: weft does not follow that.
+    /// Pods are recognized by the Node's `podCIDR`, which weft does not allocate from.
     NodeCidr,
-    /// A pod is who comes in by a bridge: each of weft's has an interface of its own.
+    /// Pods are recognized by a bridge interface, but each weft pod has its own interface and no
+    /// bridge.
     Bridge,
-    /// A pod is who comes in by an interface with such a name, and weft's have others.
+    /// Pods are recognized by this interface name prefix, which weft's interfaces do not have.
     Prefix(String),
 }
 
-/// What kube-proxy said last.
+/// The most recent settings received from kube-proxy.
 #[derive(Debug, Default)]
 pub struct LastSettings {
     settings: Settings,
-    /// It has answered in this life of the agent.
-    answered: bool,
-    /// When it was first asked, and last, without an answer since.
-    silent: Option<(Instant, Instant)>,
+    /// Whether kube-proxy has responded during this run of the agent.
+    has_responded: bool,
+    /// Times of the first and last failed request since the last response.
+    failing: Option<(Instant, Instant)>,
 }
 
 impl LastSettings {
-    /// Takes an answer of [`settings`], or that there was none; those that count now.
-    pub fn update(&mut self, told: Option<Settings>, now: Instant) -> &Settings {
-        if let Some(settings) = told {
-            *self = Self { settings, answered: true, silent: None };
+    /// Records the result of [`fetch_settings`], and returns the settings that now apply.
+    pub fn update(&mut self, fetched: Option<Settings>, now: Instant) -> &Settings {
+        if let Some(settings) = fetched {
+            *self = Self { settings, has_responded: true, failing: None };
             return &self.settings;
         }
-        self.silent = Some((self.silent.map_or(now, |(first, _)| first), now));
-        if self.silence() >= GONE {
+        self.failing = Some((self.failing.map_or(now, |(first, _)| first), now));
+        if self.downtime() >= SETTINGS_TTL {
             self.settings = Settings::default();
         }
         &self.settings
     }
 
-    /// There was a kube-proxy, and it does not answer any more.
+    /// Returns true if kube-proxy responded earlier but has stopped responding.
     pub fn has_stopped(&self) -> bool {
-        self.answered && self.silence() >= STOPPED
+        self.has_responded && self.downtime() >= STOPPED_THRESHOLD
     }
 
-    fn silence(&self) -> Duration {
-        self.silent.map_or(Duration::ZERO, |(first, last)| last.saturating_duration_since(first))
+    fn downtime(&self) -> Duration {
+        self.failing.map_or(Duration::ZERO, |(first, last)| last.saturating_duration_since(first))
     }
 }
 
-/// See [`Settings::pods`].
-pub async fn pods() -> Option<Vec<IpNet>> {
-    settings().await.map(|settings| settings.pods)
+/// Fetches only [`Settings::cluster_cidrs`].
+pub async fn fetch_cluster_cidrs() -> Option<Vec<IpNet>> {
+    fetch_settings().await.map(|settings| settings.cluster_cidrs)
 }
 
-/// `None` if kube-proxy does not answer.
-pub async fn settings() -> Option<Settings> {
-    read(&tokio::time::timeout(PATIENCE, ask()).await.ok()?.ok()?)
+/// Fetches kube-proxy's settings. Returns `None` if it does not respond.
+pub async fn fetch_settings() -> Option<Settings> {
+    parse_configz(&tokio::time::timeout(CONFIGZ_TIMEOUT, get_configz()).await.ok()?.ok()?)
 }
 
-async fn ask() -> io::Result<Vec<u8>> {
-    // Where the cluster's first family is IPv6, it listens at `::1` alone.
-    let mut stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).await {
+async fn get_configz() -> io::Result<Vec<u8>> {
+    // If the cluster's primary address family is IPv6, kube-proxy listens only on `::1`.
+    let mut stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT)).await {
         Ok(stream) => stream,
-        Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, PORT)).await?,
+        Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, METRICS_PORT)).await?,
     };
-    // By this version an answer is in one piece, and ends with its connection.
+    // With HTTP/1.0, the response is not chunked and ends when the connection closes.
     stream.write_all(b"GET /configz HTTP/1.0\r\n\r\n").await?;
-    let mut answer = Vec::new();
-    stream.take(LARGEST).read_to_end(&mut answer).await?;
-    Ok(answer)
+    let mut response = Vec::new();
+    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut response).await?;
+    Ok(response)
 }
 
-/// In k3s there are the configurations of others, too.
-fn read(answer: &[u8]) -> Option<Settings> {
-    let (_, body) = std::str::from_utf8(answer).ok()?.split_once("\r\n\r\n")?;
+/// Parses the `/configz` response. On k3s, it also contains the configuration of other components.
+fn parse_configz(response: &[u8]) -> Option<Settings> {
+    let (_, body) = std::str::from_utf8(response).ok()?.split_once("\r\n\r\n")?;
     let all: Value = serde_json::from_str(body).ok()?;
     let config = all.get("kubeproxy.config.k8s.io")?;
-    let local = member(config, "detectLocal");
-    let (pods, mistaken) = match text(config, "detectLocalMode") {
-        "" | "ClusterCIDR" => (ranges(config, local), None),
-        "NodeCIDR" => (Vec::new(), Some(Hiding::NodeCidr)),
-        "BridgeInterface" => (Vec::new(), Some(Hiding::Bridge)),
+    let local = field(config, "detectLocal");
+    let (cluster_cidrs, detection_mismatch) = match string_field(config, "detectLocalMode") {
+        "" | "ClusterCIDR" => (parse_cluster_cidrs(config, local), None),
+        "NodeCIDR" => (Vec::new(), Some(MasqueradeCause::NodeCidr)),
+        "BridgeInterface" => (Vec::new(), Some(MasqueradeCause::Bridge)),
         "InterfaceNamePrefix" => {
-            let prefix = local.map_or("", |local| text(local, "interfaceNamePrefix"));
+            let prefix = local.map_or("", |local| string_field(local, "interfaceNamePrefix"));
             let other = !VETH_PREFIX.starts_with(prefix);
-            (Vec::new(), other.then(|| Hiding::Prefix(prefix.to_owned())))
+            (Vec::new(), other.then(|| MasqueradeCause::Prefix(prefix.to_owned())))
         }
-        // One that is to come: nobody knows what it does.
+        // A future mode, whose behavior is unknown.
         _ => (Vec::new(), None),
     };
-    let hiding = everybody(config).into_iter().chain(mistaken).collect();
-    Some(Settings { pods, hiding })
+    let masquerade_causes = masquerade_all(config).into_iter().chain(detection_mismatch).collect();
+    Some(Settings { cluster_cidrs, masquerade_causes })
 }
 
-/// One text for both families, or a list.
-fn ranges(config: &Value, local: Option<&Value>) -> Vec<IpNet> {
-    let list = local.and_then(|local| member(local, "clusterCIDRs")).and_then(Value::as_array);
+/// Parses the cluster CIDRs, which are either one comma-separated string or a list.
+fn parse_cluster_cidrs(config: &Value, local: Option<&Value>) -> Vec<IpNet> {
+    let list = local.and_then(|local| field(local, "clusterCIDRs")).and_then(Value::as_array);
     let list = list.into_iter().flatten().filter_map(Value::as_str);
-    let nets = list.chain([text(config, "clusterCIDR")]).flat_map(|nets| nets.split(','));
+    let nets = list.chain([string_field(config, "clusterCIDR")]).flat_map(|nets| nets.split(','));
     nets.filter_map(|net| net.trim().parse().ok()).collect()
 }
 
-/// The mode nftables has its own setting, and the others share one. Some versions tell it where they
-/// keep it, which is the same place for all modes.
-fn everybody(config: &Value) -> Option<Hiding> {
-    let under = if text(config, "mode") == "nftables" { "nftables" } else { "iptables" };
+/// Checks `masqueradeAll`. The nftables mode has its own setting, and the other modes share the
+/// iptables one. Some versions report it in their internal location, `linux`, which is the same for
+/// all modes.
+fn masquerade_all(config: &Value) -> Option<MasqueradeCause> {
+    let section = if string_field(config, "mode") == "nftables" { "nftables" } else { "iptables" };
     let is_set = |group| {
-        let set = member(config, group).and_then(|group| member(group, "masqueradeAll"));
+        let set = field(config, group).and_then(|group| field(group, "masqueradeAll"));
         set.and_then(Value::as_bool) == Some(true)
     };
-    (is_set(under) || is_set("linux")).then_some(Hiding::Everybody { under })
+    (is_set(section) || is_set("linux")).then_some(MasqueradeCause::MasqueradeAll { section })
 }
 
-/// Nothing where it is not set.
-fn text<'a>(object: &'a Value, name: &str) -> &'a str {
-    member(object, name).and_then(Value::as_str).unwrap_or_default()
+/// Returns a string field, or an empty string if it is not set.
+fn string_field<'a>(object: &'a Value, name: &str) -> &'a str {
+    field(object, name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Whether names begin with a capital depends on its version.
-fn member<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+/// Looks up a field case-insensitively, because the capitalization depends on the kube-proxy
+/// version.
+fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let mut members = object.as_object()?.iter();
     members.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
@@ -163,63 +172,65 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
-    fn it_is_heard_where_ipv6_is_the_first_family() {
-        let heard = Ns::new("proxy").run(|| {
+    fn kube_proxy_is_reached_on_ipv6_loopback() {
+        let fetched = Ns::new("proxy").run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
-                let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, PORT)).await.unwrap();
+                let listener =
+                    TcpListener::bind((Ipv6Addr::LOCALHOST, METRICS_PORT)).await.unwrap();
                 tokio::spawn(async move {
                     let (mut stream, _) = listener.accept().await.unwrap();
                     let mut request = [0; 64];
                     assert!(stream.read(&mut request).await.unwrap() > 0);
                     let config = r#"{"kubeproxy.config.k8s.io":{"clusterCIDR":"fd00:42::/56"}}"#;
-                    let answer = format!("HTTP/1.0 200 OK\r\n\r\n{config}");
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+                    let response = format!("HTTP/1.0 200 OK\r\n\r\n{config}");
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 });
-                pods().await
+                fetch_cluster_cidrs().await
             })
         });
-        assert_eq!(heard, Some(vec!["fd00:42::/56".parse().unwrap()]));
+        assert_eq!(fetched, Some(vec!["fd00:42::/56".parse().unwrap()]));
     }
 
     #[test]
-    fn a_kube_proxy_that_is_gone_says_nothing_any_more() {
+    fn settings_expire_after_kube_proxy_is_gone() {
         let start = Instant::now();
         let pods = vec!["10.42.0.0/16".parse().unwrap()];
-        let (said, nothing) = (Settings { pods, hiding: Vec::new() }, Settings::default());
-        let mut heard = LastSettings::default();
-        assert_eq!(*heard.update(None, start), nothing, "there never was one");
-        heard.update(None, start + GONE);
-        assert!(!heard.has_stopped(), "something else may do its work");
-        assert_eq!(*heard.update(Some(said.clone()), start), said);
-        // It restarts, twice.
+        let (settings, defaults) =
+            (Settings { cluster_cidrs: pods, masquerade_causes: Vec::new() }, Settings::default());
+        let mut last = LastSettings::default();
+        assert_eq!(*last.update(None, start), defaults, "there never was one");
+        last.update(None, start + SETTINGS_TTL);
+        assert!(!last.has_stopped(), "something else may do its work");
+        assert_eq!(*last.update(Some(settings.clone()), start), settings);
+        // kube-proxy restarts twice.
         let at = |s| start + Duration::from_secs(s);
-        assert_eq!(*heard.update(None, at(10)), said);
-        heard.update(None, at(69));
-        assert!(!heard.has_stopped(), "it is updated");
-        assert_eq!(*heard.update(None, at(180)), said);
-        assert!(heard.has_stopped());
-        assert_eq!(*heard.update(Some(said.clone()), at(185)), said);
-        assert!(!heard.has_stopped());
-        assert_eq!(*heard.update(None, at(200)), said);
-        assert_eq!(*heard.update(None, at(380)), nothing);
-        assert_eq!(*heard.update(Some(said.clone()), at(390)), said, "there is one again");
-        heard.update(None, at(400));
-        heard.update(None, at(100_000));
-        assert!(heard.has_stopped(), "nobody knows whether something else does its work");
+        assert_eq!(*last.update(None, at(10)), settings);
+        last.update(None, at(69));
+        assert!(!last.has_stopped(), "it is updated");
+        assert_eq!(*last.update(None, at(180)), settings);
+        assert!(last.has_stopped());
+        assert_eq!(*last.update(Some(settings.clone()), at(185)), settings);
+        assert!(!last.has_stopped());
+        assert_eq!(*last.update(None, at(200)), settings);
+        assert_eq!(*last.update(None, at(380)), defaults);
+        assert_eq!(*last.update(Some(settings.clone()), at(390)), settings, "there is one again");
+        last.update(None, at(400));
+        last.update(None, at(100_000));
+        assert!(last.has_stopped(), "nobody knows whether something else does its work");
     }
 
-    fn answer(config: &str) -> Settings {
+    fn parse_config(config: &str) -> Settings {
         let text = format!(
             "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n\
              {{\"kubeletconfig\":{{\"ClusterCIDR\":\"10.1.0.0/16\"}},\
              \"kubeproxy.config.k8s.io\":{config}}}"
         );
-        read(text.as_bytes()).unwrap()
+        parse_configz(text.as_bytes()).unwrap()
     }
 
     #[test]
-    fn every_version_names_its_ranges() {
+    fn cluster_cidrs_are_parsed_for_every_version() {
         let both: Vec<IpNet> =
             ["10.42.0.0/16", "fd00:42::/56"].map(|net| net.parse().unwrap()).into();
         for config in [
@@ -229,17 +240,21 @@ mod tests {
                 "detectLocalMode":"ClusterCIDR","detectLocal":{"bridgeInterface":""},
                 "iptables":{"masqueradeAll":false},"mode":""}"#,
         ] {
-            assert_eq!(answer(config), Settings { pods: both.clone(), hiding: vec![] }, "{config}");
+            assert_eq!(
+                parse_config(config),
+                Settings { cluster_cidrs: both.clone(), masquerade_causes: vec![] },
+                "{config}"
+            );
         }
-        assert_eq!(answer(r#"{"clusterCIDR":"","detectLocal":{}}"#), Settings::default());
-        assert_eq!(read(b"HTTP/1.0 404 Not Found\r\n\r\n404 page not found"), None);
-        assert_eq!(read(b"\xff"), None);
+        assert_eq!(parse_config(r#"{"clusterCIDR":"","detectLocal":{}}"#), Settings::default());
+        assert_eq!(parse_configz(b"HTTP/1.0 404 Not Found\r\n\r\n404 page not found"), None);
+        assert_eq!(parse_configz(b"\xff"), None);
     }
 
     #[test]
-    fn what_hides_pods_behind_their_node_is_known() {
+    fn settings_that_masquerade_pods_are_detected() {
         let hiding = |config: &str| {
-            let mut found = answer(config).hiding;
+            let mut found = parse_config(config).masquerade_causes;
             assert!(found.len() < 2, "{found:?}");
             found.pop()
         };
@@ -249,20 +264,27 @@ mod tests {
             ))
         };
         assert_eq!((prefix("weft"), prefix("we")), (None, None));
-        assert_eq!(prefix("cali"), Some(Hiding::Prefix("cali".to_owned())));
-        assert_eq!(prefix("weft0"), Some(Hiding::Prefix("weft0".to_owned())), "only some have it");
-        // The range is not asked then.
+        assert_eq!(prefix("cali"), Some(MasqueradeCause::Prefix("cali".to_owned())));
+        assert_eq!(
+            prefix("weft0"),
+            Some(MasqueradeCause::Prefix("weft0".to_owned())),
+            "only some have it"
+        );
+        // These modes ignore the cluster CIDR.
         let mode = |mode: &str| {
-            let told =
-                answer(&format!(r#"{{"ClusterCIDR":"10.0.0.0/8","DetectLocalMode":"{mode}"}}"#));
-            assert_eq!(told.pods, []);
-            told.hiding
+            let settings = parse_config(&format!(
+                r#"{{"ClusterCIDR":"10.0.0.0/8","DetectLocalMode":"{mode}"}}"#
+            ));
+            assert_eq!(settings.cluster_cidrs, []);
+            settings.masquerade_causes
         };
-        assert_eq!(mode("NodeCIDR"), [Hiding::NodeCidr]);
-        assert_eq!(mode("BridgeInterface"), [Hiding::Bridge]);
+        assert_eq!(mode("NodeCIDR"), [MasqueradeCause::NodeCidr]);
+        assert_eq!(mode("BridgeInterface"), [MasqueradeCause::Bridge]);
         assert_eq!(mode("Unheard"), []);
-        let (iptables, nftables) =
-            (Hiding::Everybody { under: "iptables" }, Hiding::Everybody { under: "nftables" });
+        let (iptables, nftables) = (
+            MasqueradeCause::MasqueradeAll { section: "iptables" },
+            MasqueradeCause::MasqueradeAll { section: "nftables" },
+        );
         for (config, expected) in [
             (r#"{"iptables":{"masqueradeAll":true}}"#, Some(&iptables)),
             (r#"{"mode":"ipvs","iptables":{"masqueradeAll":true}}"#, Some(&iptables)),

@@ -1,36 +1,36 @@
-//! ConfigMap `weft`: read, create, compare-and-swap.
+//! Reads, creates and updates (by compare-and-swap) the `weft` ConfigMap.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
 use kube::core::ObjectMeta;
 
-use super::founding::Record;
-use super::{ApiPermission, Kube, KubeError, NAME};
+use super::bootstrap::Record;
+use super::{ApiPermission, Kube, KubeError, OBJECT_NAME};
 
-/// A record as it was read.
+/// A record, together with the version at which it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
-    /// What it says.
+pub struct VersionedRecord {
+    /// The parsed contents.
     pub record: Record,
-    /// Its resourceVersion: what a change is based on.
+    /// The ConfigMap's `resourceVersion`, which an update must match.
     pub version: String,
 }
 
-const GET: ApiPermission = ApiPermission::own("get", "configmaps");
-const CREATE: ApiPermission = ApiPermission::own("create", "configmaps");
-const UPDATE: ApiPermission = ApiPermission::own("update", "configmaps");
+const GET: ApiPermission = ApiPermission::in_namespace("get", "configmaps");
+const CREATE: ApiPermission = ApiPermission::in_namespace("create", "configmaps");
+const UPDATE: ApiPermission = ApiPermission::in_namespace("update", "configmaps");
 
-fn seen(map: &ConfigMap) -> Seen {
-    Seen {
+fn from_config_map(map: &ConfigMap) -> VersionedRecord {
+    VersionedRecord {
         record: Record::read(map.data.as_ref().unwrap_or(&std::collections::BTreeMap::new())),
         version: map.metadata.resource_version.clone().unwrap_or_default(),
     }
 }
 
-fn object(record: &Record, version: Option<&str>) -> ConfigMap {
+fn to_config_map(record: &Record, version: Option<&str>) -> ConfigMap {
     ConfigMap {
         metadata: ObjectMeta {
-            name: Some(NAME.into()),
+            name: Some(OBJECT_NAME.into()),
             resource_version: version.map(str::to_owned),
             ..ObjectMeta::default()
         },
@@ -40,40 +40,43 @@ fn object(record: &Record, version: Option<&str>) -> ConfigMap {
 }
 
 impl Kube {
-    fn maps(&self) -> Api<ConfigMap> {
+    fn config_maps(&self) -> Api<ConfigMap> {
         Api::namespaced(self.client(), self.namespace())
     }
 
-    /// The record, if there is one.
-    pub async fn record(&self) -> Result<Option<Seen>, KubeError> {
-        match self.ask(GET, self.maps().get(NAME)).await {
-            Ok(map) => Ok(Some(seen(&map))),
+    /// Returns the record, or `None` if the ConfigMap does not exist.
+    pub async fn record(&self) -> Result<Option<VersionedRecord>, KubeError> {
+        match self.request(GET, self.config_maps().get(OBJECT_NAME)).await {
+            Ok(map) => Ok(Some(from_config_map(&map))),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Creates the record; `None` if somebody was faster.
-    pub async fn create_record(&self, record: &Record) -> Result<Option<Seen>, KubeError> {
-        let map = object(record, None);
-        match self.ask(CREATE, self.maps().create(&PostParams::default(), &map)).await {
-            Ok(map) => Ok(Some(seen(&map))),
+    /// Creates the record. Returns `None` if another agent created it first.
+    pub async fn create_record(
+        &self,
+        record: &Record,
+    ) -> Result<Option<VersionedRecord>, KubeError> {
+        let map = to_config_map(record, None);
+        match self.request(CREATE, self.config_maps().create(&PostParams::default(), &map)).await {
+            Ok(map) => Ok(Some(from_config_map(&map))),
             Err(KubeError::Conflict(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Replaces the record that was read; `None` if it has changed meanwhile.
+    /// Replaces the record if it is still at `version`. Returns `None` if it has changed.
     pub async fn replace_record(
         &self,
         version: &str,
         record: &Record,
-    ) -> Result<Option<Seen>, KubeError> {
-        let map = object(record, Some(version));
-        let maps = self.maps();
-        match self.ask(UPDATE, maps.replace(NAME, &PostParams::default(), &map)).await {
-            Ok(map) => Ok(Some(seen(&map))),
-            // Changed or deleted in between.
+    ) -> Result<Option<VersionedRecord>, KubeError> {
+        let map = to_config_map(record, Some(version));
+        let maps = self.config_maps();
+        match self.request(UPDATE, maps.replace(OBJECT_NAME, &PostParams::default(), &map)).await {
+            Ok(map) => Ok(Some(from_config_map(&map))),
+            // Modified or deleted since it was read.
             Err(KubeError::Conflict(_) | KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }

@@ -1,25 +1,29 @@
-//! Who goes on with the cluster when most voters are gone with their machines: pure.
+//! Chooses the node that rebuilds the quorum when most voters' machines have been removed. Does no
+//! I/O.
 //!
-//! Programs that remove machines remove them first and their Nodes later, and most voters may be
-//! among them. Then a survivor founds consensus again from its ledger, as `agent recover` does.
-//! That must happen once, and never beside voters that live. So it takes all of this:
+//! Autoscalers remove machines first and their Nodes later, and may remove a majority of the
+//! voters. One survivor then restarts consensus from its own ledger, as `agent recover` does. That
+//! must happen only once, and never while the old voters are still alive. So all of the following
+//! are required:
 //!
-//! 1. Most voters are silent, for this node and through the tunnel.
-//! 2. **Whoever is silent has no Node any more** ([`assess`]). Who is silent and has one may be cut
-//!    off, and have a majority on the other side: one that this node has never heard of, even.
-//! 3. One survivor at a time *claims* the recovery in the ConfigMap `weft`, by compare-and-swap. For
-//!    [`WAIT`] everybody can read that. A leader that still has its majority takes the claim back
-//!    ([`object`]): its Node was deleted while it lives.
-//! 4. Then the survivor changes its claim into the right to recover, again by compare-and-swap, and
-//!    uses it within [`FRESH`].
+//! 1. A majority of the voters is unresponsive, both to this node and through the tunnel.
+//! 2. **Every unresponsive node's Node has been deleted** ([`assess_quorum`]). An unresponsive node
+//!    that still has a Node may only be partitioned, and may have a majority on its side, even one
+//!    that this node has never heard of.
+//! 3. One survivor at a time *claims* the recovery in the `weft` ConfigMap, by compare-and-swap.
+//!    The claim stays visible to all nodes for [`OBJECTION_PERIOD`]. A leader that still has a
+//!    majority revokes it ([`reconcile_as_leader`]); this happens if the leader's Node was deleted
+//!    while it is alive.
+//! 4. The survivor then converts its claim into a grant to recover, again by compare-and-swap, and
+//!    uses the grant within [`GRANT_TTL`].
 //!
-//! Each claim names the position at which the ledger goes on, beyond those of all claims before.
-//! So if a survivor vanishes half way, and another one takes over, the ledger of the first can never
-//! be taken for a continuation, whenever its machine comes back.
+//! Each claim names the position at which the ledger will continue, which is beyond that of every
+//! earlier claim. So if a survivor disappears halfway and another takes over, the first one's
+//! ledger can never be mistaken for a continuation, no matter when its machine returns.
 //!
-//! What none of this can see is a machine that lives, is cut off from the API server *and* from the
-//! survivors, and whose Node somebody has deleted all the same. To delete a Node is to say that its
-//! machine is gone, here as for its addresses ([`super::departed`]).
+//! None of this can detect a machine that is alive, is cut off from both the API server *and* the
+//! survivors, and whose Node was deleted anyway. Deleting a Node is taken as a statement that its
+//! machine is gone, just as it is for reclaiming its addresses ([`super::departed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,31 +35,31 @@ use weft_proto::id::NodeId;
 
 use super::departed::Member;
 
-/// So long a claim can be read before it counts.
-pub(crate) const WAIT: Duration = Duration::from_secs(15);
-/// The right to recover is used within this, or not at all.
-pub const FRESH: Duration = Duration::from_secs(10);
-/// A survivor that lives and gets no further is given up after this.
-pub(crate) const STALE: Duration = Duration::from_secs(60);
-/// After an objection, until the next claim.
-const AGAIN: Duration = Duration::from_secs(60);
+/// How long a claim must be visible before it can be converted into a grant.
+pub(crate) const OBJECTION_PERIOD: Duration = Duration::from_secs(15);
+/// A grant to recover must be used within this time, or it expires.
+pub const GRANT_TTL: Duration = Duration::from_secs(10);
+/// How long to wait for another live survivor that makes no progress.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before claiming again after a claim was revoked.
+const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// A survivor, and where its ledger goes on.
+/// A survivor, and the position at which its ledger continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
-    /// Who.
+pub struct RecoveryPoint {
+    /// The survivor's node ID.
     pub by: NodeId,
-    /// The position.
+    /// The ledger position.
     pub at: u64,
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for RecoveryPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.by, self.at)
     }
 }
 
-impl FromStr for Mark {
+impl FromStr for RecoveryPoint {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -64,196 +68,216 @@ impl FromStr for Mark {
     }
 }
 
-/// What the ConfigMap says of the voters, and of who goes on without them.
+/// The part of the ConfigMap that lists the voters and coordinates recovery from their loss.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Votes {
-    /// The voters, as their leader last knew them; nobody unless each of them had a Node.
+pub struct RecoveryRecord {
+    /// The voters, as their leader last knew them. Empty unless every voter had a Node.
     pub voters: BTreeSet<NodeId>,
-    /// Who wants to recover.
-    pub claim: Option<Mark>,
-    /// Who last had the right to.
-    pub recovered: Option<Mark>,
+    /// The pending claim to recover, if any.
+    pub claim: Option<RecoveryPoint>,
+    /// The most recent grant to recover.
+    pub recovered: Option<RecoveryPoint>,
 }
 
-const VOTERS: &str = "voters";
-const CLAIM: &str = "recovery";
-const RECOVERED: &str = "recovered";
+const VOTERS_KEY: &str = "voters";
+const CLAIM_KEY: &str = "recovery";
+const RECOVERED_KEY: &str = "recovered";
 
-impl Votes {
-    /// From the ConfigMap's data. What is malformed counts as not said.
+impl RecoveryRecord {
+    /// Parses the ConfigMap's data. Malformed entries are treated as absent.
     pub fn read(data: &BTreeMap<String, String>) -> Self {
         let text = |key: &str| data.get(key).map(String::as_str).unwrap_or_default();
-        let voters: Result<_, _> = text(VOTERS).split_whitespace().map(str::parse).collect();
+        let voters: Result<_, _> = text(VOTERS_KEY).split_whitespace().map(str::parse).collect();
         Self {
-            // With one that is not known, nothing is known of a majority.
+            // If one ID is malformed, the whole list is useless for determining a majority.
             voters: voters.unwrap_or_default(),
-            claim: text(CLAIM).parse().ok(),
-            recovered: text(RECOVERED).parse().ok(),
+            claim: text(CLAIM_KEY).parse().ok(),
+            recovered: text(RECOVERED_KEY).parse().ok(),
         }
     }
 
-    /// Its part of the ConfigMap's data.
+    /// Serializes this part of the ConfigMap's data.
     pub fn data(&self) -> impl Iterator<Item = (String, String)> {
         let ids: Vec<String> = self.voters.iter().map(ToString::to_string).collect();
         let voters = (!ids.is_empty()).then(|| ids.join(" "));
-        let mark = |mark: Option<Mark>| mark.map(|mark| mark.to_string());
-        let all = [(VOTERS, voters), (CLAIM, mark(self.claim)), (RECOVERED, mark(self.recovered))];
+        let mark = |mark: Option<RecoveryPoint>| mark.map(|mark| mark.to_string());
+        let all = [
+            (VOTERS_KEY, voters),
+            (CLAIM_KEY, mark(self.claim)),
+            (RECOVERED_KEY, mark(self.recovered)),
+        ];
         all.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?)))
     }
 }
 
-/// What a leader with a majority makes of it: its `voters`, and no claim of others.
-pub fn object(seen: &Votes, voters: &BTreeSet<NodeId>) -> Option<Votes> {
-    let right = Votes { voters: voters.clone(), claim: None, recovered: seen.recovered };
-    (right != *seen).then_some(right)
+/// Returns the record that a leader with a majority should write: its own `voters`, and no claim.
+/// Returns `None` if the record already matches.
+pub fn reconcile_as_leader(
+    seen: &RecoveryRecord,
+    voters: &BTreeSet<NodeId>,
+) -> Option<RecoveryRecord> {
+    let desired = RecoveryRecord { voters: voters.clone(), claim: None, recovered: seen.recovered };
+    (desired != *seen).then_some(desired)
 }
 
-/// Whether the cluster may go on without its voters.
+/// Whether the cluster may recover without its voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outlook {
-    /// Whoever is silent is gone, and most voters are.
+pub enum QuorumAssessment {
+    /// A majority of the voters is gone, and every unresponsive node's Node has been deleted.
     Lost,
-    /// These are silent, and have Nodes: they may be back, or be cut off.
-    Silent(BTreeSet<String>),
-    /// Enough voters answer: they elect a leader.
-    Enough,
-    /// It is not known whether all voters had Nodes, or this node itself has none.
+    /// These nodes are unresponsive but still have Nodes, so they may come back or may only be
+    /// partitioned.
+    Unresponsive(BTreeSet<String>),
+    /// Enough voters respond to elect a leader.
+    Available,
+    /// It is unknown whether all voters had Nodes, or this node has no Node itself.
     Unknown,
 }
 
-/// What a survivor sees.
+/// A survivor's view of the cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
-    /// Name of its own Node.
+pub struct SurvivorView<'a> {
+    /// Name of the survivor's own Node.
     pub own: &'a str,
-    /// So many voters answer that they could decide, by what consensus knows of them. The record is
-    /// no judge of that: their last leader may have had no way to the API server.
-    pub enough: bool,
+    /// Whether enough voters respond to form a quorum, according to the consensus layer. The
+    /// ConfigMap cannot decide this, because the last leader may have been unable to reach the API
+    /// server.
+    pub has_quorum: bool,
     /// Members of the ledger.
     pub members: &'a BTreeMap<NodeId, Member>,
-    /// Names of all that answer.
-    pub living: &'a BTreeSet<&'a str>,
-    /// Every Node of this Kubernetes, and whether it says to be in this cluster.
+    /// Names of all nodes that respond.
+    pub alive: &'a BTreeSet<&'a str>,
+    /// Every Node in this Kubernetes cluster, and whether its annotation names this weft cluster.
     pub nodes: &'a BTreeMap<String, bool>,
 }
 
-/// Whether the cluster may go on without its voters. Of voters that never had a Node, nothing can be
-/// known: the record says if there are none.
-pub fn assess(votes: &Votes, seen: Seen<'_>) -> Outlook {
-    let Seen { own, enough, members, living, nodes } = seen;
+/// Decides whether the cluster may recover without its voters. Nothing can be concluded about a
+/// voter that never had a Node; the record lists the voters only if there is no such voter.
+pub fn assess_quorum(votes: &RecoveryRecord, view: SurvivorView<'_>) -> QuorumAssessment {
+    let SurvivorView { own, has_quorum, members, alive, nodes } = view;
     if votes.voters.is_empty() || !nodes.contains_key(own) {
-        return Outlook::Unknown;
+        return QuorumAssessment::Unknown;
     }
-    if enough {
-        return Outlook::Enough;
+    if has_quorum {
+        return QuorumAssessment::Available;
     }
-    // Others may have joined, and even vote, since this node was last told.
+    // Other nodes may have joined, and even become voters, since this node's last ledger update.
     let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect_tree();
-    let here = nodes.iter().filter(|(name, joined)| **joined || known.contains(name.as_str()));
-    let silent = here.filter(|(name, _)| !living.contains(name.as_str()) && *name != own);
+    let in_cluster =
+        nodes.iter().filter(|(name, joined)| **joined || known.contains(name.as_str()));
+    let silent = in_cluster.filter(|(name, _)| !alive.contains(name.as_str()) && *name != own);
     let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect_tree();
-    if silent.is_empty() { Outlook::Lost } else { Outlook::Silent(silent) }
+    if silent.is_empty() { QuorumAssessment::Lost } else { QuorumAssessment::Unresponsive(silent) }
 }
 
-/// The node that decides.
+/// The local node, as a candidate for recovery.
 #[derive(Debug, Clone, Copy)]
-pub struct Me {
-    /// Identity.
+pub struct RecoveryCandidate {
+    /// Node ID.
     pub id: NodeId,
-    /// Position of its ledger.
+    /// Position of the node's ledger.
     pub head: u64,
-    /// So many positions are left free for what the lost voters may have decided.
-    pub jump: u64,
+    /// Number of positions to skip, to leave room for entries that the lost voters may have
+    /// committed.
+    pub position_gap: u64,
 }
 
-/// What a survivor does next, as long as it sees [`Outlook::Lost`].
+/// A survivor's next action while the assessment is [`QuorumAssessment::Lost`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// Look again.
+pub enum RecoveryStep {
+    /// Do nothing until the next poll.
     Wait,
-    /// Replace what was read. If somebody was faster, look again.
-    Write(Votes),
+    /// Replace the record that was read. On a conflict, poll again.
+    Write(RecoveryRecord),
     /// Recover now, at this position.
     Recover(u64),
 }
 
-/// Memory between two looks. It begins anew whenever the outlook is another one.
+/// A survivor's state between polls. The caller resets it whenever the assessment changes.
 #[derive(Debug, Default)]
 pub struct Survivor {
-    /// What was last read, and since when it has been so.
-    heard: Option<(Votes, Instant)>,
-    /// Own claim, and when it was first read.
-    claim: Option<(Mark, Instant)>,
-    /// The right that was asked for, and when.
-    asked: Option<(Mark, Instant)>,
-    /// Others live, and have said so.
-    refused: Option<Instant>,
+    /// The record that was last read, and since when it has been unchanged.
+    last_read: Option<(RecoveryRecord, Instant)>,
+    /// This node's claim, and when it was first read.
+    claim: Option<(RecoveryPoint, Instant)>,
+    /// The grant that this node last requested, and when.
+    requested_grant: Option<(RecoveryPoint, Instant)>,
+    /// When a live majority last revoked this node's claim.
+    revoked_at: Option<Instant>,
 }
 
 impl Survivor {
-    /// Where to recover, if this node has the right to at this moment. The answer to the request for
-    /// it may have been lost, so what counts is what can be read.
-    pub fn has_right(&self, seen: &Votes, now: Instant) -> Option<u64> {
-        let (mark, at) = self.asked.filter(|(mark, _)| seen.recovered == Some(*mark))?;
-        (now.saturating_duration_since(at) < FRESH).then_some(mark.at)
+    /// Returns the position to recover at, if this node currently holds the grant. Relies on the
+    /// record as read, because the response to the write may have been lost.
+    pub fn granted_position(&self, seen: &RecoveryRecord, now: Instant) -> Option<u64> {
+        let (mark, at) = self.requested_grant.filter(|(mark, _)| seen.recovered == Some(*mark))?;
+        (now.saturating_duration_since(at) < GRANT_TTL).then_some(mark.at)
     }
 
-    /// What [`Self::next`] has asked for was written.
-    pub fn wrote(&mut self, votes: &Votes, me: Me, now: Instant) {
+    /// Records that the write requested by [`Self::next_step`] succeeded.
+    pub fn record_write(&mut self, votes: &RecoveryRecord, me: RecoveryCandidate, now: Instant) {
         if let Some(claim) = votes.claim.filter(|claim| claim.by == me.id) {
             self.claim = Some((claim, now));
         }
     }
 
-    /// Decides on what was just read. `lives` says whether a node answers.
-    pub fn next(
+    /// Returns the next step for the record that was just read. `is_alive` returns whether a node
+    /// responds.
+    pub fn next_step(
         &mut self,
-        seen: &Votes,
-        me: Me,
-        lives: impl Fn(NodeId) -> bool,
+        seen: &RecoveryRecord,
+        me: RecoveryCandidate,
+        is_alive: impl Fn(NodeId) -> bool,
         now: Instant,
-    ) -> Step {
+    ) -> RecoveryStep {
         let age = |since: Instant| now.saturating_duration_since(since);
-        if self.heard.as_ref().is_none_or(|(heard, _)| heard != seen) {
-            self.heard = Some((seen.clone(), now));
+        if self.last_read.as_ref().is_none_or(|(last, _)| last != seen) {
+            self.last_read = Some((seen.clone(), now));
         }
-        let right = self.has_right(seen, now);
-        let used = self.asked.take().is_some_and(|(mark, _)| seen.recovered == Some(mark));
-        if let Some(at) = right {
+        let grant = self.granted_position(seen, now);
+        let used =
+            self.requested_grant.take().is_some_and(|(mark, _)| seen.recovered == Some(mark));
+        if let Some(at) = grant {
             self.claim = None;
-            return Step::Recover(at);
+            return RecoveryStep::Recover(at);
         }
         if let Some(claim) = seen.claim.filter(|claim| claim.by == me.id) {
             let known = self.claim.filter(|(known, _)| *known == claim);
             let (_, since) = *self.claim.insert(known.unwrap_or((claim, now)));
-            if age(since) < WAIT {
-                return Step::Wait;
+            if age(since) < OBJECTION_PERIOD {
+                return RecoveryStep::Wait;
             }
-            self.asked = Some((claim, now));
-            return Step::Write(Votes { claim: None, recovered: Some(claim), ..seen.clone() });
+            self.requested_grant = Some((claim, now));
+            return RecoveryStep::Write(RecoveryRecord {
+                claim: None,
+                recovered: Some(claim),
+                ..seen.clone()
+            });
         }
-        // Taken back, and by nobody who recovers instead.
-        let taken_back = |(claim, _): (Mark, Instant)| {
+        // The claim was revoked, rather than superseded by another survivor.
+        let was_revoked = |(claim, _): (RecoveryPoint, Instant)| {
             seen.claim.is_none() && seen.recovered.is_none_or(|mark| mark.at < claim.at)
         };
-        if self.claim.take().filter(|_| !used).is_some_and(taken_back) {
-            self.refused = Some(now);
+        if self.claim.take().filter(|_| !used).is_some_and(was_revoked) {
+            self.revoked_at = Some(now);
         }
-        if self.refused.is_some_and(|at| age(at) < AGAIN) {
-            return Step::Wait;
+        if self.revoked_at.is_some_and(|at| age(at) < CLAIM_RETRY_DELAY) {
+            return RecoveryStep::Wait;
         }
-        // Whoever lives and is at it has some time. What is in this ledger is done.
-        let busy = |mark: Option<Mark>| {
-            mark.is_some_and(|mark| mark.by != me.id && mark.at > me.head && lives(mark.by))
+        // Give another live survivor time to finish. A recovery that this ledger already includes
+        // is complete.
+        let busy = |mark: Option<RecoveryPoint>| {
+            mark.is_some_and(|mark| mark.by != me.id && mark.at > me.head && is_alive(mark.by))
         };
-        let still = self.heard.as_ref().map_or(Duration::ZERO, |(_, since)| age(*since));
-        if still < STALE && (busy(seen.claim) || busy(seen.recovered)) {
-            return Step::Wait;
+        let unchanged_for =
+            self.last_read.as_ref().map_or(Duration::ZERO, |(_, since)| age(*since));
+        if unchanged_for < STALL_TIMEOUT && (busy(seen.claim) || busy(seen.recovered)) {
+            return RecoveryStep::Wait;
         }
         let before = [seen.claim, seen.recovered].into_iter().flatten().map(|mark| mark.at);
         let from = before.fold(me.head, u64::max);
-        let claim = Mark { by: me.id, at: from.saturating_add(me.jump) };
-        Step::Write(Votes { claim: Some(claim), ..seen.clone() })
+        let claim = RecoveryPoint { by: me.id, at: from.saturating_add(me.position_gap) };
+        RecoveryStep::Write(RecoveryRecord { claim: Some(claim), ..seen.clone() })
     }
 }
 

@@ -4,138 +4,182 @@ use proptest::prelude::*;
 
 use super::*;
 
-const JUMP: u64 = 1000;
+const POSITION_GAP: u64 = 1000;
 
 fn node(n: u8) -> NodeId {
     NodeId([n; 16])
 }
 
-fn me(n: u8, head: u64) -> Me {
-    Me { id: node(n), head, jump: JUMP }
+fn me(n: u8, head: u64) -> RecoveryCandidate {
+    RecoveryCandidate { id: node(n), head, position_gap: POSITION_GAP }
 }
 
-fn mark(n: u8, at: u64) -> Option<Mark> {
-    Some(Mark { by: node(n), at })
+fn mark(n: u8, at: u64) -> Option<RecoveryPoint> {
+    Some(RecoveryPoint { by: node(n), at })
 }
 
-/// Members n1 to n6, of which n1 to n5 vote, and who of them answers; the Nodes that are there.
-fn seen_by_n6(alive: &[u8], nodes: &[(&str, bool)]) -> Outlook {
+/// Returns n6's assessment of a cluster with members n1 to n6 and voters n1 to n5, given the live
+/// members and the existing Nodes.
+fn seen_by_n6(alive: &[u8], nodes: &[(&str, bool)]) -> QuorumAssessment {
     let member = |n: u8| (node(n), Member { name: format!("n{n}"), alive: alive.contains(&n) });
     let names: Vec<String> = alive.iter().map(|n| format!("n{n}")).collect();
-    let votes = Votes { voters: (1..6).map(node).collect(), ..Votes::default() };
-    let seen = Seen {
+    let votes = RecoveryRecord { voters: (1..6).map(node).collect(), ..RecoveryRecord::default() };
+    let seen = SurvivorView {
         own: "n6",
-        enough: alive.iter().filter(|n| **n < 6).count() > 2,
+        has_quorum: alive.iter().filter(|n| **n < 6).count() > 2,
         members: &(1..7).map(member).collect(),
-        living: &names.iter().map(String::as_str).collect(),
+        alive: &names.iter().map(String::as_str).collect(),
         nodes: &nodes.iter().map(|(name, joined)| ((*name).to_owned(), *joined)).collect(),
     };
-    assert_eq!(assess(&Votes::default(), seen), Outlook::Unknown, "some may never have had a Node");
-    assess(&votes, seen)
+    assert_eq!(
+        assess_quorum(&RecoveryRecord::default(), seen),
+        QuorumAssessment::Unknown,
+        "some may never have had a Node"
+    );
+    assess_quorum(&votes, seen)
 }
 
 #[test]
-fn only_who_has_no_node_is_given_up() {
-    let silent = |names: &[&str]| Outlook::Silent(names.iter().map(ToString::to_string).collect());
+fn only_nodes_whose_node_is_deleted_count_as_lost() {
+    let silent = |names: &[&str]| {
+        QuorumAssessment::Unresponsive(names.iter().map(ToString::to_string).collect())
+    };
     let rest = [("n1", true), ("n2", true), ("n6", true)];
-    assert_eq!(seen_by_n6(&[1, 2, 6], &rest), Outlook::Lost);
-    assert_eq!(seen_by_n6(&[1, 2, 3, 6], &rest), Outlook::Enough);
-    // A machine goes before its Node. A member that does not vote counts, too.
+    assert_eq!(seen_by_n6(&[1, 2, 6], &rest), QuorumAssessment::Lost);
+    assert_eq!(seen_by_n6(&[1, 2, 3, 6], &rest), QuorumAssessment::Available);
+    // A machine is removed before its Node. A non-voting member counts too.
     assert_eq!(seen_by_n6(&[1, 2, 6], &[&rest[..], &[("n4", true)]].concat()), silent(&["n4"]));
     assert_eq!(seen_by_n6(&[1, 6], &rest), silent(&["n2"]));
-    // Nor does it matter whether this node has ever heard of it; one that has just come is nobody.
+    // So does a member that this node has never heard of. A new Node that has not joined does not
+    // count.
     let joined = [&rest[..], &[("n9", true), ("new", false)]].concat();
     assert_eq!(seen_by_n6(&[1, 2, 6], &joined), silent(&["n9"]));
-    // An API server that has lost its Nodes says nothing of anybody.
-    assert_eq!(seen_by_n6(&[1, 2, 6], &[]), Outlook::Unknown);
-    assert_eq!(seen_by_n6(&[1, 2, 6], &rest[..2]), Outlook::Unknown, "this one is to go itself");
+    // An API server that has lost its Nodes proves nothing.
+    assert_eq!(seen_by_n6(&[1, 2, 6], &[]), QuorumAssessment::Unknown);
+    assert_eq!(
+        seen_by_n6(&[1, 2, 6], &rest[..2]),
+        QuorumAssessment::Unknown,
+        "this one is to go itself"
+    );
 }
 
 #[test]
-fn a_claim_waits_and_becomes_the_right() {
+fn a_claim_becomes_a_grant_after_the_objection_period() {
     let start = Instant::now();
-    let (mut survivor, mut seen) = (Survivor::default(), Votes::default());
+    let (mut survivor, mut seen) = (Survivor::default(), RecoveryRecord::default());
     let all = |_| true;
-    let step = |s: &mut Survivor, seen: &Votes, at| s.next(seen, me(1, 7), all, start + at);
-    let Step::Write(claimed) = step(&mut survivor, &seen, Duration::ZERO) else { panic!() };
-    assert_eq!(claimed.claim, mark(1, 7 + JUMP));
+    let step =
+        |s: &mut Survivor, seen: &RecoveryRecord, at| s.next_step(seen, me(1, 7), all, start + at);
+    let RecoveryStep::Write(claimed) = step(&mut survivor, &seen, Duration::ZERO) else { panic!() };
+    assert_eq!(claimed.claim, mark(1, 7 + POSITION_GAP));
     seen = claimed;
     let second = Duration::from_secs(1);
-    assert_eq!(step(&mut survivor, &seen, second), Step::Wait);
-    assert_eq!(step(&mut survivor, &seen, WAIT), Step::Wait, "it may have come a second later");
-    let Step::Write(granted) = step(&mut survivor, &seen, WAIT + second) else { panic!() };
-    assert_eq!((granted.claim, granted.recovered), (None, mark(1, 7 + JUMP)));
-    // The answer was lost, and perhaps the request.
-    let Step::Write(again) = step(&mut survivor, &seen, WAIT + 2 * second) else { panic!() };
-    assert_eq!(again, granted);
-    seen = granted;
-    assert_eq!(step(&mut survivor, &seen, WAIT + 3 * second), Step::Recover(7 + JUMP));
-    // It is used once, and what is not used in time is void.
-    let Step::Write(next) = step(&mut survivor, &seen, WAIT + 4 * second) else { panic!() };
-    assert_eq!(next.claim, mark(1, 7 + 2 * JUMP));
-    let mut late =
-        Survivor { asked: Some((seen.recovered.unwrap(), start)), ..Survivor::default() };
-    assert!(
-        late.has_right(&seen, start).is_some() && late.has_right(&seen, start + FRESH).is_none()
+    assert_eq!(step(&mut survivor, &seen, second), RecoveryStep::Wait);
+    assert_eq!(
+        step(&mut survivor, &seen, OBJECTION_PERIOD),
+        RecoveryStep::Wait,
+        "it may have come a second later"
     );
-    assert!(matches!(step(&mut late, &seen, FRESH), Step::Write(_)));
+    let RecoveryStep::Write(granted) = step(&mut survivor, &seen, OBJECTION_PERIOD + second) else {
+        panic!()
+    };
+    assert_eq!((granted.claim, granted.recovered), (None, mark(1, 7 + POSITION_GAP)));
+    // The response was lost, and perhaps the request too.
+    let RecoveryStep::Write(retried) = step(&mut survivor, &seen, OBJECTION_PERIOD + 2 * second)
+    else {
+        panic!()
+    };
+    assert_eq!(retried, granted);
+    seen = granted;
+    assert_eq!(
+        step(&mut survivor, &seen, OBJECTION_PERIOD + 3 * second),
+        RecoveryStep::Recover(7 + POSITION_GAP)
+    );
+    // A grant is used only once, and expires if it is not used in time.
+    let RecoveryStep::Write(next) = step(&mut survivor, &seen, OBJECTION_PERIOD + 4 * second)
+    else {
+        panic!()
+    };
+    assert_eq!(next.claim, mark(1, 7 + 2 * POSITION_GAP));
+    let mut late =
+        Survivor { requested_grant: Some((seen.recovered.unwrap(), start)), ..Survivor::default() };
+    assert!(
+        late.granted_position(&seen, start).is_some()
+            && late.granted_position(&seen, start + GRANT_TTL).is_none()
+    );
+    assert!(matches!(step(&mut late, &seen, GRANT_TTL), RecoveryStep::Write(_)));
 }
 
 #[test]
-fn who_lives_has_time_and_who_is_gone_has_none() {
+fn a_live_claimant_is_waited_for_and_a_dead_one_is_not() {
     let start = Instant::now();
     let (claimed, recovered) = (mark(2, 5000), mark(2, 5000));
-    for seen in
-        [Votes { claim: claimed, ..Votes::default() }, Votes { recovered, ..Votes::default() }]
-    {
+    for seen in [
+        RecoveryRecord { claim: claimed, ..RecoveryRecord::default() },
+        RecoveryRecord { recovered, ..RecoveryRecord::default() },
+    ] {
         let mut survivor = Survivor::default();
-        assert_eq!(survivor.next(&seen, me(1, 7), |_| true, start), Step::Wait);
-        assert_eq!(survivor.next(&seen, me(1, 7), |_| true, start + STALE / 2), Step::Wait);
-        for (lives, at) in [(true, start + STALE), (false, start)] {
-            let Step::Write(next) = survivor.next(&seen, me(1, 7), |_| lives, at) else { panic!() };
+        assert_eq!(survivor.next_step(&seen, me(1, 7), |_| true, start), RecoveryStep::Wait);
+        assert_eq!(
+            survivor.next_step(&seen, me(1, 7), |_| true, start + STALL_TIMEOUT / 2),
+            RecoveryStep::Wait
+        );
+        for (is_alive, at) in [(true, start + STALL_TIMEOUT), (false, start)] {
+            let RecoveryStep::Write(next) = survivor.next_step(&seen, me(1, 7), |_| is_alive, at)
+            else {
+                panic!()
+            };
             assert_eq!(
                 next.claim,
-                mark(1, 5000 + JUMP),
+                mark(1, 5000 + POSITION_GAP),
                 "beyond what the other one may have begun"
             );
         }
     }
-    // An earlier recovery is none that is under way.
-    let seen = Votes { recovered, ..Votes::default() };
-    let next = Survivor::default().next(&seen, me(1, 5003), |_| true, start);
-    assert!(matches!(next, Step::Write(votes) if votes.claim == mark(1, 5003 + JUMP)));
+    // A completed earlier recovery does not count as one in progress.
+    let seen = RecoveryRecord { recovered, ..RecoveryRecord::default() };
+    let next = Survivor::default().next_step(&seen, me(1, 5003), |_| true, start);
+    assert!(
+        matches!(next, RecoveryStep::Write(votes) if votes.claim == mark(1, 5003 + POSITION_GAP))
+    );
 }
 
 #[test]
-fn a_living_majority_takes_claims_back() {
+fn a_live_majority_revokes_claims() {
     let voters = BTreeSet::from([node(1), node(2), node(3)]);
-    let right = Votes { voters: voters.clone(), recovered: mark(3, 40), claim: None };
-    let claimed = Votes { claim: mark(9, 5000), ..right.clone() };
-    assert_eq!(object(&claimed, &voters), Some(right.clone()));
-    assert_eq!(object(&right, &voters), None);
+    let expected = RecoveryRecord { voters: voters.clone(), recovered: mark(3, 40), claim: None };
+    let claimed = RecoveryRecord { claim: mark(9, 5000), ..expected.clone() };
+    assert_eq!(reconcile_as_leader(&claimed, &voters), Some(expected.clone()));
+    assert_eq!(reconcile_as_leader(&expected, &voters), None);
     let start = Instant::now();
     let mut survivor = Survivor::default();
-    assert_eq!(survivor.next(&claimed, me(9, 7), |_| false, start), Step::Wait);
-    assert_eq!(survivor.next(&right, me(9, 7), |_| false, start), Step::Wait);
-    assert_eq!(survivor.next(&right, me(9, 7), |_| false, start + AGAIN / 2), Step::Wait);
-    assert!(matches!(survivor.next(&right, me(9, 7), |_| false, start + AGAIN), Step::Write(_)));
+    assert_eq!(survivor.next_step(&claimed, me(9, 7), |_| false, start), RecoveryStep::Wait);
+    assert_eq!(survivor.next_step(&expected, me(9, 7), |_| false, start), RecoveryStep::Wait);
+    assert_eq!(
+        survivor.next_step(&expected, me(9, 7), |_| false, start + CLAIM_RETRY_DELAY / 2),
+        RecoveryStep::Wait
+    );
+    assert!(matches!(
+        survivor.next_step(&expected, me(9, 7), |_| false, start + CLAIM_RETRY_DELAY),
+        RecoveryStep::Write(_)
+    ));
 }
 
 proptest! {
     #[test]
-    fn data_comes_back(
+    fn record_round_trips(
         voters in prop::collection::btree_set(any::<[u8; 16]>().prop_map(NodeId), 0..6),
         claim: Option<([u8; 16], u64)>, recovered: Option<([u8; 16], u64)>,
     ) {
-        let mark = |mark: Option<([u8; 16], u64)>| mark.map(|(by, at)| Mark { by: NodeId(by), at });
-        let votes = Votes { voters, claim: mark(claim), recovered: mark(recovered) };
-        prop_assert_eq!(Votes::read(&votes.data().collect()), votes);
+        let mark = |mark: Option<([u8; 16], u64)>| mark.map(|(by, at)| RecoveryPoint { by: NodeId(by), at });
+        let votes = RecoveryRecord { voters, claim: mark(claim), recovered: mark(recovered) };
+        prop_assert_eq!(RecoveryRecord::read(&votes.data().collect()), votes);
     }
 
     #[test]
-    fn anything_can_be_read(data: BTreeMap<String, String>, text in ".{0,60}") {
-        let _read = Votes::read(&data);
-        let all = [VOTERS, CLAIM, RECOVERED].map(|key| (key.to_owned(), text.clone()));
-        let _read = Votes::read(&all.into());
+    fn parsing_never_panics(data: BTreeMap<String, String>, text in ".{0,60}") {
+        let _read = RecoveryRecord::read(&data);
+        let all = [VOTERS_KEY, CLAIM_KEY, RECOVERED_KEY].map(|key| (key.to_owned(), text.clone()));
+        let _read = RecoveryRecord::read(&all.into());
     }
 }

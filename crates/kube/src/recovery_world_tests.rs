@@ -1,21 +1,23 @@
-//! Survivors race to recover: machines die, are cut off, come back; Nodes go late, or of machines
-//! that live; the API server is slow, loses answers, or is away.
+//! Simulates survivors that race to recover. Machines die, are partitioned and come back. Nodes are
+//! deleted late, or while their machines are alive. The API server is slow, loses responses, or is
+//! down.
 //!
-//! Whatever happens, no two histories are decided at the same time; and once nothing happens any
-//! more, the cluster decides again, if every machine that is silent has no Node.
+//! Two ledger histories must never have a quorum at the same time. Once the faults stop, the
+//! cluster must regain a quorum, provided that the Node of every unresponsive machine has been
+//! deleted.
 
 use proptest::prelude::*;
 
 use super::*;
 
 const MACHINES: usize = 7;
-const JUMP: u64 = 1 << 20;
-/// How long a mesh takes to notice that somebody is silent.
-const NOTICED: u64 = 13;
-/// Between two looks of a node, as in the agent's `kubernetes::recovery`.
-const LOOK: u64 = 5;
+const POSITION_GAP: u64 = 1 << 20;
+/// Seconds that the mesh takes to detect an unresponsive node.
+const DETECTION_DELAY_S: u64 = 13;
+/// Seconds between a node's polls, as in the agent's `kubernetes::recovery`.
+const POLL_INTERVAL_S: u64 = 5;
 
-/// A history of the ledger: who may decide in it.
+/// One history of the ledger, with its voters.
 #[derive(Debug, Clone)]
 struct History {
     voters: BTreeSet<usize>,
@@ -23,33 +25,34 @@ struct History {
 
 #[derive(Debug)]
 struct Machine {
-    runs: bool,
+    running: bool,
     has_node: bool,
-    /// It reaches the API server.
+    /// Whether the machine can reach the API server.
     api: bool,
-    /// It reaches those of the same number.
-    side: u8,
-    /// Its ledger: the history, and the position.
+    /// Network partition. Machines can reach each other only if they have the same number.
+    partition: u8,
+    /// The machine's ledger, as history index and position.
     ledger: (usize, u64),
-    /// Who votes, as far as its ledger says.
+    /// The voters according to this machine's ledger.
     voters: BTreeSet<usize>,
-    /// When it last heard of each.
-    heard: [u64; MACHINES],
+    /// When this machine last had contact with each machine.
+    last_contact: [u64; MACHINES],
     survivor: Survivor,
 }
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// The machine is gone for good.
+    /// The machine is removed permanently.
     Remove(usize),
-    /// Its Node is deleted. A machine that lives has it deleted only while it can learn so.
+    /// The machine's Node is deleted. For a live machine, this happens only while it can reach the
+    /// API server.
     Delete(usize),
-    /// The agent is killed, and starts again.
+    /// The agent is killed and restarts.
     Restart(usize),
-    Side(usize, u8),
+    Partition(usize, u8),
     Api(usize, bool),
-    /// Writes take so long from now on.
-    Slow(u64),
+    /// Sets the write latency, in seconds.
+    WriteLatency(u64),
     Wait(u64),
 }
 
@@ -59,9 +62,9 @@ fn event() -> impl Strategy<Value = Event> {
         3 => one.clone().prop_map(Event::Remove),
         4 => one.clone().prop_map(Event::Delete),
         1 => one.clone().prop_map(Event::Restart),
-        2 => (one.clone(), 0..2u8).prop_map(|(n, side)| Event::Side(n, side)),
+        2 => (one.clone(), 0..2u8).prop_map(|(n, partition)| Event::Partition(n, partition)),
         1 => (one, any::<bool>()).prop_map(|(n, api)| Event::Api(n, api)),
-        1 => (0..40u64).prop_map(Event::Slow),
+        1 => (0..40u64).prop_map(Event::WriteLatency),
         4 => (1..60u64).prop_map(Event::Wait),
     ]
 }
@@ -71,10 +74,10 @@ struct World {
     start: Instant,
     machines: Vec<Machine>,
     histories: Vec<History>,
-    record: (Votes, u64),
-    slow: u64,
-    /// Writes on their way: when they arrive, and what they are based on.
-    writes: Vec<(u64, u64, Votes)>,
+    record: (RecoveryRecord, u64),
+    write_latency: u64,
+    /// Writes in flight, each with its arrival time and the version that it is based on.
+    writes: Vec<(u64, u64, RecoveryRecord)>,
 }
 
 fn id(n: usize) -> NodeId {
@@ -84,49 +87,52 @@ fn id(n: usize) -> NodeId {
 impl World {
     fn new() -> Self {
         let machine = |_| Machine {
-            runs: true,
+            running: true,
             has_node: true,
             api: true,
-            side: 0,
+            partition: 0,
             ledger: (0, 10),
             voters: (0..5).collect(),
-            heard: [100; MACHINES],
+            last_contact: [100; MACHINES],
             survivor: Survivor::default(),
         };
         let voters: BTreeSet<usize> = (0..5).collect();
-        let record = Votes { voters: voters.iter().copied().map(id).collect(), ..Votes::default() };
+        let record = RecoveryRecord {
+            voters: voters.iter().copied().map(id).collect(),
+            ..RecoveryRecord::default()
+        };
         Self {
             now: 100,
             start: Instant::now(),
             machines: (0..MACHINES).map(machine).collect(),
             histories: vec![History { voters }],
             record: (record, 0),
-            slow: 0,
+            write_latency: 0,
             writes: Vec::new(),
         }
     }
 
-    fn reach(&self, a: usize, b: usize) -> bool {
+    fn can_reach(&self, a: usize, b: usize) -> bool {
         let (a, b) = (&self.machines[a], &self.machines[b]);
-        a.runs && b.runs && a.side == b.side
+        a.running && b.running && a.partition == b.partition
     }
 
-    /// The voters with whom this one decides, if they do.
+    /// Returns the voters that form a quorum with machine `n`, if there is one.
     fn quorum(&self, n: usize) -> Option<Vec<usize>> {
         let history = self.machines[n].ledger.0;
         let voters = &self.histories[history].voters;
-        let with = |v: &usize| self.reach(n, *v) && self.machines[*v].ledger.0 == history;
-        let there: Vec<usize> = voters.iter().copied().filter(with).collect();
-        (voters.contains(&n) && there.len() * 2 > voters.len()).then_some(there)
+        let with = |v: &usize| self.can_reach(n, *v) && self.machines[*v].ledger.0 == history;
+        let reachable: Vec<usize> = voters.iter().copied().filter(with).collect();
+        (voters.contains(&n) && reachable.len() * 2 > voters.len()).then_some(reachable)
     }
 
-    /// A server that is slow is so for everybody: no write overtakes another.
-    fn write(&mut self, based_on: u64, votes: Votes) {
+    /// A slow server is equally slow for all clients, so writes are never reordered.
+    fn write(&mut self, based_on: u64, votes: RecoveryRecord) {
         let before = self.writes.last().map_or(0, |(at, ..)| *at);
-        self.writes.push((before.max(self.now + self.slow), based_on, votes));
+        self.writes.push((before.max(self.now + self.write_latency), based_on, votes));
     }
 
-    /// One second passes.
+    /// Advances the simulation by one second.
     fn tick(&mut self) {
         self.now += 1;
         let due: Vec<_> = {
@@ -138,10 +144,11 @@ impl World {
                 self.record = (votes, self.record.1 + 1);
             }
         }
-        // Everybody follows the longest ledger that is told.
+        // Every machine adopts the longest ledger among its reachable peers.
         for n in 0..MACHINES {
-            for other in (0..MACHINES).filter(|other| self.reach(n, *other)).collect::<Vec<_>>() {
-                self.machines[n].heard[other] = self.now;
+            for other in (0..MACHINES).filter(|other| self.can_reach(n, *other)).collect::<Vec<_>>()
+            {
+                self.machines[n].last_contact[other] = self.now;
                 let theirs = self.machines[other].ledger;
                 if theirs.1 > self.machines[n].ledger.1 {
                     self.machines[n].ledger = theirs;
@@ -150,31 +157,32 @@ impl World {
             }
         }
         for n in 0..MACHINES {
-            if (self.now + n as u64).is_multiple_of(LOOK) {
-                self.look(n);
+            if (self.now + n as u64).is_multiple_of(POLL_INTERVAL_S) {
+                self.poll(n);
             }
         }
         self.check();
     }
 
-    fn look(&mut self, n: usize) {
-        if !self.machines[n].runs {
+    fn poll(&mut self, n: usize) {
+        if !self.machines[n].running {
             return;
         }
-        if let Some(there) = self.quorum(n) {
+        if let Some(quorum) = self.quorum(n) {
             self.machines[n].survivor = Survivor::default();
-            if there.first() != Some(&n) {
+            if quorum.first() != Some(&n) {
                 return;
             }
-            // The leader. Votes go to those who answer and have a Node, if there are some.
+            // This machine is the leader. It moves the votes to reachable machines that have a
+            // Node, if there are any.
             let stay: BTreeSet<usize> = {
-                let stays = |m: &usize| self.reach(n, *m) && self.machines[*m].has_node;
+                let stays = |m: &usize| self.can_reach(n, *m) && self.machines[*m].has_node;
                 (0..MACHINES).filter(stays).take(5).collect()
             };
             let (history, position) = self.machines[n].ledger;
             if stay.len() % 2 == 1 && stay != self.histories[history].voters {
-                // Both majorities have it before it counts.
-                for voter in there.iter().chain(&stay) {
+                // The change takes effect only once the old and the new majority have it.
+                for voter in quorum.iter().chain(&stay) {
                     self.machines[*voter].ledger = (history, position + 1);
                     self.machines[*voter].voters = stay.clone();
                 }
@@ -182,8 +190,10 @@ impl World {
             }
             let voters = self.histories[history].voters.iter().copied().map(id).collect();
             let (seen, version) = self.record.clone();
-            if let Some(right) = object(&seen, &voters).filter(|_| self.machines[n].api) {
-                self.write(version, right);
+            if let Some(desired) =
+                reconcile_as_leader(&seen, &voters).filter(|_| self.machines[n].api)
+            {
+                self.write(version, desired);
             }
             return;
         }
@@ -191,34 +201,37 @@ impl World {
         if !machine.api {
             return;
         }
-        let lives = |other: usize| other == n || self.now - machine.heard[other] < NOTICED;
+        let is_alive =
+            |other: usize| other == n || self.now - machine.last_contact[other] < DETECTION_DELAY_S;
         let name = |other: usize| format!("n{other}");
-        let members = (0..MACHINES).map(|m| (id(m), Member { name: name(m), alive: lives(m) }));
+        let members = (0..MACHINES).map(|m| (id(m), Member { name: name(m), alive: is_alive(m) }));
         let members: BTreeMap<_, _> = members.collect();
-        let names: Vec<String> = (0..MACHINES).filter(|m| lives(*m)).map(name).collect();
+        let names: Vec<String> = (0..MACHINES).filter(|m| is_alive(*m)).map(name).collect();
         let nodes = (0..MACHINES).filter(|m| self.machines[*m].has_node).map(|m| (name(m), true));
         let (seen, version) = self.record.clone();
-        let found = Seen {
+        let found = SurvivorView {
             own: &name(n),
-            enough: machine.voters.iter().filter(|v| lives(**v)).count() * 2 > machine.voters.len(),
+            has_quorum: machine.voters.iter().filter(|v| is_alive(**v)).count() * 2
+                > machine.voters.len(),
             members: &members,
-            living: &names.iter().map(String::as_str).collect(),
+            alive: &names.iter().map(String::as_str).collect(),
             nodes: &nodes.collect(),
         };
-        if assess(&seen, found) != Outlook::Lost {
+        if assess_quorum(&seen, found) != QuorumAssessment::Lost {
             self.machines[n].survivor = Survivor::default();
             return;
         }
-        let me = Me { id: id(n), head: machine.ledger.1, jump: JUMP };
+        let me =
+            RecoveryCandidate { id: id(n), head: machine.ledger.1, position_gap: POSITION_GAP };
         let now = self.start + Duration::from_secs(self.now);
-        let lives = |node: NodeId| members.get(&node).is_some_and(|member| member.alive);
-        match self.machines[n].survivor.next(&seen, me, lives, now) {
-            Step::Wait => {}
-            Step::Write(votes) => self.write(version, votes),
-            Step::Recover(at) => {
+        let is_alive = |node: NodeId| members.get(&node).is_some_and(|member| member.alive);
+        match self.machines[n].survivor.next_step(&seen, me, is_alive, now) {
+            RecoveryStep::Wait => {}
+            RecoveryStep::Write(votes) => self.write(version, votes),
+            RecoveryStep::Recover(at) => {
                 let used = self.machines.iter().map(|m| m.ledger.1).max().unwrap();
                 assert!(
-                    at > used + JUMP / 2,
+                    at > used + POSITION_GAP / 2,
                     "at {at}, which somebody may take for a continuation"
                 );
                 self.histories.push(History { voters: BTreeSet::from([n]) });
@@ -228,7 +241,7 @@ impl World {
         }
     }
 
-    /// Who decides, decides in one history.
+    /// Asserts that all machines with a quorum are in the same history.
     fn check(&self) {
         let deciding = (0..MACHINES).filter(|n| self.quorum(*n).is_some());
         let histories: BTreeSet<usize> = deciding.map(|n| self.machines[n].ledger.0).collect();
@@ -237,24 +250,25 @@ impl World {
 
     fn play(&mut self, event: &Event) {
         match *event {
-            Event::Remove(n) => self.machines[n].runs = false,
+            Event::Remove(n) => self.machines[n].running = false,
             Event::Delete(n) => {
                 let machine = &mut self.machines[n];
-                machine.has_node &= machine.runs && !machine.api;
+                machine.has_node &= machine.running && !machine.api;
             }
             Event::Restart(n) => self.machines[n].survivor = Survivor::default(),
-            Event::Side(n, side) => self.machines[n].side = side,
-            // Whose Node is gone while it lives must be able to say so.
+            Event::Partition(n, partition) => self.machines[n].partition = partition,
+            // A live machine whose Node is deleted must stay able to object through the API server.
             Event::Api(n, api) => self.machines[n].api = api || !self.machines[n].has_node,
-            Event::Slow(seconds) => self.slow = seconds,
+            Event::WriteLatency(seconds) => self.write_latency = seconds,
             Event::Wait(seconds) => (0..seconds).for_each(|_| self.tick()),
         }
     }
 }
 
-/// As an autoscaler does it: three of five voters' machines at once, their Nodes a while later.
+/// Imitates an autoscaler, which removes the machines of three out of five voters at once, and
+/// their Nodes a while later.
 #[test]
-fn a_scale_down_takes_most_voters_and_the_rest_goes_on() {
+fn the_cluster_recovers_after_a_scale_down_removes_most_voters() {
     for silent in [0, 300] {
         let mut world = World::new();
         world.play(&Event::Wait(10));
@@ -275,18 +289,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
     #[test]
-    fn there_is_one_history(events in prop::collection::vec(event(), 0..40)) {
+    fn at_most_one_history_has_a_quorum(events in prop::collection::vec(event(), 0..40)) {
         let mut world = World::new();
         events.iter().for_each(|event| world.play(event));
-        // All that can be mended is, and the Nodes of all that cannot be are deleted.
-        world.slow = 0;
+        // Heal all faults, and delete the Nodes of the removed machines.
+        world.write_latency = 0;
         for n in 0..MACHINES {
             let machine = &mut world.machines[n];
-            (machine.side, machine.api) = (0, true);
-            machine.has_node = machine.runs;
+            (machine.partition, machine.api) = (0, true);
+            machine.has_node = machine.running;
         }
         world.play(&Event::Wait(300));
         let decides = (0..MACHINES).any(|n| world.quorum(n).is_some());
-        prop_assert!(decides || !world.machines.iter().any(|m| m.runs), "{:?}", world.record);
+        prop_assert!(decides || !world.machines.iter().any(|m| m.running), "{:?}", world.record);
     }
 }

@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::service_names::Service;
 use super::{ApiPermission, Kube, KubeError};
 
-const LIST_SLICES: ApiPermission = ApiPermission::of("list", "discovery.k8s.io", "endpointslices");
+const LIST_SLICES: ApiPermission =
+    ApiPermission::in_group("list", "discovery.k8s.io", "endpointslices");
 
 /// The kind of address by which a client reaches the endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +42,7 @@ pub struct ServiceQuery<'a> {
     pub to: SocketAddr,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: &'a str,
-    /// The address belongs to a node, so the port may be a NodePort.
+    /// Whether the address belongs to a node, in which case the port may be a NodePort.
     pub is_node: bool,
     /// The client's node, for `internalTrafficPolicy: Local`.
     pub client_node: Option<&'a str>,
@@ -131,7 +132,7 @@ fn select_backends(
 }
 
 impl Kube {
-    /// Returns the service that has this address and port. `None` means that no service has them.
+    /// Returns the service that has this address and port, or `None` if there is none.
     pub async fn find_service(
         &self,
         query: ServiceQuery<'_>,

@@ -1,4 +1,4 @@
-//! Which service has an address or a node port: names for the list of flows.
+//! Maps addresses and NodePorts to Service names, for the flow list.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,9 +12,9 @@ use super::{ApiPermission, Kube, KubeError};
 
 const PATH: &str = "/api/v1/services";
 const LIST: ApiPermission = ApiPermission::cluster("list", "services");
-const PAGE: u32 = 500;
-/// Kubernetes is made for 10,000 services.
-const PAGES: usize = 20;
+const PAGE_SIZE: u32 = 500;
+/// Kubernetes is designed for up to 10,000 Services.
+const MAX_PAGES: usize = 20;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, bound = "T: Deserialize<'de> + Default")]
@@ -40,7 +40,7 @@ pub(crate) struct Service {
     pub(crate) status: serde_json::Value,
 }
 
-/// `namespace/name` of services.
+/// The `namespace/name` of each Service, indexed by address and by NodePort.
 #[derive(Debug, Default)]
 pub struct ServiceNames {
     by_address: BTreeMap<IpAddr, String>,
@@ -48,13 +48,13 @@ pub struct ServiceNames {
 }
 
 impl ServiceNames {
-    /// The service with this cluster IP, external IP or address of a load balancer.
-    pub fn at(&self, address: IpAddr) -> Option<&str> {
+    /// Returns the Service with this cluster IP, external IP or load balancer address.
+    pub fn by_address(&self, address: IpAddr) -> Option<&str> {
         self.by_address.get(&address).map(String::as_str)
     }
 
-    /// The service with this node port.
-    pub fn at_node_port(&self, port: u16) -> Option<&str> {
+    /// Returns the Service with this NodePort.
+    pub fn by_node_port(&self, port: u16) -> Option<&str> {
         self.by_node_port.get(&port).map(String::as_str)
     }
 
@@ -86,8 +86,8 @@ impl Kube {
         &self,
         mut visit: impl FnMut(Service),
     ) -> Result<bool, KubeError> {
-        let mut params = ListParams::default().limit(PAGE);
-        for _ in 0..PAGES {
+        let mut params = ListParams::default().limit(PAGE_SIZE);
+        for _ in 0..MAX_PAGES {
             let page = self.list_page(LIST, PATH, &params).await?;
             page.items.into_iter().for_each(&mut visit);
             if page.metadata.more.is_empty() {
@@ -109,7 +109,7 @@ impl Kube {
             let request = Request::new(path).list(params).map_err(kube::Error::BuildRequest)?;
             self.client().request::<List<T>>(request).await
         };
-        self.try_hint(permission, page).await
+        self.try_request_optional(permission, page).await
     }
 }
 
@@ -131,9 +131,9 @@ mod tests {
             .iter()
             .for_each(|it| names.add(it));
         for address in ["10.96.0.5", "fd00::5", "192.0.2.1", "192.0.2.2"] {
-            assert_eq!(names.at(address.parse().unwrap()), Some("shop/db"));
+            assert_eq!(names.by_address(address.parse().unwrap()), Some("shop/db"));
         }
-        assert_eq!((names.at_node_port(30080), names.at_node_port(81)), (Some("shop/db"), None));
+        assert_eq!((names.by_node_port(30080), names.by_node_port(81)), (Some("shop/db"), None));
         assert_eq!(names.by_address.len(), 4);
     }
 }

@@ -1,5 +1,4 @@
-//! The address ranges of services, where the API server tells them (1.33 and
-//! later).
+//! Reads the Service CIDRs from API servers that expose them (1.33 and later).
 
 use ipnet::IpNet;
 use kube::core::params::ListParams;
@@ -9,7 +8,7 @@ use serde::Deserialize;
 use super::{ApiPermission, Kube};
 
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs";
-const LIST: ApiPermission = ApiPermission::of("list", "networking.k8s.io", "servicecidrs");
+const LIST: ApiPermission = ApiPermission::in_group("list", "networking.k8s.io", "servicecidrs");
 
 /// A ServiceCIDR object.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -30,9 +29,9 @@ fn ranges(objects: &[ServiceCidr]) -> Vec<IpNet> {
 }
 
 impl Kube {
-    /// The ranges of services; `None` where the server does not tell. Old servers
-    /// have no such objects, and older rules do not allow it: that is no fault.
-    pub async fn services(&self) -> Option<Vec<IpNet>> {
+    /// Returns the Service CIDRs, or `None` if they are unavailable. Old servers have no
+    /// ServiceCIDR objects, and older RBAC rules do not allow listing them; neither is an error.
+    pub async fn service_cidrs(&self) -> Option<Vec<IpNet>> {
         let request = Request::new(PATH).list(&ListParams::default());
         let found = async {
             let request = request.map_err(kube::Error::BuildRequest)?;

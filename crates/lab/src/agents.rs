@@ -1,4 +1,4 @@
-//! Agents of a lab: real processes, one in each node's namespace.
+//! The agents of a lab: one real process in each node's network namespace.
 
 #![allow(unsafe_code, reason = "a child enters its namespace between fork and exec")]
 
@@ -20,17 +20,17 @@ use super::children::die_with_parent;
 use super::http;
 use super::netns::Netns;
 
-/// Lines of an agent's log that go with an error.
-const TAIL: usize = 8;
-/// Longest line shown of it.
-const WIDTH: usize = 240;
+/// Number of lines of an agent's log that are shown with an error.
+const LOG_TAIL_LINES: usize = 8;
+/// Log lines are truncated to this many characters.
+const MAX_LOG_LINE_CHARS: usize = 240;
 
-/// How to start one agent.
+/// The parameters for starting one agent.
 #[derive(Debug, Clone)]
 pub struct AgentSpec {
-    /// The binary.
+    /// Path of the agent binary.
     pub exe: PathBuf,
-    /// Where it runs.
+    /// Network namespace that the agent runs in.
     pub netns: Netns,
     /// `NODE_NAME`.
     pub name: String,
@@ -40,15 +40,15 @@ pub struct AgentSpec {
     pub peers: String,
     /// `IPALLOC_RANGE`.
     pub range: String,
-    /// Holds its state and run directories, and that of CNI configurations.
+    /// Parent of the agent's state, run and CNI configuration directories.
     pub directory: PathBuf,
-    /// Holds its directory of CNI plugins.
-    pub programs: PathBuf,
-    /// Its standard output and error, appended.
+    /// Parent of the agent's CNI binary directory.
+    pub exec_dir: PathBuf,
+    /// File to which the agent's stdout and stderr are appended.
     pub log: PathBuf,
-    /// More environment, winning over the above.
+    /// Additional environment variables, which override the fields above.
     pub env: Vec<(String, String)>,
-    /// Die with the thread that starts it.
+    /// Whether the agent is killed when the thread that started it exits.
     pub die_with_parent: bool,
 }
 
@@ -70,31 +70,31 @@ impl AgentSpec {
 
     /// `CNI_BIN_DIR`.
     pub fn bin_dir(&self) -> PathBuf {
-        self.programs.join("bin")
+        self.exec_dir.join("bin")
     }
 
-    /// A variable of its own environment.
-    fn variable(&self, name: &str) -> Option<&str> {
-        let found = self.env.iter().rev().find(|(known, _)| known == name);
+    /// Looks up a variable in `env`. The last entry wins.
+    fn env_var(&self, name: &str) -> Option<&str> {
+        let found = self.env.iter().rev().find(|(key, _)| key == name);
         found.map(|(_, value)| value.as_str())
     }
 
-    /// What the configuration that it installs says of `fastPath`.
+    /// Returns the value of `fastPath` in the CNI configuration that the agent installs.
     pub fn fast_path(&self) -> bool {
-        let value = self.variable("FAST_PATH").map(|value| value.trim().to_ascii_lowercase());
+        let value = self.env_var("FAST_PATH").map(|value| value.trim().to_ascii_lowercase());
         value.is_none_or(|value| ["", "auto"].contains(&value.as_str()))
     }
 
-    /// Where it answers, inside its namespace.
+    /// Returns the address of the agent's HTTP API, inside its namespace.
     pub fn http(&self) -> SocketAddr {
-        self.variable("HTTP_ADDR")
+        self.env_var("HTTP_ADDR")
             .unwrap_or(names::HTTP_ADDR)
             .parse()
             .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 6784)))
     }
 
-    /// The command, complete but for the namespace: nothing of the caller's own
-    /// environment that could configure an agent.
+    /// Builds the command that runs the agent, without entering the namespace. The caller's
+    /// environment is cleared, so that it cannot configure the agent.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.exe);
         command.env_clear();
@@ -117,7 +117,7 @@ impl AgentSpec {
         command
     }
 
-    /// A shell script that starts it in the background, in its namespace.
+    /// Returns a shell script that starts the agent in the background, in its namespace.
     pub fn script(&self) -> String {
         let quoted =
             |text: &std::ffi::OsStr| format!("'{}'", text.to_string_lossy().replace('\'', r"'\''"));
@@ -137,7 +137,7 @@ impl AgentSpec {
         )
     }
 
-    /// Starts it. The last lines of its log tell how it went.
+    /// Starts the agent. Startup errors appear at the end of its log.
     pub fn start(self) -> Result<Agent> {
         for directory in [self.state_dir(), self.run_dir(), self.conf_dir(), self.bin_dir()] {
             fs::create_dir_all(&directory)
@@ -163,8 +163,8 @@ impl AgentSpec {
         if self.die_with_parent {
             die_with_parent(&mut command);
         }
-        // SAFETY: between fork and exec only system calls are made (setns,
-        // setsid), on values that were ready before the fork.
+        // SAFETY: between fork and exec, the closure only makes system calls (setns, setsid), with
+        // arguments that were prepared before the fork.
         unsafe {
             command.pre_exec(move || {
                 setns(&netns, CloneFlags::CLONE_NEWNET)?;
@@ -178,22 +178,22 @@ impl AgentSpec {
     }
 }
 
-/// A running (or dead) agent.
+/// An agent process, which may have exited.
 #[derive(Debug)]
 pub struct Agent {
-    /// How it was started.
+    /// The parameters that the agent was started with.
     pub spec: AgentSpec,
     child: Child,
 }
 
 impl Agent {
-    /// Process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> i32 {
         self.child.id().cast_signed()
     }
 
-    /// Its exit, if it has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the agent has exited.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
@@ -203,41 +203,42 @@ impl Agent {
             .with_context(|| format!("cannot signal agent {}", self.spec.name))
     }
 
-    /// `kill -9`, and waits for its end.
+    /// Sends SIGKILL and waits for the agent to exit.
     pub fn kill9(&mut self) -> Result<()> {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             self.signal(Signal::SIGKILL)?;
             self.child.wait()?;
         }
         Ok(())
     }
 
-    /// SIGTERM; the exit status, or an error (and SIGKILL) if it takes longer than `patience`.
-    pub fn terminate(&mut self, patience: Duration) -> Result<ExitStatus> {
-        if self.ended().is_none() {
+    /// Sends SIGTERM and returns the exit status. If the agent has not exited after `timeout`,
+    /// sends SIGKILL and fails.
+    pub fn terminate(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        if self.exit_status().is_none() {
             self.signal(Signal::SIGTERM)?;
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 return Ok(status);
             }
             if Instant::now() > deadline {
                 self.kill9()?;
-                anyhow::bail!("agent {} did not stop within {patience:?}", self.spec.name);
+                anyhow::bail!("agent {} did not stop within {timeout:?}", self.spec.name);
             }
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Starts it again, with the same directories.
+    /// Kills the agent and restarts it with the same directories.
     pub fn restart(&mut self) -> Result<()> {
         self.kill9()?;
         self.child = self.spec.spawn()?;
         Ok(())
     }
 
-    /// One HTTP request to it.
+    /// Sends an HTTP request to the agent.
     pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Result<http::Response> {
         let token = fs::read_to_string(self.spec.run_dir().join(names::TOKEN_FILE)).ok();
         let address = self.spec.http();
@@ -256,12 +257,12 @@ impl Agent {
         self.request("GET", "/v1/ready", b"")?.json()
     }
 
-    /// Resident memory in KiB.
+    /// Returns the resident set size in KiB.
     pub fn rss_kib(&self) -> Option<u64> {
         self.memory_kib("VmRSS:")
     }
 
-    /// The most that it was, in KiB, since the kernel was told to count anew (`clear_refs`).
+    /// Returns the peak resident set size in KiB since it was last reset through `clear_refs`.
     pub fn peak_kib(&self) -> Option<u64> {
         self.memory_kib("VmHWM:")
     }
@@ -272,17 +273,17 @@ impl Agent {
         line.split_whitespace().next()?.parse().ok()
     }
 
-    /// Its whole log.
+    /// Returns the agent's entire log.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.spec.log).unwrap_or_default()
     }
 
-    /// The last lines of its log, and where the rest is.
+    /// Returns the last lines of the agent's log, with the path of the log file.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<String> =
-            log.lines().map(|line| line.chars().take(WIDTH).collect()).collect();
-        let tail = &lines[lines.len().saturating_sub(TAIL)..];
+            log.lines().map(|line| line.chars().take(MAX_LOG_LINE_CHARS).collect()).collect();
+        let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
         format!(
             "last lines of {}'s log ({}):\n    {}",
             self.spec.name,

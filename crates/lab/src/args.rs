@@ -6,10 +6,10 @@ use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
 use weft_proto::names;
 
-use super::old_network::OldNetwork;
+use super::previous_cni::PreviousCni;
 
-/// A weft network of several nodes on this machine: nodes and pods are network
-/// namespaces; agents, shim, packets are real.
+/// Run a multi-node weft network on this machine. Nodes and pods are network namespaces; the
+/// agents, the CNI plugin and the packets are real.
 #[derive(Debug, Clone, clap::Parser)]
 #[command(name = "agent lab")]
 #[allow(clippy::struct_excessive_bools, reason = "each is a switch of the command line")]
@@ -20,53 +20,54 @@ pub struct Args {
     /// Pods per node.
     #[arg(long, default_value_t = 2, value_name = "M")]
     pub pods: usize,
-    /// Judge whether every pod reaches every other, tear down, exit 0 or 1.
+    /// Check that every pod can reach every other pod, tear down the lab, and exit with 0 or 1.
     #[arg(long)]
     pub check: bool,
     /// Leave the lab running; `agent lab --down` removes it.
     #[arg(long)]
     pub keep: bool,
-    /// Remove the lab --name, or all that were kept, and what crashed labs left.
+    /// Remove the lab given by --name, or all labs started with --keep, and any leftovers of
+    /// crashed labs.
     #[arg(long, conflicts_with_all = ["check", "keep"])]
     pub down: bool,
-    /// Begin with pods of this network, and let weft take them over while they talk to each other.
+    /// Start with pods on this CNI plugin, then migrate them to weft while they exchange traffic.
     #[arg(long, value_name = "NETWORK", conflicts_with = "range")]
-    pub takeover: Option<OldNetwork>,
-    /// Pod network (IPALLOC_RANGE).
+    pub takeover: Option<PreviousCni>,
+    /// Pod CIDR (IPALLOC_RANGE).
     #[arg(long, default_value = names::DEFAULT_RANGE, value_name = "CIDR")]
     pub range: String,
-    /// Name of the lab, part of all namespace names [default: the process id].
+    /// Name of the lab, used in all namespace names [default: the process ID].
     #[arg(long)]
     pub name: Option<String>,
-    /// Underlay network between the nodes, of IPv4 or IPv6.
+    /// Underlay network between the nodes, IPv4 or IPv6.
     #[arg(long, default_value = "172.31.117.0/24", value_name = "CIDR")]
     pub base: IpNet,
-    /// A variable of all agents, like ENCRYPTION=prefer; again for another one.
+    /// Set an environment variable on all agents, such as ENCRYPTION=prefer. Can be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     pub set: Vec<String>,
-    /// The agent [default: this program].
+    /// The agent binary [default: this binary].
     #[arg(long, value_name = "FILE")]
     pub agent: Option<PathBuf>,
-    /// The CNI plugin [default: `weft` beside the agent].
+    /// The CNI plugin binary [default: `weft` in the agent's directory].
     #[arg(long, value_name = "FILE")]
     pub shim: Option<PathBuf>,
-    /// Keep the agents' logs here.
+    /// Keep the agents' logs in this directory.
     #[arg(long, value_name = "DIR")]
     pub log_dir: Option<PathBuf>,
 }
 
 impl Args {
-    /// `IPALLOC_RANGE`.
-    pub(crate) fn pod_network(&self) -> &str {
+    /// Returns the value for `IPALLOC_RANGE`.
+    pub(crate) fn pod_cidr(&self) -> &str {
         self.takeover.map_or(self.range.as_str(), |network| network.range())
     }
 
-    /// The name of the lab.
+    /// Returns `--name`, or the process ID by default.
     pub(crate) fn lab_name(&self) -> String {
         self.name.clone().unwrap_or_else(|| std::process::id().to_string())
     }
 
-    /// Agent and shim binaries, both there.
+    /// Returns the paths of the agent and the CNI plugin. Fails if either does not exist.
     pub fn binaries(&self) -> Result<(PathBuf, PathBuf)> {
         let agent = match &self.agent {
             Some(path) => path.clone(),
@@ -87,7 +88,7 @@ impl Args {
                 shim.display()
             );
         }
-        // The shim and the agent are started from other directories.
+        // The paths must be absolute, because both binaries are run from other directories.
         Ok((std::path::absolute(agent)?, std::path::absolute(shim)?))
     }
 }

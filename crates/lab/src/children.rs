@@ -1,4 +1,4 @@
-//! Processes that do not outlive whoever started them.
+//! Child processes that do not outlive their parent.
 
 #![allow(unsafe_code, reason = "a child asks for its end between fork and exec")]
 
@@ -10,14 +10,14 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
 
-/// The process that `command` starts is killed when the thread that starts it ends.
+/// Makes the kernel kill the process that `command` spawns when the spawning thread exits.
 pub(super) fn die_with_parent(command: &mut Command) {
     let parent = getpid();
-    // SAFETY: between fork and exec only system calls are made (prctl, getppid).
+    // SAFETY: between fork and exec, the closure only makes system calls (prctl, getppid).
     unsafe {
         command.pre_exec(move || {
             set_pdeathsig(Signal::SIGKILL)?;
-            // Who died before that sends nothing.
+            // No signal is sent if the parent died before the prctl call.
             if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
         });
     }
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_ends_with_the_thread_that_started_it() {
+    fn child_is_killed_when_the_spawning_thread_exits() {
         let starter = std::thread::spawn(|| {
             let mut command = Command::new("sleep");
             command.arg("60").stdout(Stdio::null()).stderr(Stdio::null());

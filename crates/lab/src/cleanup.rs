@@ -1,7 +1,7 @@
-//! Nothing stays behind: a registry of labs, and the removal of one.
+//! The registry of labs on this machine, and their removal.
 //!
-//! A lab writes its entry before it creates anything, so whoever comes next can
-//! remove what a crashed lab left.
+//! A lab writes its registry entry before it creates anything, so that a later run can remove the
+//! leftovers of a crashed lab.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -16,30 +16,32 @@ use serde::{Deserialize, Serialize};
 use super::netns;
 use super::topology::prefix;
 
-/// Also has what is executed: on many machines nothing below `/run` can be.
-const REGISTRY: &str = "/var/lib/weft-lab";
-/// What agents write, most often in memory: on a disk, every decision would wait for that.
-const FILES: &str = "/run/weft-lab";
-/// How long processes may take to end by themselves.
-const GRACE: Duration = Duration::from_secs(2);
+/// Directory of the registry. It also holds executables, because many machines mount `/run` with
+/// `noexec`.
+const REGISTRY_DIR: &str = "/var/lib/weft-lab";
+/// Directory for the files that agents write. It is usually a tmpfs: on a disk, every consensus
+/// decision would wait for I/O.
+const DATA_DIR: &str = "/run/weft-lab";
+/// Time that processes get to exit after a signal.
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// One lab, on disk.
+/// The registry entry of one lab, stored as a JSON file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct LabEntry {
     /// Name of the lab.
     pub name: String,
-    /// Process that runs it.
+    /// PID of the process that runs the lab.
     pub owner: i32,
-    /// When that process started, in clock ticks since boot: pids come back.
+    /// Start time of that process, in clock ticks since boot. Detects PID reuse.
     pub owner_start: u64,
-    /// Meant to outlive its owner.
+    /// Whether the lab is meant to outlive its owner.
     pub keep: bool,
-    /// State, run directories and logs of the agents.
+    /// Holds the agents' state directories, run directories and logs.
     pub directory: PathBuf,
 }
 
-impl Entry {
-    /// Enters a lab of this process. Fails if a lab of that name is there.
+impl LabEntry {
+    /// Registers a lab owned by this process. Fails if a lab with that name exists.
     pub fn register(name: &str, keep: bool) -> Result<Self> {
         let _lock = lock()?;
         if let Some(other) = load().into_iter().find(|entry| entry.name == name) {
@@ -54,9 +56,9 @@ impl Entry {
             owner,
             owner_start: start_time(owner).unwrap_or(0),
             keep,
-            directory: Path::new(FILES).join(format!("{name}.d")),
+            directory: Path::new(DATA_DIR).join(format!("{name}.d")),
         };
-        // Nobody's now: the entry goes first on the way in, and last on the way out.
+        // Existing directories are stale, because a lab's entry is created first and removed last.
         for directory in entry.directories() {
             let _ = fs::remove_dir_all(directory);
         }
@@ -69,31 +71,31 @@ impl Entry {
         Ok(entry)
     }
 
-    /// Where that lies which is executed: plugins that the agents install, and containers.
-    pub fn programs(&self) -> PathBuf {
-        Path::new(REGISTRY).join(format!("{}.d", self.name))
+    /// Returns the directory for executables: the plugins that the agents install, and containers.
+    pub fn exec_dir(&self) -> PathBuf {
+        Path::new(REGISTRY_DIR).join(format!("{}.d", self.name))
     }
 
     fn directories(&self) -> [PathBuf; 2] {
-        [self.directory.clone(), self.programs()]
+        [self.directory.clone(), self.exec_dir()]
     }
 
     fn file(&self) -> PathBuf {
-        Path::new(REGISTRY).join(format!("{}.json", self.name))
+        Path::new(REGISTRY_DIR).join(format!("{}.json", self.name))
     }
 
-    fn orphaned(&self) -> bool {
+    fn is_orphaned(&self) -> bool {
         !self.keep && start_time(self.owner) != Some(self.owner_start)
     }
 
-    /// Removes the lab: processes, namespaces, files. Goes on after errors and
-    /// returns them all.
+    /// Removes the lab's processes, namespaces and files. Continues after errors and returns them
+    /// all.
     pub fn remove(&self) -> Vec<String> {
         let mut errors = Vec::new();
-        let spaces = netns::list(&prefix(&self.name));
-        end_processes(&spaces);
-        for space in &spaces {
-            if let Err(error) = space.delete() {
+        let namespaces = netns::list(&prefix(&self.name));
+        terminate_processes(&namespaces);
+        for namespace in &namespaces {
+            if let Err(error) = namespace.delete() {
                 errors.push(format!("{error:#}"));
             }
         }
@@ -104,7 +106,7 @@ impl Entry {
                 errors.push(format!("cannot remove {}: {error}", directory.display()));
             }
         }
-        // An entry whose lab is not wholly gone stays, for the next try.
+        // If anything is left, keep the entry so that a later run retries.
         if errors.is_empty()
             && let Err(error) = fs::remove_file(self.file())
             && error.kind() != ErrorKind::NotFound
@@ -115,35 +117,36 @@ impl Entry {
     }
 }
 
-/// Ends every process inside `spaces`: asked first, then made to.
-fn end_processes(spaces: &[netns::Netns]) {
-    let processes = || -> Vec<i32> { spaces.iter().flat_map(netns::Netns::processes).collect() };
+/// Terminates every process in `namespaces`, with SIGTERM and then SIGKILL.
+fn terminate_processes(namespaces: &[netns::Netns]) {
+    let processes =
+        || -> Vec<i32> { namespaces.iter().flat_map(netns::Netns::processes).collect() };
     let signal = |pids: &[i32], signal: Signal| {
         for pid in pids {
             let _ = kill(Pid::from_raw(*pid), signal);
         }
     };
-    let mut left = processes();
-    signal(&left, Signal::SIGTERM);
-    // A stopped process hears nothing but these two.
-    signal(&left, Signal::SIGCONT);
-    let deadline = Instant::now() + GRACE;
-    while !left.is_empty() && Instant::now() < deadline {
+    let mut remaining = processes();
+    signal(&remaining, Signal::SIGTERM);
+    // A stopped process only reacts to SIGCONT and SIGKILL.
+    signal(&remaining, Signal::SIGCONT);
+    let deadline = Instant::now() + EXIT_GRACE_PERIOD;
+    while !remaining.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
-        left = processes();
+        remaining = processes();
     }
-    signal(&left, Signal::SIGKILL);
-    let deadline = Instant::now() + GRACE;
-    while !left.is_empty() && Instant::now() < deadline {
+    signal(&remaining, Signal::SIGKILL);
+    let deadline = Instant::now() + EXIT_GRACE_PERIOD;
+    while !remaining.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
-        left = processes();
+        remaining = processes();
     }
 }
 
-/// Removes labs whose process died without doing it. Returns their names.
-pub fn reap() -> Result<Vec<String>> {
+/// Removes the labs whose owner died without cleaning up. Returns their names.
+pub fn remove_orphans() -> Result<Vec<String>> {
     let _lock = lock()?;
-    let orphans: Vec<_> = load().into_iter().filter(Entry::orphaned).collect();
+    let orphans: Vec<_> = load().into_iter().filter(LabEntry::is_orphaned).collect();
     for orphan in &orphans {
         for error in orphan.remove() {
             err!("left-overs of lab {}: {error}", orphan.name);
@@ -152,18 +155,18 @@ pub fn reap() -> Result<Vec<String>> {
     Ok(orphans.into_iter().map(|entry| entry.name).collect())
 }
 
-/// All labs on this machine.
-pub fn labs() -> Result<Vec<Entry>> {
+/// Lists all labs on this machine.
+pub fn list_labs() -> Result<Vec<LabEntry>> {
     let _lock = lock()?;
     Ok(load())
 }
 
-/// Ends the process that runs the lab, if any, then removes what is left.
-pub fn down(entry: &Entry) -> Vec<String> {
+/// Terminates the process that runs the lab, if any, then removes what is left.
+pub fn tear_down(entry: &LabEntry) -> Vec<String> {
     let alive = || start_time(entry.owner) == Some(entry.owner_start);
     if !entry.keep && alive() && entry.owner != std::process::id().cast_signed() {
         let _ = kill(Pid::from_raw(entry.owner), Signal::SIGTERM);
-        let deadline = Instant::now() + GRACE + GRACE;
+        let deadline = Instant::now() + EXIT_GRACE_PERIOD + EXIT_GRACE_PERIOD;
         while alive() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -171,8 +174,8 @@ pub fn down(entry: &Entry) -> Vec<String> {
     entry.remove()
 }
 
-fn load() -> Vec<Entry> {
-    let Ok(files) = fs::read_dir(REGISTRY) else { return Vec::new() };
+fn load() -> Vec<LabEntry> {
+    let Ok(files) = fs::read_dir(REGISTRY_DIR) else { return Vec::new() };
     files
         .filter_map(|file| Some(file.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|ext| ext == "json"))
@@ -181,18 +184,18 @@ fn load() -> Vec<Entry> {
 }
 
 fn lock() -> Result<File> {
-    fs::create_dir_all(REGISTRY)
-        .with_context(|| format!("cannot make {REGISTRY}: a lab needs root"))?;
-    let path = Path::new(REGISTRY).join("lock");
+    fs::create_dir_all(REGISTRY_DIR)
+        .with_context(|| format!("cannot make {REGISTRY_DIR}: a lab needs root"))?;
+    let path = Path::new(REGISTRY_DIR).join("lock");
     let file = File::create(&path).with_context(|| format!("cannot open {}", path.display()))?;
     file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
     Ok(file)
 }
 
-/// Field 22 of `/proc/PID/stat`; `None` for the dead, zombies included.
+/// Returns field 22 of `/proc/PID/stat`, or `None` if the process is gone or a zombie.
 fn start_time(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is a file name in parentheses, and may hold anything.
+    // The second field is the command name in parentheses, and may contain any character.
     let (_, rest) = stat.rsplit_once(") ")?;
     let mut fields = rest.split(' ');
     if matches!(fields.next()?, "Z" | "X") {
@@ -212,18 +215,18 @@ mod tests {
     }
 
     #[test]
-    fn orphans_are_those_whose_process_is_gone() {
+    fn lab_is_orphaned_when_its_owner_is_gone() {
         let owner = std::process::id().cast_signed();
-        let mine = Entry {
+        let mine = LabEntry {
             name: "x".into(),
             owner,
             owner_start: start_time(owner).unwrap(),
             keep: false,
             directory: PathBuf::new(),
         };
-        assert!(!mine.orphaned());
-        let recycled = Entry { owner_start: mine.owner_start + 1, ..mine.clone() };
-        assert!(recycled.orphaned());
-        assert!(!Entry { keep: true, ..recycled }.orphaned());
+        assert!(!mine.is_orphaned());
+        let recycled = LabEntry { owner_start: mine.owner_start + 1, ..mine.clone() };
+        assert!(recycled.is_orphaned());
+        assert!(!LabEntry { keep: true, ..recycled }.is_orphaned());
     }
 }

@@ -1,4 +1,4 @@
-//! Connections between pods that carry a little all the time, to see what becomes of them.
+//! Long-lived TCP connections between pods that echo a byte continuously, to detect disruptions.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -11,74 +11,80 @@ use anyhow::{Context, Result};
 
 use super::netns::Netns;
 
-/// Who is silent for so long has lost its connection.
-const LOST: Duration = Duration::from_secs(15);
+/// A connection that gets no reply for this long counts as broken.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between two questions of one connection, and for each that there is.
-const OFTEN: Duration = Duration::from_millis(5);
-const EACH: Duration = Duration::from_micros(200);
+/// Each connection waits `ECHO_INTERVAL_PER_CONNECTION` times the number of connections between two
+/// requests, but at least this long.
+const MIN_ECHO_INTERVAL: Duration = Duration::from_millis(5);
+const ECHO_INTERVAL_PER_CONNECTION: Duration = Duration::from_micros(200);
 
-/// All of them.
+/// The set of open test connections.
 #[derive(Default)]
 pub(crate) struct Connections {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU32>,
-    ends: Vec<(String, JoinHandle<Option<Duration>>)>,
+    clients: Vec<(String, JoinHandle<Option<Duration>>)>,
 }
 
-/// What became of them.
+/// The results of all test connections.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct ConnectionStats {
     pub(crate) count: usize,
-    /// Those that broke.
+    /// Labels of the connections that broke.
     pub(crate) broken: Vec<String>,
-    /// The longest time that one waited for an answer.
-    pub(crate) pause: Duration,
+    /// The longest time that a connection waited for a reply.
+    pub(crate) max_stall: Duration,
 }
 
 impl Connections {
-    /// Opens one more.
-    pub(crate) fn open(&mut self, what: String, from: &Netns, to: (&Netns, IpAddr)) -> Result<()> {
+    /// Opens a connection and starts sending on it.
+    pub(crate) fn open(&mut self, label: String, from: &Netns, to: (&Netns, IpAddr)) -> Result<()> {
         let (netns, address) = to;
         let listener = netns.run(|| TcpListener::bind(SocketAddr::new(address, 0)))??;
-        let at = listener.local_addr()?;
-        let client = from.run(|| TcpStream::connect_timeout(&at, LOST))?;
-        let mut client = client.with_context(|| format!("{what}: no connection"))?;
+        let server_addr = listener.local_addr()?;
+        let client = from.run(|| TcpStream::connect_timeout(&server_addr, CONNECTION_TIMEOUT))?;
+        let mut client = client.with_context(|| format!("{label}: no connection"))?;
         let (mut server, _) = listener.accept()?;
         client.set_nodelay(true)?;
-        client.set_read_timeout(Some(LOST))?;
+        client.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
         std::thread::spawn(move || {
             let mut byte = [0];
             while server.read_exact(&mut byte).is_ok() && server.write_all(&byte).is_ok() {}
         });
         self.count.fetch_add(1, Ordering::Relaxed);
         let (stop, count) = (Arc::clone(&self.stop), Arc::clone(&self.count));
-        let ask = move || {
+        let run_client = move || {
             let mut longest = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
                 let sent = Instant::now();
                 client.write_all(&[1]).ok()?;
                 client.read_exact(&mut [0]).ok()?;
                 longest = longest.max(sent.elapsed());
-                // All together ask some thousand times a second: more would only measure this machine.
-                std::thread::sleep(EACH.saturating_mul(count.load(Ordering::Relaxed)).max(OFTEN));
+                // Limit the total to a few thousand requests per second. A higher rate would only
+                // measure this machine's speed.
+                std::thread::sleep(
+                    ECHO_INTERVAL_PER_CONNECTION
+                        .saturating_mul(count.load(Ordering::Relaxed))
+                        .max(MIN_ECHO_INTERVAL),
+                );
             }
             Some(longest)
         };
-        self.ends.push((what, std::thread::spawn(ask)));
+        self.clients.push((label, std::thread::spawn(run_client)));
         Ok(())
     }
 
-    /// Ends them all.
-    pub(crate) fn close(self) -> Outcome {
+    /// Closes all connections and returns their results.
+    pub(crate) fn close(self) -> ConnectionStats {
         self.stop.store(true, Ordering::Relaxed);
-        let mut out = Outcome { count: self.ends.len(), ..Outcome::default() };
-        for (what, end) in self.ends {
-            match end.join() {
-                Ok(Some(pause)) => out.pause = out.pause.max(pause),
-                _ => out.broken.push(what),
+        let mut stats = ConnectionStats { count: self.clients.len(), ..ConnectionStats::default() };
+        for (label, client) in self.clients {
+            match client.join() {
+                Ok(Some(stall)) => stats.max_stall = stats.max_stall.max(stall),
+                _ => stats.broken.push(label),
             }
         }
-        out
+        stats
     }
 }

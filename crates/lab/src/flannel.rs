@@ -1,4 +1,5 @@
-//! Nodes wired as flannel does it with VXLAN, and what a container runtime remembers of their pods.
+//! Sets up nodes as flannel's VXLAN backend does, including the container runtime's CNI result
+//! cache for their pods.
 
 use std::fs;
 use std::net::IpAddr;
@@ -9,51 +10,52 @@ use serde_json::{Value, json};
 use weft_proto::Family;
 
 use super::netns::Netns;
-use super::old_network::remember;
+use super::previous_cni::write_cni_cache;
 use super::topology::{NodePlan, PodPlan, Topology};
 
-pub use super::old_network::CACHE;
+pub use super::previous_cni::CACHE_DIR_NAME;
 
-/// The pod network: node N has 10.244.N.0/24.
+/// The pod CIDR. Node N has 10.244.N.0/24.
 pub const RANGE: &str = "10.244.0.0/16";
-/// The same with IPv6 as well: node N has fd00:244:0:N::/64.
+/// The dual-stack pod CIDRs. Node N also has fd00:244:0:N::/64.
 pub const RANGES: &str = "10.244.0.0/16,fd00:244::/48";
 
-/// One of the ways to run flannel.
+/// A variant of a flannel deployment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Flannel {
-    /// Of its pods.
+    /// Address families of the pods.
     pub(super) families: &'static [Family],
-    /// Calico's plugin wires them.
+    /// Whether Calico's CNI plugin attaches the pods.
     pub(super) canal: bool,
 }
 
-/// An address of a node's subnet.
-fn host(family: Family, node: usize, last: usize) -> String {
+/// Returns the address with host part `last` in a node's subnet.
+fn host_address(family: Family, node: usize, last: usize) -> String {
     match family {
         Family::V4 => format!("10.244.{node}.{last}"),
         Family::V6 => format!("fd00:244:0:{node:x}::{last:x}"),
     }
 }
 
-/// The same with the subnet's length.
-fn in_subnet(family: Family, node: usize, last: usize) -> String {
-    format!("{}/{}", host(family, node, last), if family.is_ipv6() { 64 } else { 24 })
+/// Like `host_address`, with the subnet's prefix length.
+fn host_cidr(family: Family, node: usize, last: usize) -> String {
+    format!("{}/{}", host_address(family, node, last), if family.is_ipv6() { 64 } else { 24 })
 }
 
-/// Line of an `ip` batch for an address that can be used at once.
-fn give(address: &str, device: &str) -> String {
+/// Returns the `ip -batch` line that adds an address. IPv6 skips DAD, so the address is usable
+/// immediately.
+fn addr_add_line(address: &str, device: &str) -> String {
     let flag = if address.contains(':') { " nodad" } else { "" };
     format!("addr add {address} dev {device}{flag}\n")
 }
 
 impl Flannel {
-    fn network(self) -> &'static str {
+    fn network_name(self) -> &'static str {
         if self.canal { "k8s-pod-network" } else { "cbr0" }
     }
 
-    /// Wires a node to the others, and writes the network's configuration to `file`.
-    pub(super) fn wire(self, plan: &Topology, node: &NodePlan, file: &Path) -> Result<()> {
+    /// Connects a node to the other nodes, and writes the CNI configuration to `file`.
+    pub(super) fn set_up_node(self, plan: &Topology, node: &NodePlan, file: &Path) -> Result<()> {
         let (number, netns) = (node.number, Netns::named(&node.netns));
         let first = if self.canal {
             json!({"type": "calico", "ipam": {"type": "host-local", "subnet": "usePodCidr"}})
@@ -63,24 +65,24 @@ impl Flannel {
         };
         let ports = json!({"type": "portmap", "capabilities": {"portMappings": true}});
         let conf =
-            json!({"name": self.network(), "cniVersion": "0.3.1", "plugins": [first, ports]});
+            json!({"name": self.network_name(), "cniVersion": "0.3.1", "plugins": [first, ports]});
         fs::write(file, conf.to_string())?;
         for family in self.families.iter().copied() {
             netns.ip(&if self.canal {
-                // As RKE2 has it.
-                format!("route add blackhole {}\n", in_subnet(family, number, 0))
+                // RKE2 adds this route.
+                format!("route add blackhole {}\n", host_cidr(family, number, 0))
             } else {
-                give(&in_subnet(family, number, 1), "cni0")
+                addr_add_line(&host_cidr(family, number, 1), "cni0")
             })?;
             let others = plan.nodes.iter().map(|other| (other.number, other.address));
-            tunnel(&netns, family, (number, node.address), others)?;
+            create_tunnel(&netns, family, (number, node.address), others)?;
             let forwarding = format!("net.ipv{}.conf.all.forwarding=1", family.version());
             netns.exec(&["sysctl", "-qw", &forwarding])?;
         }
         Ok(())
     }
 
-    /// Attaches a pod as the plugin does it. Its addresses end with `last`.
+    /// Attaches a pod as the CNI plugin would. `last` is the host part of its addresses.
     pub(super) fn attach(
         self,
         node: &NodePlan,
@@ -91,28 +93,29 @@ impl Flannel {
         let (number, outside, inside) =
             (node.number, Netns::named(&node.netns), Netns::named(&plan.netns));
         let device = format!("{}{number}x{last}", if self.canal { "cali" } else { "veth" });
-        let place = if self.canal { "address ee:ee:ee:ee:ee:ee" } else { "master cni0" };
+        let link_options = if self.canal { "address ee:ee:ee:ee:ee:ee" } else { "master cni0" };
         outside.ip(&format!(
             "link add {device} mtu 1450 type veth peer name eth0 mtu 1450 netns {}\n\
-             link set {device} {place} up\n",
+             link set {device} {link_options} up\n",
             plan.netns
         ))?;
         inside.ip("link set eth0 up\n")?;
         let (mut addresses, mut ips) = (Vec::new(), Vec::new());
         for family in self.families.iter().copied() {
-            let (address, gateway) = (host(family, number, last), host(family, number, 1));
+            let (address, gateway) =
+                (host_address(family, number, last), host_address(family, number, 1));
             let with_length = if self.canal {
                 format!("{address}/{}", family.bits())
             } else {
-                in_subnet(family, number, last)
+                host_cidr(family, number, last)
             };
-            inside.ip(&give(&with_length, "eth0"))?;
+            inside.ip(&addr_add_line(&with_length, "eth0"))?;
             if self.canal {
                 inside.ip("route add 169.254.1.1 dev eth0\nroute add default via 169.254.1.1\n")?;
                 outside.ip(&format!("route add {address} dev {device}\n"))?;
                 let proxy = format!("net.ipv4.conf.{device}.proxy_arp=1");
-                let at_once = format!("net.ipv4.neigh.{device}.proxy_delay=0");
-                outside.exec(&["sysctl", "-qw", &proxy, &at_once])?;
+                let no_proxy_delay = format!("net.ipv4.neigh.{device}.proxy_delay=0");
+                outside.exec(&["sysctl", "-qw", &proxy, &no_proxy_delay])?;
             } else {
                 inside.ip(&format!("route add default via {gateway}\n"))?;
             }
@@ -120,27 +123,27 @@ impl Flannel {
             addresses.push(address.parse().context("an address")?);
         }
         let bridge = (!self.canal).then(|| json!({"name": "cni0"}));
-        let ends = [json!({"name": device}), json!({"name": "eth0", "sandbox": inside.path()})];
-        let interfaces: Vec<Value> = bridge.into_iter().chain(ends).collect();
+        let veths = [json!({"name": device}), json!({"name": "eth0", "sandbox": inside.path()})];
+        let interfaces: Vec<Value> = bridge.into_iter().chain(veths).collect();
         let result = json!({"cniVersion": "0.3.1", "interfaces": interfaces, "ips": ips});
-        remember(directory, plan, self.network(), &result)?;
+        write_cni_cache(directory, plan, self.network_name(), &result)?;
         Ok(addresses)
     }
 }
 
-/// Makes the tunnel of a node for pods of a family, and its way to all others. They are given by number
-/// and address.
-pub fn tunnel(
+/// Creates a node's VXLAN device for one pod address family, and the routes to all other nodes.
+/// Each node is given as its number and underlay address.
+pub fn create_tunnel(
     netns: &Netns,
     family: Family,
     own: (usize, IpAddr),
     nodes: impl Iterator<Item = (usize, IpAddr)>,
 ) -> Result<()> {
-    tunnel_over(netns, "eth0", family, own, nodes)
+    create_tunnel_over(netns, "eth0", family, own, nodes)
 }
 
-/// Like [`tunnel`], with the tunnel bound to the interface `uplink`.
-pub fn tunnel_over(
+/// Like [`create_tunnel`], but binds the tunnel to the interface `uplink`.
+pub fn create_tunnel_over(
     netns: &Netns,
     uplink: &str,
     family: Family,
@@ -148,7 +151,7 @@ pub fn tunnel_over(
     nodes: impl Iterator<Item = (usize, IpAddr)>,
 ) -> Result<()> {
     let (number, address) = own;
-    // The real one has a tunnel over IPv6, of the same number.
+    // Real flannel runs the IPv6 tunnel over IPv6, with the same VNI as for IPv4.
     let (device, id) = if family.is_ipv6() { ("flannel-v6.1", 2) } else { ("flannel.1", 1) };
     let mtu = if address.is_ipv6() { 1430 } else { 1450 };
     let vtep = |node: usize| format!("02:00:00:00:{id:02x}:{node:02x}");
@@ -156,16 +159,17 @@ pub fn tunnel_over(
         "link add {device} address {} type vxlan id {id} dev {uplink} local {address} dstport 8472 nolearning\n\
          link set {device} mtu {mtu} up\n{}",
         vtep(number),
-        give(&host(family, number, 0), device),
+        addr_add_line(&host_address(family, number, 0), device),
     ))?;
     for (other, address) in nodes.filter(|(other, _)| *other != number) {
-        let (mac, end, gateway) = (vtep(other), address.to_string(), host(family, other, 0));
+        let (mac, remote, gateway) =
+            (vtep(other), address.to_string(), host_address(family, other, 0));
         netns.ip(&format!(
             "neigh add {gateway} lladdr {mac} dev {device} nud permanent\n\
              route add {} via {gateway} dev {device} onlink\n",
-            in_subnet(family, other, 0)
+            host_cidr(family, other, 0)
         ))?;
-        netns.exec(&["bridge", "fdb", "add", &mac, "dev", device, "dst", &end])?;
+        netns.exec(&["bridge", "fdb", "add", &mac, "dev", device, "dst", &remote])?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The smallest HTTP client that can talk to the agent: one request, one answer.
+//! A minimal HTTP client for the agent's API, with one request per connection.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use weft_proto::api::TOKEN_HEADER;
 
-const CONNECT: Duration = Duration::from_secs(1);
-const ANSWER: Duration = Duration::from_secs(30);
-const LIMIT: u64 = 16 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     /// Status code.
@@ -24,12 +24,12 @@ pub struct Response {
 }
 
 impl Response {
-    /// The body as text.
+    /// Returns the body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON, whatever the status code: errors have bodies, too.
+    /// Parses the body as JSON regardless of the status code, because errors also have a body.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).with_context(|| {
             format!("answer {} is not the expected JSON: {}", self.code, self.text())
@@ -37,7 +37,7 @@ impl Response {
     }
 }
 
-/// Sends a request and reads the answer to its end.
+/// Sends a request and reads the entire response.
 pub fn request(
     address: SocketAddr,
     method: &str,
@@ -45,9 +45,9 @@ pub fn request(
     token: Option<&str>,
     body: &[u8],
 ) -> Result<Response> {
-    let mut stream = TcpStream::connect_timeout(&address, CONNECT)
+    let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
         .with_context(|| format!("no agent answers at {address}"))?;
-    stream.set_read_timeout(Some(ANSWER))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
     if let Some(token) = token {
         head += &format!("{TOKEN_HEADER}: {token}\r\n");
@@ -58,30 +58,30 @@ pub fn request(
     head += &format!("Content-Length: {}\r\n\r\n", body.len());
     stream.write_all(head.as_bytes())?;
     stream.write_all(body)?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     stream
-        .take(LIMIT)
-        .read_to_end(&mut answer)
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_end(&mut response)
         .with_context(|| format!("{method} {path} at {address} got no whole answer"))?;
-    parse(&answer).with_context(|| format!("{method} {path} at {address}"))
+    parse(&response).with_context(|| format!("{method} {path} at {address}"))
 }
 
-fn parse(answer: &[u8]) -> Result<Response> {
-    let Some(end) = answer.windows(4).position(|window| window == b"\r\n\r\n") else {
-        bail!("not an HTTP answer: {}", String::from_utf8_lossy(answer));
+fn parse(response: &[u8]) -> Result<Response> {
+    let Some(end) = response.windows(4).position(|window| window == b"\r\n\r\n") else {
+        bail!("not an HTTP answer: {}", String::from_utf8_lossy(response));
     };
-    let head = String::from_utf8_lossy(&answer[..end]).into_owned();
+    let head = String::from_utf8_lossy(&response[..end]).into_owned();
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     let Some(code) = code else { bail!("no status code in: {head}") };
-    let body = &answer[end + 4..];
+    let body = &response[end + 4..];
     let chunked = head.lines().any(|line| {
         line.to_ascii_lowercase().starts_with("transfer-encoding:") && line.ends_with("chunked")
     });
-    let body = if chunked { unchunk(body) } else { body.to_vec() };
+    let body = if chunked { decode_chunked(body) } else { body.to_vec() };
     Ok(Response { code, head, body })
 }
 
-fn unchunk(mut rest: &[u8]) -> Vec<u8> {
+fn decode_chunked(mut rest: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = rest.windows(2).position(|window| window == b"\r\n") {
         let size = std::str::from_utf8(&rest[..end])
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn parses_plain_and_chunked_responses() {
         let plain = parse(b"HTTP/1.1 503 Busy\r\nRetry-After: 1\r\n\r\n{\"ready\":false}").unwrap();
         assert_eq!((plain.code, plain.text().as_str()), (503, "{\"ready\":false}"));
         let chunked = parse(

@@ -1,10 +1,10 @@
-//! `agent lab`: N nodes with M pods each on one machine, without Kubernetes.
+//! `agent lab`: runs N nodes with M pods each on one machine, without Kubernetes.
 //!
-//! Nodes and pods are network namespaces. Nothing of the machine's own network
-//! is touched: every device is born inside a namespace.
+//! Nodes and pods are network namespaces. The host's network is not modified: every interface is
+//! created inside a namespace.
 
-/// A line to standard output. A reader that went away (`| head`) is no reason
-/// to leave a lab half done, which the panic of `println` would.
+/// Prints a line to stdout and ignores write errors. `println!` would panic on a closed pipe (`|
+/// head`) and leave the lab half set up.
 macro_rules! out {
     ($($text:tt)*) => {{
         use std::io::Write;
@@ -12,7 +12,7 @@ macro_rules! out {
     }};
 }
 
-/// The same to standard error.
+/// Like `out!`, but prints to stderr.
 macro_rules! err {
     ($($text:tt)*) => {{
         use std::io::Write;
@@ -28,10 +28,10 @@ mod connections;
 pub mod flannel;
 pub mod http;
 pub mod netns;
-pub mod old_network;
-mod patience;
 pub mod pods;
+pub mod previous_cni;
 pub mod probe;
+mod progress;
 mod queries;
 mod report;
 mod settings;
@@ -51,8 +51,8 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// True once somebody asked this process to stop.
-fn interrupted() -> bool {
+/// Returns true once this process has received SIGINT, SIGTERM or SIGHUP.
+fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
@@ -60,13 +60,13 @@ extern "C" fn on_signal(_: nix::libc::c_int) {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
-/// Ctrl-C and its like only set a flag: every wait looks at it, so a lab is
-/// always taken down by the same path.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP that only set a flag. Every wait loop checks
+/// the flag, so a lab is always torn down by the same code path.
 #[allow(unsafe_code, reason = "a signal handler")]
-fn catch_signals() -> Result<()> {
+fn install_signal_handlers() -> Result<()> {
     let action = SigAction::new(SigHandler::Handler(on_signal), SaFlags::empty(), SigSet::empty());
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
-        // SAFETY: the handler does nothing but store to an atomic.
+        // SAFETY: the handler only stores to an atomic.
         unsafe { sigaction(signal, &action) }?;
     }
     Ok(())
@@ -75,48 +75,48 @@ fn catch_signals() -> Result<()> {
 /// Runs `agent lab`.
 pub fn run(args: Args) -> Result<ExitCode> {
     netns::check_host()?;
-    catch_signals()?;
-    for name in cleanup::reap()? {
+    install_signal_handlers()?;
+    for name in cleanup::remove_orphans()? {
         out!("removed what crashed lab {name} had left");
     }
     if args.down {
         return down(args.name.as_deref());
     }
     let mut lab = up::Lab::prepare(args)?;
-    let verdict = lab.up().and_then(|()| lab.judge());
+    let verdict = lab.up().and_then(|()| lab.verify());
     let verdict = match verdict {
-        Err(_) if interrupted() => {
+        Err(_) if is_interrupted() => {
             out!("interrupted, taking the lab down");
             return Ok(ExitCode::from(130));
         }
         Err(error) => {
-            err!("\n{}", lab.post_mortem());
+            err!("\n{}", lab.log_tails());
             return Err(error);
         }
         Ok(verdict) => verdict,
     };
-    if lab.stays() {
-        lab.stay();
-    } else if lab.keeps() {
-        lab.leave()?;
+    if lab.runs_in_foreground() {
+        lab.supervise();
+    } else if lab.is_kept() {
+        lab.detach()?;
     }
     Ok(if verdict { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn down(name: Option<&str>) -> Result<ExitCode> {
-    let chosen: Vec<_> = cleanup::labs()?
+    let selected: Vec<_> = cleanup::list_labs()?
         .into_iter()
         .filter(|lab| name.map_or(lab.keep, |name| lab.name == name))
         .collect();
-    if let (Some(name), true) = (name, chosen.is_empty()) {
+    if let (Some(name), true) = (name, selected.is_empty()) {
         bail!("there is no lab named `{name}`");
     }
-    if chosen.is_empty() {
+    if selected.is_empty() {
         out!("no lab to remove");
     }
     let mut clean = true;
-    for lab in chosen {
-        let errors = cleanup::down(&lab);
+    for lab in selected {
+        let errors = cleanup::tear_down(&lab);
         errors.iter().for_each(|error| err!("{error}"));
         if errors.is_empty() {
             out!("removed lab {}", lab.name);

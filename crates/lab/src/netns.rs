@@ -1,4 +1,4 @@
-//! Network namespaces: making them, and running code inside one.
+//! Creates network namespaces and runs code inside them.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use super::children::die_with_parent;
 use super::topology::Topology;
 
-const DIRECTORY: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 
 /// A named network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,28 +21,28 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// The namespace of that name, whether it exists or not.
+    /// Returns a handle for the namespace with this name, which need not exist.
     pub fn named(name: impl Into<String>) -> Self {
         Self { name: name.into() }
     }
 
-    /// Its name.
+    /// Returns the name of the namespace.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The file that stands for it.
+    /// Returns the path of the namespace's file in `/run/netns`.
     pub fn path(&self) -> PathBuf {
-        PathBuf::from(DIRECTORY).join(&self.name)
+        PathBuf::from(NETNS_DIR).join(&self.name)
     }
 
-    /// Opens it, for `setns`.
+    /// Opens the namespace for `setns`.
     pub fn open(&self) -> Result<File> {
         File::open(self.path()).with_context(|| format!("no network namespace {}", self.name))
     }
 
-    /// Runs `work` in a thread inside the namespace. What it opens stays there
-    /// for good, so sockets may be returned and used anywhere.
+    /// Runs `work` on a thread inside the namespace. Sockets that it opens stay in the namespace,
+    /// so they can be returned and used from any thread.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let file = self.open()?;
         std::thread::scope(|scope| {
@@ -57,12 +57,13 @@ impl Netns {
         .with_context(|| format!("cannot enter network namespace {}", self.name))
     }
 
-    /// `ip -n NAME -batch`.
+    /// Runs `ip -n NAME -batch`.
     pub fn ip(&self, batch: &str) -> Result<()> {
         ip(&["-n", &self.name], batch)
     }
 
-    /// Runs a command inside; fails with its standard error if it does.
+    /// Runs a command in the namespace and returns its stdout. If it fails, the error includes its
+    /// stderr.
     pub fn exec(&self, argv: &[&str]) -> Result<String> {
         let Some((program, arguments)) = argv.split_first() else { bail!("no command") };
         let output = self
@@ -80,18 +81,18 @@ impl Netns {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Makes it, with loopback up.
+    /// Creates the namespace and brings up its loopback interface.
     pub fn create(&self) -> Result<()> {
         ip(&[], &format!("netns add {}\n", self.name))?;
         self.ip("link set lo up\n")
     }
 
-    /// Removes its name; the kernel removes the rest once nobody is inside.
+    /// Deletes the namespace's name. The kernel destroys the namespace once nothing uses it.
     pub fn delete(&self) -> Result<()> {
         ip(&[], &format!("netns del {}\n", self.name))
     }
 
-    /// Processes inside, without this one.
+    /// Returns the PIDs of the processes in the namespace, except this process.
     pub fn processes(&self) -> Vec<i32> {
         let Ok(own) = std::fs::metadata(self.path()) else { return Vec::new() };
         let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
@@ -107,10 +108,10 @@ impl Netns {
     }
 }
 
-/// All namespaces whose names are `prefix` and something without a `-`: those of one lab, and not
-/// of another whose name only begins as its does.
+/// Lists the namespaces named `prefix` plus a suffix without `-`. This selects one lab and excludes
+/// other labs whose names start with the same text.
 pub fn list(prefix: &str) -> Vec<Netns> {
-    let Ok(entries) = std::fs::read_dir(DIRECTORY) else { return Vec::new() };
+    let Ok(entries) = std::fs::read_dir(NETNS_DIR) else { return Vec::new() };
     let mut names: Vec<_> = entries
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .filter(|name| name.strip_prefix(prefix).is_some_and(|rest| !rest.contains('-')))
@@ -119,7 +120,7 @@ pub fn list(prefix: &str) -> Vec<Netns> {
     names.into_iter().map(Netns::named).collect()
 }
 
-/// Runs `ip -batch` on `batch`; an error names the line.
+/// Runs `ip -batch` on `batch`. An error includes the line that failed.
 pub fn ip(options: &[&str], batch: &str) -> Result<()> {
     if batch.is_empty() {
         return Ok(());
@@ -127,7 +128,7 @@ pub fn ip(options: &[&str], batch: &str) -> Result<()> {
     let mut command = Command::new("ip");
     command.args(options).args(["-batch", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    // Else it goes on making what the clean-up after a killed lab has just removed.
+    // Otherwise `ip` could outlive a killed lab and recreate what the cleanup has just removed.
     die_with_parent(&mut command);
     let mut child = command.spawn().context("cannot run `ip`: install iproute2")?;
     if let Some(mut stdin) = child.stdin.take() {
@@ -138,7 +139,7 @@ pub fn ip(options: &[&str], batch: &str) -> Result<()> {
         return Ok(());
     }
     let errors = String::from_utf8_lossy(&output.stderr);
-    // "Command failed -:3" names the line of the batch.
+    // "Command failed -:3" gives the line number within the batch.
     let line = errors
         .rsplit_once("-:")
         .and_then(|(_, number)| number.trim().parse::<usize>().ok())
@@ -146,7 +147,7 @@ pub fn ip(options: &[&str], batch: &str) -> Result<()> {
     bail!("`ip {} {}` failed: {}", options.join(" "), line.unwrap_or("-batch"), errors.trim());
 }
 
-/// Makes the namespaces and links of a lab, without agents.
+/// Creates the namespaces and links of a lab. Does not start agents.
 pub fn build(plan: &Topology) -> Result<()> {
     ip(&[], &plan.namespaces())?;
     Netns::named(&plan.underlay).ip(&plan.underlay_links())?;
@@ -159,7 +160,7 @@ pub fn build(plan: &Topology) -> Result<()> {
     Ok(())
 }
 
-/// Fails, saying what to do, if this machine or user cannot run a lab.
+/// Checks that this machine and user can run a lab. The error says how to fix the problem.
 pub fn check_host() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("network namespaces need root: run it with sudo");

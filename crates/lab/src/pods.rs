@@ -1,4 +1,4 @@
-//! Pods of a lab: attached as a container runtime would, by executing the shim.
+//! Attaches the pods of a lab as a container runtime would, by executing the CNI plugin.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use super::netns::Netns;
 use super::topology::PodPlan;
 
-/// Interface of a pod.
+/// Name of a pod's interface.
 pub const IFNAME: &str = "eth0";
 
-/// The shim of one node, and what its configuration says.
+/// The CNI plugin of one node, with the values for its network configuration.
 #[derive(Debug, Clone)]
 pub struct Shim {
-    /// The binary.
+    /// Path of the plugin binary.
     pub exe: PathBuf,
-    /// The node.
+    /// Network namespace of the node.
     pub netns: Netns,
     /// `runDir`.
     pub run_dir: PathBuf,
@@ -31,9 +31,9 @@ pub struct Shim {
     pub fast_path: bool,
 }
 
-/// One call of the shim.
+/// One invocation of the CNI plugin.
 #[derive(Debug, Clone)]
-pub struct Call<'a> {
+pub struct CniCall<'a> {
     /// `CNI_COMMAND`.
     pub verb: &'a str,
     /// `CNI_CONTAINERID`.
@@ -44,36 +44,36 @@ pub struct Call<'a> {
     pub netns: Option<PathBuf>,
     /// `CNI_ARGS`.
     pub args: &'a str,
-    /// Standard input.
+    /// Network configuration, passed on stdin.
     pub conf: Value,
 }
 
-/// How a call went.
+/// The output of one invocation of the CNI plugin.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct CniOutput {
     /// Exit code, `None` if killed by a signal.
     pub exit: Option<i32>,
     /// Standard output as JSON, `Null` if empty.
     pub json: Value,
     /// Standard error.
     pub stderr: String,
-    /// Fork to end.
-    pub took: Duration,
+    /// Time from fork to exit.
+    pub elapsed: Duration,
 }
 
-impl Answer {
-    /// The CNI error code, if it failed with one.
+impl CniOutput {
+    /// Returns the CNI error code, if there is one.
     pub fn code(&self) -> Option<u64> {
         self.json.get("code").and_then(Value::as_u64)
     }
 
-    /// The error's sentences.
+    /// Returns the error's `msg` and `details`, followed by stderr.
     pub fn message(&self) -> String {
         let field = |name| self.json.get(name).and_then(Value::as_str).unwrap_or_default();
         format!("{} {} {}", field("msg"), field("details"), self.stderr.trim()).trim().to_owned()
     }
 
-    /// Addresses of a result.
+    /// Returns the addresses in the CNI result.
     pub fn addresses(&self) -> Vec<IpNet> {
         let ips = self.json.get("ips").and_then(Value::as_array);
         ips.into_iter()
@@ -82,7 +82,7 @@ impl Answer {
             .collect()
     }
 
-    /// An error unless it succeeded.
+    /// Returns an error unless the plugin exited with 0.
     pub fn ok(self, what: &str) -> Result<Self> {
         if self.exit == Some(0) {
             return Ok(self);
@@ -93,7 +93,7 @@ impl Answer {
 }
 
 impl Shim {
-    /// A network configuration for it.
+    /// Returns a network configuration for this plugin.
     pub fn conf(&self, version: &str) -> Value {
         json!({
             "cniVersion": version,
@@ -105,8 +105,8 @@ impl Shim {
         })
     }
 
-    /// Executes it inside the node.
-    pub fn call(&self, call: &Call<'_>) -> Result<Answer> {
+    /// Executes the plugin in the node's namespace.
+    pub fn call(&self, call: &CniCall<'_>) -> Result<CniOutput> {
         let mut command = Command::new(&self.exe);
         command
             .env("CNI_COMMAND", call.verb)
@@ -125,7 +125,8 @@ impl Shim {
                 let start = Instant::now();
                 let mut child = command.spawn()?;
                 if let Some(mut stdin) = child.stdin.take() {
-                    // One that does not read its input says why on its output.
+                    // Ignore write errors: a plugin that exits without reading stdin reports why on
+                    // stdout.
                     let _ = stdin.write_all(conf.as_bytes());
                 }
                 let output = child.wait_with_output()?;
@@ -142,12 +143,12 @@ impl Shim {
             })?,
         };
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        Ok(Answer { exit: output.status.code(), json, stderr, took })
+        Ok(CniOutput { exit: output.status.code(), json, stderr, elapsed: took })
     }
 
-    /// A call about a pod's first interface.
-    pub fn pod(&self, verb: &str, pod: &PodPlan) -> Result<Answer> {
-        self.call(&Call {
+    /// Executes the plugin for a pod's first interface.
+    pub fn pod(&self, verb: &str, pod: &PodPlan) -> Result<CniOutput> {
+        self.call(&CniCall {
             verb,
             container_id: &pod.container_id,
             ifname: IFNAME,
@@ -157,13 +158,13 @@ impl Shim {
         })
     }
 
-    /// ADD; the pod's first address and how long it took.
+    /// Runs ADD. Returns the pod's first address and the duration of the call.
     pub fn attach(&self, pod: &PodPlan) -> Result<(IpAddr, Duration)> {
         let what = format!("ADD of pod {}", pod.name);
-        let answer = self.pod("ADD", pod)?.ok(&what)?;
-        let address = answer.addresses().first().map(IpNet::addr);
-        let address = address.with_context(|| format!("{what}: no address in {}", answer.json))?;
-        Ok((address, answer.took))
+        let output = self.pod("ADD", pod)?.ok(&what)?;
+        let address = output.addresses().first().map(IpNet::addr);
+        let address = address.with_context(|| format!("{what}: no address in {}", output.json))?;
+        Ok((address, output.elapsed))
     }
 }
 
@@ -172,16 +173,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_and_errors_are_read() {
-        let answer = |exit, json| Answer {
+    fn parses_results_and_errors() {
+        let output = |exit, json| CniOutput {
             exit: Some(exit),
             json,
             stderr: String::new(),
-            took: Duration::ZERO,
+            elapsed: Duration::ZERO,
         };
-        let good = answer(0, json!({"ips": [{"address": "10.32.0.2/32"}, {"address": "x"}]}));
+        let good = output(0, json!({"ips": [{"address": "10.32.0.2/32"}, {"address": "x"}]}));
         assert_eq!(good.addresses(), ["10.32.0.2/32".parse::<IpNet>().unwrap()]);
-        let bad = answer(1, json!({"code": 11, "msg": "no address is free", "details": "in x"}));
+        let bad = output(1, json!({"code": 11, "msg": "no address is free", "details": "in x"}));
         assert_eq!(bad.code(), Some(11));
         let text = bad.ok("ADD").unwrap_err().to_string();
         assert_eq!(text, "ADD failed code 11: no address is free in x");

@@ -1,5 +1,5 @@
-//! Short questions over UDP between pods all the time, as pods ask for names: each from a new port, or
-//! all from one.
+//! Continuous short UDP queries between pods, similar to DNS lookups. A client uses either a new
+//! source port for each query or the same port for all.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,109 +12,113 @@ use anyhow::{Context, Result};
 
 use super::netns::Netns;
 
-/// Resolvers ask again before they give up.
-const TRIES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
-const PERIOD: Duration = Duration::from_millis(20);
-/// How often a server looks whether it is over.
-const LOOK: Duration = Duration::from_millis(500);
+/// Timeout of each attempt. Like a DNS resolver, the client retries before it gives up.
+const QUERY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
+const QUERY_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which a server checks whether it should stop.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Pods that ask.
+/// The running UDP clients and servers.
 #[derive(Default)]
 pub(crate) struct Queries {
     stop: Arc<AtomicBool>,
-    /// Servers answer until nobody asks any more.
-    over: Arc<AtomicBool>,
-    ends: Vec<JoinHandle<Result<Answers>>>,
+    /// Set after all clients have finished, so that their last queries are answered.
+    stop_servers: Arc<AtomicBool>,
+    clients: Vec<JoinHandle<Result<QueryStats>>>,
 }
 
-/// What came of the questions.
+/// Counts of queries by outcome.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Answers {
-    pub(crate) asked: usize,
-    /// Answered at the second try.
-    pub(crate) again: usize,
-    /// Not answered.
+pub(crate) struct QueryStats {
+    pub(crate) sent: usize,
+    /// Queries that were answered on the second attempt.
+    pub(crate) retried: usize,
+    /// Queries that were never answered.
     pub(crate) lost: usize,
 }
 
-impl Answers {
+impl QueryStats {
     fn add(&mut self, other: &Self) {
-        self.asked += other.asked;
-        self.again += other.again;
+        self.sent += other.sent;
+        self.retried += other.retried;
         self.lost += other.lost;
     }
 }
 
 impl Queries {
-    /// Lets `from` ask a server in `to`, in both ways.
+    /// Starts a server in `to` and two clients in `from`: one changes its source port for each
+    /// query, the other does not.
     pub(crate) fn start(&mut self, from: &Netns, to: (&Netns, IpAddr)) -> Result<()> {
         let (netns, address) = to;
         let server = netns.run(|| UdpSocket::bind(SocketAddr::new(address, 0)))??;
-        let at = server.local_addr()?;
-        server.set_read_timeout(Some(LOOK))?;
-        let over = Arc::clone(&self.over);
+        let server_addr = server.local_addr()?;
+        server.set_read_timeout(Some(STOP_POLL_INTERVAL))?;
+        let stop_servers = Arc::clone(&self.stop_servers);
         std::thread::spawn(move || {
-            let mut question = [0; 8];
-            while !over.load(Ordering::Relaxed) {
-                if let Ok((length, asker)) = server.recv_from(&mut question) {
-                    let _ = server.send_to(&question[..length], asker);
+            let mut query = [0; 8];
+            while !stop_servers.load(Ordering::Relaxed) {
+                if let Ok((length, client)) = server.recv_from(&mut query) {
+                    let _ = server.send_to(&query[..length], client);
                 }
             }
         });
         for new_ports in [true, false] {
             let (from, stop) = (from.clone(), Arc::clone(&self.stop));
-            let asker = move || from.run(|| ask(at, new_ports, &stop))?.context("cannot ask");
-            self.ends.push(std::thread::spawn(asker));
+            let client = move || {
+                from.run(|| run_client(server_addr, new_ports, &stop))?.context("cannot ask")
+            };
+            self.clients.push(std::thread::spawn(client));
         }
         Ok(())
     }
 
-    /// Ends them all.
-    pub(crate) fn close(self) -> Result<Answers> {
+    /// Stops all clients and servers and returns the totals.
+    pub(crate) fn close(self) -> Result<QueryStats> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Answers::default();
-        for end in self.ends {
-            all.add(&end.join().map_err(|_| anyhow::anyhow!("an asker panicked"))??);
+        let mut all = QueryStats::default();
+        for client in self.clients {
+            all.add(&client.join().map_err(|_| anyhow::anyhow!("an asker panicked"))??);
         }
-        self.over.store(true, Ordering::Relaxed);
+        self.stop_servers.store(true, Ordering::Relaxed);
         Ok(all)
     }
 }
 
-fn ask(server: SocketAddr, new_ports: bool, stop: &AtomicBool) -> io::Result<Answers> {
+fn run_client(server: SocketAddr, new_ports: bool, stop: &AtomicBool) -> io::Result<QueryStats> {
     let open = || {
         let socket = UdpSocket::bind(SocketAddr::new(IpAddr::from([0, 0, 0, 0]), 0))?;
         socket.connect(server).map(|()| socket)
     };
-    let (mut socket, mut out) = (open()?, Answers::default());
+    let (mut socket, mut stats) = (open()?, QueryStats::default());
     while !stop.load(Ordering::Relaxed) {
         if new_ports {
             socket = open()?;
         }
-        out.asked += 1;
-        let question = (out.asked as u64).to_be_bytes();
-        match TRIES.iter().position(|patience| is_answered(&socket, question, *patience)) {
+        stats.sent += 1;
+        let query = (stats.sent as u64).to_be_bytes();
+        match QUERY_TIMEOUTS.iter().position(|timeout| try_query(&socket, query, *timeout)) {
             Some(0) => {}
-            Some(_) => out.again += 1,
-            None => out.lost += 1,
+            Some(_) => stats.retried += 1,
+            None => stats.lost += 1,
         }
-        std::thread::sleep(PERIOD);
+        std::thread::sleep(QUERY_INTERVAL);
     }
-    Ok(out)
+    Ok(stats)
 }
 
-/// An error, as without a route, is as good as no answer, but comes at once.
-fn is_answered(socket: &UdpSocket, question: [u8; 8], patience: Duration) -> bool {
-    let mut answer = [0; 8];
-    let heard = socket.set_read_timeout(Some(patience)).and_then(|()| socket.send(&question));
-    if heard.is_err() {
-        std::thread::sleep(patience);
+/// Sends one query and returns whether it was answered in time. An error, such as a missing route,
+/// counts as no response but occurs immediately.
+fn try_query(socket: &UdpSocket, query: [u8; 8], timeout: Duration) -> bool {
+    let mut response = [0; 8];
+    let sent = socket.set_read_timeout(Some(timeout)).and_then(|()| socket.send(&query));
+    if sent.is_err() {
+        std::thread::sleep(timeout);
         return false;
     }
     loop {
-        match socket.recv(&mut answer) {
-            Ok(_) if answer == question => return true,
-            // Late, to an earlier one.
+        match socket.recv(&mut response) {
+            Ok(_) if response == query => return true,
+            // A late response to an earlier query.
             Ok(_) => {}
             Err(_) => return false,
         }
@@ -126,26 +130,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_counted_by_how_they_ended() {
+    fn queries_are_counted_by_outcome() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let at = server.local_addr().unwrap();
+        let server_addr = server.local_addr().unwrap();
         let echo = std::thread::spawn(move || {
-            let mut question = [0; 8];
-            // The first is lost.
-            let _ = server.recv_from(&mut question).unwrap();
+            let mut query = [0; 8];
+            // Drop the first query.
+            let _ = server.recv_from(&mut query).unwrap();
             for _ in 0..3 {
-                let (_, asker) = server.recv_from(&mut question).unwrap();
-                server.send_to(&question, asker).unwrap();
+                let (_, client) = server.recv_from(&mut query).unwrap();
+                server.send_to(&query, client).unwrap();
             }
         });
         let stop = Arc::new(AtomicBool::new(false));
-        let asker = {
+        let client = {
             let stop = Arc::clone(&stop);
-            std::thread::spawn(move || ask(at, true, &stop).unwrap())
+            std::thread::spawn(move || run_client(server_addr, true, &stop).unwrap())
         };
         echo.join().unwrap();
         stop.store(true, Ordering::Relaxed);
-        let out = asker.join().unwrap();
-        assert!(out.again == 1 && out.asked >= 3, "{out:?}");
+        let stats = client.join().unwrap();
+        assert!(stats.retried == 1 && stats.sent >= 3, "{stats:?}");
     }
 }

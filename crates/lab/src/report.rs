@@ -1,4 +1,4 @@
-//! What a lab shows, as text: pure.
+//! Formats the output of a lab as text. Does no I/O.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -8,22 +8,22 @@ use weft_proto::api::Status;
 
 use super::topology::{NodePlan, Topology};
 
-/// More pods than this are shown per pair of nodes.
-const WIDE: usize = 16;
+/// With more pods than this, the RTT matrix is aggregated by pair of nodes.
+const MAX_POD_COLUMNS: usize = 16;
 
-/// One line of the table of nodes.
+/// One row of the node table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeRow {
     /// Cells, in the order of [`NODE_HEADER`].
     pub cells: Vec<String>,
 }
 
-/// Titles of the table of nodes.
+/// Column headings of the node table.
 pub(crate) const NODE_HEADER: [&str; 7] =
     ["NODE", "ADDRESS", "ROLE", "BLOCKS", "LEASES", "PEERS", "MEMORY"];
 
 impl NodeRow {
-    /// From what the agent says of itself.
+    /// Builds the row from the agent's status.
     pub(crate) fn new(
         name: &str,
         address: &str,
@@ -36,7 +36,7 @@ impl NodeRow {
                 let alive = status.mesh.members.iter().filter(|m| m.is_alive()).count();
                 let blocks: Vec<_> = status.ipam.blocks.iter().map(ToString::to_string).collect();
                 cells.push(status.consensus.role.clone());
-                cells.push(shorten(&blocks));
+                cells.push(abbreviate_blocks(&blocks));
                 cells.push(status.ipam.leases.to_string());
                 cells.push(alive.to_string());
             }
@@ -50,7 +50,7 @@ impl NodeRow {
     }
 }
 
-fn shorten(blocks: &[String]) -> String {
+fn abbreviate_blocks(blocks: &[String]) -> String {
     match blocks {
         [] => "-".to_owned(),
         [a] => a.clone(),
@@ -59,8 +59,8 @@ fn shorten(blocks: &[String]) -> String {
     }
 }
 
-/// The table of nodes.
-pub(crate) fn nodes(rows: &[NodeRow]) -> String {
+/// Renders the node table.
+pub(crate) fn render_nodes(rows: &[NodeRow]) -> String {
     let mut lines = vec![NODE_HEADER.map(str::to_owned).to_vec()];
     lines.extend(rows.iter().map(|row| row.cells.clone()));
     table(&lines, 0)
@@ -68,16 +68,16 @@ pub(crate) fn nodes(rows: &[NodeRow]) -> String {
 
 /// Round-trip times from every pod to every other.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Matrix {
+pub(crate) struct RttMatrix {
     /// Names of the pods.
     pub pods: Vec<String>,
     /// Node of each pod.
     pub nodes: Vec<String>,
-    /// Row: from; column: to; `None`: no answer. The diagonal says nothing.
+    /// RTT indexed by source, then destination. `None` means no reply. The diagonal is ignored.
     pub rtt: Vec<Vec<Option<Duration>>>,
 }
 
-impl Matrix {
+impl RttMatrix {
     fn pairs(&self) -> impl Iterator<Item = (usize, usize, Option<Duration>)> {
         self.rtt.iter().enumerate().flat_map(|(from, row)| {
             row.iter()
@@ -87,17 +87,17 @@ impl Matrix {
         })
     }
 
-    /// Pairs, ordered.
+    /// Returns the number of ordered pairs of pods.
     pub(crate) fn total(&self) -> usize {
         self.pairs().count()
     }
 
-    /// Pairs with an answer.
+    /// Returns the number of pairs that got a reply.
     pub(crate) fn reachable(&self) -> usize {
         self.pairs().filter(|(_, _, rtt)| rtt.is_some()).count()
     }
 
-    /// Pairs without.
+    /// Lists the pairs that got no reply.
     pub(crate) fn lost(&self) -> Vec<String> {
         self.pairs()
             .filter(|(_, _, rtt)| rtt.is_none())
@@ -105,11 +105,12 @@ impl Matrix {
             .collect()
     }
 
-    /// The table: per pod, or per node if there are many pods or few `columns` for them.
+    /// Renders the matrix by pod, or by node if there are too many pods or the table is wider than
+    /// `columns`.
     pub(crate) fn render(&self, columns: usize) -> String {
         let all = self.per_pod();
         let fits = all.lines().all(|line| line.chars().count() <= columns);
-        if fits && self.pods.len() <= WIDE { all } else { self.per_node() }
+        if fits && self.pods.len() <= MAX_POD_COLUMNS { all } else { self.per_node() }
     }
 
     fn per_pod(&self) -> String {
@@ -119,7 +120,7 @@ impl Matrix {
             let mut line = vec![self.pods[from].clone()];
             line.extend(row.iter().enumerate().map(|(to, rtt)| match rtt {
                 _ if to == from => "-".to_owned(),
-                Some(rtt) => microseconds(*rtt),
+                Some(rtt) => format_rtt(*rtt),
                 None => "LOST".to_owned(),
             }));
             lines.push(line);
@@ -127,7 +128,7 @@ impl Matrix {
         table(&lines, 1)
     }
 
-    /// Worst round-trip time per pair of nodes, or how many pairs are lost.
+    /// Renders, for each pair of nodes, the worst RTT or the number of unreachable pod pairs.
     fn per_node(&self) -> String {
         let mut names = self.nodes.clone();
         names.dedup();
@@ -144,7 +145,7 @@ impl Matrix {
                 let lost = cell.iter().filter(|rtt| rtt.is_none()).count();
                 line.push(match cell.iter().flatten().max() {
                     _ if lost > 0 => format!("{lost}/{} LOST", cell.len()),
-                    Some(worst) => microseconds(*worst),
+                    Some(worst) => format_rtt(*worst),
                     None => "-".to_owned(),
                 });
             }
@@ -154,12 +155,12 @@ impl Matrix {
     }
 }
 
-fn microseconds(rtt: Duration) -> String {
+fn format_rtt(rtt: Duration) -> String {
     let us = rtt.as_micros();
     if us < 10_000 { format!("{us} us") } else { format!("{} ms", us / 1000) }
 }
 
-/// Aligned columns; those from `right` on are aligned to the right if that is not 0.
+/// Renders aligned columns. Unless `right` is 0, columns from that index on are right-aligned.
 fn table(lines: &[Vec<String>], right: usize) -> String {
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -184,9 +185,9 @@ fn table(lines: &[Vec<String>], right: usize) -> String {
     out
 }
 
-/// What to try in a running lab, ready to be copied, and in this order: each works also after those
-/// before it. `restart` is the file that starts the agent of the last node again, if nobody else
-/// does.
+/// Returns commands to try in a running lab, ready to paste. They are ordered so that each still
+/// works after the previous ones. `restart` is the script that restarts the last node's agent, if
+/// the lab does not do so itself.
 pub(crate) fn hints(
     lab: &Topology,
     agent: &str,
@@ -198,8 +199,8 @@ pub(crate) fn hints(
     let (Some(first), Some(last)) = (lab.nodes.first(), lab.nodes.last()) else {
         return String::new();
     };
-    // The ping goes from the first node to the last; what is broken for the agent to mend, is
-    // broken on another.
+    // The ping goes from the first node to the last. The commands that break something for the
+    // agent to repair use a different node.
     let other = lab.nodes.get(1).unwrap_or(first);
     let inside = |node: &NodePlan| format!("ip netns exec {}", node.netns);
     let mut rows = vec![("status of a node", format!("{} {agent} status", inside(other)))];
@@ -224,10 +225,10 @@ pub(crate) fn hints(
         format!("{} {agent} status -o json | grep repair", inside(other)),
     ));
     let pid = pids.last().copied().unwrap_or_default();
-    let again = if restart.is_some() { "" } else { ", the lab starts it again" };
+    let restart_note = if restart.is_some() { "" } else { ", the lab starts it again" };
     rows.push((
         "kill an agent (the ping goes on)",
-        format!("kill -9 {pid}    # {}{again}", last.name),
+        format!("kill -9 {pid}    # {}{restart_note}", last.name),
     ));
     if let Some(file) = restart {
         rows.push(("start it again", format!("sh {}", file.display())));
@@ -248,9 +249,9 @@ pub(crate) fn hints(
 mod tests {
     use super::*;
 
-    fn matrix(nodes: usize, pods: usize) -> Matrix {
+    fn matrix(nodes: usize, pods: usize) -> RttMatrix {
         let all = nodes * pods;
-        Matrix {
+        RttMatrix {
             pods: (0..all).map(|i| format!("n{}p{}", i / pods + 1, i % pods + 1)).collect(),
             nodes: (0..all).map(|i| format!("n{}", i / pods + 1)).collect(),
             rtt: vec![vec![Some(Duration::from_micros(71)); all]; all],
@@ -290,13 +291,13 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_still_has_its_line() {
-        let text = nodes(&[NodeRow::new("n1", "172.31.117.11", None, Some(10_752))]);
+    fn unresponsive_node_still_has_a_row() {
+        let text = render_nodes(&[NodeRow::new("n1", "172.31.117.11", None, Some(10_752))]);
         assert!(text.contains("no answer") && text.contains("10.5 MiB"), "{text}");
     }
 
     #[test]
-    fn hints_name_what_exists() {
+    fn hints_refer_to_existing_namespaces_and_files() {
         let lab = Topology::new("x", "172.31.117.0/24".parse().unwrap(), 3, 1).unwrap();
         let run_dirs = ["/run/n1".into(), "/run/n2".into()];
         let hints = |restart| {
@@ -310,7 +311,7 @@ mod tests {
             let line = format!("exec weftlab-x-n2 /a/agent {command} --run-dir /run/n2\n");
             assert!(kept.contains(&line), "{line} in {kept}");
         }
-        // The agent that is killed belongs to a node of the ping, and no later line needs it.
+        // The killed agent runs on one of the ping's nodes, and no later command needs it.
         let (before, after) = kept.split_once("kill -9 9    # n3\n").unwrap();
         assert!(before.contains("grep repair") && !before.contains("weftlab-x-n3"), "{kept}");
         assert!(

@@ -1,5 +1,5 @@
-//! `agent lab --set NAME=VALUE`: settings for the agents of a lab. What they have in common with
-//! those of a cluster is read and judged as there.
+//! `agent lab --set NAME=VALUE`: settings for the agents of a lab. They are parsed and validated by
+//! the same code as in a real cluster.
 
 use std::io;
 use std::path::Path;
@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 
 use weft_config::{Config, Env, Flags, ProcessEnv, VARS, Var};
 
-/// What each node of a lab gets by itself, and the option that changes it.
-const OWN: &[(&str, &str)] = &[
+/// Variables that the lab sets for each node, with the flag that changes each one, if any.
+const RESERVED_VARS: &[(&str, &str)] = &[
     ("IPALLOC_RANGE", "--range"),
     ("NODE_IP", "--base"),
     ("NODE_NAME", ""),
@@ -20,12 +20,12 @@ const OWN: &[(&str, &str)] = &[
     ("CNI_BIN_DIR", ""),
 ];
 
-/// Variables as they were given, beside real files.
-struct Given<'a>(&'a [(String, String)]);
+/// An `Env` with the variables from `--set` and the real file system.
+struct SetEnv<'a>(&'a [(String, String)]);
 
-impl Env for Given<'_> {
+impl Env for SetEnv<'_> {
     fn get(&self, name: &str) -> Option<String> {
-        self.0.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.clone())
+        self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.clone())
     }
 
     fn names(&self) -> Vec<String> {
@@ -45,42 +45,44 @@ impl Env for Given<'_> {
     }
 }
 
-fn known(name: &str) -> Option<&'static Var> {
+fn find_var(name: &str) -> Option<&'static Var> {
     VARS.iter().find(|var| var.name == name || var.aliases.contains(&name))
 }
 
-/// Reads `NAME=VALUE`; an error if an agent would refuse it.
-pub(super) fn read(texts: &[String]) -> Result<Vec<(String, String)>> {
+/// Parses `NAME=VALUE` pairs. Fails if an agent would reject them.
+pub(super) fn parse(texts: &[String]) -> Result<Vec<(String, String)>> {
     let mut given = Vec::new();
     for text in texts {
         let (name, value) = text
             .split_once('=')
             .with_context(|| format!("--set {text}: write NAME=VALUE, as in ENCRYPTION=prefer"))?;
-        let Some(var) = known(name.trim()) else {
+        let Some(var) = find_var(name.trim()) else {
             bail!("--set {text}: the agent knows no variable {name}; `agent config` lists them all")
         };
-        if let Some((_, option)) = OWN.iter().find(|(own, _)| *own == var.name) {
+        if let Some((_, option)) = RESERVED_VARS.iter().find(|(reserved, _)| *reserved == var.name)
+        {
             let instead = if option.is_empty() { "" } else { "; there is an option for it: " };
             bail!("--set {text}: a lab gives each node its own {}{instead}{option}", var.name);
         }
         given.push((var.name.to_owned(), value.to_owned()));
     }
-    if let Err(errors) = Config::parse(&Given(&given), &Flags::new()) {
+    if let Err(errors) = Config::parse(&SetEnv(&given), &Flags::new()) {
         let all: Vec<_> = errors.0.iter().map(ToString::to_string).collect();
         bail!("--set: {}", all.join("; "));
     }
     Ok(given)
 }
 
-/// Which variables of this process somebody may have meant for the agents of the lab.
-pub(super) fn overlooked(env: &dyn Env, given: &[(String, String)]) -> Vec<&'static str> {
+/// Returns the agent variables that are set in this process's environment but not with `--set`. The
+/// user may have meant them for the lab's agents.
+pub(super) fn ignored_env_vars(env: &dyn Env, given: &[(String, String)]) -> Vec<&'static str> {
     VARS.iter()
         .filter(|var| var.without_effect.is_none() && var.name != "RUST_LOG")
-        // Those of a cluster: in many shells, and nothing that a lab could follow.
+        // Skip the Kubernetes variables: many shells set them, and they do not apply to a lab.
         .filter(|var| !var.name.starts_with("KUBE") && var.name != "POD_NAMESPACE")
         .map(|var| var.name)
         .filter(|name| env.get(name).is_some_and(|value| !value.trim().is_empty()))
-        .filter(|name| !given.iter().any(|(known, _)| known == name))
+        .filter(|name| !given.iter().any(|(key, _)| key == name))
         .collect()
 }
 
@@ -90,11 +92,11 @@ mod tests {
     use weft_config::MapEnv;
 
     fn texts(texts: &[&str]) -> Result<Vec<(String, String)>> {
-        read(&texts.iter().map(ToString::to_string).collect::<Vec<_>>())
+        parse(&texts.iter().map(ToString::to_string).collect::<Vec<_>>())
     }
 
     #[test]
-    fn settings_are_those_of_an_agent() {
+    fn settings_are_validated_like_agent_config() {
         let given = texts(&["ENCRYPTION=prefer", "WEAVE_MTU=1300"]).unwrap();
         assert_eq!(given[0], ("ENCRYPTION".to_owned(), "prefer".to_owned()));
         assert_eq!(given[1], ("MTU".to_owned(), "1300".to_owned()));
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_in_front_of_the_command_are_noticed() {
+    fn agent_variables_in_the_shell_are_reported() {
         let env = MapEnv::new([
             ("ENCRYPTION", "prefer"),
             ("MTU", "1300"),
@@ -120,6 +122,6 @@ mod tests {
             ("HOSTNAME", "me"),
         ]);
         let given = texts(&["MTU=1400"]).unwrap();
-        assert_eq!(overlooked(&env, &given), ["ENCRYPTION"]);
+        assert_eq!(ignored_env_vars(&env, &given), ["ENCRYPTION"]);
     }
 }

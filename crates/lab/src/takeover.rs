@@ -1,5 +1,5 @@
-//! `agent lab --takeover`: pods of another network talk to each other while weft takes them over, by the
-//! command that users run.
+//! `agent lab --takeover`: migrates pods from another CNI plugin while they exchange traffic, with
+//! the same command that users run.
 
 use std::process::Stdio;
 use std::thread::sleep;
@@ -10,30 +10,31 @@ use weft_proto::api::NodeTakeover;
 
 use super::connections::Connections;
 use super::netns::Netns;
-use super::old_network::OldNetwork;
+use super::previous_cni::PreviousCni;
 use super::queries::Queries;
 use super::up::{Lab, Pod, stop_if_interrupted};
-use weft_host::text::{count, first_of};
+use weft_host::text::{join_first, pluralize};
 
-/// For agents to meet each other.
-const MEET: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(200);
+/// Time that the agents get to discover each other.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What pods have to say to each other.
+/// Background traffic between the pods.
 pub(super) struct Traffic {
     connections: Connections,
     queries: Queries,
 }
 
 impl Traffic {
-    /// Each pod has a connection to each other one, and asks one by UDP, on another node if there is any.
+    /// Opens a TCP connection from each pod to every other pod. Each pod also sends UDP queries to
+    /// one other pod, on another node if possible.
     pub(super) fn start(pods: &[Pod]) -> Result<Self> {
         let mut out = Self { connections: Connections::default(), queries: Queries::default() };
         let netns = |pod: &Pod| Netns::named(&pod.plan.netns);
         for from in pods {
             for to in pods.iter().filter(|to| to.address != from.address) {
-                let what = format!("{} to {}", from.plan.name, to.plan.name);
-                out.connections.open(what, &netns(from), (&netns(to), to.address))?;
+                let label = format!("{} to {}", from.plan.name, to.plan.name);
+                out.connections.open(label, &netns(from), (&netns(to), to.address))?;
             }
             let others = || pods.iter().filter(|to| to.address != from.address);
             let server = others().find(|to| to.node > from.node).or_else(|| others().next());
@@ -49,10 +50,11 @@ impl Lab {
     /// Runs `agent takeover --all` on the first node.
     pub(super) fn take_over(&self) -> Result<()> {
         let Some(first) = self.agents.first() else { return Ok(()) };
-        let deadline = Instant::now() + MEET;
+        let deadline = Instant::now() + DISCOVERY_TIMEOUT;
         loop {
             stop_if_interrupted()?;
-            let nodes = first.request("GET", "/v1/takeover", b"").and_then(|answer| answer.json());
+            let nodes =
+                first.request("GET", "/v1/takeover", b"").and_then(|response| response.json());
             let nodes: Vec<NodeTakeover> = nodes.unwrap_or_default();
             let known = nodes.iter().filter(|node| node.stage.is_some()).count();
             if known == self.agents.len() {
@@ -65,43 +67,43 @@ impl Lab {
                     self.agents.len()
                 );
             }
-            sleep(POLL);
+            sleep(POLL_INTERVAL);
         }
-        self.say(&format!("on {}: agent takeover --all", first.spec.name));
+        self.print_progress(&format!("on {}: agent takeover --all", first.spec.name));
         let mut command = first.spec.command();
         command.args(["takeover", "--all"]).stdin(Stdio::null());
-        let ended = first.spec.netns.run(|| command.status())??;
+        let status = first.spec.netns.run(|| command.status())??;
         stop_if_interrupted()?;
-        if !ended.success() {
-            bail!("agent takeover --all: {ended}");
+        if !status.success() {
+            bail!("agent takeover --all: {status}");
         }
         Ok(())
     }
 
-    /// True if weft has taken over all pods, and none has lost a connection or an answer.
-    pub(super) fn judge_takeover(&self, network: OldNetwork, traffic: Traffic) -> Result<bool> {
+    /// Returns true if all pods were migrated, no connection broke and no query was lost.
+    pub(super) fn verify_takeover(&self, network: PreviousCni, traffic: Traffic) -> Result<bool> {
         sleep(Duration::from_secs(1));
-        let answers = traffic.queries.close()?;
-        let outcome = traffic.connections.close();
-        let mut left = 0;
+        let queries = traffic.queries.close()?;
+        let connections = traffic.connections.close();
+        let mut unmigrated = 0;
         for agent in &self.agents {
-            left += network.pods_left(&agent.spec.netns)?;
+            unmigrated += network.count_unmigrated_pods(&agent.spec.netns)?;
         }
-        self.say(&format!(
+        self.print_progress(&format!(
             "weft has taken over {} of {}: {} of {} connections broken, the longest pause {} ms; of {} \
              questions by UDP, {} had to be asked twice, and {} got no answer",
-            self.pods.len() - left,
-            count(self.pods.len(), "pod"),
-            outcome.broken.len(),
-            outcome.count,
-            outcome.pause.as_millis(),
-            answers.asked,
-            answers.again,
-            answers.lost
+            self.pods.len() - unmigrated,
+            pluralize(self.pods.len(), "pod"),
+            connections.broken.len(),
+            connections.count,
+            connections.max_stall.as_millis(),
+            queries.sent,
+            queries.retried,
+            queries.lost
         ));
-        if !outcome.broken.is_empty() {
-            out!("broken: {}", first_of(outcome.broken.iter(), 10));
+        if !connections.broken.is_empty() {
+            out!("broken: {}", join_first(connections.broken.iter(), 10));
         }
-        Ok(left == 0 && outcome.broken.is_empty() && answers.lost == 0)
+        Ok(unmigrated == 0 && connections.broken.is_empty() && queries.lost == 0)
     }
 }

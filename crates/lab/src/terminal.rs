@@ -1,4 +1,4 @@
-//! How wide the terminal is.
+//! Detects the terminal width.
 
 #![allow(unsafe_code, reason = "only a system call tells the size of a terminal")]
 
@@ -8,11 +8,11 @@ use nix::libc;
 
 nix::ioctl_read_bad!(window_size, libc::TIOCGWINSZ, libc::winsize);
 
-/// Columns of the terminal that standard output is; `None` if it is none.
+/// Returns the terminal width in columns, or `None` if stdout is not a terminal.
 pub(super) fn columns() -> Option<usize> {
     let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the kernel writes into `size`, which has the form that this request wants.
+    // SAFETY: the kernel writes to `size`, which has the type that `TIOCGWINSZ` expects.
     unsafe { window_size(std::io::stdout().as_raw_fd(), &raw mut size) }.ok()?;
-    // A serial console does not know its own.
+    // A serial console reports a width of 0.
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }

@@ -1,33 +1,33 @@
-//! Names and addresses of a lab: a pure function of its name, base network and size.
+//! The names and addresses in a lab, computed from its name, base network and size alone.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// First letters of everything a lab creates.
+/// Name prefix of everything that a lab creates.
 pub const PREFIX: &str = "weftlab-";
-/// Host part of the underlay's own address.
+/// Host part of the underlay bridge's address.
 const GATEWAY_HOST: u32 = 1;
 /// Node N has host part 10 + N.
-const NODE_HOST: u32 = 10;
+const NODE_HOST_OFFSET: u32 = 10;
 
-/// A lab that cannot be laid out.
+/// The reason why a lab's parameters are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TopologyError {
-    /// The name goes into namespace and file names.
+    /// The name is not suitable for namespace and file names.
     #[error(
         "lab name `{0}`: use letters, digits, `-`, `.` or `_`, at most 32, and begin with a letter or digit"
     )]
     Name(String),
-    /// Nothing to do.
+    /// The node count is 0.
     #[error("a lab needs at least one node; --nodes {0}")]
     Nodes(usize),
-    /// The underlay has not enough addresses.
+    /// The underlay has too few addresses.
     #[error(
         "{nodes} nodes do not fit into the underlay {base}: give --base a shorter prefix, for example 172.31.0.0/16"
     )]
     Base {
-        /// Nodes asked for.
+        /// Requested number of nodes.
         nodes: usize,
         /// Underlay network.
         base: IpNet,
@@ -41,7 +41,7 @@ pub struct Topology {
     pub name: String,
     /// Underlay network.
     pub base: IpNet,
-    /// Namespace of the underlay: a bridge, and "outside" behind it.
+    /// Namespace of the underlay. It holds the bridge, and stands in for the external network.
     pub underlay: String,
     /// Address of the underlay's bridge: every node's default gateway.
     pub gateway: IpAddr,
@@ -49,41 +49,41 @@ pub struct Topology {
     pub nodes: Vec<NodePlan>,
 }
 
-/// A node to be.
+/// A node that the lab will create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodePlan {
-    /// From 1.
+    /// Node number, starting at 1.
     pub number: usize,
-    /// `n1`, …
+    /// Node name, such as `n1`.
     pub name: String,
-    /// Its network namespace.
+    /// Name of the node's network namespace.
     pub netns: String,
-    /// Its address on the underlay.
+    /// The node's underlay address.
     pub address: IpAddr,
-    /// Its port on the underlay's bridge.
+    /// Name of the node's port on the underlay bridge.
     pub port: String,
-    /// Its pods.
+    /// The node's pods.
     pub pods: Vec<PodPlan>,
 }
 
-/// A pod to be.
+/// A pod that the lab will create.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PodPlan {
-    /// `n1p1`, …
+    /// Pod name, such as `n1p1`.
     pub name: String,
-    /// Its network namespace.
+    /// Name of the pod's network namespace.
     pub netns: String,
-    /// What the shim is told as `CNI_CONTAINERID`.
+    /// Passed to the CNI plugin as `CNI_CONTAINERID`.
     pub container_id: String,
 }
 
 impl Topology {
     /// Lays out `nodes` nodes with `pods` pods each.
     pub fn new(name: &str, base: IpNet, nodes: usize, pods: usize) -> Result<Self, TopologyError> {
-        let fits = name.len() <= 32
+        let is_valid = name.len() <= 32
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-        if !fits {
+        if !is_valid {
             return Err(TopologyError::Name(name.to_owned()));
         }
         if nodes == 0 {
@@ -95,7 +95,7 @@ impl Topology {
                 IpAddr::V6(Ipv6Addr::from(u128::from(first).saturating_add(u128::from(part))))
             }
         };
-        let last = u32::try_from(nodes).unwrap_or(u32::MAX).saturating_add(NODE_HOST);
+        let last = u32::try_from(nodes).unwrap_or(u32::MAX).saturating_add(NODE_HOST_OFFSET);
         if !base.contains(&host(last)) || host(last) >= base.broadcast() {
             return Err(TopologyError::Base { nodes, base });
         }
@@ -104,7 +104,7 @@ impl Topology {
             NodePlan {
                 number,
                 netns: format!("{}{node}", prefix(name)),
-                address: host(NODE_HOST + number as u32),
+                address: host(NODE_HOST_OFFSET + number as u32),
                 port: node.clone(),
                 pods: (1..=pods).map(|pod| PodPlan::new(name, &node, &pod.to_string())).collect(),
                 name: node,
@@ -119,22 +119,23 @@ impl Topology {
         })
     }
 
-    /// Nodes that the others are told to begin with, and who found the cluster: all, or the
-    /// first few of many. Were each of a hundred told all, they would begin with ten thousand
-    /// handshakes.
-    pub fn contacts(&self) -> &[NodePlan] {
-        const MANY: usize = 16;
-        const FEW: usize = 5;
-        let count = if self.nodes.len() > MANY { FEW } else { self.nodes.len() };
+    /// Returns the nodes that every agent gets as initial peers and that bootstrap the cluster: all
+    /// nodes, or the first few in a large lab. If each of 100 nodes got all the others, they would
+    /// start with 10,000 handshakes.
+    pub fn seed_nodes(&self) -> &[NodePlan] {
+        const MAX_SMALL_LAB_NODES: usize = 16;
+        const LARGE_LAB_SEEDS: usize = 5;
+        let count =
+            if self.nodes.len() > MAX_SMALL_LAB_NODES { LARGE_LAB_SEEDS } else { self.nodes.len() };
         &self.nodes[..count]
     }
 
-    /// Their underlay addresses, as `KUBE_PEERS` wants them.
+    /// Returns the underlay addresses of the seed nodes, in the format of `KUBE_PEERS`.
     pub fn peers(&self) -> String {
-        self.contacts().iter().map(|n| n.address.to_string()).collect::<Vec<_>>().join(" ")
+        self.seed_nodes().iter().map(|n| n.address.to_string()).collect::<Vec<_>>().join(" ")
     }
 
-    /// `ip` batch that makes the namespaces of the underlay and the nodes.
+    /// Returns the `ip` batch that creates the namespaces of the underlay, the nodes and the pods.
     pub fn namespaces(&self) -> String {
         let mut batch = format!("netns add {}\n", self.underlay);
         for node in &self.nodes {
@@ -146,19 +147,19 @@ impl Topology {
         batch
     }
 
-    /// Line of an `ip` batch that gives a device an address of the underlay. Without `nodad`, one of
-    /// IPv6 could be used only after a second: the kernel first asks whether somebody has it.
-    fn give(&self, address: IpAddr, device: &str) -> String {
+    /// Returns the `ip -batch` line that adds an underlay address to an interface. Without `nodad`,
+    /// duplicate address detection would delay an IPv6 address by a second.
+    fn addr_add_line(&self, address: IpAddr, device: &str) -> String {
         let flag = if address.is_ipv6() { " nodad" } else { "" };
         format!("addr add {address}/{} dev {device}{flag}\n", self.base.prefix_len())
     }
 
-    /// `ip` batch inside the underlay: bridge, and one port per node whose
-    /// other end is born in the node's namespace.
+    /// Returns the `ip` batch for the underlay namespace. It creates the bridge and one veth pair
+    /// per node, with the peer created in the node's namespace.
     pub(crate) fn underlay_links(&self) -> String {
         let mut batch = format!(
             "link set lo up\nlink add br0 type bridge mcast_snooping 0\nlink set br0 up\n{}",
-            self.give(self.gateway, "br0")
+            self.addr_add_line(self.gateway, "br0")
         );
         for node in &self.nodes {
             batch += &format!(
@@ -171,23 +172,23 @@ impl Topology {
         batch
     }
 
-    /// `ip` batch inside a node.
+    /// Returns the `ip` batch for a node's namespace.
     pub fn node_links(&self, node: &NodePlan) -> String {
         format!(
             "link set lo up\nlink set eth0 up\n{}route add default via {}\n",
-            self.give(node.address, "eth0"),
+            self.addr_add_line(node.address, "eth0"),
             self.gateway
         )
     }
 
-    /// All pods with their nodes.
+    /// Iterates over all pods, each with its node.
     pub fn pods(&self) -> impl Iterator<Item = (&NodePlan, &PodPlan)> {
         self.nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (node, pod)))
     }
 }
 
 impl PodPlan {
-    /// A pod of a lab's node.
+    /// Derives the names of a pod from its lab and node.
     pub fn new(lab: &str, node: &str, pod: &str) -> Self {
         let name = format!("{node}p{pod}");
         let full = format!("{}{name}", prefix(lab));
@@ -195,8 +196,8 @@ impl PodPlan {
     }
 }
 
-/// First letters of all namespaces of the lab `name`. What follows has no `-`: the lab `name-2` has
-/// the same first letters.
+/// Returns the prefix of all namespace names of the lab `name`. The rest of a namespace name
+/// contains no `-`, because the namespaces of a lab `name-2` also start with this prefix.
 pub fn prefix(name: &str) -> String {
     format!("{PREFIX}{name}-")
 }
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_follow_the_number() {
+    fn addresses_are_derived_from_the_node_number() {
         let lab = Topology::new("x", base(), 3, 2).unwrap();
         assert_eq!(lab.peers(), "172.31.117.11 172.31.117.12 172.31.117.13");
         assert_eq!(lab.gateway, Ipv4Addr::new(172, 31, 117, 1));
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_can_do_without_ipv4() {
+    fn underlay_can_be_ipv6_only() {
         let lab = |base: &str, nodes| Topology::new("x", base.parse().unwrap(), nodes, 0);
         let two = lab("fd00:99::/64", 2).unwrap();
         assert_eq!(two.peers(), "fd00:99::b fd00:99::c");
@@ -230,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn of_many_nodes_a_few_are_told_to_the_others() {
-        let contacts = |nodes| Topology::new("x", base(), nodes, 0).unwrap().contacts().len();
-        assert_eq!([3, 16, 17, 100].map(contacts), [3, 16, 5, 5]);
+    fn large_labs_use_only_a_few_seed_nodes() {
+        let seeds = |nodes| Topology::new("x", base(), nodes, 0).unwrap().seed_nodes().len();
+        assert_eq!([3, 16, 17, 100].map(seeds), [3, 16, 5, 5]);
     }
 
     #[test]
-    fn names_are_unique_and_of_one_lab() {
+    fn names_are_unique_and_have_the_lab_prefix() {
         let lab = Topology::new("x", base(), 12, 11).unwrap();
         let mut names: BTreeSet<_> = lab.pods().map(|(_, pod)| pod.netns.clone()).collect();
         names.extend(lab.nodes.iter().map(|n| n.netns.clone()));
@@ -247,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn port_names_fit_the_kernel() {
+    fn port_names_fit_in_ifnamsiz() {
         let wide = "172.31.0.0/16".parse().unwrap();
         let lab = Topology::new("a-name", wide, 500, 0).unwrap();
         assert!(lab.nodes.iter().all(|n| n.port.len() <= 15));
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_sizes_and_names_are_rejected() {
         assert!(Topology::new("x", base(), 244, 0).is_ok());
         assert_eq!(
             Topology::new("x", base(), 245, 0),

@@ -1,4 +1,4 @@
-//! A lab's life: up, judged, watched, down.
+//! The lifecycle of a lab: setup, verification, supervision and teardown.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,50 +10,51 @@ use weft_proto::cni::code;
 
 use super::agents::{Agent, AgentSpec};
 use super::args::Args;
-use super::cleanup::Entry;
+use super::cleanup::LabEntry;
 use super::netns::{self, Netns};
-use super::old_network::OldNetwork;
-use super::patience::{grown, waits};
 use super::pods::Shim;
-use super::report::{self, Matrix, NodeRow};
+use super::previous_cni::PreviousCni;
+use super::progress::{scaled_timeout, summarize_waiting};
+use super::report::{self, NodeRow, RttMatrix};
 use super::takeover::Traffic;
 use super::topology::{NodePlan, PodPlan, Topology};
 use super::weaver::Weaver;
-use super::{interrupted, probe, settings, terminal};
+use super::{is_interrupted, probe, settings, terminal};
 use weft_config::ProcessEnv;
 use weft_host::files;
-use weft_host::text::{count, first_of};
+use weft_host::text::{join_first, pluralize};
 
-/// How long agents may take to found their cluster, and longer for each.
-const READY: Duration = Duration::from_secs(30);
-const READY_EACH: Duration = Duration::from_secs(1);
-/// How long a pod's ADD is tried again when the agent says so, and longer for each pod.
-const ATTACH: Duration = Duration::from_secs(20);
-const ATTACH_EACH: Duration = Duration::from_millis(100);
-/// How long after the last ADD the first echo may take, and longer for each pair of pods.
-const REACH: Duration = Duration::from_secs(5);
-const REACH_EACH: Duration = Duration::from_millis(1);
-/// Last byte of the address of a node's first pod in flannel's network.
-const FIRST_POD: usize = 10;
-const POLL: Duration = Duration::from_millis(25);
-/// What waits is told so often.
-const TELL: Duration = Duration::from_secs(3);
+/// Time that the agents get to bootstrap their cluster. It grows with the number of nodes.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const READY_TIMEOUT_PER_NODE: Duration = Duration::from_secs(1);
+/// Time during which ADD is retried if the agent asks for a retry. It grows with the number of
+/// pods.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
+const ATTACH_TIMEOUT_PER_POD: Duration = Duration::from_millis(100);
+/// Time allowed from the last ADD to the first echo reply. It grows with the number of pod pairs.
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(5);
+const REACHABILITY_TIMEOUT_PER_PAIR: Duration = Duration::from_millis(1);
+/// Host part of the address of each node's first pod under flannel.
+const FIRST_POD_HOST: usize = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Interval between progress messages while nodes are not ready.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Lab {
     args: Args,
     plan: Topology,
     agent: PathBuf,
     shim: PathBuf,
-    /// Variables that all agents get.
+    /// Environment variables that all agents get.
     settings: Vec<(String, String)>,
     start: Instant,
     pub(super) agents: Vec<Agent>,
     pub(super) pods: Vec<Pod>,
-    /// What pods of another network have to say to each other.
+    /// Background traffic between the pods of the previous CNI plugin.
     traffic: Option<Traffic>,
-    /// Agents of that network.
+    /// Mock daemons of the previous CNI plugin.
     weavers: Vec<Weaver>,
-    entry: Option<Entry>,
+    entry: Option<LabEntry>,
 }
 
 pub(super) struct Pod {
@@ -63,30 +64,30 @@ pub(super) struct Pod {
 }
 
 impl Lab {
-    /// Checks everything that can be checked before the first change.
+    /// Validates everything that can be validated before the first change, then registers the lab.
     pub(super) fn prepare(args: Args) -> Result<Self> {
         let (agent, shim) = args.binaries()?;
-        let settings = settings::read(&args.set)?;
-        for name in settings::overlooked(&ProcessEnv, &settings) {
+        let settings = settings::parse(&args.set)?;
+        for name in settings::ignored_env_vars(&ProcessEnv, &settings) {
             out!("{name} of this shell is not for the lab's agents: --set {name}=… is");
         }
         let plan = Topology::new(&args.lab_name(), args.base, args.nodes, args.pods)?;
-        let entry = Some(Entry::register(&plan.name, args.keep)?);
+        let entry = Some(LabEntry::register(&plan.name, args.keep)?);
         let start = Instant::now();
         let (agents, pods) = (Vec::new(), Vec::new());
         let (traffic, weavers) = (None, Vec::new());
         Ok(Self { args, plan, agent, shim, settings, start, agents, pods, traffic, weavers, entry })
     }
 
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print_progress(&self, text: &str) {
         out!("[{:5.2}s] {text}", self.start.elapsed().as_secs_f64());
     }
 
-    /// From nothing to attached pods.
+    /// Creates the namespaces, starts the agents and attaches the pods.
     pub(super) fn up(&mut self) -> Result<()> {
-        self.lay_out()?;
+        self.create_network()?;
         if let Some(network) = self.args.takeover {
-            self.wire_old(network)?;
+            self.set_up_previous_cni(network)?;
         }
         self.start_agents()?;
         self.wait_ready()?;
@@ -97,50 +98,50 @@ impl Lab {
         self.wait_ready()
     }
 
-    /// Pods of another network, each with a connection to each other one.
-    fn wire_old(&mut self, network: OldNetwork) -> Result<()> {
+    /// Creates pods on the previous CNI plugin, each with a connection to every other pod.
+    fn set_up_previous_cni(&mut self, network: PreviousCni) -> Result<()> {
         let directory = self.entry.as_ref().context("the lab has no entry")?.directory.clone();
         for node in &self.plan.nodes {
             let directory = directory.join(&node.name);
             let conf_dir = directory.join("net.d");
-            self.weavers.extend(network.wire(&self.plan, node, &directory, &conf_dir)?);
-            for (mut plan, last) in node.pods.iter().cloned().zip(FIRST_POD..) {
+            self.weavers.extend(network.set_up_node(&self.plan, node, &directory, &conf_dir)?);
+            for (mut plan, last) in node.pods.iter().cloned().zip(FIRST_POD_HOST..) {
                 let address = network.attach(node, &directory, &mut plan, last)?;
                 self.pods.push(Pod { plan, node: node.name.clone(), address });
             }
         }
         self.traffic = Some(Traffic::start(&self.pods)?);
-        let pods = count(self.pods.len(), "pod");
-        self.say(&format!("{pods} of {} talk to each other", network.title()));
+        let pods = pluralize(self.pods.len(), "pod");
+        self.print_progress(&format!("{pods} of {} talk to each other", network.title()));
         stop_if_interrupted()
     }
 
-    fn lay_out(&self) -> Result<()> {
-        self.say(&format!(
+    fn create_network(&self) -> Result<()> {
+        self.print_progress(&format!(
             "lab {}: {}, {}, pod network {}",
             self.plan.name,
-            count(self.plan.nodes.len(), "node"),
-            count(self.plan.pods().count(), "pod"),
-            self.args.pod_network()
+            pluralize(self.plan.nodes.len(), "node"),
+            pluralize(self.plan.pods().count(), "pod"),
+            self.args.pod_cidr()
         ));
         netns::build(&self.plan)?;
-        self.say(&format!("underlay {} is up", self.plan.base));
+        self.print_progress(&format!("underlay {} is up", self.plan.base));
         stop_if_interrupted()
     }
 
     fn start_agents(&mut self) -> Result<()> {
         let entry = self.entry.as_ref().context("the lab has no entry")?;
-        let (directory, programs) = (entry.directory.clone(), entry.programs());
+        let (directory, exec_dir) = (entry.directory.clone(), entry.exec_dir());
         let logs = self.args.log_dir.clone().unwrap_or_else(|| directory.join("logs"));
         let password = format!("{:032x}", rand::random::<u128>());
-        for (at, node) in self.plan.nodes.iter().enumerate() {
+        for (index, node) in self.plan.nodes.iter().enumerate() {
             let mut env = vec![("PASSWORD".to_owned(), password.clone())];
-            if at >= self.plan.contacts().len() {
+            if index >= self.plan.seed_nodes().len() {
                 env.push(("IPALLOC_INIT".to_owned(), "observer".to_owned()));
             }
             if let Some(network) = self.args.takeover {
                 env.push(("TAKEOVER".to_owned(), "wait".to_owned()));
-                env.extend(network.variables(&directory.join(&node.name)));
+                env.extend(network.agent_env(&directory.join(&node.name)));
             }
             env.extend(self.settings.iter().cloned());
             let spec = AgentSpec {
@@ -149,63 +150,70 @@ impl Lab {
                 name: node.name.clone(),
                 address: node.address,
                 peers: self.plan.peers(),
-                range: self.args.pod_network().to_owned(),
+                range: self.args.pod_cidr().to_owned(),
                 directory: directory.join(&node.name),
-                programs: programs.join(&node.name),
+                exec_dir: exec_dir.join(&node.name),
                 log: logs.join(format!("{}.log", node.name)),
                 env,
                 die_with_parent: !self.args.keep,
             };
             self.agents.push(spec.start()?);
         }
-        self.say(&format!("{} started", count(self.agents.len(), "agent")));
+        self.print_progress(&format!("{} started", pluralize(self.agents.len(), "agent")));
         stop_if_interrupted()
     }
 
     fn wait_ready(&mut self) -> Result<()> {
-        let patience = grown(READY, READY_EACH, self.agents.len());
-        let deadline = Instant::now() + patience;
-        let mut told = Instant::now();
-        // Who was ready is not asked again: a hundred questions at a time would keep the
-        // others from becoming it.
+        let timeout = scaled_timeout(READY_TIMEOUT, READY_TIMEOUT_PER_NODE, self.agents.len());
+        let deadline = Instant::now() + timeout;
+        let mut last_report = Instant::now();
+        // Do not poll nodes that were already ready: 100 requests per round would keep the other
+        // nodes from becoming ready.
         let mut missing: Vec<usize> = (0..self.agents.len()).collect();
         loop {
             stop_if_interrupted()?;
             for agent in &mut self.agents {
-                if let Some(status) = agent.ended() {
+                if let Some(status) = agent.exit_status() {
                     bail!("agent {} ended before it was ready: {status}", agent.spec.name);
                 }
             }
             let mut waiting = Vec::new();
-            missing.retain(|at| {
-                let agent = &self.agents[*at];
-                let why = match agent.readiness() {
+            missing.retain(|index| {
+                let agent = &self.agents[*index];
+                let reason = match agent.readiness() {
                     Ok(readiness) if readiness.ready => return false,
                     Ok(readiness) => readiness.reasons.join("; "),
                     Err(error) => error.to_string(),
                 };
-                waiting.push((agent.spec.name.as_str(), why));
+                waiting.push((agent.spec.name.as_str(), reason));
                 true
             });
             if waiting.is_empty() {
-                self.say("all nodes are ready");
+                self.print_progress("all nodes are ready");
                 return Ok(());
             }
             if Instant::now() > deadline {
-                bail!("not ready after {patience:?}:\n  {}", waits(&waiting).join("\n  "));
+                bail!(
+                    "not ready after {timeout:?}:\n  {}",
+                    summarize_waiting(&waiting).join("\n  ")
+                );
             }
-            if told.elapsed() > TELL {
+            if last_report.elapsed() > PROGRESS_INTERVAL {
                 let ready = self.agents.len() - waiting.len();
                 let all = self.agents.len();
-                self.say(&format!("{ready} of {all} ready; {}", waits(&waiting).join("; ")));
-                told = Instant::now();
+                self.print_progress(&format!(
+                    "{ready} of {all} ready; {}",
+                    summarize_waiting(&waiting).join("; ")
+                ));
+                last_report = Instant::now();
             }
-            sleep(POLL);
+            sleep(POLL_INTERVAL);
         }
     }
 
     fn attach(&mut self) -> Result<()> {
-        let patience = grown(ATTACH, ATTACH_EACH, self.plan.pods().count());
+        let timeout =
+            scaled_timeout(ATTACH_TIMEOUT, ATTACH_TIMEOUT_PER_POD, self.plan.pods().count());
         let attached: Vec<Result<Vec<(Pod, Duration)>>> = std::thread::scope(|scope| {
             let workers: Vec<_> = self
                 .plan
@@ -220,7 +228,7 @@ impl Lab {
                         agent: agent.spec.http(),
                         fast_path: agent.spec.fast_path(),
                     };
-                    scope.spawn(move || attach_all(&shim, node, patience))
+                    scope.spawn(move || attach_all(&shim, node, timeout))
                 })
                 .collect();
             workers
@@ -232,54 +240,56 @@ impl Lab {
         });
         let mut slowest = Duration::ZERO;
         for node in attached {
-            for (pod, took) in node? {
-                slowest = slowest.max(took);
+            for (pod, elapsed) in node? {
+                slowest = slowest.max(elapsed);
                 self.pods.push(pod);
             }
         }
-        self.say(&format!(
+        self.print_progress(&format!(
             "{} attached, slowest ADD {:.1} ms",
-            count(self.pods.len(), "pod"),
+            pluralize(self.pods.len(), "pod"),
             slowest.as_secs_f64() * 1000.0
         ));
         stop_if_interrupted()
     }
 
-    /// Shows the lab; true if every pod reaches every other.
-    pub(super) fn judge(&mut self) -> Result<bool> {
+    /// Prints the state of the lab. Returns true if every pod can reach every other pod and any
+    /// migration succeeded.
+    pub(super) fn verify(&mut self) -> Result<bool> {
         let taken_over = match self.args.takeover.zip(self.traffic.take()) {
-            Some((network, traffic)) => self.judge_takeover(network, traffic)?,
+            Some((network, traffic)) => self.verify_takeover(network, traffic)?,
             None => true,
         };
-        let matrix = self.measure()?;
+        let matrix = self.measure_rtts()?;
         stop_if_interrupted()?;
-        self.say(&format!("{}/{} pairs reachable", matrix.reachable(), matrix.total()));
-        out!("\n{}", report::nodes(&self.rows()));
+        self.print_progress(&format!("{}/{} pairs reachable", matrix.reachable(), matrix.total()));
+        out!("\n{}", report::render_nodes(&self.rows()));
         if matrix.total() > 0 {
             out!("{}", matrix.render(terminal::columns().unwrap_or(usize::MAX)));
         }
         let lost = matrix.lost();
         if !lost.is_empty() {
-            const SHOWN: usize = 10;
-            out!("not reachable: {}", first_of(lost.iter(), SHOWN));
+            const MAX_LISTED_PAIRS: usize = 10;
+            out!("not reachable: {}", join_first(lost.iter(), MAX_LISTED_PAIRS));
             out!(
                 "look at: `ip route` and `ip -s link show weft-vx` in both nodes, `agent status`\n{}",
-                self.post_mortem()
+                self.log_tails()
             );
         }
         Ok(taken_over && lost.is_empty())
     }
 
-    fn measure(&self) -> Result<Matrix> {
+    fn measure_rtts(&self) -> Result<RttMatrix> {
         let pairs = self.pods.len() * self.pods.len();
-        let deadline = Instant::now() + grown(REACH, REACH_EACH, pairs);
+        let deadline = Instant::now()
+            + scaled_timeout(REACHABILITY_TIMEOUT, REACHABILITY_TIMEOUT_PER_PAIR, pairs);
         let row = |from: &Pod| -> Result<Vec<Option<Duration>>> {
             let netns = Netns::named(&from.plan.netns);
             self.pods
                 .iter()
                 .map(|to| match to.address == from.address {
                     true => Ok(None),
-                    false => probe::round_trip(&netns, to.address, deadline, &interrupted),
+                    false => probe::measure_rtt(&netns, to.address, deadline, &is_interrupted),
                 })
                 .collect()
         };
@@ -291,7 +301,7 @@ impl Lab {
                 .map(|worker| worker.join().unwrap_or_else(|_| bail!("a probe panicked")))
                 .collect()
         });
-        Ok(Matrix {
+        Ok(RttMatrix {
             pods: self.pods.iter().map(|pod| pod.plan.name.clone()).collect(),
             nodes: self.pods.iter().map(|pod| pod.node.clone()).collect(),
             rtt: rows.into_iter().collect::<Result<_>>()?,
@@ -309,8 +319,8 @@ impl Lab {
             .collect()
     }
 
-    /// The end of every log: what a failure leaves to look at.
-    pub(super) fn post_mortem(&self) -> String {
+    /// Returns the tail of every agent's log, for diagnosing a failure.
+    pub(super) fn log_tails(&self) -> String {
         let mut text: Vec<_> = self.agents.iter().map(Agent::log_tail).collect();
         if self.args.log_dir.is_none() && !text.is_empty() {
             text.push("whole logs: run again with --log-dir DIR".to_owned());
@@ -318,18 +328,19 @@ impl Lab {
         text.join("\n")
     }
 
-    /// Stays until interrupted?
-    pub(super) fn stays(&self) -> bool {
+    /// Returns true if the lab runs until it is interrupted.
+    pub(super) fn runs_in_foreground(&self) -> bool {
         !self.args.check && !self.args.keep
     }
 
-    /// Survives this process?
-    pub(super) fn keeps(&self) -> bool {
+    /// Returns true if the lab outlives this process.
+    pub(super) fn is_kept(&self) -> bool {
         self.args.keep
     }
 
-    /// `restart` starts the last agent again, if this process does not.
-    fn hints(&self, restart: Option<&Path>) {
+    /// Prints commands to try. `restart` is the script that restarts the last agent, if this
+    /// process does not.
+    fn print_hints(&self, restart: Option<&Path>) {
         let pids: Vec<_> = self.agents.iter().map(Agent::pid).collect();
         let addresses: Vec<_> = self.pods.iter().map(|pod| pod.address).collect();
         let agent = self.agent.display().to_string();
@@ -337,40 +348,40 @@ impl Lab {
         out!("{}", report::hints(&self.plan, &agent, &pids, &run_dirs, &addresses, restart));
     }
 
-    /// Like a DaemonSet: starts again what dies, until interrupted.
-    pub(super) fn stay(&mut self) {
-        self.hints(None);
+    /// Restarts agents that exit, like a DaemonSet, until this process is interrupted.
+    pub(super) fn supervise(&mut self) {
+        self.print_hints(None);
         out!("Ctrl-C takes the lab down.");
-        while !interrupted() {
-            for at in 0..self.agents.len() {
-                let agent = &mut self.agents[at];
-                let Some(status) = agent.ended() else { continue };
+        while !is_interrupted() {
+            for index in 0..self.agents.len() {
+                let agent = &mut self.agents[index];
+                let Some(status) = agent.exit_status() else { continue };
                 let name = agent.spec.name.clone();
                 sleep(Duration::from_secs(1));
-                let news = match agent.restart() {
+                let message = match agent.restart() {
                     Ok(()) => {
                         format!("agent {name} ended ({status}): started again as {}", agent.pid())
                     }
                     Err(error) => format!("agent {name} ended ({status}): {error:#}"),
                 };
-                self.say(&news);
+                self.print_progress(&message);
             }
             sleep(Duration::from_millis(100));
         }
         out!("\ntaking the lab down");
     }
 
-    /// Goes, and leaves the lab where it is. Nobody starts an agent again then, so each node gets a
-    /// script that does.
-    pub(super) fn leave(&mut self) -> Result<()> {
+    /// Leaves the lab running after this process exits. Nothing restarts agents from then on, so
+    /// each node gets a restart script.
+    pub(super) fn detach(&mut self) -> Result<()> {
         let mut last = None;
         for agent in &self.agents {
             let file = agent.spec.directory.join("start");
-            files::replace(&file, agent.spec.script().as_bytes(), files::PRIVATE)
+            files::replace(&file, agent.spec.script().as_bytes(), files::PRIVATE_MODE)
                 .with_context(|| format!("cannot write {}", file.display()))?;
             last = Some(file);
         }
-        self.hints(last.as_deref());
+        self.print_hints(last.as_deref());
         self.entry = None;
         Ok(())
     }
@@ -386,31 +397,31 @@ impl Drop for Lab {
 }
 
 pub(super) fn stop_if_interrupted() -> Result<()> {
-    if interrupted() { bail!("interrupted") } else { Ok(()) }
+    if is_interrupted() { bail!("interrupted") } else { Ok(()) }
 }
 
-fn attach_all(shim: &Shim, node: &NodePlan, patience: Duration) -> Result<Vec<(Pod, Duration)>> {
+fn attach_all(shim: &Shim, node: &NodePlan, timeout: Duration) -> Result<Vec<(Pod, Duration)>> {
     node.pods
         .iter()
         .map(|plan| {
-            let (address, took) = attach_patiently(shim, plan, patience)
+            let (address, elapsed) = attach_with_retry(shim, plan, timeout)
                 .with_context(|| format!("pod {} on node {}", plan.name, node.name))?;
-            Ok((Pod { plan: plan.clone(), node: node.name.clone(), address }, took))
+            Ok((Pod { plan: plan.clone(), node: node.name.clone(), address }, elapsed))
         })
         .collect()
 }
 
-/// ADD as a kubelet does it: again, while the plugin says "try again later".
-fn attach_patiently(shim: &Shim, plan: &PodPlan, patience: Duration) -> Result<(IpAddr, Duration)> {
-    let deadline = Instant::now() + patience;
+/// Runs ADD, and retries like the kubelet while the plugin returns "try again later".
+fn attach_with_retry(shim: &Shim, plan: &PodPlan, timeout: Duration) -> Result<(IpAddr, Duration)> {
+    let deadline = Instant::now() + timeout;
     loop {
         stop_if_interrupted()?;
-        let answer = shim.pod("ADD", plan)?;
-        if answer.code() != Some(code::TRY_AGAIN.into()) || Instant::now() > deadline {
-            let took = answer.took;
-            let answer = answer.ok("ADD")?;
-            let first = answer.addresses().first().map(ipnet::IpNet::addr);
-            return Ok((first.with_context(|| format!("no address in {}", answer.json))?, took));
+        let output = shim.pod("ADD", plan)?;
+        if output.code() != Some(code::TRY_AGAIN.into()) || Instant::now() > deadline {
+            let elapsed = output.elapsed;
+            let output = output.ok("ADD")?;
+            let first = output.addresses().first().map(ipnet::IpNet::addr);
+            return Ok((first.with_context(|| format!("no address in {}", output.json))?, elapsed));
         }
         sleep(Duration::from_millis(200));
     }

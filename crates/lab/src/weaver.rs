@@ -1,4 +1,5 @@
-//! What weft needs of Weave Net's agent: its local API, its ports, and an account of addresses.
+//! A mock of Weave Net's daemon, limited to what weft depends on: the local API, the bound ports
+//! and the address allocations.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -11,65 +12,65 @@ use nix::sys::socket::{Shutdown, shutdown};
 use serde_json::{Value, json};
 
 use super::netns::Netns;
-use super::weave::{SHARE, first, peer};
+use super::weave::{ADDRESSES_PER_NODE, first_address, peer_name};
 
-/// Where it answers.
-pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
-/// For its own messages.
-const PORT: u16 = 6783;
-/// For metrics.
-const METRICS: u16 = 6782;
+/// Address of the daemon's HTTP API.
+pub const API_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
+/// Port for Weave Net's peer-to-peer traffic.
+const CONTROL_PORT: u16 = 6783;
+const METRICS_PORT: u16 = 6782;
 
-/// The agent of one node, as long as this lives.
+/// The mock daemon of one node. It runs until this value is dropped.
 #[derive(Debug)]
 pub struct Weaver {
     listener: TcpListener,
-    thread: Option<JoinHandle<Account>>,
-    /// Nobody else can have them.
+    thread: Option<JoinHandle<WeaverState>>,
+    /// Held only so that nothing else can bind these ports.
     _ports: (UdpSocket, [TcpListener; 2]),
 }
 
-/// Who has which address of this node: what its agent keeps on its disk.
+/// The state that a node's daemon persists, mainly the owner of each allocated address.
 #[derive(Debug)]
-pub struct Account {
+pub struct WeaverState {
     number: usize,
     nodes: usize,
     owned: BTreeMap<Ipv4Addr, String>,
-    /// It says that it encrypts.
+    /// Whether the daemon reports that encryption is enabled.
     pub has_password: bool,
 }
 
 impl Weaver {
     pub(super) fn start(netns: &Netns, number: usize, nodes: usize) -> Result<Self> {
-        Account { number, nodes, owned: BTreeMap::new(), has_password: false }.serve(netns)
+        WeaverState { number, nodes, owned: BTreeMap::new(), has_password: false }.serve(netns)
     }
 
-    /// Ends it; it can start again.
-    pub fn stop(mut self) -> Option<Account> {
+    /// Stops the daemon and returns its state, from which it can be restarted.
+    pub fn stop(mut self) -> Option<WeaverState> {
         let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
         self.thread.take()?.join().ok()
     }
 }
 
-impl Account {
-    /// Starts the agent, if its network is free: like the real one, it refuses any route to a part of it
-    /// that is not by its bridge.
+impl WeaverState {
+    /// Starts the daemon. Like the real one, it refuses to start if a route to part of its pod CIDR
+    /// does not use its bridge.
     pub fn serve(mut self, netns: &Netns) -> Result<Weaver> {
         let routes = netns.exec(&["ip", "-4", "route", "show", "root", super::weave::RANGE])?;
         let other = routes.lines().find(|route| !route.contains("dev weave "));
         ensure!(other.is_none(), "{} overlaps with {other:?}", super::weave::RANGE);
         let any = |port| (Ipv4Addr::UNSPECIFIED, port);
         let ports = || {
-            let tcp = [TcpListener::bind(any(PORT))?, TcpListener::bind(any(METRICS))?];
-            std::io::Result::Ok((UdpSocket::bind(any(PORT))?, tcp))
+            let tcp =
+                [TcpListener::bind(any(CONTROL_PORT))?, TcpListener::bind(any(METRICS_PORT))?];
+            std::io::Result::Ok((UdpSocket::bind(any(CONTROL_PORT))?, tcp))
         };
         let ports = netns.run(ports)??;
-        let listener = netns.run(|| TcpListener::bind(ADDRESS))??;
+        let listener = netns.run(|| TcpListener::bind(API_ADDR))??;
         let served = listener.try_clone()?;
         let serve = move || {
             while let Ok((stream, _)) = served.accept() {
-                // Whoever hangs up has no answer.
-                let _ = answer(stream, &mut self);
+                // Ignore errors from clients that disconnect.
+                let _ = serve_request(stream, &mut self);
             }
             self
         };
@@ -86,27 +87,27 @@ impl Drop for Weaver {
     }
 }
 
-fn answer(mut stream: TcpStream, account: &mut Account) -> std::io::Result<()> {
+fn serve_request(mut stream: TcpStream, state: &mut WeaverState) -> std::io::Result<()> {
     let mut lines = BufReader::new(stream.try_clone()?).lines();
     let request = lines.next().transpose()?.unwrap_or_default();
     while lines.next().transpose()?.is_some_and(|line| !line.is_empty()) {}
     let mut words = request.split(' ');
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let (status, body) = match account.handle(method, path) {
+    let (status, body) = match state.handle(method, path) {
         Ok(body) if body.is_empty() => ("204 No Content", body),
         Ok(body) => ("200 OK", body),
-        Err(why) => ("400 Bad Request", why),
+        Err(error) => ("400 Bad Request", error),
     };
     stream.write_all(format!("HTTP/1.0 {status}\r\n\r\n{body}").as_bytes())
 }
 
-impl Account {
+impl WeaverState {
     fn handle(&mut self, method: &str, path: &str) -> Result<String, String> {
         let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let ip = |text: &str| text.parse::<Ipv4Addr>().map_err(|error| error.to_string());
         match (method, parts.as_slice()) {
             ("GET", ["report"]) => Ok(self.report().to_string()),
-            ("GET", ["ip"]) => Ok(self.listed().to_string()),
+            ("GET", ["ip"]) => Ok(self.list_allocations().to_string()),
             ("POST", ["ip", id]) => self.allocate(id).map(|address| format!("{address}/12")),
             ("PUT", ["ip", id, address, _]) => {
                 let owner = self.owned.entry(ip(address)?).or_insert_with(|| (*id).to_owned());
@@ -128,18 +129,19 @@ impl Account {
         }
     }
 
-    /// The lowest that is free.
+    /// Allocates the lowest free address.
     fn allocate(&mut self, id: &str) -> Result<Ipv4Addr, String> {
-        let start = u32::from(first(self.number));
-        // The first of all is no host's.
-        let mut all =
-            (start..start + SHARE).skip(usize::from(self.number == 1)).map(Ipv4Addr::from);
+        let start = u32::from(first_address(self.number));
+        // The first address of the pod CIDR is the network address.
+        let mut all = (start..start + ADDRESSES_PER_NODE)
+            .skip(usize::from(self.number == 1))
+            .map(Ipv4Addr::from);
         let free = all.find(|address| !self.owned.contains_key(address)).ok_or("none is free")?;
         self.owned.insert(free, id.to_owned());
         Ok(free)
     }
 
-    fn listed(&self) -> Value {
+    fn list_allocations(&self) -> Value {
         let mut by_owner = BTreeMap::<&str, Vec<String>>::new();
         for (address, owner) in &self.owned {
             by_owner.entry(owner).or_default().push(format!("{address}/12"));
@@ -152,13 +154,13 @@ impl Account {
     fn report(&self) -> Value {
         let share = |number| {
             json!({
-                "Token": first(number), "Size": SHARE, "Peer": peer(number),
+                "Token": first_address(number), "Size": ADDRESSES_PER_NODE, "Peer": peer_name(number),
                 "Nickname": format!("n{number}"), "IsKnownPeer": true, "Version": 1
             })
         };
         let entries: Vec<Value> = (1..=self.nodes).map(share).collect();
         json!({
-            "Router": {"Name": peer(self.number), "Port": PORT, "Encryption": self.has_password},
+            "Router": {"Name": peer_name(self.number), "Port": CONTROL_PORT, "Encryption": self.has_password},
             "IPAM": {"Range": super::weave::RANGE, "Entries": entries}
         })
     }

@@ -1,4 +1,4 @@
-//! What the rest of the agent holds of the mesh.
+//! The handle through which the rest of the agent uses the mesh.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,7 @@ use weft_proto::wire::v1::{Ack, Failure, LedgerHead, NodeRecord};
 
 use super::net::{CallError, Liveness, MeshView, PeerNet, Service};
 use super::state::{State, lock, read};
-use crate::dialling::dialer::reach;
+use crate::dialling::dialer::get_or_dial;
 use crate::dialling::targets::{self, Phase, Target};
 use crate::membership::duplicate_identity::DuplicateIdentity;
 use crate::membership::swim::Input;
@@ -25,12 +25,12 @@ use crate::membership::task;
 use crate::records::ledger_heads::HeadCallback;
 use crate::transport::auth::ClusterKeys;
 use crate::transport::conn::{self, RequestError};
-use crate::transport::refusals::Refusal;
+use crate::transport::rejections::PeerRejection;
 use crate::transport::side_path::SidePath;
 use futures_util::future::BoxFuture;
 use weft_host::machine::now_ms;
 
-/// A running mesh. Clones are the same mesh; [`MeshHandle::shutdown`] ends it.
+/// A handle to a running mesh. Clones refer to the same mesh; [`MeshHandle::shutdown`] stops it.
 #[derive(Clone)]
 pub struct MeshHandle {
     pub(crate) state: Arc<State>,
@@ -43,12 +43,12 @@ impl MeshHandle {
         Self { state, tasks: Arc::new(Mutex::new(tasks)), local }
     }
 
-    /// Address of the socket.
+    /// Returns the local address of the mesh socket.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// From now on, these kinds of frames are this service's.
+    /// Registers `service` as the handler of these frame kinds.
     pub fn register(&self, kinds: &[u16], service: &Arc<dyn Service>) {
         let mut services =
             self.state.transport.services.write().unwrap_or_else(PoisonError::into_inner);
@@ -57,8 +57,8 @@ impl MeshHandle {
         }
     }
 
-    /// Adds targets, or replaces them all. Malformed ones are named; nothing
-    /// is changed then. Connections stay.
+    /// Adds targets, or replaces all of them. If any is malformed, the error names it and nothing
+    /// changes. Existing connections stay open.
     pub fn connect(&self, list: &[String], replace: bool) -> Result<(), String> {
         let port = self.state.own.port;
         let bad: Vec<String> = list.iter().filter_map(|t| targets::parse(t, port).err()).collect();
@@ -66,7 +66,7 @@ impl MeshHandle {
             return Err(bad.join("; "));
         }
         {
-            let mut targets = lock(&self.state.calls.targets);
+            let mut targets = lock(&self.state.dialer.targets);
             if replace {
                 for gone in targets.names().iter().filter(|t| !list.contains(t)) {
                     targets.remove(gone);
@@ -74,63 +74,65 @@ impl MeshHandle {
             }
             list.iter().for_each(|t| targets.add(t));
         }
-        self.state.calls.targets_changed.notify_one();
+        self.state.dialer.targets_changed.notify_one();
         Ok(())
     }
 
-    /// Takes targets off the list. Connections stay.
-    pub fn forget(&self, list: &[String]) {
+    /// Removes targets. Existing connections stay open.
+    pub fn remove_targets(&self, list: &[String]) {
         {
-            let mut targets = lock(&self.state.calls.targets);
-            list.iter().for_each(|target| targets.forget(target, self.state.own.port));
+            let mut targets = lock(&self.state.dialer.targets);
+            list.iter().for_each(|target| targets.remove_matching(target, self.state.own.port));
         }
-        self.state.calls.targets_changed.notify_one();
+        self.state.dialer.targets_changed.notify_one();
     }
 
-    /// The targets.
+    /// Returns the configured targets.
     pub fn targets(&self) -> Vec<String> {
-        lock(&self.state.calls.targets).names()
+        lock(&self.state.dialer.targets).names()
     }
 
-    /// The cluster this node belongs to; members of another one are refused.
+    /// Sets the cluster that this node belongs to. Members of other clusters are rejected.
     pub fn set_cluster(&self, cluster: Option<ClusterId>) {
-        *lock(&self.state.bounds.cluster) = cluster;
+        *lock(&self.state.cluster.id) = cluster;
     }
 
-    /// The cluster's ranges, and what they were before they grew, which a newcomer's
-    /// `IPALLOC_RANGE` may still say.
+    /// Sets the cluster's ranges, and their values before they were extended, which a joining node
+    /// may still have in its `IPALLOC_RANGE`.
     pub fn set_ranges(&self, ranges: Vec<IpNet>, former: Vec<Vec<IpNet>>) {
         let state = &self.state;
-        // First, so that what was right does not become wrong in between.
-        *state.bounds.former_ranges.write().unwrap_or_else(PoisonError::into_inner) = former;
-        *state.bounds.ranges.write().unwrap_or_else(PoisonError::into_inner) = ranges;
+        // Update the former ranges first, so that a valid value is never rejected in between.
+        *state.cluster.former_ranges.write().unwrap_or_else(PoisonError::into_inner) = former;
+        *state.cluster.ranges.write().unwrap_or_else(PoisonError::into_inner) = ranges;
     }
 
-    /// Sets the cluster's quarantine: the pods of a silent node may live on for so long.
+    /// Sets the cluster's quarantine: how long the pods of an unresponsive node may still be
+    /// running.
     pub fn set_quarantine(&self, quarantine: Duration) {
         *lock(&self.state.membership.quarantine) = quarantine;
     }
 
-    /// Told whenever this node has to give way to another machine with its identity, or
-    /// need not any more.
+    /// Subscribes to the duplicate identity status. It is `Some` while this node must yield to
+    /// another machine with the same identity.
     pub fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
         self.state.duplicates.duplicate.subscribe()
     }
 
-    /// True once some peer has let this node in for sure.
+    /// Returns true once at least one peer has definitely admitted this node.
     pub fn is_admitted(&self) -> bool {
         self.state.is_admitted()
     }
 
-    /// Who has let this node in for sure, or refused it as a copy of another machine.
+    /// Returns the peers that have definitely admitted this node, or have rejected it as a clone of
+    /// another machine.
     pub fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
-        let vouching = self.state.vouching().into_iter().map(|(node, _)| node);
-        vouching.chain(lock(&self.state.duplicates.told).refusers()).collect_tree()
+        let accepting = self.state.accepting_peers().into_iter().map(|(node, _)| node);
+        accepting.chain(lock(&self.state.duplicates.rejections).rejecting_nodes()).collect_tree()
     }
 
-    /// Other cluster keys: the first signs, all verify. Connections of one that is not among
-    /// them end within a minute.
-    /// Only members of the cluster may use the key `member_only`.
+    /// Replaces the cluster keys: the first one signs, and all of them verify. Connections
+    /// authenticated with a removed key are closed within a minute. Only cluster members may use
+    /// the key `member_only`.
     pub fn set_keys(&self, keys: &[String], member_only: Option<&str>) {
         *self.state.transport.keys.write().unwrap_or_else(PoisonError::into_inner) =
             ClusterKeys::restricted(keys, member_only);
@@ -138,27 +140,29 @@ impl MeshHandle {
 
     /// Sets the nodes that may use the member-only key.
     pub fn set_members(&self, members: BTreeSet<NodeId>) {
-        *lock(&self.state.bounds.members) = members;
+        *lock(&self.state.cluster.members) = members;
     }
 
-    /// This replica's position, which goes with every comparison.
+    /// Sets this replica's ledger position, which is sent with every anti-entropy exchange.
     pub fn set_ledger_head(&self, head: LedgerHead) {
         *lock(&self.state.gossip.head) = head;
     }
 
-    /// Called whenever a peer tells its ledger position, and at once with what was told so far.
-    /// Must not block.
+    /// Sets the callback for ledger positions that peers report. It is called immediately with the
+    /// positions received so far, and must not block.
     pub fn on_head(&self, callback: Box<HeadCallback>) {
         self.state.gossip.on_head.listen(callback);
     }
 
-    /// Forgets an evicted member: its record is refused until a clearly later life of it.
+    /// Removes an evicted member. Its records are rejected until they come from a session that
+    /// started much later.
     pub fn remove(&self, node: NodeId) {
         lock(&self.state.gossip.records).remove(node, now_ms());
         self.state.refresh_view();
     }
 
-    /// Forgets dead nodes: others cannot bring them back, they themselves can.
+    /// Removes dead nodes. Gossip from other peers cannot bring them back, but the nodes themselves
+    /// can.
     pub fn expire(&self, nodes: &[NodeId]) {
         {
             let mut records = lock(&self.state.gossip.records);
@@ -167,63 +171,71 @@ impl MeshHandle {
         self.state.refresh_view();
     }
 
-    /// Lets a removed member back in.
-    pub fn unremove(&self, node: NodeId) {
-        lock(&self.state.gossip.records).unremove(node);
+    /// Allows a removed member to rejoin.
+    pub fn readmit(&self, node: NodeId) {
+        lock(&self.state.gossip.records).readmit(node);
     }
 
-    /// Those of `nodes` that were removed or forgotten, and have not come back.
+    /// Returns those of `nodes` that were removed or expired, and have not returned.
     pub fn removed(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-        lock(&self.state.gossip.records).removed_of(nodes)
+        lock(&self.state.gossip.records).filter_removed(nodes)
     }
 
-    /// Smoothed round-trip time, if connected.
+    /// Returns the smoothed RTT to `node`, if connected.
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
         lock(&self.state.transport.pool).get(node).map(|c| c.quic.rtt())
     }
 
-    /// Bytes sent on the connection to a node, with the headers around them.
+    /// Returns the bytes sent on the connection to `node`, including IP and UDP headers.
     #[cfg(test)]
-    pub(crate) fn sent(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn bytes_sent(&self, node: NodeId) -> Option<u64> {
         let sent = lock(&self.state.transport.pool).get(node)?.quic.stats().udp_tx;
         Some(sent.bytes + 28 * sent.datagrams)
     }
 
-    /// True if there is a connection right now.
+    /// Returns true if there is an open connection to `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
         lock(&self.state.transport.pool).get(node).is_some()
     }
 
-    /// The second way for packets, to nodes that are not reached directly.
+    /// Returns the alternative packet path to nodes that are not directly reachable.
     pub fn side_path(&self) -> &SidePath {
         &self.state.transport.side_path
     }
 
-    /// From where a node's packets come, if it is connected.
-    pub fn seen_at(&self, node: NodeId) -> Option<IpAddr> {
+    /// Returns the source address of the packets from `node`, if connected.
+    pub fn remote_ip(&self, node: NodeId) -> Option<IpAddr> {
         lock(&self.state.transport.pool).get(node).map(|c| c.remote.ip())
     }
 
-    /// Connections refused lately, by either side, of nodes that are not in.
-    pub fn refusals(&self) -> Vec<Refusal> {
+    /// Returns recent handshake rejections, by either side, that involve nodes outside the mesh.
+    pub fn rejections(&self) -> Vec<PeerRejection> {
         let view = self.view();
-        lock(&self.state.journal.refusals).lasting(Instant::now(), |node| view.is_alive(node))
+        lock(&self.state.diagnostics.rejections).active(Instant::now(), |node| view.is_alive(node))
     }
 
-    /// The cluster key that this node proves; `None`: it has none, and lets everybody in.
+    /// Returns the cluster key that this node authenticates with. `None` means that it has no key
+    /// and admits every peer.
     pub fn key(&self) -> Option<String> {
         let keys = self.state.transport.keys.read().unwrap_or_else(PoisonError::into_inner);
-        keys.first().map(str::to_owned)
+        keys.signing_password().map(str::to_owned)
     }
 
-    /// For `agent status`. What the ledger knows of members is left empty.
+    /// Returns the mesh section of `agent status`. Member fields that come from the ledger are left
+    /// empty.
     pub fn status(&self) -> MeshStatus {
         MeshStatus {
-            keyed: self.state.transport.keys.read().unwrap_or_else(PoisonError::into_inner).keyed(),
+            keyed: self
+                .state
+                .transport
+                .keys
+                .read()
+                .unwrap_or_else(PoisonError::into_inner)
+                .has_password(),
             targets: self.targets(),
             connections: self.connections(),
             members: self.members(),
-            counters: lock(&self.state.journal.counters)
+            counters: lock(&self.state.diagnostics.counters)
                 .iter()
                 .map(|(name, n)| ((*name).to_owned(), *n))
                 .collect_tree(),
@@ -273,13 +285,13 @@ impl MeshHandle {
             })
             .collect();
         let now = Instant::now();
-        for (name, target) in lock(&self.state.calls.targets).iter() {
+        for (name, target) in lock(&self.state.dialer.targets).iter() {
             let (state, info) = match &target.phase {
                 Phase::Connecting => ("connecting", format!("target {name}")),
-                Phase::Connected(_) | Phase::Own => continue,
-                Phase::Waiting { error, refused, next } => {
+                Phase::Connected(_) | Phase::LocalNode => continue,
+                Phase::Waiting { error, rejected, next } => {
                     let wait = next.map_or(0, |t| t.saturating_duration_since(now).as_millis());
-                    let state = if *refused { "failed" } else { "retrying" };
+                    let state = if *rejected { "failed" } else { "retrying" };
                     (state, format!("target {name}: {error}, retry in {wait} ms"))
                 }
             };
@@ -293,20 +305,20 @@ impl MeshHandle {
                 rtt_us: None,
             });
         }
-        for refusal in self.refusals() {
-            let recent = now.duration_since(refusal.last) < Duration::from_secs(60);
+        for rejection in self.rejections() {
+            let recent = now.duration_since(rejection.last) < Duration::from_secs(60);
             if recent
                 && !list
                     .iter()
-                    .any(|c| c.address.ip() == refusal.address.ip() && !c.is_established())
+                    .any(|c| c.address.ip() == rejection.address.ip() && !c.is_established())
             {
                 list.push(ConnectionStatus {
-                    address: refusal.address,
-                    outbound: !refusal.by_us,
+                    address: rejection.address,
+                    outbound: !rejection.by_us,
                     state: "failed".to_owned(),
                     node: None,
                     name: None,
-                    info: format!("refused ({}): {}", refusal.reason, refusal.message),
+                    info: format!("refused ({}): {}", rejection.reason, rejection.message),
                     rtt_us: None,
                 });
             }
@@ -314,25 +326,25 @@ impl MeshHandle {
         list
     }
 
-    /// A call to this node itself goes straight to the service.
-    async fn call_self(&self, request: Frame, patience: Duration) -> Result<Frame, CallError> {
+    /// Handles a call to this node itself by invoking the service directly.
+    async fn call_self(&self, request: Frame, timeout: Duration) -> Result<Frame, CallError> {
         let node = self.state.own.me;
         let service = read(&self.state.transport.services).get(&request.kind).cloned();
         let Some(service) = service else {
             let message = format!("frame kind {} has no service here", request.kind);
-            return Err(CallError::Refused(Failure { code: Failure::UNKNOWN_KIND, message }));
+            return Err(CallError::Rejected(Failure { code: Failure::UNKNOWN_KIND, message }));
         };
-        match tokio::time::timeout(patience, service.handle(node, request)).await {
-            Ok(Ok(Some(answer))) => Ok(answer),
+        match tokio::time::timeout(timeout, service.handle(node, request)).await {
+            Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Ok(Frame::new(&Ack)?),
-            Ok(Err(failure)) => Err(CallError::Refused(failure)),
-            Err(_) => Err(CallError::Timeout { node, after: patience }),
+            Ok(Err(failure)) => Err(CallError::Rejected(failure)),
+            Err(_) => Err(CallError::Timeout { node, after: timeout }),
         }
     }
 
-    /// Completes when nobody is heard any more, and says so in the log: somebody else can close the
-    /// socket (`ss --kill`).
-    pub async fn ended(&self) {
+    /// Completes, and logs an error, when the mesh can no longer receive packets. Another process
+    /// can close the socket, for example with `ss --kill`.
+    pub async fn closed(&self) {
         let mut socket_closed = self.state.transport.socket_closed.subscribe();
         if socket_closed.wait_for(|socket_closed| *socket_closed).await.is_err() {
             return std::future::pending().await;
@@ -342,15 +354,15 @@ impl MeshHandle {
         );
     }
 
-    /// Tells the others that this node goes, closes all connections, frees the port.
+    /// Announces to peers that this node is leaving, closes all connections and releases the port.
     pub async fn shutdown(&self) {
         let tasks = std::mem::take(&mut *lock(&self.tasks));
         if tasks.is_empty() {
             return;
         }
-        lock(&self.state.calls.targets).clear();
+        lock(&self.state.dialer.targets).clear();
         let _ = self.state.membership.swim.send(Input::Leave).await;
-        // The farewell goes out in datagrams: it needs a moment, not a promise.
+        // The leave announcement is sent in best-effort datagrams. Give them time to go out.
         tokio::time::sleep(Duration::from_millis(50)).await;
         tasks.iter().for_each(JoinHandle::abort);
         self.state.transport.endpoint.close(VarInt::from_u32(0), b"leaving");
@@ -373,22 +385,22 @@ impl PeerNet for MeshHandle {
         self.state.membership.view.subscribe()
     }
 
-    fn member_met(&self) -> Option<String> {
-        lock(&self.state.bounds.met).member(Instant::now())
+    fn recent_cluster_member(&self) -> Option<String> {
+        lock(&self.state.cluster.recent_member).member(Instant::now())
     }
 
-    fn peers_found(&self) -> Vec<(String, Result<NodeId, String>)> {
+    fn target_results(&self) -> Vec<(String, Result<NodeId, String>)> {
         let found = |target: &Target| match &target.phase {
             Phase::Connecting => None,
             Phase::Connected(node) => Some(Ok(*node)),
-            Phase::Own => Some(Ok(self.state.own.me)),
+            Phase::LocalNode => Some(Ok(self.state.own.me)),
             Phase::Waiting { error, .. } => Some(Err(error.clone())),
         };
-        let targets = lock(&self.state.calls.targets);
+        let targets = lock(&self.state.dialer.targets);
         targets.iter().filter_map(|(name, target)| Some((name.clone(), found(target)?))).collect()
     }
 
-    fn neighbours(&self) -> Vec<NodeId> {
+    fn neighbors(&self) -> Vec<NodeId> {
         lock(&self.state.transport.pool).all().iter().map(|conn| conn.node).collect()
     }
 
@@ -396,43 +408,44 @@ impl PeerNet for MeshHandle {
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>> {
         Box::pin(async move {
             if to == self.state.own.me {
-                return self.call_self(request, patience).await;
+                return self.call_self(request, timeout).await;
             }
             let start = Instant::now();
             let unreachable = |why: String| CallError::Unreachable { node: to, why };
-            let mut last = String::new();
-            // A connection may turn out dead when the stream is opened; nothing
-            // was sent then, and a new one is worth one more try.
+            let mut last_error = String::new();
+            // Opening the stream may reveal that the connection is dead. Nothing was sent in that
+            // case, so retry once on a new connection.
             for _ in 0..2 {
-                let left = patience.saturating_sub(start.elapsed());
-                let conn = match tokio::time::timeout(left, reach(&self.state, to)).await {
+                let remaining = timeout.saturating_sub(start.elapsed());
+                let conn = match tokio::time::timeout(remaining, get_or_dial(&self.state, to)).await
+                {
                     Ok(conn) => conn.map_err(unreachable)?,
                     Err(_) => {
-                        return Err(unreachable(format!("no connection within {patience:?}")));
+                        return Err(unreachable(format!("no connection within {timeout:?}")));
                     }
                 };
-                conn.note(request.kind);
-                let left = patience.saturating_sub(start.elapsed());
-                match conn::request(&conn, &request, left).await {
-                    Ok(answer) if answer.is::<Failure>() => {
-                        return Err(CallError::Refused(answer.decode()?));
+                conn.record_use(request.kind);
+                let remaining = timeout.saturating_sub(start.elapsed());
+                match conn::request(&conn, &request, remaining).await {
+                    Ok(response) if response.is::<Failure>() => {
+                        return Err(CallError::Rejected(response.decode()?));
                     }
-                    Ok(answer) => return Ok(answer),
-                    Err(RequestError::NotSent(why)) => last = why,
+                    Ok(response) => return Ok(response),
+                    Err(RequestError::NotSent(why)) => last_error = why,
                     Err(RequestError::Frame(e)) => return Err(e.into()),
                     Err(RequestError::Timeout) => {
-                        return Err(CallError::Timeout { node: to, after: patience });
+                        return Err(CallError::Timeout { node: to, after: timeout });
                     }
                     Err(RequestError::Lost) => {
                         return Err(CallError::Timeout { node: to, after: start.elapsed() });
                     }
                 }
             }
-            Err(unreachable(last))
+            Err(unreachable(last_error))
         })
     }
 

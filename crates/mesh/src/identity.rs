@@ -1,4 +1,4 @@
-//! The key that is this node: made once, kept in the state directory.
+//! The key pair that identifies this node. It is generated once and stored in the state directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -12,39 +12,39 @@ use weft_proto::id::NodeId;
 
 use weft_host::files;
 
-/// Longest key file that is read: a PKCS#8 Ed25519 key has about 85 bytes.
-const MAX_FILE: u64 = 4096;
+/// Maximum size of a key file. A PKCS#8 Ed25519 key is about 85 bytes.
+const MAX_KEY_FILE_SIZE: u64 = 4096;
 
-/// Why there is no identity.
+/// An error while loading or creating the identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file exists and is not a key. It is left alone: it may be all that
-    /// is left of the node's identity.
+    /// The file exists but is not a valid key. It is not overwritten, because it may be all that
+    /// remains of the node's identity.
     #[error(
         "{path} is not an Ed25519 key ({why}); restore it from a backup, or move it away to start as a new node"
     )]
     Corrupt {
-        /// The file.
+        /// Path of the key file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the file is invalid.
         why: String,
     },
     /// The file cannot be read or written.
     #[error("cannot {what} {path}: {source}; check the state directory")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// On which file.
+        /// Path of the key file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// No randomness to make a key of.
+    /// The system's random number generator failed.
     #[error("cannot make a key: the system gives no random bytes")]
     Random,
 }
 
-/// An Ed25519 key pair and the node id that follows from it.
+/// An Ed25519 key pair and the node id derived from it.
 #[derive(Clone)]
 pub struct Identity {
     pkcs8: Vec<u8>,
@@ -55,32 +55,33 @@ pub struct Identity {
 
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Never the private half.
+        // Never print the private key.
         f.debug_struct("Identity").field("node", &self.node).finish_non_exhaustive()
     }
 }
 
-/// The node id of a raw Ed25519 public key.
+/// Derives the node id from a raw Ed25519 public key.
 pub fn node_id(public: &[u8; 32]) -> NodeId {
-    NodeId(first(digest(&SHA256, public).as_ref()))
+    NodeId(first_bytes(digest(&SHA256, public).as_ref()))
 }
 
-/// So many bytes from the beginning.
-fn first<const N: usize>(from: &[u8]) -> [u8; N] {
+/// Returns the first `N` bytes.
+fn first_bytes<const N: usize>(from: &[u8]) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.iter_mut().zip(from).for_each(|(to, from)| *to = *from);
     bytes
 }
 
 impl Identity {
-    /// The identity kept at `path`; made and kept there if there is no such file.
+    /// Loads the identity from `path`, or generates one and stores it there if the file does not
+    /// exist.
     pub fn load_or_create(path: &Path) -> Result<Self, IdentityError> {
         let io = |what: &'static str| {
             let path = path.to_owned();
             move |source| IdentityError::Io { what, path, source }
         };
         match std::fs::metadata(path) {
-            Ok(meta) if meta.len() > MAX_FILE => Err(IdentityError::Corrupt {
+            Ok(meta) if meta.len() > MAX_KEY_FILE_SIZE => Err(IdentityError::Corrupt {
                 path: path.to_owned(),
                 why: format!("{} bytes long", meta.len()),
             }),
@@ -104,7 +105,7 @@ impl Identity {
         }
     }
 
-    /// A new identity that is kept nowhere.
+    /// Generates a new identity without storing it.
     pub fn generate() -> Result<Self, IdentityError> {
         let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
             .map_err(|_| IdentityError::Random)?;
@@ -122,41 +123,41 @@ impl Identity {
     }
 
     fn store(&self, path: &Path) -> std::io::Result<()> {
-        files::private_dir(path.parent().unwrap_or(Path::new(".")))?;
-        files::replace(path, &self.pkcs8, files::PRIVATE)
+        files::create_private_dir(path.parent().unwrap_or(Path::new(".")))?;
+        files::replace(path, &self.pkcs8, files::PRIVATE_MODE)
     }
 
-    /// This node.
+    /// Returns the node id.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The raw public key.
+    /// Returns the raw public key.
     pub fn public(&self) -> &[u8; 32] {
         &self.public
     }
 
-    /// The private key, for TLS.
+    /// Returns the private key, for TLS.
     pub(crate) fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// Ed25519 signature of a message, in two halves.
+    /// Returns the Ed25519 signature of `message`, split into two 32-byte halves.
     pub fn sign(&self, message: &[u8]) -> [[u8; 32]; 2] {
         let signature = self.pair.sign(message);
         let (one, other) = signature.as_ref().split_at(32);
-        [first(one), first(other)]
+        [first_bytes(one), first_bytes(other)]
     }
 
-    /// Private X25519 key of the encrypted tunnel: the same for the node's whole life, so there is
-    /// nothing to store, to renew or to lose.
+    /// Derives the X25519 private key of the encrypted tunnel. It is constant for the lifetime of
+    /// the identity, so there is nothing to store, renew or lose.
     pub fn tunnel_secret(&self) -> [u8; 32] {
-        // HKDF-SHA256 without salt. Of one block, so it cannot fail.
-        let sum = |key: &[u8], of: &[u8]| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), of);
-        let extracted = sum(&[], &self.pkcs8);
-        let expanded = sum(extracted.as_ref(), b"weft tunnel key v1\x01");
-        let mut secret: [u8; 32] = first(expanded.as_ref());
-        // As X25519 wants it.
+        // HKDF-SHA256 without a salt. The output is a single block, so this cannot fail.
+        let mac = |key: &[u8], data: &[u8]| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), data);
+        let extracted = mac(&[], &self.pkcs8);
+        let expanded = mac(extracted.as_ref(), b"weft tunnel key v1\x01");
+        let mut secret: [u8; 32] = first_bytes(expanded.as_ref());
+        // X25519 key clamping.
         secret[0] &= 248;
         secret[31] = (secret[31] & 127) | 64;
         secret
@@ -173,7 +174,7 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn is_made_once_and_kept_private() {
+    fn key_is_generated_once_and_kept_private() {
         let dir = TempDir::new();
         let path = dir.join("state").join("key");
         let first = Identity::load_or_create(&path).unwrap();
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tunnel_has_a_key_of_its_own_that_stays() {
+    fn tunnel_secret_is_stable_and_derived_with_hkdf() {
         let identity = Identity::generate().unwrap();
         let secret = identity.tunnel_secret();
         let again = Identity::from_pkcs8(identity.pkcs8().to_vec()).unwrap();
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_file_is_named_and_left_alone() {
+    fn corrupt_key_file_is_reported_and_not_overwritten() {
         let dir = TempDir::new();
         let path = dir.join("key");
         for bytes in [&b""[..], b"rubbish", &[0x30; 9000]] {

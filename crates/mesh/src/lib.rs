@@ -1,7 +1,7 @@
-//! Mesh: identity, QUIC transport, membership, node records.
+//! The mesh between agents: node identity, QUIC transport, membership and node records.
 //!
-//! [`Mesh::start`] binds the socket and starts the tasks; the [`MeshHandle`] it
-//! returns is what the rest of the agent holds, mostly as [`net::PeerNet`].
+//! [`Mesh::start`] binds the socket and spawns the tasks. The rest of the agent uses the returned
+//! [`MeshHandle`], mostly through [`net::PeerNet`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -27,10 +27,10 @@ pub mod state;
 mod tests;
 pub mod transport;
 
-pub use crate::dialling::density::FULL_MESH;
+pub use crate::dialling::density::MAX_FULL_MESH_SIZE;
 pub use crate::membership::duplicate_identity::DuplicateIdentity;
 pub use crate::records::ledger_heads::HeadCallback;
-pub use crate::transport::refusals::Refusal;
+pub use crate::transport::rejections::PeerRejection;
 use dialling::{dialer, targets};
 pub use handle::MeshHandle;
 pub use identity::{Identity, IdentityError};
@@ -38,56 +38,57 @@ use membership::{duplicate_identity, task};
 use records::{ledger_heads, sync, table};
 use transport::{auth, endpoint, handshake, runtime, tls};
 
-/// Everything the mesh needs to know at start.
+/// Startup configuration of the mesh.
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
-    /// UDP address; an unspecified one means both families. Port 0 is allowed.
+    /// UDP address to bind. An unspecified address binds both IPv4 and IPv6. Port 0 is allowed.
     pub bind: SocketAddr,
     /// The node's key.
     pub identity: Identity,
     /// Node name.
     pub name: String,
-    /// `IPALLOC_RANGE`; until there is a cluster, peers with another one are refused.
+    /// `IPALLOC_RANGE`. Until a cluster exists, peers with a different value are rejected.
     pub ranges: Vec<IpNet>,
-    /// This life of the agent: Unix milliseconds at start.
+    /// Identifies this run of the agent: its start time in Unix milliseconds.
     pub session: u64,
-    /// Cluster keys: the first signs, all verify. None: everybody is let in.
+    /// Cluster keys: the first one signs, and all of them verify. If empty, every peer is admitted.
     pub keys: Vec<String>,
     /// One of `keys` that only members of the cluster may use.
     pub member_only_key: Option<String>,
-    /// `KUBE_PEERS`: host or host:port; without a port, that of `bind`.
+    /// `KUBE_PEERS`, as `host` or `host:port`. The default port is that of `bind`.
     pub targets: Vec<String>,
-    /// `CONN_LIMIT`; 0 is none.
+    /// `CONN_LIMIT`; 0 means unlimited.
     pub conn_limit: usize,
-    /// Own underlay addresses, best first. None: learned from a peer.
+    /// This node's underlay addresses, in order of preference. If empty, the address is learned
+    /// from a peer.
     pub underlay: Vec<IpAddr>,
     /// Software version.
     pub software: String,
     /// Overlay MTU, for the node record.
     pub mtu: u32,
-    /// `QUARANTINE`: the pods of a node that is not heard any more may live on for so long.
+    /// `QUARANTINE`: how long the pods of an unresponsive node may still be running.
     pub quarantine: Duration,
-    /// What an earlier life was told of another machine with this identity.
+    /// A duplicate identity that was reported to the previous run of the agent.
     pub duplicate: Option<DuplicateIdentity>,
-    /// Where nodes were in an earlier life of this agent.
-    pub places: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// Peer addresses saved by the previous run of the agent.
+    pub saved_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
-/// Why the mesh does not start.
+/// An error that prevents the mesh from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {
-    /// The socket cannot be had.
+    /// The UDP socket cannot be bound.
     #[error("cannot bind UDP {address} for the mesh: {source}; is another agent running?")]
     Bind {
-        /// Address asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// A target is malformed.
     #[error("{0}")]
     Target(String),
-    /// The node name cannot be used.
+    /// The node name is invalid.
     #[error("node name `{0}` is empty, longer than 253 bytes or not printable; set NODE_NAME")]
     Name(String),
     /// TLS cannot be set up.
@@ -95,11 +96,11 @@ pub enum MeshError {
     Tls(String),
 }
 
-/// Starts the mesh.
+/// Entry point for starting the mesh.
 pub struct Mesh;
 
 impl Mesh {
-    /// Binds and starts. Must be called within a Tokio runtime.
+    /// Binds the socket and spawns the mesh tasks. Must be called within a tokio runtime.
     pub fn start(config: MeshConfig) -> Result<MeshHandle, MeshError> {
         let name = &config.name;
         if name.is_empty() || name.len() > 253 || name.contains(char::is_control) {
@@ -110,7 +111,7 @@ impl Mesh {
         }
         let bind = |source| MeshError::Bind { address: config.bind, source };
         let quic = tls::configs(&config.identity).map_err(|e| MeshError::Tls(e.to_string()))?;
-        let socket = endpoint::udp(config.bind).map_err(bind)?;
+        let socket = endpoint::bind_udp(config.bind).map_err(bind)?;
         let local = socket.local_addr().map_err(bind)?;
         let side_path = Arc::default();
         let endpoint = quinn::Endpoint::new(
@@ -136,8 +137,8 @@ impl Mesh {
         };
         let software = own.software.clone();
         let keys = auth::ClusterKeys::restricted(&config.keys, config.member_only_key.as_deref());
-        let former_peers = config.places.keys().copied().collect();
-        if !keys.keyed() {
+        let former_peers = config.saved_addresses.keys().copied().collect();
+        if !keys.has_password() {
             tracing::warn!(
                 "open mesh: no PASSWORD is set, every host that reaches UDP port {} may join",
                 local.port()
@@ -146,9 +147,9 @@ impl Mesh {
         let mut targets = targets::Targets::default();
         config.targets.iter().for_each(|t| targets.add(t));
         let (swim, swim_inputs) = mpsc::channel(1024);
-        let mut told = duplicate_identity::Verdicts::default();
+        let mut rejections = duplicate_identity::CloneRejections::default();
         if let Some(duplicate) = config.duplicate.clone() {
-            told.remember(duplicate, Instant::now());
+            rejections.restore(duplicate, Instant::now());
         }
         let state = Arc::new(state::State {
             runtime: tokio::runtime::Handle::current(),
@@ -171,21 +172,21 @@ impl Mesh {
                 pool_changed: watch::channel(0).0,
                 services: RwLock::new(BTreeMap::new()),
                 pre_auth: Arc::default(),
-                notifying: Arc::new(Semaphore::new(512)),
+                notify_permits: Arc::new(Semaphore::new(512)),
                 socket_closed: watch::channel(false).0,
             },
-            calls: state::Calls {
+            dialer: state::DialerState {
                 targets: Mutex::new(targets),
                 targets_changed: Notify::new(),
                 dials: Mutex::default(),
-                places: config.places,
-                dialling: Mutex::new(BTreeSet::new()),
+                saved_addresses: config.saved_addresses,
+                own_exporters: Mutex::new(BTreeSet::new()),
                 learn_address: AtomicBool::new(underlay.is_empty()),
             },
             membership: state::Membership {
                 liveness: Mutex::default(),
-                viewed: Mutex::default(),
-                stale: Notify::new(),
+                view_inputs: Mutex::default(),
+                view_stale: Notify::new(),
                 alive: AtomicUsize::new(1),
                 view: watch::channel(Arc::default()).0,
                 swim,
@@ -193,27 +194,27 @@ impl Mesh {
             },
             gossip: state::Gossip {
                 records: Mutex::new(table::Records::new(own)),
-                exchanging: Arc::new(Semaphore::new(2)),
-                fresh: Mutex::default(),
-                fresh_wake: Notify::new(),
-                doubted: Mutex::default(),
+                sync_permits: Arc::new(Semaphore::new(2)),
+                to_push: Mutex::default(),
+                push_wake: Notify::new(),
+                to_verify: Mutex::default(),
                 head: Mutex::new(LedgerHead::default()),
                 on_head: ledger_heads::LedgerHeadListener::default(),
             },
-            bounds: state::ClusterBounds {
+            cluster: state::ClusterInfo {
                 members: Mutex::new(former_peers),
                 ranges: RwLock::new(config.ranges),
                 former_ranges: RwLock::default(),
-                cluster: Mutex::new(None),
-                met: Mutex::default(),
+                id: Mutex::new(None),
+                recent_member: Mutex::default(),
             },
             duplicates: state::Duplicates {
-                holds: Mutex::default(),
-                told: Mutex::new(told),
+                holders: Mutex::default(),
+                rejections: Mutex::new(rejections),
                 duplicate: watch::Sender::new(config.duplicate),
-                let_in: AtomicBool::new(false),
+                admitted: AtomicBool::new(false),
             },
-            journal: state::Journal::default(),
+            diagnostics: state::Diagnostics::default(),
         });
         state.refresh_view();
         let tasks = vec![
@@ -225,7 +226,7 @@ impl Mesh {
             spawn(dialer::maintain_loop(Arc::clone(&state))),
             spawn(transport::relay::send_loop(
                 Arc::clone(&state),
-                state.transport.side_path.to_relay(),
+                state.transport.side_path.open_relay_queue(),
             )),
             spawn(state::view_loop(Arc::clone(&state))),
         ];

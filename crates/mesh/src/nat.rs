@@ -1,4 +1,4 @@
-//! What the mesh knows of NAT between the nodes.
+//! Information that the mesh provides for detecting NAT between nodes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use weft_proto::wire::v1::{DialBack, DialBackReply};
 use crate::MeshHandle;
 use crate::net::PeerNet;
 use crate::state::lock;
-use crate::transport::relay::DIAL_BACK;
+use crate::transport::relay::DIAL_BACK_TIMEOUT;
 
-/// A connection that goes through no other agent.
+/// A direct connection, that is, one not relayed by another agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
-    /// To whom.
+    /// The peer.
     pub node: NodeId,
-    /// Where this node sees the other.
+    /// The peer's address as seen by this node.
     pub remote: SocketAddr,
-    /// Where the other sees this node.
+    /// This node's address as seen by the peer.
     pub observed: SocketAddr,
-    /// This node has called.
+    /// True if this node dialed.
     pub outbound: bool,
 }
 
 impl MeshHandle {
-    /// All of these.
-    pub fn links(&self) -> Vec<Link> {
+    /// Returns all direct connections.
+    pub fn direct_links(&self) -> Vec<Link> {
         let all = lock(&self.state.transport.pool).all();
         let direct = all.iter().filter(|conn| !conn.is_relayed());
         direct
@@ -40,10 +40,11 @@ impl MeshHandle {
             .collect()
     }
 
-    /// Whether `node` reaches this one at its own address; `None` if it does not tell.
-    pub async fn is_reached_by(&self, node: NodeId) -> Option<bool> {
-        let patience = DIAL_BACK + Duration::from_secs(2);
-        let answer = self.call(node, Frame::new(&DialBack).ok()?, patience).await.ok()?;
-        answer.decode::<DialBackReply>().ok().map(|reply| reply.reached)
+    /// Asks `node` to dial back this node's own address, and returns whether that worked. Returns
+    /// `None` if the peer gives no valid response.
+    pub async fn is_reachable_from(&self, node: NodeId) -> Option<bool> {
+        let timeout = DIAL_BACK_TIMEOUT + Duration::from_secs(2);
+        let response = self.call(node, Frame::new(&DialBack).ok()?, timeout).await.ok()?;
+        response.decode::<DialBackReply>().ok().map(|reply| reply.reached)
     }
 }

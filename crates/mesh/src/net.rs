@@ -1,7 +1,7 @@
-//! What the rest of the agent sees of the mesh: members, calls, services.
+//! The interface between the mesh and the rest of the agent: members, calls and services.
 //!
-//! Consensus, ledger sync and IPAM are written against these traits, so that
-//! they run the same over QUIC and in a test without a socket.
+//! Consensus, ledger sync and IPAM are written against these traits, so that the same code runs
+//! over QUIC and in tests without sockets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,117 +15,119 @@ use weft_proto::wire::v1::{Failure, NodeRecord};
 
 use crate::records::table::MAX_RECORDS;
 
-/// What membership says of a node.
+/// A node's state according to the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
-    /// Answers.
+    /// The node responds.
     Alive,
-    /// Did not answer a probe; may still refute.
+    /// The node missed a probe, but can still refute the suspicion.
     Suspect,
-    /// Gone, until it says otherwise.
+    /// The node is considered down until it announces itself again.
     Dead,
 }
 
-/// A member of the mesh, as known here.
+/// A mesh member, as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// What it says of itself.
+    /// The record that the member publishes about itself.
     pub record: Arc<NodeRecord>,
-    /// What others find.
+    /// The member's state according to the failure detector.
     pub liveness: Liveness,
 }
 
-/// All members known here, this node included (always alive).
+/// All members that this node knows, including itself (always alive).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MeshView {
-    /// By id.
+    /// Members by node id.
     pub members: BTreeMap<NodeId, Member>,
 }
 
 impl MeshView {
-    /// True if the node is known and answers (a suspect is not yet dead).
+    /// Returns true if the node is known and is alive or suspect.
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|m| m.liveness != Liveness::Dead)
     }
 
-    /// True if the node is known and its record says so.
+    /// Returns true if the node is known and its record says that it is behind NAT.
     pub fn is_behind_nat(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|m| m.record.is_behind_nat())
     }
 
-    /// True if nobody else can be taken in.
+    /// Returns true if the record table has no room for another member.
     pub fn is_full(&self) -> bool {
         self.members.len() >= MAX_RECORDS
     }
 
-    /// Name of a node, or the first digits of its id.
+    /// Returns the node's name, or its abbreviated id if the node is unknown.
     pub fn name_of(&self, node: NodeId) -> String {
         self.members.get(&node).map_or_else(|| node.short(), |m| m.record.name.clone())
     }
 }
 
-/// Why a call got no answer.
+/// An error from a call to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// No address is known, or no connection could be made.
+    /// The peer's address is unknown, or no connection could be established.
     #[error("{node} cannot be reached: {why}")]
     Unreachable {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Last error.
+        /// The last error.
         why: String,
     },
-    /// Connected, but no answer in time. It may or may not have been done.
+    /// The peer did not respond in time. It may or may not have executed the request.
     #[error("{node} did not answer within {after:?}")]
     Timeout {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// How long was waited.
+        /// How long the caller waited.
         after: Duration,
     },
-    /// The peer answered with a [`Failure`].
+    /// The peer responded with a [`Failure`].
     #[error("{}", .0.message)]
-    Refused(Failure),
-    /// The answer is not what was asked for.
+    Rejected(Failure),
+    /// The response is malformed or of an unexpected kind.
     #[error("bad answer: {0}")]
     Frame(#[from] FrameError),
 }
 
-/// Calls to other nodes and the view of them.
+/// Remote calls to other nodes, and the membership view.
 pub trait PeerNet: Send + Sync + 'static {
-    /// This node.
+    /// Returns this node's id.
     fn me(&self) -> NodeId;
-    /// Current members.
+    /// Returns the current members.
     fn view(&self) -> Arc<MeshView>;
-    /// Told whenever the view changes.
+    /// Subscribes to changes of the view.
     fn watch(&self) -> watch::Receiver<Arc<MeshView>>;
-    /// Name of a member of a cluster that was met lately, even if one of the two has refused the
-    /// other: a cluster exists, whether or not this node is in it yet.
-    fn member_met(&self) -> Option<String> {
+    /// Returns the name of a cluster member from a recent handshake, even if either side rejected
+    /// the other. It shows that a cluster exists, whether or not this node has joined it.
+    fn recent_cluster_member(&self) -> Option<String> {
         None
     }
-    /// Whom each peer of the configuration has led to, or why to nobody.
-    fn peers_found(&self) -> Vec<(String, Result<NodeId, String>)> {
+    /// Returns, for each configured peer address, the node that was found there or the connection
+    /// error.
+    fn target_results(&self) -> Vec<(String, Result<NodeId, String>)> {
         Vec::new()
     }
-    /// Members this node is connected to: what is sent to them needs no handshake first.
-    fn neighbours(&self) -> Vec<NodeId>;
-    /// One request, one answer, which must begin while there is patience. A [`Failure`] frame
-    /// comes back as [`CallError::Refused`].
+    /// Returns the members that this node is connected to. Sending to them needs no handshake.
+    fn neighbors(&self) -> Vec<NodeId>;
+    /// Sends a request and waits for the response, which must start to arrive within `timeout`. A
+    /// [`Failure`] frame is returned as [`CallError::Rejected`].
     fn call(
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>>;
-    /// One frame, best effort, no answer; never blocks.
+    /// Sends a one-way frame, best effort. Never blocks.
     fn notify(&self, to: NodeId, frame: Frame);
-    /// Changes this node's record; the version is counted up and the record spread.
+    /// Modifies this node's record, increments its version and gossips it.
     fn update_record(&self, change: Box<dyn FnOnce(&mut NodeRecord) + Send>);
 }
 
-/// Serves the frames of some kinds.
+/// A handler for certain frame kinds.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one frame of an authenticated peer. `Ok(None)` where the kind has no answer.
+    /// Handles a frame from an authenticated peer. Returns `Ok(None)` for kinds that have no
+    /// response.
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>>;
 }

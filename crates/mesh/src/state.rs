@@ -1,4 +1,4 @@
-//! What the tasks of the mesh share.
+//! State shared by the mesh tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use weft_proto::wire::v1::{Failure, LedgerHead};
 
 use super::net::{Liveness, Member, MeshView, Service};
 use crate::dialling::targets::Targets;
-use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Verdicts};
+use crate::membership::duplicate_identity::{CloneRejections, DuplicateIdentity, IdentityHolders};
 use crate::membership::recent_cluster::RecentClusterMember;
 use crate::membership::swim::Input;
 use crate::records::ledger_heads::LedgerHeadListener;
@@ -24,20 +24,20 @@ use crate::transport::auth::ClusterKeys;
 use crate::transport::disconnect_log::DisconnectLog;
 use crate::transport::pool::Pool;
 use crate::transport::pre_auth::PreAuthLimiter;
-use crate::transport::refusals::{Peer, Refusals};
+use crate::transport::rejections::{Peer, RejectionLog};
 use crate::transport::side_path::SidePath;
 pub use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
 
-/// Up to this many members, the view is renewed at once with every piece of news.
-pub const FEW: usize = 128;
-/// In larger clusters there is a pause after each renewal, this long for every member: both the
-/// cost of a view and the amount of news grow with their number.
-pub const VIEW_PAUSE: Duration = Duration::from_micros(100);
-/// An attempt to reach a node that is under way: its end is told to all who wait.
+/// Up to this many live members, every change rebuilds the view immediately.
+pub const MAX_EAGER_VIEW_MEMBERS: usize = 128;
+/// Delay per member after each view rebuild in larger clusters. Both the cost of a rebuild and the
+/// rate of changes grow with the number of members.
+pub const VIEW_DELAY_PER_MEMBER: Duration = Duration::from_micros(100);
+/// Result of a dial attempt, published to all waiters. `None` while the attempt is in progress.
 pub(crate) type DialResult = Option<Result<(), String>>;
 
-/// How a node without connection is doing.
+/// Dial progress and backoff for a node that is not connected.
 #[derive(Default)]
 pub(crate) struct DialState {
     pub(crate) running: Option<watch::Receiver<DialResult>>,
@@ -46,18 +46,18 @@ pub(crate) struct DialState {
     pub(crate) error: String,
 }
 
-/// What this node is, and how it is called.
+/// This node's identity and mesh port.
 pub(crate) struct OwnNode {
     pub(crate) me: NodeId,
     pub(crate) name: String,
     pub(crate) session: u64,
     pub(crate) software: String,
     pub(crate) port: u16,
-    /// When this life began.
+    /// When this run of the agent started.
     pub(crate) started: Instant,
 }
 
-/// Connections, and who may have one.
+/// Connections and admission control.
 pub(crate) struct Transport {
     pub(crate) conn_limit: usize,
     pub(crate) endpoint: quinn::Endpoint,
@@ -66,131 +66,131 @@ pub(crate) struct Transport {
     pub(crate) keys: RwLock<ClusterKeys>,
     pub(crate) pool: Mutex<Pool>,
     pub(crate) next_conn: AtomicU64,
-    /// Counts changes of the pool.
+    /// Incremented on every change of the pool.
     pub(crate) pool_changed: watch::Sender<u64>,
     pub(crate) services: RwLock<BTreeMap<u16, Arc<dyn Service>>>,
-    /// Connections that have not proved the key.
+    /// Limits connections that have not yet authenticated with the cluster key.
     pub(crate) pre_auth: Arc<PreAuthLimiter>,
-    /// Bounds notifications under way.
-    pub(crate) notifying: Arc<Semaphore>,
-    /// Nobody can be heard any more: the socket has been closed, or has failed.
+    /// Limits the number of notifications in flight.
+    pub(crate) notify_permits: Arc<Semaphore>,
+    /// True once the socket has been closed or has failed, so that nothing can be received.
     pub(crate) socket_closed: watch::Sender<bool>,
 }
 
-/// Whom this node calls, and how that goes.
-pub(crate) struct Calls {
+/// Dial targets and the state of outgoing connection attempts.
+pub(crate) struct DialerState {
     pub(crate) targets: Mutex<Targets>,
     pub(crate) targets_changed: Notify,
     pub(crate) dials: Mutex<BTreeMap<NodeId, DialState>>,
-    /// Where nodes were in an earlier life of this agent, and the port of the mesh, which is
-    /// also that of targets without one.
-    pub(crate) places: BTreeMap<NodeId, Vec<IpAddr>>,
-    /// TLS exporters of the handshakes that this node has begun. If one comes back to it, it has
-    /// dialled itself.
-    pub(crate) dialling: Mutex<BTreeSet<[u8; 32]>>,
-    /// The own underlay address is unknown until a peer tells it.
+    /// Peer addresses saved by the previous run of the agent. They are dialed on the mesh port,
+    /// like targets without a port.
+    pub(crate) saved_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// TLS exporter values of this node's outgoing handshakes. An incoming handshake with one of
+    /// these values means that the node has dialed itself.
+    pub(crate) own_exporters: Mutex<BTreeSet<[u8; 32]>>,
+    /// True while this node's underlay address is unknown and must be learned from a peer.
     pub(crate) learn_address: AtomicBool,
 }
 
-/// Who is there.
+/// Member liveness and the published view.
 pub(crate) struct Membership {
     pub(crate) liveness: Mutex<BTreeMap<NodeId, Liveness>>,
-    /// What the view was made from: generations of the records and of the pool.
-    pub(crate) viewed: Mutex<Option<(u64, u64)>>,
-    /// Asks [`view_loop`] to renew the view of a large cluster.
-    pub(crate) stale: Notify,
-    /// Members taken for alive, this node included.
+    /// Generations of the records and of the pool from which the view was built.
+    pub(crate) view_inputs: Mutex<Option<(u64, u64)>>,
+    /// Wakes [`view_loop`] to rebuild the view in a large cluster.
+    pub(crate) view_stale: Notify,
+    /// Number of members considered alive, including this node.
     pub(crate) alive: AtomicUsize,
     pub(crate) view: watch::Sender<Arc<MeshView>>,
     pub(crate) swim: mpsc::Sender<Input>,
-    /// The cluster's quarantine: pods of a silent node may live on for so long.
+    /// The cluster's quarantine: how long the pods of an unresponsive node may still be running.
     pub(crate) quarantine: Mutex<Duration>,
 }
 
-/// What nodes say of themselves and of their ledgers.
+/// Node records and ledger positions, which spread by gossip.
 pub(crate) struct Gossip {
     pub(crate) records: Mutex<Records>,
-    /// Bounds exchanges of records that this node began.
-    pub(crate) exchanging: Arc<Semaphore>,
-    /// Nodes whose records are to be passed on, and from whom each record came.
-    pub(crate) fresh: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
-    pub(crate) fresh_wake: Notify,
-    /// Connected nodes of which others have newer records than they have sent themselves.
-    pub(crate) doubted: Mutex<BTreeSet<NodeId>>,
+    /// Limits the concurrent anti-entropy exchanges that this node initiates.
+    pub(crate) sync_permits: Arc<Semaphore>,
+    /// Nodes whose records must be pushed to peers, each with the peer that the record came from.
+    pub(crate) to_push: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
+    pub(crate) push_wake: Notify,
+    /// Connected nodes for which other peers have a newer record than the node itself has sent.
+    pub(crate) to_verify: Mutex<BTreeSet<NodeId>>,
     pub(crate) head: Mutex<LedgerHead>,
     pub(crate) on_head: LedgerHeadListener,
 }
 
-/// To which cluster this node belongs, as far as it knows.
-pub(crate) struct ClusterBounds {
+/// What this node knows about the cluster that it belongs to.
+pub(crate) struct ClusterInfo {
     /// The ledger's members; until the ledger is read, the peers of the agent's previous run.
     pub(crate) members: Mutex<BTreeSet<NodeId>>,
     pub(crate) ranges: RwLock<Vec<IpNet>>,
     pub(crate) former_ranges: RwLock<Vec<Vec<IpNet>>>,
-    pub(crate) cluster: Mutex<Option<ClusterId>>,
-    /// The last member of a cluster that was met, even if one has refused the other.
-    pub(crate) met: Mutex<RecentClusterMember>,
+    pub(crate) id: Mutex<Option<ClusterId>>,
+    /// The last cluster member seen in a handshake, even if either side rejected the other.
+    pub(crate) recent_member: Mutex<RecentClusterMember>,
 }
 
-/// Machines with one identity.
+/// State for detecting several machines with the same identity.
 pub(crate) struct Duplicates {
-    /// Other machines that came under the identity of a known node.
-    pub(crate) holds: Mutex<Holds>,
-    /// Nodes that take this one for such a machine.
-    pub(crate) told: Mutex<Verdicts>,
-    /// What follows: whether this node has to give way.
+    /// Identities of other nodes that more than one machine has claimed.
+    pub(crate) holders: Mutex<IdentityHolders>,
+    /// Peers that have rejected this node as a clone.
+    pub(crate) rejections: Mutex<CloneRejections>,
+    /// The outcome: `Some` while this node must yield.
     pub(crate) duplicate: watch::Sender<Option<DuplicateIdentity>>,
-    /// Some peer has let this node in, in this life.
-    pub(crate) let_in: AtomicBool,
+    /// True once a peer has admitted this node in this run.
+    pub(crate) admitted: AtomicBool,
 }
 
-/// What was counted, refused and logged.
+/// Counters, recent rejections and log rate limits.
 #[derive(Default)]
-pub(crate) struct Journal {
+pub(crate) struct Diagnostics {
     pub(crate) counters: Mutex<BTreeMap<&'static str, u64>>,
-    pub(crate) refusals: Mutex<Refusals>,
-    pub(crate) log_gate: Mutex<BTreeMap<&'static str, LogSampler>>,
-    /// What the log has told of lost connections.
-    pub(crate) losses: Mutex<DisconnectLog>,
+    pub(crate) rejections: Mutex<RejectionLog>,
+    pub(crate) log_samplers: Mutex<BTreeMap<&'static str, LogSampler>>,
+    /// Rate limit for logging lost connections.
+    pub(crate) disconnects: Mutex<DisconnectLog>,
 }
 
 pub(crate) struct State {
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) own: OwnNode,
     pub(crate) transport: Transport,
-    pub(crate) calls: Calls,
+    pub(crate) dialer: DialerState,
     pub(crate) membership: Membership,
     pub(crate) gossip: Gossip,
-    pub(crate) bounds: ClusterBounds,
+    pub(crate) cluster: ClusterInfo,
     pub(crate) duplicates: Duplicates,
-    pub(crate) journal: Journal,
+    pub(crate) diagnostics: Diagnostics,
 }
 
-/// The value of a cell.
+/// Returns a clone of the value in an `RwLock`, ignoring poisoning.
 pub fn read<T: Clone>(cell: &RwLock<T>) -> T {
     cell.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// IPv4 as IPv4, also where a dual-stack socket says `::ffff:…`.
+/// Converts an IPv4-mapped address (`::ffff:…`) from a dual-stack socket to plain IPv4.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 impl State {
     pub(crate) fn count(&self, name: &'static str) {
-        *lock(&self.journal.counters).entry(name).or_insert(0) += 1;
+        *lock(&self.diagnostics.counters).entry(name).or_insert(0) += 1;
     }
 
-    /// Whether something of this kind may be logged now, with the number that was not: a machine
-    /// that is refused may come again for as long as it runs.
+    /// If a message of this kind may be logged now, returns the number of suppressed messages. A
+    /// rejected machine may keep retrying for as long as it runs.
     pub(crate) fn may_log(&self, kind: &'static str) -> Option<usize> {
-        let mut gate = lock(&self.journal.log_gate);
-        let count = gate.entry(kind).or_default().add(1, Instant::now())?;
+        let mut samplers = lock(&self.diagnostics.log_samplers);
+        let count = samplers.entry(kind).or_default().add(1, Instant::now())?;
         Some(count.saturating_sub(1))
     }
 
-    /// Keeps a refusal for status, counts it, logs it.
-    pub(crate) fn refusal(&self, peer: Peer<'_>, by_us: bool, failure: &Failure) {
+    /// Counts and logs a handshake rejection, and records it for the status.
+    pub(crate) fn record_rejection(&self, peer: Peer<'_>, by_us: bool, failure: &Failure) {
         let reason = crate::transport::auth::reason(failure.code);
         let counter = match reason {
             "wrong_key" => "handshake_wrong_key",
@@ -208,31 +208,34 @@ impl State {
                 "connection refused: {}", failure.message
             );
         }
-        // Who is refused is heard out for a second, and another call may have got through meanwhile.
-        let is_in = lock(&self.transport.pool).get(peer.node).is_some();
-        if !is_in || failure.code == Failure::CLONE {
-            lock(&self.journal.refusals).note(peer, by_us, failure, Instant::now());
+        // A rejected node waits up to a second for the peer's proof, and another attempt may have
+        // succeeded meanwhile.
+        let is_connected = lock(&self.transport.pool).get(peer.node).is_some();
+        if !is_connected || failure.code == Failure::CLONE {
+            lock(&self.diagnostics.rejections).record(peer, by_us, failure, Instant::now());
         }
     }
 
-    /// A peer that has proved the cluster key refused this node as a copy.
-    pub(crate) fn refused_as_copy(&self, by: NodeId, said: String) {
-        lock(&self.duplicates.told).refused(by, said, Instant::now());
-        self.judge_copied();
+    /// Records that a peer, authenticated with the cluster key, rejected this node as a clone.
+    pub(crate) fn record_clone_rejection(&self, by: NodeId, message: String) {
+        lock(&self.duplicates.rejections).record(by, message, Instant::now());
+        self.update_duplicate_status();
     }
 
-    /// Who has let this node in for sure, and since when.
-    pub(crate) fn vouching(&self) -> Vec<(NodeId, Instant)> {
+    /// Returns the peers that have definitely admitted this node, with the start time of each
+    /// connection.
+    pub(crate) fn accepting_peers(&self) -> Vec<(NodeId, Instant)> {
         let conns = lock(&self.transport.pool).all();
-        let sure = conns.iter().filter(|c| c.is_confirmed());
-        sure.map(|c| (c.node, c.since)).collect()
+        let confirmed = conns.iter().filter(|c| c.is_confirmed());
+        confirmed.map(|c| (c.node, c.since)).collect()
     }
 
-    /// Whether this node has to give way to another with its identity.
-    pub(crate) fn judge_copied(&self) {
-        let (vouching, quarantine) = (self.vouching(), *lock(&self.membership.quarantine));
-        let mut told = lock(&self.duplicates.told);
-        let now = told.verdict(self.own.me, &vouching, Instant::now(), quarantine);
+    /// Reevaluates whether this node must yield to another machine with its identity, and publishes
+    /// the result.
+    pub(crate) fn update_duplicate_status(&self) {
+        let (accepting, quarantine) = (self.accepting_peers(), *lock(&self.membership.quarantine));
+        let mut rejections = lock(&self.duplicates.rejections);
+        let now = rejections.evaluate(self.own.me, &accepting, Instant::now(), quarantine);
         self.duplicates.duplicate.send_if_modified(|before| {
             let differs = *before != now;
             if differs {
@@ -242,29 +245,41 @@ impl State {
         });
     }
 
-    /// Some peer has let this node in for sure.
+    /// Returns true if at least one peer has definitely admitted this node.
     pub(crate) fn is_admitted(&self) -> bool {
-        self.duplicates.let_in.load(Ordering::Relaxed) || !self.vouching().is_empty()
+        self.duplicates.admitted.load(Ordering::Relaxed) || !self.accepting_peers().is_empty()
     }
 
-    /// Whether this node may talk to that one yet: see [`Told::may_meet`].
-    pub(crate) fn meets(&self, node: NodeId) -> bool {
-        if self.calls.places.contains_key(&node) || lock(&self.gossip.records).get(node).is_some() {
+    /// Returns true if this node may already connect to `node`; see
+    /// [`CloneRejections::may_connect`].
+    pub(crate) fn may_connect(&self, node: NodeId) -> bool {
+        if self.dialer.saved_addresses.contains_key(&node)
+            || lock(&self.gossip.records).get(node).is_some()
+        {
             return true;
         }
-        let (past, let_in, age) =
-            (!self.calls.places.is_empty(), self.is_admitted(), self.own.started.elapsed());
-        lock(&self.duplicates.told).may_meet(node, past, let_in, age, Instant::now())
+        let (has_previous_run, admitted, age) = (
+            !self.dialer.saved_addresses.is_empty(),
+            self.is_admitted(),
+            self.own.started.elapsed(),
+        );
+        lock(&self.duplicates.rejections).may_connect(
+            node,
+            has_previous_run,
+            admitted,
+            age,
+            Instant::now(),
+        )
     }
 
-    /// Another member that is alive and has the name of `peer`, which wants to be let in.
+    /// Returns another live member that has the name under which `peer` wants to join.
     ///
-    /// The names of nodes without a connection are known only from others. That is enough to keep a
-    /// newcomer out, but not a node that was here before under this name.
-    pub(crate) fn namesake(&self, name: &str, peer: NodeId) -> Option<NodeId> {
+    /// The names of unconnected nodes are only known secondhand. That is enough to reject a new
+    /// node, but not one that is already known under this name.
+    pub(crate) fn name_conflict(&self, name: &str, peer: NodeId) -> Option<NodeId> {
         let connected = lock(&self.transport.pool).all();
-        let living = |node| node != peer && self.liveness_of(node) != Liveness::Dead;
-        if let Some(holder) = connected.iter().find(|c| c.name == name && living(c.node)) {
+        let is_live = |node| node != peer && self.liveness_of(node) != Liveness::Dead;
+        if let Some(holder) = connected.iter().find(|c| c.name == name && is_live(c.node)) {
             return Some(holder.node);
         }
         if lock(&self.gossip.records).get(peer).is_some_and(|r| r.name == name) {
@@ -293,51 +308,54 @@ impl State {
         if connected { Liveness::Alive } else { Liveness::Dead }
     }
 
-    /// Recomputes the view if anything has changed since.
+    /// Rebuilds the view if the records or the pool have changed since it was built.
     pub(crate) fn refresh_stale_view(&self) {
-        let of = (lock(&self.gossip.records).generation(), *self.transport.pool_changed.borrow());
-        if *lock(&self.membership.viewed) != Some(of) {
+        let inputs =
+            (lock(&self.gossip.records).generation(), *self.transport.pool_changed.borrow());
+        if *lock(&self.membership.view_inputs) != Some(inputs) {
             self.refresh_view();
         }
     }
 
-    /// Renews the view after news: now, or soon in a large cluster.
+    /// Rebuilds the view after a change: immediately, or after a delay in a large cluster.
     pub(crate) fn view_changed(&self) {
-        if self.membership.alive.load(Ordering::Relaxed) <= FEW {
+        if self.membership.alive.load(Ordering::Relaxed) <= MAX_EAGER_VIEW_MEMBERS {
             self.refresh_view();
         } else {
-            self.membership.stale.notify_one();
+            self.membership.view_stale.notify_one();
         }
     }
 
-    /// Recomputes the view; tells watchers if it differs.
+    /// Rebuilds the view, and notifies watchers if it changed.
     pub(crate) fn refresh_view(&self) {
-        // One at a time: an older view that came last would stay until the next news.
-        let mut viewed = lock(&self.membership.viewed);
+        // Serialize rebuilds. Otherwise an older view could be published last and remain until the
+        // next change.
+        let mut inputs = lock(&self.membership.view_inputs);
         let pool = *self.transport.pool_changed.borrow();
         let (generation, records) = {
             let records = lock(&self.gossip.records);
             (records.generation(), records.iter().cloned().collect::<Vec<_>>())
         };
-        *viewed = Some((generation, pool));
+        *inputs = Some((generation, pool));
         let connected: BTreeSet<NodeId> =
             lock(&self.transport.pool).all().iter().map(|c| c.node).collect_tree();
-        let heard = lock(&self.membership.liveness);
+        let known = lock(&self.membership.liveness);
         let liveness_of = |node: NodeId| {
-            let here = node == self.own.me || connected.contains(&node);
-            let unheard = if here { Liveness::Alive } else { Liveness::Dead };
+            let reachable = node == self.own.me || connected.contains(&node);
+            let fallback = if reachable { Liveness::Alive } else { Liveness::Dead };
             if node == self.own.me {
                 Liveness::Alive
             } else {
-                *heard.get(&node).unwrap_or(&unheard)
+                *known.get(&node).unwrap_or(&fallback)
             }
         };
-        // Dead nodes stay until somebody who knows the ledger removes those that are no members.
+        // Dead nodes stay in the view until a caller that knows the ledger removes those that are
+        // not members.
         let members: BTreeMap<NodeId, Member> = records
             .into_iter()
             .map(|record| (record.node, Member { liveness: liveness_of(record.node), record }))
             .collect();
-        drop(heard);
+        drop(known);
         let alive = members.values().filter(|m| m.liveness == Liveness::Alive).count();
         self.membership.alive.store(alive, Ordering::Relaxed);
         let fresh = MeshView { members };
@@ -350,38 +368,40 @@ impl State {
         });
     }
 
-    /// Addresses where a node may be reached, best first.
+    /// Returns the addresses at which `node` may be reachable, in order of preference.
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<SocketAddr> {
         let records = lock(&self.gossip.records);
         let mut all: Vec<SocketAddr> = if let Some(record) = records.get(node) {
             record.real_addresses().map(|ip| SocketAddr::new(ip, record.mesh_port)).collect()
         } else {
-            // Its record has not come yet: try where it was in an earlier life of this agent.
-            let places = self.calls.places.get(&node).into_iter().flatten();
-            let places = places.filter(|ip| **ip != weft_proto::names::virtual_address(&node.0));
-            places.map(|ip| SocketAddr::new(*ip, self.own.port)).collect()
+            // The node's record has not arrived yet, so use the addresses saved by the previous
+            // run.
+            let saved = self.dialer.saved_addresses.get(&node).into_iter().flatten();
+            let saved = saved.filter(|ip| **ip != weft_proto::names::virtual_address(&node.0));
+            saved.map(|ip| SocketAddr::new(*ip, self.own.port)).collect()
         };
-        // A call to an address of a family that this node does not have fails only when its time is
-        // up, and most callers do not wait for a second one.
+        // Prefer address families that this node has. Dialing another family fails only by timeout,
+        // and most callers do not wait for a second attempt.
         let own = records.own().map(|own| own.underlay.clone()).unwrap_or_default();
         all.sort_by_key(|address| !own.iter().any(|ip| ip.is_ipv6() == address.is_ipv6()));
         all
     }
 
-    /// This node or the other one is behind NAT.
+    /// Returns true if this node or `node` is behind NAT.
     pub(crate) fn has_nat_towards(&self, node: NodeId) -> bool {
         let records = lock(&self.gossip.records);
         [node, self.own.me].iter().any(|it| records.get(*it).is_some_and(NodeRecord::is_behind_nat))
     }
 
-    /// A peer says where it sees us.
-    pub(crate) fn observed(&self, address: SocketAddr) {
+    /// Adopts the address at which a peer sees this node, if the node does not know its own address
+    /// yet.
+    pub(crate) fn learn_own_address(&self, address: SocketAddr) {
         let address = canonical(address);
         let ip: IpAddr = address.ip();
         if ip.is_unspecified() || ip.is_multicast() || address.port() == 0 {
             return;
         }
-        if self.calls.learn_address.swap(false, Ordering::Relaxed) {
+        if self.dialer.learn_address.swap(false, Ordering::Relaxed) {
             tracing::info!(%address, "a peer told this node its address");
             self.update_own(|r| {
                 r.underlay = vec![ip];
@@ -392,20 +412,20 @@ impl State {
 
     pub(crate) fn update_own(&self, change: impl FnOnce(&mut NodeRecord)) {
         if lock(&self.gossip.records).update(change) {
-            lock(&self.gossip.fresh).insert(self.own.me, None);
-            self.gossip.fresh_wake.notify_one();
+            lock(&self.gossip.to_push).insert(self.own.me, None);
+            self.gossip.push_wake.notify_one();
             self.refresh_view();
         }
     }
 }
 
-/// Makes the view of a large cluster, once for many news.
+/// Rebuilds the view in a large cluster, coalescing many changes into one rebuild.
 pub(crate) async fn view_loop(state: Arc<State>) {
     loop {
-        state.membership.stale.notified().await;
+        state.membership.view_stale.notified().await;
         state.refresh_view();
         let members =
             u32::try_from(state.membership.alive.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        tokio::time::sleep(VIEW_PAUSE * members).await;
+        tokio::time::sleep(VIEW_DELAY_PER_MEMBER * members).await;
     }
 }

@@ -1,9 +1,10 @@
-//! Loads eBPF maps and programs, in this process or for another one.
+//! Loads eBPF maps and programs, for this process or on behalf of another one.
 //!
-//! bpf(2) needs a capability that a container cannot ask for on every runtime, and some seccomp
-//! profiles forbid it anyway. Whoever has the descriptors does without it: programs are attached by
-//! netlink, and maps are memory. So an agent leaves a [`Bundle`] in its run directory, and the plugin,
-//! which is a process of the host, loads it and sends the descriptors back ([`serve`], [`receive`]).
+//! bpf(2) needs a capability that not every container runtime can grant, and some seccomp profiles
+//! forbid the call anyway. A process that has the file descriptors does not need it: programs are
+//! attached through netlink, and maps are memory-mapped. So the agent writes a [`Bundle`] to its
+//! run directory, and the CNI plugin, which runs on the host, loads it and sends the descriptors
+//! back ([`serve`], [`receive`]).
 #![allow(unsafe_code, reason = "bpf(2) and received descriptors have no safe way")]
 
 use std::fs::{self, File};
@@ -20,44 +21,44 @@ use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 use crate::codec::{Writer, attrs, u32_at};
 use crate::nft::expr::ifname;
 
-const MAP_CREATE: i32 = 0;
-const PROG_LOAD: i32 = 5;
-const LINK_CREATE: i32 = 28;
-const SCHED_CLS: u32 = 3;
+const BPF_MAP_CREATE: i32 = 0;
+const BPF_PROG_LOAD: i32 = 5;
+const BPF_LINK_CREATE: i32 = 28;
+const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 
-/// The parts of a bundle.
-const MAP: u16 = 1;
-const PROGRAM: u16 = 2;
-const LINK: u16 = 3;
-/// In the kind of a part.
-const OPTIONAL: u16 = 1 << 8;
-const MOST_PARTS: usize = 24;
-const MOST_BYTES: usize = 64 << 10;
-/// Bytes of a name, as `bpftool` shows it.
-const NAME: usize = 16;
-/// Bytes of `union bpf_attr` for a map, up to its name.
-const MAP_ATTR: usize = 28 + NAME;
+/// Types of the parts of a bundle. Each part is encoded as a netlink attribute.
+const PART_MAP: u16 = 1;
+const PART_PROGRAM: u16 = 2;
+const PART_LINK: u16 = 3;
+/// Flag in a part's type: if the part fails to load, loading stops there without an error.
+const PART_OPTIONAL: u16 = 1 << 8;
+const MAX_PARTS: usize = 24;
+const MAX_BUNDLE_BYTES: usize = 64 << 10;
+/// Length of the name of a map or program, which `bpftool` shows.
+const BPF_OBJ_NAME_LEN: usize = 16;
+/// Length of `union bpf_attr` for a map, up to and including `map_name`.
+const MAP_ATTR_LEN: usize = 28 + BPF_OBJ_NAME_LEN;
 
-/// The kinds of arrays.
+/// The type of an eBPF array map.
 #[derive(Debug, Clone, Copy)]
-pub enum Array {
-    /// Whoever has the descriptor can map it.
+pub enum ArrayKind {
+    /// An array that any holder of the descriptor can mmap (`BPF_F_MMAPABLE`).
     Mappable,
-    /// Each processor has values of its own.
-    PerProcessor,
+    /// An array with separate values for each CPU (`BPF_MAP_TYPE_PERCPU_ARRAY`).
+    PerCpu,
 }
 
-/// Where a program sees the packets of a device, from Linux 6.6 on (tcx).
+/// The tcx attach point of a program on a device. Requires Linux 6.6.
 #[derive(Debug, Clone, Copy)]
 #[repr(u32)]
-pub enum Hook {
-    /// As they come in.
+pub enum TcxHook {
+    /// `BPF_TCX_INGRESS`.
     Ingress = 46,
-    /// As they leave.
+    /// `BPF_TCX_EGRESS`.
     Egress = 47,
 }
 
-/// Maps, and programs for packets that use them.
+/// A serialized set of maps and of the tc programs that use them.
 #[derive(Default)]
 pub struct Bundle {
     parts: Writer,
@@ -65,28 +66,31 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Adds an array. Programs name it by what is returned, in the place of its descriptor.
-    pub fn array(&mut self, name: &str, kind: Array, value: u32, entries: u32) -> i32 {
+    /// Adds an array map. Returns its index in the bundle, which programs use in place of the map's
+    /// file descriptor.
+    pub fn add_array(&mut self, name: &str, kind: ArrayKind, value_size: u32, entries: u32) -> i32 {
         let (kind, flags) = match kind {
-            Array::Mappable => (2, 1 << 10),
-            Array::PerProcessor => (6, 0),
+            ArrayKind::Mappable => (2, 1 << 10),
+            ArrayKind::PerCpu => (6, 0),
         };
-        let fields = [kind, 4, value, entries, flags, 0, 0].map(u32::to_ne_bytes);
-        self.add(MAP, &[fields.as_flattened(), &ifname(name)].concat())
+        let fields = [kind, 4, value_size, entries, flags, 0, 0].map(u32::to_ne_bytes);
+        self.add(PART_MAP, &[fields.as_flattened(), &ifname(name)].concat())
     }
 
-    /// Adds a program, after its maps.
-    pub fn program(&mut self, name: &str, code: &[[u8; 8]]) {
-        self.add(PROGRAM, &[&ifname(name), code.as_flattened()].concat());
+    /// Adds a program. The maps that it uses must have been added first.
+    pub fn add_program(&mut self, name: &str, code: &[[u8; 8]]) {
+        self.add(PART_PROGRAM, &[&ifname(name), code.as_flattened()].concat());
     }
 
-    /// Adds a program that is put on a device, behind those of others. That takes no queue, which would
-    /// stop the device, and ends when its last descriptor is closed. If the kernel refuses, the bundle
-    /// is loaded without this and all that follows.
-    pub fn attached(&mut self, name: &str, code: &[[u8; 8]], device: u32, hook: Hook) {
-        let program = self.add(PROGRAM | OPTIONAL, &[&ifname(name), code.as_flattened()].concat());
+    /// Adds a program that is attached to a device with tcx, after any programs of other software.
+    /// tcx needs no qdisc, whose creation would stall the device. The program is detached when the
+    /// link's last descriptor is closed. If the kernel rejects the program or the link, the bundle
+    /// is loaded without that part and all later ones.
+    pub fn add_tcx_program(&mut self, name: &str, code: &[[u8; 8]], device: u32, hook: TcxHook) {
+        let program =
+            self.add(PART_PROGRAM | PART_OPTIONAL, &[&ifname(name), code.as_flattened()].concat());
         let fields = [program.cast_unsigned(), device, hook as u32].map(u32::to_ne_bytes);
-        self.add(LINK | OPTIONAL, fields.as_flattened());
+        self.add(PART_LINK | PART_OPTIONAL, fields.as_flattened());
     }
 
     fn add(&mut self, kind: u16, part: &[u8]) -> i32 {
@@ -95,31 +99,32 @@ impl Bundle {
         self.count - 1
     }
 
-    /// For [`load`], or for the request file.
+    /// Returns the encoded bundle, for [`load`] or for the request file.
     pub fn bytes(&self) -> &[u8] {
         self.parts.bytes()
     }
 }
 
-/// The beginning of `union bpf_attr`. The kernel takes what is missing at the end for zero.
+/// The first fields of `union bpf_attr` for `BPF_PROG_LOAD`. The kernel treats the rest as zero.
 #[repr(C)]
-struct ProgLoad {
+struct ProgLoadAttr {
     kind: u32,
     instructions: u32,
     code: u64,
     license: u64,
-    /// The verifier's log, the kernel's version, flags.
+    /// The verifier log fields, the kernel version and the flags.
     unused: [u64; 3],
-    name: [u8; NAME],
+    name: [u8; BPF_OBJ_NAME_LEN],
 }
 
 /// # Safety
-/// The command must return a descriptor. `attr` must be what it takes, and every pointer in it valid.
+/// `command` must be one that returns a descriptor. `attr` must have the layout that the command
+/// expects, and every pointer in it must be valid.
 unsafe fn bpf<T>(command: i32, attr: &T) -> Result<OwnedFd> {
-    // SAFETY: the size is that of `attr`; the rest is the caller's promise.
-    let done = unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<T>()) };
-    let fd = i32::try_from(done).ok().filter(|fd| *fd >= 0).ok_or_else(Error::last_os_error)?;
-    // SAFETY: the kernel has just made it for us, and nobody else knows it.
+    // SAFETY: the size is that of `attr`; the caller guarantees the rest.
+    let ret = unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<T>()) };
+    let fd = i32::try_from(ret).ok().filter(|fd| *fd >= 0).ok_or_else(Error::last_os_error)?;
+    // SAFETY: the kernel has just created the descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -127,19 +132,19 @@ fn malformed() -> Error {
     Error::from_raw_os_error(libc::EBADMSG)
 }
 
-/// Loads the parts of a bundle; their descriptors, in order.
+/// Loads the parts of a bundle and returns their descriptors, in order.
 pub fn load(bundle: &[u8]) -> Result<Vec<OwnedFd>> {
     let mut loaded = Vec::new();
     for (kind, part) in attrs(bundle) {
-        let fd = match (kind & !OPTIONAL, <&[u8; MAP_ATTR]>::try_from(part)) {
-            _ if loaded.len() == MOST_PARTS => Err(malformed()),
-            // SAFETY: no pointers.
-            (MAP, Ok(attr)) => unsafe { bpf(MAP_CREATE, attr) },
-            (PROGRAM, _) => load_program(part, &loaded),
-            (LINK, _) => link(part, &loaded),
+        let fd = match (kind & !PART_OPTIONAL, <&[u8; MAP_ATTR_LEN]>::try_from(part)) {
+            _ if loaded.len() == MAX_PARTS => Err(malformed()),
+            // SAFETY: `attr` contains no pointers.
+            (PART_MAP, Ok(attr)) => unsafe { bpf(BPF_MAP_CREATE, attr) },
+            (PART_PROGRAM, _) => load_program(part, &loaded),
+            (PART_LINK, _) => create_link(part, &loaded),
             _ => Err(malformed()),
         };
-        if fd.is_err() && kind & OPTIONAL != 0 {
+        if fd.is_err() && kind & PART_OPTIONAL != 0 {
             break;
         }
         loaded.push(fd?);
@@ -147,52 +152,53 @@ pub fn load(bundle: &[u8]) -> Result<Vec<OwnedFd>> {
     Ok(loaded)
 }
 
-fn link(part: &[u8], loaded: &[OwnedFd]) -> Result<OwnedFd> {
+fn create_link(part: &[u8], loaded: &[OwnedFd]) -> Result<OwnedFd> {
     let field = |at| u32_at(part, at).ok_or_else(malformed);
     let program = loaded.get(field(0)? as usize).ok_or_else(malformed)?;
     let attr = [program.as_raw_fd().cast_unsigned(), field(4)?, field(8)?];
-    // SAFETY: no pointers.
-    unsafe { bpf(LINK_CREATE, &attr) }
+    // SAFETY: `attr` contains no pointers.
+    unsafe { bpf(BPF_LINK_CREATE, &attr) }
 }
 
 fn load_program(part: &[u8], maps: &[OwnedFd]) -> Result<OwnedFd> {
-    const LOAD_64_BITS: u8 = 0x18;
-    let (name, code) = part.split_first_chunk::<NAME>().ok_or_else(malformed)?;
+    const BPF_LD_IMM64: u8 = 0x18;
+    let (name, code) = part.split_first_chunk::<BPF_OBJ_NAME_LEN>().ok_or_else(malformed)?;
     let mut code = code.to_vec();
     for instruction in code.chunks_exact_mut(8) {
         let source =
             if cfg!(target_endian = "little") { instruction[1] >> 4 } else { instruction[1] & 0xf };
-        // With a source it is no number, but a map.
-        if instruction[0] == LOAD_64_BITS && source != 0 {
+        // With a nonzero source register, the immediate is a map index: replace it with the fd.
+        if instruction[0] == BPF_LD_IMM64 && source != 0 {
             let map = u32_at(instruction, 4).and_then(|number| maps.get(number as usize));
             instruction[4..].copy_from_slice(&map.ok_or_else(malformed)?.as_raw_fd().to_ne_bytes());
         }
     }
-    let attr = ProgLoad {
-        kind: SCHED_CLS,
+    let attr = ProgLoadAttr {
+        kind: BPF_PROG_TYPE_SCHED_CLS,
         instructions: u32::try_from(code.len() / 8).map_err(|_| malformed())?,
         code: code.as_ptr() as u64,
         license: c"Apache-2.0".as_ptr() as u64,
         unused: [0; 3],
         name: *name,
     };
-    // SAFETY: code and licence live until the call returns; the length is the code's.
-    unsafe { bpf(PROG_LOAD, &attr) }
+    // SAFETY: the code and the license outlive the call, and the instruction count matches the
+    // code.
+    unsafe { bpf(BPF_PROG_LOAD, &attr) }
 }
 
-/// Loads what the agent of this run directory asks for, and answers: `errno`, the bundle, and its
-/// descriptors. An error if nothing is asked for, as it usually is.
+/// Loads the bundle that the agent has requested in `run_dir`, and replies with `errno`, the bundle
+/// and its descriptors. Fails if there is no request, which is the usual case.
 pub fn serve(run_dir: &Path) -> Result<()> {
     let path = run_dir.join(BPF_REQUEST_FILE);
     let request = File::open(&path)?;
-    let about = request.metadata()?;
-    if about.uid() != 0 || about.mode() & 0o022 != 0 {
+    let metadata = request.metadata()?;
+    if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
         return Err(Error::from_raw_os_error(libc::EPERM));
     }
-    // Of plugins that run at once, only one gets past this.
+    // If several plugin processes run concurrently, only one succeeds in removing the file.
     fs::remove_file(&path)?;
     let mut bundle = Vec::new();
-    request.take(MOST_BYTES as u64).read_to_end(&mut bundle)?;
+    request.take(MAX_BUNDLE_BYTES as u64).read_to_end(&mut bundle)?;
     let loaded = load(&bundle);
     let errno = loaded.as_ref().err().and_then(Error::raw_os_error).unwrap_or(0);
     let fds: Vec<RawFd> = loaded.iter().flatten().map(AsRawFd::as_raw_fd).collect();
@@ -206,28 +212,28 @@ pub fn serve(run_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What [`serve`] has answered for this bundle, if it has. Does not wait.
+/// Returns the reply of [`serve`] for this bundle, if one has arrived. Does not block.
 pub fn receive(socket: &UnixDatagram, bundle: &[u8]) -> Option<Result<Vec<OwnedFd>>> {
-    // One byte more: the answer for a longer bundle does not pass for this one's.
-    let mut answer = vec![0; 4 + bundle.len() + 1];
-    let mut control = nix::cmsg_space!([RawFd; MOST_PARTS]);
+    // One extra byte, so that a truncated reply for a longer bundle cannot match this one.
+    let mut reply = vec![0; 4 + bundle.len() + 1];
+    let mut control = nix::cmsg_space!([RawFd; MAX_PARTS]);
     loop {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
-        let parts = &mut [IoSliceMut::new(&mut answer)];
+        let parts = &mut [IoSliceMut::new(&mut reply)];
         let message = recvmsg::<()>(socket.as_raw_fd(), parts, Some(&mut control), flags).ok()?;
         let mut fds = Vec::new();
         for control in message.cmsgs().into_iter().flatten() {
             if let ControlMessageOwned::ScmRights(sent) = control {
-                // SAFETY: the kernel has just made them for us, and nobody else knows them.
+                // SAFETY: the kernel has just created the descriptors, so nothing else owns them.
                 fds.extend(sent.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
             }
         }
         let length = message.bytes;
-        if answer.get(4..length) == Some(bundle) {
-            let needed = attrs(bundle).filter(|(kind, _)| kind & OPTIONAL == 0).count();
-            return Some(match u32_at(&answer, 0)?.cast_signed() {
+        if reply.get(4..length) == Some(bundle) {
+            let needed = attrs(bundle).filter(|(kind, _)| kind & PART_OPTIONAL == 0).count();
+            return Some(match u32_at(&reply, 0)?.cast_signed() {
                 0 if fds.len() >= needed => Ok(fds),
-                // A security module has held them back.
+                // A Linux security module has blocked the transfer of the descriptors.
                 0 => Err(Error::from_raw_os_error(libc::EACCES)),
                 errno => Err(Error::from_raw_os_error(errno)),
             });
@@ -242,40 +248,40 @@ mod tests {
 
     use super::*;
 
-    /// A map, and a program that names the part with this number.
+    /// Builds a bundle with one map and a program that refers to the part with index `map`.
     fn bundle(map: u8) -> Bundle {
         let mut bundle = Bundle::default();
-        bundle.array("test", Array::Mappable, 8, 1);
+        bundle.add_array("test", ArrayKind::Mappable, 8, 1);
         let (zero, exit) = ([0xb7, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]);
-        bundle.program("test", &[[0x18, 0x11, 0, 0, map, 0, 0, 0], [0; 8], zero, exit]);
+        bundle.add_program("test", &[[0x18, 0x11, 0, 0, map, 0, 0, 0], [0; 8], zero, exit]);
         bundle
     }
 
     #[test]
-    fn a_bundle_is_loaded_without_what_cannot_be_attached() {
+    fn a_bundle_loads_without_a_link_that_cannot_be_attached() {
         let mut bundle = bundle(0);
         let code = [[0xb7, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]];
-        bundle.attached("test", &code, i32::MAX.cast_unsigned(), Hook::Ingress);
+        bundle.add_tcx_program("test", &code, i32::MAX.cast_unsigned(), TcxHook::Ingress);
         assert_eq!(load(bundle.bytes()).unwrap().len(), 3);
     }
 
     #[test]
-    fn a_request_of_root_is_served_once_and_for_its_own_bundle() {
+    fn a_root_owned_request_is_served_once_and_matched_to_its_bundle() {
         let dir = tempfile::tempdir().unwrap();
         let socket = UnixDatagram::bind(dir.path().join(BPF_SOCKET_FILE)).unwrap();
-        let ask = |bundle: &Bundle, mode| {
+        let request = |bundle: &Bundle, mode| {
             let path = dir.path().join(BPF_REQUEST_FILE);
             fs::write(&path, bundle.bytes()).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             serve(dir.path())
         };
         let (good, bad) = (bundle(0), bundle(7));
-        assert!(ask(&good, 0o666).is_err(), "anybody may have written it");
-        ask(&bad, 0o600).unwrap();
-        let refused = receive(&socket, bad.bytes()).unwrap().unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(libc::EBADMSG));
-        ask(&bad, 0o600).unwrap();
-        ask(&good, 0o600).unwrap();
+        assert!(request(&good, 0o666).is_err(), "anybody may have written it");
+        request(&bad, 0o600).unwrap();
+        let error = receive(&socket, bad.bytes()).unwrap().unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EBADMSG));
+        request(&bad, 0o600).unwrap();
+        request(&good, 0o600).unwrap();
         assert_eq!(receive(&socket, good.bytes()).unwrap().unwrap().len(), 2);
         assert!(serve(dir.path()).is_err() && receive(&socket, good.bytes()).is_none());
     }

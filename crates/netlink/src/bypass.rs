@@ -1,12 +1,12 @@
-//! Connections whose packets take a way round the rules, as with the fast path.
+//! Control over a mechanism, such as the fast path, that lets packets bypass the nftables rules.
 
-/// See the module.
+/// A mechanism that lets packets bypass the nftables rules, and that can be paused.
 pub trait Bypass: Send + Sync {
-    /// No packet takes that way until what is returned is dropped.
+    /// Disables the bypass until the returned guard is dropped.
     fn pause(&self) -> Box<dyn Send + '_>;
 }
 
-/// There is no such way.
+/// A [`Bypass`] that does nothing, for use where there is no fast path.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoBypass;
 

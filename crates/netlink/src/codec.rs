@@ -1,25 +1,25 @@
-//! Netlink messages, written in batches, and read. Reading is total: short or malformed input yields
-//! fewer messages and attributes, never a panic.
+//! Encodes batches of netlink messages and decodes replies. Decoding never panics: truncated or
+//! malformed input yields fewer messages and attributes.
 #![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
 
 use std::net::IpAddr;
 
-/// Bytes of `struct nlmsghdr`.
-pub const HEADER: usize = 16;
-/// The upper bits of an attribute's type say "nested" and "network byte order".
-const TYPE_MASK: u16 = 0x3fff;
+/// Size of `struct nlmsghdr`.
+pub const NLMSG_HDRLEN: usize = 16;
+/// Masks out the "nested" and "network byte order" flags of an attribute's type.
+const NLA_TYPE_MASK: u16 = 0x3fff;
 
-pub(crate) const F_REQUEST: u16 = 0x1;
-pub const F_ACK: u16 = 0x4;
-pub const F_DUMP: u16 = 0x300;
-pub const F_REPLACE: u16 = 0x100;
-/// Only if it is not there yet.
-pub const F_EXCL: u16 = 0x200;
-pub const F_CREATE: u16 = 0x400;
-pub const F_APPEND: u16 = 0x800;
-pub(crate) const F_NESTED: u16 = 0x8000;
+pub(crate) const NLM_F_REQUEST: u16 = 0x1;
+pub const NLM_F_ACK: u16 = 0x4;
+pub const NLM_F_DUMP: u16 = 0x300;
+pub const NLM_F_REPLACE: u16 = 0x100;
+/// Fails if the object already exists.
+pub const NLM_F_EXCL: u16 = 0x200;
+pub const NLM_F_CREATE: u16 = 0x400;
+pub const NLM_F_APPEND: u16 = 0x800;
+pub(crate) const NLA_F_NESTED: u16 = 0x8000;
 
-// Families of addresses, as headers have them.
+// Address families, as the single byte that message headers use.
 pub const AF_INET: u8 = 2;
 pub const AF_BRIDGE: u8 = 7;
 pub const AF_INET6: u8 = 10;
@@ -53,12 +53,12 @@ impl Writer {
         self.buf.clear();
     }
 
-    /// One message; `body` writes the fixed header of its kind and the attributes.
+    /// Appends a message. `body` writes the protocol-specific header and the attributes.
     pub fn message(&mut self, kind: u16, flags: u16, seq: u32, body: impl FnOnce(&mut Self)) {
         let start = self.buf.len();
         self.buf.extend([0; 4]);
         self.buf.extend(kind.to_ne_bytes());
-        self.buf.extend((flags | F_REQUEST).to_ne_bytes());
+        self.buf.extend((flags | NLM_F_REQUEST).to_ne_bytes());
         self.buf.extend(seq.to_ne_bytes());
         self.buf.extend([0; 4]);
         body(self);
@@ -67,7 +67,7 @@ impl Writer {
         self.pad();
     }
 
-    /// Bytes as they are: the fixed header after `nlmsghdr`.
+    /// Appends raw bytes, such as the protocol-specific header after `nlmsghdr`.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.buf.extend(bytes);
     }
@@ -92,7 +92,7 @@ impl Writer {
         self.attr(kind, &value.to_ne_bytes());
     }
 
-    /// Big-endian, as netfilter wants all numbers.
+    /// Appends a big-endian attribute, the format that netfilter uses for all numbers.
     pub fn attr_be32(&mut self, kind: u16, value: u32) {
         self.attr(kind, &value.to_be_bytes());
     }
@@ -113,7 +113,7 @@ impl Writer {
     pub fn nest(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.buf.len();
         self.buf.extend([0; 2]);
-        self.buf.extend((kind | F_NESTED).to_ne_bytes());
+        self.buf.extend((kind | NLA_F_NESTED).to_ne_bytes());
         body(self);
         let len = u16::try_from(self.buf.len() - start).unwrap_or(u16::MAX);
         self.buf[start..start + 2].copy_from_slice(&len.to_ne_bytes());
@@ -127,23 +127,23 @@ impl Writer {
 /// One received message.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
-    /// Type.
+    /// Message type (`nlmsg_type`).
     pub kind: u16,
-    /// Flags.
+    /// `NLM_F_*` flags.
     pub flags: u16,
-    /// Number of the request that it answers.
+    /// Sequence number of the request that this message replies to.
     pub seq: u32,
-    /// Port of the socket whose request caused a notification, 0 for the kernel's own.
+    /// Port ID of the socket whose request caused a notification, or 0 if the kernel did.
     pub port: u32,
-    /// What follows the header.
+    /// The bytes after `struct nlmsghdr`.
     pub payload: &'a [u8],
 }
 
-/// The messages in a datagram.
+/// Iterates over the messages in a datagram.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let len = u32_at(bytes, 0)? as usize;
-        let payload = bytes.get(HEADER..len)?;
+        let payload = bytes.get(NLMSG_HDRLEN..len)?;
         let message = Message {
             kind: u16_at(bytes, 4)?,
             flags: u16_at(bytes, 6)?,
@@ -156,54 +156,54 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// The attributes in `bytes`: (type without flags, value).
+/// Iterates over the attributes in `bytes`, as pairs of type (without flags) and value.
 pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let len = usize::from(u16_at(bytes, 0)?);
-        let kind = u16_at(bytes, 2)? & TYPE_MASK;
+        let kind = u16_at(bytes, 2)? & NLA_TYPE_MASK;
         let value = bytes.get(4..len)?;
         bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
         Some((kind, value))
     })
 }
 
-/// The first attribute of one type.
+/// Returns the value of the first attribute of type `kind`.
 pub fn attr(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attrs(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
-/// The number at this place.
+/// Reads a native-endian `u16` at offset `at`.
 pub fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
-/// The number at this place.
+/// Reads a native-endian `u32` at offset `at`.
 pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Big-endian, as netfilter writes all numbers.
+/// Reads a big-endian `u32`, the format that netfilter uses for all numbers.
 pub fn be32(bytes: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?))
 }
 
-/// The same for ports.
+/// Reads a big-endian `u16`, such as a port.
 pub fn be16(bytes: &[u8]) -> Option<u16> {
     bytes.first_chunk().copied().map(u16::from_be_bytes)
 }
 
-/// The same for handles and counters.
+/// Reads a big-endian `u64`, such as a handle or a counter.
 pub fn be64(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// A text, which ends where C ends it.
+/// Reads a string up to the first NUL byte, if there is one.
 pub fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// An address of either family.
+/// Reads an IPv4 or IPv6 address, depending on the length.
 pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
@@ -217,9 +217,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn written_is_read() {
+    fn messages_and_attributes_round_trip() {
         let mut w = Writer::default();
-        w.message(20, F_ACK, 7, |w| {
+        w.message(20, NLM_F_ACK, 7, |w| {
             w.raw(&[1, 2, 3, 4]);
             w.attr_str(3, "weft");
             w.nest(5, |w| w.attr_u32(1, 42));
@@ -227,21 +227,21 @@ mod tests {
         w.message(21, 0, 8, |_| {});
         let all: Vec<_> = messages(w.bytes()).collect();
         assert_eq!(all.len(), 2);
-        assert_eq!((all[0].kind, all[0].seq, all[0].flags), (20, 7, F_ACK | F_REQUEST));
+        assert_eq!((all[0].kind, all[0].seq, all[0].flags), (20, 7, NLM_F_ACK | NLM_F_REQUEST));
         let body = &all[0].payload[4..];
         assert_eq!(attr(body, 3).map(text).as_deref(), Some("weft"));
         let nested = attr(body, 5).unwrap();
         assert_eq!(attr(nested, 1).and_then(|v| u32_at(v, 0)), Some(42));
-        // Linux 7.1 refuses parameters of a device without the mark.
-        let marked = (5 | F_NESTED).to_ne_bytes();
-        assert!(body.chunks(2).any(|kind| kind == marked), "{body:x?}");
+        // Linux 7.1 rejects device parameters that lack `NLA_F_NESTED`.
+        let flagged = (5 | NLA_F_NESTED).to_ne_bytes();
+        assert!(body.chunks(2).any(|kind| kind == flagged), "{body:x?}");
     }
 
     #[test]
-    fn what_is_cut_short_is_not_there() {
+    fn truncated_messages_and_attributes_are_skipped() {
         let value = [8_u16.to_ne_bytes(), (0x8000_u16 | 3).to_ne_bytes(), *b"we", *b"ft"].concat();
-        let mut bytes = u32::try_from(HEADER + value.len()).unwrap().to_ne_bytes().to_vec();
-        bytes.extend([0; HEADER - 4]);
+        let mut bytes = u32::try_from(NLMSG_HDRLEN + value.len()).unwrap().to_ne_bytes().to_vec();
+        bytes.extend([0; NLMSG_HDRLEN - 4]);
         bytes.extend(&value);
         let found = messages(&bytes).next().unwrap();
         assert_eq!(attr(found.payload, 3).map(text).as_deref(), Some("weft"));

@@ -1,4 +1,5 @@
-//! Kernel notifications: a reason to look again, never the truth itself.
+//! Kernel notifications. They only trigger a new read of the kernel's state, and are never used as
+//! that state.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -6,31 +7,31 @@ use netlink_sys::{Socket, protocols};
 use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::messages;
-use crate::neighbours;
 use crate::socket::raise_receive_buffer;
+use crate::socket_filter;
 
-/// RTNLGRP_*: link, neighbour, queues and programs, IPv4 and IPv6 addresses, routes and routing
-/// rules, some parameters of IPv4, nexthops.
+/// `RTNLGRP_*` groups: links, neighbors, tc qdiscs and filters, IPv4 and IPv6 addresses, routes and
+/// routing rules, IPv4 netconf, and nexthops.
 const ROUTE_GROUPS: [u32; 11] = [1, 3, 4, 5, 7, 8, 9, 11, 19, 24, 32];
 const NFNLGRP_NFTABLES: u32 = 7;
 
-/// What is told of.
+/// The kind of notifications to subscribe to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// Links, addresses, routes and what belongs to them.
+    /// Links, addresses, routes and related objects.
     Route,
-    /// Tables of nftables.
+    /// Changes to nftables.
     Nftables,
 }
 
-/// A socket that hears notifications of one kind.
+/// A socket that is subscribed to the notifications of one [`Source`].
 pub struct Events {
     socket: Socket,
     buf: Vec<u8>,
 }
 
 impl Events {
-    /// In the network namespace of the calling thread.
+    /// Opens the socket in the network namespace of the calling thread.
     pub fn open(source: Source) -> std::io::Result<Self> {
         let (protocol, groups) = match source {
             Source::Route => (protocols::NETLINK_ROUTE, ROUTE_GROUPS.as_slice()),
@@ -40,9 +41,9 @@ impl Events {
         socket.bind_auto()?;
         socket.set_rx_buf_sz(1_u32 << 20)?;
         match source {
-            // Where this fails, more is heard than is of use.
-            Source::Route => drop(neighbours::keep_back(socket.as_fd())),
-            // Each of thousands of elements is told, also of those set by us.
+            // A failure only means that irrelevant notifications arrive as well.
+            Source::Route => drop(socket_filter::ignore_dynamic_neighbors(socket.as_fd())),
+            // There is a notification for each of thousands of set elements, including weft's own.
             Source::Nftables => raise_receive_buffer(&socket, 16 << 20),
         }
         for group in groups {
@@ -51,14 +52,19 @@ impl Events {
         Ok(Self { socket, buf: Vec::with_capacity(1 << 16) })
     }
 
-    /// To poll.
+    /// Returns the descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Reads all that waits. True if something changed that may concern us: `matters` says so of
-    /// a message's kind and payload; `own` are the ports of our own request sockets.
-    pub fn drain(&mut self, own: &[u32], mut matters: impl FnMut(u16, &[u8]) -> bool) -> bool {
+    /// Reads all pending notifications, and returns whether a relevant change may have happened.
+    /// `is_relevant` judges a message by its type and payload. Changes made through `own_ports`,
+    /// the port IDs of weft's own request sockets, are ignored.
+    pub fn drain(
+        &mut self,
+        own_ports: &[u32],
+        mut is_relevant: impl FnMut(u16, &[u8]) -> bool,
+    ) -> bool {
         let mut relevant = false;
         loop {
             self.buf.clear();
@@ -66,7 +72,7 @@ impl Events {
                 Ok(_) => {}
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return relevant,
-                // Some were lost: whatever they said, look.
+                // Notifications were lost, so assume that one of them was relevant.
                 Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => {
                     relevant = true;
                     continue;
@@ -74,8 +80,8 @@ impl Events {
                 Err(_) => return true,
             }
             relevant |= messages(&self.buf)
-                .filter(|message| message.port == 0 || !own.contains(&message.port))
-                .any(|message| matters(message.kind, message.payload));
+                .filter(|message| message.port == 0 || !own_ports.contains(&message.port))
+                .any(|message| is_relevant(message.kind, message.payload));
         }
     }
 }

@@ -1,24 +1,24 @@
-//! Generic netlink, where modules of the kernel get the numbers of their messages when they are loaded.
+//! Generic netlink, where a kernel module gets its family ID (message type) when it is loaded.
 
 use std::io;
 
 use crate::codec::{Writer, attr, u16_at};
-use crate::socket::{Refused, Requests};
+use crate::socket::{NetlinkError, NetlinkSocket};
 
-const CONTROLLER: u16 = 16;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
+const GENL_ID_CTRL: u16 = 16;
+const CTRL_CMD_GETFAMILY: u8 = 3;
+const CTRL_ATTR_FAMILY_ID: u16 = 1;
+const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 
-/// The number of a family's messages. To ask loads its module.
-pub fn family(socket: &mut Requests, name: &str) -> Result<u16, Refused> {
-    let ask = |w: &mut Writer| {
-        w.raw(&[GET_FAMILY, 1, 0, 0]);
-        w.attr_str(FAMILY_NAME, name);
+/// Returns the ID of a generic netlink family. The query makes the kernel load its module.
+pub fn resolve_family(socket: &mut NetlinkSocket, name: &str) -> Result<u16, NetlinkError> {
+    let request = |w: &mut Writer| {
+        w.raw(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
+        w.attr_str(CTRL_ATTR_FAMILY_NAME, name);
     };
     let mut found = None;
-    socket.ask(CONTROLLER, ask, |_, payload| {
-        let id = payload.get(4..).and_then(|body| attr(body, FAMILY_ID));
+    socket.request(GENL_ID_CTRL, request, |_, payload| {
+        let id = payload.get(4..).and_then(|body| attr(body, CTRL_ATTR_FAMILY_ID));
         found = found.or(id.and_then(|id| u16_at(id, 0)));
     })?;
     found.ok_or_else(|| io::Error::from_raw_os_error(nix::libc::ENOENT).into())

@@ -1,135 +1,136 @@
-//! A blocking netlink socket: batches with acknowledgements, and dumps.
+//! A blocking netlink socket for batched requests with acknowledgments, and for dumps.
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_DONTWAIT;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::codec::{self, F_ACK, F_DUMP, Writer, messages, u32_at};
+use super::codec::{self, NLM_F_ACK, NLM_F_DUMP, Writer, messages, u32_at};
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-const F_CAPPED: u16 = 0x100;
-const F_ACK_TLVS: u16 = 0x200;
-const F_DUMP_INTR: u16 = 0x10;
+const NLM_F_CAPPED: u16 = 0x100;
+const NLM_F_ACK_TLVS: u16 = 0x200;
+const NLM_F_DUMP_INTR: u16 = 0x10;
 
-/// A request that the kernel refused, or that could not be made.
+/// The error of a request that the kernel rejected, or that could not be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
-    /// Number of the message in its batch.
+pub struct NetlinkError {
+    /// Sequence number of the failed message, which identifies it within a batch.
     pub seq: u32,
-    /// `errno`, positive.
+    /// The `errno`, as a positive number.
     pub errno: i32,
-    /// What the kernel says about it beyond the number.
+    /// Further explanation, usually the kernel's extended ACK message. May be empty.
     pub text: String,
 }
 
-impl Refused {
-    /// A list that changed while it was read.
+impl NetlinkError {
+    /// Returns the error for a dump that a concurrent change has interrupted.
     pub fn interrupted() -> Self {
         let text = "the list changed while it was read".to_owned();
         Self { seq: 0, errno: nix::libc::EAGAIN, text }
     }
 
-    /// It is that.
+    /// Returns whether this is the error of an interrupted dump.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.errno == nix::libc::EAGAIN
     }
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for NetlinkError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let os = std::io::Error::from_raw_os_error(self.errno);
         if self.text.is_empty() { write!(f, "{os}") } else { write!(f, "{os}: {}", self.text) }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for NetlinkError {}
 
-impl From<std::io::Error> for Refused {
+impl From<std::io::Error> for NetlinkError {
     fn from(error: std::io::Error) -> Self {
         Self { seq: 0, errno: error.raw_os_error().unwrap_or(nix::libc::EIO), text: String::new() }
     }
 }
 
-/// One protocol's request socket, with its receive buffer.
-pub struct Requests {
+/// A request socket for one netlink protocol, with its receive buffer.
+pub struct NetlinkSocket {
     socket: Socket,
     port: u32,
     seq: u32,
     buf: Vec<u8>,
-    /// A list counts also if it changed while it was read.
-    lenient: bool,
+    /// Whether an interrupted dump counts as a success.
+    accept_interrupted: bool,
 }
 
-impl Requests {
-    /// In the network namespace of the calling thread.
+impl NetlinkSocket {
+    /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         let address = socket.bind_auto()?;
-        // Old kernels lack these; then errors come with less text, no more.
+        // Old kernels lack these options, which only makes their errors less detailed.
         let _ = socket.set_ext_ack(true);
         let _ = socket.set_cap_ack(true);
         socket.set_rx_buf_sz(4_u32 << 20)?;
         raise_send_buffer(&socket);
         let buf = Vec::with_capacity(1 << 16);
-        Ok(Self { socket, port: address.port_number(), seq: 1, buf, lenient: false })
+        Ok(Self { socket, port: address.port_number(), seq: 1, buf, accept_interrupted: false })
     }
 
-    pub(super) fn set_lenient(&mut self, lenient: bool) {
-        self.lenient = lenient;
+    pub(super) fn set_accept_interrupted(&mut self, accept: bool) {
+        self.accept_interrupted = accept;
     }
 
-    /// The port notifications caused by this socket carry.
+    /// Returns the socket's port ID, which appears in the notifications that its requests cause.
     pub fn port(&self) -> u32 {
         self.port
     }
 
-    /// Lists then hold only what the request names, where the kernel can tell that apart.
-    /// It takes no request any more that has anything else in its header.
-    pub fn filtered(self) -> Self {
+    /// Enables `NETLINK_GET_STRICT_CHK`. The kernel then filters dumps by the request where it can,
+    /// and rejects a request whose header has fields that it cannot filter by.
+    pub fn with_strict_check(self) -> Self {
         let _ = self.socket.set_netlink_get_strict_chk(true);
         self
     }
 
-    /// The socket alone, for what it now hears unasked.
+    /// Returns the underlying socket, to receive notifications on it.
     pub fn into_socket(self) -> Socket {
         self.socket
     }
 
-    /// A sequence number not used before on this socket.
+    /// Returns a new sequence number for this socket.
     pub fn next_seq(&mut self) -> u32 {
         self.seq = self.seq.wrapping_add(1).max(1);
         self.seq
     }
 
-    /// Sends a batch and returns what was refused. The kernel works a batch
-    /// off within the send, so all answers are waiting when it returns.
-    pub fn send(&mut self, batch: &Writer) -> std::io::Result<Vec<Refused>> {
-        self.converse(batch, |_, _| {})
+    /// Sends a batch and returns the errors of the rejected messages. The kernel processes a batch
+    /// within the send call, so all replies are queued when that returns.
+    pub fn send(&mut self, batch: &Writer) -> std::io::Result<Vec<NetlinkError>> {
+        self.send_queries(batch, |_, _| {})
     }
 
-    /// The same for a batch of questions: `each` gets the type and payload of every answer.
-    pub fn converse(
+    /// Like [`Self::send`], for a batch of queries. `each` gets the type and payload of every
+    /// reply.
+    pub fn send_queries(
         &mut self,
         batch: &Writer,
         mut each: impl FnMut(u16, &[u8]),
-    ) -> std::io::Result<Vec<Refused>> {
+    ) -> std::io::Result<Vec<NetlinkError>> {
         if batch.is_empty() {
             return Ok(Vec::new());
         }
         let kernel = SocketAddr::new(0, 0);
         self.socket.send_to(batch.bytes(), &kernel, 0)?;
-        let mut refused = Vec::new();
+        let mut errors = Vec::new();
         loop {
             match self.receive(MSG_DONTWAIT) {
                 Ok(()) => {}
-                Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(refused),
+                Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(errors),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(e),
             }
             for message in messages(&self.buf) {
                 if message.kind == NLMSG_ERROR {
-                    refused.extend(refusal(&message));
+                    errors.extend(parse_error(&message));
                 } else {
                     each(message.kind, message.payload);
                 }
@@ -137,35 +138,35 @@ impl Requests {
         }
     }
 
-    /// Asks for one object. `each` gets the message type and payload.
-    pub fn ask(
+    /// Sends a single request and waits for its ACK. `each` gets the type and payload of every
+    /// reply.
+    pub fn request(
         &mut self,
         kind: u16,
         body: impl Fn(&mut Writer),
         each: impl FnMut(u16, &[u8]),
-    ) -> Result<(), Refused> {
-        self.exchange(F_ACK, kind, body, each)
+    ) -> Result<(), NetlinkError> {
+        self.exchange(NLM_F_ACK, kind, body, each)
     }
 
-    /// Asks for all objects of a kind. `each` gets the message type and payload.
+    /// Dumps all objects of a kind. `each` gets the type and payload of every reply.
     pub fn dump(
         &mut self,
         kind: u16,
         body: impl Fn(&mut Writer),
         each: impl FnMut(u16, &[u8]),
-    ) -> Result<(), Refused> {
-        self.exchange(F_DUMP, kind, body, each)
+    ) -> Result<(), NetlinkError> {
+        self.exchange(NLM_F_DUMP, kind, body, each)
     }
 
-    /// Sends a request and reads to the end of its answer: what a dump ends with, or
-    /// an acknowledgement.
+    /// Sends a request and reads replies up to `NLMSG_DONE` or an ACK.
     fn exchange(
         &mut self,
         flags: u16,
         kind: u16,
         body: impl Fn(&mut Writer),
         mut each: impl FnMut(u16, &[u8]),
-    ) -> Result<(), Refused> {
+    ) -> Result<(), NetlinkError> {
         let seq = self.next_seq();
         let mut request = Writer::default();
         request.message(kind, flags, seq, body);
@@ -177,12 +178,12 @@ impl Requests {
                 other => other?,
             }
             for message in messages(&self.buf).filter(|m| m.seq == seq) {
-                interrupted |= message.flags & F_DUMP_INTR != 0 && !self.lenient;
+                interrupted |= message.flags & NLM_F_DUMP_INTR != 0 && !self.accept_interrupted;
                 match message.kind {
-                    NLMSG_DONE if interrupted => return Err(Refused::interrupted()),
+                    NLMSG_DONE if interrupted => return Err(NetlinkError::interrupted()),
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
-                        return refusal(&message).map_or(Ok(()), Err);
+                        return parse_error(&message).map_or(Ok(()), Err);
                     }
                     kind => each(kind, message.payload),
                 }
@@ -196,36 +197,37 @@ impl Requests {
     }
 }
 
-/// A transaction is one datagram, and one that does not fit is refused for ever. The addresses of a
-/// large cluster's pods are in every set that policies make of them. Nothing is set aside for this.
-const LARGEST: usize = 512 << 20;
+/// Send buffer size. An nftables transaction is a single datagram, and one that does not fit can
+/// never be sent. Transactions get large because many policy sets can each contain the pod
+/// addresses of a large cluster. The kernel does not reserve this memory.
+const SEND_BUFFER_BYTES: usize = 512 << 20;
 
 fn raise_send_buffer(socket: &Socket) {
-    let _ = setsockopt(socket, sockopt::SndBufForce, &LARGEST);
+    let _ = setsockopt(socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES);
 }
 
-/// Room for the notifications of a big change, whatever the system's limit for
-/// others is.
+/// Makes room for the notifications of a large change, regardless of `net.core.rmem_max`.
 pub(crate) fn raise_receive_buffer(socket: &Socket, bytes: usize) {
     let _ = setsockopt(socket, sockopt::RcvBufForce, &bytes);
 }
 
-fn refusal(message: &codec::Message<'_>) -> Option<Refused> {
+fn parse_error(message: &codec::Message<'_>) -> Option<NetlinkError> {
     let errno = u32_at(message.payload, 0)?.cast_signed();
     if errno == 0 {
         return None;
     }
-    // errno, the request's header, then the request itself unless capped.
+    // The payload is the errno and the request's header, then the rest of the request unless
+    // capped.
     let request = u32_at(message.payload, 4)? as usize;
-    let echoed = if message.flags & F_CAPPED != 0 { codec::HEADER } else { request };
-    let text = (message.flags & F_ACK_TLVS != 0)
+    let echoed = if message.flags & NLM_F_CAPPED != 0 { codec::NLMSG_HDRLEN } else { request };
+    let text = (message.flags & NLM_F_ACK_TLVS != 0)
         .then(|| message.payload.get(4 + echoed.next_multiple_of(4)..))
         .flatten()
         .and_then(|tlvs| codec::attr(tlvs, 1))
         .map(codec::text)
         .unwrap_or_default();
     let seq = u32_at(message.payload, 12)?;
-    Some(Refused { seq, errno: errno.saturating_neg(), text })
+    Some(NetlinkError { seq, errno: errno.saturating_neg(), text })
 }
 
 #[cfg(test)]
@@ -237,9 +239,9 @@ mod tests {
 
     #[test]
     fn the_rules_of_the_largest_cluster_fit() {
-        let requests = Requests::open(NETLINK_NETFILTER).unwrap();
-        let room = getsockopt(&requests.socket, sockopt::SndBuf).unwrap();
+        let netlink = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
+        let buffer_size = getsockopt(&netlink.socket, sockopt::SndBuf).unwrap();
         // 150,000 pods in fifty sets, with 44 bytes for the two addresses of each.
-        assert!(room >= 150_000 * 50 * 44, "{room}");
+        assert!(buffer_size >= 150_000 * 50 * 44, "{buffer_size}");
     }
 }

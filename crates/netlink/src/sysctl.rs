@@ -1,17 +1,17 @@
-//! Kernel parameters below `/proc/sys`. Reading and writing concern the
-//! network namespace of the calling thread.
+//! Kernel parameters under `/proc/sys`. Reads and writes apply to the network namespace of the
+//! calling thread.
 
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 
-use crate::socket::Refused;
+use crate::socket::NetlinkError;
 
-/// Where `/proc/sys` can be written, asked in this order. That of a container is
-/// read-only, and nothing can be mounted over it; so the host's is mounted elsewhere.
+/// Directories in which a write is attempted, in this order. A container's `/proc/sys` is read-only
+/// and cannot be mounted over, so the host's is mounted elsewhere.
 const ROOTS: [&str; 2] = ["/host/proc/sys", "/proc/sys"];
 
-/// Those of `paths` that exist.
+/// Returns the values of those `paths` that exist.
 pub fn read(paths: impl IntoIterator<Item = String>) -> BTreeMap<String, String> {
     paths
         .into_iter()
@@ -22,28 +22,28 @@ pub fn read(paths: impl IntoIterator<Item = String>) -> BTreeMap<String, String>
         .collect()
 }
 
-/// There is such a parameter.
+/// Returns whether the parameter exists.
 pub fn exists(path: &str) -> bool {
     ROOTS.iter().any(|root| Path::new(root).join(path).exists())
 }
 
-/// Writes one; a parameter that this kernel does not have needs no value.
-pub fn write(path: &str, value: &str) -> Result<(), Refused> {
+/// Writes a parameter. Succeeds without effect if this kernel does not have it.
+pub fn write(path: &str, value: &str) -> Result<(), NetlinkError> {
     for root in ROOTS {
         match std::fs::write(format!("{root}/{path}"), value) {
             Err(e) if e.kind() == ErrorKind::NotFound => {}
-            other => return other.map_err(refused),
+            other => return other.map_err(write_error),
         }
     }
     Ok(())
 }
 
-fn refused(error: Error) -> Refused {
-    let locked = [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
-    let text = if locked.contains(&error.kind()) {
+fn write_error(error: Error) -> NetlinkError {
+    let read_only = [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
+    let text = if read_only.contains(&error.kind()) {
         "in a container, mount the host's /proc/sys/net as /host/proc/sys/net".to_owned()
     } else {
         String::new()
     };
-    Refused { text, ..Refused::from(error) }
+    NetlinkError { text, ..NetlinkError::from(error) }
 }

@@ -1,4 +1,4 @@
-//! Threads that own sockets: starting one, waking it, and how it waits.
+//! Helpers for threads that own sockets: startup, wake-ups, polling and debouncing.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -7,40 +7,41 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollTimeout};
 
-/// Events are gathered this long.
-pub const GATHER: Duration = Duration::from_millis(20);
-/// Somebody who undoes our repairs is not fought at full speed.
-pub const GATHER_MAX: Duration = Duration::from_millis(640);
+/// Time for which events are collected before they are handled.
+pub const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
+/// Upper limit of the backoff that applies while other software keeps undoing weft's repairs.
+pub const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(640);
 
-/// How long events are gathered after so many looks in a row that found something undone.
-pub fn gather(busy: u32) -> Duration {
-    (GATHER * 2_u32.pow(busy.min(5))).min(GATHER_MAX)
+/// Returns the debounce delay after `repair_streak` consecutive passes that had to repair
+/// something.
+pub fn debounce_delay(repair_streak: u32) -> Duration {
+    (DEBOUNCE_DELAY * 2_u32.pow(repair_streak.min(5))).min(MAX_DEBOUNCE_DELAY)
 }
 
-/// The two ends of a wake-up pipe: one to write to, one to poll.
-pub fn pipe() -> io::Result<(UnixStream, UnixStream)> {
+/// Returns the two ends of a wake-up pipe: one to write to, and one to poll.
+pub fn wakeup_pipe() -> io::Result<(UnixStream, UnixStream)> {
     let (waker, woken) = UnixStream::pair()?;
     waker.set_nonblocking(true)?;
     woken.set_nonblocking(true)?;
     Ok((waker, woken))
 }
 
-/// Wakes whoever polls the other end.
+/// Wakes the thread that polls the other end of the pipe.
 pub fn wake(mut waker: &UnixStream) {
-    // A full pipe means that a wake-up is on its way.
+    // If the pipe is full, a wake-up is already pending.
     let _ = waker.write(&[1]);
 }
 
-/// Takes all wake-ups there are.
+/// Consumes all pending wake-ups.
 pub fn drain(mut woken: &UnixStream) {
     let mut sink = [0; 64];
     while matches!(woken.read(&mut sink), Ok(n) if n == sink.len()) {}
 }
 
-/// Waits until one of them has something to say, or until it is time.
-pub fn poll(fds: &mut [PollFd<'_>], due: Instant) -> io::Result<()> {
-    let left = due.saturating_duration_since(Instant::now());
-    // Rounded up: waking a little early would mean waking twice.
+/// Waits until one of `fds` is ready, or until `deadline`.
+pub fn poll(fds: &mut [PollFd<'_>], deadline: Instant) -> io::Result<()> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    // Round up, because waking slightly early would mean waking twice.
     let millis = u16::try_from(left.as_millis() + 1).unwrap_or(u16::MAX);
     let timeout = if left.is_zero() { PollTimeout::ZERO } else { PollTimeout::from(millis) };
     match nix::poll::poll(fds, timeout) {
@@ -49,23 +50,23 @@ pub fn poll(fds: &mut [PollFd<'_>], due: Instant) -> io::Result<()> {
     }
 }
 
-/// Starts a thread of this name that makes its driver in there, and runs it; waits
-/// until it is made. `None`: the thread has ended without a word.
-pub fn start<D, E: Send + 'static>(
+/// Spawns a named thread that creates its driver with `make` and then calls `run`. Blocks until
+/// `make` has finished and returns its result, or `None` if the thread exited without one.
+pub fn spawn_driver<D, E: Send + 'static>(
     name: &str,
     make: impl FnOnce() -> Result<D, E> + Send + 'static,
     run: impl FnOnce(D) + Send + 'static,
 ) -> io::Result<Option<Result<(), E>>> {
-    let (tell, told) = std::sync::mpsc::channel();
+    let (result_tx, result_rx) = std::sync::mpsc::channel();
     let work = move || match make() {
         Ok(driver) => {
-            let _ = tell.send(Ok(()));
+            let _ = result_tx.send(Ok(()));
             run(driver);
         }
         Err(error) => {
-            let _ = tell.send(Err(error));
+            let _ = result_tx.send(Err(error));
         }
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
-    Ok(told.recv().ok())
+    Ok(result_rx.recv().ok())
 }

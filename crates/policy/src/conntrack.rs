@@ -1,7 +1,7 @@
-//! Established connections: entries of the kernel's connection table, and their end.
+//! Terminates established connections that policy now denies, by deleting their conntrack entries.
 //!
-//! A thread of its own: a table may hold a million entries, and no rule waits
-//! for its reading.
+//! This runs on its own thread: the conntrack table may hold a million entries, and rule updates
+//! must not wait for the dump.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -23,27 +23,29 @@ use weft_netlink::conntrack::attributes::{
     CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT, CTA_PROTO_SRC_PORT, CTA_PROTOINFO,
     CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_TUPLE_IP, CTA_TUPLE_PROTO,
 };
-use weft_netlink::conntrack::{self, GET, Name, name, own_addresses, source};
-use weft_netlink::nft::batch::header;
+use weft_netlink::conntrack::{
+    self, EntryKey, IPCTNL_MSG_CT_GET, entry_key, local_addresses, tuple_source,
+};
+use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::nft::expr::octets;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// Entries per question: in between the policy thread does its other work.
-const PIECE: usize = 1000;
-/// Entries to end in one look; another look finds the others.
-const MOST: usize = 100_000;
-/// So few addresses are asked for one by one. The kernel passes over all other entries, which
-/// takes it a fraction of the time that writing them down does.
-const FEW: usize = 4;
-/// From a change to the look for what it forbids. Policies that belong together are made one after
-/// the other, as by `kubectl apply`, and what the first forbids may be allowed by the next. Tests
-/// are quicker.
-const TOGETHER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 2 });
-/// Times that a look is tried.
-const TRIES: u32 = 5;
-/// Looks take at most a fifth of the time.
-const PAUSE: u32 = 4;
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Number of entries per verdict request. The policy thread does its other work between requests.
+const VERDICT_BATCH_SIZE: usize = 1000;
+/// Maximum number of entries that one scan deletes. A further scan finds the rest.
+const MAX_DELETES_PER_SCAN: usize = 100_000;
+/// Up to this many addresses get their own filtered dumps. The kernel skips non-matching entries in
+/// a fraction of the time that it needs to serialize them.
+const MAX_FILTERED_ADDRESSES: usize = 4;
+/// Delay between a change and the scan for connections that it denies. Related policies are created
+/// one after another, as by `kubectl apply`, and the second may allow what the first denies. Tests
+/// use a shorter delay.
+const SCAN_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 2 });
+const MAX_SCAN_ATTEMPTS: u32 = 5;
+/// The cooldown after a scan is this multiple of its duration, so scans take at most 20% of the
+/// time.
+const SCAN_COOLDOWN_FACTOR: u32 = 4;
+const MAX_SCAN_COOLDOWN: Duration = Duration::from_secs(2);
 /// `TCP_CONNTRACK_ESTABLISHED`, `TCP_CONNTRACK_FIN_WAIT` and `TCP_CONNTRACK_CLOSE_WAIT`.
 const OPEN_TCP_STATES: [u8; 3] = [3, 4, 5];
 
@@ -61,7 +63,7 @@ impl Tuple {
         let to = attr(addresses, CTA_IP_V4_DST).or_else(|| attr(addresses, CTA_IP_V6_DST));
         let port = |kind| attr(ports, kind).and_then(be16).unwrap_or(0);
         Some(Self {
-            source: SocketAddr::new(source(tuple)?, port(CTA_PROTO_SRC_PORT)),
+            source: SocketAddr::new(tuple_source(tuple)?, port(CTA_PROTO_SRC_PORT)),
             destination: SocketAddr::new(ip(to?)?, port(CTA_PROTO_DST_PORT)),
         })
     }
@@ -71,20 +73,20 @@ impl Tuple {
     }
 }
 
-/// A connection as it was opened, after destination NAT.
+/// A conntrack entry, seen in the original direction and after DNAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub from: IpAddr,
     pub to: IpAddr,
     pub flow: Flow,
-    /// A process of this node answers.
+    /// The server is a process of this node, not a pod.
     pub to_node: bool,
     /// The server's ingress rules deny the connection, so the server is a pod of this node.
     pub(crate) denied_on_ingress: bool,
     original: Tuple,
     pub(crate) reply: Tuple,
     is_open_tcp: bool,
-    name: Name,
+    name: EntryKey,
 }
 
 impl Entry {
@@ -94,253 +96,276 @@ impl Entry {
     }
 }
 
-/// What to look for.
+/// The addresses whose conntrack entries a scan must check.
 #[derive(Debug, Default)]
-pub(crate) struct Job {
-    /// Addresses whose rules, or rights, changed: what is forbidden now ends.
+pub(crate) struct ScanRequest {
+    /// Addresses whose rules or set memberships changed. Their denied connections are terminated.
     pub changed: BTreeSet<IpAddr>,
-    /// Addresses that are no pod's any more: all their connections end.
+    /// Addresses that a pod has released. All their connections are terminated.
     pub gone: BTreeSet<IpAddr>,
 }
 
-impl Job {
+impl ScanRequest {
     pub(crate) fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.gone.is_empty()
     }
 
-    fn take(&mut self, later: Self) {
+    fn merge(&mut self, later: Self) {
         self.changed.extend(later.changed);
         self.gone.extend(later.gone);
     }
 }
 
-/// What is still to be looked for. Pure.
+/// Accumulates scan requests until they are due. Does no I/O.
 #[derive(Debug, Default)]
-struct Pending {
-    job: Job,
-    /// When what changed is looked for.
-    at: Option<Instant>,
+struct PendingScan {
+    request: ScanRequest,
+    /// When the scan for the `changed` addresses is due.
+    due_at: Option<Instant>,
 }
 
-impl Pending {
-    fn add(&mut self, job: Job, now: Instant) {
-        if !job.changed.is_empty() {
-            self.at = self.at.or(Some(now + TOGETHER));
+impl PendingScan {
+    fn add(&mut self, request: ScanRequest, now: Instant) {
+        if !request.changed.is_empty() {
+            self.due_at = self.due_at.or(Some(now + SCAN_DELAY));
         }
-        self.job.take(job);
+        self.request.merge(request);
     }
 
-    /// A look has not seen all of this.
-    fn again(&mut self, job: Job, now: Instant) {
-        if !job.changed.is_empty() {
-            self.at = Some(now);
+    /// Requeues a request whose scan failed or was incomplete. It is due immediately.
+    fn requeue(&mut self, request: ScanRequest, now: Instant) {
+        if !request.changed.is_empty() {
+            self.due_at = Some(now);
         }
-        self.job.take(job);
+        self.request.merge(request);
     }
 
-    /// How long the next look can wait; `None`: there is nothing to look for.
-    fn wait(&self, now: Instant) -> Option<Duration> {
-        if !self.job.gone.is_empty() {
+    /// Returns the time until the next scan is due, or `None` if nothing is pending.
+    fn time_until_due(&self, now: Instant) -> Option<Duration> {
+        if !self.request.gone.is_empty() {
             return Some(Duration::ZERO);
         }
-        self.at.map(|at| at.saturating_duration_since(now))
+        self.due_at.map(|at| at.saturating_duration_since(now))
     }
 
-    /// What is to be looked for now. An address that is no pod's any more may soon be another's:
-    /// it does not wait.
-    fn due(&mut self, now: Instant) -> Job {
-        let mut due = Job { gone: std::mem::take(&mut self.job.gone), ..Job::default() };
-        if self.at.is_some_and(|at| now >= at) {
-            self.at = None;
-            due.changed = std::mem::take(&mut self.job.changed);
+    /// Removes and returns the addresses that are due. Released addresses are always due, because
+    /// another pod may get them soon.
+    fn take_due(&mut self, now: Instant) -> ScanRequest {
+        let mut due =
+            ScanRequest { gone: std::mem::take(&mut self.request.gone), ..ScanRequest::default() };
+        if self.due_at.is_some_and(|at| now >= at) {
+            self.due_at = None;
+            due.changed = std::mem::take(&mut self.request.changed);
         }
         due
     }
 }
 
-/// What came of a look.
+/// Statistics of one scan.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Outcome {
-    pub looked_at: u64,
+pub(crate) struct ScanOutcome {
+    pub scanned: u64,
     pub dropped: u64,
-    /// Of these so many are forbidden now; the others were of pods that have gone.
-    forbidden: usize,
+    /// Number of dropped entries that policy denies. The others belonged to deleted pods.
+    denied: usize,
     pub failed: u64,
 }
 
-/// Asked of whoever knows the policy: which of these are forbidden.
-pub(crate) type Judge = Box<dyn Fn(Vec<Entry>) -> Vec<Entry> + Send>;
+/// Callback that returns those of the given connections that the current policy denies.
+pub(crate) type DeniedFilter = Box<dyn Fn(Vec<Entry>) -> Vec<Entry> + Send>;
 
-/// Starts the thread in the network namespace of the caller. It ends when the
-/// sender is dropped.
+/// Starts the scan thread in the caller's network namespace. The thread exits when the sender is
+/// dropped.
 ///
-/// While it ends some, no packet goes by what was known of its connection before.
+/// The fast path is paused while entries are deleted, so that no packet is forwarded on the basis
+/// of a cached verdict.
 pub(crate) fn start(
     bypass: Arc<dyn Bypass>,
-    judge: Judge,
-    told: impl Fn(Outcome) + Send + 'static,
-) -> std::io::Result<Sender<Job>> {
+    filter_denied: DeniedFilter,
+    on_outcome: impl Fn(ScanOutcome) + Send + 'static,
+) -> std::io::Result<Sender<ScanRequest>> {
     let (jobs, work) = channel();
     std::thread::Builder::new()
         .name("policy-ct".to_owned())
-        .spawn(move || run(&work, &*bypass, &judge, &told))?;
+        .spawn(move || run(&work, &*bypass, &filter_denied, &on_outcome))?;
     Ok(jobs)
 }
 
-fn run(work: &Receiver<Job>, bypass: &dyn Bypass, judge: &Judge, told: &impl Fn(Outcome)) {
-    let (mut pending, mut tries, mut said) = (Pending::default(), TRIES, LogSampler::default());
+fn run(
+    work: &Receiver<ScanRequest>,
+    bypass: &dyn Bypass,
+    filter_denied: &DeniedFilter,
+    on_outcome: &impl Fn(ScanOutcome),
+) {
+    let (mut pending, mut attempts_left, mut log_sampler) =
+        (PendingScan::default(), MAX_SCAN_ATTEMPTS, LogSampler::default());
     loop {
-        let more = match pending.wait(Instant::now()) {
+        let more = match pending.time_until_due(Instant::now()) {
             Some(wait) => work.recv_timeout(wait),
             None => work.recv().map_err(RecvTimeoutError::from),
         };
         if matches!(more, Err(RecvTimeoutError::Disconnected)) {
             return;
         }
-        let began = Instant::now();
-        more.into_iter().chain(work.try_iter()).for_each(|job| pending.add(job, began));
-        let job = pending.due(began);
-        if job.is_empty() {
+        let started_at = Instant::now();
+        more.into_iter()
+            .chain(work.try_iter())
+            .for_each(|request| pending.add(request, started_at));
+        let request = pending.take_due(started_at);
+        if request.is_empty() {
             continue;
         }
         let pause = bypass.pause();
         let mut pending_reset = None;
-        let ended = end(&job, judge, &mut pending_reset);
+        let result = scan_and_delete(&request, filter_denied, &mut pending_reset);
         drop(pause);
-        let next_scan = Instant::now() + (began.elapsed() * PAUSE).min(PAUSE_MAX);
+        let next_scan =
+            Instant::now() + (started_at.elapsed() * SCAN_COOLDOWN_FACTOR).min(MAX_SCAN_COOLDOWN);
         if let Some(pending_reset) = pending_reset {
             pending_reset.reset_local_ends();
         }
-        let again = match ended {
-            Ok((outcome, whole)) => {
+        let retry = match result {
+            Ok((outcome, complete)) => {
                 tracing::debug!(?outcome, "connections looked at");
-                if outcome.forbidden > 0
-                    && let Some(count) = said.add(outcome.forbidden, began)
+                if outcome.denied > 0
+                    && let Some(count) = log_sampler.add(outcome.denied, started_at)
                 {
                     tracing::info!(count, "connections ended: now forbidden");
                 }
-                told(outcome);
-                !whole
+                on_outcome(outcome);
+                !complete
             }
             Err(error) => {
                 tracing::warn!(%error, "established connections not looked at");
-                told(Outcome { failed: 1, ..Outcome::default() });
-                tries -= 1;
-                tries > 0
+                on_outcome(ScanOutcome { failed: 1, ..ScanOutcome::default() });
+                attempts_left -= 1;
+                attempts_left > 0
             }
         };
-        if again {
-            pending.again(job, began);
+        if retry {
+            pending.requeue(request, started_at);
         } else {
-            tries = TRIES;
+            attempts_left = MAX_SCAN_ATTEMPTS;
         }
-        // What comes meanwhile waits in the channel.
+        // Requests that arrive during the cooldown wait in the channel.
         std::thread::sleep(next_scan.saturating_duration_since(Instant::now()));
     }
 }
 
-/// True with what came of it if the whole table was seen.
-fn end(
-    job: &Job,
-    judge: &Judge,
+/// Scans the conntrack table and deletes the entries that `request` calls for. Returns the
+/// statistics, and false if another scan is needed.
+fn scan_and_delete(
+    request: &ScanRequest,
+    filter_denied: &DeniedFilter,
     pending_reset: &mut Option<PendingReset>,
-) -> Result<(Outcome, bool), Refused> {
-    let mut route = Requests::open(NETLINK_ROUTE)?;
-    let mut netfilter = Requests::open(NETLINK_NETFILTER)?;
-    let own = own_addresses(&mut route)?;
-    let mut outcome = Outcome::default();
-    let mut doomed = Vec::new();
+) -> Result<(ScanOutcome, bool), NetlinkError> {
+    let mut route = NetlinkSocket::open(NETLINK_ROUTE)?;
+    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    let node_addresses = local_addresses(&mut route)?;
+    let mut outcome = ScanOutcome::default();
+    let mut to_delete = Vec::new();
     for family in Family::ALL {
         let of_family = |ip: &IpAddr| Family::of(*ip) == family;
-        if job.changed.iter().chain(&job.gone).any(of_family) {
-            find_entries(&mut netfilter, family, job, &own, judge, &mut doomed, &mut outcome)?;
+        if request.changed.iter().chain(&request.gone).any(of_family) {
+            find_entries(
+                &mut netfilter,
+                family,
+                request,
+                &node_addresses,
+                filter_denied,
+                &mut to_delete,
+                &mut outcome,
+            )?;
         }
     }
-    let whole = doomed.len() < MOST;
-    let is_denied = |e: &&Entry| !job.gone.contains(&e.from) && !job.gone.contains(&e.to);
-    let open_tcp = doomed.iter().filter(is_denied).filter(|entry| entry.is_open_tcp);
+    let complete = to_delete.len() < MAX_DELETES_PER_SCAN;
+    let is_denied = |e: &&Entry| !request.gone.contains(&e.from) && !request.gone.contains(&e.to);
+    let open_tcp = to_delete.iter().filter(is_denied).filter(|entry| entry.is_open_tcp);
     *pending_reset = reset_peers(open_tcp.map(Entry::local_tuple).collect());
-    let names = doomed.iter().map(|entry| (Family::of(entry.from), &entry.name));
-    (outcome.dropped, outcome.failed) = conntrack::end(&mut netfilter, names)?;
+    let names = to_delete.iter().map(|entry| (Family::of(entry.from), &entry.name));
+    (outcome.dropped, outcome.failed) = conntrack::delete_entries(&mut netfilter, names)?;
     if outcome.dropped > 0 {
-        outcome.forbidden = doomed.iter().filter(is_denied).count();
+        outcome.denied = to_delete.iter().filter(is_denied).count();
     }
-    Ok((outcome, whole || outcome.dropped == 0))
+    Ok((outcome, complete || outcome.dropped == 0))
 }
 
-/// Of the kernel that runs, which does not change.
-static FINDS_ANSWERERS: LazyLock<bool> = LazyLock::new(|| finds_answerers(linux::version()));
+/// Cached result of `has_reply_filter` for the running kernel.
+static HAS_REPLY_FILTER: LazyLock<bool> = LazyLock::new(|| has_reply_filter(linux::version()));
 
-/// The kernel finds connections by who answers them. Before Linux 5.15.6 it finds none; what a
-/// distribution has mended in its "5.15.0", that number does not say.
-fn finds_answerers(version: [u32; 3]) -> bool {
+/// Returns true if the kernel can filter a conntrack dump by the reply tuple. Before Linux 5.15.6
+/// such a dump is empty. A distribution's "5.15.0" may have the fix, but its version does not show
+/// that.
+fn has_reply_filter(version: [u32; 3]) -> bool {
     version >= [5, 15, 6]
 }
 
-/// Asks for the entries of a family; with an address for those that it opened or, as `reply`, for
-/// those that it answers.
-fn ask(w: &mut Writer, family: Family, only: Option<(IpAddr, bool)>) {
-    const FILTER: u16 = 25;
-    const BY_SOURCE: u32 = 1;
-    header(w, family.number(), 0);
+/// Writes a dump request for the conntrack entries of `family`. `only` restricts the dump to one
+/// source address: of the original tuple or, if its flag is true, of the reply tuple.
+fn write_dump_request(w: &mut Writer, family: Family, only: Option<(IpAddr, bool)>) {
+    const CTA_FILTER: u16 = 25;
+    const CTA_FILTER_FLAG_CTA_IP_SRC: u32 = 1;
+    nfgen_header(w, family.af_number(), 0);
     let Some((address, reply)) = only else { return };
-    let way = if reply { 2 } else { 1 };
+    let tuple_attr = if reply { 2 } else { 1 };
     let kind = match family {
         Family::V4 => 1,
         Family::V6 => 3,
     };
-    w.nest(way, |w| w.nest(1, |w| w.attr(kind, &octets(address))));
-    w.nest(FILTER, |w| w.attr(way, &BY_SOURCE.to_ne_bytes()));
+    w.nest(tuple_attr, |w| w.nest(1, |w| w.attr(kind, &octets(address))));
+    w.nest(CTA_FILTER, |w| w.attr(tuple_attr, &CTA_FILTER_FLAG_CTA_IP_SRC.to_ne_bytes()));
 }
 
-/// Finds the entries of a family that are to end.
+/// Appends the entries of `family` that must be deleted to `to_delete`.
 fn find_entries(
-    netfilter: &mut Requests,
+    netfilter: &mut NetlinkSocket,
     family: Family,
-    job: &Job,
-    own: &BTreeSet<IpAddr>,
-    judge: &Judge,
-    doomed: &mut Vec<Entry>,
-    outcome: &mut Outcome,
-) -> Result<(), Refused> {
-    let mut unsure = Vec::new();
-    let both = job.changed.union(&job.gone).filter(|ip| Family::of(**ip) == family);
-    let mut questions: Vec<_> =
-        both.take(FEW + 1).flat_map(|ip| [Some((*ip, false)), Some((*ip, true))]).collect();
-    if questions.len() > 2 * FEW || !*FINDS_ANSWERERS {
-        questions = vec![None];
+    request: &ScanRequest,
+    node_addresses: &BTreeSet<IpAddr>,
+    filter_denied: &DeniedFilter,
+    to_delete: &mut Vec<Entry>,
+    outcome: &mut ScanOutcome,
+) -> Result<(), NetlinkError> {
+    let mut candidates = Vec::new();
+    let both = request.changed.union(&request.gone).filter(|ip| Family::of(**ip) == family);
+    let mut filters: Vec<_> = both
+        .take(MAX_FILTERED_ADDRESSES + 1)
+        .flat_map(|ip| [Some((*ip, false)), Some((*ip, true))])
+        .collect();
+    if filters.len() > 2 * MAX_FILTERED_ADDRESSES || !*HAS_REPLY_FILTER {
+        filters = vec![None];
     }
     let mut each = |_, payload: &[u8]| {
-        outcome.looked_at += 1;
+        outcome.scanned += 1;
         let Some(mut entry) = payload.get(4..).and_then(parse) else { return };
         let either = |set: &BTreeSet<IpAddr>| set.contains(&entry.from) || set.contains(&entry.to);
-        if doomed.len() >= MOST {
+        if to_delete.len() >= MAX_DELETES_PER_SCAN {
             return;
         }
-        if either(&job.gone) {
-            doomed.push(entry);
-        } else if either(&job.changed) && !own.contains(&entry.from) {
-            // No policy judges what the node itself has opened.
-            entry.to_node = own.contains(&entry.to);
-            unsure.push(entry);
+        if either(&request.gone) {
+            to_delete.push(entry);
+        } else if either(&request.changed) && !node_addresses.contains(&entry.from) {
+            // Policy does not apply to connections that the node itself opened.
+            entry.to_node = node_addresses.contains(&entry.to);
+            candidates.push(entry);
         }
-        if unsure.len() >= PIECE {
-            doomed.extend(judge(std::mem::take(&mut unsure)));
+        if candidates.len() >= VERDICT_BATCH_SIZE {
+            to_delete.extend(filter_denied(std::mem::take(&mut candidates)));
         }
     };
-    for only in questions {
-        netfilter.dump(GET, |w| ask(w, family, only), &mut each)?;
+    for only in filters {
+        netfilter.dump(IPCTNL_MSG_CT_GET, |w| write_dump_request(w, family, only), &mut each)?;
     }
-    if !unsure.is_empty() {
-        doomed.extend(judge(unsure));
+    if !candidates.is_empty() {
+        to_delete.extend(filter_denied(candidates));
     }
     Ok(())
 }
 
-/// An entry from a message's attributes; `None` for what is not understood.
+/// Parses the attributes of a conntrack message. Returns `None` if they are malformed.
 pub fn parse(body: &[u8]) -> Option<Entry> {
     let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
-    let name = name(body)?;
+    let name = entry_key(body)?;
     let proto = attr(reply, 2)?;
     let number = *attr(proto, 1)?.first()?;
     let protocol = match number {
@@ -387,8 +412,8 @@ mod tests {
     }
 
     #[test]
-    fn judged_is_where_it_really_went() {
-        // Through a host port: asked for 8080 of the node, went to 80 of the pod.
+    fn parse_uses_the_destination_after_dnat() {
+        // A hostPort connection: port 8080 of the node is translated to port 80 of the pod.
         let mut w = Writer::default();
         tuple(&mut w, 1, [192, 0, 2, 9], [192, 0, 2, 1], (4000, 8080));
         tuple(&mut w, 2, [10, 32, 0, 2], [192, 0, 2, 9], (80, 4000));
@@ -401,41 +426,42 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_looked_for_together_and_who_is_gone_at_once() {
+    fn changes_are_batched_and_released_addresses_are_scanned_at_once() {
         let start = Instant::now();
         let only = |n: u8| BTreeSet::from([IpAddr::from([10, 32, 0, n])]);
-        let changed = |n| Job { changed: only(n), ..Job::default() };
-        let mut pending = Pending::default();
-        pending.add(Job { gone: only(2), ..changed(1) }, start);
-        let due = pending.due(start);
+        let changed = |n| ScanRequest { changed: only(n), ..ScanRequest::default() };
+        let mut pending = PendingScan::default();
+        pending.add(ScanRequest { gone: only(2), ..changed(1) }, start);
+        let due = pending.take_due(start);
         assert!(due.changed.is_empty() && due.gone == only(2), "{due:?}");
-        // What comes later does not put it off.
-        pending.add(changed(3), start + TOGETHER / 2);
-        assert!(pending.due(start + TOGETHER / 2).is_empty());
-        let due = pending.due(start + TOGETHER);
+        // A later change does not postpone the scan.
+        pending.add(changed(3), start + SCAN_DELAY / 2);
+        assert!(pending.take_due(start + SCAN_DELAY / 2).is_empty());
+        let due = pending.take_due(start + SCAN_DELAY);
         assert_eq!(due.changed, &only(1) | &only(3));
-        assert_eq!(pending.at, None);
-        // What a look has not seen does not wait again.
-        pending.again(due, start + TOGETHER);
-        assert_eq!(pending.due(start + TOGETHER).changed.len(), 2);
-        assert_eq!(pending.wait(start), None);
-        // One for who is gone is made again at once, and the other still waits.
-        pending.add(Job { gone: only(2), ..changed(1) }, start);
-        let due = pending.due(start);
-        assert_eq!(pending.wait(start), Some(TOGETHER));
-        pending.again(due, start);
-        assert_eq!(pending.wait(start), Some(Duration::ZERO));
-        let due = pending.due(start);
+        assert_eq!(pending.due_at, None);
+        // A requeued request is not delayed again.
+        pending.requeue(due, start + SCAN_DELAY);
+        assert_eq!(pending.take_due(start + SCAN_DELAY).changed.len(), 2);
+        assert_eq!(pending.time_until_due(start), None);
+        // A requeued scan for a released address is due at once, while the changed address still
+        // waits.
+        pending.add(ScanRequest { gone: only(2), ..changed(1) }, start);
+        let due = pending.take_due(start);
+        assert_eq!(pending.time_until_due(start), Some(SCAN_DELAY));
+        pending.requeue(due, start);
+        assert_eq!(pending.time_until_due(start), Some(Duration::ZERO));
+        let due = pending.take_due(start);
         assert!(due.changed.is_empty() && due.gone == only(2), "{due:?}");
     }
 
     #[test]
-    fn only_newer_kernels_are_asked_for_who_answers() {
+    fn reply_filter_needs_linux_5_15_6() {
         for new in ["5.15.6", "5.15.153.1-microsoft-standard-WSL2", "5.16.0", "6.12-rc1", "7.0\n"] {
-            assert!(finds_answerers(linux::parse(new)), "{new}");
+            assert!(has_reply_filter(linux::parse(new)), "{new}");
         }
         for old in ["5.15.0-91-generic", "5.15.5", "5.15", "5.14.0-427.el9", "", "?", "x-6.1"] {
-            assert!(!finds_answerers(linux::parse(old)), "{old}");
+            assert!(!has_reply_filter(linux::parse(old)), "{old}");
         }
     }
 

@@ -1,10 +1,11 @@
-//! Network policy: who may open a connection to whom.
+//! Enforces Kubernetes NetworkPolicy and ClusterNetworkPolicy with nftables.
 //!
 //! ```text
 //! API objects ──► World ──► Delta ──► nftables table `inet weft-policy`
 //! leases ────────►  (pure)              (one transaction per change)
 //! ```
-//! [`state`] is the border: what the compiler makes and the kernel part applies.
+//! [`state`] defines the interface between the policy compiler ([`world`]) and the code that
+//! programs nftables.
 
 #[doc(hidden)]
 pub mod conntrack;
@@ -23,7 +24,7 @@ mod tcp_reset;
 pub mod verdict;
 pub mod world;
 
-/// Said where nothing is enforced.
+/// Message for API and CLI requests on a node that does not enforce network policy.
 pub const NO_POLICY: &str =
     "network policy is not enforced here: EXPECT_NPC=0, no Kubernetes, or not ready yet";
 

@@ -1,6 +1,5 @@
-//! Limits how often other nodes are asked which of their pods has an address
-//! (the agent's `pods::remote_pod_lookup`).
-//! Pure.
+//! Rate-limits the lookups that ask another node which of its pods has an address (the agent's
+//! `pods::remote_pod_lookup`). Does no I/O.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,60 +7,61 @@ use std::time::{Duration, Instant};
 
 use weft_host::rate_limit::TokenBucket;
 
-/// Questions that may be open at one time: a pod that tries address after address must not cause a
-/// flood of them.
-const AT_ONCE: usize = 16;
-/// Nodes that may be dialled at once to ask them: a pod must not cost a handshake for every packet
-/// that is refused. These connections use up nothing of CONN_LIMIT, because they give way to
-/// others.
-const DIALS: u32 = 20;
-/// In the long run one node may be dialled in this time.
-const DIAL: Duration = Duration::from_millis(250);
-/// Addresses remembered.
-const REMEMBERED: usize = 1024;
-/// Pause before the same question is asked again. The answer is of use only once the API server has
-/// told of the pod.
-const SOON: Duration = Duration::from_millis(500);
-/// The same if no pod has the address, or there was no answer.
-const LATER: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent lookups, so that a pod that scans addresses cannot cause a flood.
+const MAX_PENDING_LOOKUPS: usize = 16;
+/// Number of nodes that may be dialed for lookups in one burst: a pod must not cause a handshake
+/// for every denied packet. These connections do not count toward `CONN_LIMIT`, because they yield
+/// to other connections.
+const DIAL_BURST: u32 = 20;
+/// Sustained rate limit: one dial per interval.
+const DIAL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_TRACKED_ADDRESSES: usize = 1024;
+/// Delay before an address whose pod was found is looked up again. The response is only useful once
+/// the API server has reported that pod.
+const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Delay before an address is looked up again if no pod has it, or if there was no response.
+const NOT_FOUND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Questions that are open, or have been answered a moment ago.
+/// Tracks pending and recently completed lookups.
 #[derive(Debug, Default)]
-pub struct Questions {
-    /// When each may be asked again; `None`: it is open.
-    next: HashMap<IpAddr, Option<Instant>>,
+pub struct LookupLimiter {
+    /// When each address may be looked up again. `None` while its lookup is pending.
+    retry_at: HashMap<IpAddr, Option<Instant>>,
     dials: TokenBucket,
 }
 
-impl Questions {
-    /// True if one more may be open.
-    pub fn has_room(&self) -> bool {
-        self.next.values().filter(|next| next.is_none()).count() < AT_ONCE
+impl LookupLimiter {
+    /// Returns true if another concurrent lookup is allowed.
+    pub fn has_capacity(&self) -> bool {
+        self.retry_at.values().filter(|next| next.is_none()).count() < MAX_PENDING_LOOKUPS
     }
 
-    /// True if this question may be asked now; it then counts as open. `connected`: there is a
-    /// connection to the node that has to answer.
-    pub fn ask(&mut self, address: IpAddr, connected: bool, now: Instant) -> bool {
-        let rests = |next: &Option<Instant>| next.is_none_or(|next| now < next);
-        if self.next.get(&address).is_some_and(rests) {
+    /// Returns true if `address` may be looked up now, and marks the lookup as pending. `connected`
+    /// is true if there already is a connection to the node that owns the address.
+    pub fn try_start(&mut self, address: IpAddr, connected: bool, now: Instant) -> bool {
+        let is_blocked = |next: &Option<Instant>| next.is_none_or(|next| now < next);
+        if self.retry_at.get(&address).is_some_and(is_blocked) {
             return false;
         }
-        if self.next.len() >= REMEMBERED {
-            self.next.retain(|_, next| rests(next));
+        if self.retry_at.len() >= MAX_TRACKED_ADDRESSES {
+            self.retry_at.retain(|_, next| is_blocked(next));
         }
-        if !self.has_room() || self.next.len() >= REMEMBERED {
+        if !self.has_capacity() || self.retry_at.len() >= MAX_TRACKED_ADDRESSES {
             return false;
         }
-        if !connected && self.dials.take(DIAL, DIALS, now).is_err() {
+        if !connected && self.dials.take(DIAL_INTERVAL, DIAL_BURST, now).is_err() {
             return false;
         }
-        self.next.insert(address, None);
+        self.retry_at.insert(address, None);
         true
     }
 
-    /// The question is not open any more. `known`: the answer names a pod.
-    pub fn answered(&mut self, address: IpAddr, known: bool, now: Instant) {
-        self.next.insert(address, Some(now + if known { SOON } else { LATER }));
+    /// Marks the lookup as completed. `found` is true if the response named a pod.
+    pub fn finish(&mut self, address: IpAddr, found: bool, now: Instant) {
+        self.retry_at.insert(
+            address,
+            Some(now + if found { FOUND_RETRY_DELAY } else { NOT_FOUND_RETRY_DELAY }),
+        );
     }
 }
 
@@ -74,41 +74,50 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_not_flooded() {
-        let (mut questions, now) = (Questions::default(), Instant::now());
-        let ask = |questions: &mut Questions, n, now| questions.ask(ip(n), true, now);
-        assert!(ask(&mut questions, 1, now) && !ask(&mut questions, 1, now + LATER), "it is open");
-        questions.answered(ip(1), true, now);
-        assert!(!ask(&mut questions, 1, now) && ask(&mut questions, 1, now + SOON));
-        questions.answered(ip(1), false, now);
-        assert!(!ask(&mut questions, 1, now + SOON) && ask(&mut questions, 1, now + LATER));
-        // Somebody tries all addresses, and some owners do not answer.
-        let asked: Vec<u32> = (2..5000).filter(|n| ask(&mut questions, *n, now)).collect();
-        assert!(asked.len() == AT_ONCE - 1 && !questions.has_room());
+    fn lookups_are_limited_per_address_and_in_total() {
+        let (mut limiter, now) = (LookupLimiter::default(), Instant::now());
+        let try_start = |limiter: &mut LookupLimiter, n, now| limiter.try_start(ip(n), true, now);
+        assert!(
+            try_start(&mut limiter, 1, now)
+                && !try_start(&mut limiter, 1, now + NOT_FOUND_RETRY_DELAY),
+            "it is open"
+        );
+        limiter.finish(ip(1), true, now);
+        assert!(
+            !try_start(&mut limiter, 1, now) && try_start(&mut limiter, 1, now + FOUND_RETRY_DELAY)
+        );
+        limiter.finish(ip(1), false, now);
+        assert!(
+            !try_start(&mut limiter, 1, now + FOUND_RETRY_DELAY)
+                && try_start(&mut limiter, 1, now + NOT_FOUND_RETRY_DELAY)
+        );
+        // A pod scans all addresses, and some owners do not respond.
+        let started: Vec<u32> = (2..5000).filter(|n| try_start(&mut limiter, *n, now)).collect();
+        assert!(started.len() == MAX_PENDING_LOOKUPS - 1 && !limiter.has_capacity());
         for n in 5000..10_000 {
-            questions.answered(ip(asked[0]), false, now);
-            if ask(&mut questions, n, now) {
-                questions.answered(ip(n), false, now);
+            limiter.finish(ip(started[0]), false, now);
+            if try_start(&mut limiter, n, now) {
+                limiter.finish(ip(n), false, now);
             }
         }
-        assert!(questions.next.len() <= REMEMBERED);
-        assert!(ask(&mut questions, 20_000, now + LATER));
+        assert!(limiter.retry_at.len() <= MAX_TRACKED_ADDRESSES);
+        assert!(try_start(&mut limiter, 20_000, now + NOT_FOUND_RETRY_DELAY));
     }
 
     #[test]
-    fn a_pod_that_tries_all_nodes_leaves_connections_for_others() {
-        let (mut questions, start) = (Questions::default(), Instant::now());
-        let mut dialled = 0;
-        // So many refusals reach the log in the time that a connection stays.
+    fn a_pod_that_scans_all_nodes_causes_few_dials() {
+        let (mut limiter, start) = (LookupLimiter::default(), Instant::now());
+        let mut dialed = 0;
+        // This many denied packets can be logged during the lifetime of one connection.
         for n in 0..1000 {
             let now = start + Duration::from_millis(20) * n;
-            if questions.ask(ip(n), false, now) {
-                questions.answered(ip(n), false, now);
-                dialled += 1;
+            if limiter.try_start(ip(n), false, now) {
+                limiter.finish(ip(n), false, now);
+                dialed += 1;
             }
-            assert!(questions.ask(ip(10_000 + n), true, now), "who is connected costs nothing");
-            questions.answered(ip(10_000 + n), false, now);
+            assert!(limiter.try_start(ip(10_000 + n), true, now), "who is connected costs nothing");
+            limiter.finish(ip(10_000 + n), false, now);
         }
-        assert!((90..=110).contains(&dialled), "{dialled}");
+        assert!((90..=110).contains(&dialed), "{dialed}");
     }
 }

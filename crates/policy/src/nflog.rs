@@ -1,5 +1,4 @@
-//! Refused packets as the kernel logs them: decoding (total on any bytes) and the
-//! socket of the log group.
+//! Reads denied packets from the NFLOG group. The decoder never panics, whatever its input.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,42 +10,43 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::MSG_DONTWAIT;
 
 use super::nft::LOG_GROUP;
-use super::nft::layout::{PREFIX, STRAY};
+use super::nft::layout::{LOG_PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
-use weft_netlink::codec::{F_ACK, Writer, attr, be16, ip, messages, text};
-use weft_netlink::nft::batch::header;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::codec::{NLM_F_ACK, Writer, attr, be16, ip, messages, text};
+use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-const SUBSYS: u16 = 4 << 8;
-const PACKET: u16 = SUBSYS;
-const CONFIG: u16 = SUBSYS | 1;
-/// Messages of one turn; the rest waits in the socket, or is lost there.
-const TURN: usize = 256;
+const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
+const NFULNL_MSG_PACKET: u16 = NFNL_SUBSYS_ULOG;
+const NFULNL_MSG_CONFIG: u16 = NFNL_SUBSYS_ULOG | 1;
+/// Maximum number of `recv` calls per `NflogReader::read`. Further messages wait in the socket, or are
+/// lost if it overflows.
+const MAX_RECVS_PER_READ: usize = 256;
 
-/// Why a packet was refused.
+/// Why a packet was denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// By the policy of this direction.
+    /// Network policy denies it in this direction.
     Policy(Direction),
-    /// TCP that opens no connection and belongs to none.
+    /// It is a TCP packet that neither opens a connection nor belongs to a known one.
     Stray,
 }
 
-/// A refused packet.
+/// A packet that the policy table denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Drop {
+pub struct DeniedPacket {
     pub cause: Cause,
     pub from: IpAddr,
     pub to: IpAddr,
-    /// Number of the protocol.
+    /// IP protocol number.
     pub protocol: u8,
-    /// Source and destination port, of protocols that have them.
+    /// Source and destination port, if the protocol has ports.
     pub ports: Option<(u16, u16)>,
 }
 
-impl Drop {
-    /// The end that the policy of the other one did not let through.
+impl DeniedPacket {
+    /// Returns the peer of the pod whose policy denied the packet.
     pub(crate) fn peer(&self) -> Option<IpAddr> {
         match self.cause {
             Cause::Policy(Direction::Ingress) => Some(self.from),
@@ -56,20 +56,20 @@ impl Drop {
     }
 }
 
-/// Reads a message of the log group.
-pub fn decode(payload: &[u8]) -> Option<Drop> {
+/// Decodes an NFLOG message. Returns `None` if it is malformed or not from the policy table.
+pub fn decode(payload: &[u8]) -> Option<DeniedPacket> {
     let body = payload.get(4..)?;
     let prefix = attr(body, 10).map(text)?;
-    let cause = match prefix.trim_end_matches(':').strip_prefix(PREFIX)?.trim() {
+    let cause = match prefix.trim_end_matches(':').strip_prefix(LOG_PREFIX)?.trim() {
         "in" => Cause::Policy(Direction::Ingress),
         "out" => Cause::Policy(Direction::Egress),
         STRAY => Cause::Stray,
         _ => return None,
     };
-    packet(cause, attr(body, 9)?)
+    parse_packet(cause, attr(body, 9)?)
 }
 
-pub fn packet(cause: Cause, bytes: &[u8]) -> Option<Drop> {
+pub fn parse_packet(cause: Cause, bytes: &[u8]) -> Option<DeniedPacket> {
     let (from, to, protocol, rest) = match bytes.first()? >> 4 {
         4 => {
             let len = usize::from(bytes.first()? & 0x0f) * 4;
@@ -78,18 +78,19 @@ pub fn packet(cause: Cause, bytes: &[u8]) -> Option<Drop> {
         }
         6 => {
             let (from, to) = (ip(bytes.get(8..24)?)?, ip(bytes.get(24..40)?)?);
-            let (protocol, rest) = upper(*bytes.get(6)?, bytes.get(40..).unwrap_or_default());
+            let (protocol, rest) =
+                skip_extension_headers(*bytes.get(6)?, bytes.get(40..).unwrap_or_default());
             (from, to, protocol, rest)
         }
         _ => return None,
     };
     let port = |at: usize| be16(rest.get(at..)?);
     let ports = matches!(protocol, 6 | 17 | 132).then(|| Some((port(0)?, port(2)?))).flatten();
-    Some(Drop { cause, from, to, protocol, ports })
+    Some(DeniedPacket { cause, from, to, protocol, ports })
 }
 
-/// Skips IPv6 extension headers.
-fn upper(mut next: u8, mut bytes: &[u8]) -> (u8, &[u8]) {
+/// Skips IPv6 extension headers. Returns the upper-layer protocol and its bytes.
+fn skip_extension_headers(mut next: u8, mut bytes: &[u8]) -> (u8, &[u8]) {
     // Hop-by-hop, routing, fragment, destination options.
     for _ in 0..8 {
         let len = match (next, bytes) {
@@ -104,7 +105,7 @@ fn upper(mut next: u8, mut bytes: &[u8]) -> (u8, &[u8]) {
     (next, bytes)
 }
 
-/// Name of a protocol, or its number.
+/// Returns the name of an IP protocol, or its number if the name is unknown.
 pub fn protocol_name(protocol: u8) -> String {
     match protocol {
         1 => "icmp".to_owned(),
@@ -116,34 +117,34 @@ pub fn protocol_name(protocol: u8) -> String {
     }
 }
 
-/// The log group, open for reading.
-pub(crate) struct Reader {
+/// A socket that is bound to the NFLOG group.
+pub(crate) struct NflogReader {
     socket: Socket,
     buf: Vec<u8>,
 }
 
-impl Reader {
-    /// In the network namespace of the calling thread.
-    pub(crate) fn open() -> Result<Self, Refused> {
-        // Asked for on a socket that waits for the answer, then kept.
-        let mut requests = Requests::open(NETLINK_NETFILTER)?;
+impl NflogReader {
+    /// Binds to the group in the network namespace of the calling thread.
+    pub(crate) fn open() -> Result<Self, NetlinkError> {
+        // Configure the group with acknowledged requests, then keep the same socket for reading.
+        let mut requests = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let mut batch = Writer::default();
         let mut config = |attribute: u16, value: &[u8]| {
             let seq = requests.next_seq();
-            batch.message(CONFIG, F_ACK, seq, |w| {
-                header(w, 0, LOG_GROUP);
+            batch.message(NFULNL_MSG_CONFIG, NLM_F_ACK, seq, |w| {
+                nfgen_header(w, 0, LOG_GROUP);
                 w.attr(attribute, value);
             });
         };
-        const BIND: u8 = 1;
-        const COPY_PACKET: u8 = 2;
-        config(1, &[BIND]);
-        config(2, &[0, 0, 0, 128, COPY_PACKET, 0]);
-        // Deliver after 0.1 s, or when some have gathered.
+        const NFULNL_CFG_CMD_BIND: u8 = 1;
+        const NFULNL_COPY_PACKET: u8 = 2;
+        config(1, &[NFULNL_CFG_CMD_BIND]);
+        config(2, &[0, 0, 0, 128, NFULNL_COPY_PACKET, 0]);
+        // Flush after 0.1 s, or when 32 packets are queued.
         config(4, &10_u32.to_be_bytes());
         config(5, &32_u32.to_be_bytes());
-        if let Some(refused) = requests.send(&batch)?.into_iter().next() {
-            return Err(refused);
+        if let Some(error) = requests.send(&batch)?.into_iter().next() {
+            return Err(error);
         }
         Ok(Self { socket: requests.into_socket(), buf: Vec::with_capacity(1 << 16) })
     }
@@ -152,69 +153,74 @@ impl Reader {
         self.socket.as_fd()
     }
 
-    /// What has come, at most so much in a turn. Lost messages are no error.
-    pub(crate) fn read(&mut self) -> Vec<Drop> {
+    /// Returns the queued packets without blocking, up to a limit. Lost messages are not an error.
+    pub(crate) fn read(&mut self) -> Vec<DeniedPacket> {
         let mut out = Vec::new();
-        for _ in 0..TURN {
+        for _ in 0..MAX_RECVS_PER_READ {
             self.buf.clear();
             match self.socket.recv(&mut self.buf, MSG_DONTWAIT) {
                 Ok(_) => {}
                 Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
                 Err(_) => break,
             }
-            let packets = messages(&self.buf).filter(|message| message.kind == PACKET);
+            let packets = messages(&self.buf).filter(|message| message.kind == NFULNL_MSG_PACKET);
             out.extend(packets.filter_map(|message| decode(message.payload)));
         }
         out
     }
 }
 
-/// Who may write to the log: the same ever more seldom, and not too many in all, nor of one source.
+/// Rate-limits log lines about denied packets: exponential backoff for repeats, a global limit, and
+/// a limit per source.
 #[derive(Debug, Default)]
 pub(crate) struct DropLogLimiter {
-    /// When it was told last, and for how long it is not told again.
-    seen: HashMap<Drop, (Instant, Duration)>,
+    /// When each flow was last logged, and for how long it is suppressed.
+    seen: HashMap<DeniedPacket, (Instant, Duration)>,
     budget: TokenBucket,
-    /// Of sources that still owe something.
+    /// Token buckets of the sources that have not fully refilled.
     sources: HashMap<IpAddr, TokenBucket>,
 }
 
 impl DropLogLimiter {
-    const FIRST: Duration = Duration::from_secs(30);
-    const LONGEST: Duration = Duration::from_secs(3600);
-    /// So many lines at once, and in the long run one in this time.
+    const INITIAL_BACKOFF: Duration = Duration::from_secs(30);
+    const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+    /// The global limit is a burst of `BURST` lines, then one line per `LINE_INTERVAL`.
     const BURST: u32 = 100;
-    const PRICE: Duration = Duration::from_secs(10);
-    /// One source gets one part of so many: who tries port after port leaves room for others.
-    const PARTS: u32 = 4;
-    const REMEMBERED: usize = 1024;
+    const LINE_INTERVAL: Duration = Duration::from_secs(10);
+    /// One source gets the global limit divided by this, so that a port scan cannot hide other
+    /// sources.
+    const SOURCE_SHARE_DIVISOR: u32 = 4;
+    const MAX_TRACKED_FLOWS: usize = 1024;
 
-    /// True if this one is to be told. Source ports make no difference.
-    pub(crate) fn admit(&mut self, mut drop: Drop, now: Instant) -> bool {
-        drop.ports = drop.ports.map(|(_, to)| (0, to));
-        let pause = match self.seen.get(&drop) {
-            Some((at, pause)) if now.duration_since(*at) < *pause => return false,
-            Some((at, pause)) if now.duration_since(*at) < Self::LONGEST * 2 => {
-                (*pause * 2).min(Self::LONGEST)
+    /// Returns true if this packet should be logged. The source port is ignored.
+    pub(crate) fn should_log(&mut self, mut packet: DeniedPacket, now: Instant) -> bool {
+        packet.ports = packet.ports.map(|(_, to)| (0, to));
+        let backoff = match self.seen.get(&packet) {
+            Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,
+            Some((at, backoff)) if now.duration_since(*at) < Self::MAX_BACKOFF * 2 => {
+                (*backoff * 2).min(Self::MAX_BACKOFF)
             }
-            _ => Self::FIRST,
+            _ => Self::INITIAL_BACKOFF,
         };
-        let (price, burst) = (Self::PRICE * Self::PARTS, Self::BURST / Self::PARTS);
-        let waits = |source: &TokenBucket| !source.wait(price, burst, now).is_zero();
-        if self.sources.get(&drop.from).is_some_and(waits)
-            || self.budget.take(Self::PRICE, Self::BURST, now).is_err()
+        let (interval, burst) = (
+            Self::LINE_INTERVAL * Self::SOURCE_SHARE_DIVISOR,
+            Self::BURST / Self::SOURCE_SHARE_DIVISOR,
+        );
+        let is_limited = |source: &TokenBucket| !source.wait_time(interval, burst, now).is_zero();
+        if self.sources.get(&packet.from).is_some_and(is_limited)
+            || self.budget.take(Self::LINE_INTERVAL, Self::BURST, now).is_err()
         {
             return false;
         }
-        self.sources.retain(|_, source| !source.wait(price, 1, now).is_zero());
-        self.sources.entry(drop.from).or_default().spend(price, now);
-        if self.seen.len() >= Self::REMEMBERED {
-            self.seen.retain(|_, (at, pause)| now.duration_since(*at) < *pause);
-            if self.seen.len() >= Self::REMEMBERED {
+        self.sources.retain(|_, source| !source.wait_time(interval, 1, now).is_zero());
+        self.sources.entry(packet.from).or_default().consume(interval, now);
+        if self.seen.len() >= Self::MAX_TRACKED_FLOWS {
+            self.seen.retain(|_, (at, backoff)| now.duration_since(*at) < *backoff);
+            if self.seen.len() >= Self::MAX_TRACKED_FLOWS {
                 self.seen.clear();
             }
         }
-        self.seen.insert(drop, (now, pause));
+        self.seen.insert(packet, (now, backoff));
         true
     }
 }
@@ -227,7 +233,7 @@ mod tests {
 
     fn message(prefix: &str, packet: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();
-        header(&mut w, 2, LOG_GROUP);
+        nfgen_header(&mut w, 2, LOG_GROUP);
         w.attr_str(10, prefix);
         w.attr(9, packet);
         w.bytes().to_vec()
@@ -243,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_and_their_ports() {
+    fn decodes_addresses_and_ports_of_both_families() {
         let drop = decode(&message("weft-policy in", &syn4())).unwrap();
         assert_eq!(drop.cause, Cause::Policy(Direction::Ingress));
         assert_eq!((drop.from, drop.to), ([10, 32, 0, 2].into(), [10, 32, 0, 3].into()));
@@ -255,7 +261,7 @@ mod tests {
         let drop = decode(&message("weft-policy stray", &packet)).unwrap();
         assert_eq!((drop.cause, drop.protocol, drop.ports), (Cause::Stray, 17, Some((53, 54))));
         assert_eq!(decode(&message("of somebody else", &syn4())), None);
-        // Cut short: what is there counts.
+        // A truncated packet is decoded as far as possible.
         let drop = decode(&message("weft-policy out", &syn4()[..24])).unwrap();
         assert_eq!((drop.protocol, drop.ports), (6, None));
     }
@@ -264,48 +270,58 @@ mod tests {
     fn the_log_is_not_flooded() {
         let mut limiter = DropLogLimiter::default();
         let drop = decode(&message("weft-policy in", &syn4())).unwrap();
-        // Each from another source.
+        // Each packet has a different source.
         let at = |port: u16| {
             let [high, low] = port.to_be_bytes();
-            Drop { from: [10, 33, high, low].into(), ports: Some((port, 80 + port)), ..drop }
+            DeniedPacket {
+                from: [10, 33, high, low].into(),
+                ports: Some((port, 80 + port)),
+                ..drop
+            }
         };
         let now = Instant::now();
-        assert!(limiter.admit(drop, now));
-        assert!(!limiter.admit(Drop { ports: Some((5555, 80)), ..drop }, now), "the same again");
-        let told = (1..1000).filter(|port| limiter.admit(at(*port), now)).count();
-        assert_eq!(told, 99);
-        assert!(!limiter.admit(at(2000), now + DropLogLimiter::PRICE / 2));
-        assert!(limiter.admit(at(2000), now + DropLogLimiter::PRICE));
+        assert!(limiter.should_log(drop, now));
+        assert!(
+            !limiter.should_log(DeniedPacket { ports: Some((5555, 80)), ..drop }, now),
+            "the same again"
+        );
+        let logged = (1..1000).filter(|port| limiter.should_log(at(*port), now)).count();
+        assert_eq!(logged, 99);
+        assert!(!limiter.should_log(at(2000), now + DropLogLimiter::LINE_INTERVAL / 2));
+        assert!(limiter.should_log(at(2000), now + DropLogLimiter::LINE_INTERVAL));
         for n in 0..5000_u32 {
-            let later = now + DropLogLimiter::PRICE * (n + 2);
-            assert!(limiter.admit(at(3000 + u16::try_from(n).unwrap()), later));
+            let later = now + DropLogLimiter::LINE_INTERVAL * (n + 2);
+            assert!(limiter.should_log(at(3000 + u16::try_from(n).unwrap()), later));
         }
-        assert!(limiter.seen.len() <= DropLogLimiter::REMEMBERED && limiter.sources.len() <= 200);
+        assert!(
+            limiter.seen.len() <= DropLogLimiter::MAX_TRACKED_FLOWS && limiter.sources.len() <= 200
+        );
     }
 
     #[test]
-    fn one_that_tries_every_port_leaves_room_for_others() {
+    fn a_port_scan_does_not_use_up_the_global_limit() {
         let mut limiter = DropLogLimiter::default();
         let drop = decode(&message("weft-policy in", &syn4())).unwrap();
         let now = Instant::now();
-        let mut try_port = |port| limiter.admit(Drop { ports: Some((4444, port)), ..drop }, now);
+        let mut try_port =
+            |port| limiter.should_log(DeniedPacket { ports: Some((4444, port)), ..drop }, now);
         assert_eq!((0..10_000).filter(|port| try_port(*port)).count(), 25);
-        assert!(limiter.admit(Drop { from: [10, 32, 0, 9].into(), ..drop }, now));
+        assert!(limiter.should_log(DeniedPacket { from: [10, 32, 0, 9].into(), ..drop }, now));
     }
 
     #[test]
-    fn steady_flows_are_told_ever_more_seldom() {
+    fn repeated_flows_are_logged_with_exponential_backoff() {
         let mut limiter = DropLogLimiter::default();
         let drop = decode(&message("weft-policy in", &syn4())).unwrap();
-        let (start, mut told) = (Instant::now(), 0);
+        let (start, mut logged) = (Instant::now(), 0);
         for second in (0..86_400).step_by(5) {
             for port in 0..50 {
-                let drop = Drop { ports: Some((4444, port)), ..drop };
-                told += u32::from(limiter.admit(drop, start + Duration::from_secs(second)));
+                let drop = DeniedPacket { ports: Some((4444, port)), ..drop };
+                logged += u32::from(limiter.should_log(drop, start + Duration::from_secs(second)));
             }
         }
-        // Each some times in the first hour, then every hour.
-        assert!((50 * 24..50 * 35).contains(&told), "{told}");
+        // Each flow is logged a few times in the first hour, then once per hour.
+        assert!((50 * 24..50 * 35).contains(&logged), "{logged}");
     }
 
     proptest! {

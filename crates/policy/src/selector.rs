@@ -1,4 +1,5 @@
-//! Label selectors in a normal form: equal meaning by equal words is equal value.
+//! Label selectors in canonical form: selectors with the same requirements compare equal, whatever
+//! their order.
 
 use std::fmt;
 
@@ -7,27 +8,27 @@ use crate::objects::{Labels, Text};
 /// A condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Requirement {
-    /// The label has one of these values; sorted, not empty.
+    /// The label has one of these values, which are sorted and not empty.
     In(Text, Vec<Text>),
-    /// The label is absent or has none of these values; sorted, not empty.
+    /// The label is absent or has none of these values, which are sorted and not empty.
     NotIn(Text, Vec<Text>),
-    /// The label is there.
+    /// The label is present.
     Exists(Text),
-    /// The label is not there.
+    /// The label is absent.
     DoesNotExist(Text),
 }
 
-/// All of its requirements hold; none: everything matches.
+/// A label selector. It matches if all requirements hold, so an empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Selector(Vec<Requirement>);
 
 impl Selector {
-    /// Matches everything.
+    /// Returns the selector that matches everything.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// Of these requirements, in any order, with values in any order.
+    /// Creates a selector. Requirements and their values may be in any order.
     pub fn new(mut requirements: Vec<Requirement>) -> Self {
         for requirement in &mut requirements {
             if let Requirement::In(_, values) | Requirement::NotIn(_, values) = requirement {
@@ -40,12 +41,12 @@ impl Selector {
         Self(requirements)
     }
 
-    /// The requirements, sorted.
+    /// Returns the requirements, sorted.
     pub(crate) fn requirements(&self) -> &[Requirement] {
         &self.0
     }
 
-    /// True if every requirement holds for `labels`.
+    /// Returns true if every requirement holds for `labels`.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.0.iter().all(|requirement| match requirement {
             Requirement::In(key, values) => {

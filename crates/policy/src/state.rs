@@ -1,57 +1,57 @@
-//! The desired policy of this node, without nftables' words: what the compiler
-//! yields and the kernel part turns into chains, sets and a verdict map.
+//! The desired policy state of this node, independent of nftables. The compiler produces it, and
+//! the `nft` module turns it into chains, sets and verdict maps.
 //!
-//! A connection is judged at its first packet, after destination NAT, in two
-//! halves: egress by the chain of the source if that is a pod of this node,
-//! ingress by the chain of the destination if that is one. Both must allow it.
-//! An address without a chain in a direction is not restricted in it.
+//! A connection is evaluated on its first packet, after DNAT, in two steps: the egress chain of the
+//! source and the ingress chain of the destination, each if it is a pod of this node. Both must
+//! allow the connection. An address that has no chain for a direction is unrestricted in that
+//! direction.
 //!
-//! NetworkPolicy has no say between a pod and itself, nor between a pod and the
-//! node it is on; ClusterNetworkPolicy has. For these connections an address has
-//! chains of their own ([`Slot::ClusterEgress`], [`Slot::ClusterIngress`]). What
-//! a node sends to its own pods is never judged.
+//! NetworkPolicy does not apply between a pod and itself, or between a pod and its node, but
+//! ClusterNetworkPolicy does. An address has separate chains for these connections
+//! ([`Slot::ClusterEgress`], [`Slot::ClusterIngress`]). Traffic from a node to its own pods is
+//! always allowed.
 //!
-//! Chains are never edited: their name is made of their content, so a pod whose
-//! rules change moves to another chain by one element of the verdict map.
+//! Chains are immutable and named by a hash of their content. When the rules of a pod change, one
+//! element of the verdict map is updated to point to another chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Name of a set, at most 24 bytes of `[a-z0-9-]`, the same for the same selector
-/// or block list on every node.
+/// Name of a set: at most 24 bytes of `[a-z0-9-]`. The same selector or CIDR list has the same name
+/// on every node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SetId(pub Arc<str>);
 
-/// Name of a chain, at most 24 bytes of `[a-z0-9-]`, made of the chain's content.
+/// Name of a chain: at most 24 bytes of `[a-z0-9-]`, derived from the chain's content.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChainId(pub Arc<str>);
 
-/// What a set holds.
+/// The kind of element that a set contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SetKind {
-    /// [`Element::Address`]: pods of a selector.
+    /// [`Element::Address`]: the addresses that a selector matches.
     Addresses,
-    /// [`Element::Range`]: blocks less their exceptions; disjoint, not adjacent.
+    /// [`Element::Range`]: CIDRs minus their exceptions. The ranges are disjoint and not adjacent.
     Ranges,
-    /// [`Element::Port`]: destinations of a named port.
+    /// [`Element::Port`]: the destinations that a named port resolves to.
     Ports,
 }
 
-/// An element of a set. Both families share a set id; the kernel part keeps a
-/// set per family where it must.
+/// An element of a set. IPv4 and IPv6 elements share a set ID, and the `nft` module creates one
+/// kernel set per family where necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Element {
     /// An address.
     Address(IpAddr),
-    /// First and last address, of one family.
+    /// An inclusive range of addresses of one family.
     Range(IpAddr, IpAddr),
     /// Destination address, protocol and port.
     Port(IpAddr, Protocol, u16),
 }
 
 impl Element {
-    /// The address, if it is one.
+    /// Returns the element's address, or `None` for a range.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         match self {
             Self::Address(address) | Self::Port(address, ..) => Some(*address),
@@ -60,7 +60,7 @@ impl Element {
     }
 }
 
-/// Protocols that policies name.
+/// A transport protocol that policies can specify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Protocol {
@@ -73,7 +73,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As policies write it: `TCP`, `UDP`, `SCTP`.
+    /// Parses the API spelling: `TCP`, `UDP` or `SCTP`.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "TCP" => Some(Self::Tcp),
@@ -83,7 +83,7 @@ impl Protocol {
         }
     }
 
-    /// As policies write it.
+    /// Returns the API spelling.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "TCP",
@@ -93,19 +93,19 @@ impl Protocol {
     }
 }
 
-/// Which connections a chain judges.
+/// The direction of the connections that a chain evaluates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
-    /// Those to its addresses: [`Peers`] are sources.
+    /// Connections to the pod. [`Peers`] are sources.
     Ingress,
-    /// Those from its addresses: [`Peers`] are destinations.
+    /// Connections from the pod. [`Peers`] are destinations.
     Egress,
 }
 
-/// The other end: the source in an ingress chain, the destination in an egress chain.
+/// The peers that a rule matches: sources in an ingress chain, destinations in an egress chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peers {
-    /// Everybody.
+    /// Any address.
     Any,
     /// Members of a set of [`SetKind::Addresses`] or [`SetKind::Ranges`].
     Set(SetId),
@@ -114,69 +114,70 @@ pub enum Peers {
 /// Destination ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ports {
-    /// Every protocol and port, also protocols without ports.
+    /// Every protocol and port, including protocols without ports.
     Any,
-    /// First and last port of a protocol; sorted, disjoint, not empty.
+    /// Inclusive port ranges per protocol: sorted, disjoint and not empty.
     Listed(Vec<(Protocol, u16, u16)>),
-    /// (destination, protocol, port) is in a set of [`SetKind::Ports`].
+    /// A named port: (destination, protocol, port) must be in this set of [`SetKind::Ports`].
     PerDestination(SetId),
 }
 
 /// What a matching rule does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Action {
-    /// Allowed in this direction.
+    /// Allows the connection in this direction.
     Accept,
-    /// Refused.
+    /// Denies the connection.
     Deny,
-    /// On to [`Chain::main`]. Only in [`Chain::admin`].
+    /// Skips to [`Chain::main`]. Only valid in [`Chain::admin`].
     Pass,
 }
 
-/// One rule.
+/// A compiled rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rule {
-    /// Other end.
+    /// Peers to match.
     pub peers: Peers,
-    /// Destination ports.
+    /// Destination ports to match.
     pub ports: Ports,
-    /// What then.
+    /// Action if both match.
     pub action: Action,
 }
 
-/// The rules of one direction for a group of pods. The first that matches decides.
+/// The rules of one direction for a group of pods. The first matching rule decides.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Chain {
-    /// Direction; a chain id is used in one only.
+    /// Direction. A chain ID is never used for both.
     pub direction: Direction,
-    /// Admin tier; where nothing matches, `main` follows.
+    /// Rules of the admin tier. If none matches, evaluation continues with `main`.
     pub admin: Vec<Rule>,
-    /// NetworkPolicies if any selects the pod, else the baseline tier.
+    /// NetworkPolicy rules if any NetworkPolicy selects the pod, otherwise the baseline tier.
     pub main: Vec<Rule>,
-    /// Where nothing matches: [`Action::Deny`] for isolated pods, else [`Action::Accept`].
-    pub end: Action,
+    /// Action if no rule matches: [`Action::Deny`] for isolated pods, otherwise [`Action::Accept`].
+    pub default_action: Action,
 }
 
-/// Which connections of an address a chain is for.
+/// The class of connections for which an address has a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
-    /// From others to it.
+    /// Connections from other addresses.
     Ingress,
-    /// From it to others.
+    /// Connections to other addresses.
     Egress,
-    /// From itself to it, through a service. By ClusterNetworkPolicies alone.
+    /// Hairpin connections from the pod itself through a Service. Only ClusterNetworkPolicies
+    /// apply.
     ClusterIngress,
-    /// From it to itself through a service, and to the node it is on. By
-    /// ClusterNetworkPolicies alone.
+    /// Hairpin connections to the pod itself through a Service, and connections to its node. Only
+    /// ClusterNetworkPolicies apply.
     ClusterEgress,
 }
 
 impl Slot {
-    /// All of them.
+    /// All slots.
     pub const ALL: [Self; 4] =
         [Self::Ingress, Self::Egress, Self::ClusterIngress, Self::ClusterEgress];
 
-    /// Of its chains.
+    /// Returns the direction of the chains in this slot.
     pub fn direction(self) -> Direction {
         match self {
             Self::Ingress | Self::ClusterIngress => Direction::Ingress,
@@ -184,14 +185,14 @@ impl Slot {
         }
     }
 
-    /// NetworkPolicy has no say here.
+    /// Returns true if NetworkPolicy does not apply to this slot.
     pub(crate) fn is_cluster_only(self) -> bool {
         matches!(self, Self::ClusterIngress | Self::ClusterEgress)
     }
 }
 
 impl From<Direction> for Slot {
-    /// By all policies.
+    /// Returns the slot to which all kinds of policy apply.
     fn from(direction: Direction) -> Self {
         match direction {
             Direction::Ingress => Self::Ingress,
@@ -200,31 +201,31 @@ impl From<Direction> for Slot {
     }
 }
 
-/// Chains of an address of this node. At least one is set.
+/// The chains of a restricted local address. At least one is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// [`Slot::Ingress`].
+    /// Chain for [`Slot::Ingress`].
     pub ingress: Option<ChainId>,
-    /// [`Slot::Egress`].
+    /// Chain for [`Slot::Egress`].
     pub egress: Option<ChainId>,
-    /// [`Slot::ClusterIngress`].
+    /// Chain for [`Slot::ClusterIngress`].
     pub cluster_ingress: Option<ChainId>,
-    /// [`Slot::ClusterEgress`].
+    /// Chain for [`Slot::ClusterEgress`].
     pub cluster_egress: Option<ChainId>,
 }
 
 impl Subject {
-    /// With the chain that `of` gives each slot.
-    pub fn new(mut of: impl FnMut(Slot) -> Option<ChainId>) -> Self {
+    /// Creates a subject by calling `chain_for` for each slot.
+    pub fn new(mut chain_for: impl FnMut(Slot) -> Option<ChainId>) -> Self {
         Self {
-            ingress: of(Slot::Ingress),
-            egress: of(Slot::Egress),
-            cluster_ingress: of(Slot::ClusterIngress),
-            cluster_egress: of(Slot::ClusterEgress),
+            ingress: chain_for(Slot::Ingress),
+            egress: chain_for(Slot::Egress),
+            cluster_ingress: chain_for(Slot::ClusterIngress),
+            cluster_egress: chain_for(Slot::ClusterEgress),
         }
     }
 
-    /// The chain for these connections.
+    /// Returns the chain for `slot`.
     pub fn chain(&self, slot: Slot) -> Option<&ChainId> {
         let chain = match slot {
             Slot::Ingress => &self.ingress,
@@ -235,44 +236,44 @@ impl Subject {
         chain.as_ref()
     }
 
-    /// All its chains.
+    /// Returns all chains with their slots.
     pub fn chains(&self) -> impl Iterator<Item = (Slot, &ChainId)> {
         Slot::ALL.into_iter().filter_map(|slot| Some((slot, self.chain(slot)?)))
     }
 }
 
-/// All of it. Only sets and chains in use are there.
+/// The complete policy state of this node. It contains only sets and chains that are in use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyState {
-    /// Sets.
+    /// Sets with their kinds and elements.
     pub sets: BTreeMap<SetId, (SetKind, BTreeSet<Element>)>,
-    /// Chains.
+    /// Chains by ID.
     pub chains: BTreeMap<ChainId, Chain>,
     /// Restricted addresses of this node.
     pub subjects: BTreeMap<IpAddr, Subject>,
 }
 
-/// The way from one [`PolicyState`] to the next: to be applied at once or not at all.
+/// The difference between two [`PolicyState`]s. It must be applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Delta {
-    /// Sets that were not there, without their elements.
+    /// Sets to create, without their elements.
     pub new_sets: BTreeMap<SetId, SetKind>,
-    /// Elements to add, also to new sets.
+    /// Elements to add, including those of new sets.
     pub add: BTreeMap<SetId, BTreeSet<Element>>,
-    /// Elements to remove from sets that stay.
+    /// Elements to remove from sets that remain.
     pub remove: BTreeMap<SetId, BTreeSet<Element>>,
-    /// Chains that were not there.
+    /// Chains to create.
     pub new_chains: BTreeMap<ChainId, Chain>,
-    /// Addresses whose chains are others now; `None` if no longer restricted.
+    /// Addresses whose chains changed. `None` means that the address is no longer restricted.
     pub subjects: BTreeMap<IpAddr, Option<Subject>>,
-    /// Chains that nobody uses any more.
+    /// Chains that are no longer used.
     pub old_chains: BTreeSet<ChainId>,
-    /// Sets that nobody uses any more.
+    /// Sets that are no longer used.
     pub old_sets: BTreeSet<SetId>,
 }
 
 impl Delta {
-    /// True if nothing changes.
+    /// Returns true if nothing changes.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -20,18 +20,18 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
-use weft_netlink::codec::F_CREATE;
+use weft_netlink::codec::NLM_F_CREATE;
 use weft_netlink::nft::batch::{Batch, NEWTABLE};
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::tuple::source_port_priority;
 use weft_netlink::nft::types::Hook;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 
 use crate::conntrack::Tuple;
-use crate::nft::elements::{name, tuple_key, tuples};
+use crate::nft::elements::{name, tuple_key, tuple_set};
 use crate::nft::kernel;
-use crate::nft::model::{Body, Edit};
+use crate::nft::model::{ChainSpec, Edit};
 use crate::state::Protocol;
 
 /// Exists only during a reset. The kernel deletes it when its netlink socket closes.
@@ -42,10 +42,10 @@ const SET: &str = "denied";
 const REWRITE_CHAIN: &str = "rewrite";
 const NF_INET_PRE_ROUTING: u32 = 0;
 const NF_INET_LOCAL_OUT: u32 = 3;
-const BEFORE_CONNTRACK: i32 = -300;
+const PRIORITY_BEFORE_CONNTRACK: i32 = -300;
 /// After conntrack and before DNAT, where a packet still has the addresses that the pod wrote.
-const BEFORE_DNAT: i32 = -150;
-/// Time for a pod to answer. Only sandboxed runtimes need any: the host's kernel answers at once.
+const PRIORITY_BEFORE_DNAT: i32 = -150;
+/// Time for a pod to reply. Only sandboxed runtimes need any: the host's kernel replies at once.
 const ACK_TIMEOUT: Duration = Duration::from_millis(100);
 /// A socket sends one challenge ACK per `tcp_invalid_ratelimit`, which defaults to 500 ms.
 const CHALLENGE_ACK_INTERVAL: Duration = Duration::from_millis(600);
@@ -54,7 +54,7 @@ const MAX_CONNECTIONS: usize = 10_000;
 
 /// Connections whose peers have been reset, and whose local ends have not.
 pub(crate) struct PendingReset {
-    table_owner: Requests,
+    table_owner: NetlinkSocket,
     connections: Vec<Tuple>,
     probed_at: Instant,
 }
@@ -92,8 +92,8 @@ fn warn(error: &impl std::fmt::Display) {
     tracing::warn!(%error, "cannot reset denied TCP connections: each end is reset when it sends");
 }
 
-fn create_table(connections: &[Tuple]) -> Result<Requests, Refused> {
-    let chain = |hook, priority, rules: Vec<Rule>| Body {
+fn create_table(connections: &[Tuple]) -> Result<NetlinkSocket, NetlinkError> {
+    let chain = |hook, priority, rules: Vec<Rule>| ChainSpec {
         hook: Some(Hook { kind: "filter".to_owned(), hook, priority }),
         rules: rules.into_iter().map(Rule::build).collect(),
     };
@@ -102,20 +102,20 @@ fn create_table(connections: &[Tuple]) -> Result<Requests, Refused> {
     };
     let probe = Rule::default().tcp_source_port_from_priority().notrack();
     let mut edit = Edit::default();
-    edit.new_sets.extend(Family::ALL.map(|family| (name(SET, family), tuples(family))));
+    edit.new_sets.extend(Family::ALL.map(|family| (name(SET, family), tuple_set(family))));
     edit.new_chains.extend([
-        ("probe".to_owned(), chain(NF_INET_LOCAL_OUT, BEFORE_CONNTRACK, vec![probe])),
+        ("probe".to_owned(), chain(NF_INET_LOCAL_OUT, PRIORITY_BEFORE_CONNTRACK, vec![probe])),
         (
             REWRITE_CHAIN.to_owned(),
-            chain(NF_INET_PRE_ROUTING, BEFORE_DNAT, Family::ALL.map(rewrite).into()),
+            chain(NF_INET_PRE_ROUTING, PRIORITY_BEFORE_DNAT, Family::ALL.map(rewrite).into()),
         ),
     ]);
     for tuple in connections {
         edit.add(&name(SET, tuple.family()), tuple_key(Protocol::Tcp, tuple), String::new());
     }
-    let mut owner = Requests::open(NETLINK_NETFILTER)?;
+    let mut owner = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let mut batch = Batch::new(&mut owner, TABLE);
-    batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
+    batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
     kernel::add_edit(&mut batch, &edit, true);
     batch.commit()?;
     Ok(owner)

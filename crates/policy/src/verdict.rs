@@ -1,61 +1,62 @@
-//! What a [`PolicyState`] says of a connection: the reading that the kernel's rules follow.
+//! Evaluates a connection against a [`PolicyState`] in userspace. The nftables rules implement the
+//! same semantics.
 
 use std::net::IpAddr;
 
 use crate::state::{Action, Chain, ChainId, Element, Peers, PolicyState, Ports, Protocol, Slot};
 
-/// What one direction says.
+/// The verdict for one direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Half {
+pub enum DirectionVerdict {
     /// The address has no chain in this direction.
     Unrestricted,
     /// A chain decides.
     Chain {
-        /// Which.
+        /// The deciding chain.
         chain: ChainId,
-        /// Place of the deciding rule, `admin` rules first, then `main`; `None` if
-        /// the chain's end decides.
+        /// Index of the deciding rule, counting the `admin` rules first and then `main`. `None` if
+        /// the default action decides.
         rule: Option<usize>,
-        /// Allowed.
+        /// True if the chain allows the connection.
         allowed: bool,
     },
 }
 
-impl Half {
-    /// True if this direction allows the connection.
+impl DirectionVerdict {
+    /// Returns true if this direction allows the connection.
     pub fn allowed(&self) -> bool {
         !matches!(self, Self::Chain { allowed: false, .. })
     }
 }
 
-/// Both halves.
+/// The verdicts for both directions of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// Leaving the source.
-    pub egress: Half,
-    /// Reaching the destination.
-    pub ingress: Half,
+    /// Verdict of the source's egress chain.
+    pub egress: DirectionVerdict,
+    /// Verdict of the destination's ingress chain.
+    pub ingress: DirectionVerdict,
 }
 
 impl Verdict {
-    /// True if both halves allow it.
+    /// Returns true if both directions allow the connection.
     pub fn allowed(&self) -> bool {
         self.egress.allowed() && self.ingress.allowed()
     }
 }
 
-/// Protocol number and destination port of a connection.
+/// Protocol and destination port of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// `None` for a protocol that no policy can name: only rules for all ports match it.
+    /// `None` for a protocol that policies cannot specify. Only rules for all ports match it.
     pub protocol: Option<Protocol>,
-    /// Destination port; of no meaning without a protocol.
+    /// Destination port. Meaningless if `protocol` is `None`.
     pub port: u16,
 }
 
 impl PolicyState {
-    /// Judges a new connection as far as this node does. From an address to itself: one that a
-    /// service has led back.
+    /// Evaluates a new connection against the chains of this node. `from == to` means a hairpin
+    /// connection through a Service.
     pub fn verdict(&self, from: IpAddr, to: IpAddr, flow: Flow) -> Verdict {
         let (egress, ingress) = if from == to {
             (Slot::ClusterEgress, Slot::ClusterIngress)
@@ -63,28 +64,40 @@ impl PolicyState {
             (Slot::Egress, Slot::Ingress)
         };
         Verdict {
-            egress: self.half(self.chain(from, egress), to, to, flow),
-            ingress: self.half(self.chain(to, ingress), from, to, flow),
+            egress: self.direction_verdict(self.chain(from, egress), to, to, flow),
+            ingress: self.direction_verdict(self.chain(to, ingress), from, to, flow),
         }
     }
 
-    /// Judges a new connection of a pod to an address of this node, which has no other half.
-    pub fn verdict_to_node(&self, from: IpAddr, to: IpAddr, flow: Flow) -> Half {
-        self.half(self.chain(from, Slot::ClusterEgress), to, to, flow)
+    /// Evaluates a new connection from a pod to an address of this node. Only egress applies.
+    pub fn verdict_to_node(&self, from: IpAddr, to: IpAddr, flow: Flow) -> DirectionVerdict {
+        self.direction_verdict(self.chain(from, Slot::ClusterEgress), to, to, flow)
     }
 
     fn chain(&self, own: IpAddr, slot: Slot) -> Option<&ChainId> {
         self.subjects.get(&own)?.chain(slot)
     }
 
-    fn half(&self, id: Option<&ChainId>, peer: IpAddr, to: IpAddr, flow: Flow) -> Half {
-        let Some(id) = id else { return Half::Unrestricted };
-        let Some(chain) = self.chains.get(id) else { return Half::Unrestricted };
-        let (rule, allowed) = self.judge(chain, peer, to, flow);
-        Half::Chain { chain: id.clone(), rule, allowed }
+    fn direction_verdict(
+        &self,
+        id: Option<&ChainId>,
+        peer: IpAddr,
+        to: IpAddr,
+        flow: Flow,
+    ) -> DirectionVerdict {
+        let Some(id) = id else { return DirectionVerdict::Unrestricted };
+        let Some(chain) = self.chains.get(id) else { return DirectionVerdict::Unrestricted };
+        let (rule, allowed) = self.evaluate_chain(chain, peer, to, flow);
+        DirectionVerdict::Chain { chain: id.clone(), rule, allowed }
     }
 
-    fn judge(&self, chain: &Chain, peer: IpAddr, to: IpAddr, flow: Flow) -> (Option<usize>, bool) {
+    fn evaluate_chain(
+        &self,
+        chain: &Chain,
+        peer: IpAddr,
+        to: IpAddr,
+        flow: Flow,
+    ) -> (Option<usize>, bool) {
         let matching = |rule: &crate::state::Rule| {
             self.peers_match(&rule.peers, peer) && self.ports_match(&rule.ports, to, flow)
         };
@@ -95,7 +108,7 @@ impl PolicyState {
         }
         match chain.main.iter().position(matching) {
             Some(at) => (Some(chain.admin.len() + at), chain.main[at].action == Action::Accept),
-            None => (None, chain.end == Action::Accept),
+            None => (None, chain.default_action == Action::Accept),
         }
     }
 

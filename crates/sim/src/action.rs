@@ -1,91 +1,96 @@
-//! What can befall a cluster, each as a word and numbers.
+//! The faults and events of a schedule. In text form, each is a keyword followed by numbers.
 
 use std::fmt;
 
-/// What befalls the cluster. Machines are numbered from 1.
+/// A fault or event in the simulated cluster. Machines are numbered from 1. Each variant's
+/// documentation starts with its text form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// The agent is killed; what it wrote is there.
+    /// `crash N`: kills the agent. Everything that it wrote is kept.
     Crash(usize),
-    /// The power fails: what was not synced may be gone, pods are.
-    Power(usize),
-    /// The same in the middle of the disk's work: after so many more changes.
-    Fuse(usize, u64),
-    /// The agent is stopped in good order.
+    /// `power N`: the power fails. The pods are lost, and unsynced data may be.
+    PowerLoss(usize),
+    /// `fuse N COUNT`: the power fails after `COUNT` more disk operations.
+    PowerLossAfter(usize, u64),
+    /// `stop N`: shuts the agent down gracefully.
     Stop(usize),
-    /// The agent is started, if it is not running.
+    /// `start N`: starts the agent, unless it is running.
     Start(usize),
-    /// SIGSTOP.
+    /// `pause N`: sends SIGSTOP to the agent.
     Pause(usize),
-    /// SIGCONT.
+    /// `resume N`: sends SIGCONT to the agent.
     Resume(usize),
-    /// Packets from one to the other are lost.
+    /// `cut A B`: drops all packets from `A` to `B`.
     Cut(usize, usize),
-    /// No longer.
-    Mend(usize, usize),
-    /// Machines whose bit is set cannot talk to the others.
+    /// `mend A B`: undoes `cut A B`.
+    Uncut(usize, usize),
+    /// `split MASK`: partitions the machines whose bit is set from the others.
     Split(u64),
-    /// All cuts end, the weather is fine.
+    /// `heal`: ends all cuts and NAT, and restores the default link conditions.
     Heal,
-    /// So many packets of a thousand are lost.
+    /// `loss RATE`: drops `RATE` per 1,000 packets.
     Loss(u64),
-    /// So many notifications of a thousand arrive twice.
-    Twice(u64),
-    /// Packets take up to so many milliseconds.
+    /// `twice RATE`: delivers `RATE` per 1,000 notifications twice.
+    Duplicate(u64),
+    /// `lag MS`: delays each packet by up to `MS` milliseconds.
     Lag(u64),
-    /// The wall clock is set forward or back by so many milliseconds.
-    Jump(usize, i64),
-    /// Every access to the disk takes up to so many milliseconds.
-    Slow(usize, u64),
-    /// The disk is full.
-    Full(usize),
-    /// It has room again.
-    Room(usize),
-    /// The state directory is lost; the machine comes back as a new node.
+    /// `jump N MS`: sets the wall clock forward or back by `MS` milliseconds.
+    ClockJump(usize, i64),
+    /// `slow N MS`: makes every disk access take up to `MS` milliseconds.
+    SlowDisk(usize, u64),
+    /// `full N`: the disk becomes full.
+    DiskFull(usize),
+    /// `room N`: the disk has free space again.
+    DiskFreed(usize),
+    /// `wipe N`: the state directory is lost, so the machine returns as a new node.
     Wipe(usize),
-    /// So many pods start.
-    Add(usize, u64),
-    /// So many pods end.
-    Del(usize, u64),
-    /// `agent rmpeer` on the first of the second, if it is not alive.
+    /// `add N COUNT`: starts `COUNT` pods.
+    AddPods(usize, u64),
+    /// `del N COUNT`: deletes `COUNT` pods.
+    DeletePods(usize, u64),
+    /// `evict A B`: runs `agent rmpeer` on `A` to evict `B`, unless `B` is alive.
     Evict(usize, usize),
-    /// The same with `--force`.
-    Force(usize, usize),
-    /// The machine has another address.
+    /// `force A B`: like `evict`, with `--force`.
+    ForceEvict(usize, usize),
+    /// `move N`: changes the machine's address.
     Move(usize),
-    /// Others see the machine at another address, and it does not know: a router translates.
+    /// `nat N`: puts the machine behind NAT, so that peers see an address that it does not know.
     Nat(usize),
-    /// `agent grow` on a machine.
+    /// `grow N`: runs `agent grow`.
     Grow(usize),
-    /// The lease store is lost.
-    Forget(usize),
-    /// The power fails with the next vote the machine gives.
-    Ballot(usize),
-    /// The power fails soon after the machine has asked to hand over a part of its blocks.
-    Donor(usize),
-    /// So many answers of a thousand are lost with their connection.
-    Mute(u64),
-    /// A majority of the voters is lost for good; `agent recover` on a survivor.
+    /// `forget N`: the lease store is lost.
+    LoseLeases(usize),
+    /// `ballot N`: the power fails as soon as the machine grants its next vote.
+    PowerLossOnVote(usize),
+    /// `donor N`: the power fails shortly after the machine next proposes to transfer part of a
+    /// block.
+    PowerLossOnDonation(usize),
+    /// `mute RATE`: loses `RATE` per 1,000 responses, as if their connection had failed.
+    DropResponses(u64),
+    /// `recover N`: a majority of the voters is lost permanently, and the operator runs `agent
+    /// recover` on the survivor `N`.
     Recover(usize),
-    /// A majority of the voters loses its machines, and their Nodes are deleted so many milliseconds
-    /// later; nobody helps the survivors, of which this is one.
-    Scale(usize, u64),
-    /// The disk of the first is copied as it runs, and the second starts from it.
-    Copy(usize, usize),
-    /// The state directory is lost, and the machine comes back with another `IPALLOC_RANGE`.
-    Range(usize),
-    /// The machine's Node is deleted.
-    Delete(usize),
-    /// It is there again.
-    Create(usize),
-    /// The API server answers (1), or not (0).
+    /// `scale N MS`: a majority of the voters loses its machines, and their Nodes are deleted `MS`
+    /// milliseconds later. No operator helps the survivors, which include `N`.
+    ScaleDown(usize, u64),
+    /// `copy A B`: clones the disk of the running machine `A`, and boots `B` from it.
+    CloneDisk(usize, usize),
+    /// `range N`: the state directory is lost, and the machine returns with a different
+    /// `IPALLOC_RANGE`.
+    WrongRange(usize),
+    /// `delete N`: deletes the machine's Node object.
+    DeleteNode(usize),
+    /// `create N`: recreates the machine's Node object.
+    CreateNode(usize),
+    /// `api UP`: makes the API server available (1) or unavailable (0).
     Api(u64),
-    /// Chance begins anew from this number. Runs that differ from here on have one beginning.
-    Chance(u64),
+    /// `chance SEED`: reseeds the random number generator. Runs that differ only from this point on
+    /// share their beginning.
+    Reseed(u64),
 }
 
-/// Name, and how many numbers follow.
-pub(crate) const WORDS: &[(&str, usize)] = &[
+/// Each action's keyword, and its number of arguments.
+pub(crate) const KEYWORDS: &[(&str, usize)] = &[
     ("crash", 1),
     ("power", 1),
     ("fuse", 2),
@@ -127,112 +132,112 @@ pub(crate) const WORDS: &[(&str, usize)] = &[
 ];
 
 impl Action {
-    pub(crate) fn parts(self) -> (&'static str, Vec<i64>) {
+    pub(crate) fn to_parts(self) -> (&'static str, Vec<i64>) {
         let n = |n: usize| n as i64;
         match self {
             Self::Crash(a) => ("crash", vec![n(a)]),
-            Self::Power(a) => ("power", vec![n(a)]),
-            Self::Fuse(a, k) => ("fuse", vec![n(a), k as i64]),
+            Self::PowerLoss(a) => ("power", vec![n(a)]),
+            Self::PowerLossAfter(a, k) => ("fuse", vec![n(a), k as i64]),
             Self::Stop(a) => ("stop", vec![n(a)]),
             Self::Start(a) => ("start", vec![n(a)]),
             Self::Pause(a) => ("pause", vec![n(a)]),
             Self::Resume(a) => ("resume", vec![n(a)]),
             Self::Cut(a, b) => ("cut", vec![n(a), n(b)]),
-            Self::Mend(a, b) => ("mend", vec![n(a), n(b)]),
+            Self::Uncut(a, b) => ("mend", vec![n(a), n(b)]),
             Self::Split(mask) => ("split", vec![mask as i64]),
             Self::Heal => ("heal", vec![]),
             Self::Loss(k) => ("loss", vec![k as i64]),
-            Self::Twice(k) => ("twice", vec![k as i64]),
+            Self::Duplicate(k) => ("twice", vec![k as i64]),
             Self::Lag(k) => ("lag", vec![k as i64]),
-            Self::Jump(a, by) => ("jump", vec![n(a), by]),
-            Self::Slow(a, k) => ("slow", vec![n(a), k as i64]),
-            Self::Full(a) => ("full", vec![n(a)]),
-            Self::Room(a) => ("room", vec![n(a)]),
+            Self::ClockJump(a, by) => ("jump", vec![n(a), by]),
+            Self::SlowDisk(a, k) => ("slow", vec![n(a), k as i64]),
+            Self::DiskFull(a) => ("full", vec![n(a)]),
+            Self::DiskFreed(a) => ("room", vec![n(a)]),
             Self::Wipe(a) => ("wipe", vec![n(a)]),
-            Self::Add(a, k) => ("add", vec![n(a), k as i64]),
-            Self::Del(a, k) => ("del", vec![n(a), k as i64]),
+            Self::AddPods(a, k) => ("add", vec![n(a), k as i64]),
+            Self::DeletePods(a, k) => ("del", vec![n(a), k as i64]),
             Self::Evict(a, b) => ("evict", vec![n(a), n(b)]),
-            Self::Force(a, b) => ("force", vec![n(a), n(b)]),
+            Self::ForceEvict(a, b) => ("force", vec![n(a), n(b)]),
             Self::Move(a) => ("move", vec![n(a)]),
             Self::Nat(a) => ("nat", vec![n(a)]),
             Self::Grow(a) => ("grow", vec![n(a)]),
-            Self::Forget(a) => ("forget", vec![n(a)]),
-            Self::Ballot(a) => ("ballot", vec![n(a)]),
-            Self::Donor(a) => ("donor", vec![n(a)]),
-            Self::Mute(k) => ("mute", vec![k as i64]),
+            Self::LoseLeases(a) => ("forget", vec![n(a)]),
+            Self::PowerLossOnVote(a) => ("ballot", vec![n(a)]),
+            Self::PowerLossOnDonation(a) => ("donor", vec![n(a)]),
+            Self::DropResponses(k) => ("mute", vec![k as i64]),
             Self::Recover(a) => ("recover", vec![n(a)]),
-            Self::Scale(a, k) => ("scale", vec![n(a), k as i64]),
-            Self::Copy(a, b) => ("copy", vec![n(a), n(b)]),
-            Self::Range(a) => ("range", vec![n(a)]),
-            Self::Delete(a) => ("delete", vec![n(a)]),
-            Self::Create(a) => ("create", vec![n(a)]),
+            Self::ScaleDown(a, k) => ("scale", vec![n(a), k as i64]),
+            Self::CloneDisk(a, b) => ("copy", vec![n(a), n(b)]),
+            Self::WrongRange(a) => ("range", vec![n(a)]),
+            Self::DeleteNode(a) => ("delete", vec![n(a)]),
+            Self::CreateNode(a) => ("create", vec![n(a)]),
             Self::Api(k) => ("api", vec![k as i64]),
-            Self::Chance(k) => ("chance", vec![k as i64]),
+            Self::Reseed(k) => ("chance", vec![k as i64]),
         }
     }
 
-    pub(crate) fn of(word: &str, numbers: &[i64]) -> Option<Self> {
+    pub(crate) fn from_parts(word: &str, numbers: &[i64]) -> Option<Self> {
         let n = |at: usize| usize::try_from(*numbers.get(at)?).ok();
         let k = |at: usize| u64::try_from(*numbers.get(at)?).ok();
         Some(match word {
             "crash" => Self::Crash(n(0)?),
-            "power" => Self::Power(n(0)?),
-            "fuse" => Self::Fuse(n(0)?, k(1)?),
+            "power" => Self::PowerLoss(n(0)?),
+            "fuse" => Self::PowerLossAfter(n(0)?, k(1)?),
             "stop" => Self::Stop(n(0)?),
             "start" => Self::Start(n(0)?),
             "pause" => Self::Pause(n(0)?),
             "resume" => Self::Resume(n(0)?),
             "cut" => Self::Cut(n(0)?, n(1)?),
-            "mend" => Self::Mend(n(0)?, n(1)?),
+            "mend" => Self::Uncut(n(0)?, n(1)?),
             "split" => Self::Split(k(0)?),
             "heal" => Self::Heal,
             "loss" => Self::Loss(k(0)?),
-            "twice" => Self::Twice(k(0)?),
+            "twice" => Self::Duplicate(k(0)?),
             "lag" => Self::Lag(k(0)?),
-            "jump" => Self::Jump(n(0)?, *numbers.get(1)?),
-            "slow" => Self::Slow(n(0)?, k(1)?),
-            "full" => Self::Full(n(0)?),
-            "room" => Self::Room(n(0)?),
+            "jump" => Self::ClockJump(n(0)?, *numbers.get(1)?),
+            "slow" => Self::SlowDisk(n(0)?, k(1)?),
+            "full" => Self::DiskFull(n(0)?),
+            "room" => Self::DiskFreed(n(0)?),
             "wipe" => Self::Wipe(n(0)?),
-            "add" => Self::Add(n(0)?, k(1)?),
-            "del" => Self::Del(n(0)?, k(1)?),
+            "add" => Self::AddPods(n(0)?, k(1)?),
+            "del" => Self::DeletePods(n(0)?, k(1)?),
             "evict" => Self::Evict(n(0)?, n(1)?),
-            "force" => Self::Force(n(0)?, n(1)?),
+            "force" => Self::ForceEvict(n(0)?, n(1)?),
             "move" => Self::Move(n(0)?),
             "nat" => Self::Nat(n(0)?),
             "grow" => Self::Grow(n(0)?),
-            "forget" => Self::Forget(n(0)?),
-            "ballot" => Self::Ballot(n(0)?),
-            "donor" => Self::Donor(n(0)?),
-            "mute" => Self::Mute(k(0)?),
+            "forget" => Self::LoseLeases(n(0)?),
+            "ballot" => Self::PowerLossOnVote(n(0)?),
+            "donor" => Self::PowerLossOnDonation(n(0)?),
+            "mute" => Self::DropResponses(k(0)?),
             "recover" => Self::Recover(n(0)?),
-            "scale" => Self::Scale(n(0)?, k(1)?),
-            "copy" => Self::Copy(n(0)?, n(1)?),
-            "range" => Self::Range(n(0)?),
-            "delete" => Self::Delete(n(0)?),
-            "create" => Self::Create(n(0)?),
+            "scale" => Self::ScaleDown(n(0)?, k(1)?),
+            "copy" => Self::CloneDisk(n(0)?, n(1)?),
+            "range" => Self::WrongRange(n(0)?),
+            "delete" => Self::DeleteNode(n(0)?),
+            "create" => Self::CreateNode(n(0)?),
             "api" => Self::Api(k(0)?),
-            "chance" => Self::Chance(k(0)?),
+            "chance" => Self::Reseed(k(0)?),
             _ => return None,
         })
     }
 
-    /// True if somebody may not be heard after it.
-    pub(crate) fn silences(self) -> bool {
+    /// Returns true if the action may make a machine unreachable.
+    pub(crate) fn may_disconnect(self) -> bool {
         let harmless =
             ["start", "resume", "mend", "heal", "add", "del", "grow", "room", "create", "chance"];
-        !harmless.contains(&self.word())
+        !harmless.contains(&self.keyword())
     }
 
-    /// Its name, for counting.
-    pub(crate) fn word(self) -> &'static str {
-        self.parts().0
+    /// Returns the action's keyword.
+    pub(crate) fn keyword(self) -> &'static str {
+        self.to_parts().0
     }
 }
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (word, numbers) = self.parts();
+        let (word, numbers) = self.to_parts();
         write!(f, "{word}")?;
         numbers.iter().try_for_each(|number| write!(f, " {number}"))
     }

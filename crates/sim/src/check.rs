@@ -1,15 +1,14 @@
-//! What must never happen, checked whenever anything changes.
+//! Safety invariants, checked on every change.
 //!
-//! *History*: the first replica to publish a position says what the ledger is
-//! there; every other one must agree, for all time, also after it lost power.
-//! From it follow who owns what, who was evicted and what rests.
+//! The first replica to publish a position defines the ledger at that position in the *history*.
+//! Every other replica must agree with it forever, even after a power loss. The history determines
+//! who owns each block, which nodes were evicted, and what is quarantined.
 //!
-//! An address may be in use on a machine that does not own it in one case
-//! only: its block was taken from that machine by an eviction. Nobody else gets
-//! the block before the quarantine has passed since the eviction was in force; what the
-//! evicted machine does after that without having heard of its eviction is the
-//! operator's risk (`rmpeer` is refused for a machine that is alive). Once it
-//! has heard, it leases nothing more from there.
+//! A machine may use an address that it does not own in only one case: an eviction took the block
+//! from it. No other node gets that block until the quarantine has passed, counted from when the
+//! eviction was committed. If the evicted machine keeps using the block beyond that without having
+//! learned of its eviction, that is the operator's risk (`rmpeer` is rejected for a live machine).
+//! Once it has learned of it, it must lease nothing more from the block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,61 +16,63 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_ipam::ledger::{Ledger, Resting};
-use weft_proto::id::{FoundingId, NodeId, RaftId, RequestId};
-use weft_proto::ledger::{Op, Outcome, Refusal};
+use weft_ipam::ledger::{Ledger, QuarantinedPrefix};
+use weft_proto::id::{BootstrapId, NodeId, RaftId, RequestId};
+use weft_proto::ledger::{Op, Outcome, Rejection};
 
 use super::host;
 use super::trace::Trace;
-use weft_cluster::consensus::JUMP;
+use weft_cluster::consensus::RECOVERY_JUMP;
 use weft_cluster::consensus::inspect::Ballot;
 
-/// What is in force is shown a moment later.
-const MOMENT: Duration = Duration::from_millis(5);
+/// Tolerance for the delay between committing an entry and publishing the ledger.
+const PUBLISH_DELAY_TOLERANCE: Duration = Duration::from_millis(5);
 
-/// A block taken from a node by its eviction.
+/// A block that an eviction took from its owner.
 #[derive(Debug, Clone)]
-pub(crate) struct Taken {
+pub(crate) struct EvictedBlock {
     prefix: IpNet,
     former: NodeId,
     until_ms: u64,
-    /// When that was first shown, in virtual time.
+    /// When the eviction was first published, in virtual time.
     since: Duration,
-    /// Somebody owns it again.
-    over: bool,
+    /// The block has an owner again, or a recovery lost its quarantine.
+    quarantine_ended: bool,
 }
 
-/// A seat of a founding, who sits there, and on which machine.
-pub(crate) type Seat = (FoundingId, RaftId, NodeId, usize);
+/// A Raft seat of one bootstrap, the node that holds it, and that node's machine.
+pub(crate) type Seat = (BootstrapId, RaftId, NodeId, usize);
 
 #[derive(Default)]
 struct State {
-    broken: Option<String>,
+    violation: Option<String>,
     history: BTreeMap<u64, Arc<Ledger>>,
-    /// The furthest ledger anybody has shown.
+    /// The most advanced ledger that any node has published.
     newest: Arc<Ledger>,
-    taken: Vec<Taken>,
+    evicted_blocks: Vec<EvictedBlock>,
     owners: BTreeMap<(IpNet, u64), NodeId>,
-    /// The furthest vote each seat has given.
+    /// The greatest vote that each seat has granted.
     votes: BTreeMap<Seat, Ballot>,
-    /// Furthest position each node has shown, by machine.
-    shown: BTreeMap<(usize, NodeId), u64>,
-    /// Answers not seen in the history yet.
-    promised: Vec<(u64, NodeId, Outcome)>,
-    /// Requests for blocks, by who is to get them; without those that an entry has refused.
-    asked: BTreeMap<NodeId, BTreeSet<RequestId>>,
-    /// Every request, with the life that made it.
+    /// The highest position that each node has published, per machine.
+    published: BTreeMap<(usize, NodeId), u64>,
+    /// Responses whose position is not in the history yet.
+    unverified_responses: Vec<(u64, NodeId, Outcome)>,
+    /// Requests for blocks, keyed by the recipient. Excludes those that a ledger entry has
+    /// rejected.
+    block_requests: BTreeMap<NodeId, BTreeSet<RequestId>>,
+    /// Every request, with the agent run that made it.
     requests: BTreeMap<RequestId, (u64, Op)>,
-    /// Handing over, or back, asked for by an owner and not answered: it may still happen.
-    handed: BTreeMap<RequestId, (NodeId, IpNet)>,
-    /// Positions at which a node was given something.
-    gained: BTreeMap<NodeId, BTreeSet<u64>>,
-    /// What a recovery left behind.
-    forsaken: BTreeSet<(IpNet, NodeId)>,
-    may_recover: bool,
+    /// Transfers and releases that an owner has proposed. They have no response yet, so they may
+    /// still take effect.
+    pending_transfers: BTreeMap<RequestId, (NodeId, IpNet)>,
+    /// The positions at which each node was granted blocks.
+    grants: BTreeMap<NodeId, BTreeSet<u64>>,
+    /// Block ownership that a recovery discarded.
+    lost_in_recovery: BTreeSet<(IpNet, NodeId)>,
+    recovery_allowed: bool,
 }
 
-/// See the module.
+/// Checks the invariants and records the first violation.
 pub(crate) struct Checker {
     state: Mutex<State>,
     trace: Arc<Trace>,
@@ -90,69 +91,69 @@ impl Checker {
         self.state.lock().unwrap()
     }
 
-    /// What is broken, once something is.
-    pub(crate) fn broken(&self) -> Option<String> {
-        self.lock().broken.clone()
+    /// Returns the first invariant violation, if any.
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.lock().violation.clone()
     }
 
-    /// Something worth counting.
+    /// Counts an event in the trace.
     pub(crate) fn count(&self, what: &'static str) {
         self.trace.count(what);
     }
 
-    /// Something is.
+    /// Records an invariant violation.
     pub(crate) fn fail(&self, what: impl Into<String>) {
         let what = what.into();
-        self.trace.say(|| format!("BROKEN {what}"));
-        self.lock().broken.get_or_insert(what);
+        self.trace.log(|| format!("BROKEN {what}"));
+        self.lock().violation.get_or_insert(what);
     }
 
-    /// The furthest ledger anybody has shown.
+    /// Returns the most advanced ledger that any node has published.
     pub(crate) fn newest(&self) -> Arc<Ledger> {
         Arc::clone(&self.lock().newest)
     }
 
-    /// The operator gives up what the survivors do not know.
-    pub(crate) fn may_recover(&self) {
-        self.lock().may_recover = true;
+    /// Allows a recovery, which discards whatever the survivors do not know.
+    pub(crate) fn allow_recovery(&self) {
+        self.lock().recovery_allowed = true;
     }
 
-    /// A replica of `node` on a machine shows a ledger.
-    pub(crate) fn shown(&self, (machine, node): (usize, NodeId), ledger: &Arc<Ledger>) {
+    /// Checks a ledger that `node`'s replica on `machine` has published.
+    pub(crate) fn on_published(&self, (machine, node): (usize, NodeId), ledger: &Arc<Ledger>) {
         let at = ledger.head().index;
         if at == 0 {
             return;
         }
-        let wrong = self.lock().show((machine, node), at, ledger);
-        if let Err(why) = wrong {
-            self.lock().story(None).into_iter().for_each(|line| self.trace.say(|| line));
+        let violation = self.lock().record_published((machine, node), at, ledger);
+        if let Err(why) = violation {
+            self.lock().recent_history(None).into_iter().for_each(|line| self.trace.log(|| line));
             self.fail(why);
         }
     }
 
-    /// A replica of `node` was read from a machine's disk.
-    pub(crate) fn loaded(&self, (machine, node): (usize, NodeId), ledger: &Arc<Ledger>) {
+    /// Checks a ledger that `node` has loaded from the disk of `machine`.
+    pub(crate) fn on_ledger_loaded(&self, (machine, node): (usize, NodeId), ledger: &Arc<Ledger>) {
         let at = ledger.head().index;
-        let before = self.lock().shown.get(&(machine, node)).copied().unwrap_or(0);
+        let before = self.lock().published.get(&(machine, node)).copied().unwrap_or(0);
         if at < before {
             let node = node.short();
             self.fail(format!(
                 "acknowledged ledger lost: {node} had shown position {before}, its disk has {at}"
             ));
         }
-        self.shown((machine, node), ledger);
+        self.on_published((machine, node), ledger);
     }
 
-    /// A seat has given its vote. (Of two leaders of one term, the engine lets the one with
-    /// the greater seat win: what binds is that votes only ever become greater.)
-    pub(crate) fn voted(&self, seat: Seat, vote: Ballot) {
+    /// Records a vote that a seat has granted. Of two leaders in one term, the engine lets the one
+    /// with the greater seat win, so the invariant is that a seat's vote never decreases.
+    pub(crate) fn on_vote(&self, seat: Seat, vote: Ballot) {
         let mut state = self.lock();
         let last = state.votes.entry(seat).or_insert(vote);
         *last = vote.max(*last);
     }
 
-    /// The vote of a seat was read from disk.
-    pub(crate) fn vote_loaded(&self, seat: Seat, vote: Option<Ballot>) {
+    /// Checks the vote that a seat has loaded from disk.
+    pub(crate) fn on_vote_loaded(&self, seat: Seat, vote: Option<Ballot>) {
         let given = self.lock().votes.get(&seat).copied();
         if let Some(given) = given.filter(|given| vote.is_none_or(|vote| vote < *given)) {
             self.fail(format!(
@@ -162,9 +163,9 @@ impl Checker {
         }
     }
 
-    /// A life of an agent asks the ledger.
-    pub(crate) fn asked(&self, life: u64, request: RequestId, op: &Op) {
-        let wrong = {
+    /// Records a proposal of an agent run, and checks that its request ID is not reused.
+    pub(crate) fn on_request(&self, run_id: u64, request: RequestId, op: &Op) {
+        let violation = {
             let mut state = self.lock();
             let to = match op {
                 Op::Acquire { node, .. } | Op::Claim { node, .. } => Some(*node),
@@ -172,28 +173,28 @@ impl Checker {
                 _ => None,
             };
             if let Some(to) = to {
-                state.asked.entry(to).or_default().insert(request);
+                state.block_requests.entry(to).or_default().insert(request);
             }
-            let handed = match op {
+            let transfer = match op {
                 Op::Transfer { from, prefix, .. } => Some((*from, *prefix)),
-                // Agents give back one fragment at a time.
+                // Agents release one fragment at a time.
                 Op::Release { node, prefixes } => prefixes.first().map(|prefix| (*node, *prefix)),
                 _ => None,
             };
-            if let Some(handed) = handed {
-                state.handed.insert(request, handed);
+            if let Some(transfer) = transfer {
+                state.pending_transfers.insert(request, transfer);
             }
-            let before = state.requests.entry(request).or_insert_with(|| (life, op.clone()));
-            (before.0 != life || before.1 != *op)
+            let before = state.requests.entry(request).or_insert_with(|| (run_id, op.clone()));
+            (before.0 != run_id || before.1 != *op)
                 .then(|| format!("request {request:?} was {:?} once and is {op:?} now", before.1))
         };
-        if let Some(why) = wrong {
+        if let Some(why) = violation {
             self.fail(why);
         }
     }
 
-    /// The ledger has answered `node`.
-    pub(crate) fn answered(
+    /// Checks the ledger's response to `node`.
+    pub(crate) fn on_response(
         &self,
         node: NodeId,
         request: RequestId,
@@ -201,43 +202,46 @@ impl Checker {
         outcome: &Outcome,
         ledger: &Ledger,
     ) {
-        let wrong = {
+        let violation = {
             let mut state = self.lock();
-            // That nothing is left, or that another has what is claimed, is said without an entry:
-            // the ledger knows neither the request, a copy of which may still be granted, nor the
-            // life that asks.
+            // Two rejections are made without a ledger entry: the range is exhausted, or another
+            // node owns the claimed address. The ledger then records neither the request, a
+            // duplicate of which may still be granted, nor the requester's session.
             let claims = matches!(state.requests.get(&request), Some((_, Op::Claim { .. })));
-            let unheard = match outcome {
-                Outcome::Refused(Refusal::Exhausted { .. }) => true,
-                Outcome::Refused(Refusal::NotOwner { .. }) => claims,
+            let has_no_entry = match outcome {
+                Outcome::Rejected(Rejection::Exhausted { .. }) => true,
+                Outcome::Rejected(Rejection::NotOwner { .. }) => claims,
                 _ => false,
             };
-            // Whatever an earlier life has asked for is outdated now.
-            state.handed.retain(|asked, _| {
-                unheard
-                    || asked.node != request.node
-                    || (asked.session >= request.session && *asked != request)
+            // This request is complete, and those of earlier sessions are now obsolete.
+            state.pending_transfers.retain(|other, _| {
+                has_no_entry
+                    || other.node != request.node
+                    || (other.session >= request.session && *other != request)
             });
-            // Too old to be answered: it may have been granted all the same.
-            let stale = matches!(outcome, Outcome::Refused(Refusal::Stale(_)));
-            if !(unheard || stale || matches!(outcome, Outcome::Granted(_))) {
-                for asked in state.asked.values_mut() {
-                    asked.remove(&request);
+            // The request is too old for its outcome to be known. It may still have been granted.
+            let stale = matches!(outcome, Outcome::Rejected(Rejection::Stale(_)));
+            if !(has_no_entry || stale || matches!(outcome, Outcome::Granted(_))) {
+                for other in state.block_requests.values_mut() {
+                    other.remove(&request);
                 }
             }
             let behind = (ledger.head().index < at).then(|| {
                 format!("answer of position {at} given to {} before it is there", node.short())
             });
-            state.promised.push((at, node, outcome.clone()));
-            behind.or_else(|| state.keep().err()).or_else(|| state.executed_once().err())
+            state.unverified_responses.push((at, node, outcome.clone()));
+            behind
+                .or_else(|| state.check_responses().err())
+                .or_else(|| state.check_executed_once().err())
         };
-        if let Some(why) = wrong {
+        if let Some(why) = violation {
             self.fail(why);
         }
     }
 
-    /// A machine leases an address as `node`, which follows `ledger`.
-    pub(crate) fn leased(&self, node: NodeId, address: IpAddr, ledger: &Ledger) {
+    /// Checks that `node` owns a newly leased address according to its own `ledger`, and is not
+    /// transferring it.
+    pub(crate) fn on_lease(&self, node: NodeId, address: IpAddr, ledger: &Ledger) {
         let owner = ledger.owner_of(address).map(|block| block.owner);
         if owner != Some(node) {
             let why = match owner {
@@ -247,19 +251,23 @@ impl Checker {
             let (node, at) = (node.short(), ledger.head().index);
             self.fail(format!("{node} leases {address}, which by its ledger (at {at}) {why}"));
         }
-        let away = self.lock().given_away(node, address);
-        if let Some(prefix) = away {
+        let transferring = self.lock().pending_transfer_of(node, address);
+        if let Some(prefix) = transferring {
             let node = node.short();
             self.fail(format!("{node} leases {address} of {prefix}, which it is giving away"));
         }
     }
 
-    /// All that is in use: (machine, identities it has had, address).
-    pub(crate) fn in_use<'a>(&self, uses: impl Iterator<Item = (usize, &'a [NodeId], IpAddr)>) {
-        let wrong = {
+    /// Checks all addresses that are in use. Each item is a machine, all identities that it has
+    /// had, and an address.
+    pub(crate) fn check_addresses_in_use<'a>(
+        &self,
+        uses: impl Iterator<Item = (usize, &'a [NodeId], IpAddr)>,
+    ) {
+        let violation = {
             let state = self.lock();
             let mut seen: BTreeMap<IpAddr, (usize, bool)> = BTreeMap::new();
-            let mut wrong = None;
+            let mut violation = None;
             for (machine, identities, address) in uses {
                 let owner = state.newest.owner_of(address).map(|block| block.owner);
                 let owns = owner.is_some_and(|owner| identities.contains(&owner));
@@ -268,7 +276,7 @@ impl Checker {
                     let why = format!(
                         "{address} is in use on machine {machine}, belongs to {owner}, and was never taken from the machine"
                     );
-                    wrong = Some((address, why));
+                    violation = Some((address, why));
                     break;
                 }
                 if let Some((other, other_owns)) = seen.insert(address, (machine, owns))
@@ -277,37 +285,41 @@ impl Checker {
                     && other_owns
                 {
                     let why = format!("{address} is in use on machines {other} and {machine}");
-                    wrong = Some((address, why));
+                    violation = Some((address, why));
                     break;
                 }
             }
-            wrong
+            violation
         };
-        if let Some((address, why)) = wrong {
-            self.lock().story(Some(address)).into_iter().for_each(|line| self.trace.say(|| line));
+        if let Some((address, why)) = violation {
+            self.lock()
+                .recent_history(Some(address))
+                .into_iter()
+                .for_each(|line| self.trace.log(|| line));
             self.fail(why);
         }
     }
 }
 
 impl State {
-    /// The last ledgers, for people; of an address, wherever anything around it has changed.
-    fn story(&self, address: Option<IpAddr>) -> Vec<String> {
-        let of = |net: &IpNet| address.is_none_or(|address| net.contains(&address));
+    /// Formats the last 12 ledger states that differ. With an `address`, it only includes the
+    /// blocks and quarantine entries that contain it.
+    fn recent_history(&self, address: Option<IpAddr>) -> Vec<String> {
+        let is_relevant = |net: &IpNet| address.is_none_or(|address| net.contains(&address));
         let mut lines: Vec<String> = Vec::new();
         let mut before = String::new();
         for (at, ledger) in &self.history {
-            let blocks = ledger.blocks().filter(|b| of(&b.prefix));
+            let blocks = ledger.blocks().filter(|b| is_relevant(&b.prefix));
             let blocks: Vec<_> = blocks
                 .map(|b| format!("{} of {} since {}", b.prefix, b.owner.short(), b.epoch))
                 .collect();
-            let rests = ledger.quarantine().filter(|r| of(&r.prefix));
-            let rests: Vec<_> = rests
-                .map(|r| format!("{} of {} until {}", r.prefix, r.former.short(), r.until_ms))
+            let quarantined = ledger.quarantined_prefixes().filter(|r| is_relevant(&r.prefix));
+            let quarantined: Vec<_> = quarantined
+                .map(|r| format!("{} of {} until {}", r.prefix, r.former_owner.short(), r.until_ms))
                 .collect();
             let members: Vec<_> =
                 ledger.members().map(|(id, m)| format!("{}={}", m.name, id.short())).collect();
-            let now = format!("blocks {blocks:?}, rests {rests:?}, members {members:?}");
+            let now = format!("blocks {blocks:?}, rests {quarantined:?}, members {members:?}");
             if before != now {
                 lines.push(format!("  at {at}, {} ms: {now}", ledger.clock_ms()));
                 before = now;
@@ -316,18 +328,19 @@ impl State {
         lines.split_off(lines.len().saturating_sub(12))
     }
 
-    /// What `node` has asked to hand over, with `address` in it, and may yet lose: nobody has
-    /// answered, and the ledger has not heard of a later life, which outdates the request.
-    fn given_away(&self, node: NodeId, address: IpAddr) -> Option<IpNet> {
-        let life = self.newest.session_of(node).unwrap_or(0);
-        self.handed
+    /// Returns a prefix that contains `address` and that `node` may still lose: its transfer has no
+    /// response yet, and the ledger has not seen a later session, which would make the request
+    /// obsolete.
+    fn pending_transfer_of(&self, node: NodeId, address: IpAddr) -> Option<IpNet> {
+        let session = self.newest.session_of(node).unwrap_or(0);
+        self.pending_transfers
             .iter()
-            .filter(|(request, (from, _))| *from == node && request.session >= life)
+            .filter(|(request, (from, _))| *from == node && request.session >= session)
             .find_map(|(_, (_, prefix))| prefix.contains(&address).then_some(*prefix))
     }
 
-    /// `node` has asked to give a part of a block back, or all of it.
-    fn was_given_back(&self, node: NodeId, block: &IpNet) -> bool {
+    /// Returns true if `node` has proposed to release all or part of `block`.
+    fn was_released(&self, node: NodeId, block: &IpNet) -> bool {
         self.requests.values().any(|(_, op)| match op {
             Op::Release { node: owner, prefixes } => {
                 *owner == node && prefixes.iter().any(|prefix| overlap(prefix, block))
@@ -337,28 +350,27 @@ impl State {
     }
 
     fn was_taken(&self, identities: &[NodeId], address: IpAddr) -> bool {
-        let by_eviction = self
-            .taken
-            .iter()
-            .any(|taken| taken.prefix.contains(&address) && identities.contains(&taken.former));
+        let by_eviction = self.evicted_blocks.iter().any(|evicted| {
+            evicted.prefix.contains(&address) && identities.contains(&evicted.former)
+        });
         let by_recovery = self
-            .forsaken
+            .lost_in_recovery
             .iter()
             .any(|(prefix, owner)| prefix.contains(&address) && identities.contains(owner));
         by_eviction || by_recovery
     }
 
-    fn show(
+    fn record_published(
         &mut self,
         (machine, node): (usize, NodeId),
         at: u64,
         ledger: &Arc<Ledger>,
     ) -> Result<(), String> {
-        let shown = self.shown.entry((machine, node)).or_default();
-        if *shown > at {
-            return Err(format!("{} goes back from position {shown} to {at}", node.short()));
+        let published = self.published.entry((machine, node)).or_default();
+        if *published > at {
+            return Err(format!("{} goes back from position {published} to {at}", node.short()));
         }
-        *shown = at;
+        *published = at;
         if let Some(known) = self.history.get(&at) {
             if Arc::ptr_eq(known, ledger) || known == ledger {
                 return Ok(());
@@ -369,16 +381,16 @@ impl State {
             ));
         }
         self.history.insert(at, Arc::clone(ledger));
-        self.disjoint(ledger)?;
+        self.check_disjoint(ledger)?;
         if at > self.newest.head().index {
             let before = std::mem::replace(&mut self.newest, Arc::clone(ledger));
-            self.advance(&before, ledger)?;
+            self.check_transition(&before, ledger)?;
         }
-        self.keep()
+        self.check_responses()
     }
 
-    /// No block has two owners at one epoch, and none overlap.
-    fn disjoint(&mut self, ledger: &Ledger) -> Result<(), String> {
+    /// Checks that no block has two owners in one epoch, and that no blocks overlap.
+    fn check_disjoint(&mut self, ledger: &Ledger) -> Result<(), String> {
         let mut last: Option<IpNet> = None;
         for block in ledger.blocks() {
             if let Some(last) = last.filter(|last| overlap(last, &block.prefix)) {
@@ -399,35 +411,37 @@ impl State {
         Ok(())
     }
 
-    /// What has changed from one ledger to a later one.
-    fn advance(&mut self, before: &Ledger, now: &Ledger) -> Result<(), String> {
-        // Beyond half of the jump of a recovery, one has happened.
-        let recovered = now.head().index > before.head().index + JUMP / 2;
-        if recovered && !self.may_recover {
+    /// Checks the changes from one ledger to a later one.
+    fn check_transition(&mut self, before: &Ledger, now: &Ledger) -> Result<(), String> {
+        // Only a recovery advances the position by more than half of `RECOVERY_JUMP`.
+        let recovered = now.head().index > before.head().index + RECOVERY_JUMP / 2;
+        if recovered && !self.recovery_allowed {
             return Err("the ledger jumped ahead without a recovery".to_owned());
         }
         if recovered {
-            // Whoever was given something that no survivor knows asks again.
-            for (node, gained) in &mut self.gained {
+            // A node whose grant no survivor knows will request the block again.
+            for (node, grants) in &mut self.grants {
                 let kept = |at: &u64| now.blocks().any(|b| (b.owner, b.epoch) == (*node, *at));
-                gained.retain(kept);
+                grants.retain(kept);
             }
-            // Of what was taken by an eviction that no survivor knows, nobody knows that it rests.
-            for taken in &mut self.taken {
-                taken.over |= !now.quarantine().any(|rest| overlap(&rest.prefix, &taken.prefix));
+            // If no survivor knows of an eviction, its quarantine is lost too.
+            for evicted in &mut self.evicted_blocks {
+                evicted.quarantine_ended |= !now
+                    .quarantined_prefixes()
+                    .any(|entry| overlap(&entry.prefix, &evicted.prefix));
             }
         }
-        // Who was removed starts anew: nothing it asked before is done any more.
-        self.handed.retain(|_, (from, _)| now.member(*from).is_some());
-        let resting: Vec<_> = now.quarantine().collect();
+        // An evicted node starts over, so its earlier requests can no longer take effect.
+        self.pending_transfers.retain(|_, (from, _)| now.member(*from).is_some());
+        let quarantine_entries: Vec<_> = now.quarantined_prefixes().collect();
         for old in before.blocks() {
             let owner = now.owner_of(old.prefix.addr()).map(|b| b.owner);
-            let rests = resting.iter().any(|r| overlap(&r.prefix, &old.prefix));
-            if recovered && (owner != Some(old.owner) || rests) {
-                self.forsaken.insert((old.prefix, old.owner));
+            let quarantined = quarantine_entries.iter().any(|r| overlap(&r.prefix, &old.prefix));
+            if recovered && (owner != Some(old.owner) || quarantined) {
+                self.lost_in_recovery.insert((old.prefix, old.owner));
             }
-            let free = owner.is_none() && !rests;
-            if !recovered && free && !self.was_given_back(old.owner, &old.prefix) {
+            let free = owner.is_none() && !quarantined;
+            if !recovered && free && !self.was_released(old.owner, &old.prefix) {
                 return Err(format!(
                     "{} of {} became free without a rest",
                     old.prefix,
@@ -435,18 +449,25 @@ impl State {
                 ));
             }
         }
-        // Not every ledger is shown in its turn. Just before the eviction a block may have been
-        // given out, or a part of it handed over: what rests was taken, and from its last owner.
+        // Not every ledger is published in order. Just before an eviction, a block may have been
+        // granted, or part of it transferred. So the quarantine entries decide what was taken, and
+        // from which owner.
         let due = before.clock_ms().saturating_add(now.quarantine_ms());
-        let known: Vec<_> = before.quarantine().collect();
+        let known: Vec<_> = before.quarantined_prefixes().collect();
         let since = host::elapsed();
-        for rest in resting.into_iter().filter(|rest| !known.contains(rest)) {
-            let Resting { prefix, former, until_ms } = rest;
-            // It rests from before it was given out, of which no survivor knows.
+        for entry in quarantine_entries.into_iter().filter(|entry| !known.contains(entry)) {
+            let QuarantinedPrefix { prefix, former_owner: former, until_ms } = entry;
+            // This quarantine predates a grant of the block that no survivor knows.
             if recovered && until_ms < due {
                 continue;
             }
-            self.taken.push(Taken { prefix, former, until_ms, since, over: false });
+            self.evicted_blocks.push(EvictedBlock {
+                prefix,
+                former,
+                until_ms,
+                since,
+                quarantine_ended: false,
+            });
             if until_ms < due {
                 return Err(format!(
                     "{prefix} rests until {until_ms} only, {due} at least was promised"
@@ -454,57 +475,60 @@ impl State {
             }
         }
         for new in now.blocks().filter(|b| b.epoch > before.head().index) {
-            let gained = self.gained.entry(new.owner).or_default();
-            gained.insert(new.epoch);
-            for taken in self.taken.iter_mut().filter(|t| !t.over) {
-                if !overlap(&taken.prefix, &new.prefix) {
+            let grants = self.grants.entry(new.owner).or_default();
+            grants.insert(new.epoch);
+            for evicted in self.evicted_blocks.iter_mut().filter(|t| !t.quarantine_ended) {
+                if !overlap(&evicted.prefix, &new.prefix) {
                     continue;
                 }
-                if taken.former != new.owner && taken.until_ms > now.clock_ms() {
+                if evicted.former != new.owner && evicted.until_ms > now.clock_ms() {
                     return Err(format!(
                         "{} was taken from {} and given to {} {} ms before its rest was over",
                         new.prefix,
-                        taken.former.short(),
+                        evicted.former.short(),
                         new.owner.short(),
-                        taken.until_ms - now.clock_ms()
+                        evicted.until_ms - now.clock_ms()
                     ));
                 }
-                let rested = host::elapsed().saturating_sub(taken.since);
+                let waited = host::elapsed().saturating_sub(evicted.since);
                 let quarantine = Duration::from_millis(now.quarantine_ms());
-                if taken.former != new.owner && rested + MOMENT < quarantine && !self.may_recover {
+                if evicted.former != new.owner
+                    && waited + PUBLISH_DELAY_TOLERANCE < quarantine
+                    && !self.recovery_allowed
+                {
                     return Err(format!(
-                        "{} was taken from {} and given to {} after {rested:?} of {quarantine:?}",
+                        "{} was taken from {} and given to {} after {waited:?} of {quarantine:?}",
                         new.prefix,
-                        taken.former.short(),
+                        evicted.former.short(),
                         new.owner.short(),
                     ));
                 }
-                taken.over = true;
+                evicted.quarantine_ended = true;
             }
         }
-        self.executed_once()
+        self.check_executed_once()
     }
 
-    /// Nobody was given blocks more often than it asked for some.
-    fn executed_once(&self) -> Result<(), String> {
-        for (node, gained) in &self.gained {
-            let asked = self.asked.get(node).map_or(0, BTreeSet::len);
-            if gained.len() > asked {
+    /// Checks that no node was granted blocks more often than it requested them.
+    fn check_executed_once(&self) -> Result<(), String> {
+        for (node, grants) in &self.grants {
+            let request_count = self.block_requests.get(node).map_or(0, BTreeSet::len);
+            if grants.len() > request_count {
                 return Err(format!(
-                    "{} was given blocks {} times, and {asked} of its requests may have been granted",
+                    "{} was given blocks {} times, and {request_count} of its requests may have been granted",
                     node.short(),
-                    gained.len()
+                    grants.len()
                 ));
             }
         }
         Ok(())
     }
 
-    /// Every answer is in the history.
-    fn keep(&mut self) -> Result<(), String> {
-        let mut wrong = None;
+    /// Checks that every response agrees with the history.
+    fn check_responses(&mut self) -> Result<(), String> {
+        let mut violation = None;
         let (history, newest) = (&self.history, self.newest.head().index);
-        self.promised.retain(|(at, node, outcome)| {
+        self.unverified_responses.retain(|(at, node, outcome)| {
             let Some(ledger) = history.get(at) else { return newest < *at };
             let lost = match outcome {
                 Outcome::Granted(blocks) => blocks.iter().find(|block| {
@@ -515,7 +539,7 @@ impl State {
                 _ => None,
             };
             if let Some(block) = lost {
-                wrong = Some(format!(
+                violation = Some(format!(
                     "acknowledged ownership lost: {} was told {block:?}, the ledger at {at} has another owner",
                     node.short()
                 ));
@@ -523,11 +547,11 @@ impl State {
             if matches!(outcome, Outcome::Joined { .. }) && newest == *at
                 && ledger.member(*node).is_none()
             {
-                wrong = Some(format!("{} was told it joined at {at}, and did not", node.short()));
+                violation = Some(format!("{} was told it joined at {at}, and did not", node.short()));
             }
             false
         });
-        wrong.map_or(Ok(()), Err)
+        violation.map_or(Ok(()), Err)
     }
 }
 

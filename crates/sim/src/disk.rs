@@ -1,11 +1,11 @@
-//! A machine's disk in memory: what was written and what was synced are two
-//! things, names and contents are two things, and both can be lost apart.
+//! An in-memory disk. It distinguishes written from synced data, and directory entries from file
+//! contents, each of which can be lost independently.
 //!
-//! - The agent dies: everything written stays.
-//! - Power loss: names as of the last sync of their directory, or as written;
-//!   contents as last synced, plus any part of what was written since, torn at
-//!   512 bytes. `run/` is memory and is gone.
-//! - A handle of a dead process changes nothing any more.
+//! - When the agent dies, everything that it wrote is kept.
+//! - On a power loss, directory entries either revert to their directory's last sync or stay as
+//!   written. File contents revert to their last sync, plus any subset of the later writes, torn at
+//!   512-byte boundaries. `run/` is a tmpfs and is lost.
+//! - File handles of a dead process no longer change anything.
 
 mod content;
 
@@ -19,19 +19,20 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use self::content::{Change, Content, scatter};
+use self::content::{Change, Content, apply_torn};
 use super::host::rng;
 
 thread_local! {
-    static POWER_FAILED: Cell<bool> = const { Cell::new(false) };
+    static ANY_POWER_FAILED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// False as long as the power of no machine has ever failed: then nobody has to look at its own.
-pub(crate) fn power_failed() -> bool {
-    POWER_FAILED.get()
+/// Returns false until any machine has lost power. Until then, tasks can skip the check of their
+/// own machine.
+pub(crate) fn has_any_power_failed() -> bool {
+    ANY_POWER_FAILED.get()
 }
 
-/// A file, whatever its names.
+/// Identifies a file independently of its names, like an inode number.
 pub(crate) use weft_host::disk::FileId;
 
 #[derive(Clone, Default)]
@@ -39,42 +40,42 @@ struct Files {
     names: BTreeMap<PathBuf, FileId>,
     synced_names: BTreeMap<PathBuf, FileId>,
     contents: BTreeMap<FileId, Content>,
-    next: FileId,
+    last_id: FileId,
 }
 
 #[derive(Default)]
 struct State {
     files: Files,
-    /// Counts lives of the agent: handles of an earlier one are dead.
-    life: u64,
+    /// Number of the current agent run. File handles of earlier runs are invalid.
+    run_id: u64,
     full: bool,
-    slow: Duration,
-    /// Writes and syncs until the power fails.
-    fuse: Option<u64>,
+    max_delay: Duration,
+    /// Number of writes and syncs left until the power fails.
+    ops_until_power_loss: Option<u64>,
     syncs: u64,
 }
 
-/// See the module.
+/// The disk of one machine.
 #[derive(Default)]
 pub(crate) struct Disk {
     state: Mutex<State>,
-    /// The power has failed: nothing of this machine runs any more.
-    dark: AtomicBool,
+    /// The power has failed, so no task of this machine runs.
+    powered_off: AtomicBool,
 }
 
-fn gone() -> io::Error {
+fn not_found_error() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
 }
 
-fn dead() -> io::Error {
+fn power_loss_error() -> io::Error {
     io::Error::other("the power has failed")
 }
 
-fn full() -> io::Error {
+fn disk_full_error() -> io::Error {
     io::Error::from(io::ErrorKind::StorageFull)
 }
 
-fn in_memory(path: &Path) -> bool {
+fn is_on_tmpfs(path: &Path) -> bool {
     path.components().any(|part| part.as_os_str() == "run")
 }
 
@@ -83,37 +84,37 @@ impl Disk {
         self.state.lock().unwrap()
     }
 
-    /// The power has failed, or has not.
-    fn darken(&self, dark: bool) {
-        self.dark.store(dark, Ordering::Relaxed);
-        if dark {
-            POWER_FAILED.set(true);
+    fn set_powered_off(&self, powered_off: bool) {
+        self.powered_off.store(powered_off, Ordering::Relaxed);
+        if powered_off {
+            ANY_POWER_FAILED.set(true);
         }
     }
 
-    /// Before everything that changes the disk.
-    fn spend(&self, state: &mut State) -> io::Result<()> {
-        match &mut state.fuse {
-            Some(0) => return Err(dead()),
+    /// Counts down to a scheduled power loss. Must be called before every operation that changes
+    /// the disk.
+    fn count_operation(&self, state: &mut State) -> io::Result<()> {
+        match &mut state.ops_until_power_loss {
+            Some(0) => return Err(power_loss_error()),
             Some(left) => *left -= 1,
             None => {}
         }
-        self.darken(state.fuse == Some(0));
+        self.set_powered_off(state.ops_until_power_loss == Some(0));
         Ok(())
     }
 
-    /// How long the next access takes.
+    /// Returns a random duration for the next access.
     pub(crate) fn delay(&self) -> Duration {
-        let most = self.lock().slow;
-        if most.is_zero() { most } else { most.mul_f64(rng().random()) }
+        let max_delay = self.lock().max_delay;
+        if max_delay.is_zero() { max_delay } else { max_delay.mul_f64(rng().random()) }
     }
 
-    /// Every access takes up to so long.
-    pub(crate) fn slow(&self, most: Duration) {
-        self.lock().slow = most;
+    /// Makes every access take up to `max_delay`.
+    pub(crate) fn set_max_delay(&self, max_delay: Duration) {
+        self.lock().max_delay = max_delay;
     }
 
-    /// No room left, or room again.
+    /// Makes the disk full, or frees space again.
     pub(crate) fn set_full(&self, full: bool) {
         self.lock().full = full;
     }
@@ -122,45 +123,46 @@ impl Disk {
         self.lock().full
     }
 
-    /// The power fails after so many more changes.
-    pub(crate) fn set_fuse(&self, changes: u64) {
+    /// Makes the power fail after `changes` more operations.
+    pub(crate) fn fail_power_after(&self, changes: u64) {
         let mut state = self.lock();
-        // It has failed already. Tasks that were due since would never be woken again.
-        if self.burnt() {
+        // Do not restore power that has already failed: tasks that became due since then would
+        // never be woken.
+        if self.is_powered_off() {
             return;
         }
-        state.fuse = Some(changes);
-        self.darken(changes == 0);
+        state.ops_until_power_loss = Some(changes);
+        self.set_powered_off(changes == 0);
     }
 
-    /// It will not fail.
-    pub(crate) fn clear_fuse(&self) {
-        self.lock().fuse = None;
-        self.darken(false);
+    /// Cancels a scheduled power loss.
+    pub(crate) fn cancel_power_loss(&self) {
+        self.lock().ops_until_power_loss = None;
+        self.set_powered_off(false);
     }
 
-    /// True once the power has failed.
-    pub(crate) fn burnt(&self) -> bool {
-        self.dark.load(Ordering::Relaxed)
+    /// Returns true once the power has failed.
+    pub(crate) fn is_powered_off(&self) -> bool {
+        self.powered_off.load(Ordering::Relaxed)
     }
 
-    /// How often something was synced.
-    pub(crate) fn syncs(&self) -> u64 {
+    /// Returns the number of syncs so far.
+    pub(crate) fn sync_count(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// The agent is dead: its handles are, too.
-    pub(crate) fn detach(&self) {
+    /// Invalidates all file handles, after the agent has died.
+    pub(crate) fn invalidate_handles(&self) {
         let mut state = self.lock();
-        state.life += 1;
+        state.run_id += 1;
     }
 
-    /// What is left after a power loss.
+    /// Reduces the disk to a random state that could survive a power loss, and restores the power.
     pub(crate) fn power_loss(&self) {
         let mut state = self.lock();
-        state.life += 1;
-        state.fuse = None;
-        self.darken(false);
+        state.run_id += 1;
+        state.ops_until_power_loss = None;
+        self.set_powered_off(false);
         let mut rng = rng();
         let files = &mut state.files;
         if rng.random_bool(0.5) {
@@ -168,28 +170,29 @@ impl Disk {
         } else {
             files.synced_names = files.names.clone();
         }
-        files.names.retain(|path, _| !in_memory(path));
-        files.synced_names.retain(|path, _| !in_memory(path));
+        files.names.retain(|path, _| !is_on_tmpfs(path));
+        files.synced_names.retain(|path, _| !is_on_tmpfs(path));
         for content in files.contents.values_mut() {
-            let since = content.rewind();
+            let unsynced = content.rewind();
             match rng.random_range(0..4) {
                 0 => {}
-                1 => since.iter().for_each(|change| content.apply(change)),
-                // Up to one of them, which is torn.
-                2 if !since.is_empty() => {
-                    let last = rng.random_range(0..since.len());
-                    since[..last].iter().for_each(|change| content.apply(change));
-                    scatter(content, &since[last]);
+                1 => unsynced.iter().for_each(|change| content.apply(change)),
+                // Keep the changes up to a random one, which is torn.
+                2 if !unsynced.is_empty() => {
+                    let last = rng.random_range(0..unsynced.len());
+                    unsynced[..last].iter().for_each(|change| content.apply(change));
+                    apply_torn(content, &unsynced[last]);
                 }
-                _ => since.iter().for_each(|change| scatter(content, change)),
+                _ => unsynced.iter().for_each(|change| apply_torn(content, change)),
             }
             content.sync();
         }
-        files.tidy();
+        files.drop_unlinked();
     }
 
-    /// Everything under a directory of another disk at this moment, under another name, synced.
-    pub(crate) fn copy(&self, other: &Self, from: &Path, to: &Path) {
+    /// Copies the current contents of the directory `from` on `other` to the directory `to`, and
+    /// syncs them.
+    pub(crate) fn copy_dir(&self, other: &Self, from: &Path, to: &Path) {
         let found: Vec<(PathBuf, Content)> = {
             let other = other.lock();
             let names = other.files.names.iter();
@@ -199,52 +202,51 @@ impl Disk {
         let files = &mut self.lock().files;
         for (path, mut content) in found {
             content.sync();
-            files.next += 1;
-            let id = files.next;
+            files.last_id += 1;
+            let id = files.last_id;
             files.names.insert(path.clone(), id);
             files.synced_names.insert(path, id);
             files.contents.insert(id, content);
         }
     }
 
-    /// Everything under a directory is gone.
+    /// Deletes everything under `directory`.
     pub(crate) fn wipe(&self, directory: &Path) {
         let mut state = self.lock();
         state.files.names.retain(|path, _| !path.starts_with(directory));
         state.files.synced_names.retain(|path, _| !path.starts_with(directory));
-        state.files.tidy();
+        state.files.drop_unlinked();
     }
 }
 
 impl Files {
-    fn tidy(&mut self) {
+    fn drop_unlinked(&mut self) {
         let (names, synced) = (&self.names, &self.synced_names);
         self.contents.retain(|id, _| names.values().chain(synced.values()).any(|n| n == id));
     }
 }
 
-/// What the file system offers.
 impl weft_host::disk::Disk for Disk {
     fn exists(&self, path: &Path) -> bool {
         self.lock().files.names.contains_key(path)
     }
 
     fn find(&self, path: &Path) -> io::Result<FileId> {
-        self.lock().files.names.get(path).copied().ok_or_else(gone)
+        self.lock().files.names.get(path).copied().ok_or_else(not_found_error)
     }
 
     fn create(&self, path: &Path) -> io::Result<FileId> {
         let mut state = self.lock();
-        self.spend(&mut state)?;
+        self.count_operation(&mut state)?;
         if state.full {
-            return Err(full());
+            return Err(disk_full_error());
         }
         let files = &mut state.files;
         if let Some(id) = files.names.get(path) {
             return Ok(*id);
         }
-        files.next += 1;
-        let id = files.next;
+        files.last_id += 1;
+        let id = files.last_id;
         files.names.insert(path.to_owned(), id);
         files.contents.insert(id, Content::default());
         Ok(id)
@@ -252,22 +254,22 @@ impl weft_host::disk::Disk for Disk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        self.spend(&mut state)?;
-        state.files.names.remove(path).map(drop).ok_or_else(gone)
+        self.count_operation(&mut state)?;
+        state.files.names.remove(path).map(drop).ok_or_else(not_found_error)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        self.spend(&mut state)?;
-        let id = state.files.names.remove(from).ok_or_else(gone)?;
+        self.count_operation(&mut state)?;
+        let id = state.files.names.remove(from).ok_or_else(not_found_error)?;
         state.files.names.insert(to.to_owned(), id);
         Ok(())
     }
 
-    /// Names in a directory are on disk from now on.
-    fn sync_names(&self, directory: &Path) -> io::Result<()> {
+    /// Makes the entries of `directory` durable.
+    fn sync_dir(&self, directory: &Path) -> io::Result<()> {
         let mut state = self.lock();
-        self.spend(&mut state)?;
+        self.count_operation(&mut state)?;
         state.syncs += 1;
         let files = &mut state.files;
         files.synced_names.retain(|path, _| path.parent() != Some(directory));
@@ -277,11 +279,11 @@ impl weft_host::disk::Disk for Disk {
         Ok(())
     }
 
-    fn life(&self) -> u64 {
-        self.lock().life
+    fn current_run(&self) -> u64 {
+        self.lock().run_id
     }
 
-    /// How many names a file has.
+    /// Returns the file's link count.
     fn links(&self, id: FileId) -> u64 {
         self.lock().files.names.values().filter(|known| **known == id).count() as u64
     }
@@ -297,20 +299,20 @@ impl weft_host::disk::Disk for Disk {
         Ok(())
     }
 
-    fn write(&self, life: u64, id: FileId, at: usize, bytes: &[u8]) -> io::Result<()> {
-        self.change(life, id, |content| content.write(at, bytes))
+    fn write(&self, run_id: u64, id: FileId, at: usize, bytes: &[u8]) -> io::Result<()> {
+        self.change(run_id, id, |content| content.write(at, bytes))
     }
 
-    fn set_len(&self, life: u64, id: FileId, length: usize) -> io::Result<()> {
-        self.change(life, id, |content| content.set_len(length))
+    fn set_len(&self, run_id: u64, id: FileId, length: usize) -> io::Result<()> {
+        self.change(run_id, id, |content| content.set_len(length))
     }
 
-    fn sync(&self, life: u64, id: FileId) -> io::Result<()> {
+    fn sync(&self, run_id: u64, id: FileId) -> io::Result<()> {
         let mut state = self.lock();
-        if state.life != life {
+        if state.run_id != run_id {
             return Ok(());
         }
-        self.spend(&mut state)?;
+        self.count_operation(&mut state)?;
         state.syncs += 1;
         if let Some(content) = state.files.contents.get_mut(&id) {
             content.sync();
@@ -320,14 +322,14 @@ impl weft_host::disk::Disk for Disk {
 }
 
 impl Disk {
-    fn change(&self, life: u64, id: FileId, change: impl FnOnce(&mut Content)) -> io::Result<()> {
+    fn change(&self, run_id: u64, id: FileId, change: impl FnOnce(&mut Content)) -> io::Result<()> {
         let mut state = self.lock();
-        if state.life != life {
+        if state.run_id != run_id {
             return Ok(());
         }
-        self.spend(&mut state)?;
+        self.count_operation(&mut state)?;
         if state.full {
-            return Err(full());
+            return Err(disk_full_error());
         }
         let Some(content) = state.files.contents.get_mut(&id) else { return Ok(()) };
         change(content);
@@ -340,27 +342,27 @@ mod tests {
     use proptest::prelude::*;
     use weft_host::disk::Disk as _;
 
-    use super::content::PAGE;
+    use super::content::PAGE_SIZE;
     use super::*;
 
     fn any_change() -> impl Strategy<Value = Change> {
-        let write = (0..3 * PAGE, prop::collection::vec(any::<u8>(), 0..700));
-        let pages = (0..4_usize, 1..3_usize, any::<u8>(), 0..3 * PAGE);
+        let write = (0..3 * PAGE_SIZE, prop::collection::vec(any::<u8>(), 0..700));
+        let pages = (0..4_usize, 1..3_usize, any::<u8>(), 0..3 * PAGE_SIZE);
         let page_wise = |(at, count, byte, filled): (usize, usize, u8, usize)| {
-            let mut bytes = vec![byte; count * PAGE];
+            let mut bytes = vec![byte; count * PAGE_SIZE];
             let end = filled.min(bytes.len());
             bytes[end..].fill(0);
-            Change::Write(at * PAGE, bytes)
+            Change::Write(at * PAGE_SIZE, bytes)
         };
         prop_oneof![
             write.prop_map(|(at, bytes)| Change::Write(at, bytes)),
             pages.prop_map(page_wise),
-            (0..5 * PAGE).prop_map(Change::Length),
-            (0..5_usize).prop_map(|pages| Change::Length(pages * PAGE)),
+            (0..5 * PAGE_SIZE).prop_map(Change::Length),
+            (0..5_usize).prop_map(|pages| Change::Length(pages * PAGE_SIZE)),
         ]
     }
 
-    /// A file as it would be if nobody had to find the way back.
+    /// Applies a change to the reference model: a plain byte vector without an undo log.
     fn apply(data: &mut Vec<u8>, change: &Change) {
         match change {
             Change::Write(at, bytes) => {
@@ -373,28 +375,28 @@ mod tests {
         }
     }
 
-    fn all(content: &Content) -> Vec<u8> {
+    fn read_all(content: &Content) -> Vec<u8> {
         let mut out = vec![1; content.length];
         content.read(0, &mut out);
         out
     }
 
     #[test]
-    fn a_new_fuse_does_not_bring_the_power_back() {
+    fn scheduling_another_power_loss_does_not_restore_power() {
         let disk = Disk::default();
-        disk.set_fuse(1);
+        disk.fail_power_after(1);
         disk.create(Path::new("a")).unwrap();
-        assert!(disk.burnt());
-        disk.set_fuse(7);
-        assert!(disk.burnt() && disk.create(Path::new("b")).is_err());
+        assert!(disk.is_powered_off());
+        disk.fail_power_after(7);
+        assert!(disk.is_powered_off() && disk.create(Path::new("b")).is_err());
         disk.power_loss();
-        assert!(!disk.burnt() && disk.create(Path::new("b")).is_ok());
+        assert!(!disk.is_powered_off() && disk.create(Path::new("b")).is_ok());
     }
 
     proptest! {
-        /// What was synced, and what came after it, are both found again.
+        /// Rewinding restores the synced contents and returns all later changes.
         #[test]
-        fn the_way_back_is_known(
+        fn rewind_restores_synced_contents_and_returns_later_changes(
             before in prop::collection::vec(any_change(), 0..5),
             after in prop::collection::vec(any_change(), 0..9),
         ) {
@@ -403,13 +405,13 @@ mod tests {
             content.sync();
             before.iter().for_each(|change| apply(&mut plain, change));
             after.iter().for_each(|change| content.apply(change));
-            let now = all(&content);
+            let now = read_all(&content);
             let since = content.rewind();
-            prop_assert_eq!(&all(&content), &plain);
+            prop_assert_eq!(&read_all(&content), &plain);
             since.iter().for_each(|change| apply(&mut plain, change));
             prop_assert_eq!(&now, &plain);
             since.iter().for_each(|change| content.apply(change));
-            prop_assert_eq!(all(&content), plain);
+            prop_assert_eq!(read_all(&content), plain);
         }
     }
 }

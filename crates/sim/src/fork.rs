@@ -1,9 +1,9 @@
-//! Many ends for one beginning. Founding a cluster and bringing it into trouble is most of
-//! what a schedule costs: at every `chance` of a run the process forks, each child lives a
-//! future of its own from there, and the run goes on.
+//! Branches that share the beginning of a run. Most of a schedule's cost is bootstrapping the
+//! cluster and getting it into trouble. So the process forks at every `chance` action: each child
+//! runs its own continuation from there, and then the parent run continues.
 //!
-//! The schedule of a child is one like all others: the beginning of the run, then `chance`
-//! with a number of its own, then its own faults. It replays alone.
+//! A child's schedule is an ordinary one: the beginning of the parent run, a `chance` action with
+//! its own seed, and then its own faults. It can be replayed on its own.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,187 +16,190 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork};
 use serde::{Deserialize, Serialize};
 
-use super::host::mix;
-use super::run::{Report, run_all};
+use super::host::splitmix64;
+use super::run::{Report, run_with_forks};
 use super::schedule::Schedule;
 
-/// How a process ends that has told what came of its run. One that panics ends with 0.
-const TOLD: i32 = 3;
+/// Exit code of a process that has reported its result. A process that panics exits with 0.
+const EXIT_REPORTED: i32 = 3;
 
-/// What came of a schedule, on its way from the process that ran it.
+/// The result of a schedule, as sent by the process that ran it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct RunResult {
     pub(crate) schedule: String,
     pub(crate) broken: Option<String>,
-    /// Of its trace, if it parted from another: alone it must come to the same.
+    /// The trace hash, if the run is a branch. Replaying it on its own must give the same hash.
     pub(crate) hash: Option<u64>,
-    /// Of the part that no other schedule has counted.
+    /// Virtual time, excluding the part that the parent run accounts for.
     pub(crate) time: Duration,
     pub(crate) counts: BTreeMap<String, u64>,
 }
 
-/// What a run had come to when the process forked.
+/// The virtual time and the counters of a run at the moment of a fork.
 #[derive(Debug, Clone, Default)]
-struct Before {
+struct ForkPoint {
     time: Duration,
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// The forks of one run.
+/// Forks the branches of one run and reports their results.
 pub(crate) struct Forks {
     out: File,
-    /// Children at every `chance`.
-    each: u64,
-    until: Instant,
-    /// In a child: what it runs, and since when.
-    own: Option<(Schedule, Before)>,
+    /// Number of children at every `chance` action.
+    branch_count: u64,
+    deadline: Instant,
+    /// In a child: its schedule, and the point at which it was forked.
+    branch: Option<(Schedule, ForkPoint)>,
 }
 
 impl Forks {
-    /// `each` children at every `chance` until `until`.
-    pub(crate) fn new(out: File, each: u64, until: Instant) -> Self {
-        Self { out, each, until, own: None }
+    /// Forks `branch_count` children at every `chance` action until `deadline`.
+    pub(crate) fn new(out: File, branch_count: u64, deadline: Instant) -> Self {
+        Self { out, branch_count, deadline, branch: None }
     }
 
-    /// Runs a schedule and all that part from it, in a process of its own: what a run leaves of
-    /// the heap, every fork of the next ones would copy.
+    /// Runs a schedule and all its branches in a new process. Otherwise every later fork would copy
+    /// the heap that this run leaves behind.
     pub(crate) fn run(&mut self, schedule: &Schedule) {
-        match split() {
+        match fork_process() {
             None => {
-                run_all(schedule, false, Some(self));
-                leave(0)
+                run_with_forks(schedule, false, Some(self));
+                exit_immediately(0)
             }
-            Some(child) => self.bury(child, schedule),
+            Some(child) => self.wait_for_child(child, schedule),
         }
     }
 
-    /// The action at `place` is a `chance`: children live and end here. Returns the schedule
-    /// that goes on in a child, and nothing in the run itself.
-    pub(crate) fn part(
+    /// Forks children at the `chance` action with this `index`, and waits for each to exit. Returns
+    /// the branch's schedule in a child, and `None` in the parent.
+    pub(crate) fn fork_branches(
         &mut self,
         schedule: &Schedule,
-        place: usize,
-        reached: impl Fn() -> (Duration, BTreeMap<&'static str, u64>),
+        index: usize,
+        progress: impl Fn() -> (Duration, BTreeMap<&'static str, u64>),
     ) -> Option<&Schedule> {
-        if self.own.is_some() {
+        if self.branch.is_some() {
             return None;
         }
-        let mut number = schedule.seed ^ ((place as u64 + 1) << 32);
-        for _ in 0..self.each {
-            if Instant::now() >= self.until {
+        let mut number = schedule.seed ^ ((index as u64 + 1) << 32);
+        for _ in 0..self.branch_count {
+            if Instant::now() >= self.deadline {
                 return None;
             }
-            let own = schedule.branch(place, mix(&mut number) >> 32);
-            match split() {
+            let branch = schedule.branch(index, splitmix64(&mut number) >> 32);
+            match fork_process() {
                 None => {
-                    let (time, counts) = reached();
-                    self.own = Some((own, Before { time, counts }));
-                    return self.own.as_ref().map(|(own, _)| own);
+                    let (time, counts) = progress();
+                    self.branch = Some((branch, ForkPoint { time, counts }));
+                    return self.branch.as_ref().map(|(branch, _)| branch);
                 }
-                Some(child) => self.bury(child, &own),
+                Some(child) => self.wait_for_child(child, &branch),
             }
         }
         None
     }
 
-    /// Waits for a child. One that could not tell how it ended has broken something.
-    fn bury(&mut self, child: Pid, schedule: &Schedule) {
-        let ended = waitpid(child, None);
-        if !matches!(ended, Ok(WaitStatus::Exited(_, TOLD))) {
-            let broken = Some(format!("the simulation itself ended: {ended:?}"));
+    /// Waits for a child. If it exited without reporting a result, reports its schedule as failed.
+    fn wait_for_child(&mut self, child: Pid, schedule: &Schedule) {
+        let status = waitpid(child, None);
+        if !matches!(status, Ok(WaitStatus::Exited(_, EXIT_REPORTED))) {
+            let broken = Some(format!("the simulation itself ended: {status:?}"));
             let schedule = schedule.to_string();
             let (time, counts) = Default::default();
-            send(&mut self.out, &Record { schedule, broken, hash: None, time, counts });
+            send(&mut self.out, &RunResult { schedule, broken, hash: None, time, counts });
         }
     }
 
-    /// Tells what came of a run. Its process ends with it.
-    pub(crate) fn end(&mut self, schedule: &Schedule, report: &Report) -> ! {
-        let none = Before::default();
-        let (schedule, before) = match &self.own {
-            Some((own, before)) => (own, before),
+    /// Reports the result of a run and exits the process.
+    pub(crate) fn report_and_exit(&mut self, schedule: &Schedule, report: &Report) -> ! {
+        let none = ForkPoint::default();
+        let (schedule, before) = match &self.branch {
+            Some((branch, before)) => (branch, before),
             None => (schedule, &none),
         };
         let new = |(what, count): (&&'static str, &u64)| {
             let count = count.saturating_sub(*before.counts.get(what).unwrap_or(&0));
             (count > 0).then(|| ((*what).to_owned(), count))
         };
-        let record = Record {
+        let result = RunResult {
             schedule: schedule.to_string(),
-            broken: report.broken.clone(),
-            hash: self.own.is_some().then_some(report.hash),
+            broken: report.violation.clone(),
+            hash: self.branch.is_some().then_some(report.hash),
             time: report.time - before.time,
             counts: report.counts.iter().filter_map(new).collect(),
         };
-        send(&mut self.out, &record);
-        leave(TOLD)
+        send(&mut self.out, &result);
+        exit_immediately(EXIT_REPORTED)
     }
 }
 
-/// A line for whoever started this process. Without anybody there is nothing left to do, nor
-/// for those who wait for it.
-fn send(out: &mut File, record: &Record) {
-    let mut line = serde_json::to_vec(record).unwrap();
+/// Writes a result as one line to the campaign process. Exits if the reader is gone, because the
+/// remaining work is then pointless. Waiting parents then do the same.
+fn send(out: &mut File, result: &RunResult) {
+    let mut line = serde_json::to_vec(result).unwrap();
     line.push(b'\n');
     if out.write_all(&line).is_err() {
-        leave(0);
+        exit_immediately(0);
     }
 }
 
-/// The other process, or nothing in it.
+/// Forks. Returns the child's PID in the parent, and `None` in the child.
 #[allow(unsafe_code, reason = "the copy of a whole run is what this is about")]
-fn split() -> Option<Pid> {
-    // SAFETY: simulations run on the only busy thread of their process: no other holds a lock.
+fn fork_process() -> Option<Pid> {
+    // SAFETY: a simulation runs on the only busy thread of its process, so no other thread holds a
+    // lock.
     match unsafe { fork() }.unwrap() {
         ForkResult::Parent { child } => Some(child),
         ForkResult::Child => None,
     }
 }
 
-/// Ends this process as it stands: what its test harness would do at the end is not its own.
+/// Exits immediately, without running the exit handlers of the test harness, which belong to the
+/// parent.
 #[allow(unsafe_code, reason = "no safe function ends a process without its exit handlers")]
-fn leave(code: i32) -> ! {
-    // SAFETY: has no preconditions.
+fn exit_immediately(code: i32) -> ! {
+    // SAFETY: `_exit` has no preconditions.
     unsafe { nix::libc::_exit(code) }
 }
 
-/// A process beside this one that runs schedules.
+/// A child process that runs schedules.
 pub(crate) struct Worker {
     process: Pid,
-    told: BufReader<PipeReader>,
+    reader: BufReader<PipeReader>,
 }
 
 impl Worker {
-    /// Starts `work`, which writes to the file it is given. Before any thread is started.
+    /// Forks a process that calls `work` with a pipe for its results. Must be called before any
+    /// thread is started.
     pub(crate) fn start(work: impl FnOnce(File)) -> Self {
-        let (told, out) = pipe().unwrap();
-        let Some(process) = split() else {
-            drop(told);
+        let (reader, out) = pipe().unwrap();
+        let Some(process) = fork_process() else {
+            drop(reader);
             work(OwnedFd::from(out).into());
-            leave(0)
+            exit_immediately(0)
         };
-        Self { process, told: BufReader::new(told) }
+        Self { process, reader: BufReader::new(reader) }
     }
 
     pub(crate) fn process(&self) -> Pid {
         self.process
     }
 
-    /// What it has to say, until it has ended.
-    pub(crate) fn records(self) -> impl Iterator<Item = Record> {
-        self.told.lines().map_while(Result::ok).map(|line| serde_json::from_str(&line).unwrap())
+    /// Yields the worker's results until it exits.
+    pub(crate) fn results(self) -> impl Iterator<Item = RunResult> {
+        self.reader.lines().map_while(Result::ok).map(|line| serde_json::from_str(&line).unwrap())
     }
 }
 
-/// Ends workers, whatever they do. Their children notice that nobody listens.
-pub(crate) fn stop(workers: &[Pid]) {
+/// Kills the workers. Their children exit when they find the pipe closed.
+pub(crate) fn kill_workers(workers: &[Pid]) {
     for worker in workers {
         let _ = kill(*worker, Signal::SIGKILL);
     }
 }
 
-/// Waits for the end of workers.
-pub(crate) fn join(workers: &[Pid]) {
+/// Waits for the workers to exit.
+pub(crate) fn wait_for_workers(workers: &[Pid]) {
     for worker in workers {
         let _ = waitpid(*worker, None);
     }

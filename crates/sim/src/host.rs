@@ -1,7 +1,7 @@
-//! The machine's part of a simulation: wall clocks that can be wrong, random numbers from the seed,
-//! tasks that belong to a process which can be stopped or killed.
+//! The simulated operating system: wall clocks that can be wrong, seeded random numbers, and tasks
+//! that belong to a process that can be stopped or killed.
 //!
-//! One thread runs one simulation at a time, so its state is the thread's own.
+//! A thread runs one simulation at a time, so the state is thread-local.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use weft_host::disk::Disk;
 use weft_host::machine::{self, Simulation};
 
 use super::disk;
-use super::machine::{MOUNT, Machine, disk_of};
+use super::machine::{MOUNT_POINT, Machine, disk_of};
 
 pub(crate) use weft_host::machine::{rng, spawn};
 
@@ -26,42 +26,43 @@ pub(crate) use weft_host::machine::{rng, spawn};
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 
 thread_local! {
-    static STATE: Cell<Option<u64>> = const { Cell::new(None) };
+    static RNG_STATE: Cell<Option<u64>> = const { Cell::new(None) };
     static START: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Makes this thread a simulation until dropped. Within a paused runtime.
-pub(crate) struct Installed(());
+/// Makes this thread run a simulation until it is dropped. Must be created in a tokio runtime with
+/// paused time.
+pub(crate) struct SimulationGuard(());
 
-impl Installed {
+impl SimulationGuard {
     pub(crate) fn new(seed: u64) -> Self {
-        answer();
-        STATE.set(Some(seed));
+        install_simulation();
+        RNG_STATE.set(Some(seed));
         START.set(Some(Instant::now()));
         Self(())
     }
 }
 
-impl Drop for Installed {
+impl Drop for SimulationGuard {
     fn drop(&mut self) {
-        STATE.set(None);
+        RNG_STATE.set(None);
         START.set(None);
-        answer();
+        install_simulation();
     }
 }
 
-/// Virtual time since the start of the run.
+/// Returns the virtual time since the start of the run.
 pub(crate) fn elapsed() -> Duration {
     START.get().map_or(Duration::ZERO, |start| start.elapsed())
 }
 
-/// Simulated Unix time without any clock's error.
-pub(crate) fn true_ms() -> u64 {
+/// Returns the simulated Unix time, without any machine's clock error.
+pub(crate) fn true_time_ms() -> u64 {
     EPOCH_MS + u64::try_from(elapsed().as_millis()).unwrap()
 }
 
-/// One step of SplitMix64.
-pub(crate) fn mix(state: &mut u64) -> u64 {
+/// Advances a SplitMix64 generator and returns its next value.
+pub(crate) fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -69,50 +70,50 @@ pub(crate) fn mix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// What this thread answers instead of the machine.
-struct Answers;
+/// Provides this thread's simulated clock, random numbers and disks.
+struct ThreadSimulation;
 
-impl Simulation for Answers {
+impl Simulation for ThreadSimulation {
     fn now_ms(&self) -> Option<u64> {
-        START.get().map(|_| true_ms())
+        START.get().map(|_| true_time_ms())
     }
 
     fn random(&self) -> Option<u64> {
-        let mut state = STATE.get()?;
-        let out = mix(&mut state);
-        STATE.set(Some(state));
+        let mut state = RNG_STATE.get()?;
+        let out = splitmix64(&mut state);
+        RNG_STATE.set(Some(state));
         Some(out)
     }
 
     fn disk(&self, path: &Path) -> Option<Arc<dyn Disk>> {
-        let place = path.strip_prefix(MOUNT).ok()?;
-        let number = place.components().next()?.as_os_str().to_str()?.parse().ok()?;
+        let relative_path = path.strip_prefix(MOUNT_POINT).ok()?;
+        let number = relative_path.components().next()?.as_os_str().to_str()?.parse().ok()?;
         disk_of(number).map(|disk| disk as Arc<dyn Disk>)
     }
 }
 
-/// This thread's disks, clocks and chance are simulated where there are such.
-pub(crate) fn answer() {
-    machine::simulate(Some(&Answers));
+/// Makes this thread use the simulated disks, clock and random numbers wherever they exist.
+pub(crate) fn install_simulation() {
+    machine::set_simulation(Some(&ThreadSimulation));
 }
 
-/// Chance begins anew, from this number.
+/// Reseeds the random number generator.
 pub(crate) fn reseed(seed: u64) {
-    STATE.set(Some(seed));
+    RNG_STATE.set(Some(seed));
 }
 
-/// One life of an agent: its tasks run, stand still, or are gone, all together.
+/// The process of one agent run. Its tasks run, pause and die together.
 pub(crate) struct Process {
     pub(crate) machine: Arc<Machine>,
     stopped: AtomicBool,
     dead: AtomicBool,
     waiting: Mutex<Vec<Waker>>,
-    /// How many tasks there have been.
-    started: AtomicU64,
-    /// Those that have not ended, in the order of their start. (Whoever has a handle keeps the
-    /// memory of a task, and most tasks serve one message.)
+    /// Number of tasks that were ever spawned.
+    task_count: AtomicU64,
+    /// The unfinished tasks, in spawn order. Finished tasks are removed, because a handle keeps a
+    /// task's memory alive and most tasks serve a single message.
     tasks: Mutex<BTreeMap<u64, AbortHandle>>,
-    ends: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    exit_hooks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Process {
@@ -122,24 +123,24 @@ impl Process {
             stopped: AtomicBool::new(false),
             dead: AtomicBool::new(false),
             waiting: Mutex::default(),
-            started: AtomicU64::new(0),
+            task_count: AtomicU64::new(0),
             tasks: Mutex::default(),
-            ends: Mutex::default(),
+            exit_hooks: Mutex::default(),
         })
     }
 
-    /// A task of this process.
+    /// Spawns a task that belongs to this process.
     pub(crate) fn spawn<F>(self: &Arc<Self>, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
         let process: Arc<dyn machine::Process> = Arc::clone(self) as _;
-        machine::spawn_by(&process, future)
+        machine::spawn_in_process(&process, future)
     }
 
-    /// What is done once the process is dead.
-    pub(crate) fn at_end(&self, end: impl FnOnce() + Send + 'static) {
-        self.ends.lock().unwrap().push(Box::new(end));
+    /// Registers a hook that runs when the process is killed.
+    pub(crate) fn on_exit(&self, hook: impl FnOnce() + Send + 'static) {
+        self.exit_hooks.lock().unwrap().push(Box::new(hook));
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -150,19 +151,20 @@ impl Process {
         !self.dead.load(Ordering::Relaxed)
     }
 
-    /// SIGSTOP: time goes on, nothing runs.
+    /// Simulates SIGSTOP: time passes, but no task runs.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// SIGCONT.
+    /// Simulates SIGCONT.
     pub(crate) fn resume(&self) {
         self.stopped.store(false, Ordering::Relaxed);
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap());
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// SIGKILL: every task ends where it waits. Done when it returns.
+    /// Simulates SIGKILL: aborts every task at its current await point, and returns when all are
+    /// gone.
     pub(crate) async fn kill(&self) {
         self.dead.store(true, Ordering::Relaxed);
         self.resume();
@@ -176,21 +178,21 @@ impl Process {
                 tokio::task::yield_now().await;
             }
         }
-        let ends = std::mem::take(&mut *self.ends.lock().unwrap());
-        ends.into_iter().for_each(|end| end());
+        let hooks = std::mem::take(&mut *self.exit_hooks.lock().unwrap());
+        hooks.into_iter().for_each(|hook| hook());
     }
 }
 
 impl machine::Process for Process {
     fn next_task(&self) -> u64 {
-        self.started.fetch_add(1, Ordering::Relaxed)
+        self.task_count.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn started(&self, task: u64, handle: AbortHandle) {
+    fn task_started(&self, task: u64, handle: AbortHandle) {
         self.tasks.lock().unwrap().insert(task, handle);
     }
 
-    fn ended(&self, task: u64) {
+    fn task_ended(&self, task: u64) {
         self.tasks.lock().unwrap().remove(&task);
     }
 
@@ -199,8 +201,9 @@ impl machine::Process for Process {
             self.waiting.lock().unwrap().push(waker.clone());
             return false;
         }
-        // Whoever looks after the machines ends it.
-        !(disk::power_failed() && self.machine.disk.burnt())
+        // After a power loss, the task must not run. The simulation's main loop will kill the
+        // process.
+        !(disk::has_any_power_failed() && self.machine.disk.is_powered_off())
     }
 
     fn disk_delay(&self) -> Duration {
@@ -217,14 +220,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_process_keeps_nothing_of_tasks_that_have_ended() {
+    async fn a_process_drops_the_handles_of_finished_tasks() {
         let process = Process::new(Machine::new(1));
         let tasks = || process.tasks.lock().unwrap().len();
         process.spawn(async {}).await.unwrap();
-        let waits = process.spawn(std::future::pending::<()>());
+        let pending = process.spawn(std::future::pending::<()>());
         assert_eq!(tasks(), 1);
         process.kill().await;
-        assert!(waits.await.unwrap_err().is_cancelled());
+        assert!(pending.await.unwrap_err().is_cancelled());
         assert_eq!(tasks(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The data plane of a node: the real plan against a kernel that is a value.
+//! A node's data plane: the real planner, applied to an in-memory model of the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,9 +11,11 @@ use weft_proto::names::VXLAN;
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::follow::{GATHER, SETTLING, WRITE};
-use weft_agent::daemon::{SETTLE_AT_MOST, intent};
-use weft_agent::nodes::peers::{PeerBook, departed};
+use weft_agent::daemon::follow::{
+    MIN_SAVE_INTERVAL, SETTLING_PUBLISH_INTERVAL, VIEW_BATCH_INTERVAL,
+};
+use weft_agent::daemon::{MAX_SETTLING_PERIOD, intent};
+use weft_agent::nodes::peers::{PeerCache, departed};
 use weft_dataplane::desired::{NodeFacts, desired, desired_pods};
 use weft_dataplane::intent::Intent;
 use weft_dataplane::model::{Observed, Target, Via};
@@ -21,125 +23,135 @@ use weft_dataplane::plan::plan;
 use weft_host::machine;
 use weft_mesh::net::PeerNet;
 
-/// See the module.
-pub(crate) struct Kernel {
+/// Keeps a machine's kernel model in sync with its agent.
+pub(crate) struct KernelSync {
     world: Arc<World>,
     number: usize,
     agent: Arc<Agent>,
-    book: PeerBook,
-    /// By what the kernel was made last, and where the machine was.
-    made: Option<(Intent, IpAddr)>,
-    /// What that came from: ledger, generation of the leases, place, whether the agent is young.
-    seen: Option<(Arc<Ledger>, (u64, IpAddr, bool))>,
-    /// The book of peers has changed since.
-    learnt: bool,
+    peer_cache: PeerCache,
+    /// The intent that was last applied, and the machine's address at that time.
+    applied: Option<(Intent, IpAddr)>,
+    /// The inputs of that intent: the ledger, the lease generation, the machine's address, and
+    /// whether the agent started recently.
+    last_inputs: Option<(Arc<Ledger>, (u64, IpAddr, bool))>,
+    /// The peer cache has changed since then.
+    peers_changed: bool,
 }
 
-impl Kernel {
+impl KernelSync {
     pub(crate) async fn new(world: &Arc<World>, number: usize, agent: &Arc<Agent>) -> Self {
-        let book = PeerBook::open(&agent.process.machine.state_dir());
+        let peer_cache = PeerCache::open(&agent.process.machine.state_dir());
         let (world, agent) = (Arc::clone(world), Arc::clone(agent));
-        Self { world, number, agent, book, made: None, seen: None, learnt: false }
+        Self {
+            world,
+            number,
+            agent,
+            peer_cache,
+            applied: None,
+            last_inputs: None,
+            peers_changed: false,
+        }
     }
 
-    /// As `daemon::follow::run`.
+    /// Mirrors the agent's `daemon::follow::run`.
     pub(crate) async fn follow(mut self) {
         let agent = Arc::clone(&self.agent);
         let mut ledgers = agent.consensus.subscribe();
         let mut views = agent.mesh.watch();
         let mut leases = agent.ipam.watch();
-        let (mut look_at, mut write_at) = (Instant::now(), Instant::now());
+        let (mut next_view_check, mut next_write) = (Instant::now(), Instant::now());
         let mut unwritten = false;
         let mut ranges = Vec::new();
         loop {
             let ledger = ledgers.borrow_and_update().clone();
             leases.borrow_and_update();
             if ledger.cluster().is_some() {
-                agent.ipam.follow(&ledger);
+                agent.ipam.sync_with_ledger(&ledger);
                 if ranges != ledger.ranges() {
                     ranges = ledger.ranges().to_vec();
                     agent.mesh.set_ranges(ranges.clone(), ledger.former_ranges().to_vec());
                 }
-                if Instant::now() >= look_at {
-                    look_at = Instant::now() + GATHER;
-                    self.welcome_back();
+                if Instant::now() >= next_view_check {
+                    next_view_check = Instant::now() + VIEW_BATCH_INTERVAL;
+                    self.readmit_members();
                     let view = views.borrow_and_update().clone();
                     let gone = departed(&view, &ledger);
                     if !gone.is_empty() {
                         agent.mesh.expire(&gone);
                     }
-                    let news = self.book.learn(&view, agent.me);
-                    unwritten |= news;
-                    self.learnt |= news;
-                    self.book.keep(|node| ledger.member(node).is_some());
+                    let peers_changed = self.peer_cache.update(&view, agent.me);
+                    unwritten |= peers_changed;
+                    self.peers_changed |= peers_changed;
+                    self.peer_cache.retain_members(|node| ledger.member(node).is_some());
                 }
-                if self.has_news(&ledger) {
+                if self.have_inputs_changed(&ledger) {
                     self.publish(&ledger);
                 }
-                if unwritten && Instant::now() >= write_at {
-                    write_at = Instant::now() + WRITE;
-                    let book = self.book.clone();
+                if unwritten && Instant::now() >= next_write {
+                    next_write = Instant::now() + MIN_SAVE_INTERVAL;
+                    let peer_cache = self.peer_cache.clone();
                     unwritten =
-                        !matches!(machine::blocking(move || book.store()).await, Ok(Ok(())));
+                        !matches!(machine::blocking(move || peer_cache.store()).await, Ok(Ok(())));
                 }
             }
             tokio::select! {
                 changed = ledgers.changed() => if changed.is_err() { return },
                 changed = async {
-                    tokio::time::sleep_until(look_at).await;
+                    tokio::time::sleep_until(next_view_check).await;
                     views.changed().await
                 } => if changed.is_err() { return },
                 changed = leases.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(SETTLING) => {}
+                () = tokio::time::sleep(SETTLING_PUBLISH_INTERVAL) => {}
             }
         }
     }
 
-    fn welcome_back(&self) {
+    fn readmit_members(&self) {
         let agent = &self.agent;
-        let removed = agent.mesh.removed(agent.consensus.ledger().members().map(|(node, _)| node));
+        let removed =
+            agent.mesh.filter_removed(agent.consensus.ledger().members().map(|(node, _)| node));
         let ledger = agent.consensus.ledger();
         for node in removed.into_iter().filter(|node| ledger.member(*node).is_some()) {
-            agent.mesh.unremove(node);
+            agent.mesh.readmit(node);
         }
     }
 
-    /// False if all that an intent is made from is what it was the last time.
-    fn has_news(&mut self, ledger: &Arc<Ledger>) -> bool {
-        let young = self.agent.started.elapsed() < SETTLE_AT_MOST;
-        let now = (self.agent.ipam.generation(), self.agent.mesh.ip(), young);
-        let seen = self.seen.replace((Arc::clone(ledger), now));
+    /// Returns false if all inputs of the intent are unchanged since the last call.
+    fn have_inputs_changed(&mut self, ledger: &Arc<Ledger>) -> bool {
+        let recently_started = self.agent.started.elapsed() < MAX_SETTLING_PERIOD;
+        let now = (self.agent.ipam.generation(), self.agent.mesh.ip(), recently_started);
+        let seen = self.last_inputs.replace((Arc::clone(ledger), now));
         let same = seen.is_some_and(|(old, seen)| Arc::ptr_eq(&old, ledger) && seen == now);
-        std::mem::take(&mut self.learnt) || !same
+        std::mem::take(&mut self.peers_changed) || !same
     }
 
     fn publish(&mut self, ledger: &Ledger) {
-        let (agent, book) = (&self.agent, &self.book);
-        let (peers, unknown) = intent::peers(ledger, book, agent.me, &[]);
-        let settling = !unknown.is_empty() && agent.started.elapsed() < SETTLE_AT_MOST;
+        let (agent, peer_cache) = (&self.agent, &self.peer_cache);
+        let (peers, unknown) = intent::peers(ledger, peer_cache, agent.me, &[]);
+        let settling = !unknown.is_empty() && agent.started.elapsed() < MAX_SETTLING_PERIOD;
         let own = agent.own_addresses();
         let intent = agent.ipam.with_leases(|leases| {
             intent::intent(ledger, agent.me, peers, own, leases.values(), settling)
         });
         let now = (intent, agent.mesh.ip());
-        // Nobody else changes this kernel, and one plan is enough.
-        if self.made.as_ref() == Some(&now) {
+        // Nothing else changes this kernel, so applying one plan is enough.
+        if self.applied.as_ref() == Some(&now) {
             return;
         }
-        let (intent, facts) = (&now.0, facts(agent));
-        let (wanted, pods) = (desired(intent, &facts), desired_pods(intent));
+        let (intent, facts) = (&now.0, node_facts(agent));
+        let (desired_state, pods) = (desired(intent, &facts), desired_pods(intent));
         {
             let mut node = self.world.node(self.number);
-            let plan = plan(&wanted, &pods, &node.kernel, intent.settling);
+            let plan = plan(&desired_state, &pods, &node.kernel, intent.defer_removals);
             for op in &plan.ops {
                 node.kernel.apply(op);
             }
         }
-        self.made = Some(now);
+        self.applied = Some(now);
     }
 }
 
-fn facts(agent: &Agent) -> NodeFacts {
+fn node_facts(agent: &Agent) -> NodeFacts {
     NodeFacts {
         name: format!("n{}", agent.mesh.machine()),
         id: agent.me,
@@ -156,14 +168,14 @@ fn facts(agent: &Agent) -> NodeFacts {
     }
 }
 
-/// Compares a kernel with the ledger: every block of another leads to where
-/// its owner is, own blocks are unreachable but for pods, and nothing else leads anywhere. The
-/// difference, if any.
-pub(crate) fn difference(
+/// Compares a kernel with the ledger and describes the first difference. Every remote block must be
+/// routed to its owner's address, local blocks must be unreachable except for their pods, and no
+/// other tunnel route may exist.
+pub(crate) fn find_route_mismatch(
     kernel: &Observed,
     ledger: &Ledger,
     agent: &Agent,
-    places: &BTreeMap<NodeId, IpAddr>,
+    addresses: &BTreeMap<NodeId, IpAddr>,
 ) -> Option<String> {
     let mut found: BTreeMap<_, _> = kernel
         .routes
@@ -174,7 +186,7 @@ pub(crate) fn difference(
         })
         .collect();
     for block in ledger.blocks().filter(|b| b.owner != agent.me) {
-        let Some(&ip) = places.get(&block.owner) else {
+        let Some(&ip) = addresses.get(&block.owner) else {
             return Some(format!("{} belongs to {}, who is nowhere", block.prefix, block.owner));
         };
         match found.remove(&block.prefix) {

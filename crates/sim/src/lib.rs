@@ -1,9 +1,9 @@
-//! Simulated clusters: thousands of nodes of the mesh ([`scale`]), and, in the tests of this crate,
-//! deterministic simulation: real code, simulated world, one seed.
+//! Simulated clusters. [`scale`] simulates a mesh of thousands of nodes. The tests of this crate
+//! run deterministic simulations: real code in a simulated environment, driven by one seed.
 //!
-//! Consensus with its engine, log and disk format, leases with their journal and transfers,
-//! membership, records and the plan of the data plane run as they are. Network, disks, clocks, random
-//! numbers and processes are simulated: a run is a function of its schedule.
+//! The real code covers consensus with its engine, log and disk format, leases with their journal
+//! and transfers, membership, node records, and the data plane's planner. The network, disks,
+//! clocks, random numbers and processes are simulated, so a run is a function of its schedule.
 //!
 //! ```text
 //!  schedule ─► run ─► world ─► agent (real) ─► mesh (simulated) ─► network
@@ -18,11 +18,15 @@ mod action;
 #[cfg(test)]
 mod agent;
 #[cfg(test)]
+mod api_server;
+#[cfg(test)]
+mod auto_recovery;
+#[cfg(test)]
 mod campaign;
 #[cfg(test)]
 mod check;
 #[cfg(test)]
-mod copies;
+mod clones;
 #[cfg(test)]
 mod disk;
 #[cfg(test)]
@@ -38,8 +42,6 @@ mod mesh;
 #[cfg(test)]
 mod network;
 #[cfg(test)]
-mod nodes;
-#[cfg(test)]
 mod operator;
 #[cfg(test)]
 mod panics;
@@ -51,8 +53,6 @@ mod run;
 mod schedule;
 #[cfg(test)]
 mod shrink;
-#[cfg(test)]
-mod survivors;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What outlives the agent on a node: disk and clock.
+//! The parts of a node that outlive its agent: the disk and the clock.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,97 +10,98 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::disk::Disk;
-use super::host::{answer, rng};
+use super::host::{install_simulation, rng};
 
-/// Where simulated disks are mounted.
-pub(crate) const MOUNT: &str = "/weft-sim";
+/// Directory under which the simulated disks are mounted.
+pub(crate) const MOUNT_POINT: &str = "/weft-sim";
 
 thread_local! {
     static DISKS: RefCell<BTreeMap<usize, Arc<Disk>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The disk of a machine of this thread's simulation.
+/// Returns the disk of a machine in this thread's simulation.
 pub(crate) fn disk_of(number: usize) -> Option<Arc<Disk>> {
     DISKS.with_borrow(|disks| disks.get(&number).cloned())
 }
 
-/// Takes all disks of this thread's simulation away.
+/// Removes all disks of this thread's simulation.
 pub(crate) fn unmount() {
     DISKS.take();
 }
 
-/// See the module.
+/// A simulated machine.
 pub(crate) struct Machine {
     pub(crate) number: usize,
     pub(crate) disk: Arc<Disk>,
     clock_error_ms: AtomicI64,
-    /// The power fails with the next vote that is given.
-    ballot: AtomicBool,
-    /// The power fails soon after the next request to hand over a part of a block.
-    donation: AtomicBool,
-    /// That request was made.
-    failing: Arc<AtomicBool>,
+    /// The power fails as soon as the machine grants its next vote.
+    fail_on_vote: AtomicBool,
+    /// The power fails shortly after the next proposal to transfer part of a block.
+    fail_on_donation: AtomicBool,
+    /// That proposal was made, and the power loss is pending.
+    power_loss_pending: Arc<AtomicBool>,
 }
 
 impl Machine {
     pub(crate) fn new(number: usize) -> Arc<Self> {
-        answer();
+        install_simulation();
         let disk = Arc::new(Disk::default());
         DISKS.with_borrow_mut(|disks| disks.insert(number, Arc::clone(&disk)));
         Arc::new(Self {
             number,
             disk,
             clock_error_ms: AtomicI64::new(0),
-            ballot: AtomicBool::new(false),
-            donation: AtomicBool::new(false),
-            failing: Arc::default(),
+            fail_on_vote: AtomicBool::new(false),
+            fail_on_donation: AtomicBool::new(false),
+            power_loss_pending: Arc::default(),
         })
     }
 
-    /// `STATE_DIR`.
+    /// Returns the agent's `STATE_DIR`.
     pub(crate) fn state_dir(&self) -> PathBuf {
-        PathBuf::from(format!("{MOUNT}/{}/state", self.number))
+        PathBuf::from(format!("{MOUNT_POINT}/{}/state", self.number))
     }
 
-    /// `RUN_DIR`.
+    /// Returns the agent's `RUN_DIR`.
     pub(crate) fn run_dir(&self) -> PathBuf {
-        PathBuf::from(format!("{MOUNT}/{}/run", self.number))
+        PathBuf::from(format!("{MOUNT_POINT}/{}/run", self.number))
     }
 
-    /// The power is to fail with the next vote this machine gives, or not.
-    pub(crate) fn await_ballot(&self, on: bool) {
-        self.ballot.store(on, Ordering::Relaxed);
+    /// Sets whether the power fails as soon as this machine grants its next vote.
+    pub(crate) fn set_fail_on_vote(&self, on: bool) {
+        self.fail_on_vote.store(on, Ordering::Relaxed);
     }
 
-    /// A vote was given.
-    pub(crate) fn has_voted(&self) {
-        if self.ballot.swap(false, Ordering::Relaxed) {
-            self.disk.set_fuse(0);
+    /// Called after the machine has granted a vote.
+    pub(crate) fn on_vote(&self) {
+        if self.fail_on_vote.swap(false, Ordering::Relaxed) {
+            self.disk.fail_power_after(0);
         }
     }
 
-    /// The power is to fail soon after the next request to hand something over, or not.
-    pub(crate) fn await_donation(&self, on: bool) {
-        self.donation.store(on, Ordering::Relaxed);
-        self.failing.store(false, Ordering::Relaxed);
+    /// Sets whether the power fails shortly after the next transfer proposal.
+    pub(crate) fn set_fail_on_donation(&self, on: bool) {
+        self.fail_on_donation.store(on, Ordering::Relaxed);
+        self.power_loss_pending.store(false, Ordering::Relaxed);
     }
 
-    /// A request to hand something over was made: now or a few packets later.
-    pub(crate) fn has_given(&self) {
-        if self.donation.swap(false, Ordering::Relaxed) {
-            let (disk, failing) = (Arc::clone(&self.disk), Arc::clone(&self.failing));
-            failing.store(true, Ordering::Relaxed);
-            let later = Duration::from_micros(rng().random_range(0..20_000));
+    /// Called when the machine proposes a transfer. A requested power loss follows within 20 ms,
+    /// the time of a few packets.
+    pub(crate) fn on_donation(&self) {
+        if self.fail_on_donation.swap(false, Ordering::Relaxed) {
+            let (disk, pending) = (Arc::clone(&self.disk), Arc::clone(&self.power_loss_pending));
+            pending.store(true, Ordering::Relaxed);
+            let delay = Duration::from_micros(rng().random_range(0..20_000));
             tokio::spawn(async move {
-                tokio::time::sleep(later).await;
-                if failing.swap(false, Ordering::Relaxed) {
-                    disk.set_fuse(0);
+                tokio::time::sleep(delay).await;
+                if pending.swap(false, Ordering::Relaxed) {
+                    disk.fail_power_after(0);
                 }
             });
         }
     }
 
-    /// How wrong the wall clock is.
+    /// Returns the offset of the wall clock from the true time.
     pub(crate) fn clock_error_ms(&self) -> i64 {
         self.clock_error_ms.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! The mesh over a simulated underlay (tests only): the real state machines of
-//! membership, records and admission; connections are entries in a table.
+//! The mesh on a simulated underlay, for tests only. It runs the real state machines for
+//! membership, records and admission. Connections are entries in a table.
 
 mod dials;
 mod duplicates;
@@ -19,7 +19,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use weft_proto::frame::{Frame, Header};
-use weft_proto::id::{ClusterId, FoundingId, NodeId, RaftId};
+use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId};
 use weft_proto::wire::v1::{
     Ack, Echo, Failure, Hello, LedgerHead, MemberState, NodeRecord, Rumor, Swim as SwimFrame,
     SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
@@ -28,59 +28,63 @@ use weft_proto::wire::v1::{
 use crate::host::{Process, spawn};
 use crate::network::Network;
 use futures_util::future::BoxFuture;
-use weft_cluster::consensus::inspect::{vote_asked, vote_given};
+use weft_cluster::consensus::inspect::{parse_vote_request, parse_vote_response};
 use weft_host::machine;
-use weft_mesh::dialling::backoff::pause;
-use weft_mesh::dialling::density::PER_ROUND;
-use weft_mesh::dialling::dialer::{ACTIVE, FULL_MESH, ROUND};
-use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, Holds, Verdicts};
+use weft_mesh::dialling::backoff::retry_delay;
+use weft_mesh::dialling::density::MAX_DIALS_PER_ROUND;
+use weft_mesh::dialling::dialer::{MAINTENANCE_INTERVAL, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
+use weft_mesh::membership::duplicate_identity::{
+    CloneRejections, DuplicateIdentity, IdentityHolders,
+};
 use weft_mesh::membership::recent_cluster::RecentClusterMember;
-use weft_mesh::membership::swim::{GREET, Input, Swim};
-use weft_mesh::membership::task::LAST_ASK;
+use weft_mesh::membership::swim::{ANNOUNCE_INTERVAL, Input, Swim};
+use weft_mesh::membership::task::DEAD_CHECK_TIMEOUT;
 use weft_mesh::net::{Liveness, Member, MeshView, PeerNet, Service};
 use weft_mesh::records::ledger_heads::{HeadCallback, LedgerHeadListener};
-use weft_mesh::records::sync::{COALESCE, DOUBTED, FAN_OUT, PATIENCE, interval, rumors};
+use weft_mesh::records::sync::{
+    COALESCE_DELAY, FAN_OUT, MAX_VERIFIES_PER_ROUND, SYNC_TIMEOUT, rumors, sync_interval,
+};
 use weft_mesh::records::table::Records;
-use weft_mesh::state::{FEW, VIEW_PAUSE, lock, read};
-use weft_mesh::transport::auth::{Facts, judge};
-use weft_mesh::transport::handshake::DEADLINE;
-use weft_mesh::transport::tls::IDLE;
+use weft_mesh::state::{MAX_EAGER_VIEW_MEMBERS, VIEW_DELAY_PER_MEMBER, lock, read};
+use weft_mesh::transport::auth::{LocalInfo, check_peer};
+use weft_mesh::transport::handshake::HANDSHAKE_TIMEOUT;
+use weft_mesh::transport::tls::QUIC_IDLE_TIMEOUT;
 
-/// As `mesh::start` has it.
-const EXCHANGES: usize = 2;
-const PORT: u16 = 6783;
+/// Same limit as in `mesh::start`.
+const MAX_CONCURRENT_SYNCS: usize = 2;
+const MESH_PORT: u16 = 6783;
 
-/// What a node needs to know to take part.
+/// The configuration of a node's mesh.
 pub(crate) struct SimMeshConfig {
     pub(crate) me: NodeId,
     pub(crate) name: String,
     pub(crate) session: u64,
     pub(crate) ranges: Vec<IpNet>,
     pub(crate) ip: IpAddr,
-    /// Machines it is configured to know, by number: names, not addresses.
+    /// The configured peers, by machine number. They are resolved like host names.
     pub(crate) targets: Vec<usize>,
-    /// What an earlier life was told.
+    /// The duplicate identity verdict that an earlier run has stored.
     pub(crate) duplicate: Option<DuplicateIdentity>,
-    /// For so long may the pods of a silent node be well.
+    /// How long the pods of an unreachable node may keep their addresses.
     pub(crate) quarantine: Duration,
-    /// Where nodes were in an earlier life.
-    pub(crate) places: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// The peer addresses that an earlier run has stored.
+    pub(crate) saved_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
 #[derive(Clone)]
 struct Conn {
     session: u64,
     ip: IpAddr,
-    /// Which process is at the other end.
+    /// The mesh of the process at the other end.
     peer: std::sync::Weak<SimMesh>,
-    heard: Instant,
-    since: Instant,
-    /// This side has called.
+    last_seen: Instant,
+    opened_at: Instant,
+    /// This side dialed.
     outbound: bool,
-    /// The other has used it.
-    spoken: bool,
-    /// It was found to hold when there had been so many [`Network::upsets`].
-    held: Option<u64>,
+    /// The peer has sent something on the connection.
+    peer_sent: bool,
+    /// The [`Network::disruption_count`] at which the connection was last found usable.
+    verified_at: Option<u64>,
 }
 
 #[derive(Default)]
@@ -90,52 +94,52 @@ struct Dial {
     running: Option<watch::Receiver<bool>>,
 }
 
-/// The cluster this node belongs to, or wants to.
-struct Membership {
+/// The cluster that this node belongs to or wants to join.
+struct ClusterInfo {
     ranges: RwLock<Vec<IpNet>>,
     former_ranges: RwLock<Vec<Vec<IpNet>>>,
     cluster: Mutex<Option<ClusterId>>,
-    /// Why others would not have this node, last.
-    refused: Mutex<Option<Failure>>,
-    met: Mutex<RecentClusterMember>,
-    let_in: AtomicBool,
+    /// The last handshake rejection.
+    last_rejection: Mutex<Option<Failure>>,
+    recent_member: Mutex<RecentClusterMember>,
+    admitted: AtomicBool,
     quarantine: Duration,
 }
 
-/// To whom it talks, and where they are.
+/// The node's connections and the addresses of its peers.
 struct Connections {
     targets: Vec<usize>,
     pool: Mutex<BTreeMap<NodeId, Conn>>,
     dials: Mutex<BTreeMap<NodeId, Dial>>,
-    places: BTreeMap<NodeId, Vec<IpAddr>>,
+    saved_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
-/// What nodes say of themselves and of each other.
+/// Node records and liveness, as spread by gossip.
 struct Gossip {
     records: Mutex<Records>,
     liveness: Mutex<BTreeMap<NodeId, Liveness>>,
     view: watch::Sender<Arc<MeshView>>,
-    /// Nodes of which something has changed since the view was made.
-    news: Mutex<BTreeSet<NodeId>>,
-    /// The view of a large cluster is to be made anew.
-    stale: Notify,
+    /// Nodes that have changed since the view was last updated.
+    changed: Mutex<BTreeSet<NodeId>>,
+    /// Signals that the view of a large cluster needs an update.
+    view_stale: Notify,
     swim: mpsc::Sender<Input>,
-    fresh: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
-    fresh_wake: Notify,
-    doubted: Mutex<BTreeSet<NodeId>>,
-    exchanging: Semaphore,
-    told: Mutex<Verdicts>,
+    to_push: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
+    push_wake: Notify,
+    to_verify: Mutex<BTreeSet<NodeId>>,
+    sync_permits: Semaphore,
+    rejections: Mutex<CloneRejections>,
     duplicate: watch::Sender<Option<DuplicateIdentity>>,
 }
 
-/// How far the ledger is.
-struct Ledger {
+/// The ledger's head, and which machine holds each node identity.
+struct LedgerInfo {
     head: Mutex<LedgerHead>,
     on_head: LedgerHeadListener,
-    holds: Mutex<Holds>,
+    holders: Mutex<IdentityHolders>,
 }
 
-/// See the module.
+/// The mesh of one simulated agent.
 pub(crate) struct SimMesh {
     me: NodeId,
     name: String,
@@ -145,19 +149,19 @@ pub(crate) struct SimMesh {
     ip: Mutex<IpAddr>,
     services: RwLock<BTreeMap<u16, Arc<dyn Service>>>,
     started: Instant,
-    member: Membership,
+    cluster_info: ClusterInfo,
     connections: Connections,
     gossip: Gossip,
-    ledger: Ledger,
+    ledger: LedgerInfo,
 }
 
-/// A frame as it comes out at the other end; one that is too long does not.
-fn carried(frame: Frame) -> Option<Frame> {
+/// Returns the frame as the peer receives it, or `None` if it is too long.
+fn transmit(frame: Frame) -> Option<Frame> {
     Header::parse(&frame.header()).is_ok().then_some(frame)
 }
 
 impl SimMesh {
-    /// Starts it within `process`.
+    /// Starts the mesh in `process`.
     pub(crate) fn start(
         config: SimMeshConfig,
         process: &Arc<Process>,
@@ -165,48 +169,48 @@ impl SimMesh {
     ) -> Arc<Self> {
         let own = NodeRecord {
             underlay: vec![config.ip],
-            mesh_port: PORT,
+            mesh_port: MESH_PORT,
             ..NodeRecord::new(config.me, &config.name, config.session)
         };
         let (swim, inputs) = mpsc::channel(1024);
-        let mut told = Verdicts::default();
+        let mut rejections = CloneRejections::default();
         if let Some(duplicate) = config.duplicate.clone() {
-            told.remember(duplicate, Instant::now().into_std());
+            rejections.restore(duplicate, Instant::now().into_std());
         }
         let mesh = Arc::new(Self {
-            member: Membership {
+            cluster_info: ClusterInfo {
                 ranges: RwLock::new(config.ranges),
                 former_ranges: RwLock::default(),
                 cluster: Mutex::default(),
-                refused: Mutex::default(),
-                met: Mutex::default(),
-                let_in: AtomicBool::new(false),
+                last_rejection: Mutex::default(),
+                recent_member: Mutex::default(),
+                admitted: AtomicBool::new(false),
                 quarantine: config.quarantine,
             },
             connections: Connections {
                 targets: config.targets,
                 pool: Mutex::default(),
                 dials: Mutex::default(),
-                places: config.places,
+                saved_addresses: config.saved_addresses,
             },
             gossip: Gossip {
                 records: Mutex::new(Records::new(own)),
                 liveness: Mutex::default(),
                 view: watch::channel(Arc::default()).0,
-                news: Mutex::new(BTreeSet::from([config.me])),
-                stale: Notify::new(),
+                changed: Mutex::new(BTreeSet::from([config.me])),
+                view_stale: Notify::new(),
                 swim,
-                fresh: Mutex::default(),
-                fresh_wake: Notify::new(),
-                doubted: Mutex::default(),
-                exchanging: Semaphore::new(EXCHANGES),
-                told: Mutex::new(told),
+                to_push: Mutex::default(),
+                push_wake: Notify::new(),
+                to_verify: Mutex::default(),
+                sync_permits: Semaphore::new(MAX_CONCURRENT_SYNCS),
+                rejections: Mutex::new(rejections),
                 duplicate: watch::Sender::new(config.duplicate),
             },
-            ledger: Ledger {
+            ledger: LedgerInfo {
                 head: Mutex::default(),
                 on_head: LedgerHeadListener::default(),
-                holds: Mutex::default(),
+                holders: Mutex::default(),
             },
             me: config.me,
             name: config.name,
@@ -219,21 +223,22 @@ impl SimMesh {
         });
         mesh.refresh_view();
         network.attach(config.ip, &mesh);
-        // What it calls knows it, too: nothing of a dead process may keep the other.
-        let dead = Arc::downgrade(&mesh);
-        process.at_end(move || {
-            if let Some(mesh) = dead.upgrade() {
+        // The services and the listener also refer to the mesh. Break these reference cycles when
+        // the process dies.
+        let weak = Arc::downgrade(&mesh);
+        process.on_exit(move || {
+            if let Some(mesh) = weak.upgrade() {
                 mesh.services.write().unwrap().clear();
                 mesh.ledger.on_head.listen(Box::new(|_, _| {}));
             }
         });
-        process.spawn(tasks::membership(Arc::clone(&mesh), inputs));
-        process.spawn(tasks::views(Arc::clone(&mesh)));
+        process.spawn(tasks::membership_loop(Arc::clone(&mesh), inputs));
+        process.spawn(tasks::view_loop(Arc::clone(&mesh)));
         process.spawn(sync::rumor_loop(Arc::clone(&mesh)));
         process.spawn(sync::anti_entropy(Arc::clone(&mesh)));
-        process.spawn(tasks::maintain(Arc::clone(&mesh)));
+        process.spawn(tasks::maintain_loop(Arc::clone(&mesh)));
         for target in mesh.connections.targets.clone() {
-            process.spawn(tasks::pursue(Arc::clone(&mesh), target));
+            process.spawn(tasks::maintain_target(Arc::clone(&mesh), target));
         }
         mesh
     }
@@ -248,12 +253,12 @@ impl SimMesh {
     }
 
     pub(crate) fn set_cluster(&self, cluster: Option<ClusterId>) {
-        *lock(&self.member.cluster) = cluster;
+        *lock(&self.cluster_info.cluster) = cluster;
     }
 
     pub(crate) fn set_ranges(&self, ranges: Vec<IpNet>, former: Vec<Vec<IpNet>>) {
-        *self.member.former_ranges.write().unwrap() = former;
-        *self.member.ranges.write().unwrap() = ranges;
+        *self.cluster_info.former_ranges.write().unwrap() = former;
+        *self.cluster_info.ranges.write().unwrap() = ranges;
     }
 
     pub(crate) fn on_head(&self, callback: Box<HeadCallback>) {
@@ -264,114 +269,116 @@ impl SimMesh {
         *lock(&self.ledger.head) = head;
     }
 
-    /// Forgets an evicted member.
+    /// Removes an evicted member.
     pub(crate) fn remove(&self, node: NodeId) {
         lock(&self.gossip.records).remove(node, machine::now_ms());
-        self.renew([node]);
+        self.mark_changed([node]);
     }
 
-    /// Forgets dead nodes.
+    /// Removes the records of dead nodes.
     pub(crate) fn expire(&self, nodes: &[NodeId]) {
         {
             let mut records = lock(&self.gossip.records);
             nodes.iter().for_each(|node| records.expire(*node));
         }
-        self.renew(nodes.iter().copied());
+        self.mark_changed(nodes.iter().copied());
     }
 
-    pub(crate) fn unremove(&self, node: NodeId) {
-        lock(&self.gossip.records).unremove(node);
+    pub(crate) fn readmit(&self, node: NodeId) {
+        lock(&self.gossip.records).readmit(node);
     }
 
-    pub(crate) fn removed(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-        lock(&self.gossip.records).removed_of(nodes)
+    pub(crate) fn filter_removed(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        lock(&self.gossip.records).filter_removed(nodes)
     }
 
-    /// Why others would not have this node, last.
-    pub(crate) fn refused(&self) -> Option<Failure> {
-        lock(&self.member.refused).clone()
+    /// Returns the last handshake rejection.
+    pub(crate) fn last_rejection(&self) -> Option<Failure> {
+        lock(&self.cluster_info.last_rejection).clone()
     }
 
-    /// Whom it is connected to, and who would not have it, for people.
+    /// Describes the node's connections and rejections for the trace.
     pub(crate) fn describe(&self) -> String {
         let view = self.gossip.view.borrow();
         let pool = lock(&self.connections.pool);
         let connected = pool.keys().map(NodeId::short).collect::<Vec<_>>();
         let alive = view.members.iter().filter(|(_, m)| m.liveness != Liveness::Dead);
         let alive = alive.map(|(node, _)| node.short()).collect::<Vec<_>>();
-        let refused = lock(&self.member.refused).as_ref().map(|failure| failure.message.clone());
+        let rejection =
+            lock(&self.cluster_info.last_rejection).as_ref().map(|failure| failure.message.clone());
         let duplicate = self.gossip.duplicate.borrow().is_some();
         format!(
-            "connected {connected:?}, alive {alive:?}, refused {refused:?}, a copy: {duplicate}"
+            "connected {connected:?}, alive {alive:?}, refused {rejection:?}, a copy: {duplicate}"
         )
     }
 
-    /// With which life of a node it has a connection, and where that is.
-    fn find(&self, node: NodeId) -> Option<(u64, IpAddr)> {
+    /// Returns the session and address of the connection to `node`, if there is one.
+    fn connection_to(&self, node: NodeId) -> Option<(u64, IpAddr)> {
         lock(&self.connections.pool).get(&node).map(|conn| (conn.session, conn.ip))
     }
 
     fn session_of(&self, node: NodeId) -> Option<u64> {
-        self.find(node).map(|(session, _)| session)
+        self.connection_to(node).map(|(session, _)| session)
     }
 
-    /// It has a connection with this life of the other.
+    /// Returns true if this node is connected to the current session of `other`.
     fn is_connected(&self, other: &Self) -> bool {
         self.session_of(other.me) == Some(other.session)
     }
 
-    /// The same, and it knows where the other is now.
-    pub(crate) fn has_found(&self, other: &Self) -> bool {
-        self.find(other.me) == Some((other.session, other.ip()))
+    /// Like [`Self::is_connected`], but the connection must also use the current address of
+    /// `other`.
+    pub(crate) fn knows_address_of(&self, other: &Self) -> bool {
+        self.connection_to(other.me) == Some((other.session, other.ip()))
     }
 
-    /// The machine has another address now.
+    /// Changes the machine's address.
     pub(crate) fn move_to(self: &Arc<Self>, ip: IpAddr) {
         let before = std::mem::replace(&mut *lock(&self.ip), ip);
         self.network.detach(before);
         self.network.attach(ip, self);
-        self.update_own(|record| record.underlay = vec![ip]);
+        self.update_own_record(|record| record.underlay = vec![ip]);
     }
 
-    /// Where it is.
+    /// Returns the machine's own address.
     pub(crate) fn ip(&self) -> IpAddr {
         *lock(&self.ip)
     }
 
-    /// Where the others see it.
-    fn seen_at(&self) -> IpAddr {
-        self.network.seen(self.machine()).unwrap_or_else(|| self.ip())
+    /// Returns the address that peers see, which differs behind NAT.
+    fn public_ip(&self) -> IpAddr {
+        self.network.nat_address(self.machine()).unwrap_or_else(|| self.ip())
     }
 
-    fn update_own(&self, change: impl FnOnce(&mut NodeRecord)) {
+    fn update_own_record(&self, change: impl FnOnce(&mut NodeRecord)) {
         if lock(&self.gossip.records).update(change) {
-            lock(&self.gossip.fresh).insert(self.me, None);
-            self.gossip.fresh_wake.notify_one();
-            self.renew([self.me]);
+            lock(&self.gossip.to_push).insert(self.me, None);
+            self.gossip.push_wake.notify_one();
+            self.mark_changed([self.me]);
         }
     }
 
-    /// Something has changed of these nodes.
-    fn renew(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        lock(&self.gossip.news).extend(nodes);
+    /// Marks `nodes` as changed and refreshes the view.
+    fn mark_changed(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        lock(&self.gossip.changed).extend(nodes);
         self.refresh_view();
     }
 
-    /// The view follows now, or soon.
+    /// Updates the view: immediately in a small cluster, and after a short delay in a large one.
     fn refresh_view(&self) {
-        if lock(&self.gossip.records).len() <= FEW {
-            self.make_view();
+        if lock(&self.gossip.records).len() <= MAX_EAGER_VIEW_MEMBERS {
+            self.update_view();
         } else {
-            self.gossip.stale.notify_one();
+            self.gossip.view_stale.notify_one();
         }
     }
 
-    /// What the view has to say of a node.
+    /// Builds the view's entry for `node`.
     fn member(&self, node: NodeId) -> Option<Member> {
-        let record = lock(&self.gossip.records).shared(node).cloned()?;
+        let record = lock(&self.gossip.records).get_shared(node).cloned()?;
         let known = lock(&self.gossip.liveness).get(&node).copied();
         let liveness = match known {
-            // Membership may remember a former life of this node.
+            // SWIM may remember an earlier session of this node.
             _ if node == self.me => Liveness::Alive,
             Some(known) => known,
             None if lock(&self.connections.pool).contains_key(&node) => Liveness::Alive,
@@ -380,13 +387,14 @@ impl SimMesh {
         Some(Member { record, liveness })
     }
 
-    /// Only what has changed is looked at: every node has a view of all, and news all the time.
-    fn make_view(&self) {
-        let news = std::mem::take(&mut *lock(&self.gossip.news));
-        let news: Vec<_> = news.into_iter().map(|node| (node, self.member(node))).collect();
+    /// Updates only the changed entries, because every node has a view of all nodes and changes are
+    /// frequent.
+    fn update_view(&self) {
+        let changed = std::mem::take(&mut *lock(&self.gossip.changed));
+        let changed: Vec<_> = changed.into_iter().map(|node| (node, self.member(node))).collect();
         self.gossip.view.send_if_modified(|view| {
             let mut differs = false;
-            for (node, member) in news {
+            for (node, member) in changed {
                 if view.members.get(&node) == member.as_ref() {
                     continue;
                 }
@@ -401,13 +409,13 @@ impl SimMesh {
         });
     }
 
-    fn some_peers(&self, count: usize, not: Option<NodeId>) -> Vec<NodeId> {
+    fn random_peers(&self, count: usize, except: Option<NodeId>) -> Vec<NodeId> {
         let all: Vec<_> =
-            lock(&self.connections.pool).keys().copied().filter(|n| Some(*n) != not).collect();
+            lock(&self.connections.pool).keys().copied().filter(|n| Some(*n) != except).collect();
         all.choose_multiple(&mut machine::rng(), count).copied().collect()
     }
 
-    /// A frame that came over a connection.
+    /// Handles a frame that was received on a connection.
     async fn handle(
         self: &Arc<Self>,
         from: NodeId,
@@ -419,16 +427,16 @@ impl SimMesh {
             return Ok(None);
         }
         if frame.is::<SyncSummary>() {
-            let asked = frame.decode()?;
-            return Ok(Some(Frame::new(&self.leaves(from, &asked))?));
+            let summary = frame.decode()?;
+            return Ok(Some(Frame::new(&self.handle_summary(from, &summary))?));
         }
         if frame.is::<SyncPart>() {
-            let reply = self.part(from, frame.decode()?)?;
+            let reply = self.handle_part(from, frame.decode()?)?;
             return Ok(Some(Frame::new(&reply)?));
         }
         if frame.is::<Rumor>() {
             let rumor: Rumor = frame.decode()?;
-            self.take_records(from, rumor.records);
+            self.merge_records(from, rumor.records);
             return Ok(None);
         }
         let service = read(&self.services).get(&frame.kind).cloned();
@@ -448,93 +456,99 @@ impl SimMesh {
         })
     }
 
-    /// One request on the connection there is.
-    async fn request(&self, node: NodeId, frame: Frame, patience: Duration) -> Option<Frame> {
-        let (life, ip) = self.find(node)?;
-        let (from, me, back) = (self.machine(), self.me, self.seen_at());
+    /// Sends one request on the existing connection.
+    async fn request(&self, node: NodeId, frame: Frame, time_limit: Duration) -> Option<Frame> {
+        let (peer_session, ip) = self.connection_to(node)?;
+        let (from, me, own_ip) = (self.machine(), self.me, self.public_ip());
         let network = Arc::clone(&self.network);
         let work = async {
-            let peer = network.stream(from, ip).await;
-            // Another life sits there, or this one was not let in.
-            if peer.session != life || !peer.hear(me, self.session, back) {
+            let peer = network.send_reliably(from, ip).await;
+            // Another session is at that address, or the peer has not admitted this one.
+            if peer.session != peer_session || !peer.record_activity(me, self.session, own_ip) {
                 return std::future::pending().await;
             }
-            network.trace.note(&[1, from as u64, peer.machine() as u64, frame.kind.into()]);
+            network.trace.hash_event(&[1, from as u64, peer.machine() as u64, frame.kind.into()]);
             let serving = Arc::clone(&peer);
-            let request = carried(frame)?;
-            let answer = peer.process.spawn(async move {
-                let asked = vote_asked(&request);
-                let answer = serving.handle(me, request).await;
-                if let (Some(seat), Ok(Some(answer))) = (asked, &answer) {
-                    serving.answered(seat, answer);
+            let request = transmit(frame)?;
+            let response = peer.process.spawn(async move {
+                let vote_request = parse_vote_request(&request);
+                let response = serving.handle(me, request).await;
+                if let (Some(seat), Ok(Some(response))) = (vote_request, &response) {
+                    serving.record_vote(seat, response);
                 }
-                answer
+                response
             });
-            let answer = match answer.await {
-                Ok(answer) => answer,
+            let response = match response.await {
+                Ok(response) => response,
                 Err(_) => return std::future::pending().await,
             };
-            if network.mute() {
+            if network.should_drop_response() {
                 return std::future::pending().await;
             }
-            let reply = match answer {
+            let reply = match response {
                 Ok(Some(frame)) => Ok(frame),
                 Ok(None) => Frame::new(&Ack),
                 Err(failure) => Frame::new(&failure),
             };
-            network.stream(peer.machine(), back).await;
-            network.trace.note(&[2, from as u64, peer.machine() as u64]);
+            network.send_reliably(peer.machine(), own_ip).await;
+            network.trace.hash_event(&[2, from as u64, peer.machine() as u64]);
             reply.ok()
         };
-        let answer = timeout(patience, work).await.ok().flatten();
-        if answer.is_some() {
-            self.hear(node, life, ip);
+        let response = timeout(time_limit, work).await.ok().flatten();
+        if response.is_some() {
+            self.record_activity(node, peer_session, ip);
         }
-        answer
+        response
     }
 
-    /// A vote that has left this node binds it, also after the power has failed.
-    fn answered(&self, (founding, seat): (FoundingId, RaftId), answer: &Frame) {
-        if let Some(vote) = vote_given(answer) {
-            self.network.checker.voted((founding, seat, self.me, self.machine()), vote);
-            self.process.machine.has_voted();
+    /// Reports a granted vote to the checker. Once sent, a vote binds this node, even after a power
+    /// loss.
+    fn record_vote(&self, (bootstrap_id, seat): (BootstrapId, RaftId), response: &Frame) {
+        if let Some(vote) = parse_vote_response(response) {
+            self.network.checker.on_vote((bootstrap_id, seat, self.me, self.machine()), vote);
+            self.process.machine.on_vote();
         }
     }
 
-    /// Something came from a peer, perhaps from a new address; false if it came on no
-    /// connection. (Of two machines with one identity one at most has one.)
-    fn hear(&self, node: NodeId, session: u64, ip: IpAddr) -> bool {
+    /// Records traffic from a peer, possibly from a new address. Returns false if there is no
+    /// connection to that session. Of two machines with one identity, at most one has a connection.
+    fn record_activity(&self, node: NodeId, session: u64, ip: IpAddr) -> bool {
         let mut pool = lock(&self.connections.pool);
         let conn = pool.get_mut(&node).filter(|conn| conn.session == session);
         let Some(conn) = conn else { return false };
         if conn.ip != ip {
-            (conn.ip, conn.held) = (ip, None);
+            (conn.ip, conn.verified_at) = (ip, None);
         }
-        (conn.heard, conn.spoken) = (Instant::now(), true);
+        (conn.last_seen, conn.peer_sent) = (Instant::now(), true);
         true
     }
 
-    /// One frame on the connection there is, or on one made for it.
+    /// Sends one frame, dialing first if there is no connection.
     fn send(self: &Arc<Self>, node: NodeId, frame: Frame) {
         let mesh = Arc::clone(self);
         self.process.spawn(async move {
-            if mesh.reach(node).await.is_err() {
+            if mesh.get_or_dial(node).await.is_err() {
                 return;
             }
-            let Some((life, ip)) = mesh.find(node) else { return };
-            let (from, me, back) = (mesh.machine(), mesh.me, mesh.seen_at());
+            let Some((peer_session, ip)) = mesh.connection_to(node) else { return };
+            let (from, me, own_ip) = (mesh.machine(), mesh.me, mesh.public_ip());
             let session = mesh.session;
-            let copies = if mesh.network.twice() { 2 } else { 1 };
-            let Some(frame) = carried(frame) else { return };
+            let copies = if mesh.network.should_duplicate() { 2 } else { 1 };
+            let Some(frame) = transmit(frame) else { return };
             for frame in std::iter::repeat_n(frame, copies) {
                 let network = Arc::clone(&mesh.network);
-                // On its way it belongs to nobody.
+                // A frame in flight belongs to no process.
                 tokio::spawn(async move {
-                    let Some(peer) = network.leg(from, ip).await else { return };
-                    if peer.session != life || !peer.hear(me, session, back) {
+                    let Some(peer) = network.send_packet(from, ip).await else { return };
+                    if peer.session != peer_session || !peer.record_activity(me, session, own_ip) {
                         return;
                     }
-                    network.trace.note(&[3, from as u64, peer.machine() as u64, frame.kind.into()]);
+                    network.trace.hash_event(&[
+                        3,
+                        from as u64,
+                        peer.machine() as u64,
+                        frame.kind.into(),
+                    ]);
                     let serving = Arc::clone(&peer);
                     peer.process.spawn(async move { serving.handle(me, frame).await });
                 });
@@ -542,33 +556,33 @@ impl SimMesh {
         });
     }
 
-    /// The connection to a node ends on this side; false if there is none.
+    /// Closes this side of the connection to `node`. Returns false if there is none.
     fn disconnect(&self, node: NodeId) -> bool {
-        let ends = lock(&self.connections.pool).remove(&node).is_some();
-        if ends {
-            self.network.upset();
-            lock(&self.gossip.news).insert(node);
+        let was_connected = lock(&self.connections.pool).remove(&node).is_some();
+        if was_connected {
+            self.network.record_disruption();
+            lock(&self.gossip.changed).insert(node);
         }
-        ends
+        was_connected
     }
 
     fn drop_conn(&self, node: NodeId, input: Input) {
         if self.disconnect(node) {
-            self.holds_lost(node);
+            self.record_disconnect(node);
             let _ = self.gossip.swim.try_send(input);
             self.refresh_view();
         }
     }
 
-    /// Keep-alives; also notices connections that have died.
+    /// Simulates keep-alives, and drops the connections that have timed out.
     fn keep_alive(&self) {
-        let (upsets, now) = (self.network.upsets(), Instant::now());
+        let (disruptions, now) = (self.network.disruption_count(), Instant::now());
         let mut lost = Vec::new();
         for (node, conn) in lock(&self.connections.pool).iter_mut() {
-            // Mostly nothing has happened anywhere since the last time.
-            if conn.held == Some(upsets) || self.keeps(conn) {
-                (conn.heard, conn.spoken, conn.held) = (now, true, Some(upsets));
-            } else if now - conn.heard > IDLE {
+            // Usually nothing has disrupted the network since the last check.
+            if conn.verified_at == Some(disruptions) || self.is_conn_usable(conn) {
+                (conn.last_seen, conn.peer_sent, conn.verified_at) = (now, true, Some(disruptions));
+            } else if now - conn.last_seen > QUIC_IDLE_TIMEOUT {
                 lost.push(*node);
             }
         }
@@ -577,13 +591,14 @@ impl SimMesh {
         }
     }
 
-    /// True if the two ends can still talk. Whatever may end that counts as an upset.
-    fn keeps(&self, conn: &Conn) -> bool {
+    /// Returns true if both ends can still communicate. Anything that may change this must call
+    /// [`Network::record_disruption`].
+    fn is_conn_usable(&self, conn: &Conn) -> bool {
         let Some(peer) = conn.peer.upgrade() else { return false };
         let (a, b) = (self.machine(), peer.machine());
-        let away = self.network.is_cut(a, b) || self.network.is_cut(b, a);
-        let runs = !peer.process.is_stopped() && peer.process.is_live();
-        let there = [peer.ip(), peer.seen_at()].contains(&conn.ip);
-        !away && runs && there && peer.is_connected(self)
+        let is_cut = self.network.is_cut(a, b) || self.network.is_cut(b, a);
+        let is_running = !peer.process.is_stopped() && peer.process.is_live();
+        let at_same_address = [peer.ip(), peer.public_ip()].contains(&conn.ip);
+        !is_cut && is_running && at_same_address && peer.is_connected(self)
     }
 }

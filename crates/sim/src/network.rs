@@ -1,7 +1,7 @@
-//! The underlay: who is where, which ways are cut, how long a packet takes.
+//! The simulated underlay: addresses, cut links and packet delays.
 //!
-//! A *leg* is one packet, lost or delivered late. What travels on a QUIC stream
-//! is sent again until it arrives or nobody waits any longer.
+//! A single packet is either lost or delivered after a delay. Data on a QUIC stream is
+//! retransmitted until it arrives or the caller gives up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,45 +17,45 @@ use super::host::rng;
 use super::trace::Trace;
 use crate::mesh::SimMesh;
 
-/// After this a lost part of a stream is sent again.
-const AGAIN: Duration = Duration::from_millis(250);
+/// Delay before lost stream data is retransmitted.
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(250);
 
-/// What packets suffer.
+/// Loss, duplication and delay on all links.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Weather {
-    /// Share of packets lost.
+pub(crate) struct LinkConditions {
+    /// Fraction of packets that are lost.
     pub(crate) loss: f64,
-    /// Share of notifications delivered twice.
-    pub(crate) twice: f64,
-    /// Share of requests whose answer is lost with the connection.
-    pub(crate) mute: f64,
-    /// Delay of one leg, from and to, in microseconds.
+    /// Fraction of notifications that are delivered twice.
+    pub(crate) duplication: f64,
+    /// Fraction of requests whose response is lost, as if the connection had failed.
+    pub(crate) response_loss: f64,
+    /// Minimum and maximum one-way delay, in microseconds.
     pub(crate) delay_us: (u64, u64),
 }
 
-impl Default for Weather {
+impl Default for LinkConditions {
     fn default() -> Self {
-        Self { loss: 0.0, twice: 0.0, mute: 0.0, delay_us: (200, 2_000) }
+        Self { loss: 0.0, duplication: 0.0, response_loss: 0.0, delay_us: (200, 2_000) }
     }
 }
 
 #[derive(Default)]
 struct State {
-    /// One-way cuts, by machine.
+    /// One-way cuts, as pairs of machine numbers.
     cut: BTreeSet<(usize, usize)>,
-    weather: Weather,
-    at: BTreeMap<IpAddr, Weak<SimMesh>>,
-    names: BTreeMap<usize, IpAddr>,
-    /// Where the others see machines that are elsewhere.
-    translated: BTreeMap<usize, IpAddr>,
-    upsets: u64,
-    /// What each node has said of itself last.
+    conditions: LinkConditions,
+    listeners: BTreeMap<IpAddr, Weak<SimMesh>>,
+    addresses: BTreeMap<usize, IpAddr>,
+    /// The public addresses of machines behind NAT.
+    nat_addresses: BTreeMap<usize, IpAddr>,
+    disruptions: u64,
+    /// The newest record of each node.
     records: BTreeMap<NodeId, Arc<NodeRecord>>,
     delivered: u64,
     lost: u64,
 }
 
-/// See the module.
+/// The network between all machines of a run.
 pub(crate) struct Network {
     state: Mutex<State>,
     pub(crate) trace: Arc<Trace>,
@@ -71,45 +71,46 @@ impl Network {
         self.state.lock().unwrap()
     }
 
-    /// The address of a machine, as a name server knows it.
+    /// Returns the address of a machine, as DNS would.
     pub(crate) fn resolve(&self, machine: usize) -> Option<IpAddr> {
-        self.lock().names.get(&machine).copied()
+        self.lock().addresses.get(&machine).copied()
     }
 
-    /// A machine has an address.
-    pub(crate) fn name(&self, machine: usize, ip: IpAddr) {
-        self.lock().names.insert(machine, ip);
+    /// Registers the address of a machine.
+    pub(crate) fn set_address(&self, machine: usize, ip: IpAddr) {
+        self.lock().addresses.insert(machine, ip);
     }
 
-    /// An agent is at an address.
+    /// Registers the agent that listens at `ip`.
     pub(crate) fn attach(&self, ip: IpAddr, mesh: &Arc<SimMesh>) {
-        self.lock().at.insert(ip, Arc::downgrade(mesh));
-        self.upset();
+        self.lock().listeners.insert(ip, Arc::downgrade(mesh));
+        self.record_disruption();
     }
 
-    /// Nobody is there any more.
+    /// Removes the agent that listens at `ip`.
     pub(crate) fn detach(&self, ip: IpAddr) {
-        self.lock().at.remove(&ip);
-        self.upset();
+        self.lock().listeners.remove(&ip);
+        self.record_disruption();
     }
 
-    /// Something has happened after which two agents that could talk perhaps cannot.
-    pub(crate) fn upset(&self) {
-        self.lock().upsets += 1;
+    /// Records an event that may have broken a connection between two agents.
+    pub(crate) fn record_disruption(&self) {
+        self.lock().disruptions += 1;
     }
 
-    /// How often that was so. Until the next time nobody has to look whether they still can.
-    pub(crate) fn upsets(&self) -> u64 {
-        self.lock().upsets
+    /// Returns the number of disruptions so far. While it is unchanged, connections need no check.
+    pub(crate) fn disruption_count(&self) -> u64 {
+        self.lock().disruptions
     }
 
-    /// The record as all nodes have it in memory: each knows those of all others.
-    pub(crate) fn share(&self, record: NodeRecord) -> Arc<NodeRecord> {
+    /// Returns a shared copy of `record`. This saves memory, because every node stores the records
+    /// of all others.
+    pub(crate) fn intern_record(&self, record: NodeRecord) -> Arc<NodeRecord> {
         let stamp = |record: &NodeRecord| (record.incarnation, record.version);
         let records = &mut self.lock().records;
         match records.get(&record.node) {
             Some(known) if **known == record => Arc::clone(known),
-            // It comes late: hardly anybody will keep it.
+            // The record is outdated, so few nodes will keep it.
             Some(known) if stamp(known) > stamp(&record) => Arc::new(record),
             _ => {
                 let record = Arc::new(record);
@@ -119,52 +120,52 @@ impl Network {
         }
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        self.lock().weather = weather;
+    pub(crate) fn set_conditions(&self, conditions: LinkConditions) {
+        self.lock().conditions = conditions;
     }
 
-    pub(crate) fn weather(&self) -> Weather {
-        self.lock().weather
+    pub(crate) fn conditions(&self) -> LinkConditions {
+        self.lock().conditions
     }
 
-    /// Cuts one direction, or mends it.
-    pub(crate) fn cut(&self, from: usize, to: usize, on: bool) {
+    /// Cuts or restores the link in one direction.
+    pub(crate) fn set_cut(&self, from: usize, to: usize, on: bool) {
         let mut state = self.lock();
         if on {
             state.cut.insert((from, to));
         } else {
             state.cut.remove(&(from, to));
         }
-        state.upsets += 1;
+        state.disruptions += 1;
     }
 
-    /// A router gives what a machine sends this source from now on, and passes to the machine what
-    /// comes for it.
-    pub(crate) fn translate(&self, machine: usize, ip: IpAddr) {
-        self.lock().translated.insert(machine, ip);
-        self.upset();
+    /// Puts a machine behind NAT: its packets get the source `ip`, and packets for `ip` are
+    /// forwarded to it.
+    pub(crate) fn set_nat_address(&self, machine: usize, ip: IpAddr) {
+        self.lock().nat_addresses.insert(machine, ip);
+        self.record_disruption();
     }
 
-    /// Where the others see a machine, if that is not where it is.
-    pub(crate) fn seen(&self, machine: usize) -> Option<IpAddr> {
-        self.lock().translated.get(&machine).copied()
+    /// Returns the public address of a machine behind NAT.
+    pub(crate) fn nat_address(&self, machine: usize) -> Option<IpAddr> {
+        self.lock().nat_addresses.get(&machine).copied()
     }
 
-    /// True if some machine is seen elsewhere.
-    pub(crate) fn translates(&self) -> bool {
-        !self.lock().translated.is_empty()
+    /// Returns true if any machine is behind NAT.
+    pub(crate) fn has_nat(&self) -> bool {
+        !self.lock().nat_addresses.is_empty()
     }
 
-    /// Mends everything.
+    /// Removes all cuts and NAT, and restores the default link conditions.
     pub(crate) fn heal(&self) {
         let mut state = self.lock();
         state.cut.clear();
-        state.translated.clear();
-        state.weather = Weather::default();
-        state.upsets += 1;
+        state.nat_addresses.clear();
+        state.conditions = LinkConditions::default();
+        state.disruptions += 1;
     }
 
-    /// True if any way is cut.
+    /// Returns true if any link is cut.
     pub(crate) fn has_cuts(&self) -> bool {
         !self.lock().cut.is_empty()
     }
@@ -173,65 +174,68 @@ impl Network {
         self.lock().cut.contains(&(from, to))
     }
 
-    /// True if some way to or from a machine is cut.
-    pub(crate) fn is_apart(&self, number: usize) -> bool {
+    /// Returns true if any link to or from the machine is cut.
+    pub(crate) fn is_partitioned(&self, number: usize) -> bool {
         self.lock().cut.iter().any(|(from, to)| *from == number || *to == number)
     }
 
-    /// Packets delivered and lost.
+    /// Returns the numbers of delivered and lost packets.
     pub(crate) fn counts(&self) -> (u64, u64) {
         let state = self.lock();
         (state.delivered, state.lost)
     }
 
-    /// One packet. Whoever is at the address when it arrives.
-    pub(crate) async fn leg(&self, from: usize, ip: IpAddr) -> Option<Arc<SimMesh>> {
+    /// Sends one packet. Returns the agent that listens at `ip` when it arrives, or `None` if it is
+    /// lost.
+    pub(crate) async fn send_packet(&self, from: usize, ip: IpAddr) -> Option<Arc<SimMesh>> {
         let delay = {
             let mut state = self.lock();
-            let weather = state.weather;
+            let conditions = state.conditions;
             let mut rng = rng();
-            if weather.loss > 0.0 && rng.random_bool(weather.loss) {
+            if conditions.loss > 0.0 && rng.random_bool(conditions.loss) {
                 state.lost += 1;
                 None
             } else {
                 Some(Duration::from_micros(
-                    rng.random_range(weather.delay_us.0..=weather.delay_us.1),
+                    rng.random_range(conditions.delay_us.0..=conditions.delay_us.1),
                 ))
             }
         };
         tokio::time::sleep(delay?).await;
         let mut state = self.lock();
-        let behind = state.translated.iter().find(|(_, seen)| **seen == ip);
-        let home = behind.and_then(|(machine, _)| state.names.get(machine)).unwrap_or(&ip);
-        let there = state.at.get(home).and_then(Weak::upgrade);
-        let there = there.filter(|mesh| !state.cut.contains(&(from, mesh.machine())));
-        if there.is_some() {
+        let behind_nat = state.nat_addresses.iter().find(|(_, seen)| **seen == ip);
+        let local_ip =
+            behind_nat.and_then(|(machine, _)| state.addresses.get(machine)).unwrap_or(&ip);
+        let receiver = state.listeners.get(local_ip).and_then(Weak::upgrade);
+        let receiver = receiver.filter(|mesh| !state.cut.contains(&(from, mesh.machine())));
+        if receiver.is_some() {
             state.delivered += 1;
         } else {
             state.lost += 1;
         }
-        there
+        receiver
     }
 
-    /// The same, sent again until it arrives. Ends only with its caller.
-    pub(crate) async fn stream(&self, from: usize, ip: IpAddr) -> Arc<SimMesh> {
+    /// Like [`Self::send_packet`], but retransmits until the packet arrives or the caller is
+    /// canceled.
+    pub(crate) async fn send_reliably(&self, from: usize, ip: IpAddr) -> Arc<SimMesh> {
         loop {
-            if let Some(mesh) = self.leg(from, ip).await {
+            if let Some(mesh) = self.send_packet(from, ip).await {
                 return mesh;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRANSMIT_DELAY).await;
         }
     }
 
-    /// True if the answer to a request never arrives.
-    pub(crate) fn mute(&self) -> bool {
-        let share = self.lock().weather.mute;
-        share > 0.0 && rng().random_bool(share)
+    /// Decides at random whether the response to a request is lost.
+    pub(crate) fn should_drop_response(&self) -> bool {
+        let rate = self.lock().conditions.response_loss;
+        rate > 0.0 && rng().random_bool(rate)
     }
 
-    /// True if a notification arrives twice.
-    pub(crate) fn twice(&self) -> bool {
-        let share = self.lock().weather.twice;
-        share > 0.0 && rng().random_bool(share)
+    /// Decides at random whether a notification is delivered twice.
+    pub(crate) fn should_duplicate(&self) -> bool {
+        let rate = self.lock().conditions.duplication;
+        rate > 0.0 && rng().random_bool(rate)
     }
 }

@@ -1,4 +1,4 @@
-//! What an operator may do to a cluster and still expect it to live.
+//! Destructive operations, limited to those that an operator can expect a cluster to survive.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use weft_proto::id::{ClusterId, NodeId, RaftId};
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::MEETING;
-use weft_cluster::consensus::{JUMP, RecoverError};
+use weft_agent::daemon::PEER_GRACE_PERIOD;
+use weft_cluster::consensus::{RECOVERY_JUMP, RecoverError};
 
-/// True if the state of a machine may be lost: of every set of voters that
-/// counts or may count soon, a majority that has lost nothing is left.
-pub(crate) fn may_lose(world: &Arc<World>, number: usize) -> bool {
+/// Returns true if a machine may lose its state: every voter set that is or may soon be in effect
+/// keeps a majority with intact state.
+pub(crate) fn may_lose_state(world: &Arc<World>, number: usize) -> bool {
     let configurations: Vec<_> =
-        world.agents().iter().filter_map(|agent| agent.consensus.seats_soon()).collect();
+        world.agents().iter().filter_map(|agent| agent.consensus.possible_voter_sets()).collect();
     let lost = *world.node(number).identities.last().unwrap();
     let newest = world.checker.newest();
     let deleted: BTreeSet<NodeId> = {
@@ -23,10 +23,11 @@ pub(crate) fn may_lose(world: &Arc<World>, number: usize) -> bool {
         let gone = api.deleted.iter().map(|n| *world.node(*n).identities.last().unwrap());
         gone.chain(api.leaving.iter().copied()).collect()
     };
-    // Who was heard at the founding, and followed all the same, sits nowhere. Who was just
-    // removed may lose its seat, also if it lives, and so may whose Node was deleted. A removal
-    // that is not in force yet does not matter: no vote is taken away that is needed.
-    let whole = |(seat, node): &&(RaftId, Option<NodeId>)| {
+    // Some voters do not count as intact. A node that was contacted during the bootstrap but became
+    // a follower holds no seat. A node that was just evicted may lose its seat even if it is alive,
+    // and so may a node whose Node object was deleted. An uncommitted eviction does not matter,
+    // because no vote that is still needed is removed.
+    let is_intact = |(seat, node): &&(RaftId, Option<NodeId>)| {
         let stays = |node: &NodeId| {
             *node != lost && newest.member(*node).is_some() && !deleted.contains(node)
         };
@@ -35,39 +36,42 @@ pub(crate) fn may_lose(world: &Arc<World>, number: usize) -> bool {
             agent.is_some_and(|a| a.me == node && a.consensus.seat() == Some(*seat))
         })
     };
-    // Before the founding is over nobody knows who counts.
-    !world.numbers().any(|n| world.node(n).held)
-        && !world.has_copies()
+    // Until the bootstrap is complete, the voter set is unknown.
+    !world.numbers().any(|n| world.node(n).kept_off)
+        && !world.has_clones()
         && newest.cluster().is_some()
         && !configurations.is_empty()
         && configurations
             .iter()
             .flatten()
-            .all(|voters| voters.iter().filter(whole).count() * 2 > voters.len())
+            .all(|voters| voters.iter().filter(is_intact).count() * 2 > voters.len())
 }
 
-/// Between two tries to recover.
-const AGAIN: Duration = Duration::from_secs(2);
-/// How long the operator waits for one that comes back.
-const JOIN: Duration = Duration::from_secs(20);
-/// Tries before the operator gives up.
-const TRIES: usize = 60;
+/// Interval between recovery attempts, and between other checks of the operator.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the operator waits for a returning machine to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_RECOVERY_ATTEMPTS: usize = 60;
 
-/// True if somebody who is up and well can tell newcomers of the cluster.
-fn is_known(world: &World, cluster: Option<ClusterId>) -> bool {
+/// Returns true if a healthy agent can inform new nodes about `cluster`.
+fn is_cluster_discoverable(world: &World, cluster: Option<ClusterId>) -> bool {
     world.agents().iter().any(|agent| {
-        let runs = !agent.process.is_stopped() && !agent.process.machine.disk.burnt();
-        runs && agent.consensus.ledger().cluster() == cluster && agent.started.elapsed() > AGAIN
+        let is_running =
+            !agent.process.is_stopped() && !agent.process.machine.disk.is_powered_off();
+        is_running
+            && agent.consensus.ledger().cluster() == cluster
+            && agent.started.elapsed() > RETRY_INTERVAL
     })
 }
 
-/// Most voters lose their machines, all at once: who they are. `survivor` is none of them.
+/// Destroys the machines of a majority of the voters at once, sparing `survivor`. Returns their
+/// numbers, or `None` if that is not safe now.
 async fn lose_majority(world: &Arc<World>, survivor: usize) -> Option<Vec<usize>> {
     let sets: BTreeSet<_> =
-        world.agents().iter().filter_map(|agent| agent.consensus.seats()).collect();
-    // Not while the voters change: nobody could say what a majority is.
+        world.agents().iter().filter_map(|agent| agent.consensus.voter_sets()).collect();
+    // While the voters change, a majority is not well defined.
     let [[voters]] = sets.iter().map(Vec::as_slice).collect::<Vec<_>>()[..] else { return None };
-    if world.has_copies() || world.numbers().any(|n| world.node(n).held) {
+    if world.has_clones() || world.numbers().any(|n| world.node(n).kept_off) {
         return None;
     }
     let cluster = world.checker.newest().cluster();
@@ -75,13 +79,14 @@ async fn lose_majority(world: &Arc<World>, survivor: usize) -> Option<Vec<usize>
     if cluster.is_none() || !knows {
         return None;
     }
-    // Nor before everybody has heard of an earlier recovery, whose voters are not those of
-    // before; least of all while the one who was recovered from is only away.
+    // All agents must also know of any earlier recovery, which changed the voters. In particular,
+    // the node that ran that recovery must not be temporarily down.
     let newest = world.checker.newest().head().index;
-    let knows_all = |agent: &Agent| agent.consensus.ledger().head().index + JUMP / 2 > newest;
-    let founder = *world.recovered_on.lock().unwrap();
-    let there = founder.is_none_or(|number| world.agent(number).is_some());
-    if !there || !world.agents().iter().all(|agent| knows_all(agent)) {
+    let knows_last_recovery =
+        |agent: &Agent| agent.consensus.ledger().head().index + RECOVERY_JUMP / 2 > newest;
+    let recovered_node = *world.recovered_on.lock().unwrap();
+    let recovered_node_is_up = recovered_node.is_none_or(|number| world.agent(number).is_some());
+    if !recovered_node_is_up || !world.agents().iter().all(|agent| knows_last_recovery(agent)) {
         return None;
     }
     let others = voters.iter().filter_map(|(_, node)| world.machine_of((*node)?));
@@ -89,19 +94,19 @@ async fn lose_majority(world: &Arc<World>, survivor: usize) -> Option<Vec<usize>
     if lost.len() <= voters.len() / 2 {
         return None;
     }
-    world.trace.say(|| format!("lost for good: {lost:?}"));
+    world.trace.log(|| format!("lost for good: {lost:?}"));
     world.trace.count("majorities lost");
-    world.checker.may_recover();
+    world.checker.allow_recovery();
     for number in &lost {
         world.wipe(*number).await;
-        world.node(*number).held = true;
+        world.node(*number).kept_off = true;
     }
     Some(lost)
 }
 
-/// Most voters are lost for good, all at once; the operator founds again from
-/// a survivor.
-pub(crate) async fn disaster(world: &Arc<World>, survivor: usize) {
+/// Permanently destroys a majority of the voters. The operator then rebuilds the quorum from a
+/// survivor.
+pub(crate) async fn lose_quorum_and_recover(world: &Arc<World>, survivor: usize) {
     let cluster = world.checker.newest().cluster();
     let Some(lost) = lose_majority(world, survivor).await else { return };
     let world = Arc::clone(world);
@@ -112,54 +117,54 @@ pub(crate) async fn disaster(world: &Arc<World>, survivor: usize) {
             let at = survivors.iter().position(|n| *n == survivor).unwrap_or(0);
             survivors[(at + 1) % survivors.len()]
         };
-        // What broke off half way may have founded: then no other may.
-        let mut begun = false;
-        for _ in 0..TRIES {
-            tokio::time::sleep(AGAIN).await;
+        // An interrupted recovery may have succeeded, so no other survivor may try after it.
+        let mut may_have_started = false;
+        for _ in 0..MAX_RECOVERY_ATTEMPTS {
+            tokio::time::sleep(RETRY_INTERVAL).await;
             let Some(agent) = world.agent(survivor) else {
-                survivor = if begun { survivor } else { next(survivor) };
+                survivor = if may_have_started { survivor } else { next(survivor) };
                 continue;
             };
-            if agent.started.elapsed() < MEETING {
+            if agent.started.elapsed() < PEER_GRACE_PERIOD {
                 continue;
             }
             let consensus = agent.consensus.clone();
             let recovery = agent.process.spawn(async move { consensus.recover().await });
-            let answer = recovery.await;
-            world.trace.say(|| format!("recover on n{survivor}: {answer:?}"));
-            match answer {
+            let result = recovery.await;
+            world.trace.log(|| format!("recover on n{survivor}: {result:?}"));
+            match result {
                 Ok(Ok(_)) => {
                     world.trace.count("recoveries");
                     *world.recovered_on.lock().unwrap() = Some(survivor);
                     break;
                 }
-                // A leader needs a while to notice that it is one no more; and who is no voter
-                // goes by what it has heard of them.
+                // A leader takes a while to notice that it has lost its quorum, and a non-voter
+                // relies on what it last heard from the voters.
                 Ok(Err(
                     RecoverError::Healthy(_)
-                    | RecoverError::Hearsay { .. }
+                    | RecoverError::QuorumUnknown { .. }
                     | RecoverError::NoLedger,
                 )) => {
                     survivor = next(survivor);
                 }
-                // In a while it may: nothing has begun.
+                // The recovery has not started, and may be possible later.
                 Ok(Err(
                     RecoverError::Majority(_)
                     | RecoverError::DuplicateIdentity
-                    | RecoverError::Elsewhere,
+                    | RecoverError::RecoveredElsewhere,
                 )) => {}
-                _ => begun = true,
+                _ => may_have_started = true,
             }
         }
-        come_back(&world, lost, cluster).await;
+        rejoin_machines(&world, lost, cluster).await;
     });
 }
 
-/// As an autoscaler does it: the machines go at once, their Nodes a while later. Nobody helps the
-/// survivors. Then new machines come under the old names.
+/// Imitates an autoscaler: the machines disappear at once, and their Nodes are deleted `after`
+/// that. No operator helps the survivors. Later, new machines appear under the old names.
 pub(crate) async fn scale_down(world: &Arc<World>, survivor: usize, after: Duration) {
     let cluster = world.checker.newest().cluster();
-    if world.schedule.listed {
+    if world.schedule.has_member_list {
         return;
     }
     let Some(lost) = lose_majority(world, survivor).await else { return };
@@ -168,27 +173,27 @@ pub(crate) async fn scale_down(world: &Arc<World>, survivor: usize, after: Durat
         tokio::time::sleep(after).await;
         world.api.lock().unwrap().deleted.extend(&lost);
         let before = world.checker.newest().head().index;
-        while world.checker.newest().head().index < before + JUMP / 2 {
-            tokio::time::sleep(AGAIN).await;
+        while world.checker.newest().head().index < before + RECOVERY_JUMP / 2 {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         world.api.lock().unwrap().deleted.retain(|number| !lost.contains(number));
-        come_back(&world, lost, cluster).await;
+        rejoin_machines(&world, lost, cluster).await;
     });
 }
 
-/// Machines with new disks join again. A list of founders whose disks are new founds again where it
-/// hears of no cluster: so they come back one after another, each to somebody who knows it.
-async fn come_back(world: &Arc<World>, lost: Vec<usize>, cluster: Option<ClusterId>) {
+/// Rejoins the machines with new disks. Listed bootstrap nodes with new disks would bootstrap a new
+/// cluster if they found none. So they return one at a time, each only when it can reach a member.
+async fn rejoin_machines(world: &Arc<World>, lost: Vec<usize>, cluster: Option<ClusterId>) {
     for number in lost {
-        while world.network.has_cuts() || !is_known(world, cluster) {
-            tokio::time::sleep(AGAIN).await;
+        while world.network.has_cuts() || !is_cluster_discoverable(world, cluster) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        world.node(number).held = false;
+        world.node(number).kept_off = false;
         world.start(number);
-        let joined = || world.agent(number).is_some_and(|agent| agent.consensus.joined());
-        let patience = tokio::time::Instant::now() + JOIN;
-        while !joined() && tokio::time::Instant::now() < patience {
-            tokio::time::sleep(AGAIN / 4).await;
+        let joined = || world.agent(number).is_some_and(|agent| agent.consensus.has_joined());
+        let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
+        while !joined() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(RETRY_INTERVAL / 4).await;
         }
     }
 }

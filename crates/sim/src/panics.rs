@@ -1,23 +1,23 @@
-//! Panics of tasks: the runtime would only note them.
+//! Detects panics in tasks, which the runtime would otherwise swallow.
 
 use std::cell::RefCell;
 use std::sync::Once;
 
 thread_local! {
-    static FIRST: RefCell<Option<Option<String>>> = const { RefCell::new(None) };
+    static FIRST_PANIC: RefCell<Option<Option<String>>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
 
-/// Notes the first panic of this thread while it lives.
-pub(crate) struct Watch(());
+/// Records the first panic on this thread until it is dropped.
+pub(crate) struct PanicRecorder(());
 
-impl Watch {
+impl PanicRecorder {
     pub(crate) fn new() -> Self {
         HOOK.call_once(|| {
             let before = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
-                let watched = FIRST.with_borrow_mut(|first| {
+                let watched = FIRST_PANIC.with_borrow_mut(|first| {
                     let Some(first) = first else { return false };
                     first.get_or_insert_with(|| info.to_string());
                     true
@@ -27,18 +27,20 @@ impl Watch {
                 }
             }));
         });
-        FIRST.set(Some(None));
+        FIRST_PANIC.set(Some(None));
         Self(())
     }
 
-    /// The first one.
-    pub(crate) fn first(&self) -> Option<String> {
-        FIRST.with_borrow(|first| first.clone().flatten()).map(|text| format!("panic: {text}"))
+    /// Returns the message of the first panic.
+    pub(crate) fn first_panic(&self) -> Option<String> {
+        FIRST_PANIC
+            .with_borrow(|first| first.clone().flatten())
+            .map(|text| format!("panic: {text}"))
     }
 }
 
-impl Drop for Watch {
+impl Drop for PanicRecorder {
     fn drop(&mut self) {
-        FIRST.set(None);
+        FIRST_PANIC.set(None);
     }
 }

@@ -1,5 +1,5 @@
-//! One run: a schedule from its first moment until all is well again, or
-//! something is broken.
+//! Runs one schedule from its start until the cluster has converged again or an invariant is
+//! violated.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,73 +13,77 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
 use super::action::Action;
+use super::api_server::ApiServer;
 use super::fork::Forks;
-use super::host::{self, Installed};
-use super::kernel::difference;
+use super::host::{self, SimulationGuard};
+use super::kernel::find_route_mismatch;
 use super::machine;
-use super::network::Weather;
-use super::nodes::ApiServer;
+use super::network::LinkConditions;
 use super::operator;
-use super::schedule::{Schedule, side_of};
+use super::schedule::{Schedule, partition_bit};
 use super::trace::Trace;
 use super::world::World;
 use weft_mesh::net::PeerNet;
 
-/// How often everything is looked at.
-const LOOK: Duration = Duration::from_millis(250);
-/// Longest time from the end of all faults until all is well, and from then until all machines
-/// have served another pod.
-const HEALING: Duration = Duration::from_secs(150);
-/// An ADD takes less than that, if its machine has a free address. Mostly the run ends then, and
-/// does not pay for what follows from it.
-const ANSWERED: Duration = Duration::from_millis(20);
-/// Patience of an operator's command.
-const OPERATOR: Duration = Duration::from_secs(10);
+/// Interval between checks of the whole cluster.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum time from the end of all faults until the cluster has converged, and again from then
+/// until all machines have started another pod.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(150);
+/// An ADD takes less than this if its machine has a free address. The run usually ends then, which
+/// saves simulating the ADD's side effects.
+const FINAL_ADD_DELAY: Duration = Duration::from_millis(20);
+/// Timeout of an operator's command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a run came to.
+/// The outcome of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
-    /// The invariant that was broken.
-    pub(crate) broken: Option<String>,
-    /// Equal for equal runs.
+    /// The invariant that was violated, if any.
+    pub(crate) violation: Option<String>,
+    /// Hash of the trace. Identical runs have the same hash.
     pub(crate) hash: u64,
-    /// Virtual time covered.
+    /// Virtual time that the run covered.
     pub(crate) time: Duration,
-    /// Faults and events.
+    /// Counters of faults and events.
     pub(crate) counts: BTreeMap<&'static str, u64>,
-    /// What happened, if asked for.
+    /// The text of the trace, if it was requested.
     pub(crate) lines: Vec<String>,
 }
 
-/// Runs a schedule.
-pub(crate) fn run(schedule: &Schedule, told: bool) -> Report {
-    run_all(schedule, told, None)
+/// Runs a schedule. With `keep_text`, the report includes the text of the trace.
+pub(crate) fn run(schedule: &Schedule, keep_text: bool) -> Report {
+    run_with_forks(schedule, keep_text, None)
 }
 
-/// Runs a schedule, and with `forks` all that part from it.
-pub(crate) fn run_all(schedule: &Schedule, told: bool, mut forks: Option<&mut Forks>) -> Report {
+/// Runs a schedule and, with `forks`, all branches that fork from it.
+pub(crate) fn run_with_forks(
+    schedule: &Schedule,
+    keep_text: bool,
+    mut forks: Option<&mut Forks>,
+) -> Report {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .rng_seed(tokio::runtime::RngSeed::from_bytes(&schedule.seed.to_be_bytes()))
         .build()
         .unwrap();
-    let panics = super::panics::Watch::new();
+    let panics = super::panics::PanicRecorder::new();
     let report = runtime.block_on(async {
-        let _installed = Installed::new(schedule.seed);
-        let trace = Arc::new(Trace::new(told));
+        let _installed = SimulationGuard::new(schedule.seed);
+        let trace = Arc::new(Trace::new(keep_text));
         let world = World::new(schedule.clone(), Arc::clone(&trace));
-        live(&world, &panics, forks.as_deref_mut()).await;
-        let broken = world.checker.broken().or_else(|| panics.first());
+        simulate(&world, &panics, forks.as_deref_mut()).await;
+        let violation = world.checker.violation().or_else(|| panics.first_panic());
         let report = Report {
-            broken,
+            violation,
             hash: trace.hash(),
             time: host::elapsed(),
             counts: counts(&world),
             lines: trace.text(),
         };
         if let Some(forks) = forks {
-            forks.end(schedule, &report);
+            forks.report_and_exit(schedule, &report);
         }
         for number in world.numbers() {
             world.kill(number).await;
@@ -96,95 +100,101 @@ fn counts(world: &World) -> BTreeMap<&'static str, u64> {
     let (delivered, lost) = world.network.counts();
     counts.insert("packets delivered", delivered);
     counts.insert("packets lost", lost);
-    let syncs = world.numbers().map(|n| world.node(n).machine.disk.syncs()).sum();
+    let syncs = world.numbers().map(|n| world.node(n).machine.disk.sync_count()).sum();
     counts.insert("fsyncs", syncs);
     counts
 }
 
-async fn live(world: &Arc<World>, panics: &super::panics::Watch, mut forks: Option<&mut Forks>) {
+async fn simulate(
+    world: &Arc<World>,
+    panics: &super::panics::PanicRecorder,
+    mut forks: Option<&mut Forks>,
+) {
     for number in world.numbers() {
         let wait = Duration::from_millis(host::rng().random_range(0..2_000));
         world.node(number).start_at = Some(Instant::now() + wait);
     }
     let start = Instant::now();
-    let mut next_look = start;
+    let mut next_check = start;
     let mut actions = world.schedule.actions.clone();
-    let mut place = 0;
-    while let Some((at, action)) = actions.get(place).copied() {
+    let mut index = 0;
+    while let Some((at, action)) = actions.get(index).copied() {
         let at = start + Duration::from_millis(at);
-        while next_look < at {
-            sleep_until(next_look).await;
-            next_look += LOOK;
-            look(world).await;
-            if world.checker.broken().is_some() || panics.first().is_some() {
+        while next_check < at {
+            sleep_until(next_check).await;
+            next_check += CHECK_INTERVAL;
+            check_cluster(world).await;
+            if world.checker.violation().is_some() || panics.first_panic().is_some() {
                 return;
             }
         }
         sleep_until(at).await;
-        world.tend_copies(Some(action)).await;
-        if let (Action::Chance(_), Some(forks)) = (action, &mut forks) {
-            let reached = || (host::elapsed(), counts(world));
-            if let Some(own) = forks.part(&world.schedule, place, reached) {
-                actions.clone_from(&own.actions);
+        world.end_unsafe_clones(Some(action)).await;
+        if let (Action::Reseed(_), Some(forks)) = (action, &mut forks) {
+            let progress = || (host::elapsed(), counts(world));
+            if let Some(branch) = forks.fork_branches(&world.schedule, index, progress) {
+                actions.clone_from(&branch.actions);
             }
         }
-        perform(world, actions[place].1).await;
-        place += 1;
+        perform(world, actions[index].1).await;
+        index += 1;
     }
-    mend(world).await;
-    let (mut since, mut first, mut asked) = (Instant::now(), 1, BTreeMap::new());
-    let mut pause = LOOK;
+    end_all_faults(world).await;
+    let (mut since, mut first, mut final_pods) = (Instant::now(), 1, BTreeMap::new());
+    let mut delay = CHECK_INTERVAL;
     loop {
-        sleep(pause).await;
-        pause = LOOK;
-        look(world).await;
-        if world.checker.broken().is_some() || panics.first().is_some() {
+        sleep(delay).await;
+        delay = CHECK_INTERVAL;
+        check_cluster(world).await;
+        if world.checker.violation().is_some() || panics.first_panic().is_some() {
             return;
         }
         let mut found = Ok(());
-        if asked.is_empty() {
-            found = well(world, &mut first);
+        if final_pods.is_empty() {
+            found = check_converged(world, &mut first);
             if found.is_ok() {
-                (since, pause) = (Instant::now(), ANSWERED);
+                (since, delay) = (Instant::now(), FINAL_ADD_DELAY);
             }
         }
-        let Err(why) = found.and_then(|()| world.serves_more(&mut asked)) else { break };
-        if since.elapsed() > HEALING {
+        let Err(why) = found.and_then(|()| world.check_new_pods_start(&mut final_pods)) else {
+            break;
+        };
+        if since.elapsed() > CONVERGENCE_TIMEOUT {
             for agent in world.agents() {
                 let (number, text) = (agent.mesh.machine(), agent.consensus.describe());
-                world.trace.say(|| format!("n{number}: {text}"));
-                world.trace.say(|| format!("n{number}: {}", agent.mesh.describe()));
+                world.trace.log(|| format!("n{number}: {text}"));
+                world.trace.log(|| format!("n{number}: {}", agent.mesh.describe()));
             }
-            world.checker.fail(format!("not well within {HEALING:?}: {why}"));
+            world.checker.fail(format!("not well within {CONVERGENCE_TIMEOUT:?}: {why}"));
             return;
         }
     }
-    world.trace.say(|| "all is well".to_owned());
+    world.trace.log(|| "all is well".to_owned());
 }
 
-/// Ends all faults.
-async fn mend(world: &Arc<World>) {
-    world.trace.say(|| "all faults end".to_owned());
-    world.end_copies().await;
+async fn end_all_faults(world: &Arc<World>) {
+    world.trace.log(|| "all faults end".to_owned());
+    world.end_clones().await;
     world.network.heal();
     {
-        // Whose machine is gone for good has no Node until another one comes.
+        // A machine that is permanently lost has no Node until its replacement arrives.
         let mut server = world.api.lock().unwrap();
-        let deleted = server.deleted.iter().copied().filter(|n| world.node(*n).held).collect();
-        let votes = server.votes.clone();
-        *server = ApiServer { deleted, votes, ..ApiServer::default() };
+        let deleted = server.deleted.iter().copied().filter(|n| world.node(*n).kept_off).collect();
+        let votes = server.recovery_record.clone();
+        *server = ApiServer { deleted, recovery_record: votes, ..ApiServer::default() };
     }
     for number in world.numbers() {
         let disk = Arc::clone(&world.node(number).machine.disk);
-        // Nothing comes in between: what burns later would stand still for ever.
-        while disk.burnt() {
-            light(world, number).await;
+        // No await may come between this loop and the cancellation below: a machine that lost power
+        // in between would be stuck forever.
+        while disk.is_powered_off() {
+            apply_power_loss(world, number).await;
         }
         disk.set_full(false);
-        disk.clear_fuse();
-        world.node(number).machine.await_ballot(false);
-        world.node(number).machine.await_donation(false);
-        disk.slow(Duration::ZERO);
+        disk.cancel_power_loss();
+        world.node(number).machine.set_fail_on_vote(false);
+        world.node(number).machine.set_fail_on_donation(false);
+        disk.set_max_delay(Duration::ZERO);
         if let Some(process) = world.node(number).process.clone() {
             process.resume();
         }
@@ -195,26 +205,26 @@ async fn mend(world: &Arc<World>) {
     }
 }
 
-/// Machines whose power was to fail in the middle of something.
-async fn lights(world: &World) {
+/// Completes the power losses that were triggered in the middle of an operation.
+async fn apply_power_losses(world: &World) {
     for number in world.numbers() {
-        light(world, number).await;
+        apply_power_loss(world, number).await;
     }
 }
 
-async fn light(world: &World, number: usize) {
-    let burnt = world.node(number).machine.disk.burnt();
-    if burnt {
-        world.trace.say(|| format!("the power of n{number} fails"));
+async fn apply_power_loss(world: &World, number: usize) {
+    let powered_off = world.node(number).machine.disk.is_powered_off();
+    if powered_off {
+        world.trace.log(|| format!("the power of n{number} fails"));
         world.power_loss(number).await;
     }
 }
 
-async fn look(world: &Arc<World>) {
-    lights(world).await;
-    world.tend_copies(None).await;
-    world.tend().await;
-    world.tend_pods();
+async fn check_cluster(world: &Arc<World>) {
+    apply_power_losses(world).await;
+    world.end_unsafe_clones(None).await;
+    world.restart_agents().await;
+    world.run_pending_deletes();
     for number in world.numbers() {
         let node = world.node(number);
         let Some(agent) = &node.agent else { continue };
@@ -226,17 +236,17 @@ async fn look(world: &Arc<World>) {
                 ));
             }
         }
-        // At once: later the sweep would have freed it.
+        // Check immediately, because the sweep would free the lease later.
         if let Some(key) = node.stray_lease(agent) {
             let why = format!("n{number} keeps an address for {key}, whose DEL was answered");
             world.checker.fail(why);
         }
     }
-    look_at_uses(world, None);
+    check_address_use(world, None);
 }
 
-/// Every address, or this one, is in use only where it may be.
-pub(super) fn look_at_uses(world: &World, one: Option<IpAddr>) {
+/// Checks that every address, or just `only`, is in use only where that is allowed.
+pub(super) fn check_address_use(world: &World, only: Option<IpAddr>) {
     let mut uses = Vec::new();
     for number in world.numbers() {
         let node = world.node(number);
@@ -247,32 +257,35 @@ pub(super) fn look_at_uses(world: &World, one: Option<IpAddr>) {
             uses.extend(held.map(|address| (number, *address)));
         });
     }
-    uses.retain(|(_, address)| one.is_none_or(|one| one == *address));
+    uses.retain(|(_, address)| only.is_none_or(|only| only == *address));
     let identities = |n: usize| {
-        let duplicate =
-            world.node(n).copy.map(|copy| *world.node(copy.of).identities.last().unwrap());
+        let duplicate = world
+            .node(n)
+            .clone_info
+            .map(|copy| *world.node(copy.original).identities.last().unwrap());
         let own = world.node(n).identities.clone();
         own.into_iter().chain(duplicate).collect::<Vec<_>>()
     };
     let ids: Vec<_> = world.numbers().map(identities).collect();
-    world.checker.in_use(
+    world.checker.check_addresses_in_use(
         uses.iter().map(|(number, address)| (*number, ids[number - 1].as_slice(), *address)),
     );
 }
 
-/// What is not (yet) well: a machine, or, as number 0, the cluster. What was not well the last time
-/// is looked at `first`: mostly it still is not, and the others need not be asked.
-fn well(world: &World, first: &mut usize) -> Result<(), String> {
+/// Returns an error that names a machine that has not converged, or the cluster (number 0). The
+/// check starts at `first`, which failed last time: it usually still fails, so the others need not
+/// be checked.
+fn check_converged(world: &World, first: &mut usize) -> Result<(), String> {
     let newest = world.checker.newest();
-    let mut places = BTreeMap::new();
+    let mut addresses = BTreeMap::new();
     for number in world.numbers() {
         let node = world.node(number);
-        places.extend(node.identities.iter().map(|id| (*id, node.ip)));
+        addresses.extend(node.identities.iter().map(|id| (*id, node.ip)));
     }
     for number in (*first..=world.schedule.nodes).chain(0..*first) {
         let found = match number {
-            0 => cluster_is_well(world, &newest),
-            _ => is_well(world, number, &newest, &places),
+            0 => check_cluster_converged(world, &newest),
+            _ => check_node_converged(world, number, &newest, &addresses),
         };
         if found.is_err() {
             *first = number;
@@ -282,11 +295,11 @@ fn well(world: &World, first: &mut usize) -> Result<(), String> {
     Ok(())
 }
 
-fn is_well(
+fn check_node_converged(
     world: &World,
     number: usize,
     newest: &Ledger,
-    places: &BTreeMap<NodeId, IpAddr>,
+    addresses: &BTreeMap<NodeId, IpAddr>,
 ) -> Result<(), String> {
     let Some(agent) = world.agent(number) else { return Err(format!("n{number} is down")) };
     let status = || agent.consensus.status().waiting.unwrap_or_default();
@@ -295,28 +308,28 @@ fn is_well(
         let (at, of) = (ledger.head().index, newest.head().index);
         return Err(format!("n{number} is at {at} of {of}: {}", status()));
     }
-    if !agent.consensus.joined() {
+    if !agent.consensus.has_joined() {
         return Err(format!("n{number} is not a member: {}", status()));
     }
     if !agent.consensus.status().quorum {
         return Err(format!("n{number} sees no quorum: {}", status()));
     }
-    let open = agent.donations.open();
+    let open = agent.donations.pending_prefixes();
     if !open.is_empty() {
         return Err(format!("n{number} has open promises: {open:?}"));
     }
-    let sum = agent.ipam.sum();
-    if sum.followed != newest.head().index || sum.withheld > 0 {
+    let sum = agent.ipam.address_counts();
+    if sum.synced_position != newest.head().index || sum.withheld > 0 {
         return Err(format!("n{number} holds {sum:?}"));
     }
     if sum.owned != sum.free + sum.leased {
         return Err(format!("n{number} has leaked addresses: {sum:?}"));
     }
-    let wrong = difference(&world.node(number).kernel, &ledger, &agent, places);
-    wrong.map_or(Ok(()), |wrong| Err(format!("routes of n{number}: {wrong}")))
+    let mismatch = find_route_mismatch(&world.node(number).kernel, &ledger, &agent, addresses);
+    mismatch.map_or(Ok(()), |mismatch| Err(format!("routes of n{number}: {mismatch}")))
 }
 
-fn cluster_is_well(world: &World, newest: &Ledger) -> Result<(), String> {
+fn check_cluster_converged(world: &World, newest: &Ledger) -> Result<(), String> {
     if let Some(block) = newest.blocks().find(|block| newest.member(block.owner).is_none()) {
         return Err(format!("{} belongs to {}, no member", block.prefix, block.owner.short()));
     }
@@ -331,16 +344,16 @@ fn cluster_is_well(world: &World, newest: &Ledger) -> Result<(), String> {
 }
 
 async fn perform(world: &Arc<World>, action: Action) {
-    world.trace.count(action.word());
-    world.trace.say(|| format!("* {action}"));
-    let known = |n: usize| world.numbers().contains(&n);
+    world.trace.count(action.keyword());
+    world.trace.log(|| format!("* {action}"));
+    let exists = |n: usize| world.numbers().contains(&n);
     match action {
-        Action::Crash(n) if known(n) => world.kill(n).await,
-        Action::Power(n) if known(n) => world.power_loss(n).await,
-        Action::Fuse(n, changes) if known(n) && world.node(n).process.is_some() => {
-            world.node(n).machine.disk.set_fuse(changes);
+        Action::Crash(n) if exists(n) => world.kill(n).await,
+        Action::PowerLoss(n) if exists(n) => world.power_loss(n).await,
+        Action::PowerLossAfter(n, changes) if exists(n) && world.node(n).process.is_some() => {
+            world.node(n).machine.disk.fail_power_after(changes);
         }
-        Action::Stop(n) if known(n) => {
+        Action::Stop(n) if exists(n) => {
             if let Some(agent) = world.agent(n) {
                 let consensus = agent.consensus.clone();
                 let ended = agent.process.spawn(async move { consensus.shutdown().await });
@@ -348,79 +361,90 @@ async fn perform(world: &Arc<World>, action: Action) {
             }
             world.kill(n).await;
         }
-        Action::Start(n) if known(n) => world.start(n),
-        Action::Pause(n) if known(n) => {
+        Action::Start(n) if exists(n) => world.start(n),
+        Action::Pause(n) if exists(n) => {
             let process = world.node(n).process.clone();
             process.iter().for_each(|process| process.stop());
-            world.network.upset();
+            world.network.record_disruption();
         }
-        Action::Resume(n) if known(n) => {
+        Action::Resume(n) if exists(n) => {
             let process = world.node(n).process.clone();
             process.iter().for_each(|process| process.resume());
         }
-        Action::Cut(a, b) if known(a) && known(b) => world.network.cut(a, b, true),
-        Action::Mend(a, b) => world.network.cut(a, b, false),
-        Action::Split(mask) => split(world, mask),
+        Action::Cut(a, b) if exists(a) && exists(b) => world.network.set_cut(a, b, true),
+        Action::Uncut(a, b) => world.network.set_cut(a, b, false),
+        Action::Split(mask) => partition(world, mask),
         Action::Heal => world.network.heal(),
         Action::Loss(k) => {
-            let weather = world.network.weather();
-            world.network.set_weather(Weather { loss: k as f64 / 1000.0, ..weather });
+            let conditions = world.network.conditions();
+            world.network.set_conditions(LinkConditions { loss: k as f64 / 1000.0, ..conditions });
         }
-        Action::Twice(k) => {
-            let weather = world.network.weather();
-            world.network.set_weather(Weather { twice: k as f64 / 1000.0, ..weather });
+        Action::Duplicate(k) => {
+            let conditions = world.network.conditions();
+            world
+                .network
+                .set_conditions(LinkConditions { duplication: k as f64 / 1000.0, ..conditions });
         }
         Action::Lag(ms) => {
-            let weather = world.network.weather();
-            world.network.set_weather(Weather { delay_us: (200, ms * 1000), ..weather });
+            let conditions = world.network.conditions();
+            world
+                .network
+                .set_conditions(LinkConditions { delay_us: (200, ms * 1000), ..conditions });
         }
-        Action::Jump(n, by) if known(n) => {
+        Action::ClockJump(n, by) if exists(n) => {
             let mut node = world.node(n);
             node.machine.jump_clock(by);
             node.clock_jumped = true;
         }
-        Action::Slow(n, ms) if known(n) => {
-            world.node(n).machine.disk.slow(Duration::from_millis(ms));
+        Action::SlowDisk(n, ms) if exists(n) => {
+            world.node(n).machine.disk.set_max_delay(Duration::from_millis(ms));
         }
-        Action::Full(n) if known(n) => world.node(n).machine.disk.set_full(true),
-        Action::Room(n) if known(n) => world.node(n).machine.disk.set_full(false),
-        Action::Wipe(n) if known(n) && operator::may_lose(world, n) => world.wipe(n).await,
-        Action::Add(n, count) if known(n) => {
+        Action::DiskFull(n) if exists(n) => world.node(n).machine.disk.set_full(true),
+        Action::DiskFreed(n) if exists(n) => world.node(n).machine.disk.set_full(false),
+        Action::Wipe(n) if exists(n) && operator::may_lose_state(world, n) => world.wipe(n).await,
+        Action::AddPods(n, count) if exists(n) => {
             (0..count).for_each(|_| drop(world.add_pod(n)));
         }
-        Action::Del(n, count) if known(n) => world.end_pods(n, count),
-        Action::Evict(a, b) if known(a) && known(b) => evict(world, a, b, false),
-        // Its vote may be lost with it, like that of a machine whose disk is.
-        Action::Force(a, b) if known(a) && known(b) && operator::may_lose(world, b) => {
+        Action::DeletePods(n, count) if exists(n) => world.delete_pods(n, count),
+        Action::Evict(a, b) if exists(a) && exists(b) => evict(world, a, b, false),
+        // The evicted machine may lose its vote, like a machine that loses its disk.
+        Action::ForceEvict(a, b)
+            if exists(a) && exists(b) && operator::may_lose_state(world, b) =>
+        {
             evict(world, a, b, true);
         }
-        Action::Move(n) if known(n) => world.relocate(n),
-        // What tells a copy from its original is where they are.
-        Action::Nat(n) if known(n) && !world.has_copies() => world.translate(n),
-        Action::Grow(n) if known(n) => grow(world, n),
-        Action::Ballot(n) if known(n) && world.node(n).process.is_some() => {
-            world.node(n).machine.await_ballot(true);
+        Action::Move(n) if exists(n) => world.change_address(n),
+        // Peers distinguish a clone from its original by address, so do not combine clones with
+        // NAT.
+        Action::Nat(n) if exists(n) && !world.has_clones() => world.put_behind_nat(n),
+        Action::Grow(n) if exists(n) => grow(world, n),
+        Action::PowerLossOnVote(n) if exists(n) && world.node(n).process.is_some() => {
+            world.node(n).machine.set_fail_on_vote(true);
         }
-        Action::Donor(n) if known(n) => world.node(n).machine.await_donation(true),
-        Action::Mute(k) => {
-            let weather = world.network.weather();
-            world.network.set_weather(Weather { mute: k as f64 / 1000.0, ..weather });
+        Action::PowerLossOnDonation(n) if exists(n) => {
+            world.node(n).machine.set_fail_on_donation(true)
         }
-        Action::Recover(n) if known(n) => operator::disaster(world, n).await,
-        Action::Scale(n, ms) if known(n) => {
+        Action::DropResponses(k) => {
+            let conditions = world.network.conditions();
+            world
+                .network
+                .set_conditions(LinkConditions { response_loss: k as f64 / 1000.0, ..conditions });
+        }
+        Action::Recover(n) if exists(n) => operator::lose_quorum_and_recover(world, n).await,
+        Action::ScaleDown(n, ms) if exists(n) => {
             operator::scale_down(world, n, Duration::from_millis(ms)).await;
         }
-        Action::Copy(of, to) if known(of) && known(to) => world.copy(of, to).await,
-        Action::Range(n) if known(n) && operator::may_lose(world, n) => {
+        Action::CloneDisk(of, to) if exists(of) && exists(to) => world.clone_disk(of, to).await,
+        Action::WrongRange(n) if exists(n) && operator::may_lose_state(world, n) => {
             world.wipe(n).await;
             let mut node = world.node(n);
-            (node.misled, node.corrected) = (true, false);
+            (node.has_wrong_range, node.range_corrected) = (true, false);
         }
-        Action::Delete(n) if known(n) => drop(world.api.lock().unwrap().deleted.insert(n)),
-        Action::Create(n) if known(n) => drop(world.api.lock().unwrap().deleted.remove(&n)),
-        Action::Chance(number) => host::reseed(number),
-        Action::Api(there) => world.api.lock().unwrap().away = there == 0,
-        Action::Forget(n) if known(n) => {
+        Action::DeleteNode(n) if exists(n) => drop(world.api.lock().unwrap().deleted.insert(n)),
+        Action::CreateNode(n) if exists(n) => drop(world.api.lock().unwrap().deleted.remove(&n)),
+        Action::Reseed(number) => host::reseed(number),
+        Action::Api(up) => world.api.lock().unwrap().down = up == 0,
+        Action::LoseLeases(n) if exists(n) => {
             let (disk, run) = {
                 let node = world.node(n);
                 (Arc::clone(&node.machine.disk), node.machine.run_dir())
@@ -431,42 +455,42 @@ async fn perform(world: &Arc<World>, action: Action) {
     }
 }
 
-fn split(world: &World, mask: u64) {
-    let side = |n: usize| mask & side_of(n) != 0;
+fn partition(world: &World, mask: u64) {
+    let side = |n: usize| mask & partition_bit(n) != 0;
     for a in world.numbers() {
         for b in world.numbers().filter(|b| side(a) != side(*b)) {
-            world.network.cut(a, b, true);
+            world.network.set_cut(a, b, true);
         }
     }
 }
 
-/// As the agent's `nodes::remove`.
-pub(super) fn evict(world: &Arc<World>, by: usize, whom: usize, force: bool) {
+/// Mirrors the agent's `nodes::remove`.
+pub(super) fn evict(world: &Arc<World>, by: usize, target: usize, force: bool) {
     let Some(agent) = world.agent(by) else { return };
     let ledger = agent.consensus.ledger();
-    let Some(node) = ledger.node_by_name(&format!("n{whom}")) else { return };
+    let Some(node) = ledger.node_by_name(&format!("n{target}")) else { return };
     if node == agent.me || (agent.mesh.view().is_alive(node) && !force) {
         return;
     }
     let world = Arc::clone(world);
     Arc::clone(&agent.process).spawn(async move {
         let request = agent.registry.next_request();
-        let answer = agent.registry.propose(request, Op::Evict { node }, OPERATOR).await;
-        world.trace.say(|| format!("rmpeer n{whom}: {answer:?}"));
-        if matches!(answer, Ok((_, Outcome::Done))) {
+        let result = agent.registry.propose(request, Op::Evict { node }, COMMAND_TIMEOUT).await;
+        world.trace.log(|| format!("rmpeer n{target}: {result:?}"));
+        if matches!(result, Ok((_, Outcome::Done))) {
             world.trace.count("evictions");
             agent.mesh.remove(node);
         }
     });
 }
 
-/// As `Backend::grow`.
+/// Mirrors the agent's `Backend::grow`.
 fn grow(world: &Arc<World>, on: usize) {
     let Some(agent) = world.agent(on) else { return };
     let Some(range) = agent.consensus.ledger().ranges().first().copied() else { return };
     let Some(wider) = range.supernet().filter(|wider| wider.prefix_len() >= 12) else { return };
     Arc::clone(&agent.process).spawn(async move {
         let request = agent.registry.next_request();
-        let _ = agent.registry.propose(request, Op::Grow { range: wider }, OPERATOR).await;
+        let _ = agent.registry.propose(request, Op::Grow { range: wider }, COMMAND_TIMEOUT).await;
     });
 }

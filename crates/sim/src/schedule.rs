@@ -1,31 +1,39 @@
-//! A schedule: a cluster and what befalls it, as a list of moments and actions.
-//! Generated from a seed, printed and read as one line, shrunk by leaving out.
+//! A schedule describes a cluster and a list of timed actions. It is generated from a seed, printed
+//! and parsed as one line, and shrunk by removing actions.
 
 use std::fmt;
 use std::str::FromStr;
 
-use super::action::{Action, WORDS};
-use super::host::mix;
+use super::action::{Action, KEYWORDS};
+use super::host::splitmix64;
 
-/// See the module.
+/// The complete input of one simulation run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Schedule {
-    /// Chance of everything that is not written here.
+    /// Seed for all randomness that the schedule does not determine.
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
-    /// The founders are a list; else the first machine founds alone.
-    pub(crate) listed: bool,
-    /// Length of the range's prefix.
+    /// The bootstrap nodes are given as a list. Otherwise the first machine bootstraps alone.
+    pub(crate) has_member_list: bool,
+    /// Prefix length of the pod CIDR.
     pub(crate) prefix: u8,
     pub(crate) quarantine_ms: u64,
     pub(crate) cooldown_ms: u64,
-    /// Milliseconds since the start.
+    /// The actions, each with its time in milliseconds since the start.
     pub(crate) actions: Vec<(u64, Action)>,
 }
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, nodes, listed, prefix, quarantine_ms, cooldown_ms, actions } = self;
+        let Self {
+            seed,
+            nodes,
+            has_member_list: listed,
+            prefix,
+            quarantine_ms,
+            cooldown_ms,
+            actions,
+        } = self;
         write!(
             f,
             "seed={seed} nodes={nodes} listed={listed} prefix={prefix} \
@@ -43,7 +51,7 @@ impl FromStr for Schedule {
         let mut out = Self {
             seed: 0,
             nodes: 5,
-            listed: true,
+            has_member_list: true,
             prefix: 24,
             quarantine_ms: 20_000,
             cooldown_ms: 5_000,
@@ -55,7 +63,7 @@ impl FromStr for Schedule {
             match name {
                 "seed" => out.seed = value.parse().map_err(|_| bad())?,
                 "nodes" => out.nodes = value.parse().map_err(|_| bad())?,
-                "listed" => out.listed = value.parse().map_err(|_| bad())?,
+                "listed" => out.has_member_list = value.parse().map_err(|_| bad())?,
                 "prefix" => out.prefix = value.parse().map_err(|_| bad())?,
                 "quarantine" => out.quarantine_ms = value.parse().map_err(|_| bad())?,
                 "cooldown" => out.cooldown_ms = value.parse().map_err(|_| bad())?,
@@ -69,25 +77,26 @@ impl FromStr for Schedule {
             let word = words.next().ok_or_else(bad)?;
             let numbers: Vec<i64> =
                 words.map(str::parse).collect::<Result<_, _>>().map_err(|_| bad())?;
-            let known = WORDS.iter().any(|(w, count)| *w == word && *count == numbers.len());
-            let action = Action::of(word, &numbers).filter(|_| known).ok_or_else(bad)?;
+            let known = KEYWORDS.iter().any(|(w, count)| *w == word && *count == numbers.len());
+            let action = Action::from_parts(word, &numbers).filter(|_| known).ok_or_else(bad)?;
             out.actions.push((at, action));
         }
         Ok(out)
     }
 }
 
-/// The bit of a machine in the mask of a `split`. The last one would be a sign in the text.
-pub(crate) fn side_of(number: usize) -> u64 {
+/// Returns a machine's bit in the mask of a `split`. The highest bit is unused, because it would be
+/// the sign in the text form.
+pub(crate) fn partition_bit(number: usize) -> u64 {
     1 << ((number - 1) % 63)
 }
 
-/// Numbers from a seed, apart from those of the run.
+/// Random numbers for generating schedules, independent of those of the run.
 struct SeededRng(u64);
 
 impl SeededRng {
     fn below(&mut self, limit: u64) -> u64 {
-        mix(&mut self.0) % limit.max(1)
+        splitmix64(&mut self.0) % limit.max(1)
     }
 
     fn range(&mut self, from: u64, to: u64) -> u64 {
@@ -98,99 +107,100 @@ impl SeededRng {
         self.below(100) < percent
     }
 
-    fn of<T: Copy>(&mut self, list: &[T]) -> T {
+    fn pick<T: Copy>(&mut self, list: &[T]) -> T {
         list[self.below(list.len() as u64) as usize]
     }
 }
 
-/// Time the founding is left alone, mostly.
-const QUIET: u64 = 8_000;
-/// Up to so many machines are replaced one by one.
-const SMALL: usize = 20;
-/// More of them in so many turns.
-const TURNS: usize = 10;
+/// Most schedules leave the bootstrap undisturbed for this long.
+const QUIET_PERIOD_MS: u64 = 8_000;
+/// Maximum cluster size at which a rolling restart handles one machine at a time.
+const MAX_SERIAL_RESTART_NODES: usize = 20;
+/// Number of batches in a rolling restart of a larger cluster.
+const RESTART_BATCHES: usize = 10;
 
 impl Schedule {
-    /// What a seed stands for.
+    /// Generates the schedule for a seed.
     pub(crate) fn generate(seed: u64, nodes: usize) -> Self {
         let mut rng = SeededRng(seed ^ 0x7765_6674_2073_696d);
-        // In a large cluster a block for each of them, and some more.
+        // A large cluster needs one block per node, and some spare ones.
         let prefix = match nodes {
-            0..=20 => rng.of(&[28, 26, 24, 24, 22]),
+            0..=20 => rng.pick(&[28, 26, 24, 24, 22]),
             21..=500 => 16,
             _ => 12,
         };
         let mut out = Self {
             seed,
             nodes,
-            listed: rng.chance(60),
+            has_member_list: rng.chance(60),
             prefix,
-            quarantine_ms: rng.of(&[5_000, 15_000, 60_000]),
-            cooldown_ms: rng.of(&[0, 3_000, 30_000]),
+            quarantine_ms: rng.pick(&[5_000, 15_000, 60_000]),
+            cooldown_ms: rng.pick(&[0, 3_000, 30_000]),
             actions: Vec::new(),
         };
-        // Each seed has its own few kinds of faults: all at once hide each other.
-        let share = rng.of(&[15, 30, 60]);
-        let kinds: Vec<u64> = (0..KINDS).filter(|_| rng.chance(share)).collect();
-        let calm = rng.chance(5);
-        let start = if rng.chance(20) { 0 } else { QUIET };
-        let pace = rng.of(&[300, 1_000, 3_000, 10_000]);
+        // Each seed uses only a few kinds of faults, because all kinds together would mask each
+        // other.
+        let share = rng.pick(&[15, 30, 60]);
+        let kinds: Vec<u64> = (0..FAULT_KIND_COUNT).filter(|_| rng.chance(share)).collect();
+        let fault_free = rng.chance(5);
+        let start = if rng.chance(20) { 0 } else { QUIET_PERIOD_MS };
+        let max_gap = rng.pick(&[300, 1_000, 3_000, 10_000]);
         let mut at = start;
-        for _ in 0..rng.of(&[3, 6, 10, 20]) {
-            at += rng.range(1, pace);
-            if !kinds.is_empty() && !calm {
-                let kind = rng.of(&kinds);
-                out.fault(kind, at, &mut rng);
+        for _ in 0..rng.pick(&[3, 6, 10, 20]) {
+            at += rng.range(1, max_gap);
+            if !kinds.is_empty() && !fault_free {
+                let kind = rng.pick(&kinds);
+                out.push_fault(kind, at, &mut rng);
             }
-            out.pods(at, &mut rng);
-            let soon = at + rng.of(&[0, 50, 400, 2_000]);
-            out.actions.push((soon, Action::Chance(rng.below(1 << 32))));
+            out.push_pod_churn(at, &mut rng);
+            let soon = at + rng.pick(&[0, 50, 400, 2_000]);
+            out.actions.push((soon, Action::Reseed(rng.below(1 << 32))));
         }
         out.actions.sort_by_key(|(at, _)| *at);
         out
     }
 
-    /// A schedule that is this one until its action `place`, a `chance`. Then it has that
-    /// number, and a few faults of its own within seconds.
-    pub(crate) fn branch(&self, place: usize, number: u64) -> Self {
+    /// Returns a schedule that equals this one up to the `chance` action at `index`. There it
+    /// reseeds with `number`, followed by a few faults of its own within seconds.
+    pub(crate) fn branch(&self, index: usize, number: u64) -> Self {
         let mut rng = SeededRng(number);
         let mut out = self.clone();
-        let now = out.actions[place].0;
-        out.actions.truncate(place);
-        out.actions.push((now, Action::Chance(number)));
-        let length = rng.of(&[300, 1_500, 4_000, 10_000]);
-        let kinds = [rng.below(KINDS), rng.below(KINDS)];
+        let now = out.actions[index].0;
+        out.actions.truncate(index);
+        out.actions.push((now, Action::Reseed(number)));
+        let length = rng.pick(&[300, 1_500, 4_000, 10_000]);
+        let kinds = [rng.below(FAULT_KIND_COUNT), rng.below(FAULT_KIND_COUNT)];
         let mut at = now;
         for _ in 0..rng.below(4) {
-            let kind = rng.of(&kinds);
-            out.fault(kind, at, &mut rng);
-            out.pods(at, &mut rng);
+            let kind = rng.pick(&kinds);
+            out.push_fault(kind, at, &mut rng);
+            out.push_pod_churn(at, &mut rng);
             at += rng.range(1, length / 2);
         }
-        let own = &mut out.actions[place + 1..];
+        let own = &mut out.actions[index + 1..];
         own.iter_mut().for_each(|(at, _)| *at = (*at).max(now));
         own.sort_by_key(|(at, _)| *at);
         out.actions.retain(|(at, _)| *at <= now + length);
         out
     }
 
-    /// Pods mostly come and go meanwhile.
-    fn pods(&mut self, at: u64, rng: &mut SeededRng) {
+    /// Usually adds or deletes some pods at time `at`.
+    fn push_pod_churn(&mut self, at: u64, rng: &mut SeededRng) {
         if rng.chance(70) {
-            let (node, count) = (self.some(rng), rng.range(1, 4));
-            let action = if rng.chance(60) { Action::Add } else { Action::Del };
+            let (node, count) = (self.random_node(rng), rng.range(1, 4));
+            let action = if rng.chance(60) { Action::AddPods } else { Action::DeletePods };
             self.actions.push((at, action(node, count)));
         }
     }
 
-    fn some(&self, rng: &mut SeededRng) -> usize {
+    fn random_node(&self, rng: &mut SeededRng) -> usize {
         rng.range(1, self.nodes as u64) as usize
     }
 
-    fn fault(&mut self, kind: u64, at: u64, rng: &mut SeededRng) {
-        let node = self.some(rng);
-        let other = self.some(rng);
-        let soon = at + rng.of(&[100, 1_000, 4_000, 12_000, 25_000]);
+    fn push_fault(&mut self, kind: u64, at: u64, rng: &mut SeededRng) {
+        let node = self.random_node(rng);
+        let other = self.random_node(rng);
+        let soon = at + rng.pick(&[100, 1_000, 4_000, 12_000, 25_000]);
         let mut push = |at: u64, action: Action| self.actions.push((at, action));
         match kind {
             0 => {
@@ -198,42 +208,42 @@ impl Schedule {
                 push(soon, Action::Start(node));
             }
             1 => {
-                push(at, Action::Power(node));
+                push(at, Action::PowerLoss(node));
                 push(soon, Action::Start(node));
             }
             2 => {
-                push(at, Action::Fuse(node, rng.range(1, 40)));
+                push(at, Action::PowerLossAfter(node, rng.range(1, 40)));
                 push(soon + 3_000, Action::Start(node));
             }
             3 => {
                 push(at, Action::Pause(node));
-                push(rng.of(&[soon, at + 60_000]), Action::Resume(node));
+                push(rng.pick(&[soon, at + 60_000]), Action::Resume(node));
             }
             4 if node != other => {
                 push(at, Action::Cut(node, other));
-                push(soon, Action::Mend(node, other));
+                push(soon, Action::Uncut(node, other));
             }
             5 => {
                 push(at, Action::Split(rng.range(1, (1 << self.nodes.min(40)) - 1)));
                 push(soon, Action::Heal);
             }
             6 => {
-                push(at, Action::Loss(rng.of(&[10, 100, 300])));
-                push(at, Action::Twice(rng.of(&[0, 100, 500])));
-                push(at, Action::Lag(rng.of(&[5, 50, 400, 2_000])));
+                push(at, Action::Loss(rng.pick(&[10, 100, 300])));
+                push(at, Action::Duplicate(rng.pick(&[0, 100, 500])));
+                push(at, Action::Lag(rng.pick(&[5, 50, 400, 2_000])));
                 push(soon, Action::Heal);
             }
             7 => {
-                let by = rng.of(&[-3_600_000, -30_000, -1_000, 1_000, 30_000, 3_600_000]);
-                push(at, Action::Jump(node, by));
+                let by = rng.pick(&[-3_600_000, -30_000, -1_000, 1_000, 30_000, 3_600_000]);
+                push(at, Action::ClockJump(node, by));
             }
             8 => {
-                push(at, Action::Slow(node, rng.of(&[5, 50, 500])));
-                push(soon, Action::Slow(node, 0));
+                push(at, Action::SlowDisk(node, rng.pick(&[5, 50, 500])));
+                push(soon, Action::SlowDisk(node, 0));
             }
             9 => {
-                push(at, Action::Full(node));
-                push(soon, Action::Room(node));
+                push(at, Action::DiskFull(node));
+                push(soon, Action::DiskFreed(node));
             }
             10 => {
                 push(at, Action::Wipe(node));
@@ -245,82 +255,88 @@ impl Schedule {
                     push(at + 8_000, Action::Evict(node, other));
                     push(soon + 9_000, Action::Start(other));
                 } else {
-                    push(at, Action::Force(node, other));
+                    push(at, Action::ForceEvict(node, other));
                 }
             }
-            // By the time, not by the dice: all that is drawn after it stays what it was.
+            // Decide by the time instead of the RNG, so that all later random values stay the same.
             12 if at.is_multiple_of(3) => push(at, Action::Nat(node)),
             12 => push(at, Action::Move(node)),
             13 => push(at, Action::Grow(node)),
-            14 => push(at, Action::Forget(node)),
-            // By the time, as above.
-            15 if !self.listed && at.is_multiple_of(2) => {
-                push(at, Action::Scale(node, at % 30_000));
+            14 => push(at, Action::LoseLeases(node)),
+            // Decide by the time, as above.
+            15 if !self.has_member_list && at.is_multiple_of(2) => {
+                push(at, Action::ScaleDown(node, at % 30_000));
             }
             15 => push(at, Action::Recover(node)),
-            // Voters that are about to vote: some other machine falls silent.
+            // Pause another machine, so that the voters hold an election.
             16 if node != other => {
-                push(at, Action::Ballot(node));
+                push(at, Action::PowerLossOnVote(node));
                 push(at, Action::Pause(other));
                 push(at + 4_000, Action::Resume(other));
-                push(at + rng.of(&[3_000, 3_500, 5_000]), Action::Start(node));
+                push(at + rng.pick(&[3_000, 3_500, 5_000]), Action::Start(node));
             }
             17 => {
-                push(at, Action::Mute(rng.of(&[10, 100, 400])));
+                push(at, Action::DropResponses(rng.pick(&[10, 100, 400])));
                 push(soon, Action::Heal);
             }
-            // A donor dies with its promise, and comes back where it hears nothing of it.
+            // A donor loses power with a pending transfer, and restarts in a partition where it
+            // cannot learn the outcome.
             18 => {
-                // Nobody gives anything while there are free blocks.
+                // Use a small range, because nodes only donate when no block is free.
                 if self.nodes <= 8 && self.actions.is_empty() {
-                    self.prefix = self.prefix.max(rng.of(&[26, 28, 28]));
+                    self.prefix = self.prefix.max(rng.pick(&[26, 28, 28]));
                 }
                 let mut push = |at: u64, action: Action| self.actions.push((at, action));
-                push(at, Action::Donor(node));
+                push(at, Action::PowerLossOnDonation(node));
                 let others = (1..=self.nodes.min(8)).filter(|n| *n != node);
-                others.for_each(|n| push(at + n as u64, Action::Add(n, rng.range(3, 8))));
-                let back = at + rng.of(&[1_500, 3_000, 6_000]);
-                push(back - 100, Action::Split(side_of(node)));
-                push(back, Action::Start(node));
-                (1..6).for_each(|n| push(back + n * 200, Action::Add(node, 3)));
-                push(back + 5_000, Action::Heal);
+                others.for_each(|n| push(at + n as u64, Action::AddPods(n, rng.range(3, 8))));
+                let restart_at = at + rng.pick(&[1_500, 3_000, 6_000]);
+                push(restart_at - 100, Action::Split(partition_bit(node)));
+                push(restart_at, Action::Start(node));
+                (1..6).for_each(|n| push(restart_at + n * 200, Action::AddPods(node, 3)));
+                push(restart_at + 5_000, Action::Heal);
             }
-            // Pods start all the time while their node learns that it was removed.
+            // Pods keep starting while their node learns of its eviction.
             19 if node != other => {
-                push(at, Action::Force(node, other));
-                (1..12).for_each(|_| push(at + rng.range(0, 60), Action::Add(other, 1)));
+                push(at, Action::ForceEvict(node, other));
+                (1..12).for_each(|_| push(at + rng.range(0, 60), Action::AddPods(other, 1)));
             }
             20 if node != other => {
-                push(at, Action::Copy(node, other));
+                push(at, Action::CloneDisk(node, other));
                 let later = |rng: &mut SeededRng| at + rng.range(0, 20_000);
-                (1..6).for_each(|_| push(later(rng), Action::Add(other, 2)));
-                (1..4).for_each(|_| push(later(rng), Action::Add(node, 2)));
+                (1..6).for_each(|_| push(later(rng), Action::AddPods(other, 2)));
+                (1..4).for_each(|_| push(later(rng), Action::AddPods(node, 2)));
             }
             21 => {
-                push(at, Action::Range(node));
+                push(at, Action::WrongRange(node));
                 push(soon, Action::Start(node));
             }
-            // A machine is taken out of the cluster, alive or dead, and comes back.
+            // A machine's Node is deleted, whether it is up or down, and later recreated.
             22 => {
                 if rng.chance(70) {
                     push(at, Action::Crash(node));
                 }
-                push(at, Action::Delete(node));
-                push(at + 40_000, Action::Create(node));
+                push(at, Action::DeleteNode(node));
+                push(at + 40_000, Action::CreateNode(node));
                 push(at + 40_000, Action::Start(node));
             }
             23 => {
                 push(at, Action::Api(0));
-                push(at + rng.of(&[1_000, 25_000, 60_000]), Action::Api(1));
+                push(at + rng.pick(&[1_000, 25_000, 60_000]), Action::Api(1));
             }
-            // One after another is replaced, as by an upgrade. In a large cluster it is several at a
-            // time, but not of the first ones, who mostly are voters.
+            // A rolling restart, as in an upgrade. A large cluster restarts several machines at a
+            // time, but never several of the first ones, which are usually the voters.
             24 => {
-                let turns = if self.nodes > SMALL { TURNS } else { self.nodes };
-                for (place, n) in (1..=self.nodes).enumerate() {
-                    let turn = at + (place % turns) as u64 * rng.of(&[300, 2_000, 5_000]);
-                    push(turn, Action::Stop(n));
-                    push(turn + 200, Action::Start(n));
+                let batches = if self.nodes > MAX_SERIAL_RESTART_NODES {
+                    RESTART_BATCHES
+                } else {
+                    self.nodes
+                };
+                for (index, n) in (1..=self.nodes).enumerate() {
+                    let restart_time =
+                        at + (index % batches) as u64 * rng.pick(&[300, 2_000, 5_000]);
+                    push(restart_time, Action::Stop(n));
+                    push(restart_time + 200, Action::Start(n));
                 }
             }
             _ => {}
@@ -328,26 +344,26 @@ impl Schedule {
     }
 }
 
-/// Kinds of faults that are drawn from.
-const KINDS: u64 = 25;
+/// Number of fault kinds to draw from.
+const FAULT_KIND_COUNT: u64 = 25;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// When each machine is replaced, in milliseconds after the first turn.
-    fn replaced(nodes: usize) -> Vec<u64> {
+    /// Returns when each machine is restarted, in milliseconds after the first batch.
+    fn restart_times(nodes: usize) -> Vec<u64> {
         let mut schedule = Schedule { nodes, ..Schedule::from_str("seed=1").unwrap() };
-        schedule.fault(24, 1, &mut SeededRng(1));
-        let stops = schedule.actions.iter().filter(|(_, action)| action.word() == "stop");
+        schedule.push_fault(24, 1, &mut SeededRng(1));
+        let stops = schedule.actions.iter().filter(|(_, action)| action.keyword() == "stop");
         stops.map(|(at, _)| at - 1).collect()
     }
 
     #[test]
-    fn a_large_cluster_is_replaced_as_fast_as_a_small_one() {
-        let (ten, small, large) = (replaced(10), replaced(20), replaced(200));
+    fn a_large_cluster_restarts_as_fast_as_a_small_one() {
+        let (ten, small, large) = (restart_times(10), restart_times(20), restart_times(200));
         assert_eq!((small.len(), large.len()), (20, 200));
-        // By the same dice. The first of all has its turn at once, whatever they say.
+        // The random values are the same at each size. The first batch always starts immediately.
         assert_eq!((&small[..10], &large[..10]), (&ten[..], &ten[..]));
         let together = |all: &[u64]| all.iter().filter(|at| **at == 0).count();
         assert_eq!((together(&small), together(&large)), (1, 20));
@@ -355,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_is_its_text() {
+    fn a_schedule_round_trips_through_its_text_form() {
         for (seed, nodes) in (0..200).flat_map(|seed| [(seed, 5), (seed, 200)]) {
             let schedule = Schedule::generate(seed, nodes);
             assert_eq!(schedule.to_string().parse(), Ok(schedule));

@@ -1,61 +1,61 @@
-//! The shortest schedule found that still breaks something.
+//! Searches for a shorter schedule that still violates an invariant.
 //!
-//! Leaves out ever smaller parts of the actions (delta debugging), then
-//! machines from the end, then shortens pauses. Another invariant may break
-//! first in a shorter run: it counts as well.
+//! It removes ever smaller chunks of the actions (delta debugging), then machines from the end, and
+//! finally shortens the delays. A shorter run may violate a different invariant first, which also
+//! counts as a failure.
 
 use std::time::{Duration, Instant};
 
 use super::run::run;
 use super::schedule::Schedule;
 
-/// Longest time spent on one schedule.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time spent on shrinking one schedule.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// With fewer machines much is lost by right, which a larger cluster keeps.
-const FEWEST: usize = 3;
+/// A smaller cluster legitimately loses state that a larger one keeps.
+const MIN_NODES: usize = 3;
 
-/// Shrinks a schedule that breaks something; what is broken in the result.
-pub(crate) fn shrink(found: &Schedule, broken: &str) -> (Schedule, String) {
-    let end = Instant::now() + PATIENCE;
-    let mut best = (found.clone(), broken.to_owned());
+/// Shrinks a failing schedule. Returns the result and the invariant that it violates.
+pub(crate) fn shrink(found: &Schedule, violation: &str) -> (Schedule, String) {
+    let deadline = Instant::now() + SHRINK_TIMEOUT;
+    let mut best = (found.clone(), violation.to_owned());
     let attempt = |best: &mut (Schedule, String), candidate: Schedule| {
-        if Instant::now() >= end || candidate == best.0 {
+        if Instant::now() >= deadline || candidate == best.0 {
             return false;
         }
-        let Some(why) = run(&candidate, false).broken else { return false };
+        let Some(why) = run(&candidate, false).violation else { return false };
         *best = (candidate, why);
         true
     };
-    let mut part = best.0.actions.len();
-    while part > 0 && Instant::now() < end {
+    let mut chunk_len = best.0.actions.len();
+    while chunk_len > 0 && Instant::now() < deadline {
         let mut at = 0;
         let mut smaller = false;
         while at < best.0.actions.len() {
             let mut candidate = best.0.clone();
-            let to = (at + part).min(candidate.actions.len());
+            let to = (at + chunk_len).min(candidate.actions.len());
             candidate.actions.drain(at..to);
             if attempt(&mut best, candidate) {
                 smaller = true;
             } else {
-                at += part;
+                at += chunk_len;
             }
         }
-        if !smaller || part > best.0.actions.len() {
-            part /= 2;
+        if !smaller || chunk_len > best.0.actions.len() {
+            chunk_len /= 2;
         }
     }
-    // What befalls machines that are not there does nothing.
-    let mut fewer = best.0.nodes.saturating_sub(FEWEST);
+    // Actions on machines that no longer exist have no effect.
+    let mut fewer = best.0.nodes.saturating_sub(MIN_NODES);
     while fewer > 0 {
         let mut candidate = best.0.clone();
         candidate.nodes -= fewer;
         if !attempt(&mut best, candidate) {
             fewer /= 2;
         }
-        fewer = fewer.min(best.0.nodes.saturating_sub(FEWEST));
+        fewer = fewer.min(best.0.nodes.saturating_sub(MIN_NODES));
     }
-    // Earlier, as a whole and one by one.
+    // Try to move all actions earlier, by 50%, 25% and 10%.
     for keep in [2, 4, 10] {
         let mut candidate = best.0.clone();
         for (at, _) in &mut candidate.actions {

@@ -1,11 +1,11 @@
-//! The simulator as tests: the one that `make sim` runs, and a few seeds of it.
+//! The simulator's entry points: the test that `make sim` runs, and a few fixed schedules.
 
-use super::campaign::{campaign, regressions};
+use super::campaign::{regressions, run_campaign};
 use super::run::run;
 use super::schedule::Schedule;
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn runs_are_deterministic() {
     for seed in 1..=3 {
         let schedule = Schedule::generate(seed, 5);
         let (a, b) = (run(&schedule, true), run(&schedule, true));
@@ -17,14 +17,14 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn what_failed_once_does_not_fail_again() {
+fn regression_schedules_pass() {
     for schedule in regressions() {
-        assert_eq!(run(&schedule, false).broken, None, "{schedule}");
+        assert_eq!(run(&schedule, false).violation, None, "{schedule}");
     }
 }
 
 #[test]
 #[ignore = "make sim"]
 fn sim() {
-    campaign();
+    run_campaign();
 }

@@ -1,5 +1,5 @@
-//! What happened, as one number (two runs of a seed must agree on it) and, for
-//! a run that is looked at, as text.
+//! The trace of a run. It is always hashed, so that two runs of a seed can be compared, and kept as
+//! text on request.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,18 +15,18 @@ struct State {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// See the module.
+/// The hash, counters and optional text of a run.
 pub(crate) struct Trace(Mutex<State>);
 
 impl Trace {
-    /// `told`: keeps the text.
-    pub(crate) fn new(told: bool) -> Self {
-        let lines = told.then(Vec::new);
+    /// Creates an empty trace. With `keep_text`, it also stores text lines.
+    pub(crate) fn new(keep_text: bool) -> Self {
+        let lines = keep_text.then(Vec::new);
         Self(Mutex::new(State { hash: 0xcbf2_9ce4_8422_2325, lines, counts: BTreeMap::new() }))
     }
 
-    /// Adds something to the hash.
-    pub(crate) fn note(&self, words: &[u64]) {
+    /// Adds `words` and the current virtual time to the hash.
+    pub(crate) fn hash_event(&self, words: &[u64]) {
         let mut state = self.0.lock().unwrap();
         let now = u64::try_from(elapsed().as_micros()).unwrap();
         for word in words.iter().chain([&now]) {
@@ -39,10 +39,10 @@ impl Trace {
         *self.0.lock().unwrap().counts.entry(what).or_default() += 1;
     }
 
-    /// Adds a line, if somebody reads it.
-    pub(crate) fn say(&self, line: impl FnOnce() -> String) {
-        let told = self.0.lock().unwrap().lines.is_some();
-        if told {
+    /// Adds a text line, if the trace keeps text.
+    pub(crate) fn log(&self, line: impl FnOnce() -> String) {
+        let keep_text = self.0.lock().unwrap().lines.is_some();
+        if keep_text {
             let line = (elapsed(), line());
             if let Some(lines) = &mut self.0.lock().unwrap().lines {
                 lines.push(line);
@@ -58,14 +58,14 @@ impl Trace {
         self.0.lock().unwrap().counts.clone()
     }
 
-    /// The text.
+    /// Returns the text lines with their timestamps.
     pub(crate) fn text(&self) -> Vec<String> {
         let show = |(at, line): &(Duration, String)| stamp(*at, line);
         self.0.lock().unwrap().lines.iter().flatten().map(show).collect()
     }
 }
 
-/// A line with its time.
+/// Prefixes a line with its time.
 pub(crate) fn stamp(at: Duration, line: &dyn Display) -> String {
     format!("{:>8.3}  {line}", at.as_secs_f64())
 }

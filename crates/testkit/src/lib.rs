@@ -1,4 +1,5 @@
-//! What unit tests of several crates need: network namespaces, directories, a mesh in memory.
+//! Helpers shared by the unit tests of several crates: network namespaces, temporary directories
+//! and an in-memory mesh.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "for tests only")]
 #![allow(missing_docs, clippy::new_without_default, reason = "for tests only")]
 
@@ -11,7 +12,7 @@ mod wait;
 pub use netns::{Ns, sh};
 pub use temp::TempDir;
 /// Writes a kubeconfig that needs no certificates.
-pub fn plain_kubeconfig(path: &std::path::Path) -> std::io::Result<()> {
+pub fn write_plain_kubeconfig(path: &std::path::Path) -> std::io::Result<()> {
     std::fs::write(
         path,
         "apiVersion: v1\nkind: Config\ncurrent-context: c\n\
@@ -21,4 +22,4 @@ pub fn plain_kubeconfig(path: &std::path::Path) -> std::io::Result<()> {
     )
 }
 
-pub use wait::{block, eventually};
+pub use wait::{block_on, eventually};

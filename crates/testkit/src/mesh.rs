@@ -1,4 +1,5 @@
-//! A mesh in memory: nodes that call each other's services directly, with partitions and crashes.
+//! An in-memory mesh whose nodes call each other's services directly. Supports partitions and
+//! crashes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,11 +19,11 @@ struct State {
     views: BTreeMap<NodeId, watch::Sender<Arc<MeshView>>>,
     group: BTreeMap<NodeId, u8>,
     lag: Duration,
-    blind: bool,
+    peers_appear_dead: bool,
 }
 
 impl State {
-    fn reach(&self, a: NodeId, b: NodeId) -> bool {
+    fn can_reach(&self, a: NodeId, b: NodeId) -> bool {
         let group = |n| self.group.get(&n).copied().unwrap_or(0);
         a == b || (self.services.contains_key(&b) && group(a) == group(b))
     }
@@ -33,7 +34,8 @@ impl State {
                 .records
                 .iter()
                 .map(|(node, record)| {
-                    let alive = self.reach(*me, *node) && (me == node || !self.blind);
+                    let alive =
+                        self.can_reach(*me, *node) && (me == node || !self.peers_appear_dead);
                     let liveness = if alive { Liveness::Alive } else { Liveness::Dead };
                     (*node, Member { record: record.clone().into(), liveness })
                 })
@@ -44,7 +46,7 @@ impl State {
 }
 
 #[derive(Clone, Default)]
-/// See the module. Clones are the same.
+/// An in-memory mesh. Clones share the same state.
 pub struct MemoryMesh(Arc<Mutex<State>>);
 
 struct Net {
@@ -65,24 +67,24 @@ impl PeerNet for Net {
         self.mesh.0.lock().unwrap().views[&self.me].subscribe()
     }
 
-    fn neighbours(&self) -> Vec<NodeId> {
+    fn neighbors(&self) -> Vec<NodeId> {
         let state = self.mesh.0.lock().unwrap();
         let others = state.services.keys().filter(|node| **node != self.me);
-        others.filter(|node| state.reach(self.me, **node)).copied().collect()
+        others.filter(|node| state.can_reach(self.me, **node)).copied().collect()
     }
 
     fn call(
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>> {
         Box::pin(async move {
             tokio::task::yield_now().await;
             let unreachable = || CallError::Unreachable { node: to, why: "partitioned".to_owned() };
             let (service, lag) = {
                 let state = self.mesh.0.lock().unwrap();
-                if !state.reach(self.me, to) {
+                if !state.can_reach(self.me, to) {
                     return Err(unreachable());
                 }
                 let service = state.services.get(&to).cloned().ok_or_else(unreachable)?;
@@ -90,24 +92,24 @@ impl PeerNet for Net {
             };
             let request = Frame::from_bytes(&request.to_bytes())?;
             let me = self.me;
-            // Spawned: the serving side goes on when the asker gives up.
+            // Spawn a task, so that the server continues even if the caller times out.
             let serve = tokio::spawn(async move {
-                let answer = service.handle(me, request).await;
+                let response = service.handle(me, request).await;
                 if !lag.is_zero() {
                     tokio::time::sleep(lag).await;
                 }
-                answer
+                response
             });
-            let answer = tokio::time::timeout(patience, serve)
+            let response = tokio::time::timeout(timeout, serve)
                 .await
-                .map_err(|_| CallError::Timeout { node: to, after: patience })?;
-            if !self.mesh.0.lock().unwrap().reach(to, self.me) {
+                .map_err(|_| CallError::Timeout { node: to, after: timeout })?;
+            if !self.mesh.0.lock().unwrap().can_reach(to, self.me) {
                 return Err(unreachable());
             }
-            match answer {
+            match response {
                 Ok(Ok(Some(frame))) => Ok(Frame::from_bytes(&frame.to_bytes())?),
                 Ok(Ok(None)) | Err(_) => Err(unreachable()),
-                Ok(Err(failure)) => Err(CallError::Refused(failure)),
+                Ok(Err(failure)) => Err(CallError::Rejected(failure)),
             }
         })
     }
@@ -115,7 +117,7 @@ impl PeerNet for Net {
     fn notify(&self, to: NodeId, frame: Frame) {
         let service = {
             let state = self.mesh.0.lock().unwrap();
-            if !state.reach(self.me, to) {
+            if !state.can_reach(self.me, to) {
                 return;
             }
             state.services.get(&to).cloned()
@@ -137,50 +139,51 @@ impl PeerNet for Net {
 }
 
 impl MemoryMesh {
-    /// A life of a node begins. Returns its way to the others, who reach it once it serves.
-    pub fn enter(&self, me: NodeId, name: &str, life: u64) -> Arc<dyn PeerNet> {
+    /// Starts a session of a node and returns its handle to the mesh. Peers can reach the node once
+    /// `serve` has been called.
+    pub fn add_node(&self, me: NodeId, name: &str, session: u64) -> Arc<dyn PeerNet> {
         let mut state = self.0.lock().unwrap();
-        state.records.insert(me, NodeRecord::new(me, name, life));
+        state.records.insert(me, NodeRecord::new(me, name, session));
         state.views.entry(me).or_insert_with(|| watch::Sender::new(Arc::default()));
         state.refresh();
         Arc::new(Net { me, mesh: self.clone() })
     }
 
-    /// From now on this answers what others ask a node.
+    /// Registers the service that handles a node's incoming requests.
     pub fn serve(&self, node: NodeId, service: Arc<dyn Service>) {
         let mut state = self.0.lock().unwrap();
         state.services.insert(node, service);
         state.refresh();
     }
 
-    /// A node serves nobody any more.
-    pub fn leave(&self, node: NodeId) {
+    /// Unregisters a node's service, which makes the node unreachable.
+    pub fn stop_serving(&self, node: NodeId) {
         let mut state = self.0.lock().unwrap();
         state.services.remove(&node);
         state.refresh();
     }
 
-    /// Nobody knows of a node any more; it may be connected.
+    /// Removes a node from all membership views. It may still be reachable.
     pub fn forget(&self, node: NodeId) {
         let mut state = self.0.lock().unwrap();
         state.records.remove(&node);
         state.refresh();
     }
 
-    /// From now on everybody takes all others for dead, and can talk to them.
-    pub fn blind(&self) {
+    /// Makes every node consider all its peers dead, although it can still reach them.
+    pub fn report_peers_dead(&self) {
         let mut state = self.0.lock().unwrap();
-        state.blind = true;
+        state.peers_appear_dead = true;
         state.refresh();
     }
 
-    /// Every answer takes so long.
+    /// Delays every response by `lag`.
     pub fn set_lag(&self, lag: Duration) {
         self.0.lock().unwrap().lag = lag;
     }
 
-    /// Puts nodes into a group; only nodes of a group reach each other.
-    pub fn group(&self, nodes: impl IntoIterator<Item = NodeId>, group: u8) {
+    /// Moves nodes into a partition. Only nodes in the same group can reach each other.
+    pub fn set_partition(&self, nodes: impl IntoIterator<Item = NodeId>, group: u8) {
         let mut state = self.0.lock().unwrap();
         state.group.extend(nodes.into_iter().map(|node| (node, group)));
         state.refresh();

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 static COUNT: AtomicU32 = AtomicU32::new(0);
 static REAPED: Once = Once::new();
 
-/// Removes what tests that were killed have left, those of the plugin (`cni-shim/tests`) included:
-/// the names of their namespaces begin with the process that made them.
-fn reap() {
-    // Modules in Debian's kernel: their parameters are there only once they are loaded.
+/// Removes the namespaces left behind by killed tests, including the plugin's tests
+/// (`cni-shim/tests`). A namespace's name starts with a known prefix and the PID of its creator.
+fn remove_stale_namespaces() {
+    // Debian's kernel builds these as modules, and their sysctls exist only once they are loaded.
     let _ = Command::new("modprobe").args(["-aq", "nf_conntrack", "br_netfilter"]).output();
     let Ok(all) = std::fs::read_dir("/run/netns") else { return };
     for name in all.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
-        let rest = ["wdp", "shimt", "wlo"].iter().find_map(|ours| name.strip_prefix(ours));
+        let rest = ["wdp", "shimt", "wlo"].iter().find_map(|prefix| name.strip_prefix(prefix));
         let pid = rest.and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
         if pid.is_some_and(|pid| !pid.is_empty() && !Path::new("/proc").join(pid).exists()) {
             let _ = Command::new("ip").args(["netns", "del", &name]).output();
@@ -23,14 +23,14 @@ fn reap() {
     }
 }
 
-/// A namespace; deleted when dropped.
+/// A network namespace that is deleted on drop.
 pub struct Ns {
     pub name: String,
 }
 
 impl Ns {
     pub fn new(what: &str) -> Self {
-        REAPED.call_once(reap);
+        REAPED.call_once(remove_stale_namespaces);
         let name =
             format!("wdp{}-{}-{what}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         sh(&format!("ip netns add {name}"));
@@ -53,7 +53,7 @@ impl Ns {
         })
     }
 
-    /// Shell in this namespace; must succeed.
+    /// Runs a shell script in this namespace and returns its output. Panics if it fails.
     pub fn sh(&self, script: &str) -> String {
         let (ok, text) = self.try_sh(script);
         assert!(ok, "{script}: {text}");
@@ -65,12 +65,12 @@ impl Ns {
             .args(["netns", "exec", &self.name, "sh", "-c", script])
             .output()
             .unwrap();
-        // Said of veth pairs whose other end is in a namespace that goes just then.
-        let of_others = |line: &&str| line.contains("Peer netns reference is invalid");
-        let said = String::from_utf8_lossy(&out.stderr);
-        let said = said.split_inclusive('\n').filter(|line| !of_others(line));
+        // `ip` prints this for a veth whose peer is in a namespace that is being deleted.
+        let is_noise = |line: &&str| line.contains("Peer netns reference is invalid");
+        let stderr = String::from_utf8_lossy(&out.stderr);
+        let stderr = stderr.split_inclusive('\n').filter(|line| !is_noise(line));
         let text = String::from_utf8_lossy(&out.stdout).into_owned();
-        (out.status.success(), text + &said.collect::<String>())
+        (out.status.success(), text + &stderr.collect::<String>())
     }
 }
 

@@ -1,9 +1,9 @@
-//! Directories for unit tests.
+//! Temporary directories for unit tests.
 
 use std::ops::Deref;
 use std::path::Path;
 
-/// An empty directory that goes away with the test, and is used like a path.
+/// An empty directory that is deleted on drop. Dereferences to its path.
 pub struct TempDir(tempfile::TempDir);
 
 impl TempDir {

@@ -1,4 +1,4 @@
-//! What the programs are made of, as a bill of materials in CycloneDX.
+//! Generates the software bill of materials (SBOM) of the binaries, in CycloneDX format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,25 +7,29 @@ use serde_json::{Value, json};
 
 use crate::rfc3339;
 
-/// Packages whose programs are shipped.
-const SHIPPED: [&str; 2] = ["weft-agent", "weft-cni-shim"];
+/// The packages whose binaries are shipped.
+const SHIPPED_PACKAGES: [&str; 2] = ["weft-agent", "weft-cni-shim"];
 
-/// A crate in the programs, as `cargo metadata` describes it, and what it uses.
-pub(crate) struct Used<'a> {
+/// A crate that is part of the binaries: its entry in `cargo metadata`, and its dependencies.
+pub(crate) struct ShippedCrate<'a> {
     pub(crate) package: &'a Value,
-    uses: BTreeSet<String>,
+    dependencies: BTreeSet<String>,
 }
 
-/// All crates in the programs, by NAME@VERSION.
-pub(crate) fn shipped(metadata: &Value) -> Result<BTreeMap<String, Used<'_>>> {
+/// Returns all crates that are part of the binaries, keyed by `NAME@VERSION`.
+pub(crate) fn shipped_crates(metadata: &Value) -> Result<BTreeMap<String, ShippedCrate<'_>>> {
     let packages = by_id(&metadata["packages"])?;
     let nodes = by_id(&metadata["resolve"]["nodes"])?;
-    let own = |package: &Value| SHIPPED.iter().any(|name| package["name"] == *name);
-    let mut open: Vec<&str> =
-        packages.iter().filter(|(_, package)| own(package)).map(|(id, _)| *id).collect();
-    ensure!(open.len() == SHIPPED.len(), "the metadata has not all of {}", SHIPPED.join(", "));
+    let is_root = |package: &Value| SHIPPED_PACKAGES.iter().any(|name| package["name"] == *name);
+    let mut pending: Vec<&str> =
+        packages.iter().filter(|(_, package)| is_root(package)).map(|(id, _)| *id).collect();
+    ensure!(
+        pending.len() == SHIPPED_PACKAGES.len(),
+        "the metadata has not all of {}",
+        SHIPPED_PACKAGES.join(", ")
+    );
     let mut found = BTreeMap::new();
-    while let Some(id) = open.pop() {
+    while let Some(id) = pending.pop() {
         let package = *packages.get(id).with_context(|| format!("{id} is no package"))?;
         let node = nodes.get(id).with_context(|| format!("nothing is known of {id}"))?;
         let used: Vec<&str> = list(&node["deps"])
@@ -34,25 +38,33 @@ pub(crate) fn shipped(metadata: &Value) -> Result<BTreeMap<String, Used<'_>>> {
             .collect();
         let uses = used.iter().filter_map(|id| packages.get(id)).map(|one| reference(one));
         let uses = uses.collect();
-        if found.insert(reference(package), Used { package, uses }).is_none() {
-            open.extend(used);
+        if found.insert(reference(package), ShippedCrate { package, dependencies: uses }).is_none()
+        {
+            pending.extend(used);
         }
     }
     Ok(found)
 }
 
-/// The crates in the programs, and what else is linked into them: names with versions. `metadata`
-/// is the output of `cargo metadata`, `lock` the content of Cargo.lock, which has the checksums.
-pub fn bill(metadata: &Value, lock: &str, linked: &[(&str, &str)], created: u64) -> Result<Value> {
-    let found = shipped(metadata)?;
+/// Returns the SBOM: the crates in the binaries, and the other `linked` libraries as names with
+/// versions. `metadata` is the output of `cargo metadata`, and `lock` the contents of `Cargo.lock`,
+/// which has the checksums.
+pub fn bill_of_materials(
+    metadata: &Value,
+    lock: &str,
+    linked: &[(&str, &str)],
+    created: u64,
+) -> Result<Value> {
+    let found = shipped_crates(metadata)?;
     let checksums = checksums(lock);
-    let own = |used: &Used<'_>| SHIPPED.iter().any(|name| used.package["name"] == *name);
+    let is_root =
+        |used: &ShippedCrate<'_>| SHIPPED_PACKAGES.iter().any(|name| used.package["name"] == *name);
     let roots: Vec<&String> =
-        found.iter().filter(|(_, used)| own(used)).map(|(name, _)| name).collect();
+        found.iter().filter(|(_, used)| is_root(used)).map(|(name, _)| name).collect();
     let mut dependencies = vec![json!({ "ref": "weft", "dependsOn": roots })];
     let mut components = Vec::new();
     for (name, used) in &found {
-        dependencies.push(json!({ "ref": name, "dependsOn": used.uses }));
+        dependencies.push(json!({ "ref": name, "dependsOn": used.dependencies }));
         components.push(component(used.package, &checksums));
     }
     for (name, version) in linked {
@@ -102,10 +114,10 @@ fn component(package: &Value, checksums: &BTreeMap<String, &str>) -> Value {
         "name": package["name"], "version": package["version"],
     });
     if let Some(license) = package["license"].as_str() {
-        // As crates wrote it before there were expressions.
+        // Older crates separate licenses with `/` instead of using an SPDX expression.
         component["licenses"] = json!([{ "expression": license.replace('/', " OR ") }]);
     }
-    // Own crates are in no registry.
+    // Workspace crates are not in a registry.
     if package["source"].is_string() {
         component["purl"] = format!("pkg:cargo/{name}").into();
     }
@@ -115,7 +127,7 @@ fn component(package: &Value, checksums: &BTreeMap<String, &str>) -> Value {
     component
 }
 
-/// NAME@VERSION to the checksum of the crate's file.
+/// Returns the checksum of each crate archive, keyed by `NAME@VERSION`.
 fn checksums(lock: &str) -> BTreeMap<String, &str> {
     lock.split("[[package]]")
         .filter_map(|package| {
@@ -133,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_tests_and_builds_use_is_not_in_the_programs() {
+    fn dev_and_build_dependencies_are_not_listed() {
         let package = |name: &str, source: Value| json!({ "id": name, "name": name, "version": "1.0.0", "source": source, "license": "MIT/Zlib" });
         let uses =
             |name: &str, kind: Value| json!({ "pkg": name, "dep_kinds": [{ "kind": kind }] });
@@ -157,7 +169,7 @@ mod tests {
         });
         let lock = "version = 4\n\n[[package]]\nname = \"serde\"\nversion = \"1.0.0\"\n\
             source = \"x\"\nchecksum = \"ab12\"\n";
-        let bill = bill(&metadata, lock, &[("glibc", "2.36")], 0).unwrap();
+        let bill = bill_of_materials(&metadata, lock, &[("glibc", "2.36")], 0).unwrap();
         let names: Vec<_> = list(&bill["components"]).map(|one| text(one, "name")).collect();
         assert_eq!(names, ["serde", "weft-agent", "weft-cni-shim", "glibc"]);
         let serde = &bill["components"][0];
@@ -171,10 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn other_input_is_an_error() {
-        assert!(bill(&json!({}), "", &[], 0).is_err());
+    fn invalid_metadata_is_an_error() {
+        assert!(bill_of_materials(&json!({}), "", &[], 0).is_err());
         let empty = json!({ "packages": [], "resolve": { "nodes": [] } });
-        let error = bill(&empty, "", &[], 0).unwrap_err().to_string();
+        let error = bill_of_materials(&empty, "", &[], 0).unwrap_err().to_string();
         assert!(error.contains("weft-agent"), "{error}");
     }
 }

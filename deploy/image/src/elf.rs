@@ -1,6 +1,6 @@
-//! What a program needs to run: read from its ELF header.
+//! Reads a binary's runtime requirements from its ELF headers.
 
-/// Machine a program is for.
+/// The CPU architecture of a binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arch {
     /// 64-bit x86.
@@ -10,7 +10,7 @@ pub enum Arch {
 }
 
 impl Arch {
-    /// As container images call it.
+    /// Returns the architecture's name in OCI images.
     pub fn oci(self) -> &'static str {
         match self {
             Self::X86_64 => "amd64",
@@ -21,38 +21,41 @@ impl Arch {
 
 const PT_LOAD: u32 = 1;
 const PT_INTERP: u32 = 3;
-/// The largest pages of memory that kernels for 64-bit Arm have. Those of a Raspberry Pi 5 have
-/// 16 KiB, those of some servers 64.
-const LARGEST_PAGE: u64 = 64 << 10;
+/// The largest page size of arm64 kernels. A Raspberry Pi 5 uses 16 KiB pages, and some servers 64
+/// KiB.
+const MAX_PAGE_SIZE: u64 = 64 << 10;
 
-/// The machine of a static program for Linux, or why it is none.
+/// Returns the architecture of a static Linux binary, or the reason why it cannot be used in the
+/// image.
 pub fn inspect(bytes: &[u8]) -> Result<Arch, String> {
-    let short = || "its ELF header is cut off; build it again".to_owned();
+    let truncated = || "its ELF header is cut off; build it again".to_owned();
     if bytes.get(..6) != Some(b"\x7fELF\x02\x01") {
         return Err("not a 64-bit little-endian ELF program; build it for Linux".to_owned());
     }
-    let arch = match u16_at(bytes, 18).ok_or_else(short)? {
+    let arch = match u16_at(bytes, 18).ok_or_else(truncated)? {
         62 => Arch::X86_64,
         183 => Arch::Aarch64,
         other => return Err(format!("machine {other} is not supported (x86_64 and aarch64 are)")),
     };
-    let table = usize::try_from(u64_at(bytes, 32).ok_or_else(short)?).map_err(|_| short())?;
-    let entry = usize::from(u16_at(bytes, 54).ok_or_else(short)?);
-    let count = usize::from(u16_at(bytes, 56).ok_or_else(short)?);
+    let table =
+        usize::try_from(u64_at(bytes, 32).ok_or_else(truncated)?).map_err(|_| truncated())?;
+    let entry = usize::from(u16_at(bytes, 54).ok_or_else(truncated)?);
+    let count = usize::from(u16_at(bytes, 56).ok_or_else(truncated)?);
     for number in 0..count {
         let at = entry.checked_mul(number).and_then(|offset| table.checked_add(offset));
-        let header = at.and_then(|at| bytes.get(at..)).ok_or_else(short)?;
-        let kind = u32_at(header, 0).ok_or_else(short)?;
+        let header = at.and_then(|at| bytes.get(at..)).ok_or_else(truncated)?;
+        let kind = u32_at(header, 0).ok_or_else(truncated)?;
         if kind == PT_INTERP {
             return Err("it is linked dynamically, and an empty root has no libraries; \
                  build it with `-C target-feature=+crt-static`"
                 .to_owned());
         }
         if arch == Arch::Aarch64 && kind == PT_LOAD {
-            // Where it lies in the file, and in memory: a kernel maps whole pages.
+            // The kernel maps whole pages, so a segment's file offset and address must be congruent
+            // modulo the page size.
             let (file, memory) = (u64_at(header, 8), u64_at(header, 16));
-            let (file, memory) = file.zip(memory).ok_or_else(short)?;
-            if file % LARGEST_PAGE != memory % LARGEST_PAGE {
+            let (file, memory) = file.zip(memory).ok_or_else(truncated)?;
+            if file % MAX_PAGE_SIZE != memory % MAX_PAGE_SIZE {
                 let why = "it starts only where pages of memory have 4 KiB, and many kernels for \
                     arm64 have larger ones; link it with `-Clink-arg=-Wl,-z,max-page-size=65536`";
                 return Err(why.to_owned());
@@ -78,8 +81,8 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// A program of headers only, with these segments.
-    fn program(machine: u16, segments: &[u32]) -> Vec<u8> {
+    /// Builds an ELF file that consists only of headers, with these segment types.
+    fn elf_file(machine: u16, segments: &[u32]) -> Vec<u8> {
         let mut out = b"\x7fELF\x02\x01".to_vec();
         out.resize(64, 0);
         out[18..20].copy_from_slice(&machine.to_le_bytes());
@@ -95,18 +98,18 @@ mod tests {
     }
 
     #[test]
-    fn static_programs_and_others() {
-        assert_eq!(inspect(&program(62, &[1, 2])), Ok(Arch::X86_64));
-        assert_eq!(inspect(&program(183, &[1])), Ok(Arch::Aarch64));
-        assert!(inspect(&program(62, &[1, PT_INTERP])).unwrap_err().contains("dynamically"));
-        assert!(inspect(&program(40, &[])).unwrap_err().contains("machine 40"));
+    fn accepts_only_static_binaries_of_supported_architectures() {
+        assert_eq!(inspect(&elf_file(62, &[1, 2])), Ok(Arch::X86_64));
+        assert_eq!(inspect(&elf_file(183, &[1])), Ok(Arch::Aarch64));
+        assert!(inspect(&elf_file(62, &[1, PT_INTERP])).unwrap_err().contains("dynamically"));
+        assert!(inspect(&elf_file(40, &[])).unwrap_err().contains("machine 40"));
         assert!(inspect(b"#!/bin/sh\n").unwrap_err().contains("not a 64-bit"));
     }
 
     #[test]
-    fn programs_for_arm_start_whatever_the_size_of_pages() {
+    fn arm64_binaries_must_support_every_page_size() {
         let loaded_at = |machine: u16, address: u64| {
-            let mut out = program(machine, &[1]);
+            let mut out = elf_file(machine, &[1]);
             out[64 + 16..64 + 24].copy_from_slice(&address.to_le_bytes());
             inspect(&out)
         };
@@ -116,8 +119,8 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_an_error_and_no_panic() {
-        let whole = program(62, &[1, 2]);
+    fn truncated_files_are_errors_not_panics() {
+        let whole = elf_file(62, &[1, 2]);
         for length in 0..whole.len() - 52 {
             assert!(inspect(&whole[..length]).is_err(), "{length}");
         }

@@ -1,4 +1,4 @@
-//! The image's one layer.
+//! The image's only layer.
 
 use std::io::Write;
 use std::path::Path;
@@ -7,31 +7,31 @@ use anyhow::{Context, Result};
 use flate2::{Compression, GzBuilder};
 use tar::{Builder, EntryType, Header};
 
-use crate::{Program, sha256};
+use crate::{Binary, sha256};
 
-/// A layer in both forms.
+/// A layer, both uncompressed and compressed.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub(crate) tar: Vec<u8>,
-    /// Digest of `tar`: identifies the layer in the configuration.
+    /// Digest of `tar`, which identifies the layer in the image configuration.
     pub(crate) diff_id: String,
     pub(crate) gzip: Vec<u8>,
 }
 
 impl Layer {
-    /// The programs in `directory`, and the directories above them. No other
-    /// directory: one that is not mounted must not seem to be there.
-    pub(crate) fn build(directory: &str, programs: &[Program], mtime: u64) -> Result<Self> {
+    /// Builds a layer with `binaries` in `directory`, and its parent directories. It has no other
+    /// directory, so that one whose mount is missing does not appear to exist.
+    pub(crate) fn build(directory: &str, binaries: &[Binary], mtime: u64) -> Result<Self> {
         let mut tar = Builder::new(Vec::new());
-        let mut above: Vec<&Path> =
+        let mut parents: Vec<&Path> =
             Path::new(directory).ancestors().filter(|p| !p.as_os_str().is_empty()).collect();
-        above.reverse();
-        for path in above {
-            add(&mut tar, &format!("{}/", path.display()), Kind::Directory, &[], mtime)?;
+        parents.reverse();
+        for path in parents {
+            add_entry(&mut tar, &format!("{}/", path.display()), EntryKind::Directory, &[], mtime)?;
         }
-        for program in programs {
-            let path = format!("{directory}/{}", program.name);
-            add(&mut tar, &path, Kind::Program, &program.bytes, mtime)?;
+        for binary in binaries {
+            let path = format!("{directory}/{}", binary.name);
+            add_entry(&mut tar, &path, EntryKind::Executable, &binary.bytes, mtime)?;
         }
         let tar = tar.into_inner().context("cannot end the layer")?;
         let mut gzip = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
@@ -40,29 +40,29 @@ impl Layer {
     }
 }
 
-/// What an entry of an archive is.
+/// The type of a tar entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     Directory,
-    Program,
+    Executable,
     File,
 }
 
-/// Adds an entry that says nothing of who made it, and when.
-pub(crate) fn add(
+/// Adds an entry that reveals neither the user who built it nor the build time.
+pub(crate) fn add_entry(
     tar: &mut Builder<Vec<u8>>,
     path: &str,
-    kind: Kind,
+    kind: EntryKind,
     content: &[u8],
     mtime: u64,
 ) -> Result<()> {
     let mut header = Header::new_ustar();
-    header.set_entry_type(if kind == Kind::Directory {
+    header.set_entry_type(if kind == EntryKind::Directory {
         EntryType::Directory
     } else {
         EntryType::Regular
     });
-    header.set_mode(if kind == Kind::File { 0o644 } else { 0o755 });
+    header.set_mode(if kind == EntryKind::File { 0o644 } else { 0o755 });
     header.set_uid(0);
     header.set_gid(0);
     header.set_mtime(mtime);

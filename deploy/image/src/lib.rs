@@ -1,8 +1,9 @@
-//! The container image, without a daemon and without root: two static programs
-//! in an empty root, as an OCI archive and as a docker archive.
+//! Builds the container image without a daemon and without root. The image has two static binaries
+//! in an otherwise empty root file system, and is written as an OCI archive and as a Docker
+//! archive.
 //!
-//! The same programs give the same bytes, whenever and wherever: no clock, no
-//! owner, no order of a directory comes into it.
+//! The build is reproducible: its output depends on neither the clock, file owners nor directory
+//! order.
 
 mod archive;
 mod bom;
@@ -17,41 +18,41 @@ use ring::digest;
 use serde_json::{Value, json};
 
 pub use archive::{docker, oci};
-pub use bom::bill;
+pub use bom::bill_of_materials;
 use elf::Arch;
 use layer::Layer;
 pub use notices::notices;
 
-/// Directory of the programs in the image; the agent expects the plugin beside itself.
-const BIN: &str = "usr/bin";
+/// Directory of the binaries in the image. The agent expects the plugin in its own directory.
+const BIN_DIR: &str = "usr/bin";
 
-/// A program of the image.
+/// A binary to put into the image.
 #[derive(Debug, Clone)]
-pub struct Program {
+pub struct Binary {
     /// File name.
     pub name: String,
-    /// Content.
+    /// File contents.
     pub bytes: Vec<u8>,
 }
 
-/// What an image is called and shows.
+/// The name and metadata of an image.
 #[derive(Debug, Clone)]
 pub struct Labels {
     /// Name and tag, as in `image:` of a manifest.
     pub reference: String,
     /// Version of the software.
     pub version: String,
-    /// Seconds since 1970 that every file and the image carry.
+    /// Unix timestamp of the image and of every file in it.
     pub created: u64,
-    /// The commit that it was built from, if that is known.
+    /// The commit that the image was built from, if known.
     pub revision: Option<String>,
 }
 
-/// An image, ready to be written in either form.
+/// An image that is ready to be written in either archive format.
 #[derive(Debug)]
 pub struct Image {
     pub(crate) reference: String,
-    /// Configuration, as JSON.
+    /// The image configuration, as JSON.
     pub(crate) config: Vec<u8>,
     pub(crate) layer: Layer,
     pub(crate) annotations: Value,
@@ -59,18 +60,18 @@ pub struct Image {
 }
 
 impl Image {
-    /// Puts the programs into an image whose entry point is the first of them.
+    /// Builds an image from `binaries`. The first one is its entry point.
     ///
-    /// Fails if one of them cannot run in an empty root, if they are for
-    /// different machines, or if `labels` make no sense.
-    pub fn build(programs: &[Program], labels: &Labels) -> Result<Self> {
-        let Some(entry) = programs.first() else { bail!("an image needs a program") };
+    /// Fails if a binary cannot run in an empty root file system, if the binaries are for different
+    /// architectures, or if the image name in `labels` is invalid.
+    pub fn build(binaries: &[Binary], labels: &Labels) -> Result<Self> {
+        let Some(entry) = binaries.first() else { bail!("an image needs a program") };
         check_reference(&labels.reference)?;
         let mut arch = None;
-        for program in programs {
-            let name = &program.name;
+        for binary in binaries {
+            let name = &binary.name;
             let found =
-                elf::inspect(&program.bytes).map_err(|why| anyhow::anyhow!("{name}: {why}"))?;
+                elf::inspect(&binary.bytes).map_err(|why| anyhow::anyhow!("{name}: {why}"))?;
             ensure!(
                 *arch.get_or_insert(found) == found,
                 "{name} is for another machine than {}: build both with the same --target",
@@ -78,7 +79,7 @@ impl Image {
             );
         }
         let arch = arch.unwrap_or(Arch::X86_64);
-        let layer = Layer::build(BIN, programs, labels.created)?;
+        let layer = Layer::build(BIN_DIR, binaries, labels.created)?;
         let created = rfc3339(labels.created);
         let mut annotations = json!({
             "org.opencontainers.image.title": "weft",
@@ -94,8 +95,8 @@ impl Image {
             "os": "linux",
             "created": created,
             "config": {
-                "Entrypoint": [format!("/{BIN}/{}", entry.name)],
-                "Env": [format!("PATH=/{BIN}")],
+                "Entrypoint": [format!("/{BIN_DIR}/{}", entry.name)],
+                "Env": [format!("PATH=/{BIN_DIR}")],
                 "WorkingDir": "/",
                 "Labels": annotations,
             },
@@ -106,29 +107,30 @@ impl Image {
         Ok(Self { reference: labels.reference.clone(), config, layer, annotations, arch })
     }
 
-    /// The machines it is for, as container images call them.
-    pub fn machine(&self) -> &'static str {
+    /// Returns the image's architecture, by its OCI name.
+    pub fn architecture(&self) -> &'static str {
         self.arch.oci()
     }
 
-    /// Bytes of the layer, unpacked: what the image takes on a node.
-    pub fn unpacked(&self) -> usize {
+    /// Returns the size of the uncompressed layer, which is the space that the image takes on a
+    /// node.
+    pub fn unpacked_size(&self) -> usize {
         self.layer.tar.len()
     }
 
-    /// Bytes that travel: the compressed layer.
-    pub fn packed(&self) -> usize {
+    /// Returns the size of the compressed layer, which is what a node downloads.
+    pub fn compressed_size(&self) -> usize {
         self.layer.gzip.len()
     }
 
-    /// Digest of the configuration: what runtimes show as the image's id.
+    /// Returns the digest of the configuration, which runtimes show as the image ID.
     pub fn id(&self) -> String {
         sha256(&self.config)
     }
 }
 
-/// `NAME:TAG`, with a registry or path before it. Anything else is refused by
-/// runtimes much later, with less to go by.
+/// Checks that `reference` is `NAME:TAG`, optionally with a registry or path. Runtimes would reject
+/// anything else much later, with a less helpful message.
 fn check_reference(reference: &str) -> Result<()> {
     let (name, tag) = reference.rsplit_once(':').unwrap_or((reference, ""));
     let part = |text: &str, more: &str| {
@@ -137,18 +139,18 @@ fn check_reference(reference: &str) -> Result<()> {
                 .chars()
                 .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))
     };
-    let tag_is_good = (1..=128).contains(&tag.len())
+    let is_valid_tag = (1..=128).contains(&tag.len())
         && tag.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
         && tag.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     ensure!(
-        tag_is_good && name.split('/').all(|text| part(text, "._-:")),
+        is_valid_tag && name.split('/').all(|text| part(text, "._-:")),
         "`{reference}` is no image name with a tag; for example localhost/weft:{}",
         env!("CARGO_PKG_VERSION")
     );
     Ok(())
 }
 
-/// `sha256:` and the digest in hexadecimal digits.
+/// Returns the SHA-256 digest of `bytes` as `sha256:` and hexadecimal digits.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     let mut out = "sha256:".to_owned();
     for byte in digest::digest(&digest::SHA256, bytes).as_ref() {
@@ -157,7 +159,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
     out
 }
 
-/// What `SOURCE_DATE_EPOCH` says, in seconds; 1970 if it is not set.
+/// Parses the value of `SOURCE_DATE_EPOCH` as a Unix timestamp. Returns 0 if it is unset or empty.
 pub fn source_date(text: Option<&str>) -> Result<u64> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
     text.parse().with_context(|| {
@@ -165,10 +167,10 @@ pub fn source_date(text: Option<&str>) -> Result<u64> {
     })
 }
 
-/// A time as RFC 3339 writes it, in UTC.
+/// Formats a Unix timestamp as RFC 3339, in UTC.
 pub fn rfc3339(seconds: u64) -> String {
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    // Days to a civil date, in eras of 400 years that begin on 1 March.
+    // Convert days to a calendar date, using 400-year eras that begin on March 1.
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era =
@@ -191,14 +193,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates() {
+    fn parses_source_date_epoch() {
         assert_eq!(source_date(None).unwrap(), 0);
         assert_eq!(source_date(Some("17")).unwrap(), 17);
         assert!(source_date(Some("yesterday")).unwrap_err().to_string().contains("for example"));
     }
 
     #[test]
-    fn times() {
+    fn formats_rfc3339_timestamps() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399, "2000-02-28T23:59:59Z"),
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_images() {
+    fn validates_image_names() {
         for good in
             ["weft:1", "localhost/weft:0.1.0", "registry.example.com:5000/net/weft:v1_2-rc.3"]
         {
@@ -225,8 +227,9 @@ mod tests {
     }
 
     #[test]
-    fn a_known_digest() {
-        let of_nothing = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-        assert_eq!(sha256(b""), of_nothing);
+    fn sha256_matches_a_known_digest() {
+        let empty_digest =
+            "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        assert_eq!(sha256(b""), empty_digest);
     }
 }

@@ -1,13 +1,13 @@
-//! Writes the image: `make image`.
+//! Writes the image archives: `make image`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use weft_image::{Image, Labels, Program, docker, oci, source_date};
+use weft_image::{Binary, Image, Labels, docker, oci, source_date};
 
-/// The entry point first.
-const PROGRAMS: [&str; 2] = ["agent", "weft"];
+/// The binaries in the image. The first is the entry point.
+const BINARIES: [&str; 2] = ["agent", "weft"];
 
 const USAGE: &str = "usage: weft-image --bin-dir DIR --out-dir DIR [--name NAME:TAG]
 
@@ -19,7 +19,7 @@ SOURCE_DATE_EPOCH is the time the image carries; without it, 1970. WEFT_COMMIT i
 it names.";
 
 struct Options {
-    /// One for each machine.
+    /// One directory per architecture.
     bin_dirs: Vec<PathBuf>,
     out_dir: PathBuf,
     reference: String,
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
         println!("{USAGE}");
         return ExitCode::SUCCESS;
     }
-    match options(&arguments).and_then(|options| run(&options)) {
+    match parse_options(&arguments).and_then(|options| run(&options)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("weft-image: {error:#}");
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn options(arguments: &[String]) -> Result<Options> {
+fn parse_options(arguments: &[String]) -> Result<Options> {
     let (mut bin_dirs, mut out_dir) = (Vec::new(), None);
     let mut reference = format!("localhost/weft:{}", env!("CARGO_PKG_VERSION"));
     let mut arguments = arguments.iter();
@@ -69,38 +69,42 @@ fn run(options: &Options) -> Result<()> {
         revision: std::env::var("WEFT_COMMIT").ok().filter(|commit| !commit.is_empty()),
     };
     let images: Vec<Image> =
-        options.bin_dirs.iter().map(|dir| image(dir, &labels)).collect::<Result<_>>()?;
+        options.bin_dirs.iter().map(|dir| build_image(dir, &labels)).collect::<Result<_>>()?;
     std::fs::create_dir_all(&options.out_dir)
         .with_context(|| format!("cannot create {}", options.out_dir.display()))?;
-    write(&options.out_dir.join("weft-oci.tar"), &oci(&images)?)?;
-    // There is room for one machine in it.
+    write_archive(&options.out_dir.join("weft-oci.tar"), &oci(&images)?)?;
+    // A Docker archive can only hold one architecture.
     if let Some(first) = images.first() {
-        write(&options.out_dir.join("weft-docker.tar"), &docker(first)?)?;
+        write_archive(&options.out_dir.join("weft-docker.tar"), &docker(first)?)?;
     }
     Ok(())
 }
 
-/// The image of the programs in a directory.
-fn image(dir: &Path, labels: &Labels) -> Result<Image> {
-    let mut programs = Vec::new();
-    for name in PROGRAMS {
+/// Builds an image from the binaries in `dir`.
+fn build_image(dir: &Path, labels: &Labels) -> Result<Image> {
+    let mut binaries = Vec::new();
+    for name in BINARIES {
         let path = dir.join(name);
         let bytes = std::fs::read(&path)
             .with_context(|| format!("cannot read {}; build it first", path.display()))?;
         println!("{:>10} bytes  {name}", bytes.len());
-        programs.push(Program { name: name.to_owned(), bytes });
+        binaries.push(Binary { name: name.to_owned(), bytes });
     }
-    let image = Image::build(&programs, labels)?;
-    println!("{:>10} bytes  unpacked, {} compressed", image.unpacked(), image.packed());
-    println!("{} for {}: {}", labels.reference, image.machine(), image.id());
+    let image = Image::build(&binaries, labels)?;
+    println!(
+        "{:>10} bytes  unpacked, {} compressed",
+        image.unpacked_size(),
+        image.compressed_size()
+    );
+    println!("{} for {}: {}", labels.reference, image.architecture(), image.id());
     Ok(image)
 }
 
-/// There is the old archive or the new one, never half of one.
-fn write(path: &Path, bytes: &[u8]) -> Result<()> {
-    let fresh = path.with_extension("new");
-    std::fs::write(&fresh, bytes)
-        .and_then(|()| std::fs::rename(&fresh, path))
+/// Replaces the file atomically, so that no partial archive is ever visible.
+fn write_archive(path: &Path, bytes: &[u8]) -> Result<()> {
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, bytes)
+        .and_then(|()| std::fs::rename(&temporary, path))
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("{:>10} bytes  {}", bytes.len(), path.display());
     Ok(())
@@ -111,11 +115,11 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Options> {
-        options(&text.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+        parse_options(&text.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
-    fn arguments() {
+    fn parses_arguments() {
         let all = parse("--bin-dir a --out-dir b --name r/weft:2").unwrap();
         assert_eq!((all.bin_dirs, all.out_dir), (vec!["a".into()], "b".into()));
         assert_eq!(all.reference, "r/weft:2");

@@ -1,4 +1,5 @@
-//! Licences of all crates in the programs: most want their text to go with every copy.
+//! Collects the licenses of all crates in the binaries. Most licenses require their text to
+//! accompany every copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -7,23 +8,24 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::bom::shipped;
+use crate::bom::shipped_crates;
 
-/// How files with licences begin, in small letters.
-const FILES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice", "unlicense"];
+/// Lowercase prefixes of the names of license files.
+const LICENSE_FILE_PREFIXES: [&str; 6] =
+    ["license", "licence", "copying", "copyright", "notice", "unlicense"];
 
-/// The licences that lie beside the sources of these crates, each once, with the crates it is of.
-/// `metadata` is the output of `cargo metadata`.
+/// Returns the license texts from the sources of all shipped third-party crates. Each text appears
+/// once, with the crates that it covers. `metadata` is the output of `cargo metadata`.
 pub fn notices(metadata: &Value) -> Result<String> {
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut terms = String::new();
-    for (name, used) in shipped(metadata)? {
+    for (name, used) in shipped_crates(metadata)? {
         let Some(manifest) = used.package["manifest_path"].as_str() else { continue };
         if !used.package["source"].is_string() {
             continue;
         }
         let _ = writeln!(terms, "{name}: {}", used.package["license"].as_str().unwrap_or("-"));
-        for text in beside(Path::new(manifest))? {
+        for text in read_license_files(Path::new(manifest))? {
             texts.entry(text).or_default().insert(name.clone());
         }
     }
@@ -40,8 +42,8 @@ pub fn notices(metadata: &Value) -> Result<String> {
     Ok(out)
 }
 
-/// Texts of the files with licences in the directory of a manifest.
-fn beside(manifest: &Path) -> Result<Vec<String>> {
+/// Reads the license files in the directory of `manifest`.
+fn read_license_files(manifest: &Path) -> Result<Vec<String>> {
     let directory = manifest.parent().unwrap_or(manifest);
     let entries = std::fs::read_dir(directory)
         .with_context(|| format!("cannot read {}: run `cargo fetch`", directory.display()))?;
@@ -49,11 +51,11 @@ fn beside(manifest: &Path) -> Result<Vec<String>> {
     for entry in entries {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        if path.is_file() && FILES.iter().any(|first| name.starts_with(first)) {
+        if path.is_file() && LICENSE_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             let bytes =
                 std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let text = String::from_utf8_lossy(&bytes).replace('\r', "");
-            // Where lines end differently, it is the same licence.
+            // Normalize line endings and trailing whitespace, so that equal licenses compare equal.
             let lines: Vec<_> = text.trim().lines().map(str::trim_end).collect();
             texts.push(lines.join("\n"));
         }
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_licence_of_several_crates_is_there_once() {
+    fn a_license_shared_by_several_crates_appears_once() {
         let home = tempfile::tempdir().unwrap();
         let package = |name: &str, source: Value, text: &str| {
             let directory = home.path().join(name);

@@ -1,4 +1,4 @@
-//! What runtimes find in the archives.
+//! Verifies the archives as container runtimes read them.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -7,22 +7,22 @@ use std::io::Read;
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
-use weft_image::{Image, Labels, Program, docker, oci};
+use weft_image::{Binary, Image, Labels, docker, oci};
 
 const X86_64: u8 = 62;
 const AARCH64: u8 = 183;
 
-/// A static program as far as its header tells.
-fn program(name: &str, filler: u8) -> Program {
-    program_for(X86_64, name, filler)
+/// Returns a file whose header says that it is a static x86-64 binary.
+fn fake_binary(name: &str, filler: u8) -> Binary {
+    fake_binary_for(X86_64, name, filler)
 }
 
-fn program_for(machine: u8, name: &str, filler: u8) -> Program {
+fn fake_binary_for(machine: u8, name: &str, filler: u8) -> Binary {
     let mut bytes = b"\x7fELF\x02\x01".to_vec();
     bytes.resize(64, 0);
     bytes[18] = machine;
     bytes.extend(vec![filler; 5000]);
-    Program { name: name.to_owned(), bytes }
+    Binary { name: name.to_owned(), bytes }
 }
 
 fn labels() -> Labels {
@@ -35,10 +35,10 @@ fn labels() -> Labels {
 }
 
 fn image() -> Image {
-    Image::build(&[program("agent", 1), program("weft", 2)], &labels()).unwrap()
+    Image::build(&[fake_binary("agent", 1), fake_binary("weft", 2)], &labels()).unwrap()
 }
 
-/// Entries of a tar file: path to (mode, content). Nobody owns them.
+/// Returns the mode and contents of each tar entry, keyed by path. Asserts that UID and GID are 0.
 fn entries(tar: &[u8]) -> BTreeMap<String, (u32, Vec<u8>)> {
     let mut out = BTreeMap::new();
     for entry in tar::Archive::new(tar).entries().unwrap() {
@@ -57,13 +57,13 @@ fn hex(bytes: &[u8]) -> String {
     digest(&SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// The blob that a descriptor is about, if the descriptor is right.
-fn blob(files: &BTreeMap<String, (u32, Vec<u8>)>, of: &Value) -> Vec<u8> {
-    let (algorithm, hash) = of["digest"].as_str().unwrap().split_once(':').unwrap();
+/// Returns the blob that `descriptor` refers to, and verifies its digest and size.
+fn blob(files: &BTreeMap<String, (u32, Vec<u8>)>, descriptor: &Value) -> Vec<u8> {
+    let (algorithm, hash) = descriptor["digest"].as_str().unwrap().split_once(':').unwrap();
     let content = files[&format!("blobs/{algorithm}/{hash}")].1.clone();
     assert_eq!(
         (hex(&content).as_str(), content.len() as u64),
-        (hash, of["size"].as_u64().unwrap())
+        (hash, descriptor["size"].as_u64().unwrap())
     );
     content
 }
@@ -73,15 +73,15 @@ fn check_layer(tar: &[u8]) {
     let names: Vec<_> = files.keys().map(String::as_str).collect();
     assert_eq!(names, ["usr/", "usr/bin/", "usr/bin/agent", "usr/bin/weft"]);
     assert!(files.values().all(|(mode, _)| *mode == 0o755));
-    assert_eq!(files["usr/bin/agent"].1, program("agent", 1).bytes);
-    assert_eq!(files["usr/bin/weft"].1, program("weft", 2).bytes);
+    assert_eq!(files["usr/bin/agent"].1, fake_binary("agent", 1).bytes);
+    assert_eq!(files["usr/bin/weft"].1, fake_binary("weft", 2).bytes);
 }
 
 #[test]
-fn every_blob_of_the_oci_archive_is_what_its_descriptor_says() {
+fn every_blob_of_the_oci_archive_matches_its_descriptor() {
     let files = entries(&oci(&[image()]).unwrap());
     let json = |path: &str| -> Value { serde_json::from_slice(&files[path].1).unwrap() };
-    let blob = |of: &Value| blob(&files, of);
+    let blob = |descriptor: &Value| blob(&files, descriptor);
     assert_eq!(json("oci-layout")["imageLayoutVersion"], "1.0.0");
     let index = json("index.json");
     let entry = &index["manifests"][0];
@@ -98,20 +98,22 @@ fn every_blob_of_the_oci_archive_is_what_its_descriptor_says() {
     assert_eq!(config["config"]["Entrypoint"][0], "/usr/bin/agent");
     assert_eq!(config["created"], "2023-11-14T22:13:20Z");
     assert_eq!(config["config"]["Labels"]["org.opencontainers.image.revision"], "0123abc");
-    // The layout, the index and three blobs, and no more.
+    // Only the layout, the index and three blobs.
     assert_eq!(files.len(), 5);
     check_layer(&tar);
 }
 
 #[test]
-fn images_for_two_machines_have_one_name() {
-    let arm = [program_for(AARCH64, "agent", 3), program_for(AARCH64, "weft", 4)];
+fn images_for_two_architectures_share_one_name() {
+    let arm = [fake_binary_for(AARCH64, "agent", 3), fake_binary_for(AARCH64, "weft", 4)];
     let arm = Image::build(&arm, &labels()).unwrap();
     let both = [image(), arm];
     let files = entries(&oci(&both).unwrap());
-    let read = |of: &Value| -> Value { serde_json::from_slice(&blob(&files, of)).unwrap() };
+    let read = |descriptor: &Value| -> Value {
+        serde_json::from_slice(&blob(&files, descriptor)).unwrap()
+    };
     let top: Value = serde_json::from_slice(&files["index.json"].1).unwrap();
-    // Who finds more than one entry asks which, or takes the last of that name.
+    // With more than one entry, tools either ask which to use or take the last one with that name.
     let [entry] = top["manifests"].as_array().unwrap().as_slice() else { panic!("{top}") };
     assert_eq!(entry["annotations"]["io.containerd.image.name"], labels().reference);
     let index = read(entry);
@@ -125,7 +127,7 @@ fn images_for_two_machines_have_one_name() {
         assert_eq!(read(&manifest["config"])["architecture"], name);
         assert!(!blob(&files, &manifest["layers"][0]).is_empty());
     }
-    // The layout, two indexes, and three blobs for each machine.
+    // The layout, two indexes, and three blobs for each architecture.
     assert_eq!(files.len(), 9);
     let error = oci(&[image(), image()]).unwrap_err().to_string();
     assert!(error.contains("same machine"), "{error}");
@@ -142,25 +144,26 @@ fn the_docker_archive_holds_the_same_image() {
     let tar = &files[manifest[0]["Layers"][0].as_str().unwrap()].1;
     let config: Value = serde_json::from_slice(config).unwrap();
     assert_eq!(config["rootfs"]["diff_ids"][0], format!("sha256:{}", hex(tar)));
-    assert_eq!(tar.len(), image.unpacked());
+    assert_eq!(tar.len(), image.unpacked_size());
     check_layer(tar);
 }
 
 #[test]
-fn the_same_programs_give_the_same_bytes() {
+fn archives_are_reproducible() {
     let (one, other) = (image(), image());
     assert_eq!(docker(&one).unwrap(), docker(&other).unwrap());
-    let changed = Image::build(&[program("agent", 1), program("weft", 3)], &labels()).unwrap();
+    let changed =
+        Image::build(&[fake_binary("agent", 1), fake_binary("weft", 3)], &labels()).unwrap();
     assert_ne!(changed.id(), one.id());
     assert_eq!(oci(&[one]).unwrap(), oci(&[other]).unwrap());
 }
 
 #[test]
-fn what_cannot_run_in_an_empty_root_is_refused() {
-    let script = Program { name: "agent".to_owned(), bytes: b"#!/bin/sh\n".to_vec() };
+fn scripts_and_mixed_architectures_are_rejected() {
+    let script = Binary { name: "agent".to_owned(), bytes: b"#!/bin/sh\n".to_vec() };
     let error = Image::build(&[script], &labels()).unwrap_err().to_string();
     assert!(error.starts_with("agent: not a 64-bit"), "{error}");
-    let arm = program_for(AARCH64, "weft", 2);
-    let error = Image::build(&[program("agent", 1), arm], &labels()).unwrap_err().to_string();
+    let arm = fake_binary_for(AARCH64, "weft", 2);
+    let error = Image::build(&[fake_binary("agent", 1), arm], &labels()).unwrap_err().to_string();
     assert!(error.contains("weft is for another machine than agent"), "{error}");
 }

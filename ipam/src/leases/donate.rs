@@ -1,4 +1,4 @@
-//! What this node can give away: to another node, or back to the ledger.
+//! Selects addresses that this node can give to another node or return to the ledger.
 
 use std::net::IpAddr;
 
@@ -6,31 +6,35 @@ use ipnet::IpNet;
 use weft_proto::Family;
 
 use super::{InUse, LeaseTable};
-use crate::net::{Span, address, block_bits, is_reserved, number, usable_span};
+use crate::net::{Span, block_bits, from_number, is_reserved, to_number, usable_in_span};
 
 impl LeaseTable {
-    /// The part of the own blocks to hand to a node that ran dry.
+    /// Selects the part of this node's blocks to donate to a node that has run out of addresses.
     ///
-    /// Any address asked for: the largest aligned part without lease that
-    /// takes at most half of what is free, but at least one address; among
-    /// equal ones a part never used, then the highest, as allocation starts
-    /// from below. One address asked for: that address, if it is free.
-    pub fn donation(&self, family: Family, wanted: Option<IpAddr>) -> Option<IpNet> {
-        if let Some(wanted) = wanted {
-            let at = number(wanted);
+    /// Without `requested`, this is the largest aligned prefix that has no lease and contains at
+    /// most half of the free addresses, but at least one. Ties go to a never-used prefix, then to
+    /// the highest, because allocation starts from the bottom. With `requested`, it is that address
+    /// if it is free.
+    pub fn pick_donation(&self, family: Family, requested: Option<IpAddr>) -> Option<IpNet> {
+        if let Some(requested) = requested {
+            let at = to_number(requested);
             let free = at.0 == family
                 && self.block_of(at).is_some()
                 && !self.holders.contains_key(&at)
-                && self.withheld_around(at).is_none()
-                && !is_reserved(&self.ranges, wanted);
-            return free.then(|| IpNet::from(wanted));
+                && self.withheld_span_of(at).is_none()
+                && !is_reserved(&self.ranges, requested);
+            return free.then(|| IpNet::from(requested));
         }
-        let limit = (self.pool.free(family) / 2).max(1);
+        let limit = (self.pool.free_count(family) / 2).max(1);
         let gaps: Vec<_> =
             self.blocks.iter().filter(|b| b.family == family).flat_map(|b| self.gaps(*b)).collect();
-        // One more than fits: an end of the range in it does not count.
-        let most = limit.saturating_add(2).ilog2() as u8;
-        (0..=most).rev().find_map(|bits| self.best_part(family, &gaps, bits, limit)).map(Span::net)
+        // Start one size above the limit, because reserved addresses in a prefix do not count
+        // toward it.
+        let max_bits = limit.saturating_add(2).ilog2() as u8;
+        (0..=max_bits)
+            .rev()
+            .find_map(|bits| self.best_part(family, &gaps, bits, limit))
+            .map(Span::net)
     }
 
     fn best_part(
@@ -55,11 +59,11 @@ impl LeaseTable {
         });
         candidates
             .flatten()
-            .filter(|span| (1..=limit).contains(&usable_span(&self.ranges, *span)))
+            .filter(|span| (1..=limit).contains(&usable_in_span(&self.ranges, *span)))
             .max_by_key(|span| (!self.pool.any_freed_in(*span, 0), span.start))
     }
 
-    /// Stretches of a block without lease, not withheld.
+    /// Returns the intervals of a block that are neither leased nor withheld.
     fn gaps(&self, block: Span) -> Vec<(u128, u128)> {
         let family = block.family;
         let leased = self
@@ -89,8 +93,8 @@ impl LeaseTable {
         gaps
     }
 
-    /// Keeps a prefix from being allocated while it changes hands. It may not
-    /// hold a lease, nor overlap another withheld prefix.
+    /// Excludes a prefix from allocation while it is being transferred. Fails if the prefix
+    /// contains a lease or overlaps another withheld prefix.
     pub fn withhold(&mut self, prefix: IpNet) -> Result<(), InUse> {
         let span = Span::of(&prefix);
         if self.withheld.contains_key(&span) {
@@ -105,8 +109,8 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Ends [`Self::withhold`]: what is still own is free again. A prefix that
-    /// is not withheld is left alone.
+    /// Reverts [`Self::withhold`]: the addresses that this node still owns become free again. Does
+    /// nothing if the prefix is not withheld.
     pub fn unwithhold(&mut self, prefix: IpNet) {
         let span = Span::of(&prefix);
         let Some(freed) = self.withheld.remove(&span) else { return };
@@ -117,58 +121,59 @@ impl LeaseTable {
             .map(|block| if block.contains(span) { span } else { *block })
             .collect();
         for part in parts {
-            self.fill(part, &freed);
+            self.fill_pool(part, &freed);
         }
         for (at, stamp) in freed {
-            if is_reserved(&self.ranges, address(at.0, at.1)) || self.holders.contains_key(&at) {
+            if is_reserved(&self.ranges, from_number(at.0, at.1)) || self.holders.contains_key(&at)
+            {
                 continue;
             }
             if self.block_of(at).is_some() {
                 self.pool.add_freed(at, stamp);
             } else {
-                self.remember(at, stamp);
+                self.track_unpooled(at, stamp);
             }
         }
     }
 
-    /// The withheld prefixes, sorted.
+    /// Returns the withheld prefixes, sorted.
     pub fn withheld(&self) -> impl Iterator<Item = IpNet> + '_ {
         self.withheld.keys().map(|span| span.net())
     }
 
-    /// Own blocks without any lease or withheld part. Some may still hold
-    /// addresses that cool down: see [`Self::cooling`].
+    /// Returns this node's blocks that have no leased or withheld address. They may still contain
+    /// addresses in cooldown; see [`Self::is_cooling_down`].
     pub fn idle_blocks(&self) -> Vec<IpNet> {
         let idle = |block: &&Span| self.gaps(**block) == [(block.start, block.last())];
         self.blocks.iter().filter(idle).map(|block| block.net()).collect()
     }
 
-    /// True if an address in the prefix was freed less than the cool-down ago.
-    pub fn cooling(&self, prefix: IpNet, now_ms: u64) -> bool {
+    /// Returns true if an address in the prefix is still in its cooldown.
+    pub fn is_cooling_down(&self, prefix: IpNet, now_ms: u64) -> bool {
         let now_ms = now_ms.max(self.clock_ms);
         let since = now_ms.saturating_sub(self.cooldown_ms).saturating_add(1);
         self.pool.any_freed_in(Span::of(&prefix), since)
     }
 
-    /// A fragment to give back to the ledger, where it merges with what is free around it: an own
-    /// block that is smaller than a standard one, idle, and has cooled down. The smallest goes
-    /// first, of several the highest.
+    /// Selects a fragment to return to the ledger, where it merges with the adjacent free space. A
+    /// fragment qualifies if it is smaller than a standard block, idle and cooled down. The
+    /// smallest is chosen first, and ties go to the highest.
     ///
-    /// As many addresses as a standard block has stay free, all of them cooled down: no pod has to
-    /// take one that was just freed. More are asked for only when half of them are gone, so nothing
-    /// wanders to and fro.
-    pub fn surplus(&mut self, family: Family, now_ms: u64) -> Option<IpNet> {
-        self.tick(now_ms);
+    /// The node keeps one standard block's worth of cooled-down free addresses, so that no pod has
+    /// to take a just-freed address. It only requests more once half of them are used, so addresses
+    /// do not bounce between node and ledger.
+    pub fn pick_surplus(&mut self, family: Family, now_ms: u64) -> Option<IpNet> {
+        self.advance_clock(now_ms);
         let ranges: Vec<Span> =
             self.ranges.iter().map(Span::of).filter(|range| range.family == family).collect();
-        let stays = 1_u128 << ranges.iter().map(|range| block_bits(*range)).max()?;
-        let ready = u128::from(self.ready(family, now_ms));
-        let can_go = |block: &IpNet| {
+        let reserve = 1_u128 << ranges.iter().map(|range| block_bits(*range)).max()?;
+        let cooled = u128::from(self.cooled_count(family, now_ms));
+        let can_return = |block: &IpNet| {
             let part = Span::of(block);
             ranges.iter().any(|range| range.contains(part) && part.bits < block_bits(*range))
-                && ready >= stays + part.size()
-                && !self.cooling(*block, now_ms)
+                && cooled >= reserve + part.size()
+                && !self.is_cooling_down(*block, now_ms)
         };
-        self.idle_blocks().into_iter().filter(can_go).max_by_key(IpNet::prefix_len)
+        self.idle_blocks().into_iter().filter(can_return).max_by_key(IpNet::prefix_len)
     }
 }

@@ -1,5 +1,5 @@
-//! The free addresses of the own blocks: never used ones as intervals, used
-//! ones in the order they were freed. Memory grows with use, not with blocks.
+//! The free addresses in a node's blocks. Never-used addresses are stored as intervals, and
+//! previously used ones in the order they were freed. Memory grows with usage, not with block size.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use weft_proto::Family;
 
 use crate::net::Span;
 
-/// Family and number of an address.
+/// An address as family and numeric value.
 pub(super) type Key = (Family, u128);
-/// When an address was freed, and its place among those freed at once.
+/// The time at which an address was freed, and a serial number that breaks ties.
 pub(super) type Stamp = (u64, u64);
 
-/// Disjoint intervals, first address to last.
+/// A set of disjoint intervals, stored as a map from first to last address.
 #[derive(Debug, Clone, Default)]
 struct Intervals {
     by_first: BTreeMap<Key, u128>,
-    /// Addresses held, IPv4 and IPv6.
+    /// Number of addresses in the set, for IPv4 and IPv6.
     count: [u128; 2],
 }
 
@@ -29,8 +29,8 @@ impl Intervals {
         }
     }
 
-    /// Takes `first..=last` out; returns what of it was in.
-    fn cut(&mut self, family: Family, first: u128, last: u128) -> Vec<(u128, u128)> {
+    /// Removes `first..=last` and returns the parts of it that were in the set.
+    fn remove_range(&mut self, family: Family, first: u128, last: u128) -> Vec<(u128, u128)> {
         let start = match self.by_first.range(..=(family, first)).next_back() {
             Some((&(below, start), &end)) if below == family && end >= first => start,
             _ => first,
@@ -56,7 +56,7 @@ impl Intervals {
         taken
     }
 
-    /// The lowest address of a family in `first..=last`.
+    /// Returns the lowest address of the set in `first..=last`.
     fn first_within(&self, family: Family, first: u128, last: u128) -> Option<u128> {
         if let Some((key, &end)) = self.by_first.range(..=(family, first)).next_back()
             && key.0 == family
@@ -68,38 +68,38 @@ impl Intervals {
     }
 }
 
-/// The free addresses.
+/// The pool of free addresses.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pool {
     fresh: Intervals,
     freed: BTreeMap<(Family, Stamp), u128>,
     stamps: BTreeMap<Key, Stamp>,
-    /// Addresses in `stamps`, IPv4 and IPv6.
+    /// Number of addresses in `stamps`, for IPv4 and IPv6.
     count: [u128; 2],
     serial: u64,
 }
 
 impl Pool {
-    /// Adds addresses never used before.
+    /// Adds never-used addresses.
     pub(super) fn add_fresh(&mut self, family: Family, first: u128, last: u128) {
         self.fresh.insert(family, first, last);
     }
 
-    /// A stamp later than all others of the same time.
-    pub(super) fn stamp(&mut self, now_ms: u64) -> Stamp {
+    /// Returns a stamp that sorts after all earlier stamps with the same time.
+    pub(super) fn next_stamp(&mut self, now_ms: u64) -> Stamp {
         self.serial += 1;
         (now_ms, self.serial)
     }
 
-    /// What was freed later, by a clock that was ahead, counts as freed now. Its order stays.
-    pub(super) fn freed_by(&mut self, now_ms: u64) {
+    /// Clamps to `now_ms` all stamps from a clock that was ahead. Their order is preserved.
+    pub(super) fn clamp_stamps(&mut self, now_ms: u64) {
         self.stamps.values_mut().for_each(|stamp| stamp.0 = stamp.0.min(now_ms));
         let freed =
             self.stamps.iter().map(|((family, number), stamp)| ((*family, *stamp), *number));
         self.freed = freed.collect();
     }
 
-    /// Adds a used address; it was not free before.
+    /// Adds a previously used address, which must not be in the pool yet.
     pub(super) fn add_freed(&mut self, (family, number): Key, stamp: Stamp) {
         self.freed.insert((family, stamp), number);
         self.stamps.insert((family, number), stamp);
@@ -113,14 +113,15 @@ impl Pool {
         true
     }
 
-    /// Takes one address out; false if it was not free.
+    /// Removes one address. Returns false if it was not free.
     pub(super) fn take(&mut self, (family, number): Key) -> bool {
-        self.take_freed((family, number)) || !self.fresh.cut(family, number, number).is_empty()
+        self.take_freed((family, number))
+            || !self.fresh.remove_range(family, number, number).is_empty()
     }
 
-    /// Takes a whole prefix out; returns the freed ones in it.
+    /// Removes a whole prefix. Returns the previously used addresses that were in it.
     pub(super) fn take_span(&mut self, span: Span) -> Vec<(Key, Stamp)> {
-        self.fresh.cut(span.family, span.start, span.last());
+        self.fresh.remove_range(span.family, span.start, span.last());
         let freed = self.freed_in(span);
         for (key, _) in &freed {
             self.take_freed(*key);
@@ -128,9 +129,9 @@ impl Pool {
         freed
     }
 
-    /// The address to use next: the lowest never used one, else the one freed
-    /// longest ago. Among all of a family, or in `first..=last` only.
-    pub(super) fn next(&self, family: Family, first: u128, last: u128) -> Option<u128> {
+    /// Returns the address to allocate next within `first..=last`: the lowest never-used one, or
+    /// else the least recently freed one.
+    pub(super) fn next_address(&self, family: Family, first: u128, last: u128) -> Option<u128> {
         self.fresh.first_within(family, first, last).or_else(|| {
             self.freed
                 .range((family, (0, 0))..=(family, (u64::MAX, u64::MAX)))
@@ -139,12 +140,12 @@ impl Pool {
         })
     }
 
-    /// Everything freed, for building a new pool.
+    /// Returns all previously used addresses, for rebuilding the pool.
     pub(super) fn all_freed(&self) -> impl Iterator<Item = (Key, Stamp)> + '_ {
         self.stamps.iter().map(|(key, stamp)| (*key, *stamp))
     }
 
-    /// What was freed in a prefix and not used since.
+    /// Returns the addresses in a prefix that were freed and not reused since.
     pub(super) fn freed_in(&self, span: Span) -> Vec<(Key, Stamp)> {
         self.stamps
             .range((span.family, span.start)..=(span.family, span.last()))
@@ -152,19 +153,20 @@ impl Pool {
             .collect()
     }
 
-    /// True if something in the prefix was used and freed since `since_ms`.
+    /// Returns true if an address in the prefix was freed at or after `since_ms`.
     pub(super) fn any_freed_in(&self, span: Span, since_ms: u64) -> bool {
         self.stamps
             .range((span.family, span.start)..=(span.family, span.last()))
             .any(|(_, stamp)| stamp.0 >= since_ms)
     }
 
-    pub(super) fn free(&self, family: Family) -> u128 {
+    pub(super) fn free_count(&self, family: Family) -> u128 {
         self.fresh.count[family as usize].saturating_add(self.count[family as usize])
     }
 
-    /// Addresses that need not cool down any more at `now_ms`.
-    pub(super) fn ready(&self, family: Family, cooldown_ms: u64, now_ms: u64) -> u128 {
+    /// Returns the number of addresses that were never used or have finished their cooldown at
+    /// `now_ms`.
+    pub(super) fn cooled_count(&self, family: Family, cooldown_ms: u64, now_ms: u64) -> u128 {
         let cooled = self
             .freed
             .range((family, (0, 0))..=(family, (u64::MAX, u64::MAX)))

@@ -1,20 +1,20 @@
-//! The replicated state machine: which node owns which prefix.
+//! The replicated state machine that records which node owns which prefix.
 //!
-//! [`Ledger::apply`] takes the entries of the consensus log one by one. It is
-//! deterministic: every replica that applied the same entries is equal, and
-//! time comes in with the commands.
+//! [`Ledger::apply`] applies the entries of the consensus log in order. It is deterministic:
+//! replicas that have applied the same entries are equal, and the only source of time is the
+//! timestamp in each command.
 //!
-//! - The *position* of a replica is the number of entries applied. The *epoch*
-//!   of a block is the position of the command that gave it to its owner.
-//! - Free is what is neither owned nor at rest. Blocks are not merged, even if
-//!   one node owns both halves: each keeps its epoch. They merge when freed.
-//! - A request is executed once. Its answer is kept for the last 64 requests
-//!   of a node's newest session; what is older is refused as stale. Refusals
-//!   are answers too: who wants to try again asks with a new number.
-//! - An evicted node's stored answers are dropped, its old requests are stale:
-//!   a late copy of its join cannot bring it back. It returns with a new one.
-//! - While the blocks of an evicted node rest, only that node itself can have
-//!   them back, by claiming an address in them.
+//! - The *position* of a replica is the number of entries it has applied. The *epoch* of a block is
+//!   the position of the command that assigned it to its owner.
+//! - An address is free if it is neither owned nor quarantined. Adjacent blocks are not merged,
+//!   even if one node owns both halves, because each keeps its epoch. They merge when freed.
+//! - A request is executed only once. The outcomes of the last 64 requests of a node's newest
+//!   session are cached, and older requests are rejected as stale. Rejections are cached too, so a
+//!   node that wants another attempt must use a new sequence number.
+//! - Eviction drops a node's cached outcomes and makes its old requests stale, so a delayed
+//!   duplicate of its `Join` cannot re-add it. It can rejoin with a new request.
+//! - While an evicted node's blocks are quarantined, only that node can get them back, by claiming
+//!   an address in them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
-use weft_proto::ledger::{Block, Command, Outcome, Refusal};
+use weft_proto::ledger::{Block, Command, Outcome, Rejection};
 use weft_proto::wire::v1::LedgerHead;
 
 mod execute;
@@ -34,48 +34,48 @@ mod space;
 pub use execute::check_range;
 pub use snapshot::{SnapshotError, SnapshotV1};
 
-use crate::net::{Span, address, number};
-use requests::Requests;
-use space::{Holder, Space};
+use crate::net::{Span, from_number, to_number};
+use requests::RequestCache;
+use space::{AddressSpace, Holder};
 
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 10_000;
-/// Most prefixes held at a time; bounds the snapshot.
+/// Maximum number of owned or quarantined prefixes. Bounds the size of a snapshot.
 pub const MAX_PREFIXES: usize = 131_072;
-/// Most ranges of a cluster.
+/// Maximum number of ranges in a cluster.
 pub const MAX_RANGES: usize = 16;
-/// Longest node name in bytes.
-pub const MAX_NAME: usize = 253;
-/// Most blocks of one Acquire.
-pub const MAX_ACQUIRE: u32 = 256;
+/// Maximum length of a node name, in bytes.
+pub const MAX_NAME_LEN: usize = 253;
+/// Maximum number of blocks in one `Acquire` command.
+pub const MAX_ACQUIRE_BLOCKS: u32 = 256;
 
-/// What the ledger knows of a member.
+/// The ledger's record of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberInfo {
     /// Node name, unique among the members.
     pub name: String,
-    /// Position of the command that made it a member.
+    /// Position of the command that made the node a member.
     pub joined_at: u64,
 }
 
-/// A prefix at rest after the eviction of its owner.
+/// A prefix that is in quarantine after its owner was evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Resting {
+pub struct QuarantinedPrefix {
     /// The prefix.
     pub prefix: IpNet,
-    /// Who owned it.
-    pub former: NodeId,
-    /// When it is free, Unix milliseconds.
+    /// The evicted node that owned the prefix.
+    pub former_owner: NodeId,
+    /// End of the quarantine, in Unix milliseconds.
     pub until_ms: u64,
 }
 
-/// An entry was offered out of order; nothing was changed.
+/// Error returned when an entry is applied out of order. The ledger is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("ledger entry {got} offered where {expected} is next: pull the entries in between")]
-pub struct Gap {
+pub struct OutOfOrder {
     /// Position of the next entry.
     pub expected: u64,
-    /// Position offered.
+    /// Position of the entry that was passed in.
     pub got: u64,
 }
 
@@ -87,96 +87,100 @@ pub struct Ledger {
     cluster: Option<ClusterId>,
     quarantine_ms: u64,
     ranges: Vec<IpNet>,
-    /// Earlier sets of ranges, oldest first: nodes still configured with one
-    /// of them may confirm themselves after the range has grown.
+    /// Previous sets of ranges, oldest first. A node that is still configured with one of them can
+    /// rejoin after the ranges have grown.
     former_ranges: Vec<Vec<IpNet>>,
-    /// Copies share the members, too, until one joins or goes.
+    /// Copy-on-write: clones share the member maps until a node joins or leaves.
     members: Arc<BTreeMap<NodeId, MemberInfo>>,
     by_name: Arc<BTreeMap<String, NodeId>>,
-    space: Space,
-    requests: Requests,
+    space: AddressSpace,
+    requests: RequestCache,
 }
 
 impl Ledger {
-    /// An empty ledger at position 0.
+    /// Creates an empty ledger at position 0.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Applies the log entry at `position`, which must be the next one.
     /// Entries without a command only advance the position.
-    pub fn apply(&mut self, position: u64, command: Option<&Command>) -> Result<Outcome, Gap> {
+    pub fn apply(
+        &mut self,
+        position: u64,
+        command: Option<&Command>,
+    ) -> Result<Outcome, OutOfOrder> {
         let expected = self.index.saturating_add(1);
         if position != expected || position == self.index {
-            return Err(Gap { expected, got: position });
+            return Err(OutOfOrder { expected, got: position });
         }
         self.index = position;
         let Some(command) = command else { return Ok(Outcome::Done) };
         self.clock_ms = self.clock_ms.max(command.at_ms);
         self.space.expire(self.clock_ms);
-        if let Some(outcome) = self.requests.recall(&command.request) {
+        if let Some(outcome) = self.requests.lookup(&command.request) {
             return Ok(outcome);
         }
-        let outcome = self.execute(&command.op).unwrap_or_else(Outcome::Refused);
+        let outcome = self.execute(&command.op).unwrap_or_else(Outcome::Rejected);
         self.requests.record(&command.request, outcome.clone(), position);
         self.requests.trim(|node| self.members.contains_key(node), self.members.len());
         Ok(outcome)
     }
 
-    /// Goes on at a later position, as if all entries up to it had no command.
+    /// Advances to a later position, as if none of the entries up to it had a command.
     pub fn skip_to(&mut self, position: u64) {
         self.index = self.index.max(position);
     }
 
-    /// The answer to a request that was executed, if it is still kept.
-    pub fn answer_to(&self, request: &RequestId) -> Option<Outcome> {
-        let no_answer = |outcome: &Outcome| {
-            matches!(outcome, Outcome::Refused(Refusal::Stale(_) | Refusal::Bad(_)))
+    /// Returns the outcome of an executed request, if it is still cached.
+    pub fn outcome_of(&self, request: &RequestId) -> Option<Outcome> {
+        let is_unusable = |outcome: &Outcome| {
+            matches!(outcome, Outcome::Rejected(Rejection::Stale(_) | Rejection::Bad(_)))
         };
-        self.requests.recall(request).filter(|outcome| !no_answer(outcome))
+        self.requests.lookup(request).filter(|outcome| !is_unusable(outcome))
     }
 
-    /// The newest session in which a node asked for anything.
+    /// Returns the newest session in which a node made a request.
     pub fn session_of(&self, node: NodeId) -> Option<u64> {
         self.requests.windows.get(&node).map(|window| window.session)
     }
 
-    /// Cluster and position.
+    /// Returns the cluster ID and the position.
     pub fn head(&self) -> LedgerHead {
         LedgerHead { cluster: self.cluster, index: self.index }
     }
 
-    /// The cluster, once founded.
+    /// Returns the cluster ID, or `None` before bootstrap.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
 
-    /// The ranges, sorted.
+    /// Returns the ranges, sorted.
     pub fn ranges(&self) -> &[IpNet] {
         &self.ranges
     }
 
-    /// The sets of ranges there were before the cluster grew, oldest first.
+    /// Returns the sets of ranges from before the cluster grew, oldest first.
     pub fn former_ranges(&self) -> &[Vec<IpNet>] {
         &self.former_ranges
     }
 
-    /// How long freed blocks of an evicted node rest.
+    /// Returns how long the blocks of an evicted node stay in quarantine.
     pub fn quarantine_ms(&self) -> u64 {
         self.quarantine_ms
     }
 
-    /// The latest time seen in a command, Unix milliseconds.
+    /// Returns the latest timestamp of any command, in Unix milliseconds.
     pub fn clock_ms(&self) -> u64 {
         self.clock_ms
     }
 
-    /// All owned blocks, sorted by prefix.
+    /// Returns all owned blocks, sorted by prefix.
     pub fn blocks(&self) -> impl Iterator<Item = Block> + '_ {
-        self.space.iter().filter_map(|(span, by)| owned(span, by))
+        self.space.iter().filter_map(|(span, by)| owned_block(span, by))
     }
 
-    /// The blocks of one node, sorted by prefix.
+    /// Returns the blocks of one node, sorted by prefix.
     pub fn blocks_of(&self, node: NodeId) -> impl Iterator<Item = Block> + '_ {
         self.space.owned_by(node).map(move |(span, epoch)| Block {
             prefix: span.net(),
@@ -185,34 +189,34 @@ impl Ledger {
         })
     }
 
-    /// The block an address lies in, if somebody owns it.
+    /// Returns the block that contains an address, if a node owns it.
     pub fn owner_of(&self, address: IpAddr) -> Option<Block> {
-        let (family, number) = number(address);
-        self.space.at(family, number).and_then(|(span, by)| owned(span, by))
+        let (family, number) = to_number(address);
+        self.space.lookup(family, number).and_then(|(span, by)| owned_block(span, by))
     }
 
-    /// All members, sorted by id.
+    /// Returns all members, sorted by ID.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, &MemberInfo)> + '_ {
         self.members.iter().map(|(node, info)| (*node, info))
     }
 
-    /// One member.
+    /// Looks up a member by ID.
     pub fn member(&self, node: NodeId) -> Option<&MemberInfo> {
         self.members.get(&node)
     }
 
-    /// Name of a member, or the first digits of its id.
+    /// Returns the name of a member, or the short form of the ID for a non-member.
     pub fn name_of(&self, node: NodeId) -> String {
         self.member(node).map_or_else(|| node.short(), |member| member.name.clone())
     }
 
-    /// The member of a name.
+    /// Looks up a member by name.
     pub fn node_by_name(&self, name: &str) -> Option<NodeId> {
         self.by_name.get(name).copied()
     }
 
-    /// Addresses of a family that are neither owned nor at rest, reserved ones
-    /// included.
+    /// Returns the number of addresses of a family that are neither owned nor quarantined,
+    /// including reserved ones.
     pub fn unowned(&self, family: Family) -> u128 {
         let all: u128 =
             self.ranges.iter().map(Span::of).filter(|s| s.family == family).map(Span::size).sum();
@@ -221,64 +225,64 @@ impl Ledger {
         all.saturating_sub(held)
     }
 
-    /// True if `node` would be given addresses of a family: of those that nobody owns, a
-    /// reserved one is of no use.
-    pub fn has_some_for(&self, node: NodeId, family: Family) -> bool {
+    /// Returns true if `node` could acquire addresses of a family. Unowned addresses that are
+    /// reserved do not count.
+    pub fn can_acquire(&self, node: NodeId, family: Family) -> bool {
         self.space.pick(&self.ranges, node, family).is_some()
     }
 
-    /// A host's address in a subnet that is neither owned nor at rest at `now_ms`, Unix
-    /// milliseconds: whoever claims it gets the block around it.
+    /// Returns a host address in `subnet` that is neither owned nor quarantined at `now_ms` (Unix
+    /// milliseconds). A node that claims it gets the surrounding block.
     pub fn unowned_in(&self, subnet: &IpNet, now_ms: u64) -> Option<IpAddr> {
         let subnet = Span::of(subnet);
         let mut ranges = self.ranges.iter().map(Span::of).filter(|range| range.overlaps(subnet));
         let free = |range: Span| {
             let within = if range.contains(subnet) { subnet } else { range };
-            self.space.free_address(&self.ranges, within, subnet.hosts(), now_ms)
+            self.space.free_address(&self.ranges, within, subnet.host_range(), now_ms)
         };
-        ranges.find_map(free).map(|number| address(subnet.family, number))
+        ranges.find_map(free).map(|number| from_number(subnet.family, number))
     }
 
-    /// Addresses of a family at rest.
+    /// Returns the number of quarantined addresses of a family.
     pub fn quarantined(&self, family: Family) -> u128 {
-        self.rested(family, u64::MAX)
+        self.quarantine_expired(family, u64::MAX)
     }
 
-    /// Addresses of a family at rest of which the quarantine is over at `now_ms`, Unix
-    /// milliseconds. They count as at rest until the next command, which says what
-    /// time it is, and can be had by it.
-    pub fn rested(&self, family: Family, now_ms: u64) -> u128 {
+    /// Returns the number of quarantined addresses of a family whose quarantine has expired at
+    /// `now_ms` (Unix milliseconds). They count as quarantined until the next command advances the
+    /// ledger's clock, and that command can already allocate them.
+    pub fn quarantine_expired(&self, family: Family, now_ms: u64) -> u128 {
         self.space
-            .resting()
+            .quarantined()
             .filter(|(span, _, until_ms)| span.family == family && *until_ms <= now_ms)
             .map(|(span, ..)| span.size())
             .sum()
     }
 
-    /// All prefixes at rest, sorted.
-    pub fn quarantine(&self) -> impl Iterator<Item = Resting> + '_ {
-        let resting = |(span, former, until_ms): (Span, NodeId, u64)| Resting {
+    /// Returns all quarantined prefixes, sorted.
+    pub fn quarantined_prefixes(&self) -> impl Iterator<Item = QuarantinedPrefix> + '_ {
+        let to_entry = |(span, former, until_ms): (Span, NodeId, u64)| QuarantinedPrefix {
             prefix: span.net(),
-            former,
+            former_owner: former,
             until_ms,
         };
-        self.space.resting().map(resting)
+        self.space.quarantined().map(to_entry)
     }
 
-    /// The whole replica as one frame, for [`Self::decode`].
+    /// Encodes the whole replica as one frame, for [`Self::decode`].
     pub fn encode(&self) -> Vec<u8> {
         snapshot::encode(self)
     }
 
-    /// Reads what [`Self::encode`] wrote, and checks that it is a ledger.
+    /// Decodes the output of [`Self::encode`] and validates the ledger's invariants.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         snapshot::decode(bytes)
     }
 }
 
-fn owned(span: Span, by: Holder) -> Option<Block> {
+fn owned_block(span: Span, by: Holder) -> Option<Block> {
     match by {
         Holder::Owned { owner, epoch } => Some(Block { prefix: span.net(), owner, epoch }),
-        Holder::Resting { .. } => None,
+        Holder::Quarantined { .. } => None,
     }
 }

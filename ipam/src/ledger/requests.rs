@@ -1,123 +1,125 @@
-//! What was already answered, so that a retry is never a second request.
+//! Caches the outcomes of executed requests, so that a retry is never executed twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use weft_proto::id::{NodeId, RequestId};
-use weft_proto::ledger::{Outcome, Refusal};
+use weft_proto::ledger::{Outcome, Rejection};
 
-/// A request this far behind the newest one of its node is too old to answer.
-pub(super) const WINDOW: u64 = 64;
-/// Prefixes kept in the stored answers of one node; the oldest answers go first.
-const MAX_PREFIXES: usize = 512;
-/// Nodes that are not members are remembered up to this many.
-pub(super) const MAX_STRANGERS: usize = 4096;
+/// A request whose sequence number is this far behind its node's newest one is stale.
+pub(super) const WINDOW_SIZE: u64 = 64;
+/// Maximum number of prefixes in one node's cached outcomes. The oldest outcomes are dropped first.
+const MAX_CACHED_PREFIXES: usize = 512;
+/// Maximum number of windows kept for nodes that are not members.
+pub(super) const MAX_NON_MEMBERS: usize = 4096;
 
-/// The answers given to one node in its newest session.
+/// The cached outcomes for one node's newest session.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Window {
     pub(super) session: u64,
-    /// Every request up to this number is answered or too old.
+    /// Every request up to this sequence number has been executed or is too old.
     pub(super) floor: u64,
-    /// Position of the last command recorded here.
-    pub(super) used: u64,
-    /// Sorted. All copies of a ledger share it until the node asks again: every change of the
-    /// ledger is made to a copy, and there are thousands of nodes.
-    pub(super) done: Arc<[(u64, Outcome)]>,
+    /// Position of the last command recorded in this window.
+    pub(super) last_position: u64,
+    /// Sorted by sequence number. Clones of the ledger share the slice until the node's next
+    /// request, because every change is made to a clone and there can be thousands of nodes.
+    pub(super) outcomes: Arc<[(u64, Outcome)]>,
 }
 
 impl Window {
-    /// Forgets the answers, not that the requests were made.
-    pub(super) fn shed(&mut self) {
-        if let Some((newest, _)) = self.done.last() {
+    /// Drops the cached outcomes. Their requests become stale.
+    pub(super) fn drop_outcomes(&mut self) {
+        if let Some((newest, _)) = self.outcomes.last() {
             self.floor = self.floor.max(*newest);
         }
-        self.done = Arc::default();
+        self.outcomes = Arc::default();
     }
 
     fn record(&mut self, seq: u64, outcome: Outcome) {
-        let mut done = self.done.to_vec();
-        match done.binary_search_by_key(&seq, |(seq, _)| *seq) {
-            Ok(at) => done[at].1 = outcome,
-            Err(at) => done.insert(at, (seq, outcome)),
+        let mut outcomes = self.outcomes.to_vec();
+        match outcomes.binary_search_by_key(&seq, |(seq, _)| *seq) {
+            Ok(index) => outcomes[index].1 = outcome,
+            Err(index) => outcomes.insert(index, (seq, outcome)),
         }
-        let newest = done.last().map_or(seq, |(newest, _)| *newest);
-        self.floor = self.floor.max(newest.saturating_sub(WINDOW));
-        done.retain(|(seq, _)| *seq > self.floor);
-        let mut kept: usize = done.iter().map(|(_, outcome)| weight(outcome)).sum();
-        while kept > MAX_PREFIXES && done.len() > 1 {
-            let (oldest, outcome) = done.remove(0);
-            kept -= weight(&outcome);
+        let newest = outcomes.last().map_or(seq, |(newest, _)| *newest);
+        self.floor = self.floor.max(newest.saturating_sub(WINDOW_SIZE));
+        outcomes.retain(|(seq, _)| *seq > self.floor);
+        let mut kept: usize = outcomes.iter().map(|(_, outcome)| prefix_count(outcome)).sum();
+        while kept > MAX_CACHED_PREFIXES && outcomes.len() > 1 {
+            let (oldest, outcome) = outcomes.remove(0);
+            kept -= prefix_count(&outcome);
             self.floor = self.floor.max(oldest);
         }
-        self.done = done.into();
+        self.outcomes = outcomes.into();
     }
 }
 
-/// Prefixes in an answer: what makes it long.
-fn weight(outcome: &Outcome) -> usize {
+/// Returns the number of prefixes in an outcome, which determines its size.
+fn prefix_count(outcome: &Outcome) -> usize {
     match outcome {
         Outcome::Granted(blocks) => blocks.len(),
-        Outcome::Refused(Refusal::RangeDiffers { cluster, given }) => cluster.len() + given.len(),
-        Outcome::Refused(Refusal::Exhausted { ranges } | Refusal::OutOfRange { ranges, .. }) => {
-            ranges.len()
+        Outcome::Rejected(Rejection::RangeDiffers { cluster, given }) => {
+            cluster.len() + given.len()
         }
-        Outcome::Done | Outcome::Joined { .. } | Outcome::Refused(_) => 0,
+        Outcome::Rejected(
+            Rejection::Exhausted { ranges } | Rejection::OutOfRange { ranges, .. },
+        ) => ranges.len(),
+        Outcome::Done | Outcome::Joined { .. } | Outcome::Rejected(_) => 0,
     }
 }
 
-/// The windows of all nodes that ever asked.
+/// The request windows of all nodes that have made a request.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct Requests {
+pub(super) struct RequestCache {
     pub(super) windows: BTreeMap<NodeId, Window>,
 }
 
-impl Requests {
-    /// The answer to a request that needs no execution: its stored answer, or
-    /// a refusal if it is too old or no request at all.
-    pub(super) fn recall(&self, request: &RequestId) -> Option<Outcome> {
+impl RequestCache {
+    /// Returns the outcome of a request that must not be executed: the cached outcome, or a
+    /// rejection if the request is stale or invalid.
+    pub(super) fn lookup(&self, request: &RequestId) -> Option<Outcome> {
         if request.seq == 0 {
-            return Some(Outcome::Refused(Refusal::Bad("requests are numbered from 1".into())));
+            return Some(Outcome::Rejected(Rejection::Bad("requests are numbered from 1".into())));
         }
         let window = self.windows.get(&request.node)?;
         if request.session > window.session {
             return None;
         }
-        let stale = Outcome::Refused(Refusal::Stale(*request));
+        let stale = Outcome::Rejected(Rejection::Stale(*request));
         if request.session < window.session || request.seq <= window.floor {
             return Some(stale);
         }
-        let at = window.done.binary_search_by_key(&request.seq, |(seq, _)| *seq).ok()?;
-        window.done.get(at).map(|(_, outcome)| outcome.clone())
+        let index = window.outcomes.binary_search_by_key(&request.seq, |(seq, _)| *seq).ok()?;
+        window.outcomes.get(index).map(|(_, outcome)| outcome.clone())
     }
 
-    /// Stores the answer of an executed request.
+    /// Caches the outcome of an executed request.
     pub(super) fn record(&mut self, request: &RequestId, outcome: Outcome, position: u64) {
         let window = self.windows.entry(request.node).or_default();
         if request.session > window.session {
             *window = Window { session: request.session, ..Window::default() };
         }
-        window.used = position;
+        window.last_position = position;
         window.record(request.seq, outcome);
     }
 
-    /// An evicted node's old requests must not bring it back.
-    pub(super) fn evicted(&mut self, node: NodeId) {
+    /// Makes an evicted node's old requests stale, so that they cannot re-add it.
+    pub(super) fn invalidate(&mut self, node: NodeId) {
         if let Some(window) = self.windows.get_mut(&node) {
-            window.shed();
+            window.drop_outcomes();
         }
     }
 
-    /// Bounds the memory of nodes that are no longer, or never were, members.
+    /// Bounds the number of windows of nodes that are not, or no longer, members.
     pub(super) fn trim(&mut self, is_member: impl Fn(&NodeId) -> bool, members: usize) {
-        if self.windows.len() <= members + MAX_STRANGERS {
+        if self.windows.len() <= members + MAX_NON_MEMBERS {
             return;
         }
         let oldest = self
             .windows
             .iter()
             .filter(|(node, _)| !is_member(node))
-            .min_by_key(|(node, window)| (window.used, **node))
+            .min_by_key(|(node, window)| (window.last_position, **node))
             .map(|(node, _)| *node);
         if let Some(node) = oldest {
             self.windows.remove(&node);

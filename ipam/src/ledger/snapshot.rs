@@ -1,4 +1,5 @@
-//! The ledger as bytes. The struct is frozen: a change is a new version beside it.
+//! Serializes the ledger. The snapshot struct is frozen: to change it, add a new version next to
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,106 +8,108 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_proto::frame::{Frame, FrameError, MAX_PAYLOAD, Message};
 use weft_proto::id::{ClusterId, NodeId};
-use weft_proto::ledger::{Block, Outcome, Refusal};
+use weft_proto::ledger::{Block, Outcome, Rejection};
 
-use super::execute::{MAX_FORMER, check_name, check_ranges};
-use super::requests::{Requests, WINDOW, Window};
-use super::space::{Holder, Space, range_of};
+use super::execute::{MAX_FORMER_RANGES, check_name, check_ranges};
+use super::requests::{RequestCache, WINDOW_SIZE, Window};
+use super::space::{AddressSpace, Holder, range_of};
 use super::{Ledger, MAX_MEMBERS, MAX_PREFIXES, MemberInfo};
 use crate::net::{Span, is_aligned};
 
-/// Bytes that do not hold a ledger; nothing was changed.
+/// The reason why bytes could not be decoded as a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Not a frame, or not of this kind or version.
+    /// The bytes are not a frame of the expected kind and version.
     #[error("ledger snapshot unreadable: {0}")]
     Frame(#[from] FrameError),
-    /// Readable, but not the state of any ledger.
+    /// The frame decodes, but violates the ledger's invariants.
     #[error("ledger snapshot invalid: {0}")]
     Invalid(String),
 }
 
-/// A whole ledger, version 1. Sorted throughout, so equal ledgers have equal bytes.
+/// Version 1 of the ledger snapshot. All lists are sorted, so equal ledgers encode to equal bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotV1 {
-    /// Entries applied.
+    /// Number of entries applied.
     pub index: u64,
-    /// Latest time seen.
+    /// Latest command timestamp.
     pub clock_ms: u64,
-    /// Cluster, once founded.
+    /// Cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// Rest of freed blocks.
+    /// Duration of the quarantine for an evicted node's blocks.
     pub quarantine_ms: u64,
-    /// Present ranges.
+    /// Current ranges.
     pub ranges: Vec<IpNet>,
-    /// Earlier sets of ranges, oldest first.
+    /// Previous sets of ranges, oldest first.
     pub former_ranges: Vec<Vec<IpNet>>,
-    /// (node, name, position of its join).
+    /// Members as (node, name, position of its `Join`).
     pub members: Vec<(NodeId, String, u64)>,
-    /// (prefix, owner as index into `members`, epoch).
+    /// Owned blocks as (prefix, owner's index in `members`, epoch).
     pub owned: Vec<(IpNet, u32, u64)>,
-    /// (prefix, former owner, until).
-    pub resting: Vec<(IpNet, NodeId, u64)>,
-    /// Requests answered.
+    /// Quarantined prefixes as (prefix, former owner, end of the quarantine).
+    #[serde(rename = "resting")]
+    pub quarantined: Vec<(IpNet, NodeId, u64)>,
+    /// Cached request outcomes, by node.
     pub windows: Vec<WindowV1>,
 }
 
-/// Answers given to one node.
+/// The cached request outcomes of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowV1 {
-    /// Who asked.
+    /// The requesting node.
     pub node: NodeId,
-    /// In which life.
+    /// The session in which it made the requests.
     pub session: u64,
-    /// Requests up to here are answered or too old.
+    /// Requests up to this sequence number have been executed or are too old.
     pub floor: u64,
-    /// Position of the last one.
+    /// Position of the node's last command.
     pub used: u64,
-    /// (number, answer).
-    pub done: Vec<(u64, AnswerV1)>,
+    /// Outcomes as (sequence number, outcome).
+    pub done: Vec<(u64, OutcomeV1)>,
 }
 
-/// An [`Outcome`], the owner of the blocks named once.
+/// A compact [`Outcome`] that stores the owner of granted blocks at most once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AnswerV1 {
+pub enum OutcomeV1 {
     /// As in [`Outcome`].
     Done,
     /// As in [`Outcome`].
     Joined(ClusterId),
-    /// Blocks of the asking node itself.
+    /// Blocks granted to the requesting node.
     Own(Vec<(IpNet, u64)>),
-    /// Blocks of another node.
+    /// Blocks granted to another node.
     Other(NodeId, Vec<(IpNet, u64)>),
     /// As in [`Outcome`].
-    Refused(Refusal),
+    #[serde(rename = "Refused")]
+    Rejected(Rejection),
 }
 
 impl Message for SnapshotV1 {
     const KIND: u16 = 34;
     const VERSION: u8 = 1;
-    // Leaves room for the message that carries it.
+    // Leave room for the message that wraps the snapshot.
     const LIMIT: usize = MAX_PAYLOAD - 4096;
     const NAME: &'static str = "ledger snapshot";
 }
 
-impl AnswerV1 {
-    fn of(asker: NodeId, outcome: &Outcome) -> Self {
+impl OutcomeV1 {
+    fn of(requester: NodeId, outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Done => Self::Done,
             Outcome::Joined { cluster } => Self::Joined(*cluster),
-            Outcome::Refused(refusal) => Self::Refused(refusal.clone()),
+            Outcome::Rejected(refusal) => Self::Rejected(refusal.clone()),
             Outcome::Granted(blocks) => {
-                // All blocks of one answer have the same owner.
+                // All blocks in one outcome have the same owner.
                 let parts = blocks.iter().map(|block| (block.prefix, block.epoch)).collect();
                 match blocks.first().map(|block| block.owner) {
-                    Some(owner) if owner != asker => Self::Other(owner, parts),
+                    Some(owner) if owner != requester => Self::Other(owner, parts),
                     _ => Self::Own(parts),
                 }
             }
         }
     }
 
-    fn outcome(self, asker: NodeId) -> Outcome {
+    fn outcome(self, requester: NodeId) -> Outcome {
         let granted = |owner: NodeId, parts: Vec<(IpNet, u64)>| {
             let block = |(prefix, epoch)| Block { prefix, owner, epoch };
             Outcome::Granted(parts.into_iter().map(block).collect())
@@ -114,8 +117,8 @@ impl AnswerV1 {
         match self {
             Self::Done => Outcome::Done,
             Self::Joined(cluster) => Outcome::Joined { cluster },
-            Self::Refused(refusal) => Outcome::Refused(refusal),
-            Self::Own(parts) => granted(asker, parts),
+            Self::Rejected(refusal) => Outcome::Rejected(refusal),
+            Self::Own(parts) => granted(requester, parts),
             Self::Other(owner, parts) => granted(owner, parts),
         }
     }
@@ -124,8 +127,8 @@ impl AnswerV1 {
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     let mut snapshot = to_v1(ledger);
     let frame = Frame::new(&snapshot).or_else(|_| {
-        // Everything but the stored answers is bounded far below the limit.
-        // Without them a very late retry is refused as stale, never done twice.
+        // Everything except the cached outcomes is bounded far below the limit. Without them, a
+        // very late retry is rejected as stale, so it is still never executed twice.
         for window in &mut snapshot.windows {
             let newest = window.done.drain(..).map(|(seq, _)| seq).next_back();
             window.floor = window.floor.max(newest.unwrap_or(0));
@@ -141,9 +144,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, SnapshotError> {
 }
 
 fn to_v1(ledger: &Ledger) -> SnapshotV1 {
-    let place: BTreeMap<_, _> = ledger.members.keys().zip(0u32..).collect();
+    let member_index: BTreeMap<_, _> = ledger.members.keys().zip(0u32..).collect();
     let owned = ledger.blocks().filter_map(|block| {
-        place.get(&block.owner).map(|place| (block.prefix, *place, block.epoch))
+        member_index
+            .get(&block.owner)
+            .map(|member_index| (block.prefix, *member_index, block.epoch))
     });
     SnapshotV1 {
         index: ledger.index,
@@ -158,7 +163,10 @@ fn to_v1(ledger: &Ledger) -> SnapshotV1 {
             .map(|(node, info)| (*node, info.name.clone(), info.joined_at))
             .collect(),
         owned: owned.collect(),
-        resting: ledger.quarantine().map(|r| (r.prefix, r.former, r.until_ms)).collect(),
+        quarantined: ledger
+            .quarantined_prefixes()
+            .map(|r| (r.prefix, r.former_owner, r.until_ms))
+            .collect(),
         windows: ledger
             .requests
             .windows
@@ -167,11 +175,11 @@ fn to_v1(ledger: &Ledger) -> SnapshotV1 {
                 node: *node,
                 session: window.session,
                 floor: window.floor,
-                used: window.used,
+                used: window.last_position,
                 done: window
-                    .done
+                    .outcomes
                     .iter()
-                    .map(|(seq, outcome)| (*seq, AnswerV1::of(*node, outcome)))
+                    .map(|(seq, outcome)| (*seq, OutcomeV1::of(*node, outcome)))
                     .collect(),
             })
             .collect(),
@@ -197,17 +205,17 @@ fn from_v1(snapshot: SnapshotV1) -> Result<Ledger, String> {
     {
         return Err("ranges or members, but no cluster".into());
     }
-    if ledger.former_ranges.len() > MAX_FORMER {
+    if ledger.former_ranges.len() > MAX_FORMER_RANGES {
         return Err("too many earlier ranges".into());
     }
     ledger.former_ranges.iter().try_for_each(|ranges| check_ranges(ranges))?;
-    members(&mut ledger, snapshot.members)?;
-    ledger.space = space(&ledger, snapshot.owned, snapshot.resting)?;
-    ledger.requests = requests(snapshot.windows, ledger.index)?;
+    restore_members(&mut ledger, snapshot.members)?;
+    ledger.space = restore_space(&ledger, snapshot.owned, snapshot.quarantined)?;
+    ledger.requests = restore_requests(snapshot.windows, ledger.index)?;
     Ok(ledger)
 }
 
-fn members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> Result<(), String> {
+fn restore_members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> Result<(), String> {
     if members.len() > MAX_MEMBERS {
         return Err(format!("{} members", members.len()));
     }
@@ -215,7 +223,7 @@ fn members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> Result<(
     let by_name = Arc::make_mut(&mut ledger.by_name);
     for (node, name, joined_at) in members {
         check_name(&name)?;
-        past(joined_at, ledger.index)?;
+        check_position(joined_at, ledger.index)?;
         if known.last_key_value().is_some_and(|(last, _)| *last >= node) {
             return Err(format!("member {node} out of order"));
         }
@@ -227,39 +235,40 @@ fn members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> Result<(
     Ok(())
 }
 
-fn space(
+fn restore_space(
     ledger: &Ledger,
     owned: Vec<(IpNet, u32, u64)>,
-    resting: Vec<(IpNet, NodeId, u64)>,
-) -> Result<Space, String> {
-    let mut space = Space::default();
-    let count = owned.len().saturating_add(resting.len());
+    quarantined: Vec<(IpNet, NodeId, u64)>,
+) -> Result<AddressSpace, String> {
+    let mut space = AddressSpace::default();
+    let count = owned.len().saturating_add(quarantined.len());
     if count > MAX_PREFIXES {
         return Err(format!("{count} prefixes"));
     }
     let nodes: Vec<_> = ledger.members.keys().copied().collect();
     let mut last = None;
-    for (prefix, place, epoch) in owned {
-        let owner = *nodes.get(place as usize).ok_or_else(|| format!("{prefix} has no owner"))?;
-        past(epoch, ledger.index)?;
-        let span = fit(ledger, &mut space, &mut last, &prefix)?;
+    for (prefix, owner_index, epoch) in owned {
+        let owner =
+            *nodes.get(owner_index as usize).ok_or_else(|| format!("{prefix} has no owner"))?;
+        check_position(epoch, ledger.index)?;
+        let span = check_prefix(ledger, &mut space, &mut last, &prefix)?;
         space.insert(span, Holder::Owned { owner, epoch });
     }
     let mut last = None;
-    for (prefix, former, until_ms) in resting {
+    for (prefix, former, until_ms) in quarantined {
         if until_ms <= ledger.clock_ms {
             return Err(format!("{prefix} has rested long enough"));
         }
-        let span = fit(ledger, &mut space, &mut last, &prefix)?;
-        space.insert(span, Holder::Resting { former, until_ms });
+        let span = check_prefix(ledger, &mut space, &mut last, &prefix)?;
+        space.insert(span, Holder::Quarantined { former, until_ms });
     }
     Ok(space)
 }
 
-/// Checks that a prefix is aligned, in order, in a range, and still free.
-fn fit(
+/// Checks that a prefix is aligned, in order, inside a range and still free.
+fn check_prefix(
     ledger: &Ledger,
-    space: &mut Space,
+    space: &mut AddressSpace,
     last: &mut Option<Span>,
     prefix: &IpNet,
 ) -> Result<Span, String> {
@@ -279,28 +288,28 @@ fn fit(
     Ok(span)
 }
 
-fn requests(windows: Vec<WindowV1>, index: u64) -> Result<Requests, String> {
-    let mut requests = Requests::default();
+fn restore_requests(windows: Vec<WindowV1>, index: u64) -> Result<RequestCache, String> {
+    let mut requests = RequestCache::default();
     for WindowV1 { node, session, floor, used, done } in windows {
-        past(used, index)?;
+        check_position(used, index)?;
         if requests.windows.last_key_value().is_some_and(|(last, _)| *last >= node) {
             return Err(format!("requests of node {node} out of order"));
         }
-        let (mut last, mut answers) = (floor, Vec::with_capacity(done.len()));
-        for (seq, answer) in done {
-            if seq <= last || seq - floor > WINDOW {
+        let (mut last, mut outcomes) = (floor, Vec::with_capacity(done.len()));
+        for (seq, outcome) in done {
+            if seq <= last || seq - floor > WINDOW_SIZE {
                 return Err(format!("request {seq} of node {node} out of order"));
             }
             last = seq;
-            answers.push((seq, answer.outcome(node)));
+            outcomes.push((seq, outcome.outcome(node)));
         }
-        let window = Window { session, floor, used, done: answers.into() };
+        let window = Window { session, floor, last_position: used, outcomes: outcomes.into() };
         requests.windows.insert(node, window);
     }
     Ok(requests)
 }
 
-fn past(position: u64, index: u64) -> Result<(), String> {
+fn check_position(position: u64, index: u64) -> Result<(), String> {
     if (1..=index).contains(&position) {
         Ok(())
     } else {

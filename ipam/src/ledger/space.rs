@@ -1,5 +1,5 @@
-//! Who holds which prefix. What nobody holds is free, so neighbouring free
-//! space is always one piece.
+//! Maps prefixes to their holders. Free space is implicit (everything that is not held), so
+//! adjacent free space never needs merging.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +7,19 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::id::NodeId;
 
-use crate::net::{Span, block_bits, usable_span};
+use crate::net::{Span, block_bits, usable_in_span};
 
-/// A new block is taken next to own ones if a container of this many blocks
-/// (as a power of two) around one of them still has room.
-const NEIGHBOURHOOD: u8 = 4;
+/// A new block is placed near a node's existing blocks if the aligned group of 2^N blocks around
+/// one of them still has room. This is N.
+const NEIGHBORHOOD_BITS: u8 = 4;
 
-/// Why a prefix is not free.
+/// The state of a prefix that is not free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// A node may allocate from it.
+    /// The owner may allocate from the prefix.
     Owned { owner: NodeId, epoch: u64 },
-    /// Its owner was evicted; nobody may use it yet.
-    Resting { former: NodeId, until_ms: u64 },
+    /// The owner was evicted, and no other node may use the prefix yet.
+    Quarantined { former: NodeId, until_ms: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,26 +28,26 @@ struct Held {
     by: Holder,
 }
 
-/// A prefix is not wholly held by the node that should hold it.
+/// The reason why a prefix is not entirely owned by the expected node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conflict {
-    /// Free, or another node's.
+    /// Part of the prefix is free or owned by another node.
     Owner(Option<NodeId>),
-    /// In quarantine.
-    Resting(u64),
+    /// Part of the prefix is quarantined until this time.
+    Quarantined(u64),
 }
 
 type Key = (Family, u128);
 
-/// The held prefixes and two indexes over them.
+/// The held prefixes, with indexes by owner and by quarantine expiry.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct Space {
+pub(super) struct AddressSpace {
     held: BTreeMap<Key, Held>,
     by_owner: BTreeSet<(NodeId, Key)>,
-    by_end: BTreeSet<(u64, Key)>,
+    by_expiry: BTreeSet<(u64, Key)>,
 }
 
-impl Space {
+impl AddressSpace {
     pub(super) fn len(&self) -> usize {
         self.held.len()
     }
@@ -68,36 +68,36 @@ impl Space {
         })
     }
 
-    /// What rests, with its former owner and its end, sorted by prefix. Mostly it is nothing, so
-    /// it is not looked for among all prefixes.
-    pub(super) fn resting(&self) -> impl Iterator<Item = (Span, NodeId, u64)> + '_ {
-        let mut keys: Vec<Key> = self.by_end.iter().map(|(_, key)| *key).collect();
+    /// Returns the quarantined prefixes with their former owner and expiry, sorted by prefix. There
+    /// are usually none, so this uses the index instead of scanning all prefixes.
+    pub(super) fn quarantined(&self) -> impl Iterator<Item = (Span, NodeId, u64)> + '_ {
+        let mut keys: Vec<Key> = self.by_expiry.iter().map(|(_, key)| *key).collect();
         keys.sort_unstable();
         keys.into_iter().filter_map(|key| match self.held.get(&key) {
-            Some(Held { bits, by: Holder::Resting { former, until_ms } }) => {
+            Some(Held { bits, by: Holder::Quarantined { former, until_ms } }) => {
                 Some((Span { family: key.0, start: key.1, bits: *bits }, *former, *until_ms))
             }
             _ => None,
         })
     }
 
-    /// The held prefix around an address.
-    pub(super) fn at(&self, family: Family, number: u128) -> Option<(Span, Holder)> {
+    /// Returns the held prefix that contains an address.
+    pub(super) fn lookup(&self, family: Family, number: u128) -> Option<(Span, Holder)> {
         let (&(below, start), held) = self.held.range(..=(family, number)).next_back()?;
         let span = Span { family: below, start, bits: held.bits };
-        span.has(family, number).then_some((span, held.by))
+        span.has_address(family, number).then_some((span, held.by))
     }
 
     pub(super) fn is_free(&self, span: Span) -> bool {
         self.gaps(span).next() == Some((span.start, span.last()))
     }
 
-    /// Adds a holding. The caller has checked that the span is free.
+    /// Marks a span as held. The caller must have checked that it is free.
     pub(super) fn insert(&mut self, span: Span, by: Holder) {
         let key = (span.family, span.start);
         match by {
             Holder::Owned { owner, .. } => drop(self.by_owner.insert((owner, key))),
-            Holder::Resting { until_ms, .. } => drop(self.by_end.insert((until_ms, key))),
+            Holder::Quarantined { until_ms, .. } => drop(self.by_expiry.insert((until_ms, key))),
         }
         self.held.insert(key, Held { bits: span.bits, by });
     }
@@ -105,15 +105,17 @@ impl Space {
     fn remove(&mut self, key: Key) {
         match self.held.remove(&key).map(|held| held.by) {
             Some(Holder::Owned { owner, .. }) => drop(self.by_owner.remove(&(owner, key))),
-            Some(Holder::Resting { until_ms, .. }) => drop(self.by_end.remove(&(until_ms, key))),
+            Some(Holder::Quarantined { until_ms, .. }) => {
+                drop(self.by_expiry.remove(&(until_ms, key)))
+            }
             None => {}
         }
     }
 
-    /// Frees a prefix; what its holders keep is split into aligned parts of
-    /// unchanged epoch.
-    pub(super) fn carve(&mut self, part: Span) {
-        let first = self.at(part.family, part.start).map_or(part.start, |(span, _)| span.start);
+    /// Frees a prefix. The remainder of an enclosing block is split into aligned parts that keep
+    /// their holder and epoch.
+    pub(super) fn carve_out(&mut self, part: Span) {
+        let first = self.lookup(part.family, part.start).map_or(part.start, |(span, _)| span.start);
         let touched: Vec<_> = self
             .held
             .range((part.family, first)..=(part.family, part.last()))
@@ -130,9 +132,9 @@ impl Space {
         }
     }
 
-    /// How many entries [`Self::carve`] may add.
-    pub(super) fn splits(&self, part: Span) -> usize {
-        self.at(part.family, part.start)
+    /// Returns the maximum number of entries that [`Self::carve_out`] adds.
+    pub(super) fn split_count(&self, part: Span) -> usize {
+        self.lookup(part.family, part.start)
             .map_or(0, |(span, _)| usize::from(span.bits.saturating_sub(part.bits)))
     }
 
@@ -140,13 +142,13 @@ impl Space {
     pub(super) fn check_owned(&self, node: NodeId, part: Span) -> Result<(), Conflict> {
         let mut next = part.start;
         loop {
-            let block = match self.at(part.family, next) {
+            let block = match self.lookup(part.family, next) {
                 Some((block, Holder::Owned { owner, .. })) if owner == node => block,
                 Some((_, Holder::Owned { owner, .. })) => {
                     return Err(Conflict::Owner(Some(owner)));
                 }
-                Some((_, Holder::Resting { until_ms, .. })) => {
-                    return Err(Conflict::Resting(until_ms));
+                Some((_, Holder::Quarantined { until_ms, .. })) => {
+                    return Err(Conflict::Quarantined(until_ms));
                 }
                 None => return Err(Conflict::Owner(None)),
             };
@@ -157,20 +159,20 @@ impl Space {
         }
     }
 
-    /// Puts all blocks of a node to rest, or frees them if they need no rest.
+    /// Quarantines all blocks of a node, or frees them if the quarantine would already be over.
     pub(super) fn evict(&mut self, node: NodeId, clock_ms: u64, until_ms: u64) {
         let blocks: Vec<_> = self.owned_by(node).map(|(span, _)| span).collect();
         for span in blocks {
             self.remove((span.family, span.start));
             if until_ms > clock_ms {
-                self.insert(span, Holder::Resting { former: node, until_ms });
+                self.insert(span, Holder::Quarantined { former: node, until_ms });
             }
         }
     }
 
-    /// Frees what has rested long enough.
+    /// Frees the prefixes whose quarantine has expired.
     pub(super) fn expire(&mut self, clock_ms: u64) {
-        while let Some(&(until_ms, key)) = self.by_end.first() {
+        while let Some(&(until_ms, key)) = self.by_expiry.first() {
             if until_ms > clock_ms {
                 return;
             }
@@ -178,11 +180,11 @@ impl Space {
         }
     }
 
-    /// The free stretches of a prefix, as first and last address.
+    /// Returns the free intervals inside a prefix, each as first and last address.
     fn gaps(&self, within: Span) -> impl Iterator<Item = (u128, u128)> + '_ {
         let family = within.family;
-        // First address not looked at yet; none when the end has been reached.
-        let mut next = match self.at(family, within.start) {
+        // The first address not yet examined, or `None` at the end.
+        let mut next = match self.lookup(family, within.start) {
             Some((span, _)) => span.last().checked_add(1),
             None => Some(within.start),
         };
@@ -202,8 +204,8 @@ impl Space {
         })
     }
 
-    /// The first address of a prefix, from `first` to `last`, that can be given out and is free at
-    /// `now_ms`: what has rested until then is freed by the next command.
+    /// Returns the first address of `within` in `first..=last` that is usable and free at `now_ms`.
+    /// Expired quarantines count as free, because the next command frees them.
     pub(super) fn free_address(
         &self,
         ranges: &[IpNet],
@@ -211,21 +213,20 @@ impl Space {
         (first, last): (u128, u128),
         now_ms: u64,
     ) -> Option<u128> {
-        let rested = self
-            .resting()
+        let expired = self
+            .quarantined()
             .filter(|(span, _, until_ms)| *until_ms <= now_ms && span.family == within.family)
             .map(|(span, ..)| (span.start, span.last()));
-        let mut free = self.gaps(within).chain(rested);
+        let mut free = self.gaps(within).chain(expired);
         free.find_map(|(start, end)| {
-            first_useful(ranges, within.family, (start.max(first), end.min(last)), 0)
+            first_usable(ranges, within.family, (start.max(first), end.min(last)), 0)
         })
         .map(|span| span.start)
     }
 
-    /// The best free block for a node: next to its own ones if possible, else
-    /// at the start of the largest free prefix, which leaves room to grow. If
-    /// no whole block is free, the largest smaller prefix. Never a prefix
-    /// without a single usable address.
+    /// Selects the best free block for a node: next to its existing blocks if possible, or else at
+    /// the start of the largest free prefix, which leaves room to grow. If no whole block is free,
+    /// selects the largest smaller prefix. Never selects a prefix without a usable address.
     pub(super) fn pick(&self, ranges: &[IpNet], node: NodeId, family: Family) -> Option<Span> {
         self.pick_near(ranges, node, family).or_else(|| self.pick_apart(ranges, family))
     }
@@ -237,12 +238,12 @@ impl Space {
             .filter(|span| span.family == family)
             .filter_map(|span| Some((span, range_of(ranges, family, span.start)?)))
             .collect();
-        for level in 1..=NEIGHBOURHOOD {
+        for level in 1..=NEIGHBORHOOD_BITS {
             for &(span, range) in &own {
                 let bits = block_bits(range);
-                let around = Span::around(family, span.start, (bits + level).min(range.bits));
+                let around = Span::containing(family, span.start, (bits + level).min(range.bits));
                 let found =
-                    self.gaps(around).find_map(|gap| first_useful(ranges, family, gap, bits));
+                    self.gaps(around).find_map(|gap| first_usable(ranges, family, gap, bits));
                 if found.is_some() {
                     return found;
                 }
@@ -257,43 +258,49 @@ impl Space {
         for range in ranges.iter().map(Span::of).filter(|range| range.family == family) {
             let block = block_bits(range);
             for (first, last) in self.gaps(range) {
-                let Some(room) = Span::largest_in(family, first, last) else { continue };
-                let whole = room.bits >= block;
-                if best.is_some_and(|(w, bits, _)| (w, bits) >= (whole, room.bits)) {
+                let Some(largest) = Span::largest_in(family, first, last) else { continue };
+                let whole = largest.bits >= block;
+                if best.is_some_and(|(w, bits, _)| (w, bits) >= (whole, largest.bits)) {
                     continue;
                 }
-                let from = if room.bits == 0 { (first, last) } else { (room.start, room.last()) };
-                if let Some(span) = first_useful(ranges, family, from, block.min(room.bits)) {
-                    best = Some((whole, room.bits, span));
+                let from =
+                    if largest.bits == 0 { (first, last) } else { (largest.start, largest.last()) };
+                if let Some(span) = first_usable(ranges, family, from, block.min(largest.bits)) {
+                    best = Some((whole, largest.bits, span));
                 }
             }
         }
         best.map(|(_, _, span)| span)
     }
 
-    /// The standard block around an address, or the largest part of it that is
-    /// free and holds the address. The address itself must be free.
-    pub(super) fn free_around(&self, range: Span, family: Family, number: u128) -> Option<Span> {
+    /// Returns the standard block that contains an address, or the largest free part of it that
+    /// contains the address. The address itself must be free.
+    pub(super) fn free_block_containing(
+        &self,
+        range: Span,
+        family: Family,
+        number: u128,
+    ) -> Option<Span> {
         (0..=block_bits(range))
             .rev()
-            .map(|bits| Span::around(family, number, bits))
+            .map(|bits| Span::containing(family, number, bits))
             .find(|span| self.is_free(*span))
     }
 }
 
-/// The range an address lies in.
+/// Returns the range that contains an address.
 pub(super) fn range_of(ranges: &[IpNet], family: Family, number: u128) -> Option<Span> {
-    ranges.iter().map(Span::of).find(|range| range.has(family, number))
+    ranges.iter().map(Span::of).find(|range| range.has_address(family, number))
 }
 
-/// The first aligned prefix in a gap that has a usable address. Only single
-/// addresses can have none, and at most the two ends of ranges that touch
-/// follow each other, so three tries are enough.
-fn first_useful(ranges: &[IpNet], family: Family, gap: (u128, u128), bits: u8) -> Option<Span> {
+/// Returns the first aligned prefix in a gap that has a usable address. Only a single-address
+/// prefix can have none, and at most two reserved addresses are consecutive (where two ranges
+/// touch), so three attempts are enough.
+fn first_usable(ranges: &[IpNet], family: Family, gap: (u128, u128), bits: u8) -> Option<Span> {
     let (mut first, last) = gap;
     for _ in 0..3 {
         let span = Span::first_in(family, first, last, bits)?;
-        if usable_span(ranges, span) > 0 {
+        if usable_in_span(ranges, span) > 0 {
             return Some(span);
         }
         first = span.last().checked_add(1)?;

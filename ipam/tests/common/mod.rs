@@ -1,4 +1,4 @@
-//! What the tests share: nodes, requests, and all addresses of small ranges.
+//! Helpers shared by the tests: nodes, requests and enumeration of small ranges.
 #![allow(dead_code, reason = "every test file uses a part of it")]
 
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub(crate) fn node(number: u8) -> NodeId {
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// Every address of a small prefix, reserved ones too.
+/// Lists every address of a small prefix, including reserved ones.
 pub(crate) fn addresses(prefix: &IpNet) -> Vec<IpAddr> {
     let count = 1u128 << (prefix.max_prefix_len() - prefix.prefix_len());
     let at = |offset: u128| match prefix.network() {
@@ -36,7 +36,7 @@ pub(crate) fn addresses(prefix: &IpNet) -> Vec<IpAddr> {
     (0..count).map(at).collect()
 }
 
-/// Drives a ledger the way consensus does.
+/// Applies commands to a ledger as the consensus layer does.
 pub(crate) struct Log {
     pub(crate) ledger: Ledger,
     pub(crate) entries: Vec<Command>,
@@ -45,16 +45,16 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    pub(crate) fn founded(ranges: &[&str], quarantine_ms: u64) -> Self {
+    pub(crate) fn bootstrapped(ranges: &[&str], quarantine_ms: u64) -> Self {
         let mut log = Self { ledger: Ledger::new(), entries: Vec::new(), seq: 0, now: 1_000 };
         let ranges = nets(ranges);
-        let found = Op::Found { cluster: CLUSTER, ranges, quarantine_ms };
-        assert_eq!(log.run(found), Outcome::Done);
+        let bootstrap = Op::Bootstrap { cluster: CLUSTER, ranges, quarantine_ms };
+        assert_eq!(log.run(bootstrap), Outcome::Done);
         log
     }
 
     pub(crate) fn with_nodes(ranges: &[&str], quarantine_ms: u64, nodes: u8) -> Self {
-        let mut log = Self::founded(ranges, quarantine_ms);
+        let mut log = Self::bootstrapped(ranges, quarantine_ms);
         for number in 1..=nodes {
             assert_eq!(log.join(number), Outcome::Joined { cluster: CLUSTER });
         }
@@ -89,7 +89,7 @@ impl Log {
     }
 }
 
-/// The prefixes of an answer.
+/// Returns the prefixes of a `Granted` outcome.
 pub(crate) fn granted(outcome: &Outcome) -> Vec<String> {
     match outcome {
         Outcome::Granted(blocks) => blocks.iter().map(|b| b.prefix.to_string()).collect(),

@@ -1,4 +1,4 @@
-//! `GET /v1/cluster`: how all nodes are, as one of them finds by asking.
+//! `GET /v1/cluster`: the health of all nodes, which one node collects by querying the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use super::{Condition, Health, Reason, Status};
 
-/// Most conditions that a node tells of itself, so that an answer stays small.
+/// Maximum number of conditions in a node's summary, to keep responses small.
 const MAX_CONDITIONS: usize = 20;
 
-/// How a node is, in a few lines.
+/// A short summary of a node's health.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeSummary {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Worst of its conditions.
+    /// The worst health of any of the node's conditions.
     #[serde(default)]
     pub health: Health,
-    /// False if it did not answer; its conditions then say what the asking node knows.
+    /// False if the node did not respond. `conditions` then describes what the querying node knows.
     #[serde(default)]
     pub answers: bool,
-    /// Of a node that did not answer: true if only its agent is down, false if the machine is
-    /// unreachable too. Absent if the asking node does not know.
+    /// For a node that did not respond: true if only its agent is down, false if the machine is
+    /// unreachable too. Absent if the querying node does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_answers: Option<bool>,
     /// Software version.
@@ -31,15 +31,15 @@ pub struct NodeSummary {
     /// Seconds since its agent started.
     #[serde(default)]
     pub uptime_s: u64,
-    /// Pods with an interface there.
+    /// Number of pods with an interface on the node.
     #[serde(default)]
     pub pods: usize,
-    /// What is not as it should be, worst first; at most 20.
+    /// The node's conditions, worst first, at most 20.
     #[serde(default)]
     pub conditions: Vec<Condition>,
 }
 
-/// What others may know of a node.
+/// Reduces a status to the part that is shared with other nodes.
 impl From<Status> for NodeSummary {
     fn from(status: Status) -> Self {
         let mut conditions = status.conditions;
@@ -58,33 +58,39 @@ impl From<Status> for NodeSummary {
 }
 
 impl NodeSummary {
-    /// Returns true if this node's only fault is that it misses some of the `silent` nodes.
-    fn only_misses(&self, silent: &BTreeSet<String>) -> bool {
+    /// Returns true if this node's only problem is that it reports some of the `unresponsive` nodes
+    /// as dead.
+    fn only_reports_dead_peers(&self, unresponsive: &BTreeSet<String>) -> bool {
         self.conditions.iter().filter(|it| it.health != Health::Ok).all(|it| {
-            it.reason == Reason::PeerDead && it.about.iter().all(|name| silent.contains(name))
+            it.reason == Reason::PeerDead && it.about.iter().all(|name| unresponsive.contains(name))
         })
     }
 }
 
-/// All nodes of the cluster, the worst first.
+/// The health of all nodes in the cluster, worst first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// That of the node that is worst off.
+    /// The health of the worst node.
     pub health: Health,
     /// Every member, and every node that is about to become one.
     pub nodes: Vec<NodeSummary>,
 }
 
 impl ClusterStatus {
-    /// Sorts the nodes: the worst first, silent ones before others that are as bad, then by name.
+    /// Sorts the nodes by health, worst first, then unresponsive before responsive, then by name.
     ///
-    /// Each node keeps the health that its own status reports. Nodes that merely miss a silent node
-    /// come after those with a fault of their own.
+    /// Each node keeps the health that its own status reports. Nodes that only report an
+    /// unresponsive node as dead come after those with a problem of their own.
     pub fn new(mut nodes: Vec<NodeSummary>) -> Self {
-        let silent: BTreeSet<String> =
+        let unresponsive: BTreeSet<String> =
             nodes.iter().filter(|node| !node.answers).map(|node| node.name.clone()).collect();
         nodes.sort_by_cached_key(|node| {
-            (Reverse(node.health), node.answers, node.only_misses(&silent), node.name.clone())
+            (
+                Reverse(node.health),
+                node.answers,
+                node.only_reports_dead_peers(&unresponsive),
+                node.name.clone(),
+            )
         });
         Self { health: nodes.first().map(|node| node.health).unwrap_or_default(), nodes }
     }
@@ -95,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_node_comes_first_and_speaks_for_the_cluster() {
+    fn worst_node_comes_first_and_determines_cluster_health() {
         let node = |name: &str, health, answers| NodeSummary {
             name: name.into(),
             health,
@@ -116,21 +122,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_misses_a_silent_node_keeps_its_health_and_comes_last() {
+    fn node_that_only_reports_a_dead_peer_keeps_its_health_and_sorts_last() {
         let node = |name: &str, answers, missed: &[&str]| {
-            let found = |reason| Condition::new(Health::Degraded, reason, "", "");
-            let missed = found(Reason::PeerDead).about(missed.iter().copied());
+            let condition = |reason| Condition::new(Health::Degraded, reason, "", "");
+            let missed = condition(Reason::PeerDead).about(missed.iter().copied());
             NodeSummary {
                 name: name.into(),
                 health: Health::Degraded,
                 answers,
-                conditions: vec![if answers { missed } else { found(Reason::AgentSilent) }],
+                conditions: vec![if answers { missed } else { condition(Reason::AgentSilent) }],
                 ..NodeSummary::default()
             }
         };
         let nodes = vec![
             node("n1", true, &["n3"]),
-            // Nobody else says that of n1.
+            // Only n2 reports n1 as dead.
             node("n2", true, &["n1", "n3"]),
             node("n3", false, &[]),
         ];
@@ -142,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_of_another_version_is_read() {
+    fn summary_from_another_version_is_accepted() {
         let read: NodeSummary = serde_json::from_str(r#"{"name": "n1", "news": 1}"#).unwrap();
         assert_eq!(read.name, "n1");
     }

@@ -1,19 +1,19 @@
-//! `GET /v1/flows`: who talks to whom.
+//! `GET /v1/flows`: the traffic flows of pods.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Most flows in one answer.
+/// Maximum number of flows in one response.
 pub const MAX_FLOWS: usize = 2000;
 
-/// Flows of one node or of all: refused ones first, then failing ones, then the busiest.
+/// The flows of one node or of all nodes: denied ones first, then failing ones, then the busiest.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flows {
     /// The flows.
     pub flows: Vec<Flow>,
-    /// There are more than were asked for.
+    /// True if there are more flows than were requested.
     pub truncated: bool,
     /// What is missing from the list, and why.
     pub notes: Vec<String>,
@@ -23,31 +23,32 @@ pub struct Flows {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flow {
-    /// The node that has counted.
+    /// The node that observed the flow.
     pub node: String,
-    /// Who has opened them.
-    pub from: End,
-    /// Who answers, after destination NAT.
-    pub to: End,
-    /// What the client has called, if destination NAT has changed it.
-    pub service: Option<End>,
+    /// The client, which opened the connections.
+    pub from: FlowEndpoint,
+    /// The server, after DNAT.
+    pub to: FlowEndpoint,
+    /// The original destination, if DNAT changed it.
+    pub service: Option<FlowEndpoint>,
     /// `tcp`, `udp`, `sctp`, `icmp`, `icmpv6`, or a number.
     pub protocol: String,
-    /// Connections that the kernel tracks, with those that were closed a short while ago.
+    /// Number of conntrack entries, including those of recently closed connections.
     pub connections: u64,
-    /// Those of them that are not closed. An attempt without a reply is not open, except with UDP.
+    /// Number of those connections that are not closed. An attempt without a reply does not count
+    /// as open, except for UDP.
     pub open: u64,
-    /// Those of them that have waited for a first reply for at least a second.
+    /// Number of those connections that have waited at least a second for their first reply.
     pub unanswered: u64,
-    /// True if one of them has had an answer.
+    /// True if any of the connections got a reply.
     pub answered: bool,
-    /// Bytes from the client and to it, in these connections, with IP headers.
+    /// Bytes sent and received by the client on these connections, including IP headers.
     pub bytes: [u64; 2],
-    /// The same for each second between the last two readings.
+    /// Bytes per second in both directions, between the last two samples.
     pub bytes_per_second: [f64; 2],
-    /// Set if network policy has refused it.
-    pub refused: Option<Refusal>,
-    /// When the newest connection was opened or the last packet was refused, in Unix milliseconds.
+    /// Set if network policy denied the flow.
+    pub refused: Option<FlowDenial>,
+    /// When the newest connection was opened or the last packet was denied, in Unix milliseconds.
     /// Absent if the kernel has no timestamp for one of the connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest_ms: Option<u64>,
@@ -62,36 +63,36 @@ impl Flow {
     }
 }
 
-/// One end of a flow.
+/// One endpoint of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct End {
-    /// Absent for "others": where a node has too many flows, the rest is summed up for each pod.
+pub struct FlowEndpoint {
+    /// Absent for "others": if a node has too many flows, the remainder is aggregated per pod.
     pub address: Option<IpAddr>,
-    /// Absent at the client's end, and for protocols without ports.
+    /// Absent for the client, and for protocols without ports.
     pub port: Option<u16>,
     /// `namespace/name` of a pod or service, or `node NAME`; absent if not known.
     pub name: Option<String>,
 }
 
-impl End {
-    /// Its name, or else its address.
+impl FlowEndpoint {
+    /// Returns the name, or else the address.
     pub fn label(&self) -> String {
         let address = || self.address.map_or_else(|| "others".to_owned(), |ip| ip.to_string());
         self.name.clone().unwrap_or_else(address)
     }
 }
 
-/// Why and how often a flow was refused.
+/// Why and how often network policy denied a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Refusal {
+pub struct FlowDenial {
     /// `ingress` or `egress`.
     pub direction: String,
-    /// The rule that refuses it, or the policies of which none allows it.
+    /// The rule that denies the flow, or the applicable policies if none of them allows it.
     pub rule: String,
-    /// At least so many packets: the kernel reports only some of a flood.
+    /// Lower bound on the number of denied packets. During a flood, the kernel reports only some.
     pub packets: u64,
-    /// Seconds since the last one.
+    /// Seconds since the last denied packet.
     pub ago_s: u64,
 }

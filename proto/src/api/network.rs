@@ -1,4 +1,4 @@
-//! `GET /v1/network` and `GET /v1/nodes/NAME`: what the page shows.
+//! `GET /v1/network` and `GET /v1/nodes/NAME`: the data for the web UI.
 
 use std::net::IpAddr;
 
@@ -7,60 +7,61 @@ use serde::{Deserialize, Serialize};
 
 use super::{Condition, Health, NodeSummary, PolicyDirection, Reason};
 
-/// All nodes and the paths between them, as one node finds them.
+/// All nodes and the paths between them, as collected by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Network {
-    /// Changes with every round of questions: `?after=` waits for the next one.
+    /// Changes with every polling round. `?after=` waits for the next round.
     pub round: u64,
-    /// The node that has asked.
+    /// The node that collected the data.
     pub seen_from: String,
-    /// That of the node that is worst off.
+    /// The health of the worst node.
     pub health: Health,
-    /// True if every node is asked in every round and lists all its paths. In larger clusters nodes
-    /// take turns, and list only paths with a fault.
+    /// True if every node is queried in every round and lists all its paths. In larger clusters,
+    /// nodes are queried in turn and list only paths with a problem.
     pub complete: bool,
-    /// The worst first.
+    /// The nodes, worst first.
     pub nodes: Vec<NetworkNode>,
-    /// Conditions of all nodes, the worst first.
+    /// The conditions of all nodes, worst first.
     pub findings: Vec<Finding>,
-    /// The pod network.
+    /// Address usage of the pod CIDRs.
     pub addresses: AddressUse,
 }
 
-/// One node.
+/// One node in a [`Network`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkNode {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Worst of its conditions; absent until it has been asked.
+    /// The worst health of any of the node's conditions. Absent until the node has been queried.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// Its agent does not answer.
+    /// True if the node's agent does not respond.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
-    /// Of a silent node: true if only its agent is down, false if the machine is unreachable too.
+    /// For an unresponsive node: true if only its agent is down, false if the machine is
+    /// unreachable too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel_answers: Option<bool>,
-    /// Its blocks, at most 16.
+    /// The node's blocks, at most 16.
     pub blocks: Vec<IpNet>,
-    /// Addresses in all its blocks, of the family that [`AddressUse`] counts.
+    /// Number of addresses in all its blocks, in the family that [`AddressUse`] counts.
     pub addresses: u64,
-    /// Addresses in use.
+    /// Number of addresses in use.
     pub leases: u64,
     /// Reasons of its conditions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<Reason>,
-    /// From it to other nodes, the worst first.
+    /// Paths from this node to other nodes, worst first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<Path>,
 }
 
-/// How a path is, from the best to the worst.
+/// The state of a path, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PathState {
-    /// Probes are answered.
+    /// Probes get replies.
     Ok,
     /// Not probed yet.
     #[default]
@@ -69,73 +70,73 @@ pub enum PathState {
     Detour,
     /// Some probes are lost.
     Lossy,
-    /// No probe is answered, or no large one.
+    /// All probes are lost, or all large ones.
     Failing,
 }
 
-/// The way of pods' packets from one node to another, and back.
+/// The round-trip path of pod traffic between two nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Path {
     /// Name of the other node.
     pub to: String,
-    /// How it is.
+    /// State of the path.
     pub state: PathState,
-    /// Round trip of the last probe that was answered, microseconds.
+    /// Round-trip time of the last successful probe, in microseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
-    /// Of the last 20 probes; absent where loss is not measured.
+    /// Loss over the last 20 probes. Absent if loss is not measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss_percent: Option<u64>,
-    /// The relay of a detour.
+    /// The relay node, if the path uses a detour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
-    /// Absent where encryption is off.
+    /// Whether the path is encrypted. Absent if encryption is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
 }
 
-/// A condition, and all nodes that have it.
+/// A condition, aggregated over all nodes that have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// How bad.
+    /// Severity.
     pub health: Health,
-    /// Why, in one word.
+    /// Machine-readable reason.
     pub reason: Reason,
-    /// How often it holds.
+    /// Number of occurrences.
     pub count: usize,
-    /// Names of the first five nodes, with what each says.
+    /// The first five nodes, each with its name and its condition.
     pub examples: Vec<(String, Condition)>,
 }
 
-/// How full the pod network is. Numbers are of IPv4 where there is a range of it.
+/// Address usage of the pod CIDRs. If there is an IPv4 range, the counts cover only IPv4.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AddressUse {
-    /// The ranges.
+    /// The cluster's ranges.
     pub ranges: Vec<IpNet>,
-    /// Addresses that can be handed out.
+    /// Number of addresses that can be leased.
     pub usable: u64,
-    /// In use.
+    /// Number of addresses in use.
     pub leases: u64,
-    /// In no node's blocks.
+    /// Number of addresses that no node owns.
     pub unowned: u64,
-    /// Resting after an eviction.
+    /// Number of addresses in quarantine after an eviction.
     pub quarantined: u64,
 }
 
-/// What a node says of itself.
+/// A node's report about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeReport {
     /// Health and conditions.
     pub summary: NodeSummary,
-    /// Its addresses on the underlay.
+    /// The node's underlay addresses.
     pub underlay: Vec<IpAddr>,
-    /// Addresses in use.
+    /// Number of addresses in use.
     pub leases: u64,
-    /// The worst first.
+    /// Paths to other nodes, worst first.
     pub paths: Vec<Path>,
-    /// Empty unless they were asked for.
+    /// The node's pods. Empty unless requested.
     pub pods: Vec<Pod>,
 }
 
@@ -143,14 +144,14 @@ pub struct NodeReport {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// `namespace/name`, or how the id of the container begins.
+    /// `namespace/name`, or the start of the container ID.
     pub name: String,
-    /// Its addresses.
+    /// The pod's addresses.
     pub addresses: Vec<IpAddr>,
-    /// Policy for connections to it; absent where none is enforced.
+    /// Ingress policy. Absent if policy is not enforced.
     pub ingress: Option<PolicyDirection>,
-    /// The same for connections from it.
+    /// Egress policy. Absent if policy is not enforced.
     pub egress: Option<PolicyDirection>,
-    /// When it got its addresses, in Unix milliseconds; 0 if unknown.
+    /// When the pod got its addresses, in Unix milliseconds, or 0 if unknown.
     pub since_ms: u64,
 }

@@ -1,44 +1,44 @@
-//! `GET /v1/policy`: what is enforced on this node.
+//! `GET /v1/policy`: the network policy that is enforced on this node.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Network policy on this node.
+/// The state of network policy on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyStatus {
-    /// All that the API server knows and that can matter is known here.
+    /// The agent has received all relevant objects from the API server.
     pub synced: bool,
-    /// The kernel has had the whole policy in this life of the agent.
+    /// The complete policy has been written to the kernel at least once in this run of the agent.
     pub enforced: bool,
-    /// Until the API server has told everything, new pods are judged by what an
-    /// earlier life of the agent knew; when that was true, in milliseconds since 1970.
+    /// Until the initial sync with the API server completes, new pods are evaluated against the
+    /// state that a previous run saved. This is the time of that state, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remembered_ms: Option<u64>,
-    /// Something that was learned is not in the kernel yet.
+    /// Some received changes are not in the kernel yet.
     pub busy: bool,
     /// Pods of this node.
     pub pods: Vec<PolicyPod>,
-    /// The table in the kernel.
+    /// The nftables table.
     pub table: PolicyTable,
-    /// Refused packets to pods of this node, since the agent started.
+    /// Denied packets to pods of this node since the agent started.
     pub refused_in: u64,
-    /// Refused packets from pods of this node.
+    /// Denied packets from pods of this node.
     pub refused_out: u64,
-    /// Refused packets by destination port; bounded.
-    pub refused_ports: Vec<PolicyRefusedPort>,
-    /// Refused packets that those do not count.
+    /// Denied packets by destination port. The list is bounded.
+    pub refused_ports: Vec<PolicyDeniedPort>,
+    /// Denied packets that `refused_ports` does not count.
     #[serde(default)]
     pub refused_other: u64,
-    /// Established connections that were ended because a change forbade them.
+    /// Established connections that were terminated because a policy change denied them.
     pub established_dropped: u64,
-    /// What is followed at the API server.
+    /// The resources that are watched on the API server.
     pub sources: Vec<PolicySource>,
     /// Parts of policies that are not enforced as written.
     pub problems: Vec<PolicyProblem>,
 }
 
-/// A pod of this node.
+/// The policy state of one local pod.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyPod {
     /// Namespace.
@@ -47,95 +47,96 @@ pub struct PolicyPod {
     pub name: String,
     /// Addresses.
     pub addresses: Vec<IpAddr>,
-    /// What is not known of it: `Pod`, `OtherUid`, `Namespace`.
+    /// What the agent is missing about the pod: `Pod`, `OtherUid` or `Namespace`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
-    /// Connections to it.
+    /// Policy for incoming connections.
     pub ingress: PolicyDirection,
-    /// Connections from it.
+    /// Policy for outgoing connections.
     pub egress: PolicyDirection,
 }
 
-/// One direction of a pod.
+/// The policy state of a pod in one direction.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyDirection {
-    /// What no rule allows is refused.
+    /// Traffic that no rule allows is denied.
     pub isolated: bool,
-    /// The kernel holds rules for it.
+    /// The kernel has rules for this pod and direction.
     pub restricted: bool,
-    /// Policies with a say, as `NetworkPolicy NAMESPACE/NAME` or
-    /// `ClusterNetworkPolicy NAME`, in the order in which they are asked.
+    /// The applicable policies in evaluation order, as `NetworkPolicy NAMESPACE/NAME` or
+    /// `ClusterNetworkPolicy NAME`.
     pub policies: Vec<String>,
-    /// Refused packets since it is restricted.
+    /// Packets denied since the pod became restricted.
     pub refused: u64,
 }
 
-/// The table in the kernel.
+/// The state of the policy's nftables table.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyTable {
-    /// It holds what it should.
+    /// The table matches the desired state.
     pub in_sync: bool,
-    /// Sets of the policy.
+    /// Number of sets.
     pub sets: usize,
-    /// Elements in them.
+    /// Number of elements in all sets.
     pub elements: usize,
-    /// Chains.
+    /// Number of chains.
     pub chains: usize,
-    /// Restricted addresses.
+    /// Number of restricted addresses.
     pub subjects: usize,
-    /// Transactions made since start.
+    /// Number of transactions since startup.
     pub transactions: u64,
-    /// Times the kernel held something else than it should have.
+    /// Number of times that the table was found to differ from the desired state.
     pub repairs: u64,
-    /// How long the last transaction took, microseconds.
+    /// Duration of the last transaction, in microseconds.
     pub last_us: u64,
-    /// The longest so far, microseconds.
+    /// Duration of the longest transaction, in microseconds.
     pub longest_us: u64,
-    /// Why it is not in sync.
+    /// Why the table is not in sync.
     pub errors: Vec<String>,
 }
 
-/// Refused packets to a port.
+/// The number of denied packets to one port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct PolicyRefusedPort {
+pub struct PolicyDeniedPort {
     /// `tcp`, `udp`, `sctp`.
     pub protocol: String,
-    /// Destination port, after destination NAT.
+    /// Destination port, after DNAT.
     pub port: u16,
-    /// Packets.
+    /// Number of packets.
     pub packets: u64,
 }
 
-/// A collection of the API server.
+/// A collection of objects that is watched on the API server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicySource {
     /// `NetworkPolicies`, `pods of this node`, ….
     pub name: String,
-    /// Its first list is complete.
+    /// The initial list has completed.
     pub complete: bool,
-    /// Objects known.
+    /// Number of known objects.
     pub objects: usize,
-    /// Resource version up to which all is known.
+    /// Resource version up to which the agent is in sync.
     pub version: u64,
-    /// Seconds since the server was last heard about it.
+    /// Seconds since the last message from the API server about this collection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub heard_s: Option<u64>,
-    /// Seconds for which it could not be followed.
+    #[serde(rename = "heard_s")]
+    pub last_contact_s: Option<u64>,
+    /// Seconds for which the watch has been failing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_s: Option<u64>,
-    /// Why.
+    /// Why the watch is failing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
 
-/// A part of a policy that is not enforced as written, but more strictly.
+/// A part of a policy that is enforced more strictly than written.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyProblem {
     /// `NetworkPolicy NAMESPACE/NAME` or `ClusterNetworkPolicy NAME`.
     pub policy: String,
     /// Path of the field.
     pub field: String,
-    /// What is wrong, and what it counts as.
+    /// What is wrong, and how weft interprets it.
     pub what: String,
     /// What to write instead.
     pub hint: String,

@@ -1,55 +1,58 @@
-//! The reasons of conditions, and what follows from each.
+//! Condition reasons and their properties.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Where a condition is shown: causes first, since to mend an effect instead may do harm.
+/// Determines the display order of conditions. Causes come first, because fixing an effect instead
+/// can do harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// It causes others.
+    /// The condition causes others.
     Cause,
-    /// It mostly stands alone.
+    /// The condition is usually unrelated to others.
     Middle,
-    /// Others mostly cause it.
+    /// The condition is usually caused by others.
     Effect,
 }
 
-/// What else the agent has to know of a reason.
+/// A property of a reason that affects how the agent handles the condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Property {
-    /// While it is broken no pod can start, although the agent itself is ready: the runtime has no
-    /// plugin to ask, or an ADD fails.
+    /// While the condition is broken, no pod can start even though the agent is ready: the runtime
+    /// has no plugin to call, or ADD fails.
     StopsPods,
-    /// The node has no place in the cluster, so no pod can start.
+    /// The node is not a working member of the cluster, so no pod can start.
     Outside,
-    /// It keeps a node outside, though a member can live with it for a while.
+    /// The condition keeps a node from joining, although an existing member can tolerate it for a
+    /// while.
     KeepsOut,
-    /// Whoever finds it logs it at once, and each peer or refusal by itself.
+    /// The component that detects the condition logs it immediately, separately for each peer or
+    /// rejection.
     LoggedWhenFound,
-    /// Every node sees it, so only the leader writes an Event.
+    /// Every node sees the condition, so only the leader writes an Event.
     SeenByAll,
 }
 
 macro_rules! reasons {
     ($($place:ident { $($reason:ident $([$($property:ident)+])?,)+ })+) => {
-        /// Why a condition holds: a stable word, for alerts.
+        /// The stable, machine-readable reason for a condition, for use in alerts.
         #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
         #[serde(from = "String")]
         #[allow(missing_docs, reason = "docs/conditions.md explains each")]
         pub enum Reason {
             $($($reason,)+)+
-            /// From the agent of a later release. Only [`Self::from`] makes it: its text is none of
-            /// the words above.
+            /// An unknown reason from an agent of a later release. Only [`Self::from`] creates this
+            /// variant, so its text never equals a known reason.
             Other(String),
         }
 
         impl Reason {
-            /// All that this version knows.
+            /// All reasons that this version knows.
             pub const ALL: &[Self] = &[$($(Self::$reason,)+)+];
 
-            /// The word.
+            /// Returns the name of the reason.
             pub fn as_str(&self) -> &str {
                 match self {
                     $($(Self::$reason => stringify!($reason),)+)+
@@ -68,7 +71,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    // In the order in which they have to be mended.
+    // In the order in which they must be fixed.
     Cause {
         NoUnderlay [KeepsOut],
         RunDirRemoved,
@@ -147,7 +150,7 @@ reasons! {
         TakeoverUnfinished,
         UnknownVariable,
     }
-    // In the same order.
+    // Also in the order in which they must be fixed.
     Effect {
         NoQuorum [KeepsOut],
         PeerDead [SeenByAll],
@@ -160,14 +163,14 @@ reasons! {
 }
 
 impl Reason {
-    /// Place on the screen.
+    /// Returns the sort key for display.
     pub fn rank(&self) -> impl Ord + use<> {
         let (place, _) = self.row();
         let at = Self::ALL.iter().position(|known| known == self);
         (place, at.filter(|_| place != Place::Middle))
     }
 
-    /// What else there is to know of it.
+    /// Returns true if the reason has `property`.
     pub fn has(&self, property: Property) -> bool {
         self.row().1.contains(&property)
     }
@@ -191,7 +194,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// By the word, as people look for it.
+/// Orders reasons alphabetically, which makes them easy to look up.
 impl Ord for Reason {
     fn cmp(&self, other: &Self) -> Ordering {
         self.as_str().cmp(other.as_str())
@@ -209,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_read_and_written_as_its_word() {
+    fn reason_round_trips_as_its_name() {
         let read = |word: &str| serde_json::from_str::<Reason>(&format!("\"{word}\"")).unwrap();
         for reason in Reason::ALL {
             assert_eq!(serde_json::to_value(reason).unwrap(), reason.as_str());

@@ -1,4 +1,4 @@
-//! `/v1/takeover`: how far nodes are on the way from another network to this one.
+//! `/v1/takeover`: the progress of each node's migration from another CNI plugin to weft.
 
 use std::net::IpAddr;
 
@@ -8,27 +8,27 @@ use serde::{Deserialize, Serialize};
 use super::Condition;
 use crate::settings::Takeover;
 
-/// Whose the pods of a node are.
+/// The migration stage of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// No other network has pods there, or anything else.
+    /// The node has no pods or other leftovers of another CNI plugin.
     #[default]
     None,
-    /// The other network's.
+    /// The pods still belong to the previous CNI plugin.
     Before,
-    /// weft's. The bridge and the tunnels of the other network are still there.
+    /// The pods have been migrated to weft. The previous plugin's bridge and tunnels still exist.
     Over,
 }
 
-/// A pod that the other network has made.
+/// A pod that the previous CNI plugin attached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldPod {
-    /// `namespace/name`, or its container.
+    /// `namespace/name`, or the container ID.
     pub name: String,
-    /// Its addresses.
+    /// The pod's addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its node reaches it.
+    /// Whether the pod's node can reach it.
     #[serde(default)]
     pub answers: bool,
 }
@@ -55,11 +55,11 @@ pub struct PathProbe {
     /// The pod or gateway address that a TCP probe went to.
     #[serde(default)]
     pub address: Option<IpAddr>,
-    /// The probe arrived, and so did its answer.
+    /// The probe got a reply.
     pub answers: bool,
 }
 
-/// Evidence that the old network's agent has not stopped on a node.
+/// Evidence that the previous CNI plugin's agent has not stopped on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldAgent {
     /// True if the agent runs. False while it is shutting down or the check is incomplete.
@@ -68,48 +68,51 @@ pub struct OldAgent {
     pub message: String,
 }
 
-/// One node on its way.
+/// The migration status of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeTakeover {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// `None`: nobody knows, for the reason in `problem`.
+    /// `None` if the stage is unknown, in which case `problem` explains why.
     #[serde(default)]
     pub stage: Option<Stage>,
-    /// The other network's plugin.
+    /// The previous CNI plugin.
     #[serde(default)]
     pub network: Option<String>,
-    /// Its pods, whoever has them now.
+    /// The pods that the previous plugin attached, whether migrated or not.
     #[serde(default)]
     pub pods: Vec<OldPod>,
-    /// Why they cannot become weft's.
+    /// Reasons why the pods cannot be migrated.
     #[serde(default)]
     pub obstacles: Vec<String>,
-    /// What the takeover keeps of this node's setup, and what the operator still has to do.
+    /// What the migration keeps of this node's setup, and what the operator still has to do.
     #[serde(default)]
     pub notes: Vec<String>,
     /// The pod subnets that flannel has assigned to this node.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
-    /// `TAKEOVER` there. With `wait`, commands decide.
+    /// The value of `TAKEOVER` on the node. With `wait`, commands control the migration.
     #[serde(default)]
-    pub variable: Takeover,
-    /// What it is to do, by that or by a command.
+    #[serde(rename = "variable")]
+    pub configured: Takeover,
+    /// The desired state, set by `TAKEOVER` or by a command.
     #[serde(default)]
-    pub wish: Takeover,
-    /// It can start pods, or leaves that to the other network.
+    #[serde(rename = "wish")]
+    pub desired: Takeover,
+    /// The node can start pods, or leaves that to the previous plugin.
     #[serde(default)]
     pub ready: bool,
-    /// It waits for other nodes, which are to found the cluster with it.
+    /// The node is waiting for other nodes to bootstrap the cluster with it.
     #[serde(default)]
-    pub founding: bool,
-    /// What keeps it from going on.
+    #[serde(rename = "founding")]
+    pub bootstrapping: bool,
+    /// What blocks the node's progress.
     #[serde(default)]
     pub problem: Option<Condition>,
     /// Probes between this node and a sample of the others.
     #[serde(default)]
     pub paths: Vec<PathProbe>,
-    /// Set on a migrated node until the old network's agent is known to have stopped.
+    /// Set on a migrated node until the previous plugin's agent is known to have stopped.
     #[serde(default)]
     pub old_agent: Option<OldAgent>,
     /// How many nodes must migrate to bootstrap the cluster; 0 if this node needs no others.
@@ -124,5 +127,6 @@ pub struct TakeoverRequest {
     /// Name of the node.
     pub node: String,
     /// `on`, `undo` or `finish`.
-    pub wish: Takeover,
+    #[serde(rename = "wish")]
+    pub desired: Takeover,
 }

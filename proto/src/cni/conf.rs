@@ -1,4 +1,4 @@
-//! The network configuration on standard input.
+//! Parses the CNI network configuration that the runtime passes on stdin.
 
 use std::net::IpAddr;
 
@@ -6,25 +6,25 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 
 use super::error::{CniError, code};
-use super::json::{boolean, get, list, number, object, string, wrong};
-use super::result::parsed;
+use super::json::{boolean, decode_error, get, list, number, object, string};
+use super::result::parse_field;
 use super::version::SpecVersion;
 use crate::api::PortMapping;
 use crate::attachment::AttachmentKey;
 use crate::names::{POD_GATEWAY4, POD_GATEWAY6};
 
-/// The configuration, checked.
+/// A validated network configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conf {
     /// `cniVersion`.
     pub version: SpecVersion,
     /// `name`.
     pub name: String,
-    /// `mtu`: wanted MTU, if smaller than the network's.
+    /// `mtu`: the requested MTU, used if it is smaller than the network's.
     pub mtu: Option<u32>,
-    /// `ipam.routes`, instead of the default route.
+    /// `ipam.routes`, which replace the default route.
     pub routes: Option<Vec<RouteConf>>,
-    /// `dns`, passed on.
+    /// `dns`, which is passed through to the result.
     pub dns: Option<Value>,
     /// `runtimeConfig.portMappings`.
     pub port_mappings: Vec<PortMapping>,
@@ -38,12 +38,12 @@ pub struct Conf {
     pub log_file: Option<String>,
     /// `disableGC`.
     pub disable_gc: bool,
-    /// `fastPath`: the host end gets a place for the agent's programs, which a plugin that is
-    /// chained after this one may want for itself.
+    /// `fastPath`: adds a qdisc for the agent's eBPF programs to the host-side veth. A plugin that
+    /// is chained after weft may need that slot for itself.
     pub fast_path: bool,
-    /// `prevResult`, as it came.
+    /// `prevResult`, unparsed.
     pub prev_result: Option<Map<String, Value>>,
-    /// GC's list of what to keep; `None` if the runtime gave none.
+    /// The attachments that GC must keep. `None` if the runtime passed no list.
     pub valid_attachments: Option<Vec<AttachmentKey>>,
 }
 
@@ -52,43 +52,43 @@ pub struct Conf {
 pub struct RouteConf {
     /// Destination.
     pub dst: IpNet,
-    /// Next hop: weft's gateway, or unsaid.
+    /// Next hop: weft's gateway, or unspecified.
     pub gw: Option<IpAddr>,
 }
 
-/// Limits, bits per second and bits; 0 is no limit.
+/// Bandwidth limits. Rates are in bits per second and bursts in bits; 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bandwidth {
-    /// To the container.
+    /// Rate of traffic to the container.
     pub ingress_rate: u64,
-    /// Bucket of the former.
+    /// Token bucket size for traffic to the container.
     pub ingress_burst: u64,
-    /// From the container.
+    /// Rate of traffic from the container.
     pub egress_rate: u64,
-    /// Bucket of the former.
+    /// Token bucket size for traffic from the container.
     pub egress_burst: u64,
 }
 
-/// Keys that say where the agent is.
-const NEEDED_BY_DEL: [&str; 5] = ["cniVersion", "name", "agentAddr", "runDir", "logFile"];
+/// The keys that DEL needs, mainly to find the agent.
+const DEL_KEYS: [&str; 5] = ["cniVersion", "name", "agentAddr", "runDir", "logFile"];
 
 fn invalid(msg: impl Into<String>) -> CniError {
     CniError::new(code::INVALID_CONFIG, msg)
 }
 
 impl Conf {
-    /// Reads and checks a configuration.
+    /// Parses and validates a configuration.
     pub fn parse(text: &[u8]) -> Result<Self, CniError> {
         Self::read(text, |_| true)
     }
 
-    /// Reads of a configuration what DEL needs: a pod whose ADD was refused for anything else
-    /// in it must be able to go.
+    /// Parses only the keys that DEL needs. A pod whose ADD was rejected because of another key
+    /// must still be deletable.
     pub fn parse_for_del(text: &[u8]) -> Result<Self, CniError> {
-        Self::read(text, |key| NEEDED_BY_DEL.iter().any(|needed| needed.eq_ignore_ascii_case(key)))
+        Self::read(text, |key| DEL_KEYS.iter().any(|needed| needed.eq_ignore_ascii_case(key)))
     }
 
-    fn read(text: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Self, CniError> {
+    fn read(text: &[u8], keep_key: impl Fn(&str) -> bool) -> Result<Self, CniError> {
         let value: Value = serde_json::from_slice(text).map_err(|error| {
             CniError::new(
                 code::DECODE,
@@ -96,12 +96,12 @@ impl Conf {
             )
         })?;
         let Value::Object(mut root) = value else {
-            return Err(wrong("the configuration on standard input", "an object"));
+            return Err(decode_error("the configuration on standard input", "an object"));
         };
-        root.retain(|key, _| wanted(key));
+        root.retain(|key, _| keep_key(key));
         let version = SpecVersion::parse(&string(&root, "cniVersion", "")?)?;
         let name = string(&root, "name", "")?;
-        name_problem(&name)?;
+        check_name(&name)?;
         let runtime = object(&root, "runtimeConfig", "")?;
         let static_bandwidth = object(&root, "bandwidth", "")?;
         let bandwidth = match runtime
@@ -127,7 +127,7 @@ impl Conf {
                     Some(u32::try_from(n).map_err(|_| invalid(format!("mtu {n} is too large")))?)
                 }
             },
-            routes: object(&root, "ipam", "")?.map(ipam).transpose()?.flatten(),
+            routes: object(&root, "ipam", "")?.map(parse_ipam).transpose()?.flatten(),
             dns: object(&root, "dns", "")?.map(|dns| Value::Object(dns.clone())),
             port_mappings: match runtime {
                 Some(map) => port_mappings(list(map, "portMappings", "runtimeConfig.")?)?,
@@ -144,7 +144,7 @@ impl Conf {
         })
     }
 
-    /// The `cniVersion` of a configuration that may be broken elsewhere, for error texts.
+    /// Extracts `cniVersion` for error output, even if the rest of the configuration is invalid.
     pub fn version_text(text: &[u8]) -> Option<String> {
         match serde_json::from_slice::<Value>(text).ok()?.get("cniVersion")? {
             Value::String(version) if !version.is_empty() => Some(version.clone()),
@@ -153,7 +153,7 @@ impl Conf {
     }
 }
 
-fn name_problem(name: &str) -> Result<(), CniError> {
+fn check_name(name: &str) -> Result<(), CniError> {
     if name.is_empty() {
         return Err(invalid("the configuration has no name").details("add \"name\": \"weft\""));
     }
@@ -166,9 +166,9 @@ fn name_problem(name: &str) -> Result<(), CniError> {
     )))
 }
 
-/// The routes of `ipam`. Addresses come from the cluster's range, whatever a
-/// configuration says, so keys that would choose them are refused, not ignored.
-fn ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
+/// Parses `ipam` and returns its routes. Addresses always come from the cluster's ranges, so keys
+/// that would select addresses are rejected instead of ignored.
+fn parse_ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
     let kind = string(map, "type", "ipam.")?;
     if !matches!(kind.as_str(), "" | "weft" | "weave" | "weave-ipam") {
         return Err(CniError::new(
@@ -178,7 +178,7 @@ fn ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
         .details("remove \"ipam\" from the configuration"));
     }
     for (key, value) in map {
-        let about = match key.as_str() {
+        let explanation = match key.as_str() {
             "type" | "routes" => continue,
             _ if value.is_null() || value == "" => continue,
             "subnet" | "ranges" | "rangeStart" | "rangeEnd" | "ips" | "addresses" => {
@@ -189,7 +189,7 @@ fn ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
         };
         return Err(CniError::new(
             code::UNSUPPORTED_FIELD,
-            format!("ipam.{key} = {value}: {about}"),
+            format!("ipam.{key} = {value}: {explanation}"),
         )
         .details(format!("remove \"{key}\" from \"ipam\"")));
     }
@@ -198,20 +198,20 @@ fn ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
     }
     let mut routes = Vec::new();
     for (index, item) in list(map, "routes", "ipam.")?.iter().enumerate() {
-        let at = format!("ipam.routes[{index}].");
-        let Value::Object(item) = item else { return Err(wrong(&at, "an object")) };
-        let dst: IpNet =
-            parsed(item, "dst", &at)?.ok_or_else(|| wrong(&format!("{at}dst"), "a prefix"))?;
-        let gw: Option<IpAddr> = parsed(item, "gw", &at)?;
+        let path = format!("ipam.routes[{index}].");
+        let Value::Object(item) = item else { return Err(decode_error(&path, "an object")) };
+        let dst: IpNet = parse_field(item, "dst", &path)?
+            .ok_or_else(|| decode_error(&format!("{path}dst"), "a prefix"))?;
+        let gw: Option<IpAddr> = parse_field(item, "gw", &path)?;
         if gw.is_some_and(|gw| gw != IpAddr::V4(POD_GATEWAY4) && gw != IpAddr::V6(POD_GATEWAY6)) {
             return Err(CniError::new(
                 code::UNSUPPORTED_FIELD,
-                format!("{at}gw: every route of a container goes through its node"),
+                format!("{path}gw: every route of a container goes through its node"),
             )
             .details("remove \"gw\""));
         }
         if gw.is_some_and(|gw| gw.is_ipv4() != dst.addr().is_ipv4()) {
-            return Err(invalid(format!("{at}gw is not of the family of dst {dst}")));
+            return Err(invalid(format!("{path}gw is not of the family of dst {dst}")));
         }
         routes.push(RouteConf { dst: dst.trunc(), gw });
     }
@@ -219,27 +219,27 @@ fn ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniError> {
 }
 
 impl Bandwidth {
-    fn parse(map: &Map<String, Value>, at: &str) -> Result<Self, CniError> {
-        let field = |key| number(map, key, at).map(|n| n.unwrap_or(0));
+    fn parse(map: &Map<String, Value>, path: &str) -> Result<Self, CniError> {
+        let field = |key| number(map, key, path).map(|n| n.unwrap_or(0));
         let bandwidth = Self {
             ingress_rate: field("ingressRate")?,
             ingress_burst: field("ingressBurst")?,
             egress_rate: field("egressRate")?,
             egress_burst: field("egressBurst")?,
         };
-        for (what, rate, burst) in [
+        for (direction, rate, burst) in [
             ("ingress", bandwidth.ingress_rate, bandwidth.ingress_burst),
             ("egress", bandwidth.egress_rate, bandwidth.egress_burst),
         ] {
             if (rate == 0) != (burst == 0) {
                 return Err(invalid(format!(
-                    "{at}{what}Rate and {what}Burst must be set together"
+                    "{path}{direction}Rate and {direction}Burst must be set together"
                 )));
             }
-            // Below one byte per second there is nothing to shape with.
+            // Shaping needs a rate of at least one byte per second.
             if rate != 0 && rate < 8 {
                 return Err(invalid(format!(
-                    "{at}{what}Rate {rate} is less than 8 bits per second"
+                    "{path}{direction}Rate {rate} is less than 8 bits per second"
                 )));
             }
         }
@@ -247,53 +247,55 @@ impl Bandwidth {
     }
 }
 
-/// Host ports, as runtimes list them.
+/// Parses the runtime's list of host ports.
 pub fn port_mappings(items: &[Value]) -> Result<Vec<PortMapping>, CniError> {
     let mut mappings = Vec::new();
     for (index, item) in items.iter().enumerate() {
-        let at = format!("runtimeConfig.portMappings[{index}].");
-        let Value::Object(item) = item else { return Err(wrong(&at, "an object")) };
+        let path = format!("runtimeConfig.portMappings[{index}].");
+        let Value::Object(item) = item else { return Err(decode_error(&path, "an object")) };
         let port = |key| -> Result<u16, CniError> {
-            let port = number(item, key, &at)?.unwrap_or(0);
-            u16::try_from(port).map_err(|_| invalid(format!("{at}{key} {port} is not a port")))
+            let port = number(item, key, &path)?.unwrap_or(0);
+            u16::try_from(port).map_err(|_| invalid(format!("{path}{key} {port} is not a port")))
         };
         let (host_port, container_port) = (port("hostPort")?, port("containerPort")?);
-        // Runtimes list container ports without a host port, too.
+        // Runtimes also list container ports that have no host port.
         if host_port == 0 {
             continue;
         }
         if container_port == 0 {
-            return Err(invalid(format!("{at}containerPort is missing")));
+            return Err(invalid(format!("{path}containerPort is missing")));
         }
-        let protocol = match string(item, "protocol", &at)?.to_ascii_lowercase() {
+        let protocol = match string(item, "protocol", &path)?.to_ascii_lowercase() {
             text if text.is_empty() => "tcp".to_owned(),
             text => text,
         };
         if !matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
-            return Err(invalid(format!("{at}protocol {protocol:?} is not tcp, udp or sctp")));
+            return Err(invalid(format!("{path}protocol {protocol:?} is not tcp, udp or sctp")));
         }
-        // The unspecified address means what leaving it out means.
-        let host_ip = parsed::<IpAddr>(item, "hostIP", &at)?.filter(|ip| !ip.is_unspecified());
+        // The unspecified address is equivalent to no address.
+        let host_ip =
+            parse_field::<IpAddr>(item, "hostIP", &path)?.filter(|ip| !ip.is_unspecified());
         mappings.push(PortMapping { host_port, container_port, protocol, host_ip });
     }
     Ok(mappings)
 }
 
-/// Both spellings that libraries have used. Null is Go's empty list; a missing
-/// key is not, since "keep nothing" would be the most dangerous reading.
+/// Parses GC's list of valid attachments, under either key that libraries have used. `null` is Go's
+/// empty list. A missing key is not treated as empty, because "keep nothing" would be the most
+/// dangerous interpretation.
 fn valid_attachments(root: &Map<String, Value>) -> Result<Option<Vec<AttachmentKey>>, CniError> {
     let keys = ["cni.dev/valid-attachments", "cni.dev/attachments"];
     let Some(key) = keys.into_iter().find(|key| root.contains_key(*key)) else { return Ok(None) };
     let mut keep = Vec::new();
     for (index, item) in list(root, key, "")?.iter().enumerate() {
-        let at = format!("{key}[{index}].");
-        let Value::Object(item) = item else { return Err(wrong(&at, "an object")) };
+        let path = format!("{key}[{index}].");
+        let Value::Object(item) = item else { return Err(decode_error(&path, "an object")) };
         let attachment = AttachmentKey {
-            container_id: string(item, "containerID", &at)?,
-            ifname: string(item, "ifname", &at)?,
+            container_id: string(item, "containerID", &path)?,
+            ifname: string(item, "ifname", &path)?,
         };
         if attachment.container_id.is_empty() || attachment.ifname.is_empty() {
-            return Err(wrong(&at, "an attachment: containerID and ifname are needed"));
+            return Err(decode_error(&path, "an attachment: containerID and ifname are needed"));
         }
         keep.push(attachment);
     }
@@ -337,11 +339,11 @@ mod tests {
         assert_eq!(conf.port_mappings.len(), 2);
         assert_eq!(conf.port_mappings[0].protocol, "tcp");
         assert_eq!(conf.port_mappings[0].host_ip, None);
-        // The static limit is nonsense, but the runtime's comes first.
+        // The static limit is invalid, but the runtime's limit takes precedence.
         assert_eq!((conf.bandwidth.ingress_rate, conf.bandwidth.egress_rate), (8000, 0));
     }
 
-    /// As containerd 1.6 writes it.
+    /// containerd 1.6 capitalizes the keys like this.
     #[test]
     fn the_case_of_keys_does_not_matter() {
         let conf = conf(json!({"runtimeConfig": {
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused() {
+    fn unsupported_and_invalid_configurations_are_rejected() {
         for (extra, code) in [
             (json!({"cniVersion": "9.0.0"}), 1),
             (json!({"cniVersion": 1}), 6),
@@ -402,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn del_forgives_what_add_refused() {
+    fn del_accepts_a_configuration_that_add_rejects() {
         let text = json!({
             "cniVersion": "1.0.0", "name": "weft", "RunDir": "/x", "mtu": "x",
             "ipam": {"subnet": "10.0.0.0/8"}, "bandwidth": {"ingressRate": 1},
@@ -449,7 +451,7 @@ mod tests {
                 json!({"interfaces": [{"name": 1}], "ips": [{"address": "x"}], "ip4": {"ip": 3}})];
             if let Ok(conf) = conf(json!({keys[key % keys.len()]: values[value]}))
                 && let Some(prev) = conf.prev_result {
-                let _ = super::super::result::Outcome::parse(&prev);
+                let _ = super::super::result::CniResult::parse(&prev);
             }
         }
     }

@@ -1,17 +1,17 @@
-//! The configuration the agent installs for the container runtime.
+//! The CNI configuration that the agent installs for the container runtime.
 
 use serde_json::json;
 
 use crate::names;
 
-/// What may differ between nodes.
+/// The settings that can differ between nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflistOptions {
-    /// Where the agent listens.
+    /// Address of the agent's HTTP API.
     pub agent_addr: String,
     /// Run directory, as the host sees it.
     pub run_dir: String,
-    /// `FAST_PATH` is on: pods get a place for its programs.
+    /// Whether `FAST_PATH` is on, so that pods get a qdisc for its eBPF programs.
     pub fast_path: bool,
 }
 
@@ -25,17 +25,17 @@ impl Default for ConflistOptions {
     }
 }
 
-/// What libraries before libcni 1.2 read: they know no other key. Those before 1.0 (containerd
-/// 1.5, Multus 3) understand no newer results, so with a higher version every pod would fail after
-/// the plugin has done its work.
+/// The value of `cniVersion`, which is the only version key that libcni before 1.2 reads. libcni
+/// before 1.0 (containerd 1.5, Multus 3) cannot parse newer results, so with a higher version every
+/// pod would fail after the plugin had already set it up.
 pub const OLDEST_VERSION: &str = "0.4.0";
 
-/// Text of the conflist. Libraries that know `cniVersions` take the highest in it that they speak,
-/// and with 1.1.0 ask for STATUS.
+/// Returns the text of the conflist. Libraries that support `cniVersions` choose the highest listed
+/// version that they support, and call STATUS with 1.1.0.
 ///
-/// `disableGC`: runtimes send a DEL for whom they do not know under this name, and such containers
-/// may live. CRI-O looks for all pods under another name once Multus is there, and podman's
-/// containers it never knows. What is left over, the agent finds by itself.
+/// `disableGC` is set because runtimes send a DEL for every container that they do not know under
+/// this network name, even if it is running. CRI-O looks up all pods under another name once Multus
+/// is installed, and it never knows podman's containers. The agent detects leftovers by itself.
 pub fn conflist(options: &ConflistOptions) -> String {
     let mut plugin = json!({
         "type": "weft",
@@ -89,7 +89,7 @@ mod tests {
             fast_path: true,
         };
         let list: serde_json::Value = serde_json::from_str(&conflist(&options)).unwrap();
-        // As a runtime does: the plugin's object with name and version put in.
+        // Like a runtime, insert the name and version into the plugin's object.
         let mut plugin = list["plugins"][0].clone();
         plugin["name"] = list["name"].clone();
         plugin["cniVersion"] = list["cniVersion"].clone();

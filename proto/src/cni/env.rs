@@ -1,4 +1,4 @@
-//! What a runtime says through the environment.
+//! Parses the `CNI_*` environment variables that the runtime sets.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use super::error::{CniError, code};
 use crate::attachment::{Alias, AttachmentKey};
 use crate::names::{format_mac, pod_mac};
 
-/// How the MACs begin that [`pod_mac`] makes from IPv4 addresses.
-const POD_MACS: &str = "0a:58:";
+/// Prefix of the MACs that [`pod_mac`] derives from IPv4 addresses.
+const POD_MAC_PREFIX: &str = "0a:58:";
 
 /// `CNI_COMMAND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -16,18 +16,18 @@ pub enum Command {
     Add,
     /// Detach a container.
     Del,
-    /// Is the attachment as ADD left it?
+    /// Check that an attachment is still as ADD created it.
     Check,
-    /// Can ADD be served?
+    /// Report whether ADD can be served.
     Status,
-    /// Give up all attachments but those listed.
+    /// Release all attachments except those listed.
     Gc,
-    /// Which versions are spoken?
+    /// Report the supported specification versions.
     Version,
 }
 
 impl Command {
-    /// As written in `CNI_COMMAND`.
+    /// Returns the value as it appears in `CNI_COMMAND`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "ADD",
@@ -46,12 +46,12 @@ impl Command {
     }
 }
 
-/// The environment of one call, checked.
+/// The validated environment of one plugin invocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Env {
-    /// Verb.
+    /// `CNI_COMMAND`.
     pub command: Command,
-    /// Who; empty strings for STATUS, GC and VERSION.
+    /// Identifies the attachment. Both strings are empty for STATUS, GC and VERSION.
     pub key: AttachmentKey,
     /// Path of the container's network namespace; may be empty for DEL.
     pub netns: String,
@@ -60,12 +60,12 @@ pub struct Env {
 }
 
 impl Env {
-    /// Reads the environment through `get`. Code 4 names every bad variable.
+    /// Reads the environment through `get`. The error (code 4) lists every invalid variable.
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, CniError> {
         let var = |name: &str| get(name).unwrap_or_default();
         let text = var("CNI_COMMAND");
         let command = Command::parse(&text).ok_or_else(|| {
-            bad(format!("CNI_COMMAND is {text:?}"))
+            env_error(format!("CNI_COMMAND is {text:?}"))
                 .details("it must be ADD, DEL, CHECK, STATUS, GC or VERSION; weft is a CNI plugin, called by a container runtime")
         })?;
         let key = AttachmentKey { container_id: var("CNI_CONTAINERID"), ifname: var("CNI_IFNAME") };
@@ -79,16 +79,16 @@ impl Env {
             let key = AttachmentKey { container_id: String::new(), ifname: String::new() };
             return Ok(Self { command, key, netns, args: BTreeMap::new() });
         }
-        let mut wrong = Vec::new();
-        wrong.extend(container_id_problem(&key.container_id));
-        wrong.extend(ifname_problem(&key.ifname));
+        let mut problems = Vec::new();
+        problems.extend(container_id_problem(&key.container_id));
+        problems.extend(ifname_problem(&key.ifname));
         if needs_netns && netns.is_empty() {
-            wrong.push("CNI_NETNS is missing".to_owned());
+            problems.push("CNI_NETNS is missing".to_owned());
         }
-        if !wrong.is_empty() {
-            return Err(bad(wrong.join("; ")));
+        if !problems.is_empty() {
+            return Err(env_error(problems.join("; ")));
         }
-        // Facts that do not fit the alias of the veth would be lost with the agent's memory.
+        // The key must fit in the veth's alias, or it would be lost along with the agent's state.
         let alias = Alias {
             key: key.clone(),
             addresses: vec![
@@ -100,23 +100,24 @@ impl Env {
             origin: None,
         };
         if alias.to_text().is_none() {
-            return Err(bad(format!(
+            return Err(env_error(format!(
                 "CNI_CONTAINERID is {} bytes long; up to 150 are kept",
                 key.container_id.len()
             )));
         }
-        // A DEL must never fail for a word in CNI_ARGS.
+        // DEL must never fail because of `CNI_ARGS`.
         let args = match parse_args(&var("CNI_ARGS")) {
             Ok(args) => args,
             Err(_) if command == Command::Del => BTreeMap::new(),
             Err(error) => return Err(error),
         };
-        // Who asks for an address counts on it: another one would be found out only later. And
-        // `tuning`, chained after weft, would set a MAC that the node does not send to.
+        // A caller that requests an address relies on getting it, and would notice a different one
+        // only later. A `tuning` plugin chained after weft would also set a MAC that the node does
+        // not send to.
         if command == Command::Add
-            && let Some(address) = wish(&args)
+            && let Some(address) = requested_address(&args)
         {
-            return Err(bad(format!(
+            return Err(env_error(format!(
                 "CNI_ARGS asks for the address {address}, but weft chooses addresses itself"
             ))
             .details(
@@ -128,23 +129,23 @@ impl Env {
     }
 }
 
-fn bad(msg: String) -> CniError {
+fn env_error(msg: String) -> CniError {
     CniError::new(code::BAD_ENVIRONMENT, msg)
 }
 
-/// The address, or the MAC, that somebody has chosen. `podman network reload` attaches a running
-/// container anew, and names the one that weft gave it, with the MAC that was made from it; of one
-/// with addresses of both families, only the MAC comes here. That is nobody's choice, and the
-/// container is better off with another address than without a network.
-fn wish(args: &BTreeMap<String, String>) -> Option<&String> {
-    let asked = |name: &str| args.get(name).filter(|value| !value.is_empty());
-    let mac = asked("MAC");
-    let Some(address) = asked("IP") else {
-        return mac.filter(|mac| !mac.starts_with(POD_MACS));
+/// Returns the IP address or MAC that the user requested explicitly. `podman network reload`
+/// reattaches a running container and passes the address that weft assigned, with the MAC derived
+/// from it; for a dual-stack container, it passes only the MAC. That does not count as a request,
+/// because the container is better off with a different address than without a network.
+fn requested_address(args: &BTreeMap<String, String>) -> Option<&String> {
+    let arg = |name: &str| args.get(name).filter(|value| !value.is_empty());
+    let mac = arg("MAC");
+    let Some(address) = arg("IP") else {
+        return mac.filter(|mac| !mac.starts_with(POD_MAC_PREFIX));
     };
-    let given = address.parse().map(|address| format_mac(pod_mac(address)));
-    let is_given = given.is_ok_and(|given| mac == Some(&given));
-    (!is_given).then_some(address)
+    let derived = address.parse().map(|address| format_mac(pod_mac(address)));
+    let is_assigned = derived.is_ok_and(|derived| mac == Some(&derived));
+    (!is_assigned).then_some(address)
 }
 
 fn container_id_problem(id: &str) -> Option<String> {
@@ -167,21 +168,20 @@ fn ifname_problem(name: &str) -> Option<String> {
     if name.len() > 15 {
         return Some(format!("CNI_IFNAME {name:?} is longer than 15 bytes"));
     }
-    // '%' makes the kernel number the name itself.
+    // The kernel treats '%' in a name as a placeholder for a number.
     let forbidden = |c: char| matches!(c, '/' | ':' | '%') || c.is_whitespace() || c.is_control();
     (name == "." || name == ".." || name.contains(forbidden)).then(|| {
         format!("CNI_IFNAME {name:?} must not be '.', '..' or hold '/', ':', '%' or space")
     })
 }
 
-/// Reads `CNI_ARGS` (`K=V;K=V`). Kubernetes' own keys are known; any other key
-/// is an error unless `IgnoreUnknown` is set to a true value, and is passed on
-/// to the agent if it is.
+/// Parses `CNI_ARGS` (`K=V;K=V`). The Kubernetes keys are always accepted. Any other key is an
+/// error unless `IgnoreUnknown` is true, in which case it is passed on to the agent.
 pub fn parse_args(text: &str) -> Result<BTreeMap<String, String>, CniError> {
     let mut args = BTreeMap::new();
     for pair in text.split(';').filter(|p| !p.is_empty()) {
         let Some((name, value)) = pair.split_once('=').filter(|(name, _)| !name.is_empty()) else {
-            return Err(bad(format!("CNI_ARGS: {pair:?} is not KEY=VALUE")));
+            return Err(env_error(format!("CNI_ARGS: {pair:?} is not KEY=VALUE")));
         };
         args.insert(name.to_owned(), value.to_owned());
     }
@@ -190,11 +190,11 @@ pub fn parse_args(text: &str) -> Result<BTreeMap<String, String>, CniError> {
         Some(value) => match value.to_ascii_lowercase().as_str() {
             "1" | "t" | "true" | "on" | "yes" => true,
             "" | "0" | "f" | "false" | "off" | "no" => false,
-            _ => return Err(bad(format!("CNI_ARGS: IgnoreUnknown={value:?} is not 1 or 0"))),
+            _ => return Err(env_error(format!("CNI_ARGS: IgnoreUnknown={value:?} is not 1 or 0"))),
         },
     };
     if !ignore && let Some(name) = args.keys().find(|name| !name.starts_with("K8S_POD_")) {
-        return Err(bad(format!("CNI_ARGS: {name:?} is not known to weft"))
+        return Err(env_error(format!("CNI_ARGS: {name:?} is not known to weft"))
             .details("add IgnoreUnknown=1 if it is meant for another plugin"));
     }
     Ok(args)
@@ -238,9 +238,9 @@ mod tests {
         );
     }
 
-    /// As Multus and nerdctl do it.
+    /// Multus and nerdctl request addresses this way.
     #[test]
-    fn an_address_of_ones_own_choice_is_refused() {
+    fn requested_address_is_rejected() {
         let call = |verb: &str, args: &str| {
             let key = [("CNI_CONTAINERID", "a"), ("CNI_IFNAME", "net1"), ("CNI_NETNS", "/x")];
             read(&[&key[..], &[("CNI_COMMAND", verb), ("CNI_ARGS", args)]].concat())
@@ -249,15 +249,15 @@ mod tests {
         assert!(error.code == 4 && error.msg.contains("10.32.0.9"), "{error}");
         assert!(call("DEL", "IgnoreUnknown=true;IP=10.32.0.9").is_ok());
         assert!(call("ADD", "IgnoreUnknown=true;IP=").is_ok());
-        // `podman network reload` names what the container had.
+        // `podman network reload` passes the container's previous address.
         let again = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=0a:58:0a:20:00:09;IP=10.32.0.";
         assert!(call("ADD", &format!("{again}9")).is_ok());
         assert!(call("ADD", &format!("{again}8")).is_err());
     }
 
-    /// With `tuning` in the list, the container would have it, and no network.
+    /// With `tuning` in the plugin list, the container would get that MAC and have no connectivity.
     #[test]
-    fn a_mac_of_ones_own_choice_is_refused() {
+    fn requested_mac_is_rejected() {
         let call = |verb: &str, mac: &str| {
             let args = format!("IgnoreUnknown=1;MAC={mac}");
             let key = [("CNI_CONTAINERID", "a"), ("CNI_IFNAME", "net1"), ("CNI_NETNS", "/x")];
@@ -267,13 +267,13 @@ mod tests {
         assert!(error.code == 4 && error.msg.contains("02:42:ac:11:00:02"), "{error}");
         assert!(call("DEL", "02:42:ac:11:00:02").is_ok());
         assert!(call("ADD", "").is_ok());
-        // `podman network reload` of a container with two addresses.
+        // `podman network reload` of a dual-stack container.
         let own = format_mac(pod_mac("10.32.0.9".parse().unwrap()));
         assert!(call("ADD", &own).is_ok());
     }
 
     #[test]
-    fn bad_names_are_refused() {
+    fn bad_names_are_rejected() {
         let long = "a".repeat(300);
         for (id, ifname) in [
             ("-a", "eth0"),

@@ -1,65 +1,65 @@
-//! Errors as a runtime reads them.
+//! CNI errors in the format that runtimes expect.
 
 use serde_json::json;
 
-/// Error codes of the specification, and our own from 100.
+/// Error codes from the CNI specification. Codes from 100 up are specific to weft.
 pub mod code {
-    /// The configuration's version is not spoken.
+    /// The configuration's version is not supported.
     pub const INCOMPATIBLE_VERSION: u32 = 1;
-    /// A key of the configuration asks for what we cannot do.
+    /// The configuration contains an unsupported field.
     pub const UNSUPPORTED_FIELD: u32 = 2;
-    /// A variable of the environment is missing or malformed.
+    /// An environment variable is missing or malformed.
     pub const BAD_ENVIRONMENT: u32 = 4;
     /// A file could not be read or written.
     pub const IO: u32 = 5;
-    /// Standard input is not what it should be.
+    /// Standard input could not be decoded.
     pub const DECODE: u32 = 6;
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     pub const INVALID_CONFIG: u32 = 7;
     /// The network namespace cannot be used.
     pub const INVALID_NETNS: u32 = 8;
-    /// Something is not ready yet: try again.
+    /// A transient failure; the runtime should try again later.
     pub const TRY_AGAIN: u32 = 11;
     /// STATUS: ADD cannot be served.
     pub const NOT_AVAILABLE: u32 = 50;
-    /// STATUS: ADD cannot be served, and existing containers suffer too.
+    /// STATUS: ADD cannot be served, and existing containers are affected too.
     pub const LIMITED_CONNECTIVITY: u32 = 51;
-    /// Ours: the agent refused, for a reason that waiting does not change.
-    pub const REFUSED: u32 = 100;
-    /// Ours: the container already has an interface of this name.
+    /// weft-specific: the agent rejected the request, and retrying will not help.
+    pub const REJECTED: u32 = 100;
+    /// weft-specific: the container already has an interface with this name.
     pub const INTERFACE_EXISTS: u32 = 101;
-    /// Ours: the kernel refused.
+    /// weft-specific: the kernel rejected a request.
     pub const KERNEL: u32 = 102;
-    /// Ours: CHECK found something missing or changed.
+    /// weft-specific: CHECK found something missing or changed.
     pub const CHECK_FAILED: u32 = 103;
 }
 
-/// One error: what the runtime shows to a user.
+/// A CNI error, which the runtime shows to the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{msg}{}{details}", if .details.is_empty() { "" } else { "; " })]
 pub struct CniError {
     /// One of [`code`].
     pub code: u32,
-    /// What failed, on what.
+    /// Describes what failed.
     pub msg: String,
-    /// What to do next, or more of the same.
+    /// What to do next, or further errors.
     pub details: String,
 }
 
 impl CniError {
-    /// Without details.
+    /// Creates an error without details.
     pub fn new(code: u32, msg: impl Into<String>) -> Self {
         Self { code, msg: msg.into(), details: String::new() }
     }
 
-    /// With details.
+    /// Sets the details.
     #[must_use]
     pub fn details(mut self, details: impl Into<String>) -> Self {
         self.details = details.into();
         self
     }
 
-    /// Several failures as one: the first one's code, all the sentences.
+    /// Merges several errors into one, with the code of the first and the messages of all.
     pub fn join(errors: Vec<Self>) -> Result<(), Self> {
         let mut errors = errors.into_iter();
         let Some(mut first) = errors.next() else { return Ok(()) };
@@ -72,8 +72,7 @@ impl CniError {
         Err(first)
     }
 
-    /// The text for standard output, in the words of the request's version
-    /// (even of one we do not speak).
+    /// Returns the JSON for stdout. It echoes the request's `cniVersion`, even an unsupported one.
     pub fn to_json(&self, cni_version: &str) -> String {
         let mut value = json!({ "cniVersion": cni_version, "code": self.code, "msg": self.msg });
         if !self.details.is_empty() {

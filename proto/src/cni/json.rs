@@ -1,34 +1,33 @@
-//! Reading JSON that others wrote: absent and null are the same, as they are in Go.
+//! Helpers for reading JSON from runtimes. As in Go, absent and `null` are equivalent.
 
 use serde_json::{Map, Value};
 
 use super::error::{CniError, code};
 
-/// A key that may be absent or null.
-/// The value of a key; null is as good as absent. Go, which runtimes are
-/// written in, does not look at the case of keys, and containerd relies on it:
-/// it writes `HostPort` for `hostPort`.
+/// Returns the value of a key, or `None` if it is absent or `null`. Keys are case-insensitive as in
+/// Go, which runtimes are written in. containerd relies on this: it writes `HostPort` for
+/// `hostPort`.
 pub(super) fn get<'a>(object: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
     let other = || object.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, v)| v);
     object.get(key).or_else(other).filter(|v| !v.is_null())
 }
 
-pub(super) fn wrong(path: &str, expected: &str) -> CniError {
+pub(super) fn decode_error(path: &str, expected: &str) -> CniError {
     CniError::new(code::DECODE, format!("{path} is not {expected}"))
 }
 
-/// Like [`wrong`], and points out a number or a boolean that is written in quotes.
-fn wrong_type(path: &str, expected: &str, value: &Value) -> CniError {
+/// Like [`decode_error`], but also points out a number or a boolean that is written in quotes.
+fn type_error(path: &str, expected: &str, value: &Value) -> CniError {
     let is_literal = |text: &&str| text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok();
     match value.as_str().filter(is_literal) {
         Some(text) => {
-            wrong(path, &format!("{expected} but the string \"{text}\": remove the quotes"))
+            decode_error(path, &format!("{expected} but the string \"{text}\": remove the quotes"))
         }
-        None => wrong(path, expected),
+        None => decode_error(path, expected),
     }
 }
 
-/// A string; empty if absent.
+/// Reads a string. Returns an empty string if the key is absent.
 pub(super) fn string(
     object: &Map<String, Value>,
     key: &str,
@@ -37,11 +36,11 @@ pub(super) fn string(
     match get(object, key) {
         None => Ok(String::new()),
         Some(Value::String(text)) => Ok(text.clone()),
-        Some(_) => Err(wrong(&format!("{path}{key}"), "a string")),
+        Some(_) => Err(decode_error(&format!("{path}{key}"), "a string")),
     }
 }
 
-/// A whole number that is not negative.
+/// Reads an optional non-negative integer.
 pub(super) fn number(
     object: &Map<String, Value>,
     key: &str,
@@ -51,12 +50,12 @@ pub(super) fn number(
         None => Ok(None),
         Some(value) => match value.as_u64() {
             Some(number) => Ok(Some(number)),
-            None => Err(wrong_type(&format!("{path}{key}"), "a non-negative integer", value)),
+            None => Err(type_error(&format!("{path}{key}"), "a non-negative integer", value)),
         },
     }
 }
 
-/// True, false or absent.
+/// Reads an optional boolean.
 pub(super) fn boolean(
     object: &Map<String, Value>,
     key: &str,
@@ -65,11 +64,11 @@ pub(super) fn boolean(
     match get(object, key) {
         None => Ok(None),
         Some(Value::Bool(value)) => Ok(Some(*value)),
-        Some(value) => Err(wrong_type(&format!("{path}{key}"), "true or false", value)),
+        Some(value) => Err(type_error(&format!("{path}{key}"), "true or false", value)),
     }
 }
 
-/// An object; `None` if absent.
+/// Reads an optional object.
 pub(super) fn object<'a>(
     object: &'a Map<String, Value>,
     key: &str,
@@ -78,11 +77,11 @@ pub(super) fn object<'a>(
     match get(object, key) {
         None => Ok(None),
         Some(Value::Object(map)) => Ok(Some(map)),
-        Some(_) => Err(wrong(&format!("{path}{key}"), "an object")),
+        Some(_) => Err(decode_error(&format!("{path}{key}"), "an object")),
     }
 }
 
-/// A list; empty if absent.
+/// Reads a list. Returns an empty list if the key is absent.
 pub(super) fn list<'a>(
     object: &'a Map<String, Value>,
     key: &str,
@@ -91,7 +90,7 @@ pub(super) fn list<'a>(
     match get(object, key) {
         None => Ok(&[]),
         Some(Value::Array(items)) => Ok(items),
-        Some(_) => Err(wrong(&format!("{path}{key}"), "a list")),
+        Some(_) => Err(decode_error(&format!("{path}{key}"), "a list")),
     }
 }
 

@@ -1,7 +1,8 @@
-//! CNI: environment, configuration, results and errors, specification 0.1.0 to 1.1.0.
+//! The CNI environment, configuration, results and errors, for specification versions 0.1.0 to
+//! 1.1.0.
 //!
-//! Everything here is a function of strings and values; the plugin (crate
-//! `cni-shim`) adds the effects. Nothing from outside makes it panic.
+//! This module only transforms strings and values; the plugin (crate `cni-shim`) performs the side
+//! effects. No input can make it panic.
 
 mod conf;
 mod conflist;
@@ -15,5 +16,5 @@ pub use conf::{Bandwidth, Conf, RouteConf, port_mappings};
 pub use conflist::{ConflistOptions, OLDEST_VERSION, conflist};
 pub use env::{Command, Env, parse_args};
 pub use error::{CniError, code};
-pub use result::{Interface, IpConfig, Outcome, Route};
+pub use result::{CniResult, Interface, IpConfig, Route};
 pub use version::{SUPPORTED, SpecVersion};

@@ -1,4 +1,4 @@
-//! Results, in the words of each version of the specification.
+//! CNI results, in the format of each specification version.
 
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
@@ -6,19 +6,19 @@ use std::net::IpAddr;
 
 use super::conf::RouteConf;
 use super::error::CniError;
-use super::json::{list, number, string, wrong};
+use super::json::{decode_error, list, number, string};
 use super::version::SpecVersion;
 
-/// What ADD made, or what a `prevResult` tells of.
+/// The result of an ADD, or a parsed `prevResult`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Outcome {
-    /// Interfaces, of host and container.
+pub struct CniResult {
+    /// Interfaces on the host and in the container.
     pub interfaces: Vec<Interface>,
     /// Addresses.
     pub ips: Vec<IpConfig>,
     /// Routes in the container.
     pub routes: Vec<Route>,
-    /// Passed on as configured.
+    /// DNS settings, passed through from the configuration.
     pub dns: Option<Value>,
 }
 
@@ -27,9 +27,9 @@ pub struct Outcome {
 pub struct Interface {
     /// Name.
     pub name: String,
-    /// MAC, empty if not told.
+    /// MAC address, or empty if unspecified.
     pub mac: String,
-    /// MTU (told from 1.1.0 on).
+    /// MTU (reported since version 1.1.0).
     pub mtu: Option<u32>,
     /// Namespace path; empty for the host.
     pub sandbox: String,
@@ -53,15 +53,15 @@ pub struct Route {
     pub dst: IpNet,
     /// Next hop.
     pub gw: Option<IpAddr>,
-    /// Table, if not the main one (told from 1.1.0 on).
+    /// Routing table, if not the main one (reported since version 1.1.0).
     pub table: Option<u32>,
 }
 
-impl Outcome {
-    /// The result object, or `prev` with this one added at its end.
+impl CniResult {
+    /// Returns the result object. If `prev` is given, this result is appended to it.
     pub fn to_json(&self, version: SpecVersion, prev: Option<&Map<String, Value>>) -> Value {
         if version < SpecVersion::V0_3_0 {
-            return self.to_json_before_interfaces(version);
+            return self.to_legacy_json(version);
         }
         let mut object = prev.cloned().unwrap_or_default();
         object.insert("cniVersion".into(), json!(version.as_str()));
@@ -69,9 +69,10 @@ impl Outcome {
         let before = append(&mut object, "interfaces", interfaces);
         let ips = self.ips.iter().map(|ip| ip.to_json(version, before)).collect();
         append(&mut object, "ips", ips);
-        // Routes of other tables cannot be told before 1.1.0; unsaid they would be wrong.
-        let told = |r: &&Route| r.table.is_none() || version >= SpecVersion::V1_1_0;
-        let routes = self.routes.iter().filter(told).map(Route::to_json).collect();
+        // Versions before 1.1.0 cannot express a route's table, so omit routes in other tables
+        // instead of misreporting them.
+        let is_reportable = |r: &&Route| r.table.is_none() || version >= SpecVersion::V1_1_0;
+        let routes = self.routes.iter().filter(is_reportable).map(Route::to_json).collect();
         append(&mut object, "routes", routes);
         let empty = |v: &Value| v.as_object().is_none_or(Map::is_empty);
         if object.get("dns").is_none_or(empty) {
@@ -80,7 +81,7 @@ impl Outcome {
         Value::Object(object)
     }
 
-    fn to_json_before_interfaces(&self, version: SpecVersion) -> Value {
+    fn to_legacy_json(&self, version: SpecVersion) -> Value {
         let mut object = Map::new();
         object.insert("cniVersion".into(), json!(version.as_str()));
         for ip in &self.ips {
@@ -105,40 +106,44 @@ impl Outcome {
         Value::Object(object)
     }
 
-    /// Reads a `prevResult`, of any version.
+    /// Parses a `prevResult` of any version.
     pub fn parse(object: &Map<String, Value>) -> Result<Self, CniError> {
         let mut outcome = Self::default();
-        for (item, at) in objects(object, "interfaces")? {
+        for (item, path) in objects(object, "interfaces")? {
             outcome.interfaces.push(Interface {
-                name: string(item, "name", &at)?,
-                mac: string(item, "mac", &at)?,
-                mtu: number(item, "mtu", &at)?
+                name: string(item, "name", &path)?,
+                mac: string(item, "mac", &path)?,
+                mtu: number(item, "mtu", &path)?
                     .and_then(|n| u32::try_from(n).ok())
                     .filter(|n| *n != 0),
-                sandbox: string(item, "sandbox", &at)?,
+                sandbox: string(item, "sandbox", &path)?,
             });
         }
-        for (item, at) in objects(object, "ips")? {
+        for (item, path) in objects(object, "ips")? {
             outcome.ips.push(IpConfig {
-                address: parsed(item, "address", &at)?.ok_or_else(|| wrong(&at, "an address"))?,
-                gateway: parsed(item, "gateway", &at)?,
-                interface: number(item, "interface", &at)?.and_then(|n| usize::try_from(n).ok()),
+                address: parse_field(item, "address", &path)?
+                    .ok_or_else(|| decode_error(&path, "an address"))?,
+                gateway: parse_field(item, "gateway", &path)?,
+                interface: number(item, "interface", &path)?.and_then(|n| usize::try_from(n).ok()),
             });
         }
-        for (item, at) in objects(object, "routes")? {
-            outcome.routes.push(route(item, &at)?);
+        for (item, path) in objects(object, "routes")? {
+            outcome.routes.push(parse_route(item, &path)?);
         }
         for key in ["ip4", "ip6"] {
             let Some(Value::Object(item)) = object.get(key) else { continue };
-            let at = format!("prevResult.{key}.");
+            let path = format!("prevResult.{key}.");
             outcome.ips.push(IpConfig {
-                address: parsed(item, "ip", &at)?.ok_or_else(|| wrong(&at, "an address"))?,
-                gateway: parsed(item, "gateway", &at)?,
+                address: parse_field(item, "ip", &path)?
+                    .ok_or_else(|| decode_error(&path, "an address"))?,
+                gateway: parse_field(item, "gateway", &path)?,
                 interface: None,
             });
-            for value in list(item, "routes", &at)? {
-                let Value::Object(item) = value else { return Err(wrong(&at, "well-formed")) };
-                outcome.routes.push(route(item, &at)?);
+            for value in list(item, "routes", &path)? {
+                let Value::Object(item) = value else {
+                    return Err(decode_error(&path, "well-formed"));
+                };
+                outcome.routes.push(parse_route(item, &path)?);
             }
         }
         outcome.dns = object.get("dns").filter(|v| v.is_object()).cloned();
@@ -197,50 +202,53 @@ impl From<&RouteConf> for Route {
     }
 }
 
-fn route(item: &Map<String, Value>, at: &str) -> Result<Route, CniError> {
+fn parse_route(item: &Map<String, Value>, path: &str) -> Result<Route, CniError> {
     Ok(Route {
-        dst: parsed(item, "dst", at)?.ok_or_else(|| wrong(at, "a route"))?,
-        gw: parsed(item, "gw", at)?,
-        table: number(item, "table", at)?.and_then(|n| u32::try_from(n).ok()),
+        dst: parse_field(item, "dst", path)?.ok_or_else(|| decode_error(path, "a route"))?,
+        gw: parse_field(item, "gw", path)?,
+        table: number(item, "table", path)?.and_then(|n| u32::try_from(n).ok()),
     })
 }
 
-/// A key whose text is an address or a prefix; empty counts as absent.
-pub(super) fn parsed<T: std::str::FromStr>(
+/// Parses a key whose value is an address or a prefix. An empty string counts as absent.
+pub(super) fn parse_field<T: std::str::FromStr>(
     item: &Map<String, Value>,
     key: &str,
-    at: &str,
+    path: &str,
 ) -> Result<Option<T>, CniError> {
-    let text = string(item, key, at)?;
+    let text = string(item, key, path)?;
     if text.is_empty() {
         return Ok(None);
     }
-    text.parse().map(Some).map_err(|_| wrong(&format!("{at}{key} {text:?}"), "an address"))
+    text.parse().map(Some).map_err(|_| decode_error(&format!("{path}{key} {text:?}"), "an address"))
 }
 
-/// An object, and its place for messages.
-type Placed<'a> = (&'a Map<String, Value>, String);
+/// A JSON object with its path, for error messages.
+type ObjectWithPath<'a> = (&'a Map<String, Value>, String);
 
-/// The objects of a list.
-fn objects<'a>(object: &'a Map<String, Value>, key: &str) -> Result<Vec<Placed<'a>>, CniError> {
+/// Returns the objects in a list.
+fn objects<'a>(
+    object: &'a Map<String, Value>,
+    key: &str,
+) -> Result<Vec<ObjectWithPath<'a>>, CniError> {
     let items = list(object, key, "prevResult.")?;
     let mut found = Vec::with_capacity(items.len());
     for (index, item) in items.iter().enumerate() {
-        let at = format!("prevResult.{key}[{index}].");
+        let path = format!("prevResult.{key}[{index}].");
         match item {
-            Value::Object(map) => found.push((map, at)),
-            _ => return Err(wrong(&at, "an object")),
+            Value::Object(map) => found.push((map, path)),
+            _ => return Err(decode_error(&path, "an object")),
         }
     }
     Ok(found)
 }
 
-/// Adds items to a list; says how many were there before.
+/// Appends items to a list and returns its previous length.
 fn append(object: &mut Map<String, Value>, key: &str, items: Vec<Value>) -> usize {
     match object.get_mut(key) {
-        Some(Value::Array(there)) => {
-            let before = there.len();
-            there.extend(items);
+        Some(Value::Array(existing)) => {
+            let before = existing.len();
+            existing.extend(items);
             before
         }
         _ => {
@@ -255,8 +263,8 @@ mod tests {
     use super::*;
     use crate::cni::SUPPORTED;
 
-    fn outcome() -> Outcome {
-        Outcome {
+    fn outcome() -> CniResult {
+        CniResult {
             interfaces: vec![
                 Interface {
                     name: "weftabc".into(),
@@ -296,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn first_form() {
+    fn legacy_format() {
         for version in [SpecVersion::V0_1_0, SpecVersion::V0_2_0] {
             assert_eq!(
                 outcome().to_json(version, None),
@@ -312,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn later_forms() {
+    fn formats_since_0_3_0() {
         for version in &SUPPORTED[2..] {
             let value = outcome().to_json(*version, None);
             assert_eq!(value["cniVersion"], version.as_str());
@@ -329,13 +337,13 @@ mod tests {
     #[test]
     fn round_trip() {
         let value = outcome().to_json(SpecVersion::V1_1_0, None);
-        assert_eq!(Outcome::parse(value.as_object().unwrap()).unwrap(), outcome());
+        assert_eq!(CniResult::parse(value.as_object().unwrap()).unwrap(), outcome());
         let old = outcome().to_json(SpecVersion::V0_2_0, None);
-        assert_eq!(Outcome::parse(old.as_object().unwrap()).unwrap().ips.len(), 2);
+        assert_eq!(CniResult::parse(old.as_object().unwrap()).unwrap().ips.len(), 2);
     }
 
     #[test]
-    fn chained_results_keep_what_was_there() {
+    fn chained_results_preserve_prev_result() {
         let prev = json!({
             "cniVersion": "1.1.0",
             "interfaces": [{"name": "net1", "pciID": "0000:00:01.0"}],

@@ -4,10 +4,10 @@ use std::fmt;
 
 use super::error::{CniError, code};
 
-/// A version this plugin speaks.
+/// A specification version that this plugin supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SpecVersion {
-    /// 0.1.0: what a configuration without a version means.
+    /// 0.1.0: the default for a configuration without a version.
     V0_1_0,
     /// 0.2.0: adds VERSION.
     V0_2_0,
@@ -23,7 +23,7 @@ pub enum SpecVersion {
     V1_1_0,
 }
 
-/// All of them, oldest first.
+/// All supported versions, oldest first.
 pub const SUPPORTED: [SpecVersion; 7] = [
     SpecVersion::V0_1_0,
     SpecVersion::V0_2_0,
@@ -35,10 +35,10 @@ pub const SUPPORTED: [SpecVersion; 7] = [
 ];
 
 impl SpecVersion {
-    /// The newest.
+    /// The newest supported version.
     pub const LATEST: Self = Self::V1_1_0;
 
-    /// As written in configurations.
+    /// Returns the version as it appears in configurations.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::V0_1_0 => "0.1.0",
@@ -51,9 +51,9 @@ impl SpecVersion {
         }
     }
 
-    /// Reads a configuration's `cniVersion`; code 1 for one we do not speak.
+    /// Parses a configuration's `cniVersion`. Fails with code 1 if it is unsupported.
     pub fn parse(text: &str) -> Result<Self, CniError> {
-        // Configurations older than the key itself mean 0.1.0.
+        // Configurations that predate the key are version 0.1.0.
         if text.is_empty() {
             return Ok(Self::V0_1_0);
         }
@@ -67,14 +67,15 @@ impl SpecVersion {
         })
     }
 
-    /// Code 1 if a verb is older than this version.
-    pub fn require(self, least: Self, verb: &str) -> Result<(), CniError> {
-        if self >= least {
+    /// Fails with code 1 if this version is older than `minimum`, the version that introduced
+    /// `verb`.
+    pub fn require(self, minimum: Self, verb: &str) -> Result<(), CniError> {
+        if self >= minimum {
             return Ok(());
         }
         Err(CniError::new(
             code::INCOMPATIBLE_VERSION,
-            format!("cniVersion {self} has no {verb}; it came with {least}"),
+            format!("cniVersion {self} has no {verb}; it came with {minimum}"),
         ))
     }
 }

@@ -1,13 +1,13 @@
-//! All messages between nodes. Structs are frozen per version; see [`crate::frame`].
+//! All messages between nodes. Each version of a struct is frozen; see [`crate::frame`].
 
 pub mod v1;
 
 use crate::frame::{MAX_PAYLOAD, Message};
 
-/// (kind, limit) of messages that have no struct here. 34 is the ledger snapshot of `weft-ipam`.
-/// 20 was a list of all records, and can go after the next release: the version before sends it if
-/// we fail to answer about sums. It is told that the kind is not known; a frame over the limit would
-/// end the connection.
+/// (kind, limit) of messages that have no struct in this crate. Kind 34 is the ledger snapshot of
+/// `weft-ipam`. Kind 20 was the full list of records, and can be removed after the next release:
+/// the previous version sends it if this node fails to respond to a sync summary. It gets
+/// `UNKNOWN_KIND` in response, whereas a frame over the limit would close the connection.
 const ELSEWHERE: &[(u16, usize)] = &[(20, 2 << 20), (34, MAX_PAYLOAD - 4096)];
 
 macro_rules! messages {
@@ -19,8 +19,8 @@ macro_rules! messages {
             const NAME: &'static str = stringify!($ty);
         } )*
 
-        /// Longest payload accepted for a kind. Kinds of a newer build are
-        /// read (to be skipped) up to a modest size.
+        /// Returns the maximum payload length for a kind. Unknown kinds from a newer build are read
+        /// and skipped, up to 64 KiB.
         pub fn limit_of(kind: u16) -> usize {
             let known = [$( ($kind as u16, $limit as usize) ),*];
             known.iter().chain(ELSEWHERE).filter(|(k, _)| *k == kind).map(|(_, limit)| *limit).max()
@@ -53,29 +53,30 @@ messages! {
     33 / 1 v1::LedgerSnapshot, limit MAX_PAYLOAD;
     40 / 1 v1::Raft, limit MAX_PAYLOAD;
     41 / 1 v1::RaftReply, limit 64 << 10;
-    42 / 1 v1::FoundingAsk, limit 4096;
-    43 / 1 v1::FoundingState, limit 4096;
+    42 / 1 v1::BootstrapQuery, limit 4096;
+    43 / 1 v1::BootstrapState, limit 4096;
     50 / 1 v1::Propose, limit 64 << 10;
     51 / 1 v1::ProposeReply, limit 256 << 10;
     60 / 1 v1::Donate, limit 4096;
     61 / 1 v1::DonateReply, limit 4096;
     62 / 1 v1::Echo, limit 4096;
-    70 / 1 v1::HolderAsk, limit 64;
+    70 / 1 v1::HolderQuery, limit 64;
     71 / 1 v1::HolderReply, limit 4096;
-    80 / 1 v1::TunnelKeyAsk, limit 64 << 10;
+    80 / 1 v1::TunnelKeyQuery, limit 64 << 10;
     81 / 1 v1::TunnelKeys, limit 256 << 10;
     82 / 1 v1::TunnelPause, limit 16;
     83 / 1 v1::TunnelPort, limit 16;
-    84 / 1 v1::EndpointAsk, limit 8 << 10;
+    84 / 1 v1::EndpointQuery, limit 8 << 10;
     85 / 1 v1::Endpoints, limit 16 << 10;
-    90 / 1 v1::SummaryAsk, limit 16;
+    90 / 1 v1::SummaryQuery, limit 16;
     91 / 1 v1::Summary, limit 64 << 10;
-    92 / 1 v1::TakeoverAsk, limit 16;
+    92 / 1 v1::TakeoverQuery, limit 16;
     93 / 1 v1::TakeoverReply, limit 256 << 10;
     94 / 1 v1::TakeoverProbe, limit 4096;
-    200 / 1 v1::ViewAsk, limit 4096;
+    200 / 1 v1::ViewQuery, limit 4096;
     201 / 1 v1::ViewReply, limit 4 << 20;
-    // No longer than a version that does not know the kind reads, or it would end the connection.
-    220 / 1 v1::DiagnoseAsk, limit 64 << 10;
+    // This limit must not exceed the one for unknown kinds, or older versions would close the
+    // connection.
+    220 / 1 v1::DiagnoseQuery, limit 64 << 10;
     221 / 1 v1::DiagnoseReply, limit 6 << 20;
 }

@@ -1,4 +1,4 @@
-//! Version 1 of every message. Frozen: golden bytes in the tests hold it still.
+//! Version 1 of every message. The structs are frozen, which golden tests enforce.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,16 +7,16 @@ use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
 use crate::frame::FrameError;
-use crate::id::{ClusterId, FoundingId, NodeId, RaftId};
+use crate::id::{BootstrapId, ClusterId, NodeId, RaftId};
 use crate::ledger::{Command, Op, Outcome};
 use crate::names::{MESH_PORT, virtual_address};
 
 mod nat;
 
-pub use nat::{DialBack, DialBackReply, EndpointAsk, Endpoints, Relayed};
+pub use nat::{DialBack, DialBackReply, EndpointQuery, Endpoints, Relayed};
 
-/// Bytes in one piece. To serde a `Vec<u8>` is a list like any other, and it goes through it one by
-/// one; what is on the wire is the same.
+/// Serializes a `Vec<u8>` as one byte string, instead of element by element as serde does by
+/// default. The wire format is the same.
 mod whole {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -29,41 +29,41 @@ mod whole {
     }
 }
 
-/// First frame of the side that dialled, on the first stream of a connection.
+/// The first frame that the dialing side sends, on the first stream of a connection.
 ///
-/// `proof` = HMAC-SHA256(key, "weft hello v1" ‖ role byte ‖ TLS exporter ‖ node
-/// id), where role is `c` for the dialling and `s` for the accepting side. It
-/// binds knowledge of the cluster key to this very TLS connection.
+/// `proof` = HMAC-SHA256(key, "weft hello v1" ‖ role byte ‖ TLS exporter ‖ node ID), where the role
+/// is `c` for the dialing side and `s` for the accepting side. It binds knowledge of the cluster
+/// key to this specific TLS connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Must be the hash of the key the TLS handshake proved.
+    /// Must be the hash of the key that the TLS handshake authenticated.
     pub node: NodeId,
     /// Node name.
     pub name: String,
-    /// Cluster, once known.
+    /// Cluster ID, once known.
     pub cluster: Option<ClusterId>,
-    /// `IPALLOC_RANGE` of this node, so that a difference is named at once.
+    /// The sender's `IPALLOC_RANGE`, so that a mismatch is reported immediately.
     pub ranges: Vec<IpNet>,
-    /// This life of the agent: Unix milliseconds at start.
+    /// The sender's session: the agent's start time in Unix milliseconds.
     pub session: u64,
-    /// Software version, for status.
+    /// Software version, for status output.
     pub software: String,
-    /// Address the sender dialled (Hello) or sees the peer at (HelloAck).
+    /// The address that the sender dialed (`Hello`), or at which it sees the peer (`HelloAck`).
     pub observed: SocketAddr,
-    /// See above.
+    /// Proof of the cluster key, as described above.
     pub proof: [u8; 32],
 }
 
-/// Answer to [`Hello`]: the same facts of the accepting side.
+/// Response to [`Hello`], with the same fields for the accepting side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloAck(pub Hello);
 
-/// A request was understood and cannot be served.
+/// Error response to a request that cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Stable number: see the constants.
+    /// Stable error code; see the associated constants.
     pub code: u16,
-    /// For people: what failed, on what, what to do.
+    /// Human-readable description of what failed and what to do.
     pub message: String,
 }
 
@@ -74,76 +74,76 @@ impl Failure {
     pub const RANGE: u16 = 2;
     /// The name belongs to another live node.
     pub const NAME: u16 = 3;
-    /// Another cluster.
+    /// The peer belongs to another cluster.
     pub const CLUSTER: u16 = 4;
-    /// No room now, for a connection (`CONN_LIMIT`) or for a long answer: try again later.
+    /// No capacity for a connection (`CONN_LIMIT`) or for a large response. Try again later.
     pub const BUSY: u16 = 5;
-    /// The two ends have the same identity (cloned disk).
+    /// Both sides have the same identity (a cloned disk).
     pub const CLONE: u16 = 6;
-    /// Kind of request not known to this build.
+    /// This build does not know the kind of the request.
     pub const UNKNOWN_KIND: u16 = 7;
-    /// No leader known, or no quorum: try again later.
+    /// There is no known leader, or no quorum. Try again later.
     pub const NO_LEADER: u16 = 8;
-    /// The request does not decode or makes no sense.
+    /// The request is malformed or invalid.
     pub const BAD_REQUEST: u16 = 9;
     /// The node was evicted.
     pub const EVICTED: u16 = 10;
-    /// Something broke on the serving side.
+    /// An internal error occurred on the serving side.
     pub const INTERNAL: u16 = 11;
 }
 
-/// A request that cannot be read.
+/// Reports an undecodable request as `BAD_REQUEST`.
 impl From<FrameError> for Failure {
     fn from(error: FrameError) -> Self {
         Self { code: Self::BAD_REQUEST, message: error.to_string() }
     }
 }
 
-/// "Done", where there is nothing else to say.
+/// A success response without data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack;
 
-/// One packet of the membership protocol.
+/// One packet of the SWIM membership protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Swim(#[serde(with = "whole")] pub Vec<u8>);
 
-/// What everybody may know of a node. Last writer wins by (incarnation, version);
-/// only the node itself writes.
+/// The gossiped metadata of a node. Only the node itself writes its record, and the highest
+/// (incarnation, version) wins.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Who.
+    /// Node ID.
     pub node: NodeId,
     /// Node name.
     pub name: String,
-    /// Life of the agent: Unix milliseconds at start.
+    /// The agent's session: its start time in Unix milliseconds.
     pub incarnation: u64,
-    /// Counts changes within a life.
+    /// Counts changes within a session.
     pub version: u64,
-    /// Where it can be reached on the underlay, best first. VXLAN goes to the first; but a node behind
-    /// NAT adds its [`virtual_address`], and then VXLAN goes there.
+    /// The node's underlay addresses, most preferred first. VXLAN uses the first one, unless the
+    /// node is behind NAT and has added its [`virtual_address`], which is then used instead.
     pub underlay: Vec<IpAddr>,
     /// QUIC port.
     pub mesh_port: u16,
-    /// Own address in the overlay (the bridge's), if it has one.
+    /// The node's own overlay addresses (on the bridge), if any.
     pub overlay: Vec<IpAddr>,
-    /// Seat among the voters, if it may have one.
+    /// The node's voter seat, if it is eligible for one.
     pub raft_id: Option<RaftId>,
-    /// Index of the last ledger entry it has applied.
+    /// Index of the last ledger entry that the node has applied.
     pub ledger_index: u64,
-    /// Addresses it owns and does not use, IPv4 (donors are chosen by it; a hint).
+    /// Number of IPv4 addresses that the node owns but does not use. A hint for choosing donors.
     pub free4: u32,
     /// The same for IPv6.
     pub free6: u32,
-    /// Addresses in use.
+    /// Number of addresses in use.
     pub leases: u32,
     /// Software version.
     pub software: String,
-    /// Overlay MTU it uses.
+    /// The node's overlay MTU.
     pub mtu: u32,
 }
 
 impl NodeRecord {
-    /// A life that has just begun, with the usual port and MTU and nothing to tell yet.
+    /// Creates the record for a new session, with the default port and MTU and no other data.
     pub fn new(node: NodeId, name: impl Into<String>, incarnation: u64) -> Self {
         Self {
             node,
@@ -156,91 +156,94 @@ impl NodeRecord {
         }
     }
 
-    /// Some nodes cannot reach it at its own address.
+    /// Returns true if the node is behind NAT, so that some nodes cannot reach it at its own
+    /// address.
     pub fn is_behind_nat(&self) -> bool {
         self.underlay.len() > 1 && self.underlay.contains(&virtual_address(&self.node.0))
     }
 
-    /// The largest packet that both it and a node with the MTU `own` send. 0 is "not told yet".
+    /// Returns the smaller of this node's MTU and `own`. An MTU of 0 in the record means "not
+    /// reported yet".
     pub fn common_mtu(&self, own: u32) -> u32 {
         if self.mtu == 0 { own } else { self.mtu.min(own) }
     }
 
-    /// The addresses of its machine.
+    /// Returns the machine's real addresses, without the virtual address.
     pub fn real_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        let stand_in = virtual_address(&self.node.0);
-        self.underlay.iter().copied().filter(move |address| *address != stand_in)
+        let virtual_ip = virtual_address(&self.node.0);
+        self.underlay.iter().copied().filter(move |address| *address != virtual_ip)
     }
 }
 
-/// Fresh records, pushed on.
+/// Gossip that pushes recently changed records to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rumor {
     /// The records.
     pub records: Vec<NodeRecord>,
 }
 
-/// "Do we have the same?" One sum of everything: what is asked most of the time costs the same in
-/// every size of cluster.
+/// Starts an anti-entropy exchange with a single digest of all state. This is the most frequent
+/// request, so its size does not depend on the size of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncSummary {
-    /// Exclusive or of the sums of all leaves.
+    /// XOR of all leaf digests.
     pub root: u64,
     /// Last ledger entry applied.
     pub ledger: LedgerHead,
 }
 
-/// Answer to [`SyncSummary`]: the answerer's leaves, none if the roots are the same.
+/// Response to [`SyncSummary`] with the responder's leaf digests. Empty if the roots match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncLeaves {
-    /// A power of two of sums, at most 256: nodes are divided by the first bits of their id.
+    /// Leaf digests; their number is a power of two, at most 256. Nodes are assigned to leaves by
+    /// the leading bits of their ID.
     pub leaves: Vec<u64>,
     /// Last ledger entry applied.
     pub ledger: LedgerHead,
 }
 
-/// What membership holds of a node.
+/// The membership protocol's state for one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberState {
-    /// Who.
+    /// Node ID.
     pub node: NodeId,
-    /// Which life of it.
+    /// The node's session.
     pub session: u64,
-    /// How often it came back within that life.
+    /// Number of times that the node has rejoined in this session.
     pub rejoins: u32,
-    /// How often it refuted a suspicion since.
+    /// Number of suspicions that the node has refuted since it last rejoined.
     pub incarnation: u16,
-    /// Declared dead.
+    /// Whether the node has been declared dead.
     pub down: bool,
 }
 
-/// What the asker has in the leaves that differ.
+/// The requester's state for the leaves that differ.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncPart {
-    /// How many leaves there are: a power of two, at most 256.
-    pub of: u16,
-    /// Numbers of those that differ.
+    /// Total number of leaves: a power of two, at most 256.
+    pub leaf_count: u16,
+    /// Indexes of the leaves that differ.
     pub leaves: Vec<u16>,
-    /// (node, incarnation, version) of every record in them.
+    /// (node, incarnation, version) of every record in those leaves.
     pub records: Vec<(NodeId, u64, u64)>,
-    /// Membership in them, of nodes that have a record.
+    /// Membership state of the nodes in those leaves that have a record.
     pub member_states: Vec<MemberState>,
-    /// How many members the asker takes for alive.
+    /// Number of members that the requester considers alive.
     pub alive: u32,
     /// Last ledger entry applied.
     pub ledger: LedgerHead,
 }
 
-/// Answer to [`SyncPart`], about the same leaves.
+/// Response to [`SyncPart`], covering the same leaves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncPartReply {
-    /// Newer here.
+    /// Records that are newer at the responder.
     pub records: Vec<NodeRecord>,
-    /// Newer there.
+    /// Nodes whose records are newer at the requester.
     pub wanted: Vec<NodeId>,
-    /// Membership where it differs from the asker's.
+    /// Membership states that differ from the requester's.
     pub member_states: Vec<MemberState>,
-    /// How many members the answerer takes for alive.
+    /// Number of members that the responder considers alive.
     pub alive: u32,
     /// Last ledger entry applied.
     pub ledger: LedgerHead,
@@ -249,54 +252,54 @@ pub struct SyncPartReply {
 /// Position of a ledger replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct LedgerHead {
-    /// Cluster, once founded.
+    /// Cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
     /// Log index of the last applied entry.
     pub index: u64,
 }
 
-/// "Give me what follows `after`."
+/// Requests the ledger entries that follow `after`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerPull {
-    /// The asker's position.
+    /// The requester's position.
     pub after: LedgerHead,
 }
 
-/// Entries in order, without a gap. Entries of the log that carry no command
-/// (elections, membership) are `None`.
+/// Consecutive ledger entries. Log entries without a command (elections, membership changes) are
+/// `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerDelta {
-    /// The cluster they belong to.
+    /// The cluster that the entries belong to.
     pub cluster: Option<ClusterId>,
     /// Index of the first entry.
     pub first: u64,
-    /// The entries, at most [`LedgerDelta::MOST`].
+    /// The entries, at most [`LedgerDelta::MAX_ENTRIES`].
     #[serde(deserialize_with = "few_entries")]
     pub entries: Vec<Option<Command>>,
 }
 
 impl LedgerDelta {
-    /// Most entries that are read. An entry may be a single byte on the wire, and a
-    /// hundred in memory: without this, a frame could grow a hundredfold.
-    pub const MOST: usize = 1 << 16;
+    /// Maximum number of entries that are decoded. An entry can take one byte on the wire but a
+    /// hundred in memory, so without a limit a frame could expand a hundredfold.
+    pub const MAX_ENTRIES: usize = 1 << 16;
 }
 
 fn few_entries<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Option<Command>>, D::Error> {
-    struct Few;
-    impl<'de> Visitor<'de> for Few {
+    struct BoundedEntries;
+    impl<'de> Visitor<'de> for BoundedEntries {
         type Value = Vec<Option<Command>>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(f, "at most {} entries", LedgerDelta::MOST)
+            write!(f, "at most {} entries", LedgerDelta::MAX_ENTRIES)
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Self::Value, A::Error> {
             let mut entries = Vec::new();
             while let Some(entry) = from.next_element()? {
-                if entries.len() == LedgerDelta::MOST {
+                if entries.len() == LedgerDelta::MAX_ENTRIES {
                     return Err(A::Error::custom(format_args!(
                         "more than {} entries",
-                        LedgerDelta::MOST
+                        LedgerDelta::MAX_ENTRIES
                     )));
                 }
                 entries.push(entry);
@@ -304,37 +307,37 @@ fn few_entries<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Option<Command>
             Ok(entries)
         }
     }
-    from.deserialize_seq(Few)
+    from.deserialize_seq(BoundedEntries)
 }
 
-/// The whole ledger, for who is too far behind.
+/// The entire ledger, for a replica that is too far behind for a delta.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerSnapshot {
-    /// Position.
+    /// Position of the snapshot.
     pub head: LedgerHead,
-    /// Encoded by `weft-ipam`.
+    /// The ledger, as encoded by `weft-ipam`.
     #[serde(with = "whole")]
     pub state: Vec<u8>,
 }
 
-/// A consensus message. The body is openraft's own type, except of the question whether this seat
-/// would vote for another leader now: that has none, and its answer is a bool.
+/// A consensus message. The body is an openraft request, except for a pre-vote, which asks whether
+/// this seat would vote for another leader now. A pre-vote has no body, and its response is a bool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raft {
-    /// Guards against mixing two foundings.
-    pub founding: FoundingId,
+    /// Prevents mixing up messages from two different bootstraps.
+    pub bootstrap_id: BootstrapId,
     /// Sender's seat.
     pub from: RaftId,
-    /// Seat it is meant for.
+    /// Recipient's seat.
     pub to: RaftId,
-    /// 1 append-entries, 2 vote, 3 install-snapshot, 4 that question.
+    /// 1 for append-entries, 2 for vote, 3 for install-snapshot, 4 for pre-vote.
     pub kind: u8,
     /// bincode of openraft 0.9's request.
     #[serde(with = "whole")]
     pub body: Vec<u8>,
 }
 
-/// Answer to [`Raft`].
+/// Response to [`Raft`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftReply {
     /// bincode of openraft 0.9's response.
@@ -342,179 +345,180 @@ pub struct RaftReply {
     pub body: Vec<u8>,
 }
 
-/// "Who are you, and is there a cluster already?" asked before founding.
+/// Sent before bootstrapping, to learn a peer's seat and whether a cluster already exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundingAsk {
-    /// The asker's idea.
-    pub founding: FoundingId,
-    /// The founding members the asker derives it from, for the error text.
+pub struct BootstrapQuery {
+    /// The bootstrap ID that the requester computed.
+    pub bootstrap_id: BootstrapId,
+    /// The bootstrap members from which the requester derived the ID, for error messages.
     pub members: Vec<String>,
 }
 
-/// Answer to [`FoundingAsk`].
+/// Response to [`BootstrapQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundingState {
+pub struct BootstrapState {
     /// The cluster this node is part of, if any.
     pub cluster: Option<ClusterId>,
-    /// True if its consensus log has been initialised (a founding may be under way).
-    pub initialised: bool,
-    /// Its idea of the founding.
-    pub founding: FoundingId,
-    /// The members it derives it from.
+    /// True if the responder's consensus log has been initialized, so a bootstrap may be in
+    /// progress.
+    pub initialized: bool,
+    /// The bootstrap ID that the responder computed.
+    pub bootstrap_id: BootstrapId,
+    /// The members from which the responder derived the ID.
     pub members: Vec<String>,
-    /// Its seat, if it has one. An initialised node keeps it from whom it knows no reason to
-    /// let in: who does not hear all seats does not sit down.
+    /// The responder's seat, if it has one. An initialized node withholds it from a requester that
+    /// it cannot admit. A requester that does not learn all seats does not take its own.
     pub raft_id: Option<RaftId>,
 }
 
-/// "Put this into the log." Any voter forwards it to the leader.
+/// Proposes a command for the log. Any voter forwards it to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Propose {
-    /// Request id for idempotence.
+    /// Request ID, for idempotence.
     pub request: crate::id::RequestId,
-    /// What is asked; the leader adds the time.
+    /// The requested operation. The leader adds the timestamp.
     pub op: Op,
-    /// How often it has been forwarded (at most 3).
+    /// Number of times that the proposal has been forwarded (at most 3).
     pub hops: u8,
 }
 
-/// Committed and applied, with the ledger's answer.
+/// Response to [`Propose`], sent once the command is committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposeReply {
-    /// Where in the log.
+    /// Log index of the command.
     pub index: u64,
-    /// The answer.
+    /// The ledger's outcome.
     pub outcome: Outcome,
 }
 
-/// "The ledger has no free block: hand me some of yours."
+/// Asks a peer to donate addresses, because the ledger has no free block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Donate {
-    /// True for IPv6; these bytes are frozen, so it cannot become a [`crate::Family`].
+    /// True for IPv6. The encoding is frozen, so this cannot become a [`crate::Family`].
     pub ipv6: bool,
-    /// One given address, or any.
+    /// A specific address, or `None` for any.
     pub address: Option<IpAddr>,
 }
 
-/// Answer to [`Donate`].
+/// Response to [`Donate`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DonateReply {
-    /// Committed at this index of the log.
+    /// The transfer was committed.
     Given {
-        /// What.
+        /// The donated prefix.
         prefix: IpNet,
-        /// Where in the log.
+        /// Log index of the transfer.
         index: u64,
     },
-    /// Nothing to give.
+    /// The peer has nothing to donate.
     Nothing {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// Round-trip probe; the answer is the same frame.
+/// A round-trip probe. The response is the same frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Echo(#[serde(with = "whole")] pub Vec<u8>);
 
-/// "Whose is this address of yours?"
+/// Asks a node which of its pods holds an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderAsk {
-    /// In a block of the node that is asked.
+pub struct HolderQuery {
+    /// An address in one of the queried node's blocks.
     pub address: IpAddr,
 }
 
-/// Answer to [`HolderAsk`].
+/// Response to [`HolderQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderReply {
-    /// `None`: no pod has it.
+    /// `None` if no pod holds the address.
     pub pod: Option<HolderPod>,
 }
 
-/// A pod as its runtime has named it.
+/// A pod's identity, as passed by the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderPod {
     /// Namespace.
     pub namespace: String,
     /// Name.
     pub name: String,
-    /// Uid, if the runtime knew it.
+    /// UID, if the runtime passed one.
     pub uid: Option<String>,
 }
 
-/// What a node says of the key of its encrypted tunnel, signed, so that anybody may pass it on.
+/// A node's announcement of its WireGuard key. It is signed, so any node can forward it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey {
-    /// Ed25519 public key of the node: its id is the hash of this.
+    /// Ed25519 public key of the node. The node ID is its hash.
     pub identity: [u8; 32],
-    /// Life of the agent that says so: Unix milliseconds at start.
+    /// The announcing agent's session: its start time in Unix milliseconds.
     pub session: u64,
-    /// Counts what is said within a life. The greatest (session, version) counts.
+    /// Counts announcements within a session. The highest (session, version) wins.
     pub version: u32,
-    /// Public key of WireGuard. `None`: packets for this node must not be encrypted.
+    /// WireGuard public key. `None` means that packets to this node must not be encrypted.
     pub key: Option<[u8; 32]>,
     /// UDP port of WireGuard.
     pub port: u16,
-    /// Ed25519 signature of "weft tunnel key v1" and the above, in two halves.
+    /// Ed25519 signature over "weft tunnel key v1" and the fields above, in two halves.
     pub signature: [[u8; 32]; 2],
 }
 
-/// "Which keys do the tunnels of these have?"
+/// Requests the tunnel keys of the given nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TunnelKeyAsk {
-    /// At most [`TunnelKeys::MOST`].
+pub struct TunnelKeyQuery {
+    /// At most [`TunnelKeys::MAX_KEYS`].
     pub nodes: Vec<NodeId>,
 }
 
-/// Answer to [`TunnelKeyAsk`], with those that are known; and news that are passed on.
+/// Response to [`TunnelKeyQuery`] with the keys that are known. Also used to gossip new keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKeys {
-    /// At most [`TunnelKeys::MOST`].
+    /// At most [`TunnelKeys::MAX_KEYS`].
     pub keys: Vec<TunnelKey>,
 }
 
 impl TunnelKeys {
-    /// Most keys in a message, and most nodes in a question.
-    pub const MOST: usize = 1024;
+    /// Maximum number of keys in a message, and of nodes in a query.
+    pub const MAX_KEYS: usize = 1024;
 }
 
-/// "Let us not use the encrypted tunnel between us for so long: packets are lost in it." The answer
-/// says for how long neither does.
+/// Proposes that two nodes stop using their encrypted tunnel for a while, because it loses packets.
+/// The response, of the same kind, gives the agreed duration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelPause {
-    /// In an answer zero means: nothing is sent in the clear, nor taken.
+    /// Duration of the pause. In a response, 0 means that the responder neither sends nor accepts
+    /// plaintext.
     pub seconds: u32,
 }
 
-/// "This is my port for tunnels; which one is yours?" The answer is of the same kind.
+/// Announces the sender's VXLAN port and requests the peer's. The response is of the same kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelPort {
     /// UDP port of VXLAN.
     pub port: u16,
 }
 
-/// "How are you?" For whoever looks at the whole cluster from one node.
+/// Requests a node's health summary, for a cluster-wide status view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SummaryAsk;
+pub struct SummaryQuery;
 
-/// Answer to [`SummaryAsk`].
+/// Response to [`SummaryQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// [`crate::api::NodeSummary`] as JSON: what people read may gain fields between versions.
+    /// [`crate::api::NodeSummary`] as JSON, so that it can gain fields between versions.
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
 
-/// A question for the page, or for `agent flows`. One that a node does not know gets
-/// [`Failure::UNKNOWN_KIND`].
+/// A query for the web UI or for `agent flows`. An unknown query gets [`Failure::UNKNOWN_KIND`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ViewAsk {
-    /// The question as JSON: it may gain fields between versions.
+pub struct ViewQuery {
+    /// The query as JSON, so that it can gain fields between versions.
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
 
-/// Answer to [`ViewAsk`].
+/// Response to [`ViewQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewReply {
     /// [`crate::api::network::NodeReport`] or [`crate::api::flows::Flows`] as JSON.
@@ -522,54 +526,54 @@ pub struct ViewReply {
     pub json: Vec<u8>,
 }
 
-/// "How far are you on the way from another network to this one?", and, with a wish, "go there". Who
-/// asks is a member of the mesh, where only root can have it asked.
+/// Requests a node's migration status, and optionally sets its desired state. The sender is a mesh
+/// member, on which only root can trigger this request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakeoverAsk {
-    /// What an operator wants of the node; `None`: only to know.
-    pub wish: Option<TakeoverWish>,
+pub struct TakeoverQuery {
+    /// The action that the operator requested, or `None` to only query the status.
+    pub action: Option<TakeoverAction>,
 }
 
-/// Where a node is to go.
+/// The migration action that a node should perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TakeoverWish {
-    /// It takes over the pods of the other network.
+pub enum TakeoverAction {
+    /// Migrate the pods of the previous CNI plugin.
     On,
-    /// It gives them back.
+    /// Return the pods to the previous plugin.
     Undo,
-    /// It removes what is left of the other network.
+    /// Remove what is left of the previous plugin.
     Finish,
 }
 
-/// Answer to [`TakeoverAsk`]; a wish is on disk by then.
+/// Response to [`TakeoverQuery`], sent after any requested action has been saved to disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverReply {
-    /// [`crate::api::NodeTakeover`] as JSON: what people read may gain fields between versions.
+    /// [`crate::api::NodeTakeover`] as JSON, so that it can gain fields between versions.
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
 
-/// Asks a node to take part in a takeover's packet probes. The answer is of the same kind.
+/// Asks a node to take part in a migration's packet probes. The response is of the same kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverProbe {
-    /// The request or the answer as JSON. An unreadable request gets [`Failure::UNKNOWN_KIND`].
+    /// The request or response as JSON. An unreadable request gets [`Failure::UNKNOWN_KIND`].
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
 
-/// A step of `agent test`, `trace`, `capture` or `report --all`. Who asks is a member of the mesh,
-/// where only root can have it asked.
+/// One step of `agent test`, `trace`, `capture` or `report --all`. The sender is a mesh member, on
+/// which only root can trigger this request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiagnoseAsk {
-    /// The request as JSON. One that the receiver cannot read gets [`Failure::UNKNOWN_KIND`].
+pub struct DiagnoseQuery {
+    /// The request as JSON. An unreadable request gets [`Failure::UNKNOWN_KIND`].
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
 
-/// Answer to [`DiagnoseAsk`].
+/// Response to [`DiagnoseQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiagnoseReply {
-    /// JSON, of the type that goes with the request.
+    /// The response as JSON. Its type depends on the request.
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }

@@ -1,5 +1,5 @@
-//! The targets under libFuzzer; `FUZZ_TARGET` says which. The inputs that the code
-//! makes by itself are put where `FUZZ_SEEDS_TO` says, before libFuzzer looks there.
+//! Runs the fuzz target that `FUZZ_TARGET` names under libFuzzer. First writes the target's
+//! generated seed inputs to the directory `FUZZ_SEEDS_TO`, where libFuzzer finds them.
 #![no_main]
 #![allow(clippy::panic, reason = "without a target there is nothing to do")]
 

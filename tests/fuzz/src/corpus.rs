@@ -1,5 +1,5 @@
-//! The kept corpus: `corpus/TARGET/*`, small files that reach something of their own,
-//! and an input for every fault that was ever found.
+//! The checked-in corpus in `corpus/TARGET/*`: small inputs that each add coverage, and a
+//! regression input for every bug that was found.
 
 use std::fs;
 use std::io;
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use crate::Target;
 
-/// Where a target's inputs are kept.
+/// Returns a target's corpus directory.
 pub fn directory(target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name)
 }
 
-/// Name and bytes of every kept input, sorted by name.
-pub fn kept(target: &Target) -> io::Result<Vec<(String, Vec<u8>)>> {
+/// Returns the name and contents of every corpus file, sorted by name.
+pub fn load(target: &Target) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut out = Vec::new();
     let entries = match fs::read_dir(directory(target)) {
         Ok(entries) => entries,

@@ -1,30 +1,30 @@
-//! Fuzz targets: every reader of bytes that come from outside, and what must hold of it.
+//! Fuzz targets for every parser of external input, with the properties that each must satisfy.
 //!
-//! A target is a function of bytes that panics when a property does not hold. Two
-//! drivers call it: `tests/kept.rs` replays the corpus and mutates it for a short
-//! while (`make test`), `libfuzzer` searches, led by coverage (`make fuzz`).
+//! A target is a function that takes bytes and panics if a property is violated. Two drivers call
+//! it. `tests/kept.rs` replays the corpus and mutates it briefly (`make test`). `libfuzzer` runs a
+//! coverage-guided search (`make fuzz`).
 
 pub mod corpus;
 pub mod mutate;
 mod targets;
 
-/// One reader of outside bytes.
+/// A fuzz target.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// Name: of its directory in the corpus too.
+    /// The name of the target and of its corpus directory.
     pub name: &'static str,
-    /// Panics if a property does not hold.
+    /// Runs one input. Panics if a property is violated.
     pub run: fn(&[u8]),
-    /// Inputs to start from, made by the code itself.
+    /// Generates the seed inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Longest input worth trying.
+    /// Length of the longest input that is worth trying.
     pub longest: usize,
 }
 
 /// All targets.
 pub const TARGETS: &[Target] = targets::ALL;
 
-/// The target of a name.
+/// Finds a target by name.
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }

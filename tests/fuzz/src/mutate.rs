@@ -1,10 +1,10 @@
-//! A small mutator that knows nothing of any format.
+//! A small, format-agnostic mutator.
 
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// Numbers at which things change.
-const NUMBERS: [u64; 14] = [
+/// Boundary values.
+const BOUNDARY_VALUES: [u64; 14] = [
     0,
     1,
     7,
@@ -21,14 +21,15 @@ const NUMBERS: [u64; 14] = [
     u64::MAX,
 ];
 
-/// A new input from one of `corpus` (not empty), at most `longest` bytes.
+/// Returns a mutation of an input from `corpus`, which must not be empty. The result has at most
+/// `longest` bytes.
 pub fn mutate(corpus: &[Vec<u8>], longest: usize, rng: &mut StdRng) -> Vec<u8> {
     let any = |rng: &mut StdRng| corpus[rng.random_range(0..corpus.len())].clone();
     let mut input = any(rng);
     for _ in 0..rng.random_range(1..=6) {
         let at = rng.random_range(0..=input.len());
         match rng.random_range(0..9) {
-            // Nothing to change in nothing.
+            // These mutations need a nonempty input.
             0..=3 if input.is_empty() => input.push(rng.random()),
             0 => input[at.min(at.max(1) - 1)] ^= 1 << rng.random_range(0..8),
             1 => input[at.min(at.max(1) - 1)] = rng.random(),
@@ -37,16 +38,16 @@ pub fn mutate(corpus: &[Vec<u8>], longest: usize, rng: &mut StdRng) -> Vec<u8> {
                 let end = rng.random_range(at..=input.len());
                 input.drain(at..end.min(at + 64));
             }
-            4 => number(&mut input, at, rng),
+            4 => write_boundary_value(&mut input, at, rng),
             5 => {
-                // A piece of itself, again.
+                // Duplicate a part of the input.
                 let end = rng.random_range(at..=input.len());
                 let piece = input[at..end.min(at + 256)].to_vec();
                 let to = rng.random_range(0..=input.len());
                 input.splice(to..to, piece);
             }
             6 => {
-                // The head of one, the tail of another.
+                // Join the head of this input to the tail of another.
                 let other = any(rng);
                 let from = rng.random_range(0..=other.len());
                 input.truncate(at);
@@ -69,10 +70,10 @@ pub fn mutate(corpus: &[Vec<u8>], longest: usize, rng: &mut StdRng) -> Vec<u8> {
     input
 }
 
-/// Writes an interesting number over what is there: of one to eight bytes, either
-/// end first, or as decimal digits.
-fn number(input: &mut Vec<u8>, at: usize, rng: &mut StdRng) {
-    let number = NUMBERS[rng.random_range(0..NUMBERS.len())];
+/// Overwrites the input at `at` with a boundary value: as a big- or little-endian integer of one to
+/// eight bytes, or as decimal digits.
+fn write_boundary_value(input: &mut Vec<u8>, at: usize, rng: &mut StdRng) {
+    let number = BOUNDARY_VALUES[rng.random_range(0..BOUNDARY_VALUES.len())];
     let bytes = match rng.random_range(0..3) {
         0 => number.to_be_bytes()[8 - (1 << rng.random_range(0..4))..].to_vec(),
         1 => number.to_le_bytes()[..1 << rng.random_range(0..4)].to_vec(),

@@ -1,4 +1,4 @@
-//! Which resources are served, and discovery of them.
+//! The set of served resources, and API discovery.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,26 +8,27 @@ use serde_json::{Value, json};
 /// One resource in one version of its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
-    /// Empty for core.
+    /// API group. Empty for the core group.
     pub group: String,
     /// For example `v1`.
     pub version: String,
-    /// As in paths: `networkpolicies`.
+    /// Name in URL paths, such as `networkpolicies`.
     pub plural: String,
-    /// As in objects: `NetworkPolicy`.
+    /// Kind in objects, such as `NetworkPolicy`.
     pub kind: String,
-    /// Lives in a namespace.
+    /// Whether the resource is namespaced.
     pub namespaced: bool,
-    /// Has `/status`, which ordinary writes do not touch.
+    /// Whether the resource has a `/status` subresource. If so, normal writes do not change the
+    /// status.
     pub status: bool,
-    /// Comes from a CustomResourceDefinition.
+    /// Whether the resource comes from a CustomResourceDefinition.
     pub custom: bool,
 }
 
 /// Group, version, plural, kind, namespaced, status, custom.
 type Row = (&'static str, &'static str, &'static str, &'static str, bool, bool, bool);
 
-/// Versions of one group and plural show the same objects.
+/// All versions of the same group and plural share the same objects.
 const BUILT_IN: [Row; 19] = [
     ("", "v1", "configmaps", "ConfigMap", true, false, false),
     ("", "v1", "endpoints", "Endpoints", true, false, false),
@@ -83,18 +84,18 @@ const BUILT_IN: [Row; 19] = [
 ];
 
 impl Resource {
-    /// `PLURAL.GROUP`, or `PLURAL` for core: as messages and RBAC name it.
+    /// Returns the name used in messages and RBAC: `PLURAL.GROUP`, or `PLURAL` for the core group.
     pub fn qualified(&self) -> String {
         qualified(&self.plural, &self.group)
     }
 
-    /// As objects carry it: `networking.k8s.io/v1`, `v1`.
+    /// Returns the `apiVersion`, such as `networking.k8s.io/v1` or `v1`.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
     }
 }
 
-/// `PLURAL.GROUP`, or `PLURAL` for core.
+/// Returns `PLURAL.GROUP`, or `PLURAL` for the core group.
 pub fn qualified(plural: &str, group: &str) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
@@ -103,11 +104,11 @@ fn api_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// All resources, and which groups are switched off.
+/// All known resources, and which of them are disabled.
 #[derive(Debug, Clone)]
 pub struct Catalog {
     resources: Vec<Arc<Resource>>,
-    absent: BTreeSet<String>,
+    disabled: BTreeSet<String>,
 }
 
 impl Default for Catalog {
@@ -123,49 +124,49 @@ impl Default for Catalog {
                 custom: row.6,
             })
         };
-        Self { resources: BUILT_IN.iter().map(resource).collect(), absent: BTreeSet::new() }
+        Self { resources: BUILT_IN.iter().map(resource).collect(), disabled: BTreeSet::new() }
     }
 }
 
 impl Catalog {
-    /// Serves `what` or not: a group (`policy.networking.k8s.io`), one of its
-    /// versions (`discovery.k8s.io/v1`) or a resource (`servicecidrs.networking.k8s.io`).
+    /// Enables or disables `what`: a group (`policy.networking.k8s.io`), a group version
+    /// (`discovery.k8s.io/v1`) or a resource (`servicecidrs.networking.k8s.io`).
     pub fn serve(&mut self, what: &str, served: bool) {
         if served {
-            self.absent.remove(what);
+            self.disabled.remove(what);
         } else {
-            self.absent.insert(what.to_owned());
+            self.disabled.insert(what.to_owned());
         }
     }
 
     fn served(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.resources.iter().filter(|resource| {
             let names = [&resource.group, &resource.api_version(), &resource.qualified()];
-            !names.into_iter().any(|name| self.absent.contains(name))
+            !names.into_iter().any(|name| self.disabled.contains(name))
         })
     }
 
-    /// The resource at a path.
+    /// Finds the served resource for a URL path.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<Arc<Resource>> {
         let hit =
             |r: &&Arc<Resource>| r.group == group && r.version == version && r.plural == plural;
         self.served().find(hit).cloned()
     }
 
-    /// By `PLURAL` (core first) or `PLURAL.GROUP`, as `kubectl get` takes it.
-    /// Also what is switched off: a test may look behind the curtain.
+    /// Finds a resource by `PLURAL` (preferring the core group) or `PLURAL.GROUP`, like `kubectl
+    /// get`. Includes disabled resources, so that tests can still access their objects.
     pub fn named(&self, name: &str) -> Option<Arc<Resource>> {
-        let whole = self.resources.iter().find(|r| r.qualified() == name);
-        whole.or_else(|| self.resources.iter().find(|r| r.plural == name)).cloned()
+        let exact = self.resources.iter().find(|r| r.qualified() == name);
+        exact.or_else(|| self.resources.iter().find(|r| r.plural == name)).cloned()
     }
 
-    /// The resource of an object.
-    pub fn of(&self, object: &Value) -> Option<Arc<Resource>> {
+    /// Finds the resource that matches an object's `apiVersion` and `kind`.
+    pub fn for_object(&self, object: &Value) -> Option<Arc<Resource>> {
         let (version, kind) = (object["apiVersion"].as_str()?, object["kind"].as_str()?);
         self.resources.iter().find(|r| r.api_version() == version && r.kind == kind).cloned()
     }
 
-    /// `/apis`.
+    /// Returns the discovery document for `/apis`.
     pub fn groups(&self) -> Value {
         let names: BTreeSet<_> =
             self.served().map(|r| r.group.as_str()).filter(|group| !group.is_empty()).collect();
@@ -173,7 +174,7 @@ impl Catalog {
         json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
     }
 
-    /// `/apis/GROUP`.
+    /// Returns the discovery document for `/apis/GROUP`.
     pub fn group(&self, name: &str) -> Option<Value> {
         let mut group = self.group_entry(name)?;
         group["kind"] = json!("APIGroup");
@@ -193,7 +194,7 @@ impl Catalog {
         Some(json!({"name": name, "versions": versions, "preferredVersion": first}))
     }
 
-    /// `/api/v1`, `/apis/GROUP/VERSION`.
+    /// Returns the discovery document for `/api/v1` or `/apis/GROUP/VERSION`.
     pub fn resources(&self, group: &str, version: &str) -> Option<Value> {
         let mut rows = Vec::new();
         for r in self.served().filter(|r| r.group == group && r.version == version) {

@@ -1,4 +1,4 @@
-//! What a test can do to the server's answers, and what it can count.
+//! Fault injection rules and request statistics.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,25 +7,26 @@ use std::time::Duration;
 use super::error::ApiError;
 use super::verbs::Verb;
 
-/// Requests remembered one by one.
-const LOGGED: usize = 100_000;
+/// Maximum number of entries in the request log.
+const MAX_LOGGED_REQUESTS: usize = 100_000;
 
-/// What happens to a request instead of, or before, its answer.
+/// A fault that replaces or delays the normal response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// 403, as without a rule of RBAC.
+    /// Responds with 403, as if an RBAC rule were missing.
     Deny,
-    /// Answered as usual, but late.
+    /// Responds normally after a delay.
     Delay(Duration),
-    /// This code, with `Retry-After` if given.
+    /// Responds with this status code, and with `Retry-After` if given.
     Fail(u16, Option<u64>),
-    /// 429 as flow control answers it: in plain text, with these seconds in `Retry-After` only.
-    Busy(u64),
-    /// Done as asked, but the answer says 504: nobody can know what became of it.
-    Lose,
+    /// Responds with 429 like API Priority and Fairness: a plain-text body, with the delay in
+    /// seconds only in `Retry-After`.
+    Throttle(u64),
+    /// Executes the request but responds with 504, so the client cannot know the outcome.
+    LoseResponse,
 }
 
-/// Names a rule, to lift it.
+/// Identifies a rule, so that it can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RuleId(u64);
 
@@ -35,14 +36,14 @@ struct Rule {
     verb: Option<Verb>,
     resource: String,
     effect: Effect,
-    left: Option<usize>,
+    remaining: Option<usize>,
 }
 
-/// Rules in force. The first that fits decides.
+/// The active rules. The first match wins.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     rules: Vec<Rule>,
-    next: u64,
+    last_id: u64,
 }
 
 impl Rules {
@@ -53,64 +54,64 @@ impl Rules {
         effect: Effect,
         times: Option<usize>,
     ) -> RuleId {
-        self.next += 1;
-        let id = RuleId(self.next);
-        self.rules.push(Rule { id, verb, resource: resource.to_owned(), effect, left: times });
+        self.last_id += 1;
+        let id = RuleId(self.last_id);
+        self.rules.push(Rule { id, verb, resource: resource.to_owned(), effect, remaining: times });
         id
     }
 
-    pub(super) fn lift(&mut self, id: RuleId) {
+    pub(super) fn remove(&mut self, id: RuleId) {
         self.rules.retain(|rule| rule.id != id);
     }
 
-    pub(super) fn lift_all(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.rules.clear();
     }
 
-    /// What happens to this request; one use of the rule is then spent.
+    /// Returns the effect of the first matching rule and consumes one of its uses.
     pub(super) fn effect(&mut self, verb: Verb, resource: &str) -> Option<Effect> {
-        let fits = |rule: &&mut Rule| {
-            rule.verb.is_none_or(|wanted| wanted == verb)
+        let is_match = |rule: &&mut Rule| {
+            rule.verb.is_none_or(|rule_verb| rule_verb == verb)
                 && (rule.resource == "*" || rule.resource == resource)
-                && rule.left != Some(0)
+                && rule.remaining != Some(0)
         };
-        let rule = self.rules.iter_mut().find(fits)?;
-        rule.left = rule.left.map(|left| left - 1);
+        let rule = self.rules.iter_mut().find(is_match)?;
+        rule.remaining = rule.remaining.map(|remaining| remaining - 1);
         Some(rule.effect)
     }
 }
 
-/// What was asked, of one kind.
+/// Counters for one verb and resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Requests begun.
+    /// Number of requests started.
     pub requests: u64,
-    /// Bytes of bodies sent, those of running watches included.
+    /// Response body bytes sent, including those of open watches.
     pub bytes: u64,
-    /// Requests answered with 400 or more.
-    pub refused: u64,
+    /// Number of responses with status 400 or higher.
+    pub rejected: u64,
 }
 
-/// One request, as it was answered.
+/// An entry in the request log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Logged {
-    /// Who asked.
+pub struct LoggedRequest {
+    /// Client address.
     pub from: IpAddr,
-    /// What.
+    /// API verb.
     pub verb: Verb,
-    /// `PLURAL.GROUP`, with `/SUBRESOURCE`.
+    /// `PLURAL.GROUP`, followed by `/SUBRESOURCE` if there is one.
     pub resource: String,
-    /// Where, if in a namespace.
+    /// Namespace, if the request has one.
     pub namespace: Option<String>,
-    /// Which, if one.
+    /// Object name, if the request is for a single object.
     pub name: Option<String>,
-    /// The query, as it came.
+    /// Raw query string.
     pub query: String,
-    /// `Accept`, as it came.
+    /// Raw `Accept` header.
     pub accept: String,
-    /// `User-Agent`, as it came.
+    /// Raw `User-Agent` header.
     pub user_agent: String,
-    /// The code of the answer.
+    /// Response status code.
     pub code: u16,
 }
 
@@ -121,77 +122,77 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Of one verb and resource.
+    /// Returns the counters for one verb and resource.
     pub fn of(&self, verb: Verb, resource: &str) -> Count {
         self.counts.get(&(verb, resource.to_owned())).copied().unwrap_or_default()
     }
 
-    /// All together.
+    /// Returns the sum of all counters.
     pub fn total(&self) -> Count {
         self.counts.values().fold(Count::default(), |sum, count| Count {
             requests: sum.requests + count.requests,
             bytes: sum.bytes + count.bytes,
-            refused: sum.refused + count.refused,
+            rejected: sum.rejected + count.rejected,
         })
     }
 
-    /// What was added since `earlier`.
+    /// Returns the increase since `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
-        let less = |((verb, resource), now): (&(Verb, String), &Count)| {
+        let subtract = |((verb, resource), now): (&(Verb, String), &Count)| {
             let before = earlier.of(*verb, resource);
             let count = Count {
                 requests: now.requests - before.requests,
                 bytes: now.bytes - before.bytes,
-                refused: now.refused - before.refused,
+                rejected: now.rejected - before.rejected,
             };
             (count != Count::default()).then(|| ((*verb, resource.clone()), count))
         };
-        Self { counts: self.counts.iter().filter_map(less).collect() }
+        Self { counts: self.counts.iter().filter_map(subtract).collect() }
     }
 }
 
 impl std::fmt::Display for Counts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for ((verb, resource), count) in &self.counts {
-            let Count { requests, bytes, refused } = count;
-            let verb = verb.word();
-            writeln!(f, "{verb:>16} {resource}: {requests} ({refused} refused), {bytes} bytes")?;
+            let Count { requests, bytes, rejected } = count;
+            let verb = verb.as_str();
+            writeln!(f, "{verb:>16} {resource}: {requests} ({rejected} refused), {bytes} bytes")?;
         }
         Ok(())
     }
 }
 
-/// Counters and log of a running server.
+/// Request counters and request log of a running server.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct RequestStats {
     pub(super) counts: Counts,
-    pub(super) log: std::collections::VecDeque<Logged>,
-    /// Watches that are open now, by resource.
+    pub(super) log: std::collections::VecDeque<LoggedRequest>,
+    /// Number of open watches per resource.
     pub(super) watches: BTreeMap<String, usize>,
 }
 
-impl Ledger {
+impl RequestStats {
     fn count(&mut self, verb: Verb, resource: &str) -> &mut Count {
         self.counts.counts.entry((verb, resource.to_owned())).or_default()
     }
 
-    pub(super) fn answered(&mut self, request: Logged) {
+    pub(super) fn record_request(&mut self, request: LoggedRequest) {
         let count = self.count(request.verb, &request.resource);
         count.requests += 1;
-        count.refused += u64::from(request.code >= 400);
+        count.rejected += u64::from(request.code >= 400);
         self.log.push_back(request);
-        if self.log.len() > LOGGED {
+        if self.log.len() > MAX_LOGGED_REQUESTS {
             self.log.pop_front();
         }
     }
 
-    pub(super) fn sent(&mut self, verb: Verb, resource: &str, bytes: usize) {
+    pub(super) fn record_bytes(&mut self, verb: Verb, resource: &str, bytes: usize) {
         self.count(verb, resource).bytes += bytes as u64;
     }
 }
 
 impl Effect {
-    /// The refusal, unless the request is only late.
+    /// Returns the `Status` error that replaces the response, if this effect has one.
     pub(super) fn error(
         self,
         verb: Verb,
@@ -200,9 +201,9 @@ impl Effect {
         name: &str,
     ) -> Option<ApiError> {
         match self {
-            Self::Deny => Some(ApiError::forbidden(verb.word(), resource, namespace, name)),
+            Self::Deny => Some(ApiError::forbidden(verb.as_str(), resource, namespace, name)),
             Self::Fail(code, retry_after) => Some(ApiError::other(code, retry_after)),
-            Self::Busy(_) | Self::Delay(_) | Self::Lose => None,
+            Self::Throttle(_) | Self::Delay(_) | Self::LoseResponse => None,
         }
     }
 }
@@ -212,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_fit_in_order_and_wear_out() {
+    fn rules_match_in_order_and_expire_after_their_uses() {
         let mut rules = Rules::default();
         rules.add(Some(Verb::List), "nodes", Effect::Fail(500, None), Some(1));
         let all = rules.add(None, "nodes", Effect::Deny, None);
@@ -222,20 +223,20 @@ mod tests {
         assert_eq!(rules.effect(Verb::List, "pods"), None);
         assert_eq!(rules.effect(Verb::Get, "pods"), Some(Effect::Delay(Duration::ZERO)));
         assert_eq!(rules.effect(Verb::Update, "nodes/status"), None);
-        rules.lift(all);
+        rules.remove(all);
         assert_eq!(rules.effect(Verb::List, "nodes"), None);
     }
 
     #[test]
     fn counts_can_be_subtracted() {
-        let mut ledger = Ledger::default();
-        ledger.sent(Verb::List, "nodes", 10);
-        let before = ledger.counts.clone();
-        ledger.sent(Verb::List, "nodes", 5);
-        ledger.sent(Verb::Watch, "pods", 7);
-        let news = ledger.counts.since(&before);
-        assert_eq!(news.of(Verb::List, "nodes").bytes, 5);
-        assert_eq!(news.total().bytes, 12);
-        assert!(ledger.counts.since(&ledger.counts).to_string().is_empty());
+        let mut stats = RequestStats::default();
+        stats.record_bytes(Verb::List, "nodes", 10);
+        let before = stats.counts.clone();
+        stats.record_bytes(Verb::List, "nodes", 5);
+        stats.record_bytes(Verb::Watch, "pods", 7);
+        let delta = stats.counts.since(&before);
+        assert_eq!(delta.of(Verb::List, "nodes").bytes, 5);
+        assert_eq!(delta.total().bytes, 12);
+        assert!(stats.counts.since(&stats.counts).to_string().is_empty());
     }
 }

@@ -1,33 +1,37 @@
-//! Objects as bytes, in the form that was asked for.
+//! Serializes objects in the representation that the client requested.
 
 use serde_json::{Value, json};
 
 use super::catalog::Resource;
-use super::request::Form;
-use super::verbs::Answer;
+use super::request::Representation;
+use super::verbs::Outcome;
 
-/// The object in this form.
-pub(super) fn object(object: &Value, form: Form) -> Value {
+/// Returns the full object or only its metadata, depending on `form`.
+pub(super) fn object(object: &Value, form: Representation) -> Value {
     match form {
-        Form::Whole => object.clone(),
-        Form::Metadata => json!({
+        Representation::Full => object.clone(),
+        Representation::Metadata => json!({
             "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1",
             "metadata": object["metadata"],
         }),
     }
 }
 
-/// Code and body of an answer.
-pub(super) fn answer(answer: &Answer, resource: &Resource, form: Form) -> (u16, Vec<u8>) {
-    let (code, value) = match answer {
-        Answer::Object(one) => (200, object(one, form)),
-        Answer::Created(one) => (201, object(one, form)),
-        Answer::Done(status) => (200, status.clone()),
-        Answer::List { metadata, items } => {
-            let items: Vec<_> = items.iter().map(|item| in_list(item, resource, form)).collect();
+/// Returns the status code and body of a response.
+pub(super) fn response(
+    outcome: &Outcome,
+    resource: &Resource,
+    form: Representation,
+) -> (u16, Vec<u8>) {
+    let (code, value) = match outcome {
+        Outcome::Object(one) => (200, object(one, form)),
+        Outcome::Created(one) => (201, object(one, form)),
+        Outcome::Status(status) => (200, status.clone()),
+        Outcome::List { metadata, items } => {
+            let items: Vec<_> = items.iter().map(|item| list_item(item, resource, form)).collect();
             let (kind, version) = match form {
-                Form::Whole => (format!("{}List", resource.kind), resource.api_version()),
-                Form::Metadata => {
+                Representation::Full => (format!("{}List", resource.kind), resource.api_version()),
+                Representation::Metadata => {
                     ("PartialObjectMetadataList".to_owned(), "meta.k8s.io/v1".to_owned())
                 }
             };
@@ -39,11 +43,11 @@ pub(super) fn answer(answer: &Answer, resource: &Resource, form: Form) -> (u16, 
     (code, value.to_string().into_bytes())
 }
 
-/// Built-in types do not repeat their kind in every item of a list.
-fn in_list(item: &Value, resource: &Resource, form: Form) -> Value {
+/// Encodes a list item. Items of built-in types omit `kind` and `apiVersion`.
+fn list_item(item: &Value, resource: &Resource, form: Representation) -> Value {
     let mut item = object(item, form);
     if let Value::Object(map) = &mut item
-        && form == Form::Whole
+        && form == Representation::Full
         && !resource.custom
     {
         map.remove("kind");
@@ -52,17 +56,18 @@ fn in_list(item: &Value, resource: &Resource, form: Form) -> Value {
     item
 }
 
-/// One line of a watch.
-pub(super) fn line(kind: &str, object: &Value) -> Vec<u8> {
+/// Encodes a watch event as one line.
+pub(super) fn watch_event(kind: &str, object: &Value) -> Vec<u8> {
     let mut line = json!({"type": kind, "object": object}).to_string().into_bytes();
     line.push(b'\n');
     line
 }
 
-/// A bookmark at `revision`; the last of the initial events if `initial_end`.
+/// Encodes a bookmark at `revision`. If `initial_end` is set, it marks the end of the initial
+/// events.
 pub(super) fn bookmark(
     resource: &Resource,
-    form: Form,
+    form: Representation,
     revision: u64,
     initial_end: bool,
 ) -> Vec<u8> {
@@ -73,5 +78,5 @@ pub(super) fn bookmark(
     if initial_end {
         mark["metadata"]["annotations"] = json!({"k8s.io/initial-events-end": "true"});
     }
-    line("BOOKMARK", &object(&mark, form))
+    watch_event("BOOKMARK", &object(&mark, form))
 }

@@ -1,20 +1,20 @@
-//! What the API says when it refuses: a `Status` object with a code.
+//! API errors, which are sent as `Status` objects.
 
 use serde_json::{Value, json};
 
-/// A refusal.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
     /// HTTP status.
     pub code: u16,
-    /// `reason` of the `Status`: the word clients decide by.
+    /// Machine-readable `reason` of the `Status`, which clients match on.
     pub reason: &'static str,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
-    /// Seconds after which to try again (`Retry-After` too).
+    /// Seconds to wait before retrying. Also sent as `Retry-After`.
     pub retry_after: Option<u64>,
     /// `details.kind` and `details.name`.
-    pub about: Option<(String, String)>,
+    pub details: Option<(String, String)>,
 }
 
 impl std::fmt::Display for ApiError {
@@ -27,20 +27,20 @@ impl std::error::Error for ApiError {}
 
 impl ApiError {
     fn new(code: u16, reason: &'static str, message: impl Into<String>) -> Self {
-        Self { code, reason, message: message.into(), retry_after: None, about: None }
+        Self { code, reason, message: message.into(), retry_after: None, details: None }
     }
 
-    fn about(mut self, resource: &str, name: &str) -> Self {
-        self.about = Some((plural(resource).to_owned(), name.to_owned()));
+    fn with_details(mut self, resource: &str, name: &str) -> Self {
+        self.details = Some((plural(resource).to_owned(), name.to_owned()));
         self
     }
 
-    /// 400: the request makes no sense.
+    /// 400: the request is malformed.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// 401: no token, or a wrong one.
+    /// 401: the token is missing or wrong.
     pub fn unauthorized() -> Self {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
@@ -48,7 +48,7 @@ impl ApiError {
     /// 403. `resource` is `PLURAL.GROUP`, with its subresource if any.
     pub fn forbidden(verb: &str, resource: &str, namespace: Option<&str>, name: &str) -> Self {
         let group = resource.split_once('.').map_or("", |(_, group)| group);
-        let whole = plural(resource);
+        let plural_name = plural(resource);
         let (name_part, scope) = (
             if name.is_empty() { String::new() } else { format!(" \"{name}\"") },
             namespace.map_or("at the cluster scope".to_owned(), |ns| {
@@ -57,17 +57,18 @@ impl ApiError {
         );
         let message = format!(
             "{resource}{name_part} is forbidden: User \"system:serviceaccount:kube-system:weft\" \
-             cannot {verb} resource \"{whole}\" in API group \"{group}\" {scope}"
+             cannot {verb} resource \"{plural_name}\" in API group \"{group}\" {scope}"
         );
-        Self::new(403, "Forbidden", message).about(resource, name)
+        Self::new(403, "Forbidden", message).with_details(resource, name)
     }
 
-    /// 404 of an object.
+    /// 404: the object does not exist.
     pub fn not_found(resource: &str, name: &str) -> Self {
-        Self::new(404, "NotFound", format!("{resource} \"{name}\" not found")).about(resource, name)
+        Self::new(404, "NotFound", format!("{resource} \"{name}\" not found"))
+            .with_details(resource, name)
     }
 
-    /// 405: this resource has not this verb.
+    /// 405: the resource does not support this verb.
     pub fn method_not_allowed() -> Self {
         Self::new(
             405,
@@ -76,7 +77,7 @@ impl ApiError {
         )
     }
 
-    /// 406: no format that the client accepts is spoken here.
+    /// 406: the server supports none of the formats that the client accepts.
     pub fn not_acceptable() -> Self {
         Self::new(
             406,
@@ -85,24 +86,24 @@ impl ApiError {
         )
     }
 
-    /// 409 of a POST.
+    /// 409: the object to create already exists.
     pub fn already_exists(resource: &str, name: &str) -> Self {
         Self::new(409, "AlreadyExists", format!("{resource} \"{name}\" already exists"))
-            .about(resource, name)
+            .with_details(resource, name)
     }
 
-    /// 409 of a write that is based on something old.
+    /// 409: the write is based on a stale version of the object.
     pub fn conflict(resource: &str, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} \"{name}\": {why}");
-        Self::new(409, "Conflict", message).about(resource, name)
+        Self::new(409, "Conflict", message).with_details(resource, name)
     }
 
-    /// 410: this version is not kept any more.
+    /// 410: the resource version has been compacted.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(410, "Expired", message)
     }
 
-    /// 415: the body is of an unknown kind.
+    /// 415: the body has an unknown content type.
     pub fn unsupported(content_type: &str) -> Self {
         Self::new(
             415,
@@ -111,19 +112,19 @@ impl ApiError {
         )
     }
 
-    /// 422: understood, and wrong.
+    /// 422: the request is well-formed but fails validation.
     pub fn invalid(resource: &str, name: &str, why: &str) -> Self {
         Self::new(422, "Invalid", format!("{resource} \"{name}\" is invalid: {why}"))
-            .about(resource, name)
+            .with_details(resource, name)
     }
 
-    /// 504: asked for a version that does not exist yet.
-    pub fn too_large(asked: u64, current: u64) -> Self {
-        let message = format!("Too large resource version: {asked}, current: {current}");
+    /// 504: the requested resource version does not exist yet.
+    pub fn too_large(requested: u64, current: u64) -> Self {
+        let message = format!("Too large resource version: {requested}, current: {current}");
         Self { retry_after: Some(1), ..Self::new(504, "Timeout", message) }
     }
 
-    /// Any other code, as a test wants it.
+    /// Returns an injected error with any status code.
     pub fn other(code: u16, retry_after: Option<u64>) -> Self {
         let reason = match code {
             429 => "TooManyRequests",
@@ -135,14 +136,14 @@ impl ApiError {
         Self { retry_after, ..Self::new(code, reason, message) }
     }
 
-    /// The `Status` object.
+    /// Returns the error as a `Status` object.
     pub fn status(&self) -> Value {
         let mut status = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": self.message, "reason": self.reason, "code": self.code,
         });
         let mut details = serde_json::Map::new();
-        if let Some((kind, name)) = &self.about {
+        if let Some((kind, name)) = &self.details {
             details.insert("kind".to_owned(), json!(kind));
             if !name.is_empty() {
                 details.insert("name".to_owned(), json!(name));

@@ -1,4 +1,4 @@
-//! LIST: versions, pages, selectors. Pure.
+//! LIST with resource versions, pagination and selectors. Does no I/O.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::selectors::Selector;
 use super::store::{Key, Store};
-use super::verbs::{Answer, Request};
+use super::verbs::{Outcome, Request};
 
-/// Where the next page starts: the version of the list, and the key of the last
-/// object of the page before. Clients must not look inside.
+/// A `continue` token: the list's resource version and the key of the last object on the previous
+/// page. Opaque to clients.
 #[derive(Debug, PartialEq, Eq)]
 struct Token {
     revision: u64,
@@ -34,31 +34,31 @@ impl Token {
     }
 }
 
-/// Which version of the list is asked for.
+/// Returns the resource version at which to serve the list.
 pub(super) fn revision(store: &Store, request: &Request<'_>) -> Result<u64, ApiError> {
     let (current, query) = (store.revision(), request.query);
-    let asked = query.number("resourceVersion")?;
-    let how = query.text("resourceVersionMatch");
-    if asked.is_none() && !how.is_empty() {
+    let requested = query.number("resourceVersion")?;
+    let version_match = query.text("resourceVersionMatch");
+    if requested.is_none() && !version_match.is_empty() {
         return Err(ApiError::bad_request(
             "resourceVersionMatch is forbidden unless resourceVersion is provided",
         ));
     }
-    match (asked, how) {
+    match (requested, version_match) {
         (Some(0) | None, "" | "NotOlderThan") => Ok(current),
         (Some(0), _) => Err(ApiError::bad_request(
             "resourceVersionMatch: Exact is forbidden for resourceVersion \"0\"",
         )),
-        (Some(asked), _) if asked > current => Err(ApiError::too_large(asked, current)),
-        (Some(asked), "Exact") => Ok(asked),
-        // Without a word on how, pages are of exactly that version.
-        (Some(asked), "") if query.number("limit")?.unwrap_or(0) > 0 => Ok(asked),
+        (Some(requested), _) if requested > current => Err(ApiError::too_large(requested, current)),
+        (Some(requested), "Exact") => Ok(requested),
+        // Without `resourceVersionMatch`, a paginated list is served at exactly that version.
+        (Some(requested), "") if query.number("limit")?.unwrap_or(0) > 0 => Ok(requested),
         (Some(_), "" | "NotOlderThan") => Ok(current),
         (_, other) => Err(ApiError::bad_request(format!("resourceVersionMatch: {other}"))),
     }
 }
 
-pub(super) fn list(store: &Store, request: &Request<'_>) -> Result<Answer, ApiError> {
+pub(super) fn list(store: &Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
     let query = request.query;
     let resource = request.resource.qualified();
     let namespace = request.target.namespace.as_deref().unwrap_or_default();
@@ -67,8 +67,8 @@ pub(super) fn list(store: &Store, request: &Request<'_>) -> Result<Answer, ApiEr
     let token = match query.text("continue") {
         "" => None,
         text => {
-            let wrong = || ApiError::bad_request("continue key is not valid");
-            Some(Token::decode(text).ok_or_else(wrong)?)
+            let invalid = || ApiError::bad_request("continue key is not valid");
+            Some(Token::decode(text).ok_or_else(invalid)?)
         }
     };
     if token.is_some() && !query.text("resourceVersion").is_empty() {
@@ -83,22 +83,22 @@ pub(super) fn list(store: &Store, request: &Request<'_>) -> Result<Answer, ApiEr
         objects.retain(|(key, _)| *key > after);
     }
     objects.retain(|(_, object)| selector.matches(object));
-    // "Any version" is answered from a cache, which knows no pages.
+    // `resourceVersion=0` is served from the watch cache, which does not paginate.
     let from_cache = query.text("resourceVersion") == "0";
     let limit = query.number("limit")?.filter(|limit| *limit > 0 && !from_cache);
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let rest = objects.len().saturating_sub(limit);
+    let remaining = objects.len().saturating_sub(limit);
     objects.truncate(limit);
     let mut metadata = json!({"resourceVersion": revision.to_string()});
-    if let Some((last, _)) = objects.last().filter(|_| rest > 0) {
+    if let Some((last, _)) = objects.last().filter(|_| remaining > 0) {
         let (namespace, name) = (last.namespace.clone(), last.name.clone());
         metadata["continue"] = json!(Token { revision, namespace, name }.encode());
         if selector.is_empty() {
-            metadata["remainingItemCount"] = json!(rest);
+            metadata["remainingItemCount"] = json!(remaining);
         }
     }
     let items: Vec<Arc<Value>> = objects.into_iter().map(|(_, object)| object).collect();
-    Ok(Answer::List { metadata, items })
+    Ok(Outcome::List { metadata, items })
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_go_round() {
+    fn continue_token_round_trips() {
         let token = Token { revision: 7, namespace: "ns".to_owned(), name: "näme".to_owned() };
         assert_eq!(Token::decode(&token.encode()), Some(token));
         for wrong in ["x", "00", "zz", "5b5d", "é"] {

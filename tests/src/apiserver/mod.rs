@@ -1,14 +1,13 @@
-//! A Kubernetes API server in memory, for tests: plain HTTP, the semantics that
-//! clients depend on, and every misbehaviour a test needs.
+//! An in-memory fake Kubernetes API server for tests. It speaks plain HTTP, implements the
+//! semantics that clients depend on, and supports fault injection.
 //!
-//! It keeps objects of any resource of its [`Catalog`], with versions, a
-//! history that watches follow and that can be compacted, pages, selectors, the
-//! four kinds of PATCH, `/status`, and `Status` objects as refusals. Not there:
-//! admission, schemas and defaults of types, field ownership, controllers
-//! (except that a deleted namespace is emptied at once), TLS.
+//! It stores objects of any resource in its [`Catalog`]. It supports resource versions, a
+//! compactable history for watches, pagination, selectors, all four PATCH types, `/status`, and
+//! errors as `Status` objects. It does not support admission, schemas, per-type defaulting, field
+//! ownership, TLS or controllers (except that a deleted namespace is emptied immediately).
 //!
-//! It runs on a thread of its own, so that plain and async tests can use it,
-//! and listens where it is told, also inside a network namespace:
+//! The server runs on its own thread, so both sync and async tests can use it. It can listen on any
+//! address, including in a network namespace:
 //!
 //! ```no_run
 //! use weft_tests::apiserver::{ApiServer, Verb, objects};
@@ -16,9 +15,9 @@
 //! let server = ApiServer::start()?;
 //! server.put(&objects::node("n1", "192.0.2.1".parse()?))?;
 //! let before = server.counts();
-//! // ... a client of server.url() at work ...
-//! let asked = server.counts().since(&before).of(Verb::List, "nodes").requests;
-//! # let _ = asked; Ok(()) }
+//! // ... run a client against server.url() ...
+//! let lists = server.counts().since(&before).of(Verb::List, "nodes").requests;
+//! # let _ = lists; Ok(()) }
 //! ```
 
 pub mod catalog;
@@ -51,35 +50,35 @@ use weft_lab::netns::Netns;
 
 use self::catalog::{Catalog, Resource};
 use self::controls::Rules;
-use self::rbac::Rights;
+use self::rbac::Permissions;
 use self::server::{Command, Shared, lock, timestamp};
 use self::store::{Key, Store};
 
-pub use self::controls::{Count, Counts, Effect, Logged, RuleId};
+pub use self::controls::{Count, Counts, Effect, LoggedRequest, RuleId};
 pub use self::verbs::Verb;
 
-/// A running server; dropping it ends it.
+/// A running fake API server. Stops on drop.
 #[derive(Debug)]
 pub struct ApiServer {
     shared: Arc<Shared>,
     address: SocketAddr,
     netns: Option<Netns>,
-    orders: Option<commands::UnboundedSender<Command>>,
+    command_tx: Option<commands::UnboundedSender<Command>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What a server shall be.
+/// Configures and starts an [`ApiServer`].
 #[derive(Debug)]
 pub struct Builder {
     address: SocketAddr,
     netns: Option<Netns>,
     token: Option<String>,
     catalog: Catalog,
-    rights: Option<Rights>,
+    permissions: Option<Permissions>,
 }
 
 impl Builder {
-    /// Where to listen; port 0 takes any. Else 127.0.0.1.
+    /// Sets the listen address, 127.0.0.1 by default. Port 0 picks a free port.
     pub fn address(mut self, address: SocketAddr) -> Self {
         self.address = address;
         self
@@ -91,25 +90,26 @@ impl Builder {
         self
     }
 
-    /// Answers 401 to everybody without this bearer token.
+    /// Responds with 401 to requests without this bearer token.
     pub fn token(mut self, token: &str) -> Self {
         self.token = Some(token.to_owned());
         self
     }
 
-    /// Does not serve this group, version of one (`discovery.k8s.io/v1`), or resource.
+    /// Disables an API group, a group version (`discovery.k8s.io/v1`) or a resource.
     pub fn without(mut self, what: &str) -> Self {
         self.catalog.serve(what, false);
         self
     }
 
-    /// Allows only what the ClusterRoles and Roles among these objects do, whoever asks.
-    pub fn rights(mut self, objects: &[Value]) -> Result<Self> {
-        self.rights = Some(Rights::read(objects)?);
+    /// Allows only what the ClusterRoles and Roles in `objects` grant, regardless of the client's
+    /// identity.
+    pub fn rbac(mut self, objects: &[Value]) -> Result<Self> {
+        self.permissions = Some(Permissions::from_roles(objects)?);
         Ok(self)
     }
 
-    /// Starts it, with the namespaces every cluster has.
+    /// Starts the server with the standard Kubernetes namespaces.
     pub fn start(self) -> Result<ApiServer> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let seed = u64::try_from(now.as_nanos() & u128::from(u64::MAX))?;
@@ -119,14 +119,14 @@ impl Builder {
             store: Mutex::new(store),
             catalog: Mutex::new(self.catalog),
             rules: Mutex::new(Rules::default()),
-            ledger: Mutex::default(),
+            stats: Mutex::default(),
             token: self.token,
-            rights: Mutex::new(self.rights),
-            marks: tokio::sync::watch::Sender::new(0),
-            cuts: tokio::sync::watch::Sender::new(0),
+            permissions: Mutex::new(self.permissions),
+            bookmark_signal: tokio::sync::watch::Sender::new(0),
+            close_signal: tokio::sync::watch::Sender::new(0),
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (orders, inbox) = commands::unbounded_channel();
+        let (command_tx, inbox) = commands::unbounded_channel();
         let thread = std::thread::Builder::new().name("apiserver".to_owned()).spawn({
             let shared = Arc::clone(&shared);
             move || runtime.block_on(server::run(shared, inbox))
@@ -135,7 +135,7 @@ impl Builder {
             shared,
             address: self.address,
             netns: self.netns,
-            orders: Some(orders),
+            command_tx: Some(command_tx),
             thread: Some(thread),
         };
         for namespace in ["default", "kube-system", "kube-public", "kube-node-lease"] {
@@ -146,35 +146,35 @@ impl Builder {
     }
 }
 
-/// Life of the server.
+/// Server lifecycle.
 impl ApiServer {
-    /// On 127.0.0.1, for everybody, serving everything.
+    /// Starts a server on 127.0.0.1 that serves all resources without authentication.
     pub fn start() -> Result<Self> {
         Self::builder().start()
     }
 
-    /// Like that, unless told otherwise.
+    /// Returns a builder with the same defaults as [`Self::start`].
     pub fn builder() -> Builder {
         Builder {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             netns: None,
             token: None,
             catalog: Catalog::default(),
-            rights: None,
+            permissions: None,
         }
     }
 
-    /// Where it listens, or did.
+    /// Returns the listen address, even while the server is stopped.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// For clients.
+    /// Returns the base URL for clients.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// A kubeconfig that leads here (JSON, which is YAML).
+    /// Returns a kubeconfig for this server, as JSON (which is valid YAML).
     pub fn kubeconfig(&self) -> String {
         let user = self.shared.token.as_ref().map_or(json!({}), |token| json!({"token": token}));
         json!({
@@ -192,15 +192,15 @@ impl ApiServer {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// An outage: the port is closed, all connections and watches are cut. What
-    /// is stored stays, and tests can go on changing it.
+    /// Simulates an outage: closes the port and all connections and watches. Stored objects are
+    /// kept, and tests can still modify them.
     pub fn stop(&self) -> Result<()> {
         let (done, wait) = mpsc::channel();
-        self.order(Command::Stop(done))?;
+        self.send_command(Command::Stop(done))?;
         wait.recv().context("the API server's thread is gone")
     }
 
-    /// After [`Self::stop`]: listens again, on the same port.
+    /// Listens on the same port again after [`Self::stop`].
     pub fn resume(&mut self) -> Result<()> {
         let address = self.address;
         let bind = move || std::net::TcpListener::bind(address);
@@ -211,41 +211,41 @@ impl ApiServer {
         let socket = socket.with_context(|| format!("API server: cannot listen on {address}"))?;
         self.address = socket.local_addr()?;
         let (done, wait) = mpsc::channel();
-        self.order(Command::Serve(socket, done))?;
+        self.send_command(Command::Serve(socket, done))?;
         Ok(wait.recv().context("the API server's thread is gone")??)
     }
 
-    fn order(&self, command: Command) -> Result<()> {
-        let orders = self.orders.as_ref().context("the API server was dropped")?;
-        orders.send(command).map_err(|_| anyhow!("the API server's thread is gone"))
+    fn send_command(&self, command: Command) -> Result<()> {
+        let command_tx = self.command_tx.as_ref().context("the API server was dropped")?;
+        command_tx.send(command).map_err(|_| anyhow!("the API server's thread is gone"))
     }
 }
 
-/// What an API server had stored at some time.
+/// A snapshot of an API server's store.
 #[derive(Debug, Clone)]
 pub struct Backup(Store);
 
 impl Drop for ApiServer {
     fn drop(&mut self) {
-        self.orders = None;
+        self.command_tx = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-/// Objects, past HTTP and its rules: as if others had written them. Resources
-/// are named `PLURAL` or `PLURAL.GROUP`; cluster scope is namespace "".
+/// Direct access to objects, bypassing HTTP and its checks, as if other clients had written them.
+/// Resources are named `PLURAL` or `PLURAL.GROUP`. Cluster-scoped objects use the namespace "".
 impl ApiServer {
     fn resource(&self, name: &str) -> Result<Arc<Resource>> {
         let found = lock(&self.shared.catalog).named(name);
         found.with_context(|| format!("the test server has no resource `{name}`"))
     }
 
-    /// Creates or replaces the whole object, its status included. Returns it
-    /// with uid and version. Endpoints have an EndpointSlice beside them.
+    /// Creates or replaces a whole object, including its status, and returns it with its UID and
+    /// resource version. For Endpoints, also writes the matching EndpointSlice.
     pub fn put(&self, object: &Value) -> Result<Value> {
-        let resource = lock(&self.shared.catalog).of(object);
+        let resource = lock(&self.shared.catalog).for_object(object);
         let resource =
             resource.with_context(|| format!("no such apiVersion and kind: {object}"))?;
         let meta = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
@@ -256,23 +256,23 @@ impl ApiServer {
         let mut object = object.clone();
         validate::defaults(&resource, &mut object);
         let now = timestamp(SystemTime::now());
-        let kept = self.shared.change(|store| match store.get(&key) {
+        let stored = self.shared.change(|store| match store.get(&key) {
             Some(_) => store.update(key, object),
             None => store.create(key, object, &now),
         })?;
         if resource.kind == "Endpoints" {
-            self.put(&objects::slice_of(&kept))?;
+            self.put(&objects::endpoint_slice(&stored))?;
         }
-        Ok(Value::clone(&kept))
+        Ok(Value::clone(&stored))
     }
 
-    /// The object, if it is there.
+    /// Returns the object, if it exists.
     pub fn get(&self, resource: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
         let key = Key::new(&self.resource(resource)?.qualified(), namespace, name);
         Ok(lock(&self.shared.store).get(&key).map(|object| Value::clone(object)))
     }
 
-    /// All objects of a resource, of all namespaces if `namespace` is "".
+    /// Lists the objects of a resource, in all namespaces if `namespace` is "".
     pub fn list(&self, resource: &str, namespace: &str) -> Result<Vec<Value>> {
         let resource = self.resource(resource)?.qualified();
         let store = lock(&self.shared.store);
@@ -280,7 +280,7 @@ impl ApiServer {
         Ok(objects.iter().map(|(_, object)| Value::clone(object)).collect())
     }
 
-    /// Changes an object that is there.
+    /// Modifies an existing object.
     pub fn edit(
         &self,
         resource: &str,
@@ -289,23 +289,23 @@ impl ApiServer {
         change: impl FnOnce(&mut Value),
     ) -> Result<Value> {
         let key = Key::new(&self.resource(resource)?.qualified(), namespace, name);
-        let kept = self.shared.change(|store| {
+        let stored = self.shared.change(|store| {
             let old = store.get(&key).with_context(|| format!("there is no {key:?}"))?;
             let mut object = Value::clone(old);
             change(&mut object);
             anyhow::Ok(store.update(key, object)?)
         })?;
-        Ok(Value::clone(&kept))
+        Ok(Value::clone(&stored))
     }
 
-    /// Deletes an object, whatever its finalizers say.
+    /// Deletes an object, ignoring its finalizers.
     pub fn delete(&self, resource: &str, namespace: &str, name: &str) -> Result<()> {
         let key = Key::new(&self.resource(resource)?.qualified(), namespace, name);
         self.shared.change(|store| store.remove(key))?;
         Ok(())
     }
 
-    /// Events of both groups, oldest first.
+    /// Returns the Events of both the core and `events.k8s.io` groups, oldest first.
     pub fn events(&self) -> Result<Vec<objects::SeenEvent>> {
         let mut all = self.list("events", "")?;
         all.extend(self.list("events.events.k8s.io", "")?);
@@ -313,16 +313,16 @@ impl ApiServer {
             object["metadata"]["resourceVersion"].as_str().and_then(|v| v.parse::<u64>().ok())
         };
         all.sort_by_key(version);
-        Ok(all.iter().map(objects::SeenEvent::of).collect())
+        Ok(all.iter().map(objects::SeenEvent::from_json).collect())
     }
 }
 
-/// Misbehaviour.
+/// Fault injection.
 impl ApiServer {
-    /// Lets `effect` happen to requests of `verb` (all, if none) about
-    /// `resource` (`PLURAL.GROUP`, `nodes/status`, or `*` for all); only so many
-    /// times, if `times` is given. The first rule that fits decides.
-    pub fn on(
+    /// Adds a rule that applies `effect` to requests with `verb` (any if `None`) for `resource`
+    /// (`PLURAL.GROUP`, `nodes/status`, or `*` for all). `times` limits how often the rule applies.
+    /// The first matching rule wins.
+    pub fn inject(
         &self,
         verb: Option<Verb>,
         resource: &str,
@@ -332,79 +332,80 @@ impl ApiServer {
         lock(&self.shared.rules).add(verb, resource, effect, times)
     }
 
-    /// 403 until lifted.
+    /// Responds with 403 until the rule is removed.
     pub fn deny(&self, verb: Verb, resource: &str) -> RuleId {
-        self.on(Some(verb), resource, Effect::Deny, None)
+        self.inject(Some(verb), resource, Effect::Deny, None)
     }
 
-    /// Takes a rule back.
-    pub fn lift(&self, rule: RuleId) {
-        lock(&self.shared.rules).lift(rule);
+    /// Removes a rule.
+    pub fn remove_rule(&self, rule: RuleId) {
+        lock(&self.shared.rules).remove(rule);
     }
 
-    /// Takes all rules back.
-    pub fn lift_all(&self) {
-        lock(&self.shared.rules).lift_all();
+    /// Removes all rules.
+    pub fn clear_rules(&self) {
+        lock(&self.shared.rules).clear();
     }
 
-    /// Serves a group, one version of it, or one resource, or not: as if its
-    /// definition was installed or removed. Running watches end.
+    /// Enables or disables an API group, a group version or a resource, as if its CRD were
+    /// installed or removed. Closes all open watches.
     pub fn serve(&self, what: &str, served: bool) {
         lock(&self.shared.catalog).serve(what, served);
-        self.cut_watches();
+        self.close_watches();
     }
 
-    /// Expires all versions told so far: 410 for whoever asks for one. Running
-    /// watches go on.
+    /// Expires all resource versions issued so far, so that requests for them get 410. Open watches
+    /// continue.
     pub fn compact(&self) {
         self.shared.change(Store::compact);
     }
 
-    /// All that is stored.
+    /// Returns a snapshot of the store.
     pub fn backup(&self) -> Backup {
         Backup(lock(&self.shared.store).clone())
     }
 
-    /// Between [`Self::stop`] and [`Self::resume`]: everything is as it was, versions too.
+    /// Restores a snapshot, including its resource versions. Call this between [`Self::stop`] and
+    /// [`Self::resume`].
     pub fn restore(&self, backup: Backup) {
         self.shared.change(|store| *store = backup.0);
     }
 
-    /// Ends all running watches, without a word.
-    pub fn cut_watches(&self) {
-        self.shared.cuts.send_modify(|count| *count += 1);
+    /// Closes all open watches without sending an error event.
+    pub fn close_watches(&self) {
+        self.shared.close_signal.send_modify(|count| *count += 1);
     }
 
-    /// A bookmark to all watches that want some.
+    /// Sends a bookmark to all watches that allow bookmarks.
     pub fn bookmark(&self) {
-        self.shared.marks.send_modify(|count| *count += 1);
+        self.shared.bookmark_signal.send_modify(|count| *count += 1);
     }
 }
 
-/// What was asked.
+/// Request statistics.
 impl ApiServer {
-    /// Requests and bytes up to now.
+    /// Returns the request and byte counters.
     pub fn counts(&self) -> Counts {
-        lock(&self.shared.ledger).counts.clone()
+        lock(&self.shared.stats).counts.clone()
     }
 
-    /// The last 100,000 requests about objects, oldest first.
-    pub fn requests(&self) -> Vec<Logged> {
-        lock(&self.shared.ledger).log.iter().cloned().collect()
+    /// Returns the last 100,000 resource requests, oldest first.
+    pub fn requests(&self) -> Vec<LoggedRequest> {
+        lock(&self.shared.stats).log.iter().cloned().collect()
     }
 
-    /// Rights (`get pods`) that no request has needed, of those given to
-    /// [`Builder::rights`].
-    pub fn unused_rights(&self) -> BTreeSet<String> {
-        lock(&self.shared.rights).as_ref().map(Rights::unused).unwrap_or_default()
+    /// Returns the permissions (such as `get pods`) granted through [`Builder::rbac`] that no
+    /// request has used.
+    pub fn unused_permissions(&self) -> BTreeSet<String> {
+        lock(&self.shared.permissions).as_ref().map(Permissions::unused).unwrap_or_default()
     }
 
-    /// Watches that are open now, by resource.
+    /// Returns the number of open watches per resource.
     pub fn open_watches(&self) -> BTreeMap<String, usize> {
         server::open_watches(&self.shared)
     }
 
-    /// The version of the whole store.
+    /// Returns the store's current resource version.
     pub fn revision(&self) -> u64 {
         lock(&self.shared.store).revision()
     }

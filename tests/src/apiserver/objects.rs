@@ -1,10 +1,10 @@
-//! Objects as other parts of a cluster would write them.
+//! Builds API objects as other cluster components would write them.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 
-/// A Node that its kubelet has registered, with its address.
+/// Returns a Node as registered by its kubelet, with the given address.
 pub fn node(name: &str, address: IpAddr) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Node",
@@ -23,7 +23,7 @@ pub fn node(name: &str, address: IpAddr) -> Value {
     })
 }
 
-/// The same as kubelets make them: large, by images of no interest here.
+/// Returns a Node that is padded to a realistic size with `images` image entries.
 pub fn large_node(name: &str, address: IpAddr, images: usize) -> Value {
     let image = |n: usize| json!({"names": [format!("registry.example/{n}@{}", "x".repeat(500))]});
     let mut node = node(name, address);
@@ -31,13 +31,13 @@ pub fn large_node(name: &str, address: IpAddr, images: usize) -> Value {
     node
 }
 
-/// The InternalIPs of a Node.
+/// Sets the InternalIPs of a Node.
 pub fn set_addresses(node: &mut Value, addresses: &[IpAddr]) {
     let entry = |ip: &IpAddr| json!({"type": "InternalIP", "address": ip.to_string()});
     node["status"]["addresses"] = addresses.iter().map(entry).collect();
 }
 
-/// The condition of an object with this `type`.
+/// Returns the object's condition with this `type`.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     let conditions = object["status"]["conditions"].as_array()?;
     conditions.iter().find(|condition| condition["type"] == kind)
@@ -73,20 +73,20 @@ pub fn cluster_network_policy(name: &str, spec: Value) -> Value {
     policy
 }
 
-/// The endpoints of the API server itself.
-pub fn endpoints(of: SocketAddr) -> Value {
+/// Returns the `kubernetes` Endpoints object, which points to the API server.
+pub fn endpoints(server: SocketAddr) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {"name": "kubernetes", "namespace": "default"},
         "subsets": [{
-            "addresses": [{"ip": of.ip().to_string()}],
-            "ports": [{"name": "https", "port": of.port(), "protocol": "TCP"}],
+            "addresses": [{"ip": server.ip().to_string()}],
+            "ports": [{"name": "https", "port": server.port(), "protocol": "TCP"}],
         }],
     })
 }
 
-/// The EndpointSlice that a cluster keeps beside this Endpoints object.
-pub(super) fn slice_of(endpoints: &Value) -> Value {
+/// Returns the EndpointSlice that mirrors an Endpoints object.
+pub(super) fn endpoint_slice(endpoints: &Value) -> Value {
     let subset = &endpoints["subsets"][0];
     let addresses = subset["addresses"].as_array().into_iter().flatten();
     let endpoint =
@@ -103,7 +103,7 @@ pub(super) fn slice_of(endpoints: &Value) -> Value {
     })
 }
 
-/// A range of services.
+/// A ServiceCIDR.
 pub fn service_cidr(cidrs: &[&str]) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
@@ -123,13 +123,13 @@ fn map(pairs: &[(&str, &str)]) -> Value {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), json!(value))).collect()
 }
 
-/// A Pod to be.
+/// Builder for a Pod.
 #[derive(Debug, Clone)]
 pub struct PodObject {
     object: Value,
 }
 
-/// A Pod: pending, on no node, with one container.
+/// Starts building a pending, unscheduled Pod with one container.
 pub fn pod(namespace: &str, name: &str) -> PodObject {
     let object = json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -141,25 +141,25 @@ pub fn pod(namespace: &str, name: &str) -> PodObject {
 }
 
 impl PodObject {
-    /// One more label.
+    /// Adds a label.
     pub fn label(mut self, key: &str, value: &str) -> Self {
         self.object["metadata"]["labels"][key] = json!(value);
         self
     }
 
-    /// Scheduled there.
+    /// Schedules the Pod on `node`.
     pub fn node(mut self, node: &str) -> Self {
         self.object["spec"]["nodeName"] = json!(node);
         self
     }
 
-    /// Shares its node's network.
+    /// Sets `hostNetwork`.
     pub fn host_network(mut self) -> Self {
         self.object["spec"]["hostNetwork"] = json!(true);
         self
     }
 
-    /// Runs, with these addresses (the first is `podIP`).
+    /// Marks the Pod as running with these addresses. The first is `podIP`.
     pub fn running(mut self, addresses: &[IpAddr]) -> Self {
         let ips: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
         self.object["status"] = json!({"phase": "Running", "podIPs": ips});
@@ -169,7 +169,7 @@ impl PodObject {
         self
     }
 
-    /// One more port of its container.
+    /// Adds a container port.
     pub fn port(mut self, name: &str, number: u16, protocol: &str) -> Self {
         let port = json!({"name": name, "containerPort": number, "protocol": protocol});
         if let Some(ports) = self.object["spec"]["containers"][0]["ports"].as_array_mut() {
@@ -178,42 +178,42 @@ impl PodObject {
         self
     }
 
-    /// The object.
+    /// Returns the Pod object.
     pub fn build(self) -> Value {
         self.object
     }
 }
 
-/// An Event, of whichever group.
+/// An Event from either the core or the `events.k8s.io` group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenEvent {
     /// `Normal` or `Warning`.
     pub kind: String,
-    /// One word.
+    /// Machine-readable reason.
     pub reason: String,
-    /// For people.
+    /// Human-readable message.
     pub note: String,
-    /// Kind and name of the object it is about.
-    pub about: (String, String),
-    /// Where it is kept.
+    /// Kind and name of the involved object.
+    pub regarding: (String, String),
+    /// Namespace of the Event.
     pub namespace: String,
-    /// How often it happened, as far as it says.
+    /// Number of occurrences that the Event reports.
     pub count: u64,
 }
 
 impl SeenEvent {
-    pub(super) fn of(event: &Value) -> Self {
+    pub(super) fn from_json(event: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let either = |a: &str, b: &str| {
             if event[a].is_null() { event[b].clone() } else { event[a].clone() }
         };
-        let about = either("regarding", "involvedObject");
+        let regarding = either("regarding", "involvedObject");
         let count = event["series"]["count"].as_u64().or_else(|| event["count"].as_u64());
         Self {
             kind: text(&event["type"]),
             reason: text(&event["reason"]),
             note: text(&either("note", "message")),
-            about: (text(&about["kind"]), text(&about["name"])),
+            regarding: (text(&regarding["kind"]), text(&regarding["name"])),
             namespace: text(&event["metadata"]["namespace"]),
             count: count.unwrap_or(1),
         }
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_what_was_said() {
+    fn pod_builder_sets_the_given_fields() {
         let pod = pod("ns", "p")
             .label("app", "web")
             .node("n1")

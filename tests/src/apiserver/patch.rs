@@ -1,12 +1,12 @@
-//! The four kinds of PATCH.
+//! The four PATCH types.
 
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
 
-/// Lists whose elements are told apart by one field, wherever they are.
-/// (The API's types say so; here the name of the list decides.)
-const KEYED: [(&str, &str); 9] = [
+/// Lists that are merged by key, and their merge keys. The real API defines merge keys per type.
+/// Here they depend only on the list's field name.
+const MERGE_KEYS: [(&str, &str); 9] = [
     ("addresses", "type"),
     ("conditions", "type"),
     ("containers", "name"),
@@ -18,23 +18,23 @@ const KEYED: [(&str, &str); 9] = [
     ("volumes", "name"),
 ];
 
-/// How the body of a PATCH is meant, by its content type.
+/// The patch type, which the content type selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
-    /// RFC 7386.
+pub enum PatchType {
+    /// JSON merge patch (RFC 7386).
     Merge,
-    /// Like that, but known lists are merged by key.
+    /// Strategic merge patch: like a merge patch, but known lists are merged by key.
     Strategic,
-    /// RFC 6902.
+    /// JSON patch (RFC 6902).
     Json,
-    /// Server-side apply, without a record of who owns what: a strategic merge
-    /// that may create.
+    /// Server-side apply without field ownership: a strategic merge patch that can create the
+    /// object.
     Apply,
 }
 
-impl Style {
-    /// From `Content-Type`.
-    pub fn of(content_type: &str) -> Result<Self, ApiError> {
+impl PatchType {
+    /// Parses a `Content-Type` header.
+    pub fn from_content_type(content_type: &str) -> Result<Self, ApiError> {
         match content_type.split(';').next().unwrap_or_default().trim() {
             "application/merge-patch+json" => Ok(Self::Merge),
             "application/strategic-merge-patch+json" => Ok(Self::Strategic),
@@ -45,16 +45,20 @@ impl Style {
     }
 }
 
-/// `object` after `patch`.
-pub fn patched(object: &Value, patch: &Value, style: Style) -> Result<Value, ApiError> {
+/// Returns `object` with `patch` applied.
+pub fn apply_patch(
+    object: &Value,
+    patch: &Value,
+    patch_type: PatchType,
+) -> Result<Value, ApiError> {
     let mut object = object.clone();
-    match style {
-        Style::Json => json_patch(&mut object, patch)?,
+    match patch_type {
+        PatchType::Json => json_patch(&mut object, patch)?,
         _ if !patch.is_object() => {
             return Err(ApiError::bad_request("a patch of this kind must be a JSON object"));
         }
-        Style::Merge => merge(&mut object, patch, false),
-        Style::Strategic | Style::Apply => merge(&mut object, patch, true),
+        PatchType::Merge => merge(&mut object, patch, false),
+        PatchType::Strategic | PatchType::Apply => merge(&mut object, patch, true),
     }
     Ok(object)
 }
@@ -69,11 +73,11 @@ fn merge(target: &mut Value, patch: &Value, strategic: bool) {
     }
     let Value::Object(target) = target else { return };
     for (name, value) in patch {
-        // `$setElementOrder`, `$retainKeys`: order and unions are not modelled.
+        // Ignore `$setElementOrder` and `$retainKeys`, because ordering and unions are not modeled.
         if strategic && name.starts_with('$') {
             continue;
         }
-        let key = KEYED.iter().find(|(list, _)| strategic && list == name).map(|row| row.1);
+        let key = MERGE_KEYS.iter().find(|(list, _)| strategic && list == name).map(|row| row.1);
         match (value, key) {
             (Value::Null, _) => {
                 target.remove(name);
@@ -110,18 +114,18 @@ fn merge_list(list: &mut Value, changes: &[Value], key: &str) {
 }
 
 fn json_patch(object: &mut Value, patch: &Value) -> Result<(), ApiError> {
-    let steps =
+    let operations =
         patch.as_array().ok_or_else(|| ApiError::bad_request("a JSON patch must be a list"))?;
-    for step in steps {
-        json_step(object, step)?;
+    for operation in operations {
+        apply_operation(object, operation)?;
     }
     Ok(())
 }
 
-fn json_step(object: &mut Value, step: &Value) -> Result<(), ApiError> {
+fn apply_operation(object: &mut Value, operation: &Value) -> Result<(), ApiError> {
     let text = |field: &str| {
-        let missing = || ApiError::bad_request(format!("JSON patch: no `{field}` in {step}"));
-        step[field].as_str().ok_or_else(missing)
+        let missing = || ApiError::bad_request(format!("JSON patch: no `{field}` in {operation}"));
+        operation[field].as_str().ok_or_else(missing)
     };
     let absent = |path: &str| {
         let why = format!("the server rejected our request: JSON patch: nothing at {path}");
@@ -130,14 +134,14 @@ fn json_step(object: &mut Value, step: &Value) -> Result<(), ApiError> {
     let value_at = |object: &Value, path: &str| object.pointer(path).cloned();
     let path = text("path")?;
     match text("op")? {
-        "add" => add(object, path, step["value"].clone()).ok_or_else(|| absent(path)),
+        "add" => add(object, path, operation["value"].clone()).ok_or_else(|| absent(path)),
         "replace" => {
-            let place = object.pointer_mut(path).ok_or_else(|| absent(path))?;
-            *place = step["value"].clone();
+            let target = object.pointer_mut(path).ok_or_else(|| absent(path))?;
+            *target = operation["value"].clone();
             Ok(())
         }
         "remove" => remove(object, path).map(drop).ok_or_else(|| absent(path)),
-        "test" if value_at(object, path).unwrap_or_default() == step["value"] => Ok(()),
+        "test" if value_at(object, path).unwrap_or_default() == operation["value"] => Ok(()),
         "test" => {
             let why = format!("JSON patch: testing value {path} failed");
             Err(ApiError::invalid("", "", &why))
@@ -156,7 +160,7 @@ fn json_step(object: &mut Value, step: &Value) -> Result<(), ApiError> {
     }
 }
 
-/// Parent and last token of a JSON pointer, unescaped.
+/// Splits a JSON pointer into the parent value and the unescaped last token.
 fn parent<'a>(object: &'a mut Value, path: &str) -> Option<(&'a mut Value, String)> {
     let (parent, last) = path.rsplit_once('/')?;
     Some((object.pointer_mut(parent)?, last.replace("~1", "/").replace("~0", "~")))
@@ -213,16 +217,16 @@ mod tests {
         let condition = json!({"status": {"conditions": [
             {"type": "NetworkUnavailable", "status": "False", "reason": "WeftIsUp"},
         ]}});
-        for style in [Style::Merge, Style::Strategic, Style::Apply] {
-            let after = patched(&node, &labels, style).unwrap();
-            assert_eq!(after["metadata"]["labels"], json!({"b": "2", "c": "3"}), "{style:?}");
-            assert_eq!(after["status"], node["status"], "{style:?}");
+        for patch_type in [PatchType::Merge, PatchType::Strategic, PatchType::Apply] {
+            let after = apply_patch(&node, &labels, patch_type).unwrap();
+            assert_eq!(after["metadata"]["labels"], json!({"b": "2", "c": "3"}), "{patch_type:?}");
+            assert_eq!(after["status"], node["status"], "{patch_type:?}");
         }
-        // A plain merge replaces the list; the others know its key.
-        let after = patched(&node, &condition, Style::Merge).unwrap();
+        // A merge patch replaces the list. The other types merge it by key.
+        let after = apply_patch(&node, &condition, PatchType::Merge).unwrap();
         assert_eq!(after["status"]["conditions"].as_array().unwrap().len(), 1);
-        for style in [Style::Strategic, Style::Apply] {
-            let after = patched(&node, &condition, style).unwrap();
+        for patch_type in [PatchType::Strategic, PatchType::Apply] {
+            let after = apply_patch(&node, &condition, patch_type).unwrap();
             assert_eq!(
                 after["status"]["conditions"],
                 json!([
@@ -232,9 +236,9 @@ mod tests {
             );
         }
         let gone = json!({"status": {"conditions": [{"type": "Ready", "$patch": "delete"}]}});
-        let after = patched(&node, &gone, Style::Strategic).unwrap();
+        let after = apply_patch(&node, &gone, PatchType::Strategic).unwrap();
         assert_eq!(after["status"]["conditions"].as_array().unwrap().len(), 1);
-        assert_eq!(patched(&node, &json!([]), Style::Merge).unwrap_err().code, 400);
+        assert_eq!(apply_patch(&node, &json!([]), PatchType::Merge).unwrap_err().code, 400);
     }
 
     #[test]
@@ -268,9 +272,9 @@ mod tests {
             ),
         ];
         for (patch, expected) in table {
-            assert_eq!(patched(&object, &patch, Style::Json).unwrap(), expected, "{patch}");
+            assert_eq!(apply_patch(&object, &patch, PatchType::Json).unwrap(), expected, "{patch}");
         }
-        let wrong = [
+        let invalid = [
             (json!([{"op": "remove", "path": "/nothing"}]), 422),
             (json!([{"op": "replace", "path": "/nothing", "value": 1}]), 422),
             (json!([{"op": "test", "path": "/a/b/0", "value": 7}]), 422),
@@ -278,14 +282,21 @@ mod tests {
             (json!([{"op": "jump", "path": "/a"}]), 400),
             (json!({"op": "add"}), 400),
         ];
-        for (patch, code) in wrong {
-            assert_eq!(patched(&object, &patch, Style::Json).unwrap_err().code, code, "{patch}");
+        for (patch, code) in invalid {
+            assert_eq!(
+                apply_patch(&object, &patch, PatchType::Json).unwrap_err().code,
+                code,
+                "{patch}"
+            );
         }
     }
 
     #[test]
-    fn styles() {
-        assert_eq!(Style::of("application/merge-patch+json; charset=utf-8"), Ok(Style::Merge));
-        assert_eq!(Style::of("application/json").unwrap_err().code, 415);
+    fn patch_type_is_parsed_from_the_content_type() {
+        assert_eq!(
+            PatchType::from_content_type("application/merge-patch+json; charset=utf-8"),
+            Ok(PatchType::Merge)
+        );
+        assert_eq!(PatchType::from_content_type("application/json").unwrap_err().code, 415);
     }
 }

@@ -1,4 +1,4 @@
-//! Rules of RBAC, and which of them were of use.
+//! Enforces RBAC rules and tracks which of them were used.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use serde_json::Value;
 
 use super::verbs::Verb;
 
-/// One request, as RBAC sees it.
+/// The attributes of a request that RBAC authorizes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct Attributes<'a> {
     pub(super) verb: Verb,
     pub(super) group: &'a str,
-    /// With `/SUBRESOURCE`.
+    /// Includes `/SUBRESOURCE`, if any.
     pub(super) resource: &'a str,
     pub(super) namespace: Option<&'a str>,
     pub(super) name: Option<&'a str>,
@@ -20,41 +20,44 @@ pub(super) struct Asked<'a> {
 
 #[derive(Debug, Clone)]
 struct Rule {
-    /// Of a Role; else of a ClusterRole.
+    /// The namespace of a Role, or `None` for a ClusterRole.
     namespace: Option<String>,
     group: String,
     resource: String,
-    /// Empty: all.
+    /// `resourceNames`. Empty means all names.
     names: BTreeSet<String>,
     verb: String,
     used: bool,
 }
 
 impl Rule {
-    fn allows(&self, asked: &Asked<'_>) -> bool {
-        let named = || asked.name.is_some_and(|name| self.names.contains(name));
-        self.verb == asked.verb.word()
-            && self.group == asked.group
-            && self.resource == asked.resource
+    fn allows(&self, request: &Attributes<'_>) -> bool {
+        let named = || request.name.is_some_and(|name| self.names.contains(name));
+        self.verb == request.verb.as_str()
+            && self.group == request.group
+            && self.resource == request.resource
             && (self.names.is_empty() || named())
-            && self.namespace.as_deref().is_none_or(|space| asked.namespace == Some(space))
+            && self
+                .namespace
+                .as_deref()
+                .is_none_or(|namespace| request.namespace == Some(namespace))
     }
 }
 
-/// All rules of some account: one for each verb of each resource.
+/// The RBAC rules of a service account, expanded to one rule per verb and resource.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Rights {
+pub(super) struct Permissions {
     rules: Vec<Rule>,
 }
 
-fn texts(value: &Value) -> Result<Vec<&str>> {
+fn string_list(value: &Value) -> Result<Vec<&str>> {
     let Some(list) = value.as_array() else { return Ok(Vec::new()) };
     list.iter().map(|text| text.as_str().context("no text")).collect()
 }
 
-impl Rights {
-    /// Those of the ClusterRoles and Roles among these objects.
-    pub(super) fn read(objects: &[Value]) -> Result<Self> {
+impl Permissions {
+    /// Collects the rules of the ClusterRoles and Roles in `objects`.
+    pub(super) fn from_roles(objects: &[Value]) -> Result<Self> {
         let mut rules = Vec::new();
         for object in objects {
             let namespace = match object["kind"].as_str() {
@@ -63,10 +66,10 @@ impl Rights {
                 _ => continue,
             };
             for rule in object["rules"].as_array().context("a role without rules")? {
-                let names = texts(&rule["resourceNames"])?;
-                for group in texts(&rule["apiGroups"])? {
-                    for resource in texts(&rule["resources"])? {
-                        for verb in texts(&rule["verbs"])? {
+                let names = string_list(&rule["resourceNames"])?;
+                for group in string_list(&rule["apiGroups"])? {
+                    for resource in string_list(&rule["resources"])? {
+                        for verb in string_list(&rule["verbs"])? {
                             let words = [group, resource, verb];
                             ensure!(!words.contains(&"*"), "wildcards are not read: {rule}");
                             rules.push(Rule {
@@ -86,17 +89,18 @@ impl Rights {
         Ok(Self { rules })
     }
 
-    /// True if a rule allows it; all that do are then used.
-    pub(super) fn allow(&mut self, asked: &Asked<'_>) -> bool {
+    /// Returns true if any rule allows the request, and marks all matching rules as used.
+    pub(super) fn authorize(&mut self, request: &Attributes<'_>) -> bool {
         let mut allowed = false;
-        for rule in self.rules.iter_mut().filter(|rule| rule.allows(asked)) {
+        for rule in self.rules.iter_mut().filter(|rule| rule.allows(request)) {
             rule.used = true;
             allowed = true;
         }
         allowed
     }
 
-    /// Rights that nobody has made use of: `get pods`, `list networkpolicies.networking.k8s.io`.
+    /// Returns the permissions that were never used, such as `get pods` or `list
+    /// networkpolicies.networking.k8s.io`.
     pub(super) fn unused(&self) -> BTreeSet<String> {
         let unused = self.rules.iter().filter(|rule| !rule.used);
         unused
@@ -115,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_written_is_allowed() -> Result<()> {
-        let mut rights = Rights::read(&[
+    fn only_granted_permissions_are_allowed() -> Result<()> {
+        let mut permissions = Permissions::from_roles(&[
             json!({"kind": "ServiceAccount"}),
             json!({"kind": "ClusterRole", "rules": [
                 {"apiGroups": [""], "resources": ["nodes", "nodes/status"], "verbs": ["get"]},
@@ -128,7 +132,7 @@ mod tests {
             ]}),
         ])?;
         let mut allow = |verb, resource, namespace, name, group| {
-            rights.allow(&Asked { verb, group, resource, namespace, name })
+            permissions.authorize(&Attributes { verb, group, resource, namespace, name })
         };
         assert!(allow(Verb::Get, "nodes", None, Some("n1"), ""));
         assert!(allow(Verb::Get, "nodes/status", None, Some("n1"), ""));
@@ -138,10 +142,10 @@ mod tests {
         assert!(allow(Verb::Get, "secrets", Some("a"), Some("weft"), ""));
         assert!(!allow(Verb::Get, "secrets", Some("a"), Some("other"), ""));
         assert!(!allow(Verb::Get, "secrets", Some("b"), Some("weft"), ""));
-        // A name is not known when all are asked for, or one is made.
+        // List and create requests have no object name, so `resourceNames` cannot match.
         assert!(!allow(Verb::List, "secrets", Some("a"), None, ""));
         assert!(!allow(Verb::Create, "secrets", Some("a"), None, ""));
-        let unused: Vec<String> = rights.unused().into_iter().collect();
+        let unused: Vec<String> = permissions.unused().into_iter().collect();
         assert_eq!(unused, ["create secrets", "list secrets"]);
         Ok(())
     }

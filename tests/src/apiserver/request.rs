@@ -1,8 +1,8 @@
-//! What a request asks for: its path and its query. Pure.
+//! Parses the path and query of a request. Does no I/O.
 
 use super::error::ApiError;
 
-/// What a path stands for.
+/// The API endpoint that a path refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// `/api`.
@@ -17,29 +17,29 @@ pub enum Route {
     Version,
     /// `/healthz`, `/livez`, `/readyz`.
     Health,
-    /// Objects.
+    /// A resource collection or a single object.
     Objects(Target),
 }
 
-/// One object, or all of a resource.
+/// The object or collection that a request addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Target {
-    /// Empty for core.
+    /// API group. Empty for the core group.
     pub group: String,
     /// For example `v1`.
     pub version: String,
-    /// As in the path.
+    /// Resource name as it appears in the path.
     pub plural: String,
-    /// None for cluster scope, or for all namespaces.
+    /// `None` for cluster-scoped resources and for requests across all namespaces.
     pub namespace: Option<String>,
-    /// None for all objects.
+    /// `None` for a collection.
     pub name: Option<String>,
-    /// `status`, …
+    /// For example `status`.
     pub subresource: Option<String>,
 }
 
 impl Route {
-    /// None for a path that no API server knows.
+    /// Parses a URL path. Returns `None` if it is not an API path.
     pub fn parse(path: &str) -> Option<Self> {
         let parts: Vec<String> =
             path.split('/').filter(|part| !part.is_empty()).map(unescape).collect();
@@ -61,7 +61,7 @@ impl Route {
 
 fn target(group: &str, version: &str, rest: &[&str]) -> Option<Target> {
     let (namespace, plural, rest) = match rest {
-        // What is below a namespace object, and no resource inside it.
+        // These paths address the Namespace object itself, not a resource in it.
         ["namespaces", name] => (None, "namespaces", vec![*name]),
         ["namespaces", name, sub @ ("status" | "finalize")] => {
             (None, "namespaces", vec![*name, *sub])
@@ -84,7 +84,7 @@ fn target(group: &str, version: &str, rest: &[&str]) -> Option<Target> {
     })
 }
 
-/// `%41` is `A`; what is no such triple stays.
+/// Percent-decodes `text`, leaving invalid escapes unchanged.
 pub fn unescape(text: &str) -> String {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
@@ -120,41 +120,41 @@ impl Query {
         Self { pairs: text.split('&').filter(|p| !p.is_empty()).map(pair).collect() }
     }
 
-    /// A parameter; empty if it is not there.
+    /// Returns a parameter, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> &str {
         self.pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// A switch.
+    /// Returns true if a boolean parameter is present and is neither `false` nor `0`.
     pub fn flag(&self, name: &str) -> bool {
         let given = self.pairs.iter().any(|(key, _)| key == name);
         given && !matches!(self.text(name), "false" | "0")
     }
 
-    /// A number, if it is there and not empty.
+    /// Parses a numeric parameter. Returns `None` if it is absent or empty.
     pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let text = self.text(name);
         if text.is_empty() {
             return Ok(None);
         }
-        let wrong = |_| ApiError::bad_request(format!("{name}: Invalid value: \"{text}\""));
-        text.parse().map(Some).map_err(wrong)
+        let invalid = |_| ApiError::bad_request(format!("{name}: Invalid value: \"{text}\""));
+        text.parse().map(Some).map_err(invalid)
     }
 }
 
-/// In what form objects are wanted.
+/// The representation of objects that the client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
-    /// Whole.
-    Whole,
+pub enum Representation {
+    /// Complete objects.
+    Full,
     /// `PartialObjectMetadata`, or a list of them.
     Metadata,
 }
 
-/// Negotiates by `Accept`: the first form that is known.
-pub fn form(accept: &str) -> Result<Form, ApiError> {
+/// Returns the first supported representation in an `Accept` header.
+pub fn negotiate(accept: &str) -> Result<Representation, ApiError> {
     if accept.trim().is_empty() {
-        return Ok(Form::Whole);
+        return Ok(Representation::Full);
     }
     for range in accept.split(',') {
         let mut parts = range.split(';').map(str::trim);
@@ -169,12 +169,12 @@ pub fn form(accept: &str) -> Result<Form, ApiError> {
             continue;
         }
         match (parameter("as"), parameter("g"), parameter("v")) {
-            (None, ..) => return Ok(Form::Whole),
+            (None, ..) => return Ok(Representation::Full),
             (
                 Some("PartialObjectMetadata" | "PartialObjectMetadataList"),
                 Some("meta.k8s.io"),
                 Some("v1"),
-            ) => return Ok(Form::Metadata),
+            ) => return Ok(Representation::Metadata),
             _ => {}
         }
     }
@@ -255,18 +255,21 @@ mod tests {
         let partial = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
         let list = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
         let table = [
-            ("", Ok(Form::Whole)),
-            ("application/json", Ok(Form::Whole)),
-            ("*/*", Ok(Form::Whole)),
-            (partial, Ok(Form::Metadata)),
-            (list, Ok(Form::Metadata)),
-            ("application/vnd.kubernetes.protobuf, application/json", Ok(Form::Whole)),
-            ("application/json;as=Table;g=meta.k8s.io;v=v1, application/json", Ok(Form::Whole)),
+            ("", Ok(Representation::Full)),
+            ("application/json", Ok(Representation::Full)),
+            ("*/*", Ok(Representation::Full)),
+            (partial, Ok(Representation::Metadata)),
+            (list, Ok(Representation::Metadata)),
+            ("application/vnd.kubernetes.protobuf, application/json", Ok(Representation::Full)),
+            (
+                "application/json;as=Table;g=meta.k8s.io;v=v1, application/json",
+                Ok(Representation::Full),
+            ),
             ("application/vnd.kubernetes.protobuf", Err(406)),
             ("application/json;as=Table;g=meta.k8s.io;v=v1", Err(406)),
         ];
         for (accept, expected) in table {
-            assert_eq!(form(accept).map_err(|error| error.code), expected, "{accept}");
+            assert_eq!(negotiate(accept).map_err(|error| error.code), expected, "{accept}");
         }
     }
 }

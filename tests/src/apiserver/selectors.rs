@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::error::ApiError;
 
-/// Which objects a LIST or WATCH is about.
+/// The label and field selectors of a LIST or WATCH.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selector {
     labels: Vec<LabelRule>,
@@ -26,8 +26,8 @@ struct FieldRule {
     equal: bool,
 }
 
-/// Fields a selector may name, besides those of metadata, by `PLURAL.GROUP`.
-const FIELDS: [(&str, &[&str]); 6] = [
+/// Fields that a selector may use in addition to the metadata fields, by `PLURAL.GROUP`.
+const SELECTABLE_FIELDS: [(&str, &[&str]); 6] = [
     (
         "pods",
         &[
@@ -68,12 +68,12 @@ impl Selector {
         Ok(Self { labels, fields })
     }
 
-    /// Selects everything.
+    /// Returns true if the selector matches everything.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
-    /// Is the object meant?
+    /// Returns true if the selector matches `object`.
     pub fn matches(&self, object: &Value) -> bool {
         self.labels.iter().all(|rule| rule.matches(object))
             && self.fields.iter().all(|rule| rule.matches(object))
@@ -101,7 +101,7 @@ impl FieldRule {
         let found = match found {
             Value::String(text) => text.clone(),
             Value::Bool(yes) => yes.to_string(),
-            // An absent boolean is a false one.
+            // An absent boolean counts as false.
             Value::Null if matches!(self.value.as_str(), "true" | "false") => "false".to_owned(),
             _ => String::new(),
         };
@@ -109,7 +109,7 @@ impl FieldRule {
     }
 }
 
-/// Terms between commas that are not inside parentheses.
+/// Splits `text` at commas outside of parentheses.
 fn split(text: &str) -> Vec<&str> {
     let (mut terms, mut depth, mut start) = (Vec::new(), 0_i32, 0);
     for (at, character) in text.char_indices() {
@@ -128,22 +128,22 @@ fn split(text: &str) -> Vec<&str> {
 }
 
 fn label_rule(term: &str) -> Result<LabelRule, ApiError> {
-    let wrong = || ApiError::bad_request(format!("unable to parse requirement: {term}"));
+    let invalid = || ApiError::bad_request(format!("unable to parse requirement: {term}"));
     let key = |text: &str| {
         let text = text.trim();
-        let fine = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-        let ok = !text.is_empty() && text.chars().all(fine);
-        ok.then(|| text.to_owned()).ok_or_else(wrong)
+        let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        let ok = !text.is_empty() && text.chars().all(is_valid_char);
+        ok.then(|| text.to_owned()).ok_or_else(invalid)
     };
     let one = |text: &str| vec![text.trim().to_owned()];
     if let Some((name, rest)) = term.split_once('(') {
-        let values = rest.strip_suffix(')').ok_or_else(wrong)?;
+        let values = rest.strip_suffix(')').ok_or_else(invalid)?;
         let values: Vec<_> = values.split(',').map(|value| value.trim().to_owned()).collect();
-        let (name, operator) = name.trim().rsplit_once(' ').ok_or_else(wrong)?;
+        let (name, operator) = name.trim().rsplit_once(' ').ok_or_else(invalid)?;
         return match operator {
             "in" => Ok(LabelRule::In(key(name)?, values)),
             "notin" => Ok(LabelRule::NotIn(key(name)?, values)),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         };
     }
     if let Some((name, value)) = term.split_once("!=") {
@@ -167,9 +167,10 @@ fn field_rule(resource: &str, term: &str) -> Result<FieldRule, ApiError> {
     let (path, value, equal) = negative.or_else(positive).ok_or_else(|| {
         ApiError::bad_request(format!("invalid field selector: {term}: want FIELD=VALUE"))
     })?;
-    let own = FIELDS.iter().find(|(name, _)| *name == resource).map_or(&[][..], |row| row.1);
+    let selectable =
+        SELECTABLE_FIELDS.iter().find(|(name, _)| *name == resource).map_or(&[][..], |row| row.1);
     let path = path.trim();
-    if !["metadata.name", "metadata.namespace"].contains(&path) && !own.contains(&path) {
+    if !["metadata.name", "metadata.namespace"].contains(&path) && !selectable.contains(&path) {
         return Err(ApiError::bad_request(format!("field label not supported: {path}")));
     }
     Ok(FieldRule { path: path.to_owned(), value: value.trim().to_owned(), equal })
@@ -208,8 +209,8 @@ mod tests {
             let selector = Selector::parse("pods", text, "").unwrap();
             assert_eq!(selector.matches(&object), expected, "{text}");
         }
-        for wrong in ["a b", "app in web", "app within (a)", "app in (a", "=x", "!"] {
-            assert_eq!(Selector::parse("pods", wrong, "").unwrap_err().code, 400, "{wrong}");
+        for invalid in ["a b", "app in web", "app within (a)", "app in (a", "=x", "!"] {
+            assert_eq!(Selector::parse("pods", invalid, "").unwrap_err().code, 400, "{invalid}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! HTTP: connections, and the way from a request to its answer.
+//! HTTP layer: accepts connections and turns requests into responses.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,54 +19,54 @@ use tokio::sync::{mpsc as commands, watch};
 use tokio::task::JoinSet;
 
 use super::catalog::{Catalog, Resource};
-use super::controls::{Effect, Ledger, Logged, Rules};
+use super::controls::{Effect, LoggedRequest, RequestStats, Rules};
 use super::encode;
 use super::error::ApiError;
-use super::rbac::{self, Rights};
-use super::request::{Form, Query, Route, Target, form};
+use super::rbac::{self, Permissions};
+use super::request::{Query, Representation, Route, Target, negotiate};
 use super::store::Store;
 use super::verbs::{self, Verb};
 use super::watch::Watch;
 
-/// As real ones have it.
-const MAX_BODY: usize = 3 << 20;
+/// Maximum request body size, the same as in a real API server.
+const MAX_BODY_BYTES: usize = 3 << 20;
 
-/// What the handle and the connections share.
+/// State shared between the `ApiServer` handle and the connections.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) store: Mutex<Store>,
     pub(super) catalog: Mutex<Catalog>,
     pub(super) rules: Mutex<Rules>,
-    pub(super) ledger: Mutex<Ledger>,
+    pub(super) stats: Mutex<RequestStats>,
     pub(super) token: Option<String>,
-    /// Everything is allowed, if there are none.
-    pub(super) rights: Mutex<Option<Rights>>,
-    /// The store's revision: something changed.
+    /// `None` allows everything.
+    pub(super) permissions: Mutex<Option<Permissions>>,
+    /// Publishes the store's revision after each change.
     pub(super) changed: watch::Sender<u64>,
-    /// Bookmarks, now.
-    pub(super) marks: watch::Sender<u64>,
-    /// Ends of all watches.
-    pub(super) cuts: watch::Sender<u64>,
+    /// Signals all watches to send a bookmark.
+    pub(super) bookmark_signal: watch::Sender<u64>,
+    /// Signals all watches to close.
+    pub(super) close_signal: watch::Sender<u64>,
 }
 
-/// A lock that a panicking test has not spoilt.
+/// Locks a mutex, ignoring poisoning by a panicked test.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
-    /// Does something to the store, and wakes the watches.
+    /// Runs `work` on the store and wakes the watches if the revision changed.
     pub(super) fn change<T>(&self, work: impl FnOnce(&mut Store) -> T) -> T {
         let mut store = lock(&self.store);
-        let done = work(&mut store);
+        let result = work(&mut store);
         let revision = store.revision();
         drop(store);
         self.changed.send_if_modified(|known| std::mem::replace(known, revision) != revision);
-        done
+        result
     }
 }
 
-/// What the server's thread is told.
+/// A command for the server thread.
 pub(super) enum Command {
     /// Serve on this socket.
     Serve(std::net::TcpListener, mpsc::Sender<std::io::Result<()>>),
@@ -74,8 +74,8 @@ pub(super) enum Command {
     Stop(mpsc::Sender<()>),
 }
 
-/// The server's thread. Ends when nobody can command it any more.
-pub(super) async fn run(shared: Arc<Shared>, mut orders: commands::UnboundedReceiver<Command>) {
+/// Main loop of the server thread. Exits when the command channel is closed.
+pub(super) async fn run(shared: Arc<Shared>, mut command_rx: commands::UnboundedReceiver<Command>) {
     let mut listener: Option<TcpListener> = None;
     let mut connections = JoinSet::new();
     loop {
@@ -86,7 +86,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut orders: commands::UnboundedRece
             }
         };
         tokio::select! {
-            order = orders.recv() => match order {
+            command = command_rx.recv() => match command {
                 Some(Command::Serve(socket, done)) => {
                     let ready = socket.set_nonblocking(true).and_then(|()| TcpListener::from_std(socket));
                     let _ = done.send(ready.map(|ready| listener = Some(ready)));
@@ -99,20 +99,20 @@ pub(super) async fn run(shared: Arc<Shared>, mut orders: commands::UnboundedRece
                 None => return,
             },
             accepted = accept => if let Ok((stream, from)) = accepted {
-                connections.spawn(connection(Arc::clone(&shared), stream, from));
+                connections.spawn(serve_connection(Arc::clone(&shared), stream, from));
             },
             Some(_) = connections.join_next() => {}
         }
     }
 }
 
-async fn connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr) {
+async fn serve_connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr) {
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let shared = Arc::clone(&shared);
-        async move { Ok::<_, Infallible>(answer(&shared, from.ip(), request).await) }
+        async move { Ok::<_, Infallible>(handle_request(&shared, from.ip(), request).await) }
     });
-    // However it ends, the client has seen it.
+    // Ignore errors, since the client sees them too.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }
 
@@ -129,16 +129,20 @@ fn respond(
     builder.body(body.into()).unwrap_or_default()
 }
 
-fn refuse(error: &ApiError) -> Response<Body> {
+fn error_response(error: &ApiError) -> Response<Body> {
     respond(error.code, "application/json", error.retry_after, error.status().to_string())
 }
 
-/// What answers paths that nobody serves; no `Status`, on real servers too.
-fn no_page() -> Response<Body> {
+/// Returns the response for unknown paths. As on a real server, it is not a `Status` object.
+fn page_not_found() -> Response<Body> {
     respond(404, "text/plain; charset=utf-8", None, "404 page not found\n")
 }
 
-async fn answer(shared: &Arc<Shared>, from: IpAddr, request: Request<Incoming>) -> Response<Body> {
+async fn handle_request(
+    shared: &Arc<Shared>,
+    from: IpAddr,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let header = |name| {
         let value = request.headers().get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or_default().to_owned()
@@ -147,33 +151,33 @@ async fn answer(shared: &Arc<Shared>, from: IpAddr, request: Request<Incoming>) 
     let token = bearer.strip_prefix("Bearer ");
     let (route, query) =
         (Route::parse(request.uri().path()), request.uri().query().unwrap_or_default().to_owned());
-    let anybody = matches!(route, Some(Route::Health | Route::Version));
-    if !anybody && shared.token.as_deref().is_some_and(|own| token != Some(own)) {
-        return refuse(&ApiError::unauthorized());
+    let is_public = matches!(route, Some(Route::Health | Route::Version));
+    if !is_public && shared.token.as_deref().is_some_and(|expected| token != Some(expected)) {
+        return error_response(&ApiError::unauthorized());
     }
     let target = match route {
         Some(Route::Objects(target)) => target,
         other => return discovery(&lock(&shared.catalog), other),
     };
     let found = lock(&shared.catalog).find(&target.group, &target.version, &target.plural);
-    let fits = |resource: &Resource| match (&target.namespace, &target.name) {
+    let scope_matches = |resource: &Resource| match (&target.namespace, &target.name) {
         (Some(_), _) => resource.namespaced,
         (None, Some(_)) => !resource.namespaced,
         (None, None) => true,
     };
-    let Some(resource) = found.filter(|resource| fits(resource)) else {
-        return no_page();
+    let Some(resource) = found.filter(|resource| scope_matches(resource)) else {
+        return page_not_found();
     };
     let query_values = Query::parse(&query);
-    let verb = match Verb::of(request.method().as_str(), &target, &query_values) {
+    let verb = match Verb::from_request(request.method().as_str(), &target, &query_values) {
         Ok(verb) => verb,
-        Err(error) => return refuse(&error),
+        Err(error) => return error_response(&error),
     };
     let mut name = resource.qualified();
     if let Some(subresource) = &target.subresource {
         name = format!("{name}/{subresource}");
     }
-    let asked = Asked {
+    let head = RequestHead {
         verb,
         resource,
         target,
@@ -183,23 +187,23 @@ async fn answer(shared: &Arc<Shared>, from: IpAddr, request: Request<Incoming>) 
         name: name.clone(),
     };
     let user_agent = header(USER_AGENT);
-    let response = objects(shared, &asked, request).await;
-    lock(&shared.ledger).answered(Logged {
+    let response = handle_resource(shared, &head, request).await;
+    lock(&shared.stats).record_request(LoggedRequest {
         from,
         verb,
         resource: name,
-        namespace: asked.target.namespace,
-        name: asked.target.name,
+        namespace: head.target.namespace,
+        name: head.target.name,
         query,
-        accept: asked.accept,
+        accept: head.accept,
         user_agent,
         code: response.status().as_u16(),
     });
     response
 }
 
-/// A request about objects, understood as far as its head goes.
-struct Asked {
+/// The parsed head of a resource request.
+struct RequestHead {
     verb: Verb,
     resource: Arc<Resource>,
     target: Target,
@@ -210,94 +214,98 @@ struct Asked {
     name: String,
 }
 
-async fn objects(
+async fn handle_resource(
     shared: &Arc<Shared>,
-    asked: &Asked,
+    head: &RequestHead,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let done = object_answer(shared, asked, request).await;
-    let (response, bytes) = done.unwrap_or_else(|error| {
+    let result = try_handle_resource(shared, head, request).await;
+    let (response, bytes) = result.unwrap_or_else(|error| {
         let size = error.status().to_string().len();
-        (refuse(&error), size)
+        (error_response(&error), size)
     });
-    lock(&shared.ledger).sent(asked.verb, &asked.name, bytes);
+    lock(&shared.stats).record_bytes(head.verb, &head.name, bytes);
     response
 }
 
-/// The answer, and its length as far as it is known.
-async fn object_answer(
+/// Returns the response and its body length, which is 0 for a watch.
+async fn try_handle_resource(
     shared: &Arc<Shared>,
-    asked: &Asked,
+    head: &RequestHead,
     request: Request<Incoming>,
 ) -> Result<(Response<Body>, usize), ApiError> {
-    let effect = lock(&shared.rules).effect(asked.verb, &asked.name);
-    let namespace = asked.target.namespace.as_deref();
-    let object = asked.target.name.as_deref().unwrap_or_default();
+    let effect = lock(&shared.rules).effect(head.verb, &head.name);
+    let namespace = head.target.namespace.as_deref();
+    let object = head.target.name.as_deref().unwrap_or_default();
     if let Some(Effect::Delay(time)) = effect {
         tokio::time::sleep(time).await;
     }
-    if let Some(Effect::Busy(seconds)) = effect {
-        const WORDS: &str = "Too many requests, please try again later.\n";
+    if let Some(Effect::Throttle(seconds)) = effect {
+        const BODY: &str = "Too many requests, please try again later.\n";
         let kind = "text/plain; charset=utf-8";
-        return Ok((respond(429, kind, Some(seconds), WORDS), WORDS.len()));
+        return Ok((respond(429, kind, Some(seconds), BODY), BODY.len()));
     }
-    if let Some(error) = effect.and_then(|e| e.error(asked.verb, &asked.name, namespace, object)) {
+    if let Some(error) = effect.and_then(|e| e.error(head.verb, &head.name, namespace, object)) {
         return Err(error);
     }
-    let plural = &asked.resource.plural;
-    let below = asked.target.subresource.as_ref().map(|below| format!("{plural}/{below}"));
-    let of_rbac = rbac::Asked {
-        verb: asked.verb,
-        group: &asked.resource.group,
-        resource: below.as_ref().unwrap_or(plural),
+    let plural = &head.resource.plural;
+    let subresource =
+        head.target.subresource.as_ref().map(|subresource| format!("{plural}/{subresource}"));
+    let attributes = rbac::Attributes {
+        verb: head.verb,
+        group: &head.resource.group,
+        resource: subresource.as_ref().unwrap_or(plural),
         namespace,
-        name: asked.target.name.as_deref(),
+        name: head.target.name.as_deref(),
     };
-    if lock(&shared.rights).as_mut().is_some_and(|rights| !rights.allow(&of_rbac)) {
-        return Err(ApiError::forbidden(asked.verb.word(), &asked.name, namespace, object));
+    if lock(&shared.permissions)
+        .as_mut()
+        .is_some_and(|permissions| !permissions.authorize(&attributes))
+    {
+        return Err(ApiError::forbidden(head.verb.as_str(), &head.name, namespace, object));
     }
-    let form = form(&asked.accept)?;
-    if asked.verb == Verb::Watch {
-        let watch = Watch::open(shared, &asked.resource, &asked.target, &asked.query, form)?;
+    let form = negotiate(&head.accept)?;
+    if head.verb == Verb::Watch {
+        let watch = Watch::open(shared, &head.resource, &head.target, &head.query, form)?;
         return Ok((respond(200, "application/json", None, watch.body()), 0));
     }
-    let body = to_bytes(Body::new(request.into_body()), MAX_BODY).await;
+    let body = to_bytes(Body::new(request.into_body()), MAX_BODY_BYTES).await;
     let body = body.map_err(|error| ApiError::bad_request(format!("body: {error}")))?;
-    let (code, bytes) = written(shared, asked, form, &body)?;
-    if effect == Some(Effect::Lose) {
+    let (code, bytes) = execute_request(shared, head, form, &body)?;
+    if effect == Some(Effect::LoseResponse) {
         return Err(ApiError::other(504, None));
     }
     let size = bytes.len();
     Ok((respond(code, "application/json", None, bytes), size))
 }
 
-fn written(
+fn execute_request(
     shared: &Shared,
-    asked: &Asked,
-    form: Form,
+    head: &RequestHead,
+    form: Representation,
     body: &[u8],
 ) -> Result<(u16, Vec<u8>), ApiError> {
     let body = match body {
         [] => Value::Null,
-        // Binary formats are refused by name, not for being no JSON.
-        _ if asked.content_type.contains("protobuf") || asked.content_type.contains("cbor") => {
-            return Err(ApiError::unsupported(&asked.content_type));
+        // Reject binary formats by content type rather than with a JSON parse error.
+        _ if head.content_type.contains("protobuf") || head.content_type.contains("cbor") => {
+            return Err(ApiError::unsupported(&head.content_type));
         }
         body => serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("the body is no JSON: {error}")))?,
     };
     let now = timestamp(SystemTime::now());
     let request = verbs::Request {
-        verb: asked.verb,
-        resource: &asked.resource,
-        target: &asked.target,
-        query: &asked.query,
-        content_type: &asked.content_type,
+        verb: head.verb,
+        resource: &head.resource,
+        target: &head.target,
+        query: &head.query,
+        content_type: &head.content_type,
         body,
         now: &now,
     };
-    let answer = shared.change(|store| verbs::execute(store, &request))?;
-    Ok(encode::answer(&answer, &asked.resource, form))
+    let outcome = shared.change(|store| verbs::execute(store, &request))?;
+    Ok(encode::response(&outcome, &head.resource, form))
 }
 
 fn discovery(catalog: &Catalog, route: Option<Route>) -> Response<Body> {
@@ -314,18 +322,18 @@ fn discovery(catalog: &Catalog, route: Option<Route>) -> Response<Body> {
         Some(Route::Resources(group, version)) => catalog.resources(&group, &version),
         Some(Route::Objects(_)) | None => None,
     };
-    value.map_or_else(no_page, |v| respond(200, "application/json", None, v.to_string()))
+    value.map_or_else(page_not_found, |v| respond(200, "application/json", None, v.to_string()))
 }
 
-/// RFC 3339, whole seconds, UTC.
+/// Formats a time as RFC 3339 in UTC, with whole seconds.
 pub(super) fn timestamp(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs());
     weft_image::rfc3339(seconds)
 }
 
-/// Watches that are open now, by resource.
+/// Returns the number of open watches per resource.
 pub(super) fn open_watches(shared: &Shared) -> BTreeMap<String, usize> {
-    let mut open = lock(&shared.ledger).watches.clone();
+    let mut open = lock(&shared.stats).watches.clone();
     open.retain(|_, count| *count > 0);
     open
 }
@@ -337,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times() {
+    fn timestamps_are_rfc3339() {
         let table = [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399, "2000-02-28T23:59:59Z"),

@@ -1,4 +1,4 @@
-//! Objects, their versions, and what happened to them. Pure.
+//! The object store, with resource versions and change history. Does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,42 +7,42 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 
-/// Events kept when nobody compacts.
-const HISTORY: usize = 200_000;
+/// Maximum number of events kept. Older events are compacted automatically.
+const MAX_HISTORY: usize = 200_000;
 
 /// Identity of an object: `PLURAL.GROUP`, namespace (empty for cluster scope), name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// `PLURAL.GROUP`, or `PLURAL` for core.
+    /// `PLURAL.GROUP`, or `PLURAL` for the core group.
     pub resource: String,
     /// Empty for cluster scope.
     pub namespace: String,
-    /// Its name.
+    /// Object name.
     pub name: String,
 }
 
 impl Key {
-    /// Puts one together.
+    /// Creates a key.
     pub fn new(resource: &str, namespace: &str, name: &str) -> Self {
         let (resource, namespace, name) = (resource.into(), namespace.into(), name.into());
         Self { resource, namespace, name }
     }
 }
 
-/// One change: what was there before it and what after.
+/// A change to an object, with its state before and after.
 #[derive(Debug, Clone)]
 pub struct Event {
-    /// The change made this version.
+    /// The resource version that this change produced.
     pub revision: u64,
-    /// Of what.
+    /// The object that changed.
     pub key: Key,
-    /// Before; none if it was created.
+    /// Previous state, or `None` if the object was created.
     pub before: Option<Arc<Value>>,
-    /// After; none if it was deleted.
+    /// New state, or `None` if the object was deleted.
     pub after: Option<Arc<Value>>,
 }
 
-/// Everything an API server keeps.
+/// All stored objects and their history.
 #[derive(Debug, Clone)]
 pub struct Store {
     objects: BTreeMap<Key, Arc<Value>>,
@@ -53,22 +53,22 @@ pub struct Store {
 }
 
 impl Store {
-    /// An empty one. Uids of stores with different seeds differ.
+    /// Creates an empty store. Stores with different seeds generate different UIDs.
     pub fn new(seed: u64) -> Self {
         Self { objects: BTreeMap::new(), history: VecDeque::new(), revision: 1, compacted: 0, seed }
     }
 
-    /// The version of the whole.
+    /// Returns the current resource version of the store.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The object as it is now.
+    /// Returns the current state of an object.
     pub fn get(&self, key: &Key) -> Option<&Arc<Value>> {
         self.objects.get(key)
     }
 
-    /// Keeps a new object; gives it uid, version and time of creation.
+    /// Stores a new object and assigns its UID, resource version and creation timestamp.
     pub fn create(&mut self, key: Key, object: Value, now: &str) -> Result<Arc<Value>, ApiError> {
         if self.objects.contains_key(&key) {
             return Err(ApiError::already_exists(&key.resource, &key.name));
@@ -82,23 +82,23 @@ impl Store {
         if generation {
             meta["generation"] = json!(1);
         }
-        Ok(self.keep(key, object))
+        Ok(self.commit_write(key, object))
     }
 
-    /// Replaces an object, if the version it is based on (if it names one) is
-    /// the present one. What is equal makes no new version. The last finalizer's
-    /// removal ends an object that is being deleted.
+    /// Replaces an object. If `object` has a resource version, it must be the current one. An
+    /// update that changes nothing keeps the version. Removing the last finalizer from a
+    /// terminating object deletes it.
     pub fn update(&mut self, key: Key, object: Value) -> Result<Arc<Value>, ApiError> {
         let Some(old) = self.objects.get(&key).map(Arc::clone) else {
             return Err(ApiError::not_found(&key.resource, &key.name));
         };
         let mut object = object;
         let meta = metadata(&mut object);
-        check(&key, &old, meta["uid"].as_str(), meta["resourceVersion"].as_str())?;
+        check_preconditions(&key, &old, meta["uid"].as_str(), meta["resourceVersion"].as_str())?;
         for field in ["uid", "creationTimestamp", "deletionTimestamp", "generation"] {
-            copy(&old["metadata"], meta, field);
+            copy_field(&old["metadata"], meta, field);
         }
-        copy(&old["metadata"], meta, "resourceVersion");
+        copy_field(&old["metadata"], meta, "resourceVersion");
         if object == *old {
             return Ok(old);
         }
@@ -106,13 +106,13 @@ impl Store {
             let generation = old["metadata"]["generation"].as_u64().unwrap_or(0);
             metadata(&mut object)["generation"] = json!(generation + 1);
         }
-        if doomed(&object) && !has_finalizers(&object) {
-            return Ok(self.forget(key, &object));
+        if is_terminating(&object) && !has_finalizers(&object) {
+            return Ok(self.commit_delete(key, &object));
         }
-        Ok(self.keep(key, object))
+        Ok(self.commit_write(key, object))
     }
 
-    /// Deletes an object; one with finalizers only gets its time of deletion.
+    /// Deletes an object. If it has finalizers, only sets its deletion timestamp.
     pub fn delete(
         &mut self,
         key: Key,
@@ -123,41 +123,41 @@ impl Store {
         let Some(old) = self.objects.get(&key).map(Arc::clone) else {
             return Err(ApiError::not_found(&key.resource, &key.name));
         };
-        check(&key, &old, uid, version)?;
+        check_preconditions(&key, &old, uid, version)?;
         if !has_finalizers(&old) {
-            return Ok(self.forget(key, &old));
+            return Ok(self.commit_delete(key, &old));
         }
-        self.doom(key, now)
+        self.mark_terminating(key, now)
     }
 
-    /// Deletes an object, whatever its finalizers say.
+    /// Deletes an object, ignoring its finalizers.
     pub fn remove(&mut self, key: Key) -> Result<Arc<Value>, ApiError> {
         match self.objects.get(&key).map(Arc::clone) {
-            Some(old) => Ok(self.forget(key, &old)),
+            Some(old) => Ok(self.commit_delete(key, &old)),
             None => Err(ApiError::not_found(&key.resource, &key.name)),
         }
     }
 
-    /// Marks an object as being deleted, without deleting it.
-    pub fn doom(&mut self, key: Key, now: &str) -> Result<Arc<Value>, ApiError> {
+    /// Sets an object's deletion timestamp without deleting it.
+    pub fn mark_terminating(&mut self, key: Key, now: &str) -> Result<Arc<Value>, ApiError> {
         let Some(old) = self.objects.get(&key).map(Arc::clone) else {
             return Err(ApiError::not_found(&key.resource, &key.name));
         };
-        if doomed(&old) {
+        if is_terminating(&old) {
             return Ok(old);
         }
         let mut object = Value::clone(&old);
         metadata(&mut object)["deletionTimestamp"] = json!(now);
-        Ok(self.keep(key, object))
+        Ok(self.commit_write(key, object))
     }
 
-    /// Keys of everything inside a namespace.
+    /// Returns the keys of all objects in a namespace.
     pub fn keys_in(&self, namespace: &str) -> Vec<Key> {
         self.objects.keys().filter(|key| key.namespace == namespace).cloned().collect()
     }
 
-    /// All objects of a resource, in order of (namespace, name), as they were at
-    /// `revision`. An empty `namespace` means all.
+    /// Returns the objects of a resource as of `revision`, sorted by namespace and name. An empty
+    /// `namespace` means all namespaces.
     pub fn list(
         &self,
         resource: &str,
@@ -190,8 +190,8 @@ impl Store {
         Ok(objects.into_iter().collect())
     }
 
-    /// May a watch start after `revision`?
-    pub fn watchable(&self, revision: u64) -> Result<(), ApiError> {
+    /// Verifies that a watch can start after `revision`.
+    pub fn check_watchable(&self, revision: u64) -> Result<(), ApiError> {
         if revision < self.compacted {
             let compacted = self.compacted;
             let message = format!("too old resource version: {revision} ({compacted})");
@@ -200,16 +200,14 @@ impl Store {
         Ok(())
     }
 
-    /// What happened after `revision`, for a watch that runs: compaction does
-    /// not concern it.
+    /// Returns the events after `revision` for an open watch, which is not affected by compaction.
     pub fn since(&self, revision: u64) -> impl Iterator<Item = &Event> {
         let start = self.history.partition_point(|event| event.revision <= revision);
         self.history.range(start..)
     }
 
-    /// Expires every version that anybody has been told: who asks for one
-    /// (LIST with `continue`, start of a WATCH) is told 410. As if something
-    /// that nobody looks at had been written and the time for compaction come.
+    /// Expires all resource versions issued so far, so that a LIST with `continue` or a new WATCH
+    /// gets 410 for them. Behaves like a write to an unrelated object followed by a compaction.
     pub fn compact(&mut self) {
         self.revision += 1;
         self.compacted = self.revision;
@@ -220,13 +218,13 @@ impl Store {
         format!("{:08x}-{:04x}-4{low:03x}-8000-{revision:012x}", seed >> 32, (seed >> 12) & 0xffff)
     }
 
-    fn keep(&mut self, key: Key, mut object: Value) -> Arc<Value> {
+    fn commit_write(&mut self, key: Key, mut object: Value) -> Arc<Value> {
         self.revision += 1;
         let meta = metadata(&mut object);
         meta["resourceVersion"] = json!(self.revision.to_string());
         let object = Arc::new(object);
         let before = self.objects.insert(key.clone(), Arc::clone(&object));
-        self.remember(Event {
+        self.record_event(Event {
             revision: self.revision,
             key,
             before,
@@ -236,18 +234,18 @@ impl Store {
     }
 
     /// Removes an object whose last state is `object`.
-    fn forget(&mut self, key: Key, object: &Value) -> Arc<Value> {
+    fn commit_delete(&mut self, key: Key, object: &Value) -> Arc<Value> {
         self.revision += 1;
         let mut last = object.clone();
         metadata(&mut last)["resourceVersion"] = json!(self.revision.to_string());
         let before = self.objects.remove(&key);
-        self.remember(Event { revision: self.revision, key, before, after: None });
+        self.record_event(Event { revision: self.revision, key, before, after: None });
         Arc::new(last)
     }
 
-    fn remember(&mut self, event: Event) {
+    fn record_event(&mut self, event: Event) {
         self.history.push_back(event);
-        if self.history.len() > HISTORY
+        if self.history.len() > MAX_HISTORY
             && let Some(oldest) = self.history.pop_front()
         {
             self.compacted = oldest.revision;
@@ -255,7 +253,7 @@ impl Store {
     }
 }
 
-/// The metadata of an object, made if there is none.
+/// Returns an object's `metadata`, creating it if it is missing.
 pub fn metadata(object: &mut Value) -> &mut Value {
     if !object.is_object() {
         *object = json!({});
@@ -266,7 +264,7 @@ pub fn metadata(object: &mut Value) -> &mut Value {
     &mut object["metadata"]
 }
 
-fn copy(from: &Value, to: &mut Value, field: &str) {
+fn copy_field(from: &Value, to: &mut Value, field: &str) {
     match from.get(field) {
         Some(value) => to[field] = value.clone(),
         None => {
@@ -277,7 +275,7 @@ fn copy(from: &Value, to: &mut Value, field: &str) {
     }
 }
 
-fn doomed(object: &Value) -> bool {
+fn is_terminating(object: &Value) -> bool {
     object["metadata"]["deletionTimestamp"].is_string()
 }
 
@@ -285,7 +283,12 @@ fn has_finalizers(object: &Value) -> bool {
     object["metadata"]["finalizers"].as_array().is_some_and(|list| !list.is_empty())
 }
 
-fn check(key: &Key, old: &Value, uid: Option<&str>, version: Option<&str>) -> Result<(), ApiError> {
+fn check_preconditions(
+    key: &Key,
+    old: &Value,
+    uid: Option<&str>,
+    version: Option<&str>,
+) -> Result<(), ApiError> {
     let conflict = |why: &str| Err(ApiError::conflict(&key.resource, &key.name, why));
     let meta = &old["metadata"];
     if let Some(uid) = uid.filter(|uid| !uid.is_empty() && meta["uid"] != **uid) {
@@ -336,7 +339,7 @@ mod tests {
         assert_eq!(first["metadata"]["generation"], 1);
         assert_eq!(store.create(key("p"), pod(1), NOW).unwrap_err().reason, "AlreadyExists");
 
-        // Unconditional, and equal: nothing happens.
+        // An unconditional update with identical content is a no-op.
         let same = store.update(key("p"), pod(1)).unwrap();
         assert_eq!(version(&same), version(&first));
         let second = store.update(key("p"), pod(2)).unwrap();
@@ -344,7 +347,7 @@ mod tests {
         assert_eq!(second["metadata"]["uid"], first["metadata"]["uid"]);
         assert_eq!(second["metadata"]["generation"], 2);
 
-        // Based on what is no more.
+        // An update based on a stale version conflicts.
         let mut stale = Value::clone(&first);
         stale["spec"]["value"] = json!(3);
         assert_eq!(store.update(key("p"), stale).unwrap_err().reason, "Conflict");
@@ -362,17 +365,17 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_delay_the_end() {
+    fn finalizers_delay_deletion() {
         let mut store = Store::new(7);
         let mut object = pod(1);
         object["metadata"]["finalizers"] = json!(["x/y"]);
         store.create(key("p"), object, NOW).unwrap();
-        let doomed = store.delete(key("p"), None, None, NOW).unwrap();
-        assert_eq!(doomed["metadata"]["deletionTimestamp"], NOW);
+        let terminating = store.delete(key("p"), None, None, NOW).unwrap();
+        assert_eq!(terminating["metadata"]["deletionTimestamp"], NOW);
         assert!(store.get(&key("p")).is_some());
-        let mut free = Value::clone(&doomed);
-        free["metadata"]["finalizers"] = json!([]);
-        store.update(key("p"), free).unwrap();
+        let mut finalized = Value::clone(&terminating);
+        finalized["metadata"]["finalizers"] = json!([]);
+        store.update(key("p"), finalized).unwrap();
         assert!(store.get(&key("p")).is_none());
         let kinds: Vec<_> =
             store.since(1).map(|event| (event.before.is_some(), event.after.is_some())).collect();
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn the_past_can_be_listed_until_it_is_compacted() {
+    fn old_revisions_can_be_listed_until_compacted() {
         let mut store = Store::new(7);
         store.create(key("a"), pod(1), NOW).unwrap();
         store.create(Key::new("pods", "other", "z"), pod(1), NOW).unwrap();
@@ -393,16 +396,16 @@ mod tests {
         assert_eq!(names(&store, then), ["a", "z"]);
         let (_, old) = store.list("pods", "ns", then).unwrap().remove(0);
         assert_eq!(old["spec"]["value"], 1);
-        assert!(store.watchable(then).is_ok());
+        assert!(store.check_watchable(then).is_ok());
 
-        let told = store.revision();
+        let latest = store.revision();
         store.compact();
         assert_eq!(store.since(then).count(), 3, "a running watch goes on");
-        for old in [then, told] {
-            assert_eq!(store.watchable(old).unwrap_err().code, 410);
+        for old in [then, latest] {
+            assert_eq!(store.check_watchable(old).unwrap_err().code, 410);
             assert_eq!(store.list("pods", "", old).unwrap_err().code, 410);
         }
-        assert!(store.watchable(store.revision()).is_ok());
+        assert!(store.check_watchable(store.revision()).is_ok());
         assert_eq!(names(&store, store.revision()), ["a", "b"]);
     }
 }

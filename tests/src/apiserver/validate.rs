@@ -1,4 +1,4 @@
-//! Rules of a real API server that clients run into, beyond those of JSON.
+//! Validation rules of a real API server that clients can run into, beyond JSON syntax.
 
 use serde_json::{Value, json};
 
@@ -6,18 +6,18 @@ use super::catalog::Resource;
 use super::error::ApiError;
 use super::store::metadata;
 
-const LONGEST: usize = 253;
+const MAX_NAME_LEN: usize = 253;
 
-/// A DNS subdomain, as names of nearly all objects must be.
+/// Verifies that `name` is a DNS subdomain, as required for nearly all objects.
 pub fn name(resource: &str, name: &str) -> Result<(), ApiError> {
-    let fine = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let label = |label: &str| {
         !label.is_empty()
-            && label.chars().all(fine)
+            && label.chars().all(is_valid_char)
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    if !name.is_empty() && name.len() <= LONGEST && name.split('.').all(label) {
+    if !name.is_empty() && name.len() <= MAX_NAME_LEN && name.split('.').all(label) {
         return Ok(());
     }
     let why = format!(
@@ -27,7 +27,7 @@ pub fn name(resource: &str, name: &str) -> Result<(), ApiError> {
     Err(ApiError::invalid(resource, name, &why))
 }
 
-/// What every namespace is labelled with: its name.
+/// Applies defaults: labels every namespace with its name.
 pub fn defaults(resource: &Resource, object: &mut Value) {
     if resource.qualified() == "namespaces" {
         let meta = metadata(object);
@@ -39,7 +39,7 @@ pub fn defaults(resource: &Resource, object: &mut Value) {
     }
 }
 
-/// What cannot be kept at all.
+/// Rejects objects that a real API server would not store.
 pub fn object(resource: &Resource, object: &Value) -> Result<(), ApiError> {
     if resource.plural == "events" {
         event(resource, object)?;
@@ -56,37 +56,39 @@ pub fn object(resource: &Resource, object: &Value) -> Result<(), ApiError> {
         return Err(ApiError::bad_request("data: json: cannot unmarshal a value into a string"));
     }
     if resource.qualified() == "secrets"
-        && data.is_some_and(|data| !data.values().filter_map(Value::as_str).all(base64))
+        && data.is_some_and(|data| !data.values().filter_map(Value::as_str).all(is_base64))
     {
         return Err(ApiError::bad_request("data: illegal base64 data"));
     }
     Ok(())
 }
 
-fn base64(text: &str) -> bool {
+fn is_base64(text: &str) -> bool {
     let body = text.trim_end_matches('=');
     text.len() - body.len() <= 2
         && text.len().is_multiple_of(4)
         && body.chars().all(|c| c.is_ascii_alphanumeric() || c == '+' || c == '/')
 }
 
-/// Events of either group: those with `eventTime` have more to fulfil.
+/// Validates an Event of either group. Stricter rules apply to Events with an `eventTime`.
 fn event(resource: &Resource, event: &Value) -> Result<(), ApiError> {
     let text = |field: &str| event[field].as_str().unwrap_or_default();
     let meta = |field: &str| event["metadata"][field].as_str().unwrap_or_default();
-    let wrong = |why: String| Err(ApiError::invalid(&resource.qualified(), meta("name"), &why));
+    let invalid = |why: String| Err(ApiError::invalid(&resource.qualified(), meta("name"), &why));
     let modern = !resource.group.is_empty();
-    let about = if modern { &event["regarding"] } else { &event["involvedObject"] };
+    let regarding = if modern { &event["regarding"] } else { &event["involvedObject"] };
     let message = if modern { "note" } else { "message" };
-    let (own, theirs) = (meta("namespace"), about["namespace"].as_str().unwrap_or_default());
+    let (event_namespace, object_namespace) =
+        (meta("namespace"), regarding["namespace"].as_str().unwrap_or_default());
     let timed = event["eventTime"].is_string();
     if modern && !timed {
-        return wrong("eventTime: Required value".to_owned());
+        return invalid("eventTime: Required value".to_owned());
     }
-    let cluster_scoped = own == "default" || (timed && own == "kube-system");
-    if theirs != own && !(theirs.is_empty() && cluster_scoped) {
-        return wrong(format!(
-            "involvedObject.namespace: Invalid value: \"{theirs}\": does not match event.namespace"
+    let cluster_scoped =
+        event_namespace == "default" || (timed && event_namespace == "kube-system");
+    if object_namespace != event_namespace && !(object_namespace.is_empty() && cluster_scoped) {
+        return invalid(format!(
+            "involvedObject.namespace: Invalid value: \"{object_namespace}\": does not match event.namespace"
         ));
     }
     if !timed {
@@ -96,19 +98,21 @@ fn event(resource: &Resource, event: &Value) -> Result<(), ApiError> {
         true => ("reportingController", "reportingInstance"),
         false => ("reportingComponent", "reportingInstance"),
     };
-    for (field, longest) in
+    for (field, max_len) in
         [(controller, 253), (instance, 128), ("action", 128), ("reason", 128), (message, 1024)]
     {
         let value = text(field);
         if value.is_empty() && field != message {
-            return wrong(format!("{field}: Required value"));
+            return invalid(format!("{field}: Required value"));
         }
-        if value.len() > longest {
-            return wrong(format!("{field}: Invalid value: can have at most {longest} characters"));
+        if value.len() > max_len {
+            return invalid(format!(
+                "{field}: Invalid value: can have at most {max_len} characters"
+            ));
         }
     }
     if !matches!(text("type"), "Normal" | "Warning") {
-        return wrong(format!("type: Invalid value: \"{}\"", text("type")));
+        return invalid(format!("type: Invalid value: \"{}\"", text("type")));
     }
     Ok(())
 }
@@ -156,9 +160,9 @@ mod tests {
             ("/metadata/namespace", json!("elsewhere"), "does not match event.namespace"),
         ];
         for (path, value, expected) in table {
-            let mut wrong = good.clone();
-            *wrong.pointer_mut(path).unwrap() = value;
-            let message = verdict(modern, &wrong).unwrap_err();
+            let mut invalid = good.clone();
+            *invalid.pointer_mut(path).unwrap() = value;
+            let message = verdict(modern, &invalid).unwrap_err();
             assert!(message.contains(expected), "{path}: {message}");
         }
         let old = json!({
@@ -169,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_text_and_secrets_are_base64() {
+    fn data_must_be_strings_and_secrets_base64() {
         assert_eq!(verdict("configmaps", &json!({"data": {"a": "b c"}})), Ok(()));
         assert!(verdict("configmaps", &json!({"data": {"a": 1}})).is_err());
         assert_eq!(verdict("secrets", &json!({"data": {"a": "QUJD", "b": "QQ=="}})), Ok(()));

@@ -1,4 +1,4 @@
-//! What each verb does to the store. Pure: a request in, an answer out.
+//! Applies each API verb to the store and returns the outcome. Does no I/O.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use serde_json::{Value, json};
 
 use super::catalog::Resource;
 use super::error::ApiError;
-use super::patch::{self, Style};
+use super::patch::{self, PatchType};
 use super::request::{Query, Target};
 use super::selectors::Selector;
 use super::store::{Key, Store, metadata};
 use super::validate;
 
-/// What a request is, as RBAC names it.
+/// An API verb, as RBAC names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Verb {
-    /// One object.
+    /// GET of one object.
     Get,
-    /// Many.
+    /// GET of a collection.
     List,
-    /// Many, and what becomes of them.
+    /// GET with `watch=true`, which streams changes.
     Watch,
     /// POST.
     Create,
@@ -27,15 +27,15 @@ pub enum Verb {
     Update,
     /// PATCH.
     Patch,
-    /// DELETE of one.
+    /// DELETE of one object.
     Delete,
-    /// DELETE of many.
+    /// DELETE of a collection.
     DeleteCollection,
 }
 
 impl Verb {
-    /// From the method and what it is applied to.
-    pub fn of(method: &str, target: &Target, query: &Query) -> Result<Self, ApiError> {
+    /// Derives the verb from the HTTP method, the target and the query.
+    pub fn from_request(method: &str, target: &Target, query: &Query) -> Result<Self, ApiError> {
         match (method, target.name.is_some()) {
             ("GET", _) if query.flag("watch") => Ok(Self::Watch),
             ("GET", true) => Ok(Self::Get),
@@ -49,8 +49,8 @@ impl Verb {
         }
     }
 
-    /// As in RBAC rules.
-    pub fn word(self) -> &'static str {
+    /// Returns the verb as it is written in RBAC rules.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Get => "get",
             Self::List => "list",
@@ -64,46 +64,46 @@ impl Verb {
     }
 }
 
-/// One request about objects.
+/// A parsed resource request.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// What it is.
+    /// API verb.
     pub verb: Verb,
-    /// About what.
+    /// Resource type.
     pub resource: &'a Resource,
-    /// About which.
+    /// The object or collection addressed.
     pub target: &'a Target,
-    /// With which options.
+    /// Query parameters.
     pub query: &'a Query,
-    /// How the body is meant.
+    /// `Content-Type` of the body.
     pub content_type: &'a str,
-    /// Its body, parsed; null if there is none.
+    /// The parsed body, or null if there is none.
     pub body: Value,
-    /// The time, as objects carry it.
+    /// Current time, in the format of object timestamps.
     pub now: &'a str,
 }
 
-/// What a verb that is no WATCH answers.
+/// Result of any verb other than WATCH.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
+pub enum Outcome {
     /// 200 with an object.
     Object(Arc<Value>),
     /// 201 with an object.
     Created(Arc<Value>),
-    /// 200 with many.
+    /// 200 with a list.
     List {
-        /// Of the whole list.
+        /// List metadata.
         metadata: Value,
-        /// In order.
+        /// The objects, sorted by namespace and name.
         items: Vec<Arc<Value>>,
     },
     /// 200 with a `Status`.
-    Done(Value),
+    Status(Value),
 }
 
-/// Does it.
-pub fn execute(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
-    let known = match request.target.subresource.as_deref() {
+/// Executes a request against the store.
+pub fn execute(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
+    let supported = match request.target.subresource.as_deref() {
         None => true,
         Some("status") => {
             request.resource.status
@@ -111,7 +111,7 @@ pub fn execute(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiEr
         }
         Some(_) => false,
     };
-    if !known {
+    if !supported {
         return Err(ApiError::method_not_allowed());
     }
     if !request.query.text("dryRun").is_empty() {
@@ -143,48 +143,48 @@ impl Request<'_> {
         Selector::parse(&self.resource.qualified(), labels, fields)
     }
 
-    /// The object of the body, with what the path says filled in.
+    /// Returns the object in the body, with its type, namespace and name filled in from the path.
     fn object(&self, name: &str) -> Result<Value, ApiError> {
         let mut object = self.body.clone();
         if !object.is_object() {
             return Err(ApiError::bad_request("the body must be an object"));
         }
         let (version, kind) = (self.resource.api_version(), &self.resource.kind);
-        for (field, own) in [("apiVersion", &version), ("kind", kind)] {
+        for (field, expected) in [("apiVersion", &version), ("kind", kind)] {
             let given = object[field].as_str().unwrap_or_default();
-            if !given.is_empty() && given != own {
+            if !given.is_empty() && given != expected {
                 return Err(ApiError::bad_request(format!(
-                    "the {field} in the data ({given}) does not match the expected {field} ({own})"
+                    "the {field} in the data ({given}) does not match the expected {field} ({expected})"
                 )));
             }
-            object[field] = json!(own);
+            object[field] = json!(expected);
         }
         let namespace = self.target.namespace.as_deref().unwrap_or_default();
         let meta = metadata(&mut object);
-        for (field, own) in [("namespace", namespace), ("name", name)] {
+        for (field, expected) in [("namespace", namespace), ("name", name)] {
             let given = meta[field].as_str().unwrap_or_default();
-            if !given.is_empty() && !own.is_empty() && given != own {
+            if !given.is_empty() && !expected.is_empty() && given != expected {
                 return Err(ApiError::bad_request(format!(
                     "the {field} of the provided object ({given}) does not match the {field} sent \
-                     on the request ({own})"
+                     on the request ({expected})"
                 )));
             }
-            if !own.is_empty() {
-                meta[field] = json!(own);
+            if !expected.is_empty() {
+                meta[field] = json!(expected);
             }
         }
         Ok(object)
     }
 }
 
-fn get(store: &Store, request: &Request<'_>) -> Result<Answer, ApiError> {
+fn get(store: &Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
     let key = request.key();
     let missing = || ApiError::not_found(&key.resource, &key.name);
-    store.get(&key).cloned().map(Answer::Object).ok_or_else(missing)
+    store.get(&key).cloned().map(Outcome::Object).ok_or_else(missing)
 }
 
-fn create(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
-    json_only(request.content_type)?;
+fn create(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
+    require_json(request.content_type)?;
     let mut object = request.object("")?;
     let mut key = request.key();
     let revision = store.revision();
@@ -205,19 +205,19 @@ fn create(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> 
         (name, _) => name.to_owned(),
     };
     meta["name"] = json!(key.name);
-    // A new pod is nobody's yet.
+    // A new pod starts as `Pending`, whatever status the client sent.
     if key.resource == "pods" {
         object["status"] = json!({"phase": "Pending"});
     }
     validate::name(&key.resource, &key.name)?;
-    in_namespace(store, request, &key)?;
+    check_namespace(store, request, &key)?;
     validate::defaults(request.resource, &mut object);
     validate::object(request.resource, &object)?;
-    store.create(key, object, request.now).map(Answer::Created)
+    store.create(key, object, request.now).map(Outcome::Created)
 }
 
-/// Namespaced objects only live in namespaces that are there.
-fn in_namespace(store: &Store, request: &Request<'_>, key: &Key) -> Result<(), ApiError> {
+/// Verifies that the namespace of a namespaced object exists.
+fn check_namespace(store: &Store, request: &Request<'_>, key: &Key) -> Result<(), ApiError> {
     if !request.resource.namespaced {
         return Ok(());
     }
@@ -228,7 +228,7 @@ fn in_namespace(store: &Store, request: &Request<'_>, key: &Key) -> Result<(), A
     }
 }
 
-/// Five letters and digits, as `generateName` appends.
+/// Returns the five-character suffix that is appended to `generateName`.
 fn suffix(revision: u64) -> String {
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut word = revision.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -240,8 +240,8 @@ fn suffix(revision: u64) -> String {
     (0..5).map(|_| letter()).collect()
 }
 
-fn update(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
-    json_only(request.content_type)?;
+fn update(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
+    require_json(request.content_type)?;
     let key = request.key();
     let object = request.object(&key.name)?;
     if request.resource.custom
@@ -253,49 +253,51 @@ fn update(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> 
     replace(store, request, key, object)
 }
 
-fn patch(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
+fn patch(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
     let key = request.key();
-    let style = Style::of(request.content_type)?;
-    if style == Style::Strategic && request.resource.custom {
+    let patch_type = PatchType::from_content_type(request.content_type)?;
+    if patch_type == PatchType::Strategic && request.resource.custom {
         return Err(ApiError::unsupported(request.content_type));
     }
-    if style == Style::Apply && request.query.text("fieldManager").is_empty() {
+    if patch_type == PatchType::Apply && request.query.text("fieldManager").is_empty() {
         let why = "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is \
                    required for apply patch";
         return Err(ApiError::bad_request(why));
     }
     let Some(old) = store.get(&key).map(Arc::clone) else {
-        if style != Style::Apply || request.target.subresource.is_some() {
+        if patch_type != PatchType::Apply || request.target.subresource.is_some() {
             return Err(ApiError::not_found(&key.resource, &key.name));
         }
         let object = request.object(&key.name)?;
         validate::name(&key.resource, &key.name)?;
-        in_namespace(store, request, &key)?;
+        check_namespace(store, request, &key)?;
         validate::object(request.resource, &object)?;
-        return store.create(key, object, request.now).map(Answer::Created);
+        return store.create(key, object, request.now).map(Outcome::Created);
     };
-    let mut object = patch::patched(&old, &request.body, style)?;
-    // A patch names the version it is based on only if it wants to be refused.
-    if request.body["metadata"]["resourceVersion"].is_null() && style != Style::Json {
+    let mut object = patch::apply_patch(&old, &request.body, patch_type)?;
+    // A patch is checked for conflicts only if it specifies a resource version.
+    if request.body["metadata"]["resourceVersion"].is_null() && patch_type != PatchType::Json {
         metadata(&mut object)["resourceVersion"] = json!("");
     }
-    let whole = Request { body: object, target: request.target, query: request.query, ..*request };
-    let object = whole.object(&key.name)?;
+    let patched =
+        Request { body: object, target: request.target, query: request.query, ..*request };
+    let object = patched.object(&key.name)?;
     replace(store, request, key, object)
 }
 
-/// Keeps `object`, or its status only, or all but its status.
+/// Stores `object`: only its status for a `/status` request, and otherwise everything except its
+/// status.
 fn replace(
     store: &mut Store,
     request: &Request<'_>,
     key: Key,
     mut object: Value,
-) -> Result<Answer, ApiError> {
+) -> Result<Outcome, ApiError> {
     let Some(old) = store.get(&key).map(Arc::clone) else {
         return Err(ApiError::not_found(&key.resource, &key.name));
     };
     if request.target.subresource.is_some() {
-        // Built-in types keep their spec, custom ones all but the status.
+        // Built-in types keep their spec. Custom resources keep everything except the status.
         if request.resource.custom {
             let version = object["metadata"]["resourceVersion"].take();
             object["metadata"] = old["metadata"].clone();
@@ -318,47 +320,47 @@ fn replace(
     }
     validate::defaults(request.resource, &mut object);
     validate::object(request.resource, &object)?;
-    store.update(key, object).map(Answer::Object)
+    store.update(key, object).map(Outcome::Object)
 }
 
-fn delete(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
+fn delete(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
     let key = request.key();
     let text = |field: &str| request.body["preconditions"][field].as_str();
     let in_body = request.body["gracePeriodSeconds"].as_u64();
     let grace = request.query.number("gracePeriodSeconds")?.or(in_body);
     let pod = store.get(&key).filter(|_| key.resource == "pods").map(Arc::clone);
-    // A pod on a node ends when its kubelet says so: by a DELETE without grace.
+    // A scheduled pod is removed only when its kubelet sends a DELETE with a zero grace period.
     if let Some(pod) = pod
         && !pod["spec"]["nodeName"].as_str().unwrap_or_default().is_empty()
         && grace != Some(0)
     {
-        return store.doom(key, request.now).map(Answer::Object);
+        return store.mark_terminating(key, request.now).map(Outcome::Object);
     }
-    let gone = store.delete(key.clone(), text("uid"), text("resourceVersion"), request.now)?;
+    let deleted = store.delete(key.clone(), text("uid"), text("resourceVersion"), request.now)?;
     if store.get(&key).is_some() {
-        return Ok(Answer::Object(gone));
+        return Ok(Outcome::Object(deleted));
     }
     if key.resource == "namespaces" {
         empty_namespace(store, &key.name, request.now);
     }
     let details = json!({
-        "name": key.name, "kind": request.resource.plural, "uid": gone["metadata"]["uid"],
+        "name": key.name, "kind": request.resource.plural, "uid": deleted["metadata"]["uid"],
         "group": request.resource.group,
     });
-    Ok(Answer::Done(json!({
+    Ok(Outcome::Status(json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success",
         "details": details,
     })))
 }
 
-/// What the namespace controller does, at once.
+/// Deletes all objects in a namespace, like the namespace controller but synchronously.
 fn empty_namespace(store: &mut Store, namespace: &str, now: &str) {
     for key in store.keys_in(namespace) {
         let _ = store.delete(key, None, None, now);
     }
 }
 
-fn delete_collection(store: &mut Store, request: &Request<'_>) -> Result<Answer, ApiError> {
+fn delete_collection(store: &mut Store, request: &Request<'_>) -> Result<Outcome, ApiError> {
     let key = request.key();
     let selector = request.selector()?;
     let found = store.list(&key.resource, &key.namespace, store.revision())?;
@@ -366,10 +368,10 @@ fn delete_collection(store: &mut Store, request: &Request<'_>) -> Result<Answer,
     for (key, _) in found.into_iter().filter(|(_, object)| selector.matches(object)) {
         items.push(store.delete(key, None, None, request.now)?);
     }
-    Ok(Answer::List { metadata: json!({"resourceVersion": store.revision().to_string()}), items })
+    Ok(Outcome::List { metadata: json!({"resourceVersion": store.revision().to_string()}), items })
 }
 
-fn json_only(content_type: &str) -> Result<(), ApiError> {
+fn require_json(content_type: &str) -> Result<(), ApiError> {
     match content_type.split(';').next().unwrap_or_default().trim() {
         "" | "application/json" => Ok(()),
         other => Err(ApiError::unsupported(other)),

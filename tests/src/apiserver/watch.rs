@@ -1,4 +1,4 @@
-//! WATCH: a stream of lines that follows the store.
+//! WATCH: streams changes of the store as newline-delimited events.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,59 +12,59 @@ use tokio::time::Instant;
 use super::catalog::Resource;
 use super::encode;
 use super::error::ApiError;
-use super::request::{Form, Query, Target};
+use super::request::{Query, Representation, Target};
 use super::selectors::Selector;
 use super::server::{Shared, lock};
 use super::store::{Event, Store, metadata};
 use super::verbs::Verb;
 
-/// Nobody watches for longer: real servers end watches after 30 to 60 minutes.
-const LONGEST: u64 = 3600;
-/// Between bookmarks, as real servers do it.
-const BOOKMARKS: Duration = Duration::from_secs(60);
+/// Maximum duration of a watch. Real servers close watches after 30 to 60 minutes.
+const MAX_WATCH_SECONDS: u64 = 3600;
+/// Interval between bookmarks, the same as in real servers.
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One open watch.
 pub(super) struct Watch {
     shared: Arc<Shared>,
     filter: Filter,
-    /// Everything up to here was looked at.
+    /// All events up to this revision have been processed.
     position: u64,
     pending: Vec<u8>,
     ended: bool,
     bookmarks: bool,
     deadline: Instant,
     changed: watch::Receiver<u64>,
-    marks: watch::Receiver<u64>,
-    cuts: watch::Receiver<u64>,
-    _open: Open,
+    bookmark_signal: watch::Receiver<u64>,
+    close_signal: watch::Receiver<u64>,
+    _open: OpenGuard,
 }
 
-/// Counts a watch as open, however it ends.
-struct Open(Arc<Shared>, String);
+/// Counts a watch as open until this guard is dropped.
+struct OpenGuard(Arc<Shared>, String);
 
-impl Open {
+impl OpenGuard {
     fn new(shared: &Arc<Shared>, resource: &str) -> Self {
-        *lock(&shared.ledger).watches.entry(resource.to_owned()).or_default() += 1;
+        *lock(&shared.stats).watches.entry(resource.to_owned()).or_default() += 1;
         Self(Arc::clone(shared), resource.to_owned())
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
-        if let Some(open) = lock(&self.0.ledger).watches.get_mut(&self.1) {
+        if let Some(open) = lock(&self.0.stats).watches.get_mut(&self.1) {
             *open -= 1;
         }
     }
 }
 
-/// What a watch is about. Pure.
+/// Selects and encodes the events of a watch. Does no I/O.
 pub(super) struct Filter {
     resource: Arc<Resource>,
     qualified: String,
     namespace: String,
     name: Option<String>,
     selector: Selector,
-    form: Form,
+    form: Representation,
 }
 
 impl Filter {
@@ -73,9 +73,9 @@ impl Filter {
         named && self.selector.matches(object)
     }
 
-    /// The line of an event, if this watch sees it. What stops being selected
-    /// is deleted for it, what begins to be is added.
-    fn line(&self, event: &Event) -> Option<Vec<u8>> {
+    /// Encodes an event if this watch should see it. An object that stops matching the selector
+    /// appears as DELETED, and one that starts matching appears as ADDED.
+    fn encode_event(&self, event: &Event) -> Option<Vec<u8>> {
         let within = event.key.resource == self.qualified
             && (self.namespace.is_empty() || event.key.namespace == self.namespace);
         if !within {
@@ -93,15 +93,15 @@ impl Filter {
                 ("DELETED", last)
             }
         };
-        Some(encode::line(kind, &encode::object(&object, self.form)))
+        Some(encode::watch_event(kind, &encode::object(&object, self.form)))
     }
 
-    /// Everything that is there, as if just added.
-    fn present(&self, store: &Store) -> Result<Vec<u8>, ApiError> {
+    /// Encodes all existing objects that match as ADDED events.
+    fn initial_events(&self, store: &Store) -> Result<Vec<u8>, ApiError> {
         let mut lines = Vec::new();
         for (_, object) in store.list(&self.qualified, &self.namespace, store.revision())? {
             if self.selects(&object) {
-                lines.extend(encode::line("ADDED", &encode::object(&object, self.form)));
+                lines.extend(encode::watch_event("ADDED", &encode::object(&object, self.form)));
             }
         }
         Ok(lines)
@@ -114,7 +114,7 @@ impl Watch {
         resource: &Arc<Resource>,
         target: &Target,
         query: &Query,
-        form: Form,
+        form: Representation,
     ) -> Result<Self, ApiError> {
         let qualified = resource.qualified();
         let (labels, fields) = (query.text("labelSelector"), query.text("fieldSelector"));
@@ -133,43 +133,44 @@ impl Watch {
             let why = "resourceVersionMatch is required with sendInitialEvents";
             return Err(ApiError::invalid("ListOptions.meta.k8s.io", "", why));
         }
-        let life = query.number("timeoutSeconds")?.filter(|s| *s > 0).unwrap_or(LONGEST);
+        let timeout =
+            query.number("timeoutSeconds")?.filter(|s| *s > 0).unwrap_or(MAX_WATCH_SECONDS);
         let changed = shared.changed.subscribe();
         let store = lock(&shared.store);
         let (mut pending, mut ended, mut position) = (Vec::new(), false, from);
         if initial || from == 0 {
             position = store.revision();
-            pending = filter.present(&store)?;
+            pending = filter.initial_events(&store)?;
             if initial && bookmarks {
                 pending.extend(encode::bookmark(resource, form, position, true));
             }
-        } else if let Err(error) = store.watchable(from) {
-            // Told inside the stream: the answer is 200 all the same.
-            pending = encode::line("ERROR", &error.status());
+        } else if let Err(error) = store.check_watchable(from) {
+            // The error is sent as an event in the stream, and the HTTP status is still 200.
+            pending = encode::watch_event("ERROR", &error.status());
             ended = true;
         }
         drop(store);
         Ok(Self {
-            _open: Open::new(shared, &filter.qualified),
+            _open: OpenGuard::new(shared, &filter.qualified),
             shared: Arc::clone(shared),
             filter,
             position,
             pending,
             ended,
             bookmarks,
-            deadline: Instant::now() + Duration::from_secs(life.min(LONGEST)),
+            deadline: Instant::now() + Duration::from_secs(timeout.min(MAX_WATCH_SECONDS)),
             changed,
-            marks: shared.marks.subscribe(),
-            cuts: shared.cuts.subscribe(),
+            bookmark_signal: shared.bookmark_signal.subscribe(),
+            close_signal: shared.close_signal.subscribe(),
         })
     }
 
-    /// The body of the answer.
+    /// Converts the watch into a streaming response body.
     pub(super) fn body(self) -> Body {
         let lines = futures_util::stream::unfold(self, |mut watch| async {
             let bytes = watch.next().await?;
-            let ledger = &watch.shared.ledger;
-            lock(ledger).sent(Verb::Watch, &watch.filter.qualified, bytes.len());
+            let stats = &watch.shared.stats;
+            lock(stats).record_bytes(Verb::Watch, &watch.filter.qualified, bytes.len());
             Some((Ok::<_, Infallible>(bytes), watch))
         });
         Body::from_stream(lines)
@@ -178,7 +179,7 @@ impl Watch {
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             if !self.ended {
-                self.look();
+                self.queue_new_events();
             }
             if !self.pending.is_empty() {
                 return Some(Bytes::from(std::mem::take(&mut self.pending)));
@@ -186,35 +187,35 @@ impl Watch {
             if self.ended {
                 return None;
             }
-            let regular = Instant::now() + BOOKMARKS;
+            let next_bookmark = Instant::now() + BOOKMARK_INTERVAL;
             tokio::select! {
                 _ = self.changed.changed() => {}
-                _ = self.cuts.changed() => return None,
-                _ = self.marks.changed() => self.mark(),
-                () = tokio::time::sleep_until(regular), if self.bookmarks => self.mark(),
+                _ = self.close_signal.changed() => return None,
+                _ = self.bookmark_signal.changed() => self.queue_bookmark(),
+                () = tokio::time::sleep_until(next_bookmark), if self.bookmarks => self.queue_bookmark(),
                 () = tokio::time::sleep_until(self.deadline) => {
-                    // So that whoever comes back need not start over.
-                    self.mark();
+                    // A final bookmark lets the client resume without relisting.
+                    self.queue_bookmark();
                     self.ended = true;
                 }
             }
         }
     }
 
-    fn look(&mut self) {
+    fn queue_new_events(&mut self) {
         self.changed.borrow_and_update();
         let store = lock(&self.shared.store);
         for event in store.since(self.position) {
-            if let Some(line) = self.filter.line(event) {
+            if let Some(line) = self.filter.encode_event(event) {
                 self.pending.extend(line);
             }
         }
         self.position = self.position.max(store.revision());
     }
 
-    fn mark(&mut self) {
+    fn queue_bookmark(&mut self) {
         if self.bookmarks {
-            self.look();
+            self.queue_new_events();
             let Filter { resource, form, .. } = &self.filter;
             self.pending.extend(encode::bookmark(resource, *form, self.position, false));
         }

@@ -1,4 +1,4 @@
-//! The process in the pods of the end-to-end tests.
+//! The server that runs in the pods of the end-to-end tests.
 //!
 //! `e2e-server serve HTTP_PORT UDP_PORT` answers `GET /hostname` with the host name, `GET /clientip`
 //! with the client's address and port, and every UDP datagram with the host name.
@@ -35,12 +35,12 @@ fn start_servers(http_port: u16, udp_port: u16) -> Result<()> {
     let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, http_port))?;
     thread::spawn(move || {
         loop {
-            log_error(answer_datagram(&socket));
+            log_error(handle_datagram(&socket));
         }
     });
     thread::spawn(move || {
         for stream in listener.incoming() {
-            thread::spawn(|| log_error(stream.and_then(|stream| answer_request(&stream))));
+            thread::spawn(|| log_error(stream.and_then(|stream| handle_request(&stream))));
         }
     });
     Ok(())
@@ -56,12 +56,12 @@ fn hostname() -> io::Result<String> {
     Ok(nix::unistd::gethostname()?.to_string_lossy().into_owned())
 }
 
-fn answer_datagram(socket: &UdpSocket) -> io::Result<()> {
+fn handle_datagram(socket: &UdpSocket) -> io::Result<()> {
     let (_, client) = socket.recv_from(&mut [0; 512])?;
     socket.send_to(hostname()?.as_bytes(), client).map(drop)
 }
 
-fn answer_request(mut stream: &TcpStream) -> io::Result<()> {
+fn handle_request(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     let mut lines = BufReader::new(stream.take(MAX_REQUEST_BYTES)).lines();
     let Some(request) = lines.next().transpose()? else { return Ok(()) };

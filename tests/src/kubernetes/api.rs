@@ -1,4 +1,4 @@
-//! etcd and kube-apiserver.
+//! Runs etcd and kube-apiserver.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -11,115 +11,116 @@ use weft_lab::netns::Netns;
 
 use super::binaries::Binaries;
 use super::family::Family;
-use super::home::Home;
 use super::kubectl::{Kubectl, kubeconfig, write_json};
 use super::process::Process;
+use super::test_env::TestEnv;
 
-/// How long it may take to get ready; about six seconds on two processors.
-const READY: Duration = Duration::from_secs(90);
-/// Where nothing else listens: those of the API server, of etcd for clients, of etcd for peers.
+/// Maximum time to become ready. Startup takes about 6 s on two cores.
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
+/// Ports to use in a dedicated namespace: API server, etcd client and etcd peer.
 pub const PORTS: [u16; 3] = [6443, 2379, 2380];
-/// The user that may do everything.
+/// Name of the cluster admin user.
 pub const ADMIN: &str = "admin";
 
-/// An API server with its own etcd; ends when dropped.
+/// An API server with its own etcd. Stops on drop.
 ///
-/// It runs with RBAC, and without controllers: nothing happens to an object
-/// unless the test does it. Service accounts have no token secrets, but real
-/// tokens can be asked for: [`Kubectl::service_account_token`].
+/// It runs with RBAC but without controllers, so objects change only when the test changes them.
+/// Service accounts have no token Secrets, but [`Kubectl::service_account_token`] requests real
+/// tokens.
 #[derive(Debug)]
 pub struct ApiServer {
     server: Server,
-    // After the server: processes end before their files go.
-    home: Home,
+    // Declared after `server`, so that the processes exit before their files are removed.
+    env: TestEnv,
 }
 
 impl ApiServer {
-    /// Starts one on the loopback address of this machine.
+    /// Starts a server on this machine's loopback address.
     pub fn start() -> Result<Self> {
         let ports = [free_port()?, free_port()?, free_port()?];
         Self::with(None, Ipv4Addr::LOCALHOST.into(), ports)
     }
 
-    /// Starts one inside a namespace, at an address of it, port 6443.
+    /// Starts a server in `netns` on `address`, port 6443.
     pub fn start_in(netns: &Netns, address: IpAddr) -> Result<Self> {
         Self::with(Some(netns.clone()), address, PORTS)
     }
 
     fn with(netns: Option<Netns>, address: IpAddr, ports: [u16; 3]) -> Result<Self> {
-        let home = Home::new()?;
-        let services = Family::of(address).services().to_owned();
+        let env = TestEnv::new()?;
+        let services = Family::of(address).service_cidr().to_owned();
         let spec = Spec { netns, address, listen: address, services, ports, controllers: false };
-        let mut server = Server::new(Binaries::api()?, home.directory("api")?, spec)?;
+        let mut server = Server::new(Binaries::api()?, env.directory("api")?, spec)?;
         server.start()?;
-        Ok(Self { server, home })
+        Ok(Self { server, env })
     }
 
-    /// `https://ADDRESS:PORT`.
+    /// Returns `https://ADDRESS:PORT`.
     pub fn url(&self) -> String {
         self.server.url()
     }
 
-    /// The bearer token of a user who may do everything.
+    /// Returns the bearer token of the cluster admin.
     pub fn token(&self) -> String {
         self.server.token(ADMIN)
     }
 
-    /// PEM file of the authority that signed the server's certificate.
+    /// Returns the path of the PEM file with the CA that signed the server's certificate.
     pub fn certificate(&self) -> PathBuf {
         self.server.certificate()
     }
 
-    /// kubectl of that user: `apply`, `get`, `delete`, `post`.
+    /// Returns a kubectl that authenticates as the cluster admin.
     pub fn kubectl(&self) -> Result<Kubectl> {
         self.server.kubectl(ADMIN, &self.server.token(ADMIN))
     }
 
-    /// kubectl of whom `token` belongs to; `name` is for its file.
+    /// Returns a kubectl that authenticates with `token`. `name` is used for the path of its
+    /// kubeconfig.
     pub fn kubectl_as(&self, name: &str, token: &str) -> Result<Kubectl> {
         self.server.kubectl(name, token)
     }
 
-    /// `kill -9` of the API server; etcd goes on.
+    /// Kills the API server with SIGKILL. etcd keeps running.
     pub fn kill(&mut self) {
         self.server.kill();
     }
 
-    /// Starts it again, with everything it had.
+    /// Starts the API server again with its existing data.
     pub fn restart(&mut self) -> Result<Duration> {
         self.server.start()
     }
 
-    /// Where its logs and files are.
+    /// Returns the directory with the server's logs and files.
     pub fn directory(&self) -> &Path {
-        self.home.disk()
+        self.env.data_dir()
     }
 }
 
-/// Where a server runs.
+/// Configuration of a server.
 #[derive(Debug, Clone)]
 pub(crate) struct Spec {
     pub(crate) netns: Option<Netns>,
-    /// Where clients find it.
+    /// Address that clients connect to.
     pub(crate) address: IpAddr,
-    /// Where it listens: there, or at all addresses.
+    /// Bind address: either `address` or the wildcard address.
     pub(crate) listen: IpAddr,
-    /// Ranges of services, one of each family.
+    /// Service CIDRs, one per address family.
     pub(crate) services: String,
-    /// Of the API server, of etcd for clients, of etcd for peers.
+    /// Ports: API server, etcd client and etcd peer.
     pub(crate) ports: [u16; 3],
-    /// Whether the controllers run: without them no pod gets an account.
+    /// Whether the controllers run. Without them, pods get no service account.
     pub(crate) controllers: bool,
 }
 
-/// The two programs, without a home of their own.
+/// The etcd and kube-apiserver processes, in a directory that the caller owns.
 #[derive(Debug)]
 pub(crate) struct Server {
     binaries: Binaries,
     directory: PathBuf,
     spec: Spec,
     secret: String,
-    // The API server ends before its store.
+    // Declared before `etcd`, so that the API server stops first.
     api: Option<Process>,
     etcd: Option<Process>,
 }
@@ -129,18 +130,18 @@ impl Server {
         let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned();
         let server = Self { binaries, directory, spec, secret: uuid, api: None, etcd: None };
         let key = server.path("service-accounts.key");
-        let made = Command::new("openssl")
+        let output = Command::new("openssl")
             .args(["genrsa", "-out"])
             .arg(&key)
             .arg("2048")
             .output()
             .context("cannot run openssl: install it")?;
-        ensure!(made.status.success(), "openssl: {}", String::from_utf8_lossy(&made.stderr));
+        ensure!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
         let mut users = server.user(ADMIN, "system:masters");
-        for part in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
-            users.push_str(&server.user(&format!("system:{part}"), ""));
+        for component in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
+            users.push_str(&server.user(&format!("system:{component}"), ""));
         }
-        // Nodes that may ever join: the file is read once.
+        // List every node that may join later, because the API server reads this file only once.
         for number in 1..=16 {
             users.push_str(&server.user(&format!("system:node:n{number}"), "system:nodes"));
         }
@@ -157,7 +158,7 @@ impl Server {
         self.directory.join(name)
     }
 
-    /// The token of a user.
+    /// Returns a user's bearer token.
     pub(crate) fn token(&self, user: &str) -> String {
         format!("{}-{}", user.replace(':', "-"), self.secret)
     }
@@ -180,7 +181,7 @@ impl Server {
         self.api = None;
     }
 
-    /// Starts what does not run, and waits until it serves.
+    /// Starts the processes that are not running and waits until the API is ready.
     pub(crate) fn start(&mut self) -> Result<Duration> {
         let start = Instant::now();
         if self.etcd.is_none() {
@@ -196,19 +197,19 @@ impl Server {
             self.api = Some(self.start_api()?);
         }
         let kubectl = self.kubectl(ADMIN, &self.token(ADMIN))?;
-        let mut ended = None;
-        kubectl.wait("the API server", READY, || {
+        let mut exit_error = None;
+        kubectl.wait("the API server", READY_TIMEOUT, || {
             let parts = [&mut self.etcd, &mut self.api];
-            ended = parts.into_iter().flatten().find_map(|part| part.check().err());
-            if ended.is_some() {
+            exit_error = parts.into_iter().flatten().find_map(|part| part.check().err());
+            if exit_error.is_some() {
                 return Ok(true);
             }
             kubectl.run(&["get", "--raw", "/readyz"])?;
-            // Roles are made after it says so.
+            // The default RBAC roles are created after `/readyz` succeeds.
             kubectl.run(&["get", "clusterrolebinding", "system:node-proxier"])?;
             Ok(true)
         })?;
-        match ended {
+        match exit_error {
             Some(error) => Err(error),
             None => Ok(start.elapsed()),
         }
@@ -241,8 +242,8 @@ impl Server {
         Process::start(self.spec.netns.as_ref(), &self.path("kube-apiserver.log"), &argv, &[])
     }
 
-    /// kube-controller-manager or kube-scheduler, beside the API server.
-    pub(crate) fn start_part(&self, name: &str, more: &[String]) -> Result<Process> {
+    /// Starts kube-controller-manager or kube-scheduler in the API server's namespace.
+    pub(crate) fn start_component(&self, name: &str, extra_args: &[String]) -> Result<Process> {
         let user = format!("system:{name}");
         let file = self.path(&format!("{name}.kubeconfig"));
         write_json(&file, &kubeconfig(&self.url(), &self.certificate(), &self.token(&user)))?;
@@ -253,7 +254,7 @@ impl Server {
             "--kube-api-qps=200".to_owned(),
             "--kube-api-burst=400".to_owned(),
         ];
-        argv.extend_from_slice(more);
+        argv.extend_from_slice(extra_args);
         let log = self.path(&format!("{name}.log"));
         Process::start(self.spec.netns.as_ref(), &log, &argv, &[])
     }
@@ -276,7 +277,7 @@ pub(super) fn start_etcd(
         format!("--listen-peer-urls={peer}"),
         format!("--initial-advertise-peer-urls={peer}"),
         format!("--initial-cluster=default={peer}"),
-        // Nothing here has to outlive the machine.
+        // The data does not need to survive a machine crash.
         "--unsafe-no-fsync".to_owned(),
         "--logger=zap".to_owned(),
         "--log-level=warn".to_owned(),
@@ -284,7 +285,7 @@ pub(super) fn start_etcd(
     Process::start(netns, &directory.join("etcd.log"), &argv, &[])
 }
 
-/// A port that was free a moment ago.
+/// Returns a port that was free a moment ago.
 fn free_port() -> Result<u16> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }

@@ -1,5 +1,5 @@
-//! The binaries of a cluster: those in the directory that `make e2e KUBERNETES=…` names, and
-//! otherwise those that `tests/kubernetes/build` installs.
+//! Locates the Kubernetes binaries: first in the directory given by `make e2e KUBERNETES=…`, then
+//! where `tests/kubernetes/build` installs them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ const OLDEST_VERSION: &str = "1.20.2";
 /// Holds `1.34`, `1.20`, or a directory with some or all binaries of another version.
 const CHOICE_VARIABLE: &str = "WEFT_KUBERNETES";
 
-const API: &[&str] = &["etcd", "kube-apiserver", "kubectl"];
-const OTHERS: &[&str] = &[
+const API_BINARIES: &[&str] = &["etcd", "kube-apiserver", "kubectl"];
+const CLUSTER_BINARIES: &[&str] = &[
     "containerd",
     "containerd-shim-runc-v2",
     "ctr",
@@ -28,30 +28,30 @@ const OTHERS: &[&str] = &[
     "kube-proxy",
 ];
 /// Needed only by clusters that kubeadm sets up.
-const KUBEADM: &[&str] = &["kubeadm", "helm", "coredns"];
+const KUBEADM_BINARIES: &[&str] = &["kubeadm", "helm", "coredns"];
 
-/// Where the programs are.
+/// The locations of the Kubernetes binaries.
 #[derive(Debug, Clone)]
 pub struct Binaries {
-    /// The first one that has a program counts.
+    /// Search path. The first directory that contains a binary wins.
     directories: Vec<PathBuf>,
     names: Vec<&'static str>,
 }
 
 impl Binaries {
-    /// What an API server needs.
+    /// Locates the binaries for an API server.
     pub fn api() -> Result<Self> {
-        Self::with(API, " --api-only")
+        Self::with(API_BINARIES, " --api-only")
     }
 
-    /// What a whole cluster needs.
+    /// Locates the binaries for a full cluster.
     pub fn all() -> Result<Self> {
-        Self::with(&[API, OTHERS].concat(), "")
+        Self::with(&[API_BINARIES, CLUSTER_BINARIES].concat(), "")
     }
 
-    /// The binaries for a cluster that kubeadm sets up.
+    /// Locates the binaries for a cluster that kubeadm sets up.
     pub fn with_kubeadm() -> Result<Self> {
-        Self::with(&[API, OTHERS, KUBEADM].concat(), "")
+        Self::with(&[API_BINARIES, CLUSTER_BINARIES, KUBEADM_BINARIES].concat(), "")
     }
 
     fn with(names: &[&'static str], option: &str) -> Result<Self> {
@@ -67,31 +67,33 @@ impl Binaries {
         };
         let built = cache.join(format!("kubernetes-{version}/bin"));
         let directories = named.into_iter().chain([built.clone()]).collect();
-        let own = Self { directories, names: names.to_vec() };
+        let binaries = Self { directories, names: names.to_vec() };
         for name in names {
-            if !own.path(name).is_file() {
-                // A skip would look like a pass.
+            if !binaries.path(name).is_file() {
+                // Fail rather than skip, because a skipped test looks like a pass.
                 bail!("no {name} in {}: run tests/kubernetes/build{option}", built.display());
             }
         }
-        Ok(own)
+        Ok(binaries)
     }
 
-    /// One program.
+    /// Returns the path of a binary.
     pub fn path(&self, name: &str) -> PathBuf {
-        let places: Vec<_> = self.directories.iter().map(|place| place.join(name)).collect();
-        let found = places.iter().find(|path| path.is_file());
-        found.or(places.last()).cloned().unwrap_or_default()
+        let candidates: Vec<_> =
+            self.directories.iter().map(|directory| directory.join(name)).collect();
+        let found = candidates.iter().find(|path| path.is_file());
+        found.or(candidates.last()).cloned().unwrap_or_default()
     }
 
-    /// One directory that has them all: the only one there is, or `into`, which gets them.
-    pub(crate) fn gathered(&self, into: impl FnOnce() -> Result<PathBuf>) -> Result<PathBuf> {
+    /// Returns one directory that contains all binaries. If the search path has several
+    /// directories, links or copies the binaries into the one that `into` returns.
+    pub(crate) fn collect_into(&self, into: impl FnOnce() -> Result<PathBuf>) -> Result<PathBuf> {
         if let [only] = self.directories.as_slice() {
             return Ok(only.clone());
         }
         let directory = into()?;
         for name in &self.names {
-            // What a link points at; the link itself leads nowhere inside a node.
+            // Resolve symlinks, which would dangle inside a node.
             let from = fs::canonicalize(self.path(name))?;
             let to = directory.join(name);
             fs::hard_link(&from, &to)
@@ -101,28 +103,28 @@ impl Binaries {
         Ok(directory)
     }
 
-    /// The version that a program says it has.
+    /// Returns the version that a binary reports.
     pub fn version(&self, name: &str) -> Result<Version> {
         let path = self.path(name);
         let output = Command::new(&path).arg("--version").output();
         let output = output.with_context(|| format!("cannot run {}", path.display()))?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        Version::read(&said).with_context(|| format!("{name} --version says: {said}"))
+        let reported = String::from_utf8_lossy(&output.stdout);
+        Version::parse(&reported).with_context(|| format!("{name} --version says: {reported}"))
     }
 }
 
-/// Of a program.
+/// The version of a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// Major and minor version, to be compared.
+    /// Major and minor version, for comparisons.
     pub number: (u32, u32),
-    /// As people write it: `1.36.2`.
+    /// Full version, such as `1.36.2`.
     pub text: String,
 }
 
 impl Version {
-    fn read(said: &str) -> Option<Self> {
-        said.split_whitespace().find_map(|word| {
+    fn parse(reported: &str) -> Option<Self> {
+        reported.split_whitespace().find_map(|word| {
             let word = word.strip_prefix('v').unwrap_or(word);
             let end = word.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(word.len());
             let mut parts = word[..end].split('.');
@@ -137,16 +139,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_say_their_version_in_many_ways() {
-        for (said, number, text) in [
+    fn parses_the_version_output_of_each_binary() {
+        for (reported, number, text) in [
             ("Kubernetes v1.36.2\n", (1, 36), "1.36.2"),
             ("etcd Version: 3.5.30\nGit SHA: x\nGo Version: go1.26.4\n", (3, 5), "3.5.30"),
             ("containerd github.com/containerd/containerd/v2 2.1.9+unknown \n", (2, 1), "2.1.9"),
             ("containerd github.com/containerd/containerd 1.6.20~ds1 x\n", (1, 6), "1.6.20"),
             ("Kubernetes v1.37.0-alpha.1\n", (1, 37), "1.37.0"),
         ] {
-            assert_eq!(Version::read(said), Some(Version { number, text: text.to_owned() }));
+            assert_eq!(Version::parse(reported), Some(Version { number, text: text.to_owned() }));
         }
-        assert_eq!(Version::read("nothing"), None);
+        assert_eq!(Version::parse("nothing"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A whole cluster: control plane and nodes, each in its own namespaces.
+//! A full Kubernetes cluster: a control plane and nodes, each in its own namespaces.
 
 mod kubeadm;
 
@@ -13,43 +13,43 @@ use weft_lab::netns::Netns;
 
 use super::api::{ADMIN, PORTS, Server, Spec};
 use super::binaries::Binaries;
-use super::family::{Family, joined};
-use super::home::Home;
+use super::family::{Family, join_families};
 use super::images;
 use super::kubectl::{Kubectl, list, text};
 use super::node::{self, KubeNode};
 use super::options::Options;
 use super::process::{Process, tail};
+use super::test_env::TestEnv;
 
 const BRIDGE: &str = "br0";
 const RUN_BY_KUBEADM: &str = "kubeadm runs the control plane of this cluster";
-/// How long nodes may take to register.
-const REGISTER: Duration = Duration::from_secs(120);
+/// Maximum time for the nodes to register.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A cluster without a pod network: nodes are not ready until one is installed.
+/// A cluster without a CNI plugin. Its nodes are not ready until one is installed.
 #[derive(Debug)]
 pub struct KubeCluster {
     nodes: Vec<KubeNode>,
-    parts: Vec<Process>,
+    components: Vec<Process>,
     /// `None` if kubeadm runs the control plane on the first node.
     server: Option<Server>,
     netns: Netns,
     kubectl: Kubectl,
     binaries: Binaries,
-    /// All of them, as the nodes see them.
-    programs: PathBuf,
+    /// The directory with all binaries that is exposed to the nodes.
+    bin_dir: PathBuf,
     options: Options,
     logs: Option<PathBuf>,
-    // Last: files go when nothing uses them.
-    home: Home,
+    // Declared last, so that the files are removed after everything that uses them.
+    env: TestEnv,
 }
 
 impl KubeCluster {
-    /// Starts a control plane and `nodes` nodes. `archives` are images that all
-    /// nodes have from the start. Waits until the nodes have registered.
+    /// Starts a control plane and `nodes` nodes, and waits until the nodes have registered.
+    /// `archives` are images to preload on all nodes.
     pub fn start(nodes: u8, archives: &[PathBuf]) -> Result<Self> {
         let binaries = Binaries::all()?;
-        let options = Options::chosen(&binaries)?;
+        let options = Options::from_env(&binaries)?;
         let mut cluster = Self::prepare(binaries, options, archives)?;
         let families = cluster.families();
         let spec = Spec {
@@ -57,10 +57,10 @@ impl KubeCluster {
             address: families[0].control_plane(),
             listen: match families {
                 [only] => only.control_plane(),
-                // IPv4 as well.
-                _ => Family::V6.any(),
+                // The IPv6 wildcard address also accepts IPv4.
+                _ => Family::V6.unspecified(),
             },
-            services: joined(families, Family::services),
+            services: join_families(families, Family::service_cidr),
             ports: PORTS,
             controllers: true,
         };
@@ -69,7 +69,7 @@ impl KubeCluster {
         server.start()?;
         cluster.kubectl = server.kubectl(ADMIN, &server.token(ADMIN))?;
         cluster.server = Some(server);
-        cluster.start_parts()?;
+        cluster.start_components()?;
         for _ in 0..nodes {
             cluster.add_node()?;
         }
@@ -79,48 +79,48 @@ impl KubeCluster {
 
     /// Creates the images and the underlay. The cluster has no control plane and no nodes yet.
     fn prepare(binaries: Binaries, options: Options, archives: &[PathBuf]) -> Result<Self> {
-        let home = Home::new()?;
-        let programs = binaries.gathered(|| home.directory("programs"))?;
-        let images = home.directory("images")?;
+        let env = TestEnv::new()?;
+        let bin_dir = binaries.collect_into(|| env.directory("programs"))?;
+        let images = env.directory("images")?;
         images::build(&binaries, &images)?;
         for archive in archives {
             let name = archive.file_name().context("an image archive without a name")?;
             fs::copy(archive, images.join(name))
                 .with_context(|| format!("no image archive {}", archive.display()))?;
         }
-        let netns = home.netns("cp");
+        let netns = env.netns("cp");
         netns.create()?;
         let mut lines = format!("link add {BRIDGE} type bridge\nlink set {BRIDGE} up\n");
         for family in options.families {
-            lines += &family.add(family.control_plane(), BRIDGE);
+            lines += &family.addr_add_line(family.control_plane(), BRIDGE);
         }
         netns.ip(&lines)?;
-        let kubeconfig = home.directory("control-plane")?.join("admin.conf");
+        let kubeconfig = env.directory("control-plane")?.join("admin.conf");
         let kubectl = Kubectl::new(binaries.path("kubectl"), kubeconfig, Some(netns.clone()));
         Ok(Self {
             nodes: Vec::new(),
-            parts: Vec::new(),
+            components: Vec::new(),
             server: None,
             netns,
             kubectl,
             binaries,
-            programs,
+            bin_dir,
             options,
             logs: log_directory(),
-            home,
+            env,
         })
     }
 
-    /// The directory with the control plane's data and logs.
+    /// Returns the directory with the control plane's data and logs.
     fn control_plane_files(&self) -> Result<PathBuf> {
-        self.home.directory("control-plane")
+        self.env.directory("control-plane")
     }
 
     fn server(&self) -> Result<&Server> {
         self.server.as_ref().context(RUN_BY_KUBEADM)
     }
 
-    fn start_parts(&mut self) -> Result<()> {
+    fn start_components(&mut self) -> Result<()> {
         let server = self.server()?;
         let key = server.path("service-accounts.key");
         let manager = [
@@ -128,26 +128,26 @@ impl KubeCluster {
             format!("--service-account-private-key-file={}", key.display()),
             format!("--root-ca-file={}", server.certificate().display()),
         ];
-        self.parts = vec![
-            server.start_part("kube-controller-manager", &manager)?,
-            server.start_part("kube-scheduler", &[])?,
+        self.components = vec![
+            server.start_component("kube-controller-manager", &manager)?,
+            server.start_component("kube-scheduler", &[])?,
         ];
         Ok(())
     }
 
-    /// Boots one more node; does not wait for it.
+    /// Starts booting one more node without waiting for it.
     pub fn add_node(&mut self) -> Result<&mut KubeNode> {
         let number = u8::try_from(self.nodes.len() + 1)?;
         let name = format!("n{number}");
         let spec = node::Spec {
             number,
-            netns: self.home.netns(&name),
-            cgroup: self.home.cgroup(&name),
-            disk: self.home.directory(&format!("nodes/{name}"))?,
-            binaries: self.programs.clone(),
+            netns: self.env.netns(&name),
+            cgroup: self.env.cgroup(&name),
+            disk: self.env.directory(&format!("nodes/{name}"))?,
+            binaries: self.bin_dir.clone(),
             kubelet: self.binaries.version("kubelet")?,
             proxy: self.options.proxy.clone(),
-            images: self.home.directory("images")?,
+            images: self.env.directory("images")?,
             underlay: self.netns.clone(),
             bridge: BRIDGE.to_owned(),
             families: self.options.families,
@@ -165,68 +165,69 @@ impl KubeCluster {
         Ok(node)
     }
 
-    /// Waits until all nodes have booted, and are known to the API server.
+    /// Waits until all nodes have booted and registered with the API server.
     pub fn wait_registered(&mut self) -> Result<Duration> {
         for node in &mut self.nodes {
             node.wait_booted()?;
         }
         let count = self.nodes.len();
         self.kubectl
-            .wait(&format!("{count} registered nodes"), REGISTER, || {
+            .wait(&format!("{count} registered nodes"), REGISTRATION_TIMEOUT, || {
                 Ok(self.kubectl.items(&["nodes"])?.len() >= count)
             })
             .with_context(|| self.log_tails())
     }
 
-    /// The API, as a user who may do everything.
+    /// Returns a kubectl that authenticates as the cluster admin.
     pub fn kubectl(&self) -> &Kubectl {
         &self.kubectl
     }
 
-    /// Another identity: the token may be that of a service account.
+    /// Returns a kubectl that authenticates with `token`, for example that of a service account.
     pub fn kubectl_as(&self, name: &str, token: &str) -> Result<Kubectl> {
         self.server()?.kubectl(name, token)
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counted from 1.
     pub fn node(&self, number: usize) -> &KubeNode {
         &self.nodes[number - 1]
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counted from 1.
     pub fn node_mut(&mut self, number: usize) -> &mut KubeNode {
         &mut self.nodes[number - 1]
     }
 
-    /// All nodes.
+    /// Returns all nodes.
     pub fn nodes(&self) -> &[KubeNode] {
         &self.nodes
     }
 
-    /// The node of that name.
+    /// Returns the node with this name.
     pub fn node_named(&self, name: &str) -> Result<&KubeNode> {
         let node = self.nodes.iter().find(|node| node.name() == name);
         node.with_context(|| format!("no node {name}"))
     }
 
-    /// Where the control plane is: to the nodes, a host of the outside world.
+    /// Returns the control plane's namespace, which is an external host from the nodes' point of
+    /// view.
     pub fn outside(&self) -> &Netns {
         &self.netns
     }
 
-    /// The address families of nodes, services and pods.
+    /// Returns the address families of nodes, Services and pods.
     pub fn families(&self) -> &'static [Family] {
         self.options.families
     }
 
-    /// The API server's own address of that family.
+    /// Returns the API server's real (not Service) address in `family`.
     pub fn api(&self, family: Family) -> SocketAddr {
         let host = if self.server.is_some() { family.control_plane() } else { family.node(1) };
         SocketAddr::new(host, PORTS[0])
     }
 
-    /// What it consists of, with versions.
-    pub fn made_of(&self) -> Result<String> {
+    /// Returns a description of the cluster's components and their versions.
+    pub fn describe_versions(&self) -> Result<String> {
         let version = |name: &str| Ok::<_, anyhow::Error>(self.binaries.version(name)?.text);
         Ok(format!(
             "Kubernetes {}, containerd {}, etcd {}, kube-proxy {} with {}, {}",
@@ -235,33 +236,33 @@ impl KubeCluster {
             version("etcd")?,
             version("kube-proxy")?,
             self.options.proxy,
-            joined(self.options.families, |family| family),
+            join_families(self.options.families, |family| family),
         ))
     }
 
     /// Imports an image with the netfilter tools and `files` on all nodes.
     pub(super) fn import_image(&self, reference: &str, files: &[(String, PathBuf)]) -> Result<()> {
         let files = [images::netfilter_tools()?.as_slice(), files].concat();
-        let directory = self.home.directory("images")?;
+        let directory = self.env.directory("images")?;
         let archive = images::archive(&self.binaries, &directory, reference, &files, &[])?;
-        let inside = format!("/images/{archive}");
+        let path_on_node = format!("/images/{archive}");
         for node in &self.nodes {
-            node.exec(&["ctr", "--namespace=k8s.io", "images", "import", &inside])?;
+            node.exec(&["ctr", "--namespace=k8s.io", "images", "import", &path_on_node])?;
         }
         Ok(())
     }
 
-    /// Where everything of this cluster is.
+    /// Returns the directory with all files of this cluster.
     pub fn directory(&self) -> &Path {
-        self.home.disk()
+        self.env.data_dir()
     }
 
-    /// A namespace of this cluster; it goes with the cluster.
+    /// Returns a namespace that is removed together with the cluster.
     pub fn netns(&self, part: &str) -> Netns {
-        self.home.netns(part)
+        self.env.netns(part)
     }
 
-    /// `kill -9` of the API server. Its store goes on.
+    /// Kills the API server with SIGKILL. etcd keeps running.
     pub fn kill_api(&mut self) -> Result<()> {
         self.server.as_mut().context(RUN_BY_KUBEADM)?.kill();
         Ok(())
@@ -270,16 +271,16 @@ impl KubeCluster {
     /// Starts the API server again. Also restarts the controllers and kube-proxy, whose watches would
     /// back off for up to two minutes and leave services stale meanwhile.
     pub fn restart_api(&mut self) -> Result<Duration> {
-        let took = self.server.as_mut().context(RUN_BY_KUBEADM)?.start()?;
-        self.parts.clear();
-        self.start_parts()?;
+        let elapsed = self.server.as_mut().context(RUN_BY_KUBEADM)?.start()?;
+        self.components.clear();
+        self.start_components()?;
         for node in &self.nodes {
             node.exec(&["pkill", "-x", "kube-proxy"])?;
         }
-        Ok(took)
+        Ok(elapsed)
     }
 
-    /// Nodes whose condition `Ready` is true.
+    /// Returns the names of the nodes whose `Ready` condition is true.
     pub fn ready(&self) -> Result<Vec<String>> {
         let nodes = self.kubectl.items(&["nodes"])?;
         Ok(nodes
@@ -290,10 +291,10 @@ impl KubeCluster {
     }
 
     /// Waits until all nodes are ready.
-    pub fn wait_ready(&self, patience: Duration) -> Result<Duration> {
+    pub fn wait_ready(&self, timeout: Duration) -> Result<Duration> {
         let count = self.nodes.len();
         self.kubectl
-            .wait(&format!("{count} ready nodes"), patience, || {
+            .wait(&format!("{count} ready nodes"), timeout, || {
                 let ready = self.ready()?;
                 ensure!(ready.len() == count, "ready: {ready:?}");
                 Ok(true)
@@ -301,7 +302,7 @@ impl KubeCluster {
             .with_context(|| self.log_tails())
     }
 
-    /// The last lines of all logs.
+    /// Returns the last lines of all logs.
     pub fn log_tails(&self) -> String {
         let names = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
         let logs = |server: &Server| names.map(|name| tail(&server.path(&format!("{name}.log"))));
@@ -310,7 +311,7 @@ impl KubeCluster {
         tails.join("\n")
     }
 
-    /// Copies all logs to where they outlive the cluster; says where.
+    /// Copies all logs to a directory that outlives the cluster, and returns its path.
     pub fn save_logs(&self) -> Result<PathBuf> {
         let logs = self.logs.clone().context("no directory for logs")?;
         let _ = fs::remove_dir_all(&logs);
@@ -318,7 +319,7 @@ impl KubeCluster {
         for node in &self.nodes {
             let target = logs.join(node.name());
             copy_logs(&node.file("var/log"), &target)?;
-            // Logs of containers: namespace_pod_uid/container/count.log.
+            // Container logs are in `namespace_pod_uid/container/count.log`.
             let pods = node.file("var/log/pods");
             for pod in fs::read_dir(&pods).into_iter().flatten().flatten() {
                 for container in fs::read_dir(pod.path()).into_iter().flatten().flatten() {
@@ -334,7 +335,7 @@ impl KubeCluster {
     }
 }
 
-/// Status of a condition of an object.
+/// Returns the status of an object's condition, or an empty string if it is absent.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
     list(object, "/status/conditions")
         .iter()
@@ -353,10 +354,10 @@ fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// `target/weft-logs/kubernetes/TEST`.
+/// Returns `target/weft-logs/kubernetes/TEST`.
 fn log_directory() -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?;
-    let target = own.ancestors().find(|path| path.ends_with("target"))?;
+    let current_exe = std::env::current_exe().ok()?;
+    let target = current_exe.ancestors().find(|path| path.ends_with("target"))?;
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("cluster").replace("::", ".");
     Some(target.join("weft-logs/kubernetes").join(name))
@@ -368,7 +369,7 @@ impl Drop for KubeCluster {
             Ok(logs) => eprintln!("logs of the cluster: {}", logs.display()),
             Err(error) => eprintln!("the cluster's logs are lost: {error:#}"),
         }
-        // Nodes at the same time: each takes seconds.
+        // Power off the nodes in parallel, because each takes seconds.
         std::thread::scope(|scope| {
             for mut node in self.nodes.drain(..) {
                 scope.spawn(move || drop(node.power_off()));

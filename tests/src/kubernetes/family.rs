@@ -1,9 +1,9 @@
-//! The address families of a cluster, and the addresses that it has of each.
+//! The address families of a cluster and its addresses in each family.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// One of the two.
+/// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     /// IPv4.
@@ -13,67 +13,67 @@ pub enum Family {
 }
 
 impl Family {
-    /// That of an address.
+    /// Returns the family of an address.
     pub fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// The control plane's address between the nodes: to them, a host of the outside world.
+    /// Returns the control plane's underlay address, which the nodes see as an external host.
     pub fn control_plane(self) -> IpAddr {
-        self.between_nodes(1, 1)
+        self.underlay_address(1, 1)
     }
 
-    /// That of node `number`.
+    /// Returns the underlay address of node `number`.
     pub(crate) fn node(self, number: u8) -> IpAddr {
-        self.between_nodes(10 + number, 0x10 + number)
+        self.underlay_address(10 + number, 0x10 + number)
     }
 
-    fn between_nodes(self, v4: u8, v6: u8) -> IpAddr {
+    fn underlay_address(self, v4: u8, v6: u8) -> IpAddr {
         match self {
             Self::V4 => Ipv4Addr::new(172, 30, 0, v4).into(),
             Self::V6 => Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, v6.into()).into(),
         }
     }
 
-    /// A line for `ip -batch`: one of these addresses on a device.
-    pub(crate) fn add(self, address: IpAddr, device: &str) -> String {
+    /// Returns the `ip -batch` line that adds an underlay address to an interface.
+    pub(crate) fn addr_add_line(self, address: IpAddr, device: &str) -> String {
         match self {
             Self::V4 => format!("addr add {address}/24 dev {device}\n"),
-            // Nobody else has it, and it is wanted at once.
+            // Skip duplicate address detection: the address is unique and needed immediately.
             Self::V6 => format!("addr add {address}/64 dev {device} nodad\n"),
         }
     }
 
-    /// All addresses.
-    pub fn everywhere(self) -> &'static str {
+    /// Returns the CIDR that matches all addresses.
+    pub fn default_cidr(self) -> &'static str {
         match self {
             Self::V4 => "0.0.0.0/0",
             Self::V6 => "::/0",
         }
     }
 
-    /// Any address, to listen at.
-    pub fn any(self) -> IpAddr {
+    /// Returns the wildcard address to listen on.
+    pub fn unspecified(self) -> IpAddr {
         match self {
             Self::V4 => Ipv4Addr::UNSPECIFIED.into(),
             Self::V6 => Ipv6Addr::UNSPECIFIED.into(),
         }
     }
 
-    /// The range of services.
-    pub fn services(self) -> &'static str {
+    /// Returns the Service CIDR.
+    pub fn service_cidr(self) -> &'static str {
         match self {
             Self::V4 => "10.96.0.0/16",
             Self::V6 => "fd00:96::/112",
         }
     }
 
-    /// The service of the API server: the first address of that range.
+    /// Returns the API server's ClusterIP, which is the first address of the Service CIDR.
     pub fn api_service(self) -> IpAddr {
         self.service(1)
     }
 
-    /// Where pods look for names; nobody is there.
+    /// Returns the cluster DNS address that pods use. Nothing listens there.
     pub(crate) fn dns_service(self) -> IpAddr {
         self.service(10)
     }
@@ -85,8 +85,8 @@ impl Family {
         }
     }
 
-    /// The range of pods; that of IPv4 is weft's own choice.
-    pub fn pods(self) -> &'static str {
+    /// Returns the pod CIDR. For IPv4, it is weft's default.
+    pub fn pod_cidr(self) -> &'static str {
         match self {
             Self::V4 => "10.32.0.0/12",
             Self::V6 => "fd00:32::/48",
@@ -103,8 +103,8 @@ impl fmt::Display for Family {
     }
 }
 
-/// One thing of each family, as Kubernetes and weft take them: with a comma between.
-pub fn joined<T: fmt::Display>(families: &[Family], of: impl Fn(Family) -> T) -> String {
-    let all: Vec<_> = families.iter().map(|family| of(*family).to_string()).collect();
+/// Joins one value per family with commas, the format that Kubernetes and weft accept.
+pub fn join_families<T: fmt::Display>(families: &[Family], value: impl Fn(Family) -> T) -> String {
+    let all: Vec<_> = families.iter().map(|family| value(*family).to_string()).collect();
     all.join(",")
 }

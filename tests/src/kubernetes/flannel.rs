@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use weft_lab::flannel::tunnel_over;
+use weft_lab::flannel::create_tunnel_over;
 
 use super::family::Family;
 use super::kubectl::write_json;
@@ -109,7 +109,7 @@ fn add_uplink(cluster: &KubeCluster, node: &KubeNode) -> Result<()> {
     ))?;
     let mut batch = format!("link set {UPLINK} up\n");
     for family in cluster.families() {
-        batch += &family.add(uplink_address(*family, node), UPLINK);
+        batch += &family.addr_add_line(uplink_address(*family, node), UPLINK);
     }
     node.netns().ip(&batch)?;
     // kubeadm requires this of a dual-stack node; flannel does not set it.
@@ -188,7 +188,7 @@ fn imitate(cluster: &KubeCluster, node: &KubeNode) -> Result<()> {
             Family::V6 => (weft_proto::Family::V6, "ip6tables-restore"),
         };
         let all = cluster.nodes().iter().map(endpoint);
-        tunnel_over(node.netns(), UPLINK, pod_family, endpoint(node), all)?;
+        create_tunnel_over(node.netns(), UPLINK, pod_family, endpoint(node), all)?;
         node.exec(&["sh", "-c", &format!("{tool} --noflush <<END\n{}END\n", rules(family, node))])?;
     }
     let plugin = node.file("opt/cni/bin/flannel");

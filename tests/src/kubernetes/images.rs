@@ -1,4 +1,4 @@
-//! Container images without a registry: archives that every node imports.
+//! Builds container images as archives that every node imports, so no registry is needed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,12 +11,12 @@ use serde_json::json;
 
 use super::binaries::Binaries;
 
-/// Holds a pod's namespaces.
+/// The sandbox (pause) image, which holds a pod's namespaces.
 pub const PAUSE: &str = "weft.test/pause:1";
-/// busybox and `e2e-server`, for everything else.
+/// General-purpose image with busybox and `e2e-server`.
 pub const TOOLBOX: &str = "weft.test/toolbox:1";
 
-/// nginx, to be given a configuration.
+/// nginx image without a configuration.
 pub const NGINX: &str = "weft.test/nginx:1";
 
 const DYNAMIC_LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
@@ -89,7 +89,7 @@ pub(super) fn archive(
         fs::create_dir_all(to.parent().unwrap_or(&root))?;
         fs::copy(from, to).with_context(|| format!("no {}", from.display()))?;
     }
-    // `kubectl exec POD -- ip addr` and the like.
+    // Applets for commands such as `kubectl exec POD -- ip addr`.
     for applet in ["sh", "ip", "nc", "httpd", "cat", "ls", "sleep", "hostname", "sha256sum", "dd"] {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(applet))?;
     }
@@ -113,10 +113,10 @@ pub(super) fn archive(
         "Layers": ["layer.tar"],
     }]);
     fs::write(work.join("manifest.json"), manifest.to_string())?;
-    let done = work.join("image.tar");
-    tar(&work, &done, &["manifest.json", "config.json", "layer.tar"])?;
+    let image_tar = work.join("image.tar");
+    tar(&work, &image_tar, &["manifest.json", "config.json", "layer.tar"])?;
     let file_name = format!("{name}.tar");
-    fs::rename(done, directory.join(&file_name))?;
+    fs::rename(image_tar, directory.join(&file_name))?;
     fs::remove_dir_all(work)?;
     Ok(file_name)
 }

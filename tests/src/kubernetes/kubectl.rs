@@ -1,4 +1,4 @@
-//! The API, through kubectl of the same version.
+//! Accesses the API through a kubectl of the cluster's version.
 
 use std::env;
 use std::fs;
@@ -13,12 +13,12 @@ use weft_lab::netns::Netns;
 
 use crate::manifest;
 
-/// Longest any one request may take.
-const REQUEST: &str = "--request-timeout=20s";
-/// Between two looks: each one is a process.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Flag that limits the duration of each request.
+const REQUEST_TIMEOUT_FLAG: &str = "--request-timeout=20s";
+/// Delay between polls, each of which spawns a kubectl process.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// kubectl with one identity.
+/// A kubectl bound to one kubeconfig.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
     exe: PathBuf,
@@ -26,7 +26,7 @@ pub struct Kubectl {
     netns: Option<Netns>,
 }
 
-/// A kubeconfig for a token; JSON is YAML.
+/// Returns a kubeconfig that authenticates with a token, as JSON (which is valid YAML).
 pub fn kubeconfig(url: &str, certificate: &Path, token: &str) -> Value {
     json!({
         "apiVersion": "v1",
@@ -42,50 +42,51 @@ pub fn kubeconfig(url: &str, certificate: &Path, token: &str) -> Value {
 }
 
 impl Kubectl {
-    /// `kubeconfig` is a file; `netns` is where the server can be reached.
+    /// Creates a wrapper that uses the file `kubeconfig` and runs in `netns`, from which the server
+    /// must be reachable.
     pub fn new(exe: PathBuf, kubeconfig: PathBuf, netns: Option<Netns>) -> Self {
         Self { exe, kubeconfig, netns }
     }
 
-    /// The command that would run, for a person to try by hand.
+    /// Returns the equivalent shell command, for manual debugging.
     pub fn command_line(&self) -> String {
-        let inside = self
+        let prefix = self
             .netns
             .as_ref()
             .map_or_else(String::new, |netns| format!("ip netns exec {} ", netns.name()));
-        format!("{inside}{} --kubeconfig {}", self.exe.display(), self.kubeconfig.display())
+        format!("{prefix}{} --kubeconfig {}", self.exe.display(), self.kubeconfig.display())
     }
 
-    /// The namespace that it runs in, unless it is ours.
+    /// Returns the namespace that kubectl runs in, or `None` for the current one.
     pub fn netns(&self) -> Option<&Netns> {
         self.netns.as_ref()
     }
 
-    /// Any command, whatever it returns.
+    /// Runs kubectl and returns its output, regardless of the exit status.
     pub fn output(&self, arguments: &[&str]) -> Result<Output> {
-        self.start(arguments, None)
+        self.spawn_and_wait(arguments, None)
     }
 
-    /// `kubectl weft`, with the plugin of this checkout.
+    /// Builds a `kubectl weft` command that uses the plugin of this checkout.
     pub fn weft_command(&self, arguments: &[&str]) -> Result<Command> {
-        let ours = [manifest::path("deploy"), self.exe.with_file_name("")];
+        let extra_dirs = [manifest::path("deploy"), self.exe.with_file_name("")];
         let path = env::var_os("PATH").unwrap_or_default();
-        let path = env::join_paths(ours.into_iter().chain(env::split_paths(&path)))?;
+        let path = env::join_paths(extra_dirs.into_iter().chain(env::split_paths(&path)))?;
         let mut command = self.command();
         command.env("PATH", path).env("KUBECONFIG", &self.kubeconfig).arg("weft").args(arguments);
         command.stdin(Stdio::null());
         Ok(command)
     }
 
-    /// Runs that; what it has said, if it succeeds.
+    /// Runs `kubectl weft` and returns its stdout and stderr. Fails on a nonzero exit status.
     pub fn weft(&self, arguments: &[&str]) -> Result<String> {
         let Output { status, stdout, stderr } = self.weft_command(arguments)?.output()?;
-        let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-        ensure!(status.success(), "kubectl weft {}: {status}: {said}", arguments.join(" "));
-        Ok(said)
+        let output = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+        ensure!(status.success(), "kubectl weft {}: {status}: {output}", arguments.join(" "));
+        Ok(output)
     }
 
-    /// Runs the `helm` that lies beside kubectl, with the same identity.
+    /// Runs the `helm` in kubectl's directory with the same kubeconfig.
     pub fn helm(&self, arguments: &[&str]) -> Result<()> {
         let mut command = self.in_namespace(&self.exe.with_file_name("helm"));
         let output = command.env("KUBECONFIG", &self.kubeconfig).args(arguments).output()?;
@@ -105,7 +106,7 @@ impl Kubectl {
         command
     }
 
-    fn start(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<Output> {
+    fn spawn_and_wait(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<Output> {
         let mut command = self.command();
         let cache = self.kubeconfig.with_file_name("kubectl-cache");
         let mut child = command
@@ -122,14 +123,14 @@ impl Kubectl {
         if let Some(input) = input
             && let Some(mut stdin) = child.stdin.take()
         {
-            // One that ends without reading says why itself.
+            // Ignore write errors: if kubectl exits without reading, it reports the reason itself.
             let _ = stdin.write_all(input);
         }
         Ok(child.wait_with_output()?)
     }
 
-    fn done(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<String> {
-        let output = self.start(arguments, input)?;
+    fn run_checked(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<String> {
+        let output = self.spawn_and_wait(arguments, input)?;
         if !output.status.success() {
             bail!(
                 "kubectl {}: {}: {}",
@@ -141,23 +142,23 @@ impl Kubectl {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Any command; its standard output.
+    /// Runs kubectl with a request timeout and returns its stdout.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
-        self.done(&[&[REQUEST], arguments].concat(), None)
+        self.run_checked(&[&[REQUEST_TIMEOUT_FLAG], arguments].concat(), None)
     }
 
-    /// Any command without a bound in time, as `exec` and `logs -f` need.
+    /// Runs kubectl without a request timeout, as `exec` and `logs -f` require.
     pub fn run_long(&self, arguments: &[&str]) -> Result<String> {
-        self.done(arguments, None)
+        self.run_checked(arguments, None)
     }
 
-    /// `get ... -o json`. `what` may hold several words.
+    /// Runs `get -o json` with the arguments `what`.
     pub fn get(&self, what: &[&str]) -> Result<Value> {
         let text = self.run(&[&["get", "-o", "json"], what].concat())?;
         serde_json::from_str(&text).with_context(|| format!("get {} is no JSON", what.join(" ")))
     }
 
-    /// The items of a list.
+    /// Runs `get` and returns the items of the list.
     pub fn items(&self, what: &[&str]) -> Result<Vec<Value>> {
         match self.get(what)?.get_mut("items").map(Value::take) {
             Some(Value::Array(items)) => Ok(items),
@@ -165,31 +166,33 @@ impl Kubectl {
         }
     }
 
-    /// `apply -f -`: objects as JSON, or a manifest as text.
+    /// Applies JSON objects with `apply -f -`.
     pub fn apply(&self, objects: &[Value]) -> Result<String> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         self.apply_text(&list.to_string())
     }
 
-    /// `apply -f -` of a whole manifest.
+    /// Applies the text of a manifest with `apply -f -`.
     pub fn apply_text(&self, manifest: &str) -> Result<String> {
-        self.done(&[REQUEST, "apply", "-f", "-"], Some(manifest.as_bytes()))
+        self.run_checked(&[REQUEST_TIMEOUT_FLAG, "apply", "-f", "-"], Some(manifest.as_bytes()))
     }
 
-    /// `delete`, not waiting until it is done; what is not there is no error.
+    /// Runs `delete` without waiting for completion. Missing objects are ignored.
     pub fn delete(&self, what: &[&str]) -> Result<()> {
         self.run(&[&["delete", "--ignore-not-found", "--wait=false"], what].concat()).map(drop)
     }
 
-    /// `POST` of an object to a path.
+    /// POSTs an object to an API path.
     pub fn post(&self, path: &str, object: &Value) -> Result<Value> {
         let input = object.to_string();
-        let text =
-            self.done(&[REQUEST, "create", "--raw", path, "-f", "-"], Some(input.as_bytes()));
+        let text = self.run_checked(
+            &[REQUEST_TIMEOUT_FLAG, "create", "--raw", path, "-f", "-"],
+            Some(input.as_bytes()),
+        );
         Ok(serde_json::from_str(&text?)?)
     }
 
-    /// A token of a service account, as a pod would hold one.
+    /// Requests a service account token like the one a pod would have.
     pub fn service_account_token(&self, namespace: &str, name: &str) -> Result<String> {
         let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}/token");
         let request = json!({
@@ -197,26 +200,26 @@ impl Kubectl {
             "kind": "TokenRequest",
             "spec": {"expirationSeconds": 86_400},
         });
-        let answer = self.post(&path, &request)?;
-        let token = answer.pointer("/status/token").and_then(Value::as_str);
-        Ok(token.with_context(|| format!("no token in {answer}"))?.to_owned())
+        let response = self.post(&path, &request)?;
+        let token = response.pointer("/status/token").and_then(Value::as_str);
+        Ok(token.with_context(|| format!("no token in {response}"))?.to_owned())
     }
 
-    /// Waits until `condition` holds; how long that took. For what takes
-    /// requests to look at.
+    /// Like `wait_until`, but polls less often, for conditions that need API requests. Returns the
+    /// time waited.
     pub fn wait(
         &self,
         what: &str,
-        patience: Duration,
+        timeout: Duration,
         mut condition: impl FnMut() -> Result<bool>,
     ) -> Result<Duration> {
         let start = Instant::now();
-        crate::wait_until(what, patience, || {
-            let looked = condition();
-            if !matches!(looked, Ok(true)) {
-                std::thread::sleep(PAUSE);
+        crate::wait_until(what, timeout, || {
+            let result = condition();
+            if !matches!(result, Ok(true)) {
+                std::thread::sleep(POLL_INTERVAL);
             }
-            looked
+            result
         })?;
         Ok(start.elapsed())
     }
@@ -231,12 +234,12 @@ pub fn write_json(path: &Path, value: &Value) -> Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Text at a JSON pointer, or nothing.
+/// Returns the string at a JSON pointer, or an empty string.
 pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Items at a JSON pointer, or none.
+/// Returns the array at a JSON pointer, or an empty slice.
 pub fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }

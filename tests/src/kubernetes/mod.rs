@@ -1,17 +1,15 @@
-//! A real Kubernetes on this machine.
+//! Runs a real Kubernetes cluster on this machine.
 //!
-//! [`ApiServer`] is etcd and kube-apiserver alone, for tests that need just the
-//! API. [`KubeCluster`] adds controllers, and nodes that are namespaces with
-//! their own containerd, kubelet and kube-proxy. What they run is of any version
-//! ([`binaries`]); `tests/kubernetes/build` installs one, once, into a cache
-//! outside the checkout.
+//! [`ApiServer`] runs only etcd and kube-apiserver, for tests that need just the API.
+//! [`KubeCluster`] adds the controllers, and nodes that are namespaces with their own containerd,
+//! kubelet and kube-proxy. The binaries can be of any version ([`binaries`]).
+//! `tests/kubernetes/build` installs a version once, into a cache outside the checkout.
 
 pub mod api;
 pub mod binaries;
 pub mod cluster;
 pub mod family;
 pub mod flannel;
-pub mod home;
 pub mod images;
 pub mod k3s;
 pub mod kubectl;
@@ -21,6 +19,7 @@ pub mod pods;
 pub mod process;
 pub mod reference;
 pub mod report;
+pub mod test_env;
 pub mod weft;
 
 pub use api::ApiServer;

@@ -1,4 +1,4 @@
-//! One node: namespaces with containerd, kubelet and kube-proxy inside.
+//! A Kubernetes node: a set of namespaces that run containerd, kubelet and kube-proxy.
 
 use std::fs;
 use std::net::IpAddr;
@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 
 use super::binaries::Version;
-use super::family::{Family, joined};
+use super::family::{Family, join_families};
 use super::images::PAUSE;
 use super::kubectl::{kubeconfig, write_json};
 use super::process::{Process, tail};
 use crate::wait_until;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/node");
-/// How long containerd, its images and the start of the kubelet may take.
-const BOOT: Duration = Duration::from_secs(120);
+/// Maximum time to start containerd, import the images and start the kubelet.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a node is made of.
+/// Configuration of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Spec {
     pub(crate) name: String,
@@ -31,12 +31,12 @@ pub(crate) struct Spec {
     pub(crate) cgroup: String,
     pub(crate) disk: PathBuf,
     pub(crate) binaries: PathBuf,
-    /// Its options are not the same in all versions.
+    /// Kubelet version, which determines the options that it accepts.
     pub(crate) kubelet: Version,
     /// The mode of kube-proxy.
     pub(crate) proxy: String,
     pub(crate) images: PathBuf,
-    /// Where the bridge between the nodes is, and its name.
+    /// Namespace and name of the bridge that connects the nodes.
     pub(crate) underlay: Netns,
     pub(crate) bridge: String,
     pub(crate) families: &'static [Family],
@@ -44,7 +44,7 @@ pub(crate) struct Spec {
     pub(crate) credentials: Option<Credentials>,
 }
 
-/// The API server, its certificate, and the tokens of kubelet and kube-proxy.
+/// The API server's URL and certificate, and the tokens of kubelet and kube-proxy.
 #[derive(Debug, Clone)]
 pub(crate) struct Credentials {
     pub(crate) url: String,
@@ -53,7 +53,7 @@ pub(crate) struct Credentials {
     pub(crate) proxy_token: String,
 }
 
-/// A node.
+/// A Kubernetes node. Powers off on drop.
 #[derive(Debug)]
 pub struct KubeNode {
     spec: Spec,
@@ -67,12 +67,12 @@ impl KubeNode {
         Ok(node)
     }
 
-    /// Its name in the cluster.
+    /// Returns the name of the Node object.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// Its address of that family between nodes.
+    /// Returns the node's underlay address in `family`.
     pub fn address(&self, family: Family) -> IpAddr {
         family.node(self.spec.number)
     }
@@ -81,12 +81,13 @@ impl KubeNode {
         self.spec.number
     }
 
-    /// Its network namespace.
+    /// Returns the node's network namespace.
     pub fn netns(&self) -> &Netns {
         &self.spec.netns
     }
 
-    /// A file of its disk, which survives reboots. Only below `/etc`, `/opt`, `/var`.
+    /// Returns the host path of a file on the node's disk, which survives reboots. Valid only below
+    /// `/etc`, `/opt` and `/var`.
     pub fn file(&self, path: &str) -> PathBuf {
         self.spec.disk.join(path.trim_start_matches('/'))
     }
@@ -101,20 +102,20 @@ impl KubeNode {
             &spec.credentials
         {
             fs::copy(certificate, etc("kubernetes/ca.crt"))?;
-            let inside = Path::new("/etc/kubernetes/ca.crt");
+            let ca_path = Path::new("/etc/kubernetes/ca.crt");
             for (name, token) in [("kubelet", kubelet_token), ("kube-proxy", proxy_token)] {
                 let file = etc(&format!("kubernetes/{name}.conf"));
-                write_json(&file, &kubeconfig(url, inside, token))?;
+                write_json(&file, &kubeconfig(url, ca_path, token))?;
             }
-            write_json(&etc("kubernetes/kubelet.json"), &self.kubelet())?;
-            let mut proxy = self.kube_proxy();
+            write_json(&etc("kubernetes/kubelet.json"), &self.kubelet_config())?;
+            let mut proxy = self.kube_proxy_config();
             proxy["hostnameOverride"] = json!(spec.name);
             proxy["clientConnection"] = json!({"kubeconfig": "/etc/kubernetes/kube-proxy.conf"});
             write_json(&etc("kubernetes/kube-proxy.json"), &proxy)?;
         }
-        // containerd 2 reads this version as well; the snapshotter only if a runtime is there.
-        // Some machines lack CAP_SYS_RESOURCE, without which nothing can have a lower score than
-        // its parent.
+        // containerd 2 also accepts config version 2, but it applies the snapshotter setting only
+        // if a runtime is configured. `restrict_oom_score_adj` is for machines without
+        // `CAP_SYS_RESOURCE`, where a process cannot have a lower OOM score than its parent.
         let containerd = format!(
             "version = 2\n\
              root = \"/var/lib/containerd\"\n\
@@ -140,13 +141,14 @@ impl KubeNode {
         Ok(())
     }
 
-    /// The part of kube-proxy's configuration that all nodes share.
-    pub(super) fn kube_proxy(&self) -> Value {
+    /// Returns the part of kube-proxy's configuration that all nodes share.
+    pub(super) fn kube_proxy_config(&self) -> Value {
         json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
             "kind": "KubeProxyConfiguration",
             "mode": self.spec.proxy,
-            // These belong to the machine, not to the namespace.
+            // These sysctls are machine-wide rather than per namespace, so kube-proxy must not set
+            // them.
             "conntrack": {
                 "maxPerCore": 0,
                 "min": 0,
@@ -156,8 +158,8 @@ impl KubeNode {
         })
     }
 
-    /// The kubelet's configuration.
-    pub(super) fn kubelet(&self) -> Value {
+    /// Returns the kubelet's configuration.
+    pub(super) fn kubelet_config(&self) -> Value {
         let mut kubelet = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
@@ -172,7 +174,7 @@ impl KubeNode {
             "failSwapOn": false,
             "fileCheckFrequency": "2s",
             "nodeStatusUpdateFrequency": "4s",
-            // A full disk or a slow request must not decide a test.
+            // A full disk or client-side throttling must not affect a test's result.
             "evictionHard": {
                 "memory.available": "0%",
                 "nodefs.available": "0%",
@@ -185,19 +187,21 @@ impl KubeNode {
             "kubeAPIBurst": 200,
             "eventRecordQPS": 0,
         });
-        // Since 1.35 it does not start there otherwise. Older ones do not know the word.
+        // Since 1.35, the kubelet does not start on cgroup v1 without this. Older versions do not
+        // know the field.
         if self.spec.kubelet.number >= (1, 35) {
             kubelet["failCgroupV1"] = json!(false);
         }
         kubelet
     }
 
-    /// Connects it to the others, and starts process 1.
+    /// Connects the node to the underlay and starts its init process.
     pub fn boot(&mut self) -> Result<()> {
         let spec = &self.spec;
         let port = format!("port-{}", spec.name);
         spec.netns.create()?;
-        // Made in the underlay, so that nothing passes through this namespace.
+        // Create the veth pair in the underlay namespace, so that it never appears in the test's
+        // own namespace.
         spec.underlay.ip(&format!(
             "link add {port} type veth peer name eth0 netns {}\n\
              link set {port} master {} up\n",
@@ -206,15 +210,16 @@ impl KubeNode {
         ))?;
         let mut lines = "link set eth0 up\n".to_owned();
         for family in spec.families {
-            lines += &family.add(self.address(*family), "eth0");
-            lines += &format!("route add {} via {}\n", family.everywhere(), family.control_plane());
+            lines += &family.addr_add_line(self.address(*family), "eth0");
+            lines +=
+                &format!("route add {} via {}\n", family.default_cidr(), family.control_plane());
         }
         spec.netns.ip(&lines)?;
-        // Needed until 1.23, and no word that the kubelet knows since 1.27.
+        // This flag is required up to 1.23 and was removed in 1.27.
         let runtime = if spec.kubelet.number < (1, 24) { "--container-runtime=remote" } else { "" };
         let env = [
             ("NODE", spec.name.clone()),
-            ("ADDRESSES", joined(spec.families, |family| self.address(family))),
+            ("ADDRESSES", join_families(spec.families, |family| self.address(family))),
             ("KUBELET", runtime.to_owned()),
             ("KUBEADM", if spec.credentials.is_none() { "yes" } else { "no" }.to_owned()),
             ("NETNS", spec.netns.path().display().to_string()),
@@ -232,25 +237,25 @@ impl KubeNode {
         self.spec.disk.with_extension("boot.log")
     }
 
-    /// Waits until its services have been started.
+    /// Waits until the node's services have been started.
     pub fn wait_booted(&mut self) -> Result<Duration> {
-        let mut ended = None;
+        let mut exit_error = None;
         let boot_log = self.boot_log();
         let log = self.file("var/log/node.log");
         let name = self.spec.name.clone();
         let process = self.process.as_mut().with_context(|| format!("node {name} is off"))?;
         let launcher = process.id();
-        let waited = wait_until(&format!("the boot of {name}"), BOOT, || {
-            ended = process.check().err();
+        let waited = wait_until(&format!("the boot of {name}"), BOOT_TIMEOUT, || {
+            exit_error = process.check().err();
             let booted = || {
-                Path::new(&format!("/proc/{}/root/run/booted", init(launcher)?))
+                Path::new(&format!("/proc/{}/root/run/booted", find_init_pid(launcher)?))
                     .exists()
                     .then_some(())
             };
-            Ok(ended.is_some() || booted().is_some())
+            Ok(exit_error.is_some() || booted().is_some())
         });
-        match (waited, ended) {
-            (Ok(took), None) => Ok(took),
+        match (waited, exit_error) {
+            (Ok(elapsed), None) => Ok(elapsed),
             (_, Some(error)) => Err(error),
             (Err(error), None) => {
                 Err(error.context(format!("{}\n{}", tail(&boot_log), tail(&log))))
@@ -258,18 +263,18 @@ impl KubeNode {
         }
     }
 
-    /// Its process 1, as this machine counts.
-    pub fn init(&self) -> Result<u32> {
+    /// Returns the host PID of the node's init process.
+    pub fn init_pid(&self) -> Result<u32> {
         let process = self.process.as_ref();
         process
-            .and_then(|process| init(process.id()))
+            .and_then(|process| find_init_pid(process.id()))
             .with_context(|| format!("node {} is off", self.spec.name))
     }
 
-    /// Power off: all of it ends at once. What is not on its disk is gone.
+    /// Simulates a power loss: kills all processes at once and discards everything except the disk.
     pub fn power_off(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else { return Ok(()) };
-        let init = init(process.id());
+        let init = find_init_pid(process.id());
         process.kill();
         if let Some(init) = init {
             wait_until(&format!("the end of {}", self.spec.name), Duration::from_secs(20), || {
@@ -277,19 +282,20 @@ impl KubeNode {
             })?;
         }
         self.spec.netns.delete()?;
-        // The kernel takes a device away some time after its namespace.
+        // The kernel removes a namespace's interfaces asynchronously, so delete the veth
+        // explicitly.
         let port = format!("port-{}", self.spec.name);
         let _ = self.spec.underlay.ip(&format!("link del {port}\n"));
-        super::home::remove_cgroups(&self.spec.cgroup)
+        super::test_env::remove_cgroups(&self.spec.cgroup)
     }
 
-    /// Power off, and on again with the same disk.
+    /// Powers the node off and boots it again with the same disk.
     pub fn reboot(&mut self) -> Result<()> {
         self.power_off()?;
         self.boot()
     }
 
-    /// Runs a command inside, as root of the node.
+    /// Runs a command on the node as root and returns its stdout.
     pub fn exec(&self, argv: &[&str]) -> Result<String> {
         let output = self.output(argv)?;
         if !output.status.success() {
@@ -305,10 +311,10 @@ impl KubeNode {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Runs a command inside, whatever it returns.
+    /// Runs a command on the node and returns its output, regardless of the exit status.
     pub fn output(&self, argv: &[&str]) -> Result<Output> {
         Command::new("nsenter")
-            .arg(format!("--target={}", self.init()?))
+            .arg(format!("--target={}", self.init_pid()?))
             .args(["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd=/"])
             .args(argv)
             .env_clear()
@@ -319,7 +325,7 @@ impl KubeNode {
             .context("cannot run nsenter")
     }
 
-    /// Processes of a pod, as this machine counts, by the pod's UID.
+    /// Returns the host PIDs of the processes of the pod with this UID.
     pub fn pod_processes(&self, uid: &str) -> Vec<u32> {
         let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
         entries
@@ -331,19 +337,19 @@ impl KubeNode {
             .collect()
     }
 
-    /// The last lines of its logs.
+    /// Returns the last lines of the node's logs.
     pub fn log_tails(&self) -> String {
         let names = ["node", "containerd", "kubelet", "kube-proxy"];
         let tails = names.map(|name| tail(&self.file(&format!("var/log/{name}.log"))));
         tails.join("\n")
     }
 
-    /// Takes its cable out.
+    /// Disconnects the node from the underlay.
     pub fn cut(&self) -> Result<()> {
         self.spec.underlay.ip(&format!("link set port-{} down\n", self.spec.name))
     }
 
-    /// Puts it back.
+    /// Reconnects the node to the underlay.
     pub fn heal(&self) -> Result<()> {
         self.spec.underlay.ip(&format!("link set port-{} up\n", self.spec.name))
     }
@@ -357,11 +363,12 @@ impl Drop for KubeNode {
     }
 }
 
-/// Process 1 of a node: the only child of `unshare`, once that runs.
-fn init(launcher: u32) -> Option<u32> {
+/// Returns the PID of a node's init process, which is the only child of `unshare` once that is
+/// running.
+fn find_init_pid(launcher: u32) -> Option<u32> {
     let children = fs::read_to_string(format!("/proc/{launcher}/task/{launcher}/children")).ok()?;
     let child: u32 = children.split_whitespace().next()?.parse().ok()?;
-    // Before `unshare`, the script has children of its own.
+    // Before it execs `unshare`, the script has other children, which share its PID namespace.
     let same = |name: &str| {
         let inode = |pid: u32| fs::metadata(format!("/proc/{pid}/ns/{name}")).map(|ns| ns.ino());
         Some(inode(launcher).ok()? == inode(child).ok()?)
@@ -369,7 +376,8 @@ fn init(launcher: u32) -> Option<u32> {
     (!same("pid")?).then_some(child)
 }
 
-/// overlayfs does not lie on overlayfs, as in a container.
+/// Picks containerd's snapshotter. overlayfs cannot be stacked on overlayfs, as would happen inside
+/// a container.
 fn snapshotter(disk: &Path) -> &'static str {
     let output = Command::new("stat").args(["-f", "-c", "%T"]).arg(disk).output();
     let kind = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());

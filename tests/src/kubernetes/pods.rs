@@ -1,4 +1,4 @@
-//! Workloads, and the pods that come of them.
+//! Builds workloads and inspects their pods.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -15,33 +15,33 @@ use super::family::Family;
 use super::images::TOOLBOX;
 use super::kubectl::{Kubectl, list, text};
 
-/// Where the pods' server listens.
-pub const HTTP: u16 = 8080;
-/// How long one request may take.
-const REQUEST: Duration = Duration::from_secs(5);
+/// Port of the HTTP server in the pods.
+pub const HTTP_PORT: u16 = 8080;
+/// Timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-static ATTACHED: AtomicUsize = AtomicUsize::new(0);
+static NEXT_NETNS_ID: AtomicUsize = AtomicUsize::new(0);
 
-/// A container that answers HTTP on [`HTTP`]: `/hostname` and `/clientip`.
+/// Returns a container that serves `/hostname` and `/clientip` on [`HTTP_PORT`].
 pub fn server() -> Value {
     json!({
         "name": "server",
         "image": TOOLBOX,
-        "args": ["serve", HTTP.to_string(), "8081"],
-        "ports": [{"containerPort": HTTP}],
+        "args": ["serve", HTTP_PORT.to_string(), "8081"],
+        "ports": [{"containerPort": HTTP_PORT}],
         "readinessProbe": {
-            "httpGet": {"path": "/hostname", "port": HTTP},
+            "httpGet": {"path": "/hostname", "port": HTTP_PORT},
             "periodSeconds": 1,
         },
     })
 }
 
-/// A container that waits to be deleted.
+/// Returns a container that does nothing until it is deleted.
 pub fn idle() -> Value {
     json!({"name": "idle", "image": TOOLBOX, "args": ["pause"]})
 }
 
-/// The spec of a pod with one container.
+/// Returns the spec of a pod with one container.
 pub fn spec(container: &Value) -> Value {
     json!({
         "containers": [container],
@@ -49,7 +49,7 @@ pub fn spec(container: &Value) -> Value {
     })
 }
 
-/// A pod that nobody brings back.
+/// Returns a bare Pod, which no controller recreates.
 pub fn pod(name: &str, mut spec: Value, node: Option<&str>) -> Value {
     if let Some(node) = node {
         spec["nodeName"] = json!(node);
@@ -62,7 +62,7 @@ pub fn pod(name: &str, mut spec: Value, node: Option<&str>) -> Value {
     })
 }
 
-/// A Deployment or DaemonSet in namespace `default`, labelled `app=NAME`.
+/// Returns a Deployment or DaemonSet in the namespace `default`, labeled `app=NAME`.
 pub fn workload(kind: &str, name: &str, replicas: Option<usize>, spec: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "apps/v1",
@@ -79,40 +79,41 @@ pub fn workload(kind: &str, name: &str, replicas: Option<usize>, spec: &Value) -
     object
 }
 
-/// A service for the pods labelled `app=APP`, port 80.
-pub fn service(name: &str, app: &str, more: &Value) -> Value {
+/// Returns a Service on port 80 for the pods labeled `app=APP`.
+pub fn service(name: &str, app: &str, extra_spec: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": {"name": name, "namespace": "default"},
         "spec": {
             "selector": {"app": app},
-            "ports": [{"port": 80, "targetPort": HTTP}],
-            // Of both families, where the cluster has them.
+            "ports": [{"port": 80, "targetPort": HTTP_PORT}],
+            // Use both families if the cluster has them.
             "ipFamilyPolicy": "PreferDualStack",
         },
     });
-    if let (Some(spec), Some(more)) = (object["spec"].as_object_mut(), more.as_object()) {
-        spec.extend(more.clone());
+    if let (Some(spec), Some(extra_spec)) = (object["spec"].as_object_mut(), extra_spec.as_object())
+    {
+        spec.extend(extra_spec.clone());
     }
     object
 }
 
-/// A pod, as the API tells of it.
+/// A pod as reported by the API server.
 #[derive(Debug, Clone)]
 pub struct PodInfo {
-    /// Its name.
+    /// Pod name.
     pub name: String,
-    /// What its control groups are named after.
+    /// The UID that appears in the pod's cgroup names.
     pub uid: String,
-    /// Name of its node.
+    /// Name of the pod's node.
     pub node: String,
-    /// Its addresses.
+    /// Pod IPs.
     pub addresses: Vec<IpAddr>,
 }
 
 impl PodInfo {
-    /// A port of it, at its address of that family.
+    /// Returns the socket address for `port` on the pod's address in `family`.
     pub fn at(&self, family: Family, port: u16) -> Result<SocketAddr> {
         let address = self.addresses.iter().find(|address| Family::of(**address) == family);
         let address = address.with_context(|| format!("{} has no {family} address", self.name))?;
@@ -120,13 +121,13 @@ impl PodInfo {
     }
 }
 
-/// The addresses of a pod, as the API tells of them.
+/// Returns the addresses in a Pod's `status.podIPs`.
 pub fn addresses(pod: &Value) -> Result<Vec<IpAddr>> {
     let all = list(pod, "/status/podIPs").iter().map(|one| text(one, "/ip"));
     all.map(|one| one.parse().with_context(|| format!("pod address `{one}`"))).collect()
 }
 
-/// Running, ready pods with that label that are not being deleted.
+/// Returns the ready pods that match `selector` and are not terminating.
 pub fn running(kubectl: &Kubectl, selector: &str) -> Result<Vec<PodInfo>> {
     let items = kubectl.items(&["pods", "-n", "default", "-l", selector])?;
     items
@@ -136,7 +137,7 @@ pub fn running(kubectl: &Kubectl, selector: &str) -> Result<Vec<PodInfo>> {
         .map(|pod| {
             Ok(PodInfo {
                 name: text(pod, "/metadata/name").to_owned(),
-                // Static pods are known to their kubelet by another one.
+                // The kubelet knows a static pod by a different UID than its mirror pod has.
                 uid: match text(pod, "/metadata/annotations/kubernetes.io~1config.mirror") {
                     "" => text(pod, "/metadata/uid").to_owned(),
                     mirrored => mirrored.to_owned(),
@@ -148,39 +149,39 @@ pub fn running(kubectl: &Kubectl, selector: &str) -> Result<Vec<PodInfo>> {
         .collect()
 }
 
-/// Waits for exactly `count` of them.
+/// Waits until [`running`] returns exactly `count` pods.
 pub fn wait_running(
     cluster: &KubeCluster,
     selector: &str,
     count: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Vec<PodInfo>> {
     let mut pods = Vec::new();
     cluster
         .kubectl()
-        .wait(&format!("{count} running pods {selector}"), patience, || {
+        .wait(&format!("{count} running pods {selector}"), timeout, || {
             pods = running(cluster.kubectl(), selector)?;
             ensure!(pods.len() == count, "{} of {count} run", pods.len());
             Ok(true)
         })
-        .with_context(|| stuck(cluster.kubectl(), selector))?;
+        .with_context(|| describe_unready(cluster.kubectl(), selector))?;
     Ok(pods)
 }
 
-/// Waits until no pod with that label exists, in whatever state.
-pub fn wait_gone(cluster: &KubeCluster, selector: &str, patience: Duration) -> Result<Duration> {
+/// Waits until no pod matches `selector`, in any state.
+pub fn wait_gone(cluster: &KubeCluster, selector: &str, timeout: Duration) -> Result<Duration> {
     let kubectl = cluster.kubectl();
     kubectl
-        .wait(&format!("no pods {selector}"), patience, || {
+        .wait(&format!("no pods {selector}"), timeout, || {
             let left = kubectl.items(&["pods", "-n", "default", "-l", selector])?.len();
             ensure!(left == 0, "{left} are left");
             Ok(true)
         })
-        .with_context(|| stuck(kubectl, selector))
+        .with_context(|| describe_unready(kubectl, selector))
 }
 
-/// Why pods are not what they should be: their last event, or container state.
-pub fn stuck(kubectl: &Kubectl, selector: &str) -> String {
+/// Describes the pods that are not ready, with their container states and latest event.
+pub fn describe_unready(kubectl: &Kubectl, selector: &str) -> String {
     let pods = kubectl.items(&["pods", "-n", "default", "-l", selector]).unwrap_or_default();
     let events = kubectl.items(&["events", "-n", "default"]).unwrap_or_default();
     let mut lines = vec![format!("pods {selector}:")];
@@ -202,24 +203,24 @@ pub fn stuck(kubectl: &Kubectl, selector: &str) -> String {
     lines.join("\n")
 }
 
-/// The network namespace of a pod, under a name until dropped.
+/// A pod's network namespace, bound to a name until this is dropped.
 #[derive(Debug)]
 pub struct PodNetns {
     netns: Netns,
-    /// Whose it is.
+    /// The pod that owns the namespace.
     pub pod: PodInfo,
 }
 
 impl PodNetns {
-    /// Finds it through a process of the pod.
+    /// Finds the namespace through one of the pod's processes and binds it to a name.
     pub fn attach(cluster: &KubeCluster, pod: &PodInfo) -> Result<Self> {
         let node = cluster.node_named(&pod.node)?;
         let mut processes = Vec::new();
-        crate::wait_until(&format!("a process of {}", pod.name), REQUEST, || {
+        crate::wait_until(&format!("a process of {}", pod.name), REQUEST_TIMEOUT, || {
             processes = node.pod_processes(&pod.uid);
             Ok(!processes.is_empty())
         })?;
-        let number = ATTACHED.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NETNS_ID.fetch_add(1, Ordering::Relaxed);
         let netns = cluster.netns(&format!("p{number}"));
         let pid = processes.first().context("no process")?;
         netns::ip(&[], &format!("netns attach {} {pid}\n", netns.name()))?;
@@ -241,22 +242,22 @@ impl Drop for PodNetns {
     }
 }
 
-/// `GET` from inside a namespace; the body of the answer, without white space around it.
+/// Sends a `GET` from the namespace `from` and returns the trimmed response body.
 pub fn http(from: &Netns, to: SocketAddr, path: &str) -> Result<String> {
-    http_of(from, to, "test", path)
+    http_with_host(from, to, "test", path)
 }
 
-/// The same of a server that has several host names.
-pub fn http_of(from: &Netns, to: SocketAddr, host: &str, path: &str) -> Result<String> {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, REQUEST))?;
+/// Like [`http`], but with a `Host` header for name-based virtual hosts.
+pub fn http_with_host(from: &Netns, to: SocketAddr, host: &str, path: &str) -> Result<String> {
+    let stream = from.run(|| TcpStream::connect_timeout(&to, REQUEST_TIMEOUT))?;
     let mut stream = stream.with_context(|| format!("cannot connect to {to}"))?;
-    stream.set_read_timeout(Some(REQUEST))?;
-    stream.set_write_timeout(Some(REQUEST))?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).with_context(|| format!("no answer from {to}"))?;
-    let Some((head, body)) = answer.split_once("\r\n\r\n") else {
-        bail!("{to} answered `{answer}`");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).with_context(|| format!("no answer from {to}"))?;
+    let Some((head, body)) = response.split_once("\r\n\r\n") else {
+        bail!("{to} answered `{response}`");
     };
     ensure!(head.contains(" 200 "), "{to} answered `{head}`");
     Ok(body.trim().to_owned())

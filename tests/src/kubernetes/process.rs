@@ -1,4 +1,4 @@
-//! Long-running programs that end with the test.
+//! Long-running child processes that are killed when the test ends.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result};
 use weft_lab::netns::Netns;
 
-/// How much of a log goes with an error.
-const TAIL: usize = 12;
+/// Number of log lines included in an error.
+const LOG_TAIL_LINES: usize = 12;
 
-/// A program with a log. It is killed when dropped, and by the kernel when the
-/// thread that started it ends.
+/// A child process with a log file. It is killed on drop, or by the kernel when the thread that
+/// spawned it exits.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -20,7 +20,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `argv` inside `netns` (without: here), its output appended to `log`.
+    /// Starts `argv` in `netns` (the current namespace if `None`) and appends its output to `log`.
     pub fn start(
         netns: Option<&Netns>,
         log: &Path,
@@ -51,12 +51,12 @@ impl Process {
         Ok(Self { name, log: log.to_path_buf(), child })
     }
 
-    /// Its process id.
+    /// Returns the PID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Fails, with the end of its log, if it has ended.
+    /// Fails if the process has exited. The error includes the tail of its log.
     pub fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
             anyhow::bail!("{} ended: {status}\n{}", self.name, tail(&self.log));
@@ -64,7 +64,7 @@ impl Process {
         Ok(())
     }
 
-    /// `kill -9`, and waits until it is gone.
+    /// Kills the process with SIGKILL and waits for it.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -77,11 +77,12 @@ impl Drop for Process {
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log.
 pub fn tail(log: &Path) -> String {
     let text = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<_> = text.lines().collect();
-    let last: Vec<_> = lines.iter().skip(lines.len().saturating_sub(TAIL)).copied().collect();
+    let last: Vec<_> =
+        lines.iter().skip(lines.len().saturating_sub(LOG_TAIL_LINES)).copied().collect();
     format!("{}:\n  {}", log.display(), last.join("\n  "))
 }

@@ -1,4 +1,4 @@
-//! The reference plugins, to see that a cluster works before weft is judged in it.
+//! Installs the CNI reference plugins, to verify that a cluster works before weft is tested in it.
 
 use std::fs;
 use std::path::Path;
@@ -11,9 +11,9 @@ use super::family::Family;
 use super::kubectl::write_json;
 use super::node::KubeNode;
 
-const PLUGINS: &str = "/usr/lib/cni";
+const PLUGIN_DIR: &str = "/usr/lib/cni";
 
-/// The pods of node `number`.
+/// Returns the pod subnet of node `number`.
 fn subnet(family: Family, number: u8) -> String {
     match family {
         Family::V4 => format!("10.99.{number}.0/24"),
@@ -24,14 +24,16 @@ fn subnet(family: Family, number: u8) -> String {
 /// Copies the plugins to a node.
 pub(super) fn copy(node: &KubeNode) -> Result<()> {
     for name in ["bridge", "host-local", "loopback", "portmap", "tuning"] {
-        fs::copy(Path::new(PLUGINS).join(name), node.file("opt/cni/bin").join(name))
-            .with_context(|| format!("no {PLUGINS}/{name}: install containernetworking-plugins"))?;
+        fs::copy(Path::new(PLUGIN_DIR).join(name), node.file("opt/cni/bin").join(name))
+            .with_context(|| {
+                format!("no {PLUGIN_DIR}/{name}: install containernetworking-plugins")
+            })?;
     }
     Ok(())
 }
 
-/// Installs `bridge`, `host-local` and `portmap` on every node, each with its own subnet, routed
-/// over the nodes.
+/// Installs `bridge`, `host-local` and `portmap` on every node. Each node gets its own subnet and
+/// routes to the subnets of the others.
 pub fn install(cluster: &KubeCluster) -> Result<()> {
     for node in cluster.nodes() {
         copy(node)?;
@@ -61,7 +63,7 @@ pub fn install(cluster: &KubeCluster) -> Result<()> {
                     "ipam": {
                         "type": "host-local",
                         "ranges": each(&|family| json!([{"subnet": subnet(family, node.number())}])),
-                        "routes": each(&|family| json!({"dst": family.everywhere()})),
+                        "routes": each(&|family| json!({"dst": family.default_cidr()})),
                     },
                 },
                 {"type": "portmap", "capabilities": {"portMappings": true}},

@@ -1,14 +1,15 @@
-//! Named steps, what they measured, and a table at the end.
+//! Runs named test steps and prints a table of their results.
 
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Only steps whose name contains one of these words run; comma separated.
-const ONLY: &str = "WEFT_E2E_ONLY";
+/// Environment variable with comma-separated words. If set, only steps whose name contains one of
+/// them run.
+const ONLY_VAR: &str = "WEFT_E2E_ONLY";
 
-/// Steps of one test.
+/// The steps of one test and their results.
 #[derive(Debug)]
 pub struct Report {
     title: String,
@@ -20,23 +21,27 @@ pub struct Report {
 #[derive(Debug)]
 struct Row {
     name: String,
-    took: Duration,
-    /// What was measured, or what went wrong.
+    elapsed: Duration,
+    /// The step's measurement, or its error.
     outcome: Result<String, String>,
 }
 
 impl Report {
-    /// An empty one.
+    /// Creates an empty report and prints its title.
     pub fn new(title: &str) -> Self {
-        let only = std::env::var(ONLY).unwrap_or_default();
+        let only = std::env::var(ONLY_VAR).unwrap_or_default();
         let only = only.split(',').map(str::trim).filter(|word| !word.is_empty());
         let only = only.map(str::to_owned).collect();
         println!("{title}");
         Self { title: title.to_owned(), start: Instant::now(), rows: Vec::new(), only }
     }
 
-    /// A step without which nothing that follows makes sense.
-    pub fn must<T>(&mut self, name: &str, work: impl FnOnce() -> Result<(T, String)>) -> Result<T> {
+    /// Runs a step that later steps depend on. If it fails, prints the table and returns the error.
+    pub fn required_step<T>(
+        &mut self,
+        name: &str,
+        work: impl FnOnce() -> Result<(T, String)>,
+    ) -> Result<T> {
         let start = Instant::now();
         let (value, outcome) = match work() {
             Ok((value, measured)) => (Ok(value), Ok(measured)),
@@ -66,13 +71,13 @@ impl Report {
         passed
     }
 
-    fn add(&mut self, name: &str, took: Duration, outcome: Result<String, String>) {
-        let (word, text) = match &outcome {
+    fn add(&mut self, name: &str, elapsed: Duration, outcome: Result<String, String>) {
+        let (verdict, text) = match &outcome {
             Ok(text) => ("ok  ", text),
             Err(text) => ("FAIL", text),
         };
-        println!("[{:7.2}s] {word} {name}: {text}", self.start.elapsed().as_secs_f64());
-        self.rows.push(Row { name: name.to_owned(), took, outcome });
+        println!("[{:7.2}s] {verdict} {name}: {text}", self.start.elapsed().as_secs_f64());
+        self.rows.push(Row { name: name.to_owned(), elapsed, outcome });
     }
 
     fn table(&self) -> String {
@@ -80,13 +85,13 @@ impl Report {
         let mut text = format!("\n{}\n", self.title);
         let _ = writeln!(text, "  {:6}  {:width$}  {:>7}  MEASURED", "", "WHAT", "TIME");
         for row in &self.rows {
-            let (word, outcome) = match &row.outcome {
+            let (verdict, outcome) = match &row.outcome {
                 Ok(measured) => ("ok", measured.as_str()),
-                // The rest was printed when it happened.
+                // The full error was already printed when the step failed.
                 Err(error) => ("FAILED", error.lines().next().unwrap_or_default()),
             };
-            let seconds = row.took.as_secs_f64();
-            let _ = writeln!(text, "  {word:6}  {:width$}  {seconds:6.1}s  {outcome}", row.name);
+            let seconds = row.elapsed.as_secs_f64();
+            let _ = writeln!(text, "  {verdict:6}  {:width$}  {seconds:6.1}s  {outcome}", row.name);
         }
         text
     }
@@ -95,7 +100,7 @@ impl Report {
         println!("{}", self.table());
     }
 
-    /// Prints the table; fails if a step did.
+    /// Prints the table. Fails if any step failed.
     pub fn finish(self) -> Result<()> {
         self.print();
         let failed = self.rows.iter().filter(|row| row.outcome.is_err()).count();

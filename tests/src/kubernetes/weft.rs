@@ -1,4 +1,4 @@
-//! weft in a cluster: its manifest, and its agents as seen from their nodes.
+//! Installs weft in a cluster from its manifest, and accesses its agents from their nodes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,17 +12,17 @@ use weft_proto::api::{LeaseInfo, Readiness, Status};
 use weft_proto::names;
 
 use super::KubeCluster;
-use super::family::{Family, joined};
+use super::family::{Family, join_families};
 use super::kubectl::{Kubectl, text};
 use super::node::KubeNode;
 
-/// Where it is installed.
+/// Namespace that weft is installed in.
 pub const NAMESPACE: &str = "kube-system";
-/// Label of its pods.
+/// Label selector of weft's pods.
 pub const SELECTOR: &str = "name=weft";
 const NAME: &str = "weft";
 
-/// The archive that `make image` wrote, or that `WEFT_IMAGE` names.
+/// Returns the image archive given by `WEFT_IMAGE`, or else the one that `make image` wrote.
 pub fn image() -> Result<PathBuf> {
     let path = match std::env::var_os("WEFT_IMAGE") {
         Some(path) => PathBuf::from(path),
@@ -32,19 +32,19 @@ pub fn image() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// `deploy/daemonset.yaml`, to be applied as it is, or changed first.
+/// The objects of `deploy/daemonset.yaml`, which a test may modify before applying them.
 #[derive(Debug, Clone)]
 pub struct Manifest {
     objects: Vec<Value>,
 }
 
 impl Manifest {
-    /// The file itself.
+    /// Returns the path of the manifest.
     pub fn path() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/daemonset.yaml")
     }
 
-    /// Its objects, as kubectl reads them.
+    /// Loads the manifest, using kubectl to parse it.
     pub fn load(kubectl: &Kubectl) -> Result<Self> {
         let path = Self::path().display().to_string();
         let text = kubectl.run(&["create", "--dry-run=client", "-o", "json", "-f", &path])?;
@@ -60,7 +60,7 @@ impl Manifest {
         Ok(Self { objects })
     }
 
-    /// The object of that kind and name.
+    /// Returns the object with this kind and name.
     pub fn object_mut(&mut self, kind: &str, name: &str) -> Result<&mut Value> {
         let found = self
             .objects
@@ -69,12 +69,12 @@ impl Manifest {
         found.with_context(|| format!("the manifest has no {kind} {name}"))
     }
 
-    /// The DaemonSet.
+    /// Returns the DaemonSet.
     pub fn daemonset_mut(&mut self) -> Result<&mut Value> {
         self.object_mut("DaemonSet", NAME)
     }
 
-    /// Adds a variable to the agent's environment.
+    /// Sets an environment variable of the agent.
     pub fn env(mut self, name: &str, value: &str) -> Result<Self> {
         let variables = self.daemonset_mut()?.pointer_mut("/spec/template/spec/containers/0/env");
         let variables =
@@ -84,15 +84,16 @@ impl Manifest {
         Ok(self)
     }
 
-    /// With ranges of the cluster's families; IPv4 alone has no need of that.
+    /// Sets `IPALLOC_RANGE` for the cluster's address families. An IPv4-only cluster uses the
+    /// default.
     pub fn with_ranges(self, cluster: &KubeCluster) -> Result<Self> {
         match cluster.families() {
             [Family::V4] => Ok(self),
-            families => self.env("IPALLOC_RANGE", &joined(families, Family::pods)),
+            families => self.env("IPALLOC_RANGE", &join_families(families, Family::pod_cidr)),
         }
     }
 
-    /// Any change.
+    /// Applies an arbitrary modification.
     pub fn change(mut self, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<Self> {
         work(&mut self)?;
         Ok(self)
@@ -103,60 +104,59 @@ impl Manifest {
         self.objects.retain(keep);
     }
 
-    /// `kubectl apply`.
+    /// Runs `kubectl apply`.
     pub fn apply(&self, kubectl: &Kubectl) -> Result<()> {
         kubectl.apply(&self.objects).map(drop)
     }
 }
 
-/// The agent of one node, reached as the plugin reaches it.
+/// A node's agent, accessed the same way as by the plugin.
 #[derive(Debug, Clone, Copy)]
-pub struct AgentOf<'a>(pub &'a KubeNode);
+pub struct NodeAgent<'a>(pub &'a KubeNode);
 
-impl AgentOf<'_> {
-    /// Any request, with the token of the node.
+impl NodeAgent<'_> {
+    /// Sends an HTTP request, authenticated with the node's token.
     pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Result<http::Response> {
-        let run = format!("/proc/{}/root/run/weft", self.0.init()?);
+        let run = format!("/proc/{}/root/run/weft", self.0.init_pid()?);
         let token = fs::read_to_string(Path::new(&run).join(names::TOKEN_FILE)).ok();
         let address: SocketAddr = names::HTTP_ADDR.parse()?;
-        let ask = || http::request(address, method, path, token.as_deref().map(str::trim), body);
-        self.0.netns().run(ask)?
+        let send = || http::request(address, method, path, token.as_deref().map(str::trim), body);
+        self.0.netns().run(send)?
     }
 
-    /// `GET /v1/status`.
+    /// Returns the response to `GET /v1/status`.
     pub fn status(&self) -> Result<Status> {
         self.request("GET", "/v1/status", b"")?.json()
     }
 
-    /// Can serve ADD.
+    /// Returns true if the agent can serve ADD. Otherwise, fails with the agent's reasons.
     pub fn ready(&self) -> Result<bool> {
         let readiness: Readiness = self.request("GET", "/v1/ready", b"")?.json()?;
         ensure!(readiness.ready, "{}: {}", self.0.name(), readiness.reasons.join("; "));
         Ok(true)
     }
 
-    /// Leases of pods; not the node's own.
+    /// Returns the leases of pods, excluding the node's own.
     pub fn leases(&self) -> Result<Vec<LeaseInfo>> {
         let all: Vec<LeaseInfo> = self.request("GET", "/v1/attachments", b"")?.json()?;
         Ok(all.into_iter().filter(|lease| !lease.host_ifname.is_empty()).collect())
     }
 
-    /// Host ends of pods' veths.
+    /// Returns the number of host-side veths.
     pub fn veths(&self) -> Result<usize> {
         let links = self.0.netns().exec(&["ip", "-o", "link", "show", "type", "veth"])?;
         let names = links.lines().filter_map(|line| line.split(": ").nth(1)?.split('@').next());
         Ok(names.filter(|name| names::is_host_ifname(name)).count())
     }
 
-    /// Sandboxes with a network of their own, as the runtime has them.
+    /// Returns the number of sandboxes for which the runtime has created a network namespace.
     pub fn sandboxes(&self) -> Result<usize> {
-        let spaces = format!("/proc/{}/root/run/netns", self.0.init()?);
-        Ok(fs::read_dir(spaces).map_or(0, Iterator::count))
+        let netns_dir = format!("/proc/{}/root/run/netns", self.0.init_pid()?);
+        Ok(fs::read_dir(netns_dir).map_or(0, Iterator::count))
     }
 
-    /// Process id of the agent, as this machine counts; the runtime starts another
-    /// when it ends.
-    pub fn process(&self) -> Result<u32> {
+    /// Returns the agent's host PID. The runtime restarts the agent if it exits.
+    pub fn pid(&self) -> Result<u32> {
         let netns = self.0.netns();
         let agents: Vec<_> = netns
             .processes()
@@ -171,38 +171,37 @@ impl AgentOf<'_> {
 }
 
 /// Waits until the agents of all nodes can serve ADD.
-pub fn wait_ready(cluster: &KubeCluster, patience: Duration) -> Result<Duration> {
+pub fn wait_ready(cluster: &KubeCluster, timeout: Duration) -> Result<Duration> {
     let kubectl = cluster.kubectl();
-    kubectl.wait("agents that can serve", patience, || {
-        cluster.nodes().iter().try_for_each(|node| AgentOf(node).ready().map(drop))?;
+    kubectl.wait("agents that can serve", timeout, || {
+        cluster.nodes().iter().try_for_each(|node| NodeAgent(node).ready().map(drop))?;
         Ok(true)
     })
 }
 
-/// What is on a node because of its pods: leases, veths and sandboxes. The
-/// three must be the same number.
-pub fn count(node: &KubeNode) -> Result<[usize; 3]> {
-    let agent = AgentOf(node);
+/// Returns the numbers of leases, veths and sandboxes on a node, which should all be equal.
+pub fn pod_resource_counts(node: &KubeNode) -> Result<[usize; 3]> {
+    let agent = NodeAgent(node);
     Ok([agent.leases()?.len(), agent.veths()?, agent.sandboxes()?])
 }
 
-/// Waits until every node's leases, veths and sandboxes are as many as pods
-/// that the API knows on it with a network of their own; the total.
-pub fn wait_counted(cluster: &KubeCluster, patience: Duration) -> Result<usize> {
+/// Waits until, on every node, the numbers of leases, veths and sandboxes equal the number of
+/// non-host-network pods that the API reports. Returns the total number of such pods.
+pub fn wait_counts_match(cluster: &KubeCluster, timeout: Duration) -> Result<usize> {
     let mut total = 0;
-    cluster.kubectl().wait("as many leases, veths and sandboxes as pods", patience, || {
+    cluster.kubectl().wait("as many leases, veths and sandboxes as pods", timeout, || {
         let pods = cluster.kubectl().items(&["pods", "-A"])?;
         total = 0;
         for node in cluster.nodes() {
-            let here = pods.iter().filter(|pod| {
+            let local_pods = pods.iter().filter(|pod| {
                 text(pod, "/spec/nodeName") == node.name()
                     && pod.pointer("/spec/hostNetwork") != Some(&Value::Bool(true))
             });
-            let pods = here.count();
-            let counted = count(node)?;
+            let pods = local_pods.count();
+            let counts = pod_resource_counts(node)?;
             ensure!(
-                counted == [pods; 3],
-                "{}: {pods} pods, but {counted:?} leases, veths, sandboxes",
+                counts == [pods; 3],
+                "{}: {pods} pods, but {counts:?} leases, veths, sandboxes",
                 node.name()
             );
             total += pods;

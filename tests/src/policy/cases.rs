@@ -1,4 +1,4 @@
-//! Every field of a NetworkPolicy, and every pair of fields, in one fixed world.
+//! Pairwise test cases for the fields of a NetworkPolicy, all in one fixed world.
 
 use std::collections::BTreeMap;
 
@@ -6,18 +6,18 @@ use serde_json::{Value, json};
 
 use super::objects::{Objects, Plan, pod};
 
-/// A policy and a name that tells what it tries.
+/// A policy to test, with a descriptive name.
 #[derive(Debug, Clone)]
 pub struct Case {
-    /// Values of the fields it tries.
+    /// Lists the field values that the case covers.
     pub name: String,
     /// A NetworkPolicy in namespace `x`.
     pub policy: Value,
 }
 
-/// The world of [`cases`]: of three namespaces of three pods, pods have `app` =
-/// `web`, `db`, `job`, namespaces `team` = `red`, `blue`, none. Port `web` is TCP 80 on
-/// pods `a`, TCP 81 on pods `b`, UDP 80 on pods `c`.
+/// Builds the world for [`cases`]: three namespaces with three pods each. The pods have `app` =
+/// `web`, `db` and `job`. The namespaces have `team` = `red`, `blue` and no such label. The named
+/// port `web` is TCP 80 on the pods `a`, TCP 81 on `b` and UDP 80 on `c`.
 pub(super) fn case_world(plan: &Plan) -> Objects {
     let mut objects = Objects::default();
     for (name, team) in [("x", Some("red")), ("y", Some("blue")), ("z", None)] {
@@ -45,7 +45,7 @@ pub(super) fn case_world(plan: &Plan) -> Objects {
     objects
 }
 
-/// One field's values: a short name, and what is written.
+/// The values to try for one field, each with a short name.
 type Values = Vec<(&'static str, Value)>;
 
 fn subjects() -> Values {
@@ -116,13 +116,16 @@ fn peers(plan: &Plan) -> Values {
         ),
     ]);
     for (i, address) in plan.pods.iter().flat_map(|pod| &pod.addresses).enumerate().step_by(5) {
-        let (wide, whole) = if address.is_ipv4() { (24, "0.0.0.0/0") } else { (120, "::/0") };
+        let (prefix_len, everything) =
+            if address.is_ipv4() { (24, "0.0.0.0/0") } else { (120, "::/0") };
         let one = format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 });
-        let net = format!("{address}/{wide}");
+        let net = format!("{address}/{prefix_len}");
         all.push(match i % 3 {
             0 => ("block", json!([{ "ipBlock": { "cidr": net } }])),
             1 => ("block-except", json!([{ "ipBlock": { "cidr": net, "except": [one] } }])),
-            _ => ("all-except", json!([{ "ipBlock": { "cidr": whole, "except": [net, one] } }])),
+            _ => {
+                ("all-except", json!([{ "ipBlock": { "cidr": everything, "except": [net, one] } }]))
+            }
         });
         if i == 0 {
             all.push(("one", json!([{ "ipBlock": { "cidr": one } }])));
@@ -131,7 +134,10 @@ fn peers(plan: &Plan) -> Values {
                 .map(|half| json!({ "ipBlock": { "cidr": half } }))
                 .collect();
             all.push(("halves", json!(many)));
-            all.push(("whole-but-one", json!([{ "ipBlock": { "cidr": whole, "except": [one] } }])));
+            all.push((
+                "whole-but-one",
+                json!([{ "ipBlock": { "cidr": everything, "except": [one] } }]),
+            ));
         }
     }
     all
@@ -158,8 +164,8 @@ fn ports() -> Values {
     all
 }
 
-/// Every value of every field, with every value of every other field, once: the rest of
-/// the policy allows what the pair does not decide.
+/// Returns the world and one case for every pair of values of two different fields. The remaining
+/// fields are permissive, so the pair determines the verdict.
 pub fn cases(plan: &Plan) -> (Objects, Vec<Case>) {
     let fields: [(&str, Values); 4] =
         [("subject", subjects()), ("types", types()), ("peers", peers(plan)), ("ports", ports())];
@@ -169,15 +175,15 @@ pub fn cases(plan: &Plan) -> (Objects, Vec<Case>) {
             for other in one + 1..fields.len() {
                 for (a, x) in &fields[one].1 {
                     for (b, y) in &fields[other].1 {
-                        let mut of: BTreeMap<&str, &Value> = BTreeMap::new();
-                        of.insert(fields[one].0, x);
-                        of.insert(fields[other].0, y);
+                        let mut values: BTreeMap<&str, &Value> = BTreeMap::new();
+                        values.insert(fields[one].0, x);
+                        values.insert(fields[other].0, y);
                         cases.push(Case {
                             name: format!(
                                 "{section} {}={a} {}={b}",
                                 fields[one].0, fields[other].0
                             ),
-                            policy: policy(section, &of),
+                            policy: policy(section, &values),
                         });
                     }
                 }
@@ -187,19 +193,19 @@ pub fn cases(plan: &Plan) -> (Objects, Vec<Case>) {
     (case_world(plan), cases)
 }
 
-fn policy(section: &str, of: &BTreeMap<&str, &Value>) -> Value {
+fn policy(section: &str, values: &BTreeMap<&str, &Value>) -> Value {
     let list = if section == "ingress" { "from" } else { "to" };
     let mut rule = json!({});
     for (field, name) in [("peers", list), ("ports", "ports")] {
-        if let Some(value) = of.get(field).filter(|value| !value.is_null()) {
+        if let Some(value) = values.get(field).filter(|value| !value.is_null()) {
             rule[name] = (*value).clone();
         }
     }
     let all = json!({});
-    let mut spec = json!({ "podSelector": of.get("subject").unwrap_or(&&all) });
+    let mut spec = json!({ "podSelector": values.get("subject").unwrap_or(&&all) });
     spec[section] = json!([rule]);
     let default = json!([if section == "ingress" { "Ingress" } else { "Egress" }]);
-    match of.get("types") {
+    match values.get("types") {
         Some(Value::Null) => {}
         types => spec["policyTypes"] = (*types.unwrap_or(&&default)).clone(),
     }

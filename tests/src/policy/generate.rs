@@ -1,4 +1,4 @@
-//! Random worlds and random steps from one to the next.
+//! Generates random worlds (sets of API objects) and random changes to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,47 +8,55 @@ use serde_json::{Value, json};
 use super::objects::{Objects, Plan, PodPlan, Step, key, pod};
 use crate::seeded_rng::SeededRng;
 
-/// Makes worlds; the same seed makes the same.
+/// A deterministic generator: the same seed produces the same worlds.
 #[derive(Debug)]
 pub struct Generator {
     pub(super) rng: SeededRng,
     pub(super) plan: Plan,
-    /// Also pods without an address, finished ones, and those on their node's network.
-    odd_pods: bool,
-    /// Also policies that no API server would take.
-    pub(super) nonsense: bool,
-    /// Also ClusterNetworkPolicies.
-    cluster: bool,
-    /// Counts uids and creation times.
-    made: u64,
+    /// Whether to include pending, finished and host-network pods.
+    unaddressable_pods: bool,
+    /// Whether to include policies that an API server would reject.
+    pub(super) invalid_policies: bool,
+    /// Whether to include ClusterNetworkPolicies.
+    cluster_policies: bool,
+    /// Counter for UIDs and creation timestamps.
+    pods_created: u64,
 }
 
 impl Generator {
-    /// Only pods that run, and policies that an API server takes.
+    /// Creates a generator that produces only running pods and valid policies.
     pub fn new(seed: u64, plan: Plan) -> Self {
         let rng = SeededRng::seeded(seed);
-        Self { rng, plan, odd_pods: false, nonsense: false, cluster: false, made: 0 }
+        Self {
+            rng,
+            plan,
+            unaddressable_pods: false,
+            invalid_policies: false,
+            cluster_policies: false,
+            pods_created: 0,
+        }
     }
 
-    /// With pods that are no end of any connection.
-    pub fn odd_pods(mut self) -> Self {
-        self.odd_pods = true;
+    /// Also generates pending, finished and host-network pods, which policy never treats as an
+    /// endpoint.
+    pub fn with_unaddressable_pods(mut self) -> Self {
+        self.unaddressable_pods = true;
         self
     }
 
-    /// With policies of which a part makes no sense.
-    pub fn nonsense(mut self) -> Self {
-        self.nonsense = true;
+    /// Also generates policies with invalid parts.
+    pub fn with_invalid_policies(mut self) -> Self {
+        self.invalid_policies = true;
         self
     }
 
-    /// With ClusterNetworkPolicies.
-    pub fn cluster(mut self) -> Self {
-        self.cluster = true;
+    /// Also generates ClusterNetworkPolicies.
+    pub fn with_cluster_policies(mut self) -> Self {
+        self.cluster_policies = true;
         self
     }
 
-    /// A world.
+    /// Generates a random world.
     pub fn world(&mut self) -> Objects {
         let mut objects = Objects::default();
         for node in self.plan.nodes.clone() {
@@ -64,28 +72,28 @@ impl Generator {
                 "status": { "addresses": addresses },
             }));
         }
-        let mut spaces: Vec<String> =
+        let mut namespaces: Vec<String> =
             self.plan.pods.iter().map(|pod| pod.namespace.clone()).collect();
-        spaces.dedup();
-        objects.namespaces.extend(spaces.iter().map(|name| self.namespace(name)));
+        namespaces.dedup();
+        objects.namespaces.extend(namespaces.iter().map(|name| self.namespace(name)));
         for plan in self.plan.pods.clone() {
             let pod = self.pod(&plan);
             objects.pods.push(pod);
         }
         for _ in 0..self.rng.below(5) {
             let policy = self.policy();
-            objects.take(&Step::Put(policy));
+            objects.apply(&Step::Put(policy));
         }
-        if self.cluster {
+        if self.cluster_policies {
             for _ in 0..self.rng.below(4) {
                 let policy = self.cluster_policy();
-                objects.take(&Step::Put(policy));
+                objects.apply(&Step::Put(policy));
             }
         }
         objects
     }
 
-    /// Changes that happen next, mostly one.
+    /// Generates the next changes to `objects`, usually just one.
     pub fn step(&mut self, objects: &Objects) -> Vec<Step> {
         match self.rng.below(12) {
             0 | 1 => vec![self.relabel_pod(objects)],
@@ -93,15 +101,15 @@ impl Generator {
             3 => self.recreate(objects),
             4 | 5 => vec![self.change_policy(objects)],
             6 if !objects.policies.is_empty() => {
-                vec![Step::Delete(self.one(&objects.policies).clone())]
+                vec![Step::Delete(self.pick(&objects.policies).clone())]
             }
-            7 if self.cluster => vec![Step::Put(self.cluster_policy())],
-            8 if self.cluster && !objects.cluster_policies.is_empty() => {
-                vec![Step::Delete(self.one(&objects.cluster_policies).clone())]
+            7 if self.cluster_policies => vec![Step::Put(self.cluster_policy())],
+            8 if self.cluster_policies && !objects.cluster_policies.is_empty() => {
+                vec![Step::Delete(self.pick(&objects.cluster_policies).clone())]
             }
             9 => {
-                // Another place in the cluster: labels of a node.
-                let mut node = self.one(&objects.nodes).clone();
+                // Move a node to another zone by relabeling it.
+                let mut node = self.pick(&objects.nodes).clone();
                 node["metadata"]["labels"] = json!(self.labels("zone", &["north", "south"]));
                 vec![Step::Put(node)]
             }
@@ -114,7 +122,7 @@ impl Generator {
         }
     }
 
-    pub(super) fn one<'a, T>(&mut self, all: &'a [T]) -> &'a T {
+    pub(super) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.rng.below(all.len())]
     }
 
@@ -125,7 +133,7 @@ impl Generator {
     fn labels(&mut self, key: &str, values: &[&str]) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::new();
         if self.chance(80) {
-            labels.insert(key.to_owned(), (*self.one(values)).to_owned());
+            labels.insert(key.to_owned(), (*self.pick(values)).to_owned());
         }
         labels
     }
@@ -147,24 +155,24 @@ impl Generator {
     }
 
     fn pod(&mut self, plan: &PodPlan) -> Value {
-        self.made += 1;
+        self.pods_created += 1;
         let labels = self.pod_labels();
-        let mut pod = pod(plan, &format!("uid-{}", self.made), self.made, &labels);
+        let mut pod = pod(plan, &format!("uid-{}", self.pods_created), self.pods_created, &labels);
         for list in ["containers", "initContainers"] {
             let mut ports = Vec::new();
             for _ in 0..self.rng.below(3) {
                 let mut port = json!({
-                    "name": *self.one(&["web", "alt", "x"]),
-                    "containerPort": *self.one(&[80, 81]),
+                    "name": *self.pick(&["web", "alt", "x"]),
+                    "containerPort": *self.pick(&[80, 81]),
                 });
                 if self.chance(70) {
-                    port["protocol"] = json!(*self.one(&["TCP", "UDP", "SCTP"]));
+                    port["protocol"] = json!(*self.pick(&["TCP", "UDP", "SCTP"]));
                 }
                 ports.push(port);
             }
             pod["spec"][list] = json!([{ "name": list.to_lowercase(), "ports": ports }]);
         }
-        if self.odd_pods {
+        if self.unaddressable_pods {
             match self.rng.below(30) {
                 0 => pod["spec"]["hostNetwork"] = json!(true),
                 1 => pod["status"]["phase"] = json!("Succeeded"),
@@ -176,19 +184,19 @@ impl Generator {
     }
 
     fn relabel_pod(&mut self, objects: &Objects) -> Step {
-        let mut pod = self.one(&objects.pods).clone();
+        let mut pod = self.pick(&objects.pods).clone();
         pod["metadata"]["labels"] = json!(self.pod_labels());
         Step::Put(pod)
     }
 
     fn relabel_namespace(&mut self, objects: &Objects) -> Step {
-        let (_, _, name) = key(self.one(&objects.namespaces));
+        let (_, _, name) = key(self.pick(&objects.namespaces));
         Step::Put(self.namespace(&name))
     }
 
-    /// A pod goes, and its successor has the same name, or another pod takes its address.
+    /// Deletes a pod and creates a new one with the same name and addresses.
     fn recreate(&mut self, objects: &Objects) -> Vec<Step> {
-        let old = self.one(&objects.pods).clone();
+        let old = self.pick(&objects.pods).clone();
         let (_, namespace, name) = key(&old);
         let plan = self.plan.pods.iter().find(|p| p.namespace == namespace && p.name == name);
         let Some(plan) = plan.cloned() else { return Vec::new() };
@@ -199,10 +207,10 @@ impl Generator {
         if objects.policies.is_empty() {
             return Step::Put(self.policy());
         }
-        let old = self.one(&objects.policies).clone();
+        let old = self.pick(&objects.policies).clone();
         let mut new = self.policy();
         new["metadata"] = old["metadata"].clone();
-        // Mostly one part of it changes.
+        // Keep each part with 60% probability, so that usually only one or two change.
         for part in ["podSelector", "policyTypes", "ingress", "egress"] {
             if self.chance(60) {
                 new["spec"][part] = old["spec"][part].clone();
@@ -214,7 +222,7 @@ impl Generator {
     fn policy(&mut self) -> Value {
         let namespace = {
             let pods = self.plan.pods.clone();
-            self.one(&pods).namespace.clone()
+            self.pick(&pods).namespace.clone()
         };
         let mut spec = json!({ "podSelector": self.selector("pod") });
         match self.rng.below(6) {
@@ -235,7 +243,7 @@ impl Generator {
                 }
             }
         }
-        if self.nonsense && self.chance(3) {
+        if self.invalid_policies && self.chance(3) {
             spec["policyTypes"] = json!(["Ingress", "Sideways"]);
         }
         json!({
@@ -267,7 +275,7 @@ impl Generator {
     }
 
     fn peer(&mut self) -> Value {
-        if self.nonsense && self.chance(4) {
+        if self.invalid_policies && self.chance(4) {
             return match self.rng.below(5) {
                 0 => json!({}),
                 1 => json!({ "ipBlock": { "cidr": "10.0.0.0/99" } }),
@@ -285,10 +293,10 @@ impl Generator {
                 "podSelector": self.selector("pod"),
             }),
             _ => {
-                let mut block = json!({ "cidr": self.block() });
+                let mut block = json!({ "cidr": self.cidr() });
                 if self.chance(50) {
                     let except: Vec<String> =
-                        (0..=self.rng.below(2)).map(|_| self.block()).collect();
+                        (0..=self.rng.below(2)).map(|_| self.cidr()).collect();
                     block["except"] = json!(except);
                 }
                 json!({ "ipBlock": block })
@@ -296,24 +304,25 @@ impl Generator {
         }
     }
 
-    /// A block around an address of the world, or of everything.
-    pub(super) fn block(&mut self) -> String {
+    /// Returns a random CIDR around one of the world's addresses, possibly a /0.
+    pub(super) fn cidr(&mut self) -> String {
         let mut all: Vec<IpAddr> =
             self.plan.pods.iter().flat_map(|p| p.addresses.clone()).collect();
         all.extend(self.plan.nodes.iter().flat_map(|node| node.addresses.clone()));
         all.extend(&self.plan.outside);
-        let address = *self.one(&all);
+        let address = *self.pick(&all);
         let lengths: &[u8] = if address.is_ipv4() {
             &[0, 8, 16, 24, 29, 30, 31, 32]
         } else {
             &[0, 16, 64, 116, 120, 125, 127, 128]
         };
-        format!("{address}/{}", self.one(lengths))
+        format!("{address}/{}", self.pick(lengths))
     }
 
-    /// Labels of the other kind are asked for too, so that mixing them up would show.
-    pub(super) fn selector(&mut self, of: &str) -> Value {
-        let (keys, values): (&[&str], &[&str]) = match of {
+    /// Returns a random label selector. It may also use labels of another object kind, to detect
+    /// code that confuses them.
+    pub(super) fn selector(&mut self, kind: &str) -> Value {
+        let (keys, values): (&[&str], &[&str]) = match kind {
             "pod" => (&["app", "tier"], &["web", "db", "job", "front", "back"]),
             "node" => (&["zone"], &["north", "south"]),
             _ => (&["team", "app"], &["red", "blue", "web", "db"]),
@@ -323,17 +332,17 @@ impl Generator {
             return selector;
         }
         if self.chance(60) {
-            let labels: BTreeMap<&str, &str> = [(*self.one(keys), *self.one(values))].into();
+            let labels: BTreeMap<&str, &str> = [(*self.pick(keys), *self.pick(values))].into();
             selector["matchLabels"] = json!(labels);
         }
         if self.chance(50) {
             let expressions: Vec<Value> = (0..=self.rng.below(2))
                 .map(|_| {
-                    let operator = *self.one(&["In", "NotIn", "Exists", "DoesNotExist"]);
-                    let mut one = json!({ "key": *self.one(keys), "operator": operator });
+                    let operator = *self.pick(&["In", "NotIn", "Exists", "DoesNotExist"]);
+                    let mut one = json!({ "key": *self.pick(keys), "operator": operator });
                     if operator.ends_with("In") {
                         let count = 1 + self.rng.below(3);
-                        let listed: Vec<&str> = (0..count).map(|_| *self.one(values)).collect();
+                        let listed: Vec<&str> = (0..count).map(|_| *self.pick(values)).collect();
                         one["values"] = json!(listed);
                     }
                     one
@@ -345,7 +354,7 @@ impl Generator {
     }
 
     fn port(&mut self) -> Value {
-        if self.nonsense && self.chance(6) {
+        if self.invalid_policies && self.chance(6) {
             return match self.rng.below(6) {
                 0 => json!({ "port": 81, "endPort": 80 }),
                 1 => json!({ "port": 0 }),
@@ -357,16 +366,16 @@ impl Generator {
         }
         let mut port = json!({});
         if self.chance(75) {
-            port["protocol"] = json!(*self.one(&["TCP", "UDP", "SCTP"]));
+            port["protocol"] = json!(*self.pick(&["TCP", "UDP", "SCTP"]));
         }
         match self.rng.below(7) {
             0 => {}
-            1 | 2 => port["port"] = json!(*self.one(&["web", "alt", "x"])),
+            1 | 2 => port["port"] = json!(*self.pick(&["web", "alt", "x"])),
             3 => {
-                port["port"] = json!(*self.one(&[1, 79, 80, 81]));
-                port["endPort"] = json!(*self.one(&[81, 82, 65535]));
+                port["port"] = json!(*self.pick(&[1, 79, 80, 81]));
+                port["endPort"] = json!(*self.pick(&[81, 82, 65535]));
             }
-            _ => port["port"] = json!(*self.one(&[80, 81, 82])),
+            _ => port["port"] = json!(*self.pick(&[80, 81, 82])),
         }
         port
     }

@@ -1,4 +1,4 @@
-//! Random ClusterNetworkPolicies.
+//! Generates random ClusterNetworkPolicies.
 
 use serde_json::{Value, json};
 
@@ -15,8 +15,8 @@ impl Generator {
             } })
         };
         let mut spec = json!({
-            "tier": *self.one(&["Admin", "Baseline"]),
-            "priority": *self.one(&[0, 1, 10, 10, 1000]),
+            "tier": *self.pick(&["Admin", "Baseline"]),
+            "priority": *self.pick(&[0, 1, 10, 10, 1000]),
             "subject": subject,
         });
         for (section, list) in [("ingress", "from"), ("egress", "to")] {
@@ -37,23 +37,23 @@ impl Generator {
         let count = 1 + self.rng.below(2);
         let peers: Vec<Value> = (0..count).map(|_| self.cluster_peer(list == "to")).collect();
         let on_nodes = |peer: &Value| peer["networks"].is_array() || peer["nodes"].is_object();
-        let names_mean_something = !peers.iter().any(on_nodes);
+        let allow_named_ports = !peers.iter().any(on_nodes);
         let mut rule = json!({
             "name": format!("rule {}", self.rng.below(9)),
-            "action": *self.one(&["Accept", "Deny", "Pass"]),
+            "action": *self.pick(&["Accept", "Deny", "Pass"]),
         });
         rule[list] = json!(peers);
         if self.chance(60) {
             let count = 1 + self.rng.below(2);
             let protocols: Vec<Value> =
-                (0..count).map(|_| self.cluster_protocol(names_mean_something)).collect();
+                (0..count).map(|_| self.cluster_protocol(allow_named_ports)).collect();
             rule["protocols"] = json!(protocols);
         }
         rule
     }
 
     fn cluster_peer(&mut self, egress: bool) -> Value {
-        if self.nonsense && self.chance(3) {
+        if self.invalid_policies && self.chance(3) {
             return match self.rng.below(4) {
                 0 => json!({}),
                 1 => json!({ "planets": {} }),
@@ -72,15 +72,15 @@ impl Generator {
             } }),
             4 => json!({ "nodes": self.selector("node") }),
             _ => {
-                let networks: Vec<String> = (0..=self.rng.below(2)).map(|_| self.block()).collect();
+                let networks: Vec<String> = (0..=self.rng.below(2)).map(|_| self.cidr()).collect();
                 json!({ "networks": networks })
             }
         }
     }
 
-    fn cluster_protocol(&mut self, names: bool) -> Value {
-        let kind = *self.one(&["tcp", "udp", "sctp"]);
-        if self.nonsense && self.chance(3) {
+    fn cluster_protocol(&mut self, allow_named_ports: bool) -> Value {
+        let kind = *self.pick(&["tcp", "udp", "sctp"]);
+        if self.invalid_policies && self.chance(3) {
             return match self.rng.below(3) {
                 0 => json!({ kind: {} }),
                 1 => json!({ "icmp": {} }),
@@ -90,12 +90,14 @@ impl Generator {
             };
         }
         match self.rng.below(5) {
-            0 if names => json!({ "destinationNamedPort": *self.one(&["web", "alt", "x"]) }),
+            0 if allow_named_ports => {
+                json!({ "destinationNamedPort": *self.pick(&["web", "alt", "x"]) })
+            }
             1 => {
-                let (start, end) = *self.one(&[(1, 80), (80, 81), (81, 65535)]);
+                let (start, end) = *self.pick(&[(1, 80), (80, 81), (81, 65535)]);
                 json!({ kind: { "destinationPort": { "range": { "start": start, "end": end } } } })
             }
-            _ => json!({ kind: { "destinationPort": { "number": *self.one(&[80, 81]) } } }),
+            _ => json!({ kind: { "destinationPort": { "number": *self.pick(&[80, 81]) } } }),
         }
     }
 }

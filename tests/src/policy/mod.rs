@@ -1,15 +1,15 @@
-//! Policies as a test sees them: objects of the API, and what they must mean.
+//! Network policy test data: API objects and the verdicts that they must produce.
 //!
-//! Plain JSON, and nothing of the agent: the same worlds go to the compiler alone and
-//! to real pods.
+//! The objects are plain JSON and share no code with the agent. The same worlds (sets of objects)
+//! are used to test both the compiler alone and real pods.
 //!
 //! ```no_run
 //! use weft_tests::policy::{Generator, Plan};
-//! let mut generator = Generator::new(7, Plan::nine(true, false));
+//! let mut generator = Generator::new(7, Plan::nine_pods(true, false));
 //! let mut objects = generator.world();
 //! let table = objects.expected();      // every pair, {80, 81}, {TCP, UDP, SCTP}
 //! for step in generator.step(&objects) {
-//!     objects.take(&step);
+//!     objects.apply(&step);
 //! }
 //! ```
 

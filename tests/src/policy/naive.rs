@@ -1,8 +1,8 @@
-//! The API, read word by word: no index, no merging, nothing shared with the agent.
+//! Naive reference implementation of the policy API that follows the specification literally. It
+//! has no indexes or rule merging and shares no code with the agent.
 //!
-//! For each connection every policy is looked at. What a policy says that cannot be
-//! understood counts as nothing where it would allow, and as everything where it
-//! would deny.
+//! Every policy is evaluated for every connection. Invalid parts of a policy fail closed: they
+//! match nothing where they would allow, and everything where they would deny.
 
 use std::net::IpAddr;
 
@@ -11,8 +11,9 @@ use serde_json::Value;
 use super::cluster_naive;
 use super::objects::Objects;
 
-/// A connection as its first packet leaves or reaches a pod. So one from a pod to itself has been
-/// led back by a service: nothing else leaves the pod.
+/// A connection, described by its first packet as it leaves or reaches a pod. A connection from a
+/// pod to itself is therefore hairpin traffic through a Service, since other such traffic never
+/// leaves the pod.
 #[derive(Debug, Clone, Copy)]
 pub struct Connection<'a> {
     /// Source.
@@ -25,48 +26,50 @@ pub struct Connection<'a> {
     pub port: u16,
 }
 
-/// Which half of a connection.
+/// The direction in which a policy applies to a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Half {
-    /// Reaching the destination.
+pub enum Direction {
+    /// Traffic arriving at the destination.
     Ingress,
-    /// Leaving the source.
+    /// Traffic leaving the source.
     Egress,
 }
 
-impl Half {
-    pub(super) fn rules(self) -> &'static str {
+impl Direction {
+    pub(super) fn rules_field(self) -> &'static str {
         if self == Self::Ingress { "ingress" } else { "egress" }
     }
 
-    pub(super) fn peers(self) -> &'static str {
+    pub(super) fn peers_field(self) -> &'static str {
         if self == Self::Ingress { "from" } else { "to" }
     }
 }
 
-/// True if all policies together allow it.
+/// Returns true if the policies allow the connection in both directions.
 pub fn allowed(objects: &Objects, connection: Connection<'_>) -> bool {
-    half(objects, connection, Half::Egress) && half(objects, connection, Half::Ingress)
+    allowed_in(objects, connection, Direction::Egress)
+        && allowed_in(objects, connection, Direction::Ingress)
 }
 
-/// True if one half allows it.
-pub fn half(objects: &Objects, connection: Connection<'_>, way: Half) -> bool {
-    let (subject, other) = match way {
-        Half::Ingress => (connection.to, connection.from),
-        Half::Egress => (connection.from, connection.to),
+/// Returns true if the policies for one direction allow the connection.
+pub fn allowed_in(objects: &Objects, connection: Connection<'_>, direction: Direction) -> bool {
+    let (subject, other) = match direction {
+        Direction::Ingress => (connection.to, connection.from),
+        Direction::Egress => (connection.from, connection.to),
     };
     let Some(pod) = pod_at(objects, subject) else { return true };
-    let own_node = is_on(objects, pod, other);
-    if own_node && way == Half::Ingress {
+    let own_node = is_own_node(objects, pod, other);
+    if own_node && direction == Direction::Ingress {
         return true;
     }
-    if let Some(answer) = cluster_naive::tier(objects, connection, way, pod, "Admin") {
-        return answer;
+    if let Some(verdict) = cluster_naive::tier_verdict(objects, connection, direction, pod, "Admin")
+    {
+        return verdict;
     }
     let mut isolated = false;
     for policy in &objects.policies {
         let spec = &policy["spec"];
-        if namespace(policy) != namespace(pod) || !isolates(spec, way) {
+        if namespace(policy) != namespace(pod) || !isolates(spec, direction) {
             continue;
         }
         let Some(selected) = selects(&spec["podSelector"], pod) else {
@@ -77,28 +80,30 @@ pub fn half(objects: &Objects, connection: Connection<'_>, way: Half) -> bool {
             continue;
         }
         isolated = true;
-        for rule in items(&spec[way.rules()]) {
-            if rule_matches(objects, policy, rule, connection, way, pod) {
+        for rule in items(&spec[direction.rules_field()]) {
+            if rule_matches(objects, policy, rule, connection, direction, pod) {
                 return true;
             }
         }
     }
     if isolated {
-        // NetworkPolicy never keeps a pod from itself, nor from the node it is on.
+        // NetworkPolicy never isolates a pod from itself or from its own node.
         return own_node || subject == other;
     }
-    cluster_naive::tier(objects, connection, way, pod, "Baseline").unwrap_or(true)
+    cluster_naive::tier_verdict(objects, connection, direction, pod, "Baseline").unwrap_or(true)
 }
 
-fn isolates(spec: &Value, way: Half) -> bool {
+fn isolates(spec: &Value, direction: Direction) -> bool {
     let types = items(&spec["policyTypes"]);
     if types.is_empty() {
-        return way == Half::Ingress || !items(&spec["egress"]).is_empty();
+        return direction == Direction::Ingress || !items(&spec["egress"]).is_empty();
     }
     if types.iter().any(|one| one != "Ingress" && one != "Egress") {
         return true;
     }
-    types.iter().any(|one| one == if way == Half::Ingress { "Ingress" } else { "Egress" })
+    types
+        .iter()
+        .any(|one| one == if direction == Direction::Ingress { "Ingress" } else { "Egress" })
 }
 
 fn rule_matches(
@@ -106,43 +111,46 @@ fn rule_matches(
     policy: &Value,
     rule: &Value,
     connection: Connection<'_>,
-    way: Half,
+    direction: Direction,
     subject: &Value,
 ) -> bool {
-    let peer = if way == Half::Ingress { connection.from } else { connection.to };
-    let peers = items(&rule[way.peers()]);
+    let peer = if direction == Direction::Ingress { connection.from } else { connection.to };
+    let peers = items(&rule[direction.peers_field()]);
     let ports = items(&rule["ports"]);
-    // Names are those of the destination pod.
-    let named_on =
-        if way == Half::Ingress { Some(subject) } else { pod_at(objects, connection.to) };
+    // Named ports are resolved on the destination pod.
+    let port_owner = if direction == Direction::Ingress {
+        Some(subject)
+    } else {
+        pod_at(objects, connection.to)
+    };
     (peers.is_empty() || peers.iter().any(|one| peer_matches(objects, policy, one, peer)))
-        && (ports.is_empty() || ports.iter().any(|one| port_matches(one, connection, named_on)))
+        && (ports.is_empty() || ports.iter().any(|one| port_matches(one, connection, port_owner)))
 }
 
 fn peer_matches(objects: &Objects, policy: &Value, peer: &Value, address: IpAddr) -> bool {
     let block = &peer["ipBlock"];
-    let (pods, spaces) = (&peer["podSelector"], &peer["namespaceSelector"]);
+    let (pods, namespaces) = (&peer["podSelector"], &peer["namespaceSelector"]);
     if !block.is_null() {
-        if !pods.is_null() || !spaces.is_null() {
+        if !pods.is_null() || !namespaces.is_null() {
             return false;
         }
         let except = items(&block["except"]);
-        return in_block(&block["cidr"], address) == Some(true)
-            && except.iter().all(|block| in_block(block, address) == Some(false));
+        return in_cidr(&block["cidr"], address) == Some(true)
+            && except.iter().all(|block| in_cidr(block, address) == Some(false));
     }
-    if pods.is_null() && spaces.is_null() {
+    if pods.is_null() && namespaces.is_null() {
         return false;
     }
     let Some(pod) = pod_at(objects, address) else { return false };
-    let in_space = if spaces.is_null() {
+    let in_namespace = if namespaces.is_null() {
         Some(namespace(policy) == namespace(pod))
     } else {
-        space_of(objects, pod).map_or(Some(false), |space| selects(spaces, space))
+        namespace_of(objects, pod).map_or(Some(false), |ns| selects(namespaces, ns))
     };
-    in_space == Some(true) && selects(pods, pod) == Some(true)
+    in_namespace == Some(true) && selects(pods, pod) == Some(true)
 }
 
-fn port_matches(entry: &Value, connection: Connection<'_>, named_on: Option<&Value>) -> bool {
+fn port_matches(entry: &Value, connection: Connection<'_>, port_owner: Option<&Value>) -> bool {
     let protocol = entry["protocol"].as_str().unwrap_or("TCP");
     if protocol != connection.protocol {
         return false;
@@ -152,7 +160,7 @@ fn port_matches(entry: &Value, connection: Connection<'_>, named_on: Option<&Val
         Value::Null => end.is_null(),
         Value::String(name) => {
             end.is_null()
-                && named_on.is_some_and(|pod| has_port(pod, name, Some(protocol), connection))
+                && port_owner.is_some_and(|pod| has_port(pod, name, Some(protocol), connection))
         }
         number => {
             let first = number.as_u64().unwrap_or(0);
@@ -163,7 +171,8 @@ fn port_matches(entry: &Value, connection: Connection<'_>, named_on: Option<&Val
     }
 }
 
-/// True if one of the pod's containers has the port of this name.
+/// Returns true if one of the pod's containers has a port with this name that matches the
+/// connection.
 pub(super) fn has_port(
     pod: &Value,
     name: &str,
@@ -173,17 +182,18 @@ pub(super) fn has_port(
     let containers = ["containers", "initContainers"];
     containers.iter().flat_map(|list| items(&pod["spec"][*list])).any(|container| {
         items(&container["ports"]).iter().any(|port| {
-            let of = port["protocol"].as_str().unwrap_or("TCP");
+            let port_protocol = port["protocol"].as_str().unwrap_or("TCP");
             port["name"] == *name
                 && !name.is_empty()
-                && protocol.is_none_or(|wanted| wanted == of)
-                && of == connection.protocol
+                && protocol.is_none_or(|expected| expected == port_protocol)
+                && port_protocol == connection.protocol
                 && port["containerPort"].as_u64() == Some(u64::from(connection.port))
         })
     })
 }
 
-/// The pod that an address belongs to. Of several, the newest that is not going.
+/// Returns the pod that has `address`. If several do, prefers pods that are not terminating, then
+/// the newest.
 pub fn pod_at(objects: &Objects, address: IpAddr) -> Option<&Value> {
     let text = address.to_string();
     let mut found: Option<&Value> = None;
@@ -207,8 +217,8 @@ pub fn pod_at(objects: &Objects, address: IpAddr) -> Option<&Value> {
     found
 }
 
-/// The address is of the node that the pod is on.
-pub fn is_on(objects: &Objects, pod: &Value, address: IpAddr) -> bool {
+/// Returns true if `address` belongs to the node that the pod runs on.
+pub fn is_own_node(objects: &Objects, pod: &Value, address: IpAddr) -> bool {
     let text = address.to_string();
     let mut nodes = objects.nodes.iter();
     let node = nodes.find(|node| node["metadata"]["name"] == pod["spec"]["nodeName"]);
@@ -216,26 +226,26 @@ pub fn is_on(objects: &Objects, pod: &Value, address: IpAddr) -> bool {
     addresses.iter().any(|one| one["address"] == *text)
 }
 
-/// The namespace object of a pod.
-pub(super) fn space_of<'a>(objects: &'a Objects, pod: &Value) -> Option<&'a Value> {
-    objects.namespaces.iter().find(|space| space["metadata"]["name"] == namespace(pod))
+/// Returns the Namespace object of a pod.
+pub(super) fn namespace_of<'a>(objects: &'a Objects, pod: &Value) -> Option<&'a Value> {
+    objects.namespaces.iter().find(|ns| ns["metadata"]["name"] == namespace(pod))
 }
 
 pub(super) fn namespace(object: &Value) -> &str {
     object["metadata"]["namespace"].as_str().unwrap_or("default")
 }
 
-/// A list, empty if absent.
+/// Returns the elements of a JSON array, or an empty slice if it is absent.
 pub(super) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Does a label selector match an object? `None` if the selector makes no sense.
+/// Returns whether a label selector matches an object, or `None` if the selector is invalid.
 pub(super) fn selects(selector: &Value, object: &Value) -> Option<bool> {
     let labels = &object["metadata"]["labels"];
     let mut all = true;
-    if let Some(wanted) = selector["matchLabels"].as_object() {
-        all &= wanted.iter().all(|(key, value)| labels[key.as_str()] == *value);
+    if let Some(expected) = selector["matchLabels"].as_object() {
+        all &= expected.iter().all(|(key, value)| labels[key.as_str()] == *value);
     }
     for expression in items(&selector["matchExpressions"]) {
         let label = &labels[expression["key"].as_str()?];
@@ -252,8 +262,8 @@ pub(super) fn selects(selector: &Value, object: &Value) -> Option<bool> {
     Some(all)
 }
 
-/// Is the address in the block? `None` if it is no block.
-pub(super) fn in_block(block: &Value, address: IpAddr) -> Option<bool> {
+/// Returns whether `address` is in the CIDR `block`, or `None` if the CIDR is invalid.
+pub(super) fn in_cidr(block: &Value, address: IpAddr) -> Option<bool> {
     let (net, length) = block.as_str()?.split_once('/')?;
     let (net, length): (IpAddr, u32) = (net.parse().ok()?, length.parse().ok()?);
     let bits = |address: IpAddr| match address {
@@ -264,6 +274,6 @@ pub(super) fn in_block(block: &Value, address: IpAddr) -> Option<bool> {
     if length > width {
         return None;
     }
-    let rest = width - length;
-    Some(width == other && net.checked_shr(rest) == address.checked_shr(rest))
+    let host_bits = width - length;
+    Some(width == other && net.checked_shr(host_bits) == address.checked_shr(host_bits))
 }

@@ -1,4 +1,4 @@
-//! Objects of the API as plain JSON, and changes of them.
+//! API objects as plain JSON, and changes to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,16 +7,16 @@ use serde_json::{Value, json};
 
 use super::naive::{self, Connection};
 
-/// A pod that a test has, or will make.
+/// A pod that a test has created or will create.
 #[derive(Debug, Clone)]
 pub struct PodPlan {
     /// Namespace.
     pub namespace: String,
     /// Name.
     pub name: String,
-    /// Node it runs on.
+    /// Name of the pod's node.
     pub node: String,
-    /// Its addresses.
+    /// Pod IPs.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -25,25 +25,25 @@ pub struct PodPlan {
 pub struct NodePlan {
     /// Name.
     pub name: String,
-    /// Its addresses between nodes.
+    /// The node's underlay addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Where a test's pods and nodes are. Names, addresses and nodes are taken as they are.
+/// The layout of a test's pods and nodes. Names, addresses and node assignments are used as given.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Pods: any number, in any number of namespaces.
+    /// Any number of pods, in any number of namespaces.
     pub pods: Vec<PodPlan>,
     /// Nodes.
     pub nodes: Vec<NodePlan>,
-    /// Addresses outside of the cluster that blocks may mean.
+    /// External addresses that generated CIDRs may cover.
     pub outside: Vec<IpAddr>,
 }
 
 impl Plan {
-    /// Three namespaces x, y, z of three pods a, b, c, spread over nodes n1, n2, n3.
-    /// Pods have an address of each family asked for.
-    pub fn nine(ipv4: bool, ipv6: bool) -> Self {
+    /// Returns namespaces x, y and z with pods a, b and c each, spread over the nodes n1, n2 and
+    /// n3. Each pod has one address per requested family.
+    pub fn nine_pods(ipv4: bool, ipv6: bool) -> Self {
         let mut plan = Self { pods: Vec::new(), nodes: Vec::new(), outside: Vec::new() };
         let ips = |v4: [u8; 4], v6: u16| {
             let v4 = ipv4.then(|| IpAddr::from(v4));
@@ -73,7 +73,7 @@ impl Plan {
     }
 }
 
-/// What the API server holds.
+/// The objects stored in the API server.
 #[derive(Debug, Clone, Default)]
 pub struct Objects {
     /// `v1/Pod`.
@@ -88,16 +88,16 @@ pub struct Objects {
     pub cluster_policies: Vec<Value>,
 }
 
-/// One change, as a client of the API makes it.
+/// A change made by an API client.
 #[derive(Debug, Clone)]
 pub enum Step {
-    /// Create, or update if there is one of this kind, namespace and name.
+    /// Creates the object, or updates the one with the same kind, namespace and name.
     Put(Value),
-    /// Delete what has this kind, namespace and name.
+    /// Deletes the object with this kind, namespace and name.
     Delete(Value),
 }
 
-/// Kind, namespace and name.
+/// Returns an object's kind, namespace and name.
 pub fn key(object: &Value) -> (String, String, String) {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let meta = &object["metadata"];
@@ -105,8 +105,8 @@ pub fn key(object: &Value) -> (String, String, String) {
 }
 
 impl Objects {
-    /// Carries a change out.
-    pub fn take(&mut self, step: &Step) {
+    /// Applies a change.
+    pub fn apply(&mut self, step: &Step) {
         let (Step::Put(object) | Step::Delete(object)) = step;
         let list = match object["kind"].as_str() {
             Some("Pod") => &mut self.pods,
@@ -122,15 +122,15 @@ impl Objects {
         }
     }
 
-    /// All of them.
+    /// Returns all objects.
     pub fn all(&self) -> impl Iterator<Item = &Value> {
         let early = self.namespaces.iter().chain(&self.nodes).chain(&self.pods);
         early.chain(&self.policies).chain(&self.cluster_policies)
     }
 
-    /// What the API says of each cell between pods.
+    /// Returns the expected verdict for every pod-to-pod cell of the truth table.
     pub fn expected(&self) -> Vec<Cell> {
-        let ends: Vec<(String, IpAddr)> = self
+        let endpoints: Vec<(String, IpAddr)> = self
             .pods
             .iter()
             .flat_map(|pod| {
@@ -141,8 +141,8 @@ impl Objects {
             })
             .collect();
         let mut cells = Vec::new();
-        for (from_name, from) in &ends {
-            for (to_name, to) in ends.iter().filter(|(_, to)| to.is_ipv4() == from.is_ipv4()) {
+        for (from_name, from) in &endpoints {
+            for (to_name, to) in endpoints.iter().filter(|(_, to)| to.is_ipv4() == from.is_ipv4()) {
                 for protocol in PROTOCOLS {
                     for port in PORTS {
                         let connection = Connection { from: *from, to: *to, protocol, port };
@@ -172,13 +172,13 @@ pub const PORTS: [u16; 2] = [80, 81];
 /// One entry of the truth table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cell {
-    /// `namespace/name`.
+    /// `namespace/name` of the source pod.
     pub from: String,
-    /// Its address.
+    /// Source address.
     pub from_address: IpAddr,
-    /// `namespace/name`.
+    /// `namespace/name` of the destination pod.
     pub to: String,
-    /// Its address.
+    /// Destination address.
     pub to_address: IpAddr,
     /// Protocol.
     pub protocol: &'static str,
@@ -188,7 +188,7 @@ pub struct Cell {
     pub allowed: bool,
 }
 
-/// A pod object with labels, running.
+/// Builds a running Pod object with the given labels.
 pub(super) fn pod(
     plan: &PodPlan,
     uid: &str,

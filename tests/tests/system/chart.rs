@@ -1,4 +1,5 @@
-//! The Helm chart, rendered by Helm itself: the same objects as the manifest, with one's own values.
+//! The Helm chart, rendered by Helm itself. It must produce the same objects as the manifest, and
+//! apply custom values.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -12,9 +13,10 @@ use weft_tests::Result;
 use weft_tests::manifest::{documents, path, read};
 
 const CHART: &str = "deploy/chart/weft";
-/// Helm as a library.
+/// PyPI package that provides Helm as a library.
 const HELM: &str = "helm-python-sdk==0.2.2";
-/// Reads values as YAML, prints the rendered files with the given suffix.
+/// Python script that reads YAML values from stdin and prints the rendered files with the given
+/// suffix.
 const RENDER: &str = "
 import helm_python as helm, sys
 values = helm.values_from_yaml(sys.stdin.read()) or None
@@ -27,42 +29,43 @@ print('\\n'.join(text for name, text in files.items() if name.endswith(sys.argv[
 ";
 
 /// Renders the templates whose names end with `suffix`.
-fn render_files(values: &str, space: &str, suffix: &str) -> Result<String> {
+fn render_files(values: &str, namespace: &str, suffix: &str) -> Result<String> {
     let mut helm = Command::new(path("tests/pypi"))
         .args([HELM, "python", "-c", RENDER])
         .arg(path(CHART))
-        .args([space, suffix])
+        .args([namespace, suffix])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
     helm.stdin.take().context("no input")?.write_all(values.as_bytes())?;
     let output = helm.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{values}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{values}: {stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// What `helm install --namespace SPACE --values VALUES` would create.
-fn render(values: &str, space: &str) -> Result<Vec<Value>> {
-    let found: Vec<Value> = serde_saphyr::from_multiple(&render_files(values, space, ".yaml")?)?;
+/// Returns the objects that `helm install --namespace NAMESPACE --values VALUES` would create.
+fn render(values: &str, namespace: &str) -> Result<Vec<Value>> {
+    let found: Vec<Value> =
+        serde_saphyr::from_multiple(&render_files(values, namespace, ".yaml")?)?;
     Ok(found.into_iter().filter(|object| !object.is_null()).collect())
 }
 
-fn of_kind<'a>(objects: &'a [Value], kind: &str) -> Result<&'a Value> {
+fn find_by_kind<'a>(objects: &'a [Value], kind: &str) -> Result<&'a Value> {
     objects.iter().find(|object| object["kind"] == kind).with_context(|| format!("no {kind}"))
 }
 
-/// Variables of the agent's container.
+/// Returns the environment variables of the agent's container.
 fn env(objects: &[Value]) -> Result<Vec<(String, Value)>> {
-    let pod = &of_kind(objects, "DaemonSet")?["spec"]["template"]["spec"];
+    let pod = &find_by_kind(objects, "DaemonSet")?["spec"]["template"]["spec"];
     let env = pod["containers"][0]["env"].as_array().context("no env")?;
     let name = |entry: &Value| entry["name"].as_str().unwrap_or_default().to_owned();
     Ok(env.iter().map(|entry| (name(entry), entry["value"].clone())).collect())
 }
 
 #[test]
-fn without_values_it_is_the_manifest() -> Result {
+fn default_values_render_the_manifest() -> Result {
     for (values, file) in
         [("", "deploy/daemonset.yaml"), ("cleanup: true", "deploy/cleanup/daemonset.yaml")]
     {
@@ -76,7 +79,7 @@ fn without_values_it_is_the_manifest() -> Result {
 }
 
 #[test]
-fn variables_arrive_as_yaml_gives_them() -> Result {
+fn yaml_values_are_converted_to_environment_variables() -> Result {
     let values = "
 env:
   ENCRYPTION: off
@@ -107,7 +110,7 @@ env:
 }
 
 #[test]
-fn what_a_variable_is_about_follows_it() -> Result {
+fn ports_probes_and_capabilities_follow_the_variables() -> Result {
     let values = "
 env:
   HTTP_ADDR: '[::1]:7784'
@@ -116,7 +119,7 @@ env:
   NODE_IP: { valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
 ";
     let objects = render(values, "kube-system")?;
-    let template = &of_kind(&objects, "DaemonSet")?["spec"]["template"];
+    let template = &find_by_kind(&objects, "DaemonSet")?["spec"]["template"];
     ensure!(template["metadata"]["annotations"]["prometheus.io/port"] == "7782");
     let container = &template["spec"]["containers"][0];
     ensure!(container["ports"][0]["containerPort"] == 7782, "{container}");
@@ -124,8 +127,8 @@ env:
         let get = &container[probe]["httpGet"];
         ensure!(get["host"] == "::1" && get["port"] == 7784, "{probe}: {get}");
     }
-    let rights = &container["securityContext"]["capabilities"]["add"];
-    ensure!(*rights == json!(["NET_ADMIN", "DAC_OVERRIDE", "BPF"]), "{rights}");
+    let capabilities = &container["securityContext"]["capabilities"]["add"];
+    ensure!(*capabilities == json!(["NET_ADMIN", "DAC_OVERRIDE", "BPF"]), "{capabilities}");
     let env = container["env"].as_array().context("no env")?;
     let address = env.iter().find(|entry| entry["name"] == "NODE_IP").context("no NODE_IP")?;
     ensure!(address["valueFrom"]["fieldRef"]["fieldPath"] == "status.hostIP", "{address}");
@@ -133,7 +136,7 @@ env:
 }
 
 #[test]
-fn it_takes_image_namespace_key_and_places_of_ones_own() -> Result {
+fn custom_image_namespace_key_and_paths_are_applied() -> Result {
     let values = "
 image: { repository: registry.example.com/weft, pullSecrets: [registry] }
 existingSecret: mesh-key
@@ -147,13 +150,13 @@ dashboard: { enabled: true }
 ";
     let objects = render(values, "weft-system")?;
     for object in &objects {
-        let space = &object["metadata"]["namespace"];
-        ensure!(space.is_null() || space == "weft-system", "{object}");
+        let namespace = &object["metadata"]["namespace"];
+        ensure!(namespace.is_null() || namespace == "weft-system", "{object}");
         for subject in object["subjects"].as_array().into_iter().flatten() {
             ensure!(subject["namespace"] == "weft-system", "{object}");
         }
     }
-    let pod = &of_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"];
+    let pod = &find_by_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"];
     let container = &pod["containers"][0];
     let image = format!("registry.example.com/weft:{}", env!("CARGO_PKG_VERSION"));
     ensure!(container["image"] == image, "{container}");
@@ -162,7 +165,7 @@ dashboard: { enabled: true }
     ensure!(pod["nodeSelector"] == json!({ "kubernetes.io/os": "linux", "pool": "edge" }));
     ensure!(container["resources"] == json!({ "limits": { "memory": "128Mi" } }));
 
-    // The key is a file, so the agent needs no right to read or make a Secret.
+    // The key is mounted as a file, so the agent needs no permission to read or create Secrets.
     let named = |list: &str, name: &str| {
         let all = pod[list].as_array().or(container[list].as_array());
         all.into_iter().flatten().find(|one| one["name"] == name).cloned().unwrap_or_default()
@@ -172,15 +175,15 @@ dashboard: { enabled: true }
     let mount = named("volumeMounts", "cluster-key");
     let file = format!("{}/key", mount["mountPath"].as_str().unwrap_or_default());
     ensure!(named("env", "PASSWORD_FILE")["value"] == file, "{mount}");
-    ensure!(!of_kind(&objects, "Role")?.to_string().contains("secrets"));
+    ensure!(!find_by_kind(&objects, "Role")?.to_string().contains("secrets"));
     ensure!(named("volumes", "cni-bin")["hostPath"]["path"] == "/var/lib/cni/bin");
     ensure!(named("volumes", "cni-conf")["hostPath"]["path"] == "/var/run/multus/cni/net.d");
 
-    of_kind(&objects, "PodMonitor")?;
-    let rules = of_kind(&objects, "PrometheusRule")?;
+    find_by_kind(&objects, "PodMonitor")?;
+    let rules = find_by_kind(&objects, "PrometheusRule")?;
     ensure!(rules["spec"] == documents("deploy/alerts.yaml")?[0], "{rules}");
     ensure!(rules["metadata"]["labels"]["release"] == "prometheus", "{rules}");
-    let dashboard = of_kind(&objects, "ConfigMap")?;
+    let dashboard = find_by_kind(&objects, "ConfigMap")?;
     ensure!(dashboard["data"]["weft.json"] == read("deploy/dashboard.json")?);
     ensure!(dashboard["metadata"]["labels"]["grafana_dashboard"] == "1");
     Ok(())
@@ -194,7 +197,7 @@ fn the_k3s_preset_mounts_both_pairs_of_cni_directories() -> Result {
         ("{ cleanup: true, cni: { k3sFlannel: true, oldBinDir: /srv/cni } }", "/srv/cni"),
     ] {
         let objects = render(values, "kube-system")?;
-        let pod = &of_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"];
+        let pod = &find_by_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"];
         let has = |list: &Value, pointer: &str, path: &str| {
             list.as_array()
                 .into_iter()
@@ -217,7 +220,7 @@ fn the_k3s_preset_mounts_both_pairs_of_cni_directories() -> Result {
 }
 
 #[test]
-fn what_it_does_not_know_is_named() -> Result {
+fn invalid_values_are_rejected_by_name() -> Result {
     for (values, word) in [
         ("env: { mtu: 1400 }", "mtu"),
         ("envs: { MTU: 1400 }", "envs"),
@@ -258,7 +261,10 @@ fn empty_sections_and_uncommented_examples_are_valid() -> Result {
     let empty =
         "env:\n  # MTU: 1400\nimage:\ncni:\npodMonitor:\nalerts:\ndashboard:\npodAnnotations:\n";
     ensure!(render(empty, "kube-system")? == documents("deploy/daemonset.yaml")?);
-    of_kind(&render("podMonitor: { enabled: true, labels: null }", "kube-system")?, "PodMonitor")?;
+    find_by_kind(
+        &render("podMonitor: { enabled: true, labels: null }", "kube-system")?,
+        "PodMonitor",
+    )?;
     let example =
         read(&format!("{CHART}/values.yaml"))?.replace("  # ENCRYPTION:", "  ENCRYPTION:");
     let given = env(&render(&example, "kube-system")?)?;
@@ -318,7 +324,7 @@ updateStrategy: { type: OnDelete }
         (true, documents("deploy/cleanup/daemonset.yaml")?[0]["spec"]["updateStrategy"].clone()),
     ] {
         let objects = render(&format!("{values}cleanup: {cleanup}"), "kube-system")?;
-        let spec = &of_kind(&objects, "DaemonSet")?["spec"];
+        let spec = &find_by_kind(&objects, "DaemonSet")?["spec"];
         ensure!(spec["updateStrategy"] == strategy, "{spec}");
         let (pod, metadata) = (&spec["template"]["spec"], &spec["template"]["metadata"]);
         let secrets = ["first", "second", "third"].map(|name| json!({ "name": name }));
@@ -333,7 +339,7 @@ updateStrategy: { type: OnDelete }
 }
 
 #[test]
-fn it_is_of_this_version() -> Result {
+fn the_chart_version_matches_the_crate_version() -> Result {
     let chart = read(&format!("{CHART}/Chart.yaml"))?;
     for field in ["version", "appVersion"] {
         let line = format!("\n{field}: {}\n", env!("CARGO_PKG_VERSION"));

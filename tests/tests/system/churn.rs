@@ -1,4 +1,4 @@
-//! Many attachments come and go, and nothing is left of them.
+//! Many attachments are added and deleted, and nothing may leak.
 
 use anyhow::{anyhow, ensure};
 use weft_tests::{Cluster, Pod, Result};
@@ -39,13 +39,13 @@ fn del_needs_neither_agent_nor_namespace() -> Result {
     let before = cluster.node(1).status()?.ipam.leases;
     let pods = cluster.add_pods(3)?;
 
-    // Twice, and for something that never was.
+    // A second DEL, for an attachment that no longer exists.
     pods[0].detach()?;
     ensure!(pods[0].shim.pod("DEL", &pods[0].plan)?.exit == Some(0), "DEL again succeeds");
-    // The namespace went first, as after a crash of the runtime.
+    // The namespace is deleted first, as after a crash of the runtime.
     pods[1].netns().delete()?;
     ensure!(pods[1].shim.pod("DEL", &pods[1].plan)?.exit == Some(0), "DEL without namespace");
-    // The agent is not there: DEL succeeds, and the agent hears of it later.
+    // The agent is down. DEL succeeds, and the agent processes it after its restart.
     cluster.node_mut(1).kill9()?;
     pods[2].detach()?;
     cluster.node_mut(1).restart()?;

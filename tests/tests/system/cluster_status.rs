@@ -1,32 +1,32 @@
-//! `agent status --all`: one node says how all are, also those that cannot say it themselves.
+//! `agent status --all`: one node reports the status of all nodes, including unresponsive ones.
 
 use anyhow::ensure;
 use weft_proto::api::{ClusterStatus, Health};
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-fn ask(node: &Node) -> Result<ClusterStatus> {
-    let answer = node.request("GET", "/v1/cluster", b"")?;
-    Ok(serde_json::from_slice(&answer.body)?)
+fn cluster_status(node: &Node) -> Result<ClusterStatus> {
+    let response = node.request("GET", "/v1/cluster", b"")?;
+    Ok(serde_json::from_slice(&response.body)?)
 }
 
 #[test]
-fn one_node_tells_of_all_while_some_are_away() -> Result {
+fn one_node_reports_on_all_nodes_while_some_are_down() -> Result {
     let mut cluster = Cluster::builder().nodes(4).start()?;
     let _pods = cluster.add_pods(1)?;
-    wait_until("all nodes to be well", PATIENCE, || {
-        let told = ask(cluster.node(1))?;
-        let well = told.nodes.iter().all(|node| node.answers && node.pods == 1);
-        Ok(told.health == Health::Ok && told.nodes.len() == 4 && well)
+    wait_until("all nodes to be well", WAIT_TIMEOUT, || {
+        let status = cluster_status(cluster.node(1))?;
+        let healthy = status.nodes.iter().all(|node| node.answers && node.pods == 1);
+        Ok(status.health == Health::Ok && status.nodes.len() == 4 && healthy)
     })?;
 
-    // One has ended; the other still has its connections, and answers nothing.
+    // One agent has exited. The other keeps its connections open but does not respond.
     cluster.node_mut(4).kill9()?;
     cluster.node(3).freeze()?;
-    let told = ask(cluster.node(1))?;
+    let status = cluster_status(cluster.node(1))?;
     let silent: Vec<_> =
-        told.nodes.iter().filter(|node| !node.answers).map(|node| node.name.as_str()).collect();
-    ensure!(silent == ["n3", "n4"], "{told:?}");
-    ensure!(told.health == Health::Degraded && told.nodes.len() == 4, "{told:?}");
+        status.nodes.iter().filter(|node| !node.answers).map(|node| node.name.as_str()).collect();
+    ensure!(silent == ["n3", "n4"], "{status:?}");
+    ensure!(status.health == Health::Degraded && status.nodes.len() == 4, "{status:?}");
     let node = cluster.node(1);
     let output =
         node.netns().run(|| node.spec().command().args(["status", "--all"]).output())??;

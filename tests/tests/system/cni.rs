@@ -1,29 +1,29 @@
-//! The plugin verb by verb, for every supported version of the specification.
+//! Each CNI verb of the plugin, for every supported version of the specification.
 
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
-use weft_lab::pods::{Answer, Call, Shim};
+use weft_lab::pods::{CniCall, CniOutput, Shim};
 use weft_lab::topology::PodPlan;
 use weft_proto::api::{Health, Reason};
-use weft_proto::names::ADD_OVER;
-use weft_tests::cluster::READY;
+use weft_proto::names::MAX_ADD_DURATION;
+use weft_tests::cluster::READY_TIMEOUT;
 use weft_tests::conditions::{wait_condition, wait_no_condition, wait_status};
 use weft_tests::{Cluster, Result, wait_until};
 
 const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// A call as for a pod of Kubernetes.
+/// Calls the plugin with the `CNI_ARGS` of a Kubernetes pod.
 pub(crate) fn call(
     shim: &Shim,
     verb: &str,
     pod: &PodPlan,
     ifname: &str,
     conf: Value,
-) -> Result<Answer> {
-    shim.call(&Call {
+) -> Result<CniOutput> {
+    shim.call(&CniCall {
         verb,
         container_id: &pod.container_id,
         ifname,
@@ -33,7 +33,7 @@ pub(crate) fn call(
     })
 }
 
-fn has_fields(result: &Value, version: &str, ifname: &str, sandbox: &str) -> Result {
+fn check_result_fields(result: &Value, version: &str, ifname: &str, sandbox: &str) -> Result {
     ensure!(result["cniVersion"] == version, "the result has the version of the request");
     let interfaces = result["interfaces"].as_array().context("interfaces")?;
     let ips = result["ips"].as_array().context("ips")?;
@@ -71,10 +71,10 @@ fn every_verb_of_every_version() -> Result {
         ensure!(VERSIONS.iter().all(|v| known.contains(&json!(v))), "{known:?}");
 
         let first = call(&shim, "ADD", &pod, "eth0", conf.clone())?.ok("ADD")?;
-        has_fields(&first.json, version, "eth0", sandbox)
+        check_result_fields(&first.json, version, "eth0", sandbox)
             .with_context(|| first.json.to_string())?;
         let second = call(&shim, "ADD", &pod, "net1", conf.clone())?.ok("ADD of net1")?;
-        has_fields(&second.json, version, "net1", sandbox)?;
+        check_result_fields(&second.json, version, "net1", sandbox)?;
         let added = Instant::now();
         ensure!(first.addresses() != second.addresses(), "each interface has its own address");
 
@@ -89,7 +89,7 @@ fn every_verb_of_every_version() -> Result {
         }
         if version == "1.1.0" {
             wait_status(&shim)?;
-            // The list of another network, whose containers are all gone.
+            // A GC for another network, whose containers are all gone.
             let mut other = conf.clone();
             other["name"] = json!("other");
             other["cni.dev/valid-attachments"] = json!([]);
@@ -101,10 +101,13 @@ fn every_verb_of_every_version() -> Result {
             call(&shim, "GC", &pod, "", gc.clone())?.ok("GC, what is not listed lives")?;
             node.wait_clean(before + 2, 2)?;
             Netns::named(&pod.netns).exec(&["ip", "link", "del", "net1"])?;
-            // As between the agent's answer to an ADD and the interface.
+            // This looks like the moment between the agent's response to an ADD and the creation of
+            // the interface.
             call(&shim, "GC", &pod, "", gc.clone())?.ok("GC, what may be about to come")?;
             node.wait_clean(before + 2, 1)?;
-            wait_until("an ADD that is over", ADD_OVER * 2, || Ok(added.elapsed() > ADD_OVER))?;
+            wait_until("an ADD that is over", MAX_ADD_DURATION * 2, || {
+                Ok(added.elapsed() > MAX_ADD_DURATION)
+            })?;
             call(&shim, "GC", &pod, "", gc)?.ok("GC, what is not listed is gone")?;
             node.wait_clean(before + 1, 1)?;
         }
@@ -116,25 +119,27 @@ fn every_verb_of_every_version() -> Result {
     node.wait_clean(before, 0).map(drop)
 }
 
-/// Versions of libcni, the newest of the specification that each speaks, and whether it knows the
-/// key `cniVersions`. They are those of containerd 1.5 and Multus 3, of containerd 1.7, 2.0 and 2.1.
-const LIBRARIES: [(&str, &str, bool); 4] = [
+/// libcni versions, each with the newest specification that it supports and whether it knows the
+/// `cniVersions` key. In order, they are used by containerd 1.5 and Multus 3, and by containerd
+/// 1.7, 2.0 and 2.1.
+const LIBCNI_VERSIONS: [(&str, &str, bool); 4] = [
     ("0.8.1", "0.4.0", false),
     ("1.1.2", "1.0.0", false),
     ("1.2.2", "1.1.0", true),
     ("1.3.0", "1.1.0", true),
 ];
 
-/// The version that a library calls the plugins of a list with.
-fn chosen(list: &Value, newest: &str, knows_all: bool) -> Result<String> {
-    let one = list["cniVersion"].as_str().context("cniVersion")?;
-    let others = list["cniVersions"].as_array().filter(|_| knows_all).into_iter().flatten();
-    let spoken = others.filter_map(Value::as_str).chain([one]).filter(|version| *version <= newest);
-    Ok(spoken.max().with_context(|| format!("{one} is newer than {newest}"))?.to_owned())
+/// Returns the specification version with which libcni calls the plugins of a conflist.
+fn select_version(list: &Value, newest: &str, knows_versions: bool) -> Result<String> {
+    let fallback = list["cniVersion"].as_str().context("cniVersion")?;
+    let others = list["cniVersions"].as_array().filter(|_| knows_versions).into_iter().flatten();
+    let supported =
+        others.filter_map(Value::as_str).chain([fallback]).filter(|version| *version <= newest);
+    Ok(supported.max().with_context(|| format!("{fallback} is newer than {newest}"))?.to_owned())
 }
 
-/// A result as libraries convert it that they have kept since the list had another version.
-fn converted(result: &Value, version: &str) -> Value {
+/// Converts a cached result to `version`, as libcni does after the conflist's version has changed.
+fn convert_result(result: &Value, version: &str) -> Value {
     let mut result = result.clone();
     result["cniVersion"] = json!(version);
     for ip in result["ips"].as_array_mut().into_iter().flatten() {
@@ -151,34 +156,34 @@ fn converted(result: &Value, version: &str) -> Value {
 }
 
 #[test]
-fn every_library_can_use_the_installed_list() -> Result {
+fn every_libcni_version_can_use_the_installed_conflist() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node(1);
     let (shim, before) = (node.shim(), node.status()?.ipam.leases);
     let path = node.spec().conf_dir().join("10-weft.conflist");
-    wait_until("the agent's conflist", READY, || Ok(path.is_file()))?;
+    wait_until("the agent's conflist", READY_TIMEOUT, || Ok(path.is_file()))?;
     let list: Value = serde_json::from_slice(&std::fs::read(path)?)?;
     let conf = |version: &str, result: Option<&Value>| {
         let mut conf = list["plugins"][0].clone();
         conf["name"] = list["name"].clone();
         conf["cniVersion"] = json!(version);
         if let Some(result) = result {
-            conf["prevResult"] = converted(result, version);
+            conf["prevResult"] = convert_result(result, version);
         }
         conf
     };
-    for (library, newest, knows_all) in LIBRARIES {
-        let version = chosen(&list, newest, knows_all)?;
+    for (library, newest, knows_versions) in LIBCNI_VERSIONS {
+        let version = select_version(&list, newest, knows_versions)?;
         println!("libcni {library}: {version}");
-        ensure!(!knows_all || version == "1.1.0", "libcni {library} does not ask for STATUS");
+        ensure!(!knows_versions || version == "1.1.0", "libcni {library} does not ask for STATUS");
         let pod = node.sandbox()?;
         let path = Netns::named(&pod.netns).path();
-        let asked = call(&shim, "VERSION", &pod, "eth0", json!({"cniVersion": newest}))?;
-        let spoken = asked.ok("VERSION")?.json["supportedVersions"].to_string();
-        ensure!(spoken.contains(&version), "{spoken}");
+        let response = call(&shim, "VERSION", &pod, "eth0", json!({"cniVersion": newest}))?;
+        let supported = response.ok("VERSION")?.json["supportedVersions"].to_string();
+        ensure!(supported.contains(&version), "{supported}");
         let added = call(&shim, "ADD", &pod, "eth0", conf(&version, None))?.ok("ADD")?.json;
-        has_fields(&added, &version, "eth0", path.to_str().context("path")?)?;
-        // The list of the version before said 1.0.0: an upgrade, and the way back.
+        check_result_fields(&added, &version, "eth0", path.to_str().context("path")?)?;
+        // The previous release's conflist had version 1.0.0, so this covers upgrade and rollback.
         for version in [version.as_str(), "1.0.0", "0.4.0"] {
             call(&shim, "CHECK", &pod, "eth0", conf(version, Some(&added)))?.ok("CHECK")?;
         }
@@ -188,10 +193,10 @@ fn every_library_can_use_the_installed_list() -> Result {
     node.wait_clean(before, 0).map(drop)
 }
 
-/// containerd sends none if it was restarted over the ADD, or if a plugin that is chained after
-/// weft fails at ADD and at DEL. It tries again with another sandbox.
+/// containerd sends no DEL if it was restarted during the ADD, or if a plugin chained after weft
+/// fails both ADD and DEL. It then retries with a new sandbox.
 #[test]
-fn a_new_sandbox_of_a_pod_needs_no_del_of_the_one_before() -> Result {
+fn a_new_sandbox_of_a_pod_needs_no_del_of_the_previous_one() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node(1);
     let (shim, before) = (node.shim(), node.status()?.ipam.leases);
@@ -201,7 +206,7 @@ fn a_new_sandbox_of_a_pod_needs_no_del_of_the_one_before() -> Result {
     });
     let add = || -> Result<PodPlan> {
         let pod = node.sandbox()?;
-        let answer = shim.call(&Call {
+        let answer = shim.call(&CniCall {
             verb: "ADD",
             container_id: &pod.container_id,
             ifname: "eth0",
@@ -212,29 +217,32 @@ fn a_new_sandbox_of_a_pod_needs_no_del_of_the_one_before() -> Result {
         answer.ok("ADD")?;
         Ok(pod)
     };
-    // Just started, an agent does not know which of two sandboxes is the older one.
-    wait_until("an agent that is up for a while", READY, || Ok(node.status()?.node.uptime_s >= 5))?;
+    // An agent that has just started cannot tell which of two sandboxes is older.
+    wait_until("an agent that is up for a while", READY_TIMEOUT, || {
+        Ok(node.status()?.node.uptime_s >= 5)
+    })?;
     for _ in 0..3 {
         Netns::named(&add()?.netns).delete()?;
-        // One address, however often it is tried.
+        // The pod holds one address, regardless of the number of retries.
         node.wait_clean(before + 1, 0)?;
     }
-    // Nor is it in the way that a namespace stays, as when containerd forgets it.
+    // A leftover namespace, such as one that containerd has lost track of, does not block the ADD.
     add()?;
     add()?;
     node.wait_clean(before + 2, 2).map(drop)
 }
 
-/// So CRI-O does when it starts, if it knows the pods under another network, as with Multus.
+/// CRI-O sends such a GC at startup if it knows the pods under another network name, as with
+/// Multus.
 #[test]
-fn gc_without_a_list_cuts_nobody_off() -> Result {
+fn gc_without_valid_attachments_disconnects_no_pod() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node(1);
     let pods = [node.add_pod()?, node.add_pod()?];
     let leases = node.status()?.ipam.leases;
-    for nothing in [json!(null), json!([])] {
+    for empty in [json!(null), json!([])] {
         let mut conf = node.shim().conf("1.1.0");
-        conf["cni.dev/valid-attachments"] = nothing;
+        conf["cni.dev/valid-attachments"] = empty;
         call(&node.shim(), "GC", &pods[0].plan, "", conf)?.ok("GC")?;
         node.wait_clean(leases, 2)?;
         cluster.assert_reachable(&pods)?;
@@ -243,18 +251,18 @@ fn gc_without_a_list_cuts_nobody_off() -> Result {
 }
 
 #[test]
-fn a_configuration_that_comes_first_is_named() -> Result {
+fn a_conflist_that_takes_precedence_is_reported() -> Result {
     let mut cluster = Cluster::builder().nodes(1).stopped().start()?;
     let other = cluster.node(1).spec().conf_dir().join("10-weave.conflist");
     std::fs::create_dir_all(cluster.node(1).spec().conf_dir())?;
     std::fs::write(&other, r#"{"name":"weave","plugins":[{"type":"weave-net"}]}"#)?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    let said = wait_condition(node, &Reason::CniNotFirst)?;
-    ensure!(said.health == Health::Broken, "new pods go elsewhere: {said:?}");
-    ensure!(said.message.contains(other.to_str().context("a path")?), "{said:?}");
-    // The advice works.
-    let command = said.hint.split("; then ").nth(1).context("a command")?;
+    let condition = wait_condition(node, &Reason::CniNotFirst)?;
+    ensure!(condition.health == Health::Broken, "new pods go elsewhere: {condition:?}");
+    ensure!(condition.message.contains(other.to_str().context("a path")?), "{condition:?}");
+    // The command in the hint fixes the problem.
+    let command = condition.hint.split("; then ").nth(1).context("a command")?;
     node.exec(&["sh", "-c", command])?;
     ensure!(!other.exists(), "{command}");
     wait_no_condition(node, &Reason::CniNotFirst)
@@ -289,8 +297,8 @@ fn errors_have_codes_and_change_nothing() -> Result {
     let conf = shim.conf("1.0.0");
     let mut future = conf.clone();
     future["cniVersion"] = json!("9.0.0");
-    let mut nowhere = pod.clone();
-    nowhere.netns += "-that-is-not-there";
+    let mut missing_netns = pod.clone();
+    missing_netns.netns += "-that-is-not-there";
     for (what, code, answer) in [
         ("a version nobody knows", Some(1), call(&shim, "ADD", &pod, "eth0", future)?),
         ("a verb nobody knows", Some(4), call(&shim, "FROB", &pod, "eth0", conf.clone())?),
@@ -300,7 +308,7 @@ fn errors_have_codes_and_change_nothing() -> Result {
         (
             "a namespace that is not there",
             None,
-            call(&shim, "ADD", &nowhere, "eth0", conf.clone())?,
+            call(&shim, "ADD", &missing_netns, "eth0", conf.clone())?,
         ),
         ("an interface that exists", None, call(&shim, "ADD", &pod, "lo", conf.clone())?),
     ] {
@@ -317,12 +325,12 @@ fn errors_have_codes_and_change_nothing() -> Result {
     ensure!(answer.code() == Some(11), "without its agent: try again later");
     let status = call(&shim, "STATUS", &pod, "", shim.conf("1.1.0"))?;
     ensure!(matches!(status.code(), Some(50 | 51)), "STATUS: {:?}", status.code());
-    ensure!(status.took < answer.took, "it does not wait for the agent, as ADD does");
+    ensure!(status.elapsed < answer.elapsed, "it does not wait for the agent, as ADD does");
     Ok(())
 }
 
 #[test]
-fn a_restart_of_the_agent_is_no_outage_for_status() -> Result {
+fn status_succeeds_during_an_agent_restart() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let (shim, pod) = (cluster.node(1).shim(), cluster.node(1).sandbox()?);
     let status = || call(&shim, "STATUS", &pod, "", shim.conf("1.1.0"));
@@ -330,10 +338,10 @@ fn a_restart_of_the_agent_is_no_outage_for_status() -> Result {
     cluster.node_mut(1).kill9()?;
     status()?.ok("STATUS without the agent")?;
     cluster.node_mut(1).start()?;
-    let mut refused = None;
-    wait_until("the agent to be ready", READY, || {
-        refused = status()?.ok("STATUS while it starts").err();
-        Ok(refused.is_some() || cluster.node(1).agent()?.readiness()?.ready)
+    let mut failure = None;
+    wait_until("the agent to be ready", READY_TIMEOUT, || {
+        failure = status()?.ok("STATUS while it starts").err();
+        Ok(failure.is_some() || cluster.node(1).agent()?.readiness()?.ready)
     })?;
-    refused.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }

@@ -1,4 +1,4 @@
-//! The agent as a container with the rights of `deploy/daemonset.yaml`, and no others.
+//! The agent in a container with exactly the privileges of `deploy/daemonset.yaml`.
 
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use weft_image::{Image, Labels, Program};
+use weft_image::{Binary, Image, Labels};
 use weft_lab::http;
 use weft_lab::pods::Shim;
 use weft_proto::api::{Reason, Status};
@@ -14,12 +14,12 @@ use weft_tests::pinger::Pinger;
 use weft_tests::podman::Podman;
 use weft_tests::{Cluster, Node, Pod, Result, binaries, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);
 const IMAGE: &str = "localhost/weft:test";
-const CLEANUP: &str = "deploy/cleanup/daemonset.yaml";
+const CLEANUP_MANIFEST: &str = "deploy/cleanup/daemonset.yaml";
 
-/// One container of a manifest, as arguments of podman.
-fn rights(path: &str, node: &Node) -> Result<Vec<String>> {
+/// Translates the security context and the mounts of a manifest's container into podman arguments.
+fn podman_arguments(path: &str, node: &Node) -> Result<Vec<String>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
     let documents: Vec<Value> = serde_saphyr::from_multiple(&std::fs::read_to_string(path)?)?;
     let set = documents.iter().find(|d| d["kind"] == "DaemonSet").context("no DaemonSet")?;
@@ -35,8 +35,8 @@ fn rights(path: &str, node: &Node) -> Result<Vec<String>> {
         }
     }
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
-        let at = mount["mountPath"].as_str().unwrap_or_default();
-        let of_host = match at {
+        let mount_path = mount["mountPath"].as_str().unwrap_or_default();
+        let host_path = match mount_path {
             "/var/lib/weft" => node.spec().state_dir(),
             "/run/weft" => node.spec().run_dir(),
             "/opt/cni/bin" => node.spec().bin_dir(),
@@ -45,27 +45,27 @@ fn rights(path: &str, node: &Node) -> Result<Vec<String>> {
             "/host/proc/sys/net" => PathBuf::from("/proc/sys/net"),
             other => anyhow::bail!("the test knows no {other}"),
         };
-        if at != "/host/proc/sys/net" {
-            std::fs::create_dir_all(&of_host)?;
+        if mount_path != "/host/proc/sys/net" {
+            std::fs::create_dir_all(&host_path)?;
         }
-        out.push(format!("--volume={}:{at}", of_host.display()));
+        out.push(format!("--volume={}:{mount_path}", host_path.display()));
     }
     Ok(out)
 }
 
-/// An image for another machine, of the head of a program.
-fn elsewhere(labels: &Labels) -> Result<Image> {
+/// Builds an image for another architecture, whose binary is only an ELF header.
+fn foreign_arch_image(labels: &Labels) -> Result<Image> {
     let mut bytes = b"\x7fELF\x02\x01".to_vec();
     bytes.resize(64, 0);
     bytes[18] = if cfg!(target_arch = "aarch64") { 62 } else { 183 };
-    Image::build(&[Program { name: "agent".to_owned(), bytes }], labels)
+    Image::build(&[Binary { name: "agent".to_owned(), bytes }], labels)
 }
 
-/// podman on a node, with the image made from the programs under test.
-fn load(node: &Node) -> Result<Podman> {
+/// Sets up podman on a node and loads an image built from the binaries under test.
+fn load_image(node: &Node) -> Result<Podman> {
     let podman = Podman::new(node)?;
-    let program = |name: &str, path: PathBuf| -> Result<Program> {
-        Ok(Program { name: name.to_owned(), bytes: std::fs::read(path)? })
+    let program = |name: &str, path: PathBuf| -> Result<Binary> {
+        Ok(Binary { name: name.to_owned(), bytes: std::fs::read(path)? })
     };
     let labels = Labels {
         reference: IMAGE.to_owned(),
@@ -74,7 +74,7 @@ fn load(node: &Node) -> Result<Podman> {
         revision: None,
     };
     let programs = [program("agent", binaries::agent()?)?, program("weft", binaries::shim()?)?];
-    let images = [elsewhere(&labels)?, Image::build(&programs, &labels)?];
+    let images = [foreign_arch_image(&labels)?, Image::build(&programs, &labels)?];
     let [_, image] = &images;
     for (name, bytes) in [
         ("both.tar", weft_image::oci(&images)?),
@@ -83,8 +83,8 @@ fn load(node: &Node) -> Result<Podman> {
     ] {
         let path = node.spec().directory.join(name);
         std::fs::write(&path, bytes)?;
-        let said = podman.run(&["load", "-i", &path.display().to_string()])?;
-        ensure!(said.contains(IMAGE), "{name}: {said}");
+        let output = podman.run(&["load", "-i", &path.display().to_string()])?;
+        ensure!(output.contains(IMAGE), "{name}: {output}");
         let id = podman.run(&["image", "inspect", "--format", "{{.ID}}", IMAGE])?;
         ensure!(image.id().ends_with(&id), "{name}: {id} is for another machine");
         std::fs::remove_file(path)?;
@@ -92,14 +92,20 @@ fn load(node: &Node) -> Result<Podman> {
     Ok(podman)
 }
 
-fn run(podman: &Podman, node: &Node, manifest: &str, name: &str, command: &[&str]) -> Result {
+fn run_container(
+    podman: &Podman,
+    node: &Node,
+    manifest: &str,
+    name: &str,
+    command: &[&str],
+) -> Result {
     let mut arguments: Vec<String> =
         ["run", "-d", "--cgroups=disabled", "--network=host", "--name", name]
             .map(str::to_owned)
             .to_vec();
     // Machines without CAP_SYS_RESOURCE cannot raise limits to podman's defaults.
     arguments.extend(["--ulimit=nofile=1024:1024", "--ulimit=nproc=4096:4096"].map(str::to_owned));
-    arguments.extend(rights(manifest, node)?);
+    arguments.extend(podman_arguments(manifest, node)?);
     let spec = node.spec();
     for (name, value) in [
         ("NODE_NAME", spec.name.as_str()),
@@ -114,8 +120,8 @@ fn run(podman: &Podman, node: &Node, manifest: &str, name: &str, command: &[&str
     podman.run(&arguments).map(drop)
 }
 
-fn agent(podman: &Podman, node: &Node) -> Result {
-    run(podman, node, "deploy/daemonset.yaml", "weft", &[])
+fn start_agent(podman: &Podman, node: &Node) -> Result {
+    run_container(podman, node, "deploy/daemonset.yaml", "weft", &[])
 }
 
 fn get(node: &Node, path: &str) -> Result<http::Response> {
@@ -123,31 +129,33 @@ fn get(node: &Node, path: &str) -> Result<http::Response> {
     node.netns().run(|| http::request(address, "GET", path, None, b""))?
 }
 
-fn status(node: &Node) -> Result<u16> {
+fn status_code(node: &Node) -> Result<u16> {
     Ok(get(node, "/status")?.code)
 }
 
 fn wait_ready(podman: &Podman, node: &Node) -> Result {
-    wait_until(&format!("readiness of {}", node.plan.name), PATIENCE, || Ok(status(node)? == 200))
-        .with_context(|| podman.logs("weft").unwrap_or_default())
-        .map(drop)
+    wait_until(&format!("readiness of {}", node.plan.name), CONTAINER_TIMEOUT, || {
+        Ok(status_code(node)? == 200)
+    })
+    .with_context(|| podman.logs("weft").unwrap_or_default())
+    .map(drop)
 }
 
-/// A pod attached by the plugin that the container has installed.
+/// Attaches a pod with the plugin that the container has installed.
 fn attach(node: &Node) -> Result<Pod> {
     let exe = node.spec().bin_dir().join("weft");
-    wait_until("the configuration", PATIENCE, || {
+    wait_until("the configuration", CONTAINER_TIMEOUT, || {
         Ok(node.spec().conf_dir().join("10-weft.conflist").is_file() && exe.is_file())
     })?;
     Pod::attach(Shim { exe, ..node.shim() }, node.sandbox()?)
 }
 
 #[test]
-fn an_agent_with_the_rights_of_the_manifest_can_do_all() -> Result {
+fn the_privileges_of_the_manifest_are_sufficient() -> Result {
     let cluster = Cluster::builder().nodes(2).stopped().start()?;
     let nodes = [cluster.node(1), cluster.node(2)];
-    let podmen = [load(nodes[0])?, load(nodes[1])?];
-    let said = podmen[0].run(&[
+    let runtimes = [load_image(nodes[0])?, load_image(nodes[1])?];
+    let output = runtimes[0].run(&[
         "run",
         "--rm",
         "--cgroups=disabled",
@@ -157,65 +165,65 @@ fn an_agent_with_the_rights_of_the_manifest_can_do_all() -> Result {
         IMAGE,
         "--version",
     ])?;
-    ensure!(said.contains(env!("CARGO_PKG_VERSION")), "{said}");
-    for (podman, node) in podmen.iter().zip(nodes) {
-        // As a tarball of plugins leaves them that root has unpacked.
+    ensure!(output.contains(env!("CARGO_PKG_VERSION")), "{output}");
+    for (podman, node) in runtimes.iter().zip(nodes) {
+        // This is the ownership that results when root unpacks a tarball of CNI plugins.
         for directory in [node.spec().bin_dir(), node.spec().conf_dir()] {
             std::fs::create_dir_all(&directory)?;
             chown(&directory, Some(1001), Some(1001))?;
         }
-        agent(podman, node)?;
+        start_agent(podman, node)?;
     }
-    for (podman, node) in podmen.iter().zip(nodes) {
+    for (podman, node) in runtimes.iter().zip(nodes) {
         wait_ready(podman, node)?;
-        // Written through the second mount of /proc/sys/net.
+        // The agent sets this sysctl through the second mount of `/proc/sys/net`.
         let forwarding = node.exec(&["cat", "/proc/sys/net/ipv4/ip_forward"])?;
         ensure!(forwarding.trim() == "1", "forwarding is off on {}", node.plan.name);
         let mut log = String::new();
-        wait_until("the agent's log", PATIENCE, || {
+        wait_until("the agent's log", CONTAINER_TIMEOUT, || {
             log = podman.logs("weft")?;
             Ok(log.contains("agent is up"))
         })?;
         ensure!(!log.contains("refused changes"), "{log}");
     }
     let (here, there) = (attach(nodes[0])?, attach(nodes[1])?);
-    here.wait_ping(there.address(), PATIENCE)?;
-    there.wait_ping(here.address(), PATIENCE)?;
+    here.wait_ping(there.address(), CONTAINER_TIMEOUT)?;
+    there.wait_ping(here.address(), CONTAINER_TIMEOUT)?;
 
-    // As a rolling update does it: another container, the same directories.
+    // Simulate a rolling update: a new container with the same directories.
     let pinger = Pinger::start(&here, there.address(), Duration::from_millis(5))?;
-    podmen[0].remove("weft")?;
-    agent(&podmen[0], nodes[0])?;
-    wait_ready(&podmen[0], nodes[0])?;
-    let again = attach(nodes[0])?;
-    again.wait_ping(there.address(), PATIENCE)?;
+    runtimes[0].remove("weft")?;
+    start_agent(&runtimes[0], nodes[0])?;
+    wait_ready(&runtimes[0], nodes[0])?;
+    let updated = attach(nodes[0])?;
+    updated.wait_ping(there.address(), CONTAINER_TIMEOUT)?;
     let tally = pinger.stop()?;
     println!("{} pings during the update, lost {:?}", tally.sent, tally.lost);
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
 
-    // What is mounted as RUN_DIR is removed on the host: no file can be made there any more.
+    // Remove the directory mounted as `RUN_DIR` on the host. No file can be created in it any more.
     std::fs::remove_dir_all(nodes[0].spec().run_dir())?;
-    wait_until("the agent to say so", PATIENCE, || {
+    wait_until("the agent to say so", CONTAINER_TIMEOUT, || {
         let status: Status = get(nodes[0], "/v1/status")?.json()?;
         Ok(status.conditions.iter().any(|c| c.reason == Reason::RunDirRemoved))
     })?;
-    ensure!(status(nodes[0])? == 503, "it says that it is ready");
-    podmen[0].remove("weft")?;
-    agent(&podmen[0], nodes[0])?;
-    wait_ready(&podmen[0], nodes[0])?;
+    ensure!(status_code(nodes[0])? == 503, "it says that it is ready");
+    runtimes[0].remove("weft")?;
+    start_agent(&runtimes[0], nodes[0])?;
+    wait_ready(&runtimes[0], nodes[0])?;
     let after = attach(nodes[0])?;
-    after.wait_ping(there.address(), PATIENCE)?;
+    after.wait_ping(there.address(), CONTAINER_TIMEOUT)?;
 
-    // While the agent runs, cleanup refuses.
-    let (podman, node) = (&podmen[0], nodes[0]);
-    run(podman, node, CLEANUP, "early", &["cleanup"])?;
+    // Cleanup refuses to run while the agent is running.
+    let (podman, node) = (&runtimes[0], nodes[0]);
+    run_container(podman, node, CLEANUP_MANIFEST, "early", &["cleanup"])?;
     ensure!(podman.run(&["wait", "early"])? != "0", "it cleaned up under a running agent");
-    wait_until("the reason to be said", PATIENCE, || {
+    wait_until("the reason to be said", CONTAINER_TIMEOUT, || {
         Ok(podman.logs("early")?.contains("an agent answers at"))
     })?;
     podman.remove("weft")?;
-    run(podman, node, CLEANUP, "cleanup", &["cleanup", "--stay"])?;
-    wait_until("the node to be clean", PATIENCE, || {
+    run_container(podman, node, CLEANUP_MANIFEST, "cleanup", &["cleanup", "--stay"])?;
+    wait_until("the node to be clean", CONTAINER_TIMEOUT, || {
         let links = node.exec(&["ip", "-o", "link"])?;
         let ours =
             |line: &str| line.split(": ").nth(1).is_some_and(|name| name.starts_with("weft"));
@@ -223,12 +231,12 @@ fn an_agent_with_the_rights_of_the_manifest_can_do_all() -> Result {
         Ok(!links.lines().any(ours) && !rules.contains("weft"))
     })
     .with_context(|| podman.logs("cleanup").unwrap_or_default())?;
-    wait_until("the directories to be empty", PATIENCE, || {
+    wait_until("the directories to be empty", CONTAINER_TIMEOUT, || {
         let spec = node.spec();
         for directory in [spec.state_dir(), spec.run_dir(), spec.conf_dir(), spec.bin_dir()] {
             for left in std::fs::read_dir(directory)? {
                 let left = left?;
-                // podman's own.
+                // This file belongs to podman.
                 if left.file_name() != "cni.lock" {
                     anyhow::bail!("{} is left", left.path().display());
                 }
@@ -236,14 +244,14 @@ fn an_agent_with_the_rights_of_the_manifest_can_do_all() -> Result {
         }
         Ok(true)
     })?;
-    wait_until("the rest to be named", PATIENCE, || {
-        let said = podman.logs("cleanup")?;
-        let pods = said.contains("left: pods that have no network any more: lab/");
-        Ok(pods && said.contains(&format!("agent rmpeer {}", node.plan.name)))
+    wait_until("the rest to be named", CONTAINER_TIMEOUT, || {
+        let output = podman.logs("cleanup")?;
+        let pods = output.contains("left: pods that have no network any more: lab/");
+        Ok(pods && output.contains(&format!("agent rmpeer {}", node.plan.name)))
     })
     .with_context(|| podman.logs("cleanup").unwrap_or_default())?;
-    // It stays until it is told to go, and goes at once: the first process of a
-    // container does not die of a signal it has no handler for.
+    // The container runs until it is stopped, and must then exit at once. That needs a signal
+    // handler, because PID 1 of a container ignores signals that it does not handle.
     let running = podman.run(&["inspect", "cleanup", "--format", "{{.State.Running}}"])?;
     ensure!(running == "true", "{running}");
     podman.run(&["stop", "-t", "60", "cleanup"])?;

@@ -1,21 +1,23 @@
-//! Status and `rmpeer` tell a dead agent from a dead machine, and a cut-off node from its survivors.
+//! Status and `rmpeer` distinguish a dead agent from a dead machine, and an isolated node from the
+//! surviving ones.
 
 use anyhow::{Context, ensure};
 use weft_proto::api::network::Network;
 use weft_proto::api::{ClusterStatus, Health, Reason};
-use weft_tests::conditions::{found, wait_condition};
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::conditions::{find_condition, wait_condition};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-use crate::datapath::wait_well;
-use crate::detours::cut;
+use crate::datapath::wait_paths_healthy;
+use crate::detours::drop_between;
 
 fn cluster_status(node: &Node) -> Result<ClusterStatus> {
     Ok(serde_json::from_slice(&node.request("GET", "/v1/cluster", b"")?.body)?)
 }
 
-/// Waits until `status --all` and the web UI's data on `node` report this of the kernel of n3.
+/// Waits until `status --all` and the web UI's data on `node` report whether n3's kernel `answers`,
+/// and until `status --all` shows `health` for n3.
 fn wait_kernel_check(node: &Node, answers: bool, health: Health) -> Result {
-    wait_until("the result of the kernel check", PATIENCE, || {
+    wait_until("the result of the kernel check", WAIT_TIMEOUT, || {
         let all = cluster_status(node)?;
         let n3 = all.nodes.iter().find(|it| it.name == "n3").context("no n3")?;
         ensure!((n3.kernel_answers, n3.health) == (Some(answers), health), "{n3:?}");
@@ -25,12 +27,12 @@ fn wait_kernel_check(node: &Node, answers: bool, health: Health) -> Result {
     .map(drop)
 }
 
-/// Waits until `rmpeer n3` on `node` is answered with this HTTP status and text.
+/// Waits until `rmpeer n3` on `node` returns this HTTP status and text.
 fn wait_rmpeer(node: &Node, query: &str, code: u16, text: &str) -> Result {
-    wait_until(&format!("rmpeer to say {text:?}"), PATIENCE, || {
-        let answer = node.request("DELETE", &format!("/v1/peers/n3{query}"), b"")?;
-        assert!(code == 200 || answer.code != 200, "n3 was removed");
-        ensure!(answer.code == code && answer.text().contains(text), "{}", answer.text());
+    wait_until(&format!("rmpeer to say {text:?}"), WAIT_TIMEOUT, || {
+        let response = node.request("DELETE", &format!("/v1/peers/n3{query}"), b"")?;
+        assert!(code == 200 || response.code != 200, "n3 was removed");
+        ensure!(response.code == code && response.text().contains(text), "{}", response.text());
         Ok(true)
     })
     .map(drop)
@@ -41,12 +43,12 @@ fn rmpeer_spares_the_pods_of_a_dead_agent_and_removes_a_dead_machine() -> Result
     let mut cluster = Cluster::builder().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    wait_well(&cluster, &[1, 2, 3], false)?;
+    wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
     cluster.node_mut(3).kill9()?;
     let node = cluster.node(1);
     wait_kernel_check(node, true, Health::Degraded)?;
     wait_rmpeer(node, "", 409, "its kernel answers")?;
-    pods[0].wait_ping(pods[2].address(), PATIENCE)?;
+    pods[0].wait_ping(pods[2].address(), WAIT_TIMEOUT)?;
 
     let dead = wait_condition(node, &Reason::PeerDead)?;
     ensure!(dead.message.contains("Only the agent") && !dead.hint.contains("rmpeer"), "{dead:?}");
@@ -57,7 +59,7 @@ fn rmpeer_spares_the_pods_of_a_dead_agent_and_removes_a_dead_machine() -> Result
     cluster.node(3).cut()?;
     wait_kernel_check(node, false, Health::Broken)?;
     let status = node.status()?;
-    let dead = found(&status, &Reason::PeerDead).context("no PeerDead")?;
+    let dead = find_condition(&status, &Reason::PeerDead).context("no PeerDead")?;
     ensure!(status.health == Health::Degraded && dead.hint.contains("rmpeer n3"), "{dead:?}");
     wait_rmpeer(node, "", 200, "addresses")
 }
@@ -66,7 +68,7 @@ fn rmpeer_spares_the_pods_of_a_dead_agent_and_removes_a_dead_machine() -> Result
 fn rmpeer_spares_the_pods_of_a_frozen_agent_over_ipv6_unless_forced() -> Result {
     let cluster = Cluster::builder().underlay("fd00:5e::/64").range("fd00:10::/48").start()?;
     cluster.assert_reachable(&cluster.add_pods(1)?)?;
-    wait_well(&cluster, &[1, 2, 3], false)?;
+    wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
     cluster.node(3).freeze()?;
     wait_rmpeer(cluster.node(1), "", 409, "its kernel answers")?;
     wait_rmpeer(cluster.node(1), "?force=true", 200, "addresses")?;
@@ -76,8 +78,8 @@ fn rmpeer_spares_the_pods_of_a_frozen_agent_over_ipv6_unless_forced() -> Result 
 #[test]
 fn the_only_survivor_is_not_broken_and_rmpeer_changes_nothing_without_quorum() -> Result {
     let mut cluster = Cluster::builder().start()?;
-    wait_well(&cluster, &[1, 2, 3], false)?;
-    wait_until("three voters", PATIENCE, || {
+    wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
+    wait_until("three voters", WAIT_TIMEOUT, || {
         Ok(cluster.node(1).status()?.consensus.voters.len() == 3)
     })?;
     for number in [2, 3] {
@@ -94,19 +96,20 @@ fn the_only_survivor_is_not_broken_and_rmpeer_changes_nothing_without_quorum() -
 #[test]
 fn a_node_whose_tunnel_is_blocked_is_broken_but_stays_ready() -> Result {
     let cluster = Cluster::builder().start()?;
-    wait_well(&cluster, &[1, 2, 3], false)?;
-    // First a detour, which the second cut makes useless.
+    wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
+    // The first cut causes a detour, which the second cut breaks.
     let tunnel = "udp dport 6784";
-    cut(&cluster, &[(1, 3, tunnel)])?;
-    wait_until("the blocked direction to be named", PATIENCE, || {
-        let note = found(&cluster.node(1).status()?, &Reason::Detour).context("no detour")?;
-        Ok(note.message.contains("Only the direction from n1 to n3"))
+    drop_between(&cluster, &[(1, 3, tunnel)])?;
+    wait_until("the blocked direction to be named", WAIT_TIMEOUT, || {
+        let condition =
+            find_condition(&cluster.node(1).status()?, &Reason::Detour).context("no detour")?;
+        Ok(condition.message.contains("Only the direction from n1 to n3"))
     })?;
-    let other_end = found(&cluster.node(3).status()?, &Reason::Detour);
-    ensure!(other_end.is_none_or(|note| !note.message.contains("Only the direction")));
+    let other_end = find_condition(&cluster.node(3).status()?, &Reason::Detour);
+    ensure!(other_end.is_none_or(|condition| !condition.message.contains("Only the direction")));
 
-    cut(&cluster, &[(1, 3, tunnel), (2, 3, tunnel)])?;
-    wait_until("only n3 to be broken", PATIENCE, || {
+    drop_between(&cluster, &[(1, 3, tunnel), (2, 3, tunnel)])?;
+    wait_until("only n3 to be broken", WAIT_TIMEOUT, || {
         let all = cluster_status(cluster.node(1))?;
         let health: Vec<_> = all.nodes.iter().map(|it| (it.name.as_str(), it.health)).collect();
         let expected = [("n3", Health::Broken), ("n1", Health::Degraded), ("n2", Health::Degraded)];

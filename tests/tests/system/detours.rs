@@ -1,4 +1,4 @@
-//! Where the tunnel between two nodes fails, packets go through a third one.
+//! When the tunnel between two nodes fails, packets take a detour through a third node.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use weft_proto::api::{Health, Reason};
 use weft_proto::names::{RELAY_VNI, VXLAN};
-use weft_tests::captured_log::{record_fault, took};
-use weft_tests::conditions::found;
+use weft_tests::conditions::find_condition;
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::pinger::Pinger;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, stream, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, stream, wait_until};
 
-use crate::datapath::wait_well;
+use crate::datapath::wait_paths_healthy;
 
-const PERIOD: Duration = Duration::from_millis(10);
-/// What is promised for the way back.
-const RETURN: Duration = Duration::from_secs(60);
+const PING_INTERVAL: Duration = Duration::from_millis(10);
+/// Documented limit for returning to the direct path after the tunnel has recovered.
+const FAILBACK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Packets from node `from` to node `to` that match are dropped between them.
-pub(crate) fn cut(cluster: &Cluster, cuts: &[(usize, usize, &str)]) -> Result {
+/// Drops packets on the underlay bridge. Each cut is a source node, a destination node and an nft
+/// match. Replaces all earlier cuts.
+pub(crate) fn drop_between(cluster: &Cluster, cuts: &[(usize, usize, &str)]) -> Result {
     let rule = |(from, to, matches): &(usize, usize, &str)| {
         format!("iifname n{from} oifname n{to} {matches} drop;")
     };
@@ -30,8 +31,8 @@ pub(crate) fn cut(cluster: &Cluster, cuts: &[(usize, usize, &str)]) -> Result {
     cluster.underlay().exec(&["nft", &table]).map(drop)
 }
 
-/// The number of the node through which `from` sends to `to`.
-fn via(cluster: &Cluster, from: usize, to: usize) -> Result<Option<usize>> {
+/// Returns the number of the node that relays from `from` to `to`, if there is a detour.
+fn current_relay(cluster: &Cluster, from: usize, to: usize) -> Result<Option<usize>> {
     let members = cluster.node(from).status()?.mesh.members;
     let member = members.into_iter().find(|m| m.name == format!("n{to}")).context("no member")?;
     member.via.map(|name| Ok(name[1..].parse()?)).transpose()
@@ -39,16 +40,16 @@ fn via(cluster: &Cluster, from: usize, to: usize) -> Result<Option<usize>> {
 
 pub(crate) fn wait_detour(cluster: &Cluster, from: usize, to: usize) -> Result<usize> {
     let mut relay = None;
-    wait_until(&format!("a detour from n{from} to n{to}"), PATIENCE, || {
-        relay = via(cluster, from, to)?;
+    wait_until(&format!("a detour from n{from} to n{to}"), WAIT_TIMEOUT, || {
+        relay = current_relay(cluster, from, to)?;
         Ok(relay.is_some())
     })?;
     relay.context("no relay")
 }
 
-fn pingers(pods: &[Pod], pairs: &[(usize, usize)]) -> Result<Vec<Pinger>> {
+fn start_pingers(pods: &[Pod], pairs: &[(usize, usize)]) -> Result<Vec<Pinger>> {
     let start = |(from, to): &(usize, usize)| {
-        Pinger::start(&pods[from - 1], pods[to - 1].address(), PERIOD)
+        Pinger::start(&pods[from - 1], pods[to - 1].address(), PING_INTERVAL)
     };
     pairs.iter().map(start).collect()
 }
@@ -61,21 +62,21 @@ fn assert_nothing_lost(pingers: Vec<Pinger>) -> Result {
     Ok(())
 }
 
-fn wait_whole(from: &Pod, to: IpAddr) -> Result<Duration> {
+fn wait_full_size_ping(from: &Pod, to: IpAddr) -> Result<Duration> {
     let mtu = from.mtu()?;
-    wait_until("a packet of full size", PATIENCE, || Ok(from.ping_whole(to, mtu)??))
+    wait_until("a packet of full size", WAIT_TIMEOUT, || Ok(from.ping_df(to, mtu)??))
 }
 
 #[test]
-fn five_nodes_go_round_blocked_narrow_and_lossy_tunnels_and_return() -> Result {
+fn five_nodes_detour_around_blocked_low_mtu_and_lossy_tunnels_and_fail_back() -> Result {
     let cluster = Cluster::builder().nodes(5).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    wait_well(&cluster, &[1, 2, 3, 4, 5], false)?;
+    wait_paths_healthy(&cluster, &[1, 2, 3, 4, 5], false)?;
     let pairs = [(1, 2), (3, 4), (1, 5)];
-    let during = pingers(&pods, &pairs)?;
+    let during = start_pingers(&pods, &pairs)?;
     let start = Instant::now();
-    cut(
+    drop_between(
         &cluster,
         &[
             (1, 2, "udp dport 6784"),
@@ -84,34 +85,34 @@ fn five_nodes_go_round_blocked_narrow_and_lossy_tunnels_and_return() -> Result {
         ],
     )?;
     wait_detour(&cluster, 3, 4)?;
-    let narrow = start.elapsed();
+    let low_mtu = start.elapsed();
     for (from, to) in [(1, 2), (2, 1), (5, 1), (1, 5)] {
         wait_detour(&cluster, from, to)?;
     }
     let lossy = start.elapsed();
-    wait_whole(&pods[2], pods[3].address())?;
+    wait_full_size_ping(&pods[2], pods[3].address())?;
     let mut gaps = Vec::new();
     for pinger in during {
-        gaps.push(PERIOD * pinger.stop()?.longest_gap() as u32);
+        gaps.push(PING_INTERVAL * pinger.stop()?.longest_gap() as u32);
     }
 
-    let stable = pingers(&pods, &pairs)?;
+    let stable = start_pingers(&pods, &pairs)?;
     stream::bulk(&pods[0], &pods[1], 8 << 20)?;
     stream::bulk(&pods[2], &pods[3], 8 << 20)?;
-    wait_until("a note, and no fault", PATIENCE, || {
+    wait_until("a note, and no fault", WAIT_TIMEOUT, || {
         let status = cluster.node(2).status()?;
-        let note = found(&status, &Reason::Detour).context("no note")?;
+        let condition = find_condition(&status, &Reason::Detour).context("no note")?;
         ensure!(
-            note.message.contains("n2 → n1 via n") && note.hint.contains("UDP 6784"),
-            "{note:?}"
+            condition.message.contains("n2 → n1 via n") && condition.hint.contains("UDP 6784"),
+            "{condition:?}"
         );
         Ok(status.health == Health::Ok)
     })?;
     let metrics = cluster.node(2).request("GET", "/metrics", b"")?.text().clone();
     ensure!(metrics.contains("\nweft_overlay_detours 1\n"), "{metrics}");
 
-    cut(&cluster, &[])?;
-    let back = wait_until("all packets to go direct", RETURN, || {
+    drop_between(&cluster, &[])?;
+    let failback = wait_until("all packets to go direct", FAILBACK_TIMEOUT, || {
         let detours = cluster.nodes().iter().map(|node| Ok(node.status()?.overlay.peers_detoured));
         Ok(detours.sum::<Result<usize>>()? == 0)
     })?;
@@ -120,26 +121,26 @@ fn five_nodes_go_round_blocked_narrow_and_lossy_tunnels_and_return() -> Result {
         "three tunnels among five nodes: port blocked, MTU too small, 30 % lost",
         &format!(
             "detours: a pause of {}; after {}; after {}",
-            took(gaps[0]),
-            took(narrow),
-            took(lossy)
+            human_duration(gaps[0]),
+            human_duration(low_mtu),
+            human_duration(lossy)
         ),
-        &format!("direct again after {}, nothing lost", took(back)),
+        &format!("direct again after {}, nothing lost", human_duration(failback)),
     );
     Ok(())
 }
 
 #[test]
-fn agents_that_cannot_reach_each_other_do_by_the_detour() -> Result {
+fn agents_without_a_direct_path_communicate_over_the_detour() -> Result {
     let cluster = Cluster::builder().start()?;
-    wait_well(&cluster, &[1, 2, 3], false)?;
-    // Without traffic: the probes that all tunnels get have to find it.
-    cut(&cluster, &[(1, 2, ""), (2, 1, "")])?;
+    wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
+    // There is no pod traffic, so the periodic probes of all tunnels must detect the fault.
+    drop_between(&cluster, &[(1, 2, ""), (2, 1, "")])?;
     ensure!((wait_detour(&cluster, 1, 2)?, wait_detour(&cluster, 2, 1)?) == (3, 3));
     for number in [1, 2] {
-        wait_until("all nodes to answer a question", PATIENCE, || {
-            let answer = cluster.node(number).request("GET", "/v1/cluster", b"")?;
-            let all: weft_proto::api::ClusterStatus = serde_json::from_str(&answer.text())?;
+        wait_until("all nodes to answer a question", WAIT_TIMEOUT, || {
+            let response = cluster.node(number).request("GET", "/v1/cluster", b"")?;
+            let all: weft_proto::api::ClusterStatus = serde_json::from_str(&response.text())?;
             ensure!(
                 all.nodes.iter().all(|node| node.answers && node.health == Health::Ok),
                 "{all:?}"
@@ -152,34 +153,36 @@ fn agents_that_cannot_reach_each_other_do_by_the_detour() -> Result {
 }
 
 #[test]
-fn a_detour_outlasts_restarts_and_its_relay() -> Result {
+fn a_detour_survives_restarts_and_the_loss_of_its_relay() -> Result {
     let mut cluster = Cluster::builder().nodes(4).env("FAST_PATH", "auto").start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    wait_well(&cluster, &[1, 2, 3, 4], false)?;
-    cut(&cluster, &[(1, 2, ""), (2, 1, "")])?;
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    wait_paths_healthy(&cluster, &[1, 2, 3, 4], false)?;
+    drop_between(&cluster, &[(1, 2, ""), (2, 1, "")])?;
+    pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
     stream::bulk(&pods[0], &pods[1], 8 << 20)?;
     let relay = wait_detour(&cluster, 1, 2)?;
     let file = cluster.node(1).spec().state_dir().join("detours.json");
-    wait_until("the detour on the disk", PATIENCE, || Ok(file.exists()))?;
+    wait_until("the detour on the disk", WAIT_TIMEOUT, || Ok(file.exists()))?;
 
-    let pings = pingers(&pods, &[(1, 2)])?;
+    let pings = start_pingers(&pods, &[(1, 2)])?;
     cluster.node_mut(1).restart()?;
     cluster.node_mut(relay).restart()?;
-    wait_well(&cluster, &[1], true)?;
+    wait_paths_healthy(&cluster, &[1], true)?;
     assert_nothing_lost(pings)?;
 
     let relay = wait_detour(&cluster, 1, 2)?;
-    let pings = pingers(&pods, &[(1, 2)])?;
+    let pings = start_pingers(&pods, &[(1, 2)])?;
     cluster.node(relay).cut()?;
-    wait_until("the other relay", PATIENCE, || Ok(via(&cluster, 1, 2)? == Some(7 - relay)))?;
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    wait_until("the other relay", WAIT_TIMEOUT, || {
+        Ok(current_relay(&cluster, 1, 2)? == Some(7 - relay))
+    })?;
+    pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
     println!(
         "without its relay, a pause of {:?}",
         pings
             .into_iter()
-            .map(|p| p.stop().map(|s| PERIOD * s.longest_gap() as u32))
+            .map(|p| p.stop().map(|s| PING_INTERVAL * s.longest_gap() as u32))
             .collect::<Result<Vec<_>>>()?
     );
     Ok(())
@@ -191,16 +194,16 @@ fn detours_carry_both_families_over_ipv6() -> Result {
         Cluster::builder().underlay("fd00:5e::/64").range("fd00:10::/48,10.32.0.0/12").start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
     cluster.assert_reachable(&pods)?;
-    ensure!(via(&cluster, 1, 2)? == Some(3));
+    ensure!(current_relay(&cluster, 1, 2)? == Some(3));
     for address in pods[1].result.addresses() {
-        wait_whole(&pods[0], address.addr())?;
+        wait_full_size_ping(&pods[0], address.addr())?;
     }
     Ok(())
 }
 
-/// Routes as no agent would make them, while the agents stand still.
+/// Freezes the agents and installs routes that no agent would create.
 #[test]
 fn no_packet_is_relayed_twice_or_to_a_pod_of_the_relay() -> Result {
     let cluster = Cluster::builder().nodes(4).node_env(4, "DETOURS", "0").start()?;
@@ -217,16 +220,17 @@ fn no_packet_is_relayed_twice_or_to_a_pod_of_the_relay() -> Result {
     let reaches = |to: &Pod| pods[0].ping(to.address()).map(|rtt| rtt.is_some());
 
     route(1, &pods[1], 3)?;
-    let before = cluster.node(3).tunnelled()?[0];
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
-    ensure!(cluster.node(3).tunnelled()?[0] > before, "n3 has not relayed it");
-    // Each takes the other for the relay.
+    let before = cluster.node(3).vxlan_packets()?[0];
+    pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
+    ensure!(cluster.node(3).vxlan_packets()?[0] > before, "n3 has not relayed it");
+    // n1 and n3 now use each other as the relay.
     route(3, &pods[1], 1)?;
-    let before = cluster.node(1).tunnelled()?[0];
+    let before = cluster.node(1).vxlan_packets()?[0];
     ensure!(!reaches(&pods[1])?);
-    let sent = cluster.node(1).tunnelled()?[0] - before;
+    let sent = cluster.node(1).vxlan_packets()?[0] - before;
     ensure!(sent < 5, "it has circled: {sent} packets");
-    // Untracked, it would get past the pod's policies.
+    // Relayed packets bypass conntrack, so one delivered to a local pod would bypass the pod's
+    // network policies.
     route(1, &pods[2], 3)?;
     ensure!(!reaches(&pods[2])?);
     route(1, &pods[1], 4)?;

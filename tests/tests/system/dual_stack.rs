@@ -1,40 +1,41 @@
-//! Pods and nodes with IPv4, IPv6 or both: all that is not of IPv4 alone, nor of IPv6 alone.
+//! Every combination of address families for pods and nodes, except IPv4-only and IPv6-only
+//! clusters.
 
 use anyhow::ensure;
 use weft_tests::pod::wait_all_reach;
-use weft_tests::{Cluster, PATIENCE, Result};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT};
 
-use crate::reachability::clients_are_told;
+use crate::reachability::assert_deleted_pod_unreachable;
 
-/// Between the nodes.
+/// Underlay networks.
 const UNDERLAY4: &str = "172.31.117.0/24";
 const UNDERLAY6: &str = "fd00:99::/64";
-/// Of the pods.
+/// Pod CIDRs.
 const IPV4: &str = "10.32.0.0/12";
 const IPV6: &str = "fd00:77::/48";
 const BOTH: &str = "10.32.0.0/12,fd00:77::/48";
 
 #[test]
 fn over_an_ipv4_underlay() -> Result {
-    everybody_reaches_all(UNDERLAY4, BOTH, 1450)
+    verify_connectivity(UNDERLAY4, BOTH, 1450)
 }
 
 #[test]
 fn over_an_ipv6_underlay() -> Result {
-    everybody_reaches_all(UNDERLAY6, BOTH, 1430)
+    verify_connectivity(UNDERLAY6, BOTH, 1430)
 }
 
 #[test]
 fn ipv4_pods_on_ipv6_nodes() -> Result {
-    everybody_reaches_all(UNDERLAY6, IPV4, 1430)
+    verify_connectivity(UNDERLAY6, IPV4, 1430)
 }
 
 #[test]
 fn ipv6_pods_on_ipv4_nodes() -> Result {
-    everybody_reaches_all(UNDERLAY4, IPV6, 1450)
+    verify_connectivity(UNDERLAY4, IPV6, 1450)
 }
 
-fn everybody_reaches_all(underlay: &str, ranges: &str, mtu: usize) -> Result {
+fn verify_connectivity(underlay: &str, ranges: &str, mtu: usize) -> Result {
     let cluster = Cluster::builder().underlay(underlay).range(ranges).start()?;
     let families = ranges.split(',').count();
     let pods = cluster.add_pods(2)?;
@@ -43,13 +44,13 @@ fn everybody_reaches_all(underlay: &str, ranges: &str, mtu: usize) -> Result {
         ensure!(own.len() == families, "one address per family: {own:?}");
         ensure!(from.mtu()? == mtu, "{} instead of {mtu}", from.mtu()?);
     }
-    wait_all_reach(&pods, PATIENCE)?;
+    wait_all_reach(&pods, WAIT_TIMEOUT)?;
     for node in cluster.nodes() {
         let overlay = node.status()?.node.overlay;
         ensure!(overlay.len() == families, "one address per family: {overlay:?}");
         for address in overlay {
-            pods[0].wait_ping(address, PATIENCE)?;
+            pods[0].wait_ping(address, WAIT_TIMEOUT)?;
         }
     }
-    clients_are_told(&cluster)
+    assert_deleted_pod_unreachable(&cluster)
 }

@@ -1,36 +1,36 @@
-//! A copy of a node's disk, started beside the original.
+//! A clone of a node's disk is started while the original is running.
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{record_fault, took};
-use weft_tests::conditions::{found, wait_condition, wait_no_condition};
+use weft_tests::conditions::{find_condition, wait_condition, wait_no_condition};
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::{Cluster, Node, Result};
 
 const ORIGINAL: usize = 2;
 const COPY: usize = 4;
 
-/// The copy says so, and nobody gets an address there.
-fn gives_out_nothing(copy: &Node) -> Result {
-    let said = wait_condition(copy, &Reason::IdentityCopied)?;
-    println!("{}", said.message);
-    ensure!(said.message.contains("172.31.117.12"), "where the other is: {said:?}");
+/// Verifies that the copy reports `IdentityCopied` and leases no addresses.
+fn assert_leases_nothing(copy: &Node) -> Result {
+    let condition = wait_condition(copy, &Reason::IdentityCopied)?;
+    println!("{}", condition.message);
+    ensure!(condition.message.contains("172.31.117.12"), "where the other is: {condition:?}");
     let readiness = copy.agent()?.readiness()?;
     ensure!(!readiness.ready && copy.request("GET", "/status", b"")?.code == 503);
     let sandbox = copy.sandbox()?;
-    let refused = copy.shim().pod("ADD", &sandbox)?;
-    ensure!(refused.code() == Some(11), "not the code for later: {refused:?}");
-    let text = refused.message();
+    let rejection = copy.shim().pod("ADD", &sandbox)?;
+    ensure!(rejection.code() == Some(11), "not the code for later: {rejection:?}");
+    let text = rejection.message();
     println!("{text}");
     for part in ["`n2`", "copy of its state directory", "172.31.117.12", "NODE_NAME"] {
         ensure!(text.contains(part), "`{part}` is missing: {text}");
     }
-    // What ends may end.
+    // DEL is still allowed.
     copy.shim().pod("DEL", &sandbox)?.ok("DEL on the copy")?;
     for (method, path) in [("POST", "/ip/thief"), ("PUT", "/ip/thief/10.32.7.7/12")] {
-        let answer = copy.request(method, path, b"")?;
-        ensure!(answer.code == 503, "{method} {path}: {answer:?}");
+        let response = copy.request(method, path, b"")?;
+        ensure!(response.code == 503, "{method} {path}: {response:?}");
     }
     let leases: Vec<serde_json::Value> = copy.request("GET", "/v1/attachments", b"")?.json()?;
     ensure!(
@@ -41,7 +41,7 @@ fn gives_out_nothing(copy: &Node) -> Result {
 }
 
 #[test]
-fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
+fn a_cloned_node_leases_nothing_while_the_original_runs() -> Result {
     let mut cluster = Cluster::builder()
         .nodes(4)
         .peers(3)
@@ -54,31 +54,31 @@ fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
     }
     cluster.wait_ready()?;
     let mut pods = cluster.add_pods_on(&[1, ORIGINAL, ORIGINAL, 3])?;
-    // As a disk is copied while the machine is off.
+    // Disks are normally cloned while the machine is off.
     cluster.node_mut(ORIGINAL).terminate()?;
     cluster.node(COPY).copy_state(cluster.node(ORIGINAL))?;
     cluster.node_mut(ORIGINAL).restart()?;
 
     cluster.node_mut(COPY).start()?;
-    gives_out_nothing(cluster.node(COPY))?;
-    // The original goes on, also as a new life beside the copy.
+    assert_leases_nothing(cluster.node(COPY))?;
+    // The original keeps working, also after a restart while the copy runs.
     pods.extend(cluster.add_pods_on(&[ORIGINAL])?);
     cluster.node_mut(ORIGINAL).restart()?;
     pods.extend(cluster.add_pods_on(&[1, ORIGINAL])?);
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
-    ensure!(found(&cluster.node(ORIGINAL).status()?, &Reason::IdentityCopied).is_none());
-    gives_out_nothing(cluster.node(COPY))?;
-    // The copy remembers, although nobody tells it any more.
+    ensure!(find_condition(&cluster.node(ORIGINAL).status()?, &Reason::IdentityCopied).is_none());
+    assert_leases_nothing(cluster.node(COPY))?;
+    // The copy remembers the conflict across a restart, although no peer can report it now.
     cluster.node(COPY).cut()?;
     cluster.node_mut(COPY).start()?;
-    gives_out_nothing(cluster.node(COPY))?;
+    assert_leases_nothing(cluster.node(COPY))?;
     cluster.node(COPY).heal()?;
 
-    // The original is gone, and its pods with it: by itself the copy takes its place.
+    // The original and its pods are gone. The copy takes its place automatically.
     cluster.node_mut(ORIGINAL).kill9()?;
     cluster.node(ORIGINAL).cut()?;
-    let serves = cluster.node_mut(COPY).wait_ready(Duration::from_secs(180))?;
+    let time_to_ready = cluster.node_mut(COPY).wait_ready(Duration::from_secs(180))?;
     wait_no_condition(cluster.node(COPY), &Reason::IdentityCopied)?;
     let gone = cluster.node(ORIGINAL).plan.name.clone();
     pods.retain(|pod| pod.shim.netns.name() != cluster.node(ORIGINAL).netns().name());
@@ -89,7 +89,10 @@ fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
     record_fault(
         "a copy of a node's disk started beside the node, under its name",
         "the copy gives out no address, the original goes on",
-        &format!("in its place by itself {} after its end, with QUARANTINE=15s", took(serves)),
+        &format!(
+            "in its place by itself {} after its end, with QUARANTINE=15s",
+            human_duration(time_to_ready)
+        ),
     );
     Ok(())
 }

@@ -1,19 +1,19 @@
-//! A real API server, and a real cluster with the reference plugins: if these
-//! fail, no test of weft in Kubernetes can tell anything. Run by `make e2e`.
+//! Self-tests of the Kubernetes harness: a real API server, and a real cluster with the reference
+//! plugins. If these fail, weft's Kubernetes tests are meaningless. Run by `make e2e`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::json;
-use weft_tests::kubernetes::pods::{self, HTTP, PodNetns};
+use weft_tests::kubernetes::pods::{self, HTTP_PORT, PodNetns};
 use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::{ApiServer, KubeCluster, reference};
 use weft_tests::{Result, kubernetes};
 
 #[test]
 #[ignore = "needs Kubernetes: make e2e"]
-fn an_api_server_keeps_objects_and_knows_rights() -> Result {
+fn the_api_server_persists_objects_and_enforces_rbac() -> Result {
     let mut api = ApiServer::start()?;
     let admin = api.kubectl()?;
     admin.apply(&[json!({
@@ -22,8 +22,8 @@ fn an_api_server_keeps_objects_and_knows_rights() -> Result {
     })])?;
     let token = admin.service_account_token("kube-system", "nobody")?;
     let nobody = api.kubectl_as("nobody", &token)?;
-    let refused = nobody.run(&["get", "nodes"]).unwrap_err().to_string();
-    ensure!(refused.contains("system:serviceaccount:kube-system:nobody"), "{refused}");
+    let error = nobody.run(&["get", "nodes"]).unwrap_err().to_string();
+    ensure!(error.contains("system:serviceaccount:kube-system:nobody"), "{error}");
 
     admin.apply(&[json!({
         "apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
@@ -41,19 +41,19 @@ fn an_api_server_keeps_objects_and_knows_rights() -> Result {
 #[ignore = "needs Kubernetes: make e2e"]
 fn a_cluster_works_with_the_reference_plugins() -> Result {
     let mut report = Report::new("three nodes with the reference plugins");
-    let mut cluster = report.must("start a control plane and 3 nodes", || {
+    let mut cluster = report.required_step("start a control plane and 3 nodes", || {
         let cluster = KubeCluster::start(3, &[])?;
         let ready = cluster.ready()?;
         ensure!(ready.is_empty(), "without a pod network no node is ready: {ready:?}");
-        let made_of = cluster.made_of()?;
+        let made_of = cluster.describe_versions()?;
         Ok((cluster, format!("registered, not ready: {made_of}")))
     })?;
-    report.must("install plugins", || {
+    report.required_step("install plugins", || {
         reference::install(&cluster)?;
         let took = cluster.wait_ready(Duration::from_secs(60))?;
         Ok(((), format!("all ready after {:.1} s", took.as_secs_f64())))
     })?;
-    report.must("pods", || {
+    report.required_step("pods", || {
         let spec = pods::spec(&pods::server());
         cluster.kubectl().apply(&[
             pods::workload("DaemonSet", "web", None, &spec),
@@ -69,7 +69,7 @@ fn a_cluster_works_with_the_reference_plugins() -> Result {
         for from in &pods {
             let inside = PodNetns::attach(&cluster, from)?;
             for (to, family) in pods.iter().flat_map(|to| families.iter().map(move |f| (to, *f))) {
-                let name = pods::http(&inside, to.at(family, HTTP)?, "/hostname")?;
+                let name = pods::http(&inside, to.at(family, HTTP_PORT)?, "/hostname")?;
                 ensure!(name == to.name, "{} answered as {name}", to.name);
                 reached += 1;
             }
@@ -85,8 +85,8 @@ fn a_cluster_works_with_the_reference_plugins() -> Result {
     report.step("exec and logs", || {
         let pods = pods::running(cluster.kubectl(), "app=web")?;
         for pod in &pods {
-            let said = cluster.kubectl().run_long(&["exec", &pod.name, "--", "hostname"])?;
-            ensure!(said.trim() == pod.name, "{} says {said}", pod.name);
+            let hostname = cluster.kubectl().run_long(&["exec", &pod.name, "--", "hostname"])?;
+            ensure!(hostname.trim() == pod.name, "{} says {hostname}", pod.name);
             cluster.kubectl().run(&["logs", &pod.name])?;
         }
         Ok(format!("{} pods", pods.len()))

@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use weft_proto::api::Reason;
 use weft_tests::conditions::{wait_condition, wait_no_condition};
-use weft_tests::{Cluster, PATIENCE, Pod, Result, wait_until};
+use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 const POD_CIDRS: [&str; 2] = ["10.32.0.0/12", "fd00:77::/48"];
 const NODE_IPV6: &str = "fd00:99::11";
-/// Two servers of each family.
+/// Two servers per address family.
 const SERVERS: [&str; 4] = ["198.51.100.1", "2001:db8:1::1", "203.0.113.1", "2001:db8:2::1"];
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts one dual-stack node behind a router that has the servers and routes to the pod CIDRs.
-fn routed_node(variable: &str, value: &str) -> Result<(Cluster, Pod)> {
+fn start_routed_node(variable: &str, value: &str) -> Result<(Cluster, Pod)> {
     let cluster =
         Cluster::builder().nodes(1).range(&POD_CIDRS.join(",")).env(variable, value).start()?;
     let node = cluster.node(1);
@@ -39,7 +39,7 @@ fn servers_see_pod_address(cluster: &Cluster, pod: &Pod) -> Result<Vec<bool>> {
         let at = SocketAddr::new(server.parse()?, 0);
         let any = if at.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let mut addresses: Option<(IpAddr, IpAddr)> = None;
-        wait_until(&format!("a reply from {server}"), PATIENCE, || {
+        wait_until(&format!("a reply from {server}"), WAIT_TIMEOUT, || {
             let server = cluster.underlay().run(|| UdpSocket::bind(at))??;
             let client = pod.netns().run(|| UdpSocket::bind(any))??;
             server.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
@@ -61,11 +61,11 @@ fn servers_see_pod_address(cluster: &Cluster, pod: &Pod) -> Result<Vec<bool>> {
 
 #[test]
 fn masquerading_can_be_turned_off_and_on_again() -> Result {
-    let (mut cluster, pod) = routed_node("MASQUERADE", "off")?;
+    let (mut cluster, pod) = start_routed_node("MASQUERADE", "off")?;
     assert_eq!(servers_see_pod_address(&cluster, &pod)?, [true; 4]);
     cluster.node_mut(1).spec_mut().env.retain(|(name, _)| name != "MASQUERADE");
     cluster.node_mut(1).restart()?;
-    wait_until("masquerading", PATIENCE, || {
+    wait_until("masquerading", WAIT_TIMEOUT, || {
         Ok(servers_see_pod_address(&cluster, &pod)? == [false; 4])
     })?;
     Ok(())
@@ -76,14 +76,14 @@ fn only_listed_destinations_see_pod_addresses() -> Result {
     // The list is longer than one nftables rule could hold.
     let mut cidrs: Vec<String> = (0..100).map(|n| format!("172.20.{}.0/24", 2 * n)).collect();
     cidrs.extend(["198.51.100.0/24", "2001:db8:2::/48"].map(str::to_owned));
-    let (cluster, pod) = routed_node("NO_MASQUERADE_CIDRS", &cidrs.join(","))?;
+    let (cluster, pod) = start_routed_node("NO_MASQUERADE_CIDRS", &cidrs.join(","))?;
     assert_eq!(servers_see_pod_address(&cluster, &pod)?, [true, false, false, true]);
     Ok(())
 }
 
 #[test]
 fn masquerading_can_be_turned_off_for_one_family() -> Result {
-    let (cluster, pod) = routed_node("NO_MASQUERADE_CIDRS", "::/0")?;
+    let (cluster, pod) = start_routed_node("NO_MASQUERADE_CIDRS", "::/0")?;
     assert_eq!(servers_see_pod_address(&cluster, &pod)?, [false, true, false, true]);
     Ok(())
 }
@@ -102,7 +102,7 @@ fn strict_rp_filter_is_reported_and_the_hint_lets_pods_reach_other_nodes() -> Re
 
         let command = condition.hint.split('`').nth(1).context("the hint has no command")?;
         node.exec(&command.split(' ').collect::<Vec<_>>())?;
-        pod.wait_ping(target, PATIENCE)?;
+        pod.wait_ping(target, WAIT_TIMEOUT)?;
         wait_no_condition(node, &Reason::StrictRpFilter)?;
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! Pods' packets through WireGuard, with what can be read between the nodes.
+//! Pod traffic through WireGuard, checked by capturing packets on the underlay.
 //!
-//! A kernel with WireGuard runs these in a virtual machine, whose processor is emulated: all waits
-//! are long.
+//! These tests run on a kernel with WireGuard in a virtual machine. Its CPU is emulated, so all
+//! timeouts are long.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -11,56 +11,55 @@ use anyhow::{Context, bail, ensure};
 use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
 use weft_tests::cluster::Builder;
-use weft_tests::conditions::found;
-use weft_tests::old_network::{self, OldNetwork};
+use weft_tests::conditions::find_condition;
 use weft_tests::pinger::Pinger;
 use weft_tests::pod::wait_all_reach;
-use weft_tests::stream::{Steady, bulk};
+use weft_tests::previous_cni::{self, PreviousCni};
+use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::tap::{Tap, UDP};
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
 use crate::takeover;
 
-const PATIENCE: Duration = Duration::from_secs(180);
-/// Between two echo requests.
-const PERIOD: Duration = Duration::from_millis(50);
-/// What requests are filled with.
-const FILLING: [u8; 40] = [0x5a; 40];
-/// What leads the packets of tunnels into WireGuard, and what it knows of the others.
-const STATE: &str = "ip rule show priority 117; ip route show table 6784 | sort; \
+const VM_TIMEOUT: Duration = Duration::from_secs(180);
+const PING_INTERVAL: Duration = Duration::from_millis(50);
+/// Payload pattern of the echo requests.
+const PING_PAYLOAD: [u8; 40] = [0x5a; 40];
+/// Prints the rule and routes that steer tunnel packets into WireGuard, and WireGuard's peers.
+const SHOW_STATE_SCRIPT: &str = "ip rule show priority 117; ip route show table 6784 | sort; \
                      wg show wg-weft allowed-ips | sort";
 
-/// A node with a pod for each value of `ENCRYPTION`.
-fn cluster(modes: &[&str]) -> Result<(Cluster, Vec<Pod>)> {
-    cluster_of(Cluster::builder(), modes)
+/// Starts one node with one pod for each given value of `ENCRYPTION`.
+fn start_cluster(modes: &[&str]) -> Result<(Cluster, Vec<Pod>)> {
+    start_cluster_with(Cluster::builder(), modes)
 }
 
-fn cluster_of(builder: Builder, modes: &[&str]) -> Result<(Cluster, Vec<Pod>)> {
+fn start_cluster_with(builder: Builder, modes: &[&str]) -> Result<(Cluster, Vec<Pod>)> {
     let mut builder = builder.nodes(modes.len()).no_wait();
     for (number, mode) in (1..).zip(modes) {
         builder = builder.node_env(number, "ENCRYPTION", mode);
     }
     let mut cluster = builder.start()?;
     for number in 1..=modes.len() {
-        cluster.node_mut(number).wait_ready(PATIENCE)?;
+        cluster.node_mut(number).wait_ready(VM_TIMEOUT)?;
     }
     let pods = cluster.add_pods(1)?;
     Ok((cluster, pods))
 }
 
-/// Starts an agent anew, with another value of `ENCRYPTION`.
+/// Restarts an agent with another value of `ENCRYPTION`.
 fn restart(node: &mut Node, mode: &str) -> Result {
     node.spec_mut().env.push(("ENCRYPTION".to_owned(), mode.to_owned()));
     node.start()?;
-    node.wait_ready(PATIENCE).map(drop)
+    node.wait_ready(VM_TIMEOUT).map(drop)
 }
 
-/// Waits until the node has encrypted tunnels to so many of its two peers.
-fn wait_encrypted(node: &Node, wanted: usize) -> Result {
-    let what = format!("{wanted} of 2 encrypted tunnels of {}", node.plan.name);
-    wait_until(&what, PATIENCE, || {
+/// Waits until the node has encrypted tunnels to `expected` of its two peers.
+fn wait_encrypted(node: &Node, expected: usize) -> Result {
+    let what = format!("{expected} of 2 encrypted tunnels of {}", node.plan.name);
+    wait_until(&what, VM_TIMEOUT, || {
         let found = node.status()?.encryption.context("the status has no encryption")?;
-        if (found.encrypted, found.peers) != (wanted, 2) {
+        if (found.encrypted, found.peers) != (expected, 2) {
             bail!("{found:?}");
         }
         Ok(true)
@@ -69,20 +68,20 @@ fn wait_encrypted(node: &Node, wanted: usize) -> Result {
     .with_context(|| node.log_tail())
 }
 
-fn listen(cluster: &Cluster, mark: &[u8]) -> Result<Tap> {
+fn capture_underlay(cluster: &Cluster, mark: &[u8]) -> Result<Tap> {
     Tap::start(&cluster.underlay(), mark)
 }
 
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
-fn nothing_of_pods_can_be_read_between_the_nodes() -> Result {
-    let (cluster, pods) = cluster(&["require"; 3])?;
+fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
+    let (cluster, pods) = start_cluster(&["require"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    let tap = listen(&cluster, &FILLING)?;
-    wait_all_reach(&pods, PATIENCE)?;
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    wait_all_reach(&pods, VM_TIMEOUT)?;
     bulk(&pods[0], &pods[1], 200_000)?;
-    let whole = pods[0].ping_whole(pods[2].address(), pods[0].mtu()?)?;
-    ensure!(whole?, "a packet of the pods' MTU fits");
+    let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
+    ensure!(fits?, "a packet of the pods' MTU fits");
     let (kinds, marked) = tap.stop()?;
     ensure!(marked == 0, "{marked} frames in the clear");
     ensure!(kinds == BTreeSet::from([(UDP, MESH_PORT), (UDP, ENCRYPTION_PORT)]), "{kinds:?}");
@@ -92,27 +91,27 @@ fn nothing_of_pods_can_be_read_between_the_nodes() -> Result {
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
 fn neither_nodes_nor_pods_need_ipv4() -> Result {
-    let (cluster, pods) = cluster_of(Cluster::builder().without_ipv4(), &["require"; 3])?;
+    let (cluster, pods) = start_cluster_with(Cluster::builder().without_ipv4(), &["require"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    let tap = listen(&cluster, &FILLING)?;
-    wait_all_reach(&pods, PATIENCE)?;
-    let whole = pods[0].ping_whole(pods[2].address(), pods[0].mtu()?)?;
-    ensure!(whole?, "a packet of the pods' MTU fits");
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    wait_all_reach(&pods, VM_TIMEOUT)?;
+    let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
+    ensure!(fits?, "a packet of the pods' MTU fits");
     ensure!(tap.stop()?.1 == 0, "it is encrypted");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
-fn what_is_deleted_comes_back_and_nothing_leaves_in_the_clear_meanwhile() -> Result {
-    let (cluster, pods) = cluster(&["require"; 3])?;
+fn deleted_state_is_restored_and_nothing_leaves_in_the_clear_meanwhile() -> Result {
+    let (cluster, pods) = start_cluster(&["require"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
     let node = cluster.node(1);
-    let state = || node.exec(&["sh", "-c", STATE]);
+    let state = || node.exec(&["sh", "-c", SHOW_STATE_SCRIPT]);
     let before = state()?;
     ensure!(before.lines().count() == 5, "a rule, two routes, two peers: {before}");
-    let tap = listen(&cluster, &FILLING)?;
-    let there = Pinger::start(&pods[0], pods[1].address(), PERIOD)?;
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    let there = Pinger::start(&pods[0], pods[1].address(), PING_INTERVAL)?;
     for damage in [
         "ip rule del priority 117",
         "ip route flush table 6784",
@@ -121,7 +120,7 @@ fn what_is_deleted_comes_back_and_nothing_leaves_in_the_clear_meanwhile() -> Res
         "ip link del wg-weft",
     ] {
         node.exec(&["sh", "-c", damage])?;
-        let took = wait_until(&format!("all to be back after `{damage}`"), PATIENCE, || {
+        let took = wait_until(&format!("all to be back after `{damage}`"), VM_TIMEOUT, || {
             let found = state()?;
             ensure!(found == before, "there is {found}");
             let reached = |to: usize| pods[0].ping(pods[to].address());
@@ -139,20 +138,20 @@ fn what_is_deleted_comes_back_and_nothing_leaves_in_the_clear_meanwhile() -> Res
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
 fn an_agent_that_is_killed_and_started_loses_no_packet() -> Result {
-    let (mut cluster, pods) = cluster(&["require"; 3])?;
+    let (mut cluster, pods) = start_cluster(&["require"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    wait_all_reach(&pods, PATIENCE)?;
-    let ping = Pinger::start(&pods[0], pods[1].address(), PERIOD)?;
-    let stream = Steady::start(&pods[0], &pods[1])?;
-    let goes_on = || {
+    wait_all_reach(&pods, VM_TIMEOUT)?;
+    let ping = Pinger::start(&pods[0], pods[1].address(), PING_INTERVAL)?;
+    let stream = SteadyStream::start(&pods[0], &pods[1])?;
+    let wait_progress = || {
         let echoed = stream.echoed();
-        wait_until("traffic", PATIENCE, || Ok(stream.echoed() > echoed + 100))
+        wait_until("traffic", VM_TIMEOUT, || Ok(stream.echoed() > echoed + 100))
     };
     cluster.node_mut(1).kill9()?;
-    goes_on()?;
+    wait_progress()?;
     restart(cluster.node_mut(1), "require")?;
     wait_encrypted(cluster.node(1), 2)?;
-    goes_on()?;
+    wait_progress()?;
     stream.stop()?;
     let tally = ping.stop()?;
     ensure!(tally.lost.is_empty(), "lost of {}: {:?}", tally.sent, tally.lost);
@@ -162,32 +161,33 @@ fn an_agent_that_is_killed_and_started_loses_no_packet() -> Result {
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
 fn encryption_is_turned_on_and_off_node_by_node_without_a_lost_packet() -> Result {
-    let (mut cluster, pods) = cluster(&["prefer", "prefer", "off"])?;
+    let (mut cluster, pods) = start_cluster(&["prefer", "prefer", "off"])?;
     wait_encrypted(cluster.node(1), 1)?;
-    wait_all_reach(&pods, PATIENCE)?;
-    wait_until("n3 alone to be named", PATIENCE, || {
-        let said =
-            found(&cluster.node(1).status()?, &Reason::PeerUnencrypted).context("no condition")?;
-        Ok(said.message.contains("n3") && !said.message.contains("n2"))
+    wait_all_reach(&pods, VM_TIMEOUT)?;
+    wait_until("n3 alone to be named", VM_TIMEOUT, || {
+        let condition = find_condition(&cluster.node(1).status()?, &Reason::PeerUnencrypted)
+            .context("no condition")?;
+        Ok(condition.message.contains("n3") && !condition.message.contains("n2"))
     })?;
-    let tap = listen(&cluster, &FILLING)?;
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    pods[0].wait_ping(pods[1].address(), VM_TIMEOUT)?;
     ensure!(tap.stop()?.1 == 0, "to n2 it is encrypted");
-    let tap = listen(&cluster, &FILLING)?;
-    pods[0].wait_ping(pods[2].address(), PATIENCE)?;
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    pods[0].wait_ping(pods[2].address(), VM_TIMEOUT)?;
     ensure!(tap.stop()?.1 > 0, "to n3 it is not");
 
-    let there = Pinger::start(&pods[0], pods[2].address(), PERIOD)?;
-    let back = Pinger::start(&pods[2], pods[1].address(), PERIOD)?;
+    let there = Pinger::start(&pods[0], pods[2].address(), PING_INTERVAL)?;
+    let back = Pinger::start(&pods[2], pods[1].address(), PING_INTERVAL)?;
     restart(cluster.node_mut(3), "prefer")?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
     restart(cluster.node_mut(3), "off")?;
     wait_encrypted(cluster.node(1), 1)?;
-    // For a while it still hears those who do not know yet.
-    wait_until("the device to go", PATIENCE, || {
+    // For a while, n3 keeps accepting encrypted packets from peers that have not seen the change
+    // yet.
+    wait_until("the device to go", VM_TIMEOUT, || {
         Ok(cluster.node(3).exec(&["ip", "link", "show", WIREGUARD]).is_err())
     })?;
-    wait_all_reach(&pods, PATIENCE)?;
+    wait_all_reach(&pods, VM_TIMEOUT)?;
     for ping in [there, back] {
         let tally = ping.stop()?;
         ensure!(tally.lost.is_empty(), "lost of {}: {:?}", tally.sent, tally.lost);
@@ -195,8 +195,8 @@ fn encryption_is_turned_on_and_off_node_by_node_without_a_lost_packet() -> Resul
     Ok(())
 }
 
-/// Drops what comes in at a node.
-fn drop_at(node: &Node, what: &str) -> Result {
+/// Drops the node's incoming packets that match the nft expression `what`.
+fn drop_input(node: &Node, what: &str) -> Result {
     let rules = format!(
         "add table inet host; \
          add chain inet host input {{ type filter hook input priority 0; }}; \
@@ -206,41 +206,42 @@ fn drop_at(node: &Node, what: &str) -> Result {
 }
 
 /// The last handshake stays recent for longer than this test waits for packets. Each firewall drops
-/// in one direction only; both nodes have to leave the tunnel all the same.
+/// in one direction only, but both nodes must stop using the encrypted tunnel.
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
-fn a_firewall_that_drops_what_is_or_was_encrypted_cuts_nobody_off() -> Result {
-    let (cluster, pods) = cluster(&["prefer"; 3])?;
+fn prefer_falls_back_if_a_firewall_drops_encrypted_or_decrypted_packets() -> Result {
+    let (cluster, pods) = start_cluster(&["prefer"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    let wait_left = |counts: [usize; 3]| {
-        let took = wait_all_reach(&pods, PATIENCE)?;
+    let wait_remaining = |counts: [usize; 3]| {
+        let took = wait_all_reach(&pods, VM_TIMEOUT)?;
         println!("all reach each other after {took:?}");
         cluster.nodes().iter().zip(counts).try_for_each(|(node, count)| wait_encrypted(node, count))
     };
-    // As one does that accepts packets of tunnels only by the device between the nodes.
-    drop_at(cluster.node(2), "iifname wg-weft")?;
-    wait_left([1, 0, 1])?;
-    wait_until("the cause to be named", PATIENCE, || {
-        let said =
-            found(&cluster.node(1).status()?, &Reason::PeerUnencrypted).context("no condition")?;
-        Ok(said.message.contains("n2") && said.hint.contains("drops what was decrypted"))
+    // Simulates a firewall that accepts tunnel packets only on the uplink.
+    drop_input(cluster.node(2), "iifname wg-weft")?;
+    wait_remaining([1, 0, 1])?;
+    wait_until("the cause to be named", VM_TIMEOUT, || {
+        let condition = find_condition(&cluster.node(1).status()?, &Reason::PeerUnencrypted)
+            .context("no condition")?;
+        Ok(condition.message.contains("n2") && condition.hint.contains("drops what was decrypted"))
     })?;
-    drop_at(cluster.node(3), &format!("udp dport {ENCRYPTION_PORT}"))?;
-    wait_left([0, 0, 0])
+    drop_input(cluster.node(3), &format!("udp dport {ENCRYPTION_PORT}"))?;
+    wait_remaining([0, 0, 0])
 }
 
-/// Where nothing may go in the clear, the operator has to know soon.
+/// With `require` there is no plaintext fallback, so the operator must be alerted quickly.
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
-fn a_required_tunnel_that_is_blocked_is_named_with_its_port() -> Result {
-    let (cluster, _pods) = cluster(&["require"; 3])?;
+fn a_blocked_required_tunnel_is_reported_with_its_port() -> Result {
+    let (cluster, _pods) = start_cluster(&["require"; 3])?;
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    drop_at(cluster.node(2), &format!("udp dport {ENCRYPTION_PORT}"))?;
+    drop_input(cluster.node(2), &format!("udp dport {ENCRYPTION_PORT}"))?;
     for (node, other) in [(1, "n2"), (2, "n1")] {
-        wait_until("the condition", PATIENCE, || {
-            let said =
-                found(&cluster.node(node).status()?, &Reason::DataPath).context("no condition")?;
-            Ok(said.message.contains(other) && said.hint.contains(&ENCRYPTION_PORT.to_string()))
+        wait_until("the condition", VM_TIMEOUT, || {
+            let condition = find_condition(&cluster.node(node).status()?, &Reason::DataPath)
+                .context("no condition")?;
+            Ok(condition.message.contains(other)
+                && condition.hint.contains(&ENCRYPTION_PORT.to_string()))
         })?;
     }
     Ok(())
@@ -248,59 +249,59 @@ fn a_required_tunnel_that_is_blocked_is_named_with_its_port() -> Result {
 
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
-fn what_comes_in_the_clear_arrives_nowhere() -> Result {
+fn packets_that_arrive_in_the_clear_are_dropped() -> Result {
     const CLEAR: &str = "in the clear";
     const ENCRYPTED: &str = "encrypted";
-    let (cluster, pods) = cluster(&["require", "require", "off"])?;
+    let (cluster, pods) = start_cluster(&["require", "require", "off"])?;
     wait_encrypted(cluster.node(1), 1)?;
-    pods[1].wait_ping(pods[0].address(), PATIENCE)?;
+    pods[1].wait_ping(pods[0].address(), VM_TIMEOUT)?;
     let bind = |pod: &Pod| {
         Ok::<_, anyhow::Error>(pod.netns().run(|| UdpSocket::bind((pod.address(), 0)))??)
     };
     let server = bind(&pods[0])?;
-    server.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(VM_TIMEOUT))?;
     let to = server.local_addr()?;
-    let tap = listen(&cluster, CLEAR.as_bytes())?;
-    let stranger = bind(&pods[2])?;
-    wait_until("it to be on the wire", PATIENCE, || {
-        stranger.send_to(CLEAR.as_bytes(), to)?;
+    let tap = capture_underlay(&cluster, CLEAR.as_bytes())?;
+    let plaintext_sender = bind(&pods[2])?;
+    wait_until("it to be on the wire", VM_TIMEOUT, || {
+        plaintext_sender.send_to(CLEAR.as_bytes(), to)?;
         Ok(tap.marked() > 0)
     })?;
     tap.stop()?;
     bind(&pods[1])?.send_to(ENCRYPTED.as_bytes(), to)?;
-    let mut heard = [0; 64];
-    let length = server.recv(&mut heard)?;
-    ensure!(heard[..length] == *ENCRYPTED.as_bytes(), "{}", String::from_utf8_lossy(&heard));
+    let mut received = [0; 64];
+    let length = server.recv(&mut received)?;
+    ensure!(received[..length] == *ENCRYPTED.as_bytes(), "{}", String::from_utf8_lossy(&received));
     Ok(())
 }
 
-/// The stand-in for Weave Net does not encrypt: what counts is that weft never sends in the clear.
+/// The fake Weave Net does not encrypt. What matters is that weft never sends plaintext.
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
 fn weave_net_with_a_password_is_taken_over() -> Result {
-    let network = OldNetwork::Weave;
+    let network = PreviousCni::Weave;
     let builder = Cluster::builder().range(network.range()).env("ENCRYPTION", "require");
     let mut cluster = builder.env("TAKEOVER", "on").stopped().start()?;
-    let mut old = old_network::wire(&mut cluster, network, 1)?;
+    let mut old = previous_cni::set_up(&mut cluster, network, 1)?;
     for (agent, node) in std::mem::take(&mut old.agents).into_iter().zip(cluster.nodes()) {
         let mut account = agent.stop().context("it panicked")?;
         account.has_password = true;
         old.agents.push(account.serve(&node.netns())?);
     }
-    let traffic = takeover::everywhere(&old.pods)?;
-    // Two can found the cluster. The third still has its old network for a while.
+    let traffic = takeover::start_all_pairs(&old.pods)?;
+    // Two nodes can bootstrap the cluster. The third stays on the previous CNI plugin for a while.
     for numbers in [1..=2, 3..=3] {
         for number in numbers.clone() {
             cluster.node_mut(number).start()?;
         }
         for number in numbers {
-            cluster.node_mut(number).wait_ready(PATIENCE)?;
+            cluster.node_mut(number).wait_ready(VM_TIMEOUT)?;
         }
         let new = cluster.node(1).add_pod()?;
         for pod in &old.pods {
-            new.wait_ping(pod.address, PATIENCE)?;
+            new.wait_ping(pod.address, VM_TIMEOUT)?;
         }
     }
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
-    takeover::stop(traffic)
+    takeover::stop_traffic(traffic)
 }

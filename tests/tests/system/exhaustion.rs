@@ -1,4 +1,4 @@
-//! A tiny range is used to the last address, from whichever node asks.
+//! A tiny range is used up to its last address, whichever node requests the addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,24 +6,27 @@ use std::net::IpAddr;
 use anyhow::{bail, ensure};
 use ipnet::IpNet;
 use weft_proto::api::{Health, Reason};
-use weft_tests::conditions::{found, wait_condition, wait_no_condition, wait_status};
+use weft_tests::conditions::{find_condition, wait_condition, wait_no_condition, wait_status};
 use weft_tests::{Cluster, Result};
 
 const RANGE: &str = "10.32.1.0/28";
 
-/// Not only once a pod waits, when it is too late.
+/// The warning must come before an ADD fails, which would be too late.
 #[test]
-fn the_last_addresses_are_told() -> Result {
+fn low_addresses_are_reported_before_exhaustion() -> Result {
     let cluster = Cluster::builder().nodes(1).range("10.32.0.0/29").start()?;
     let node = cluster.node(1);
     let mut pods = cluster.add_pods(4)?;
-    ensure!(found(&node.status()?, &Reason::AddressesLow).is_none(), "one of six is left");
+    ensure!(find_condition(&node.status()?, &Reason::AddressesLow).is_none(), "one of six is left");
     pods.push(node.add_pod()?);
-    let said = wait_condition(node, &Reason::AddressesLow)?;
-    ensure!(said.message.starts_with("0 addresses are left"), "{said:?}");
-    ensure!(said.health == Health::Degraded && said.hint.contains("agent grow"), "{said:?}");
+    let condition = wait_condition(node, &Reason::AddressesLow)?;
+    ensure!(condition.message.starts_with("0 addresses are left"), "{condition:?}");
+    ensure!(
+        condition.health == Health::Degraded && condition.hint.contains("agent grow"),
+        "{condition:?}"
+    );
     ensure!(node.add_pod().is_err(), "there are but six");
-    // One word for one matter.
+    // `Exhausted` replaces `AddressesLow`, so one problem raises only one condition.
     ensure!(wait_condition(node, &Reason::Exhausted)?.health == Health::Broken);
     wait_no_condition(node, &Reason::AddressesLow)
 }
@@ -41,10 +44,10 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     println!("the nodes' own addresses: {held:?}");
 
     let mut pods = Vec::new();
-    let mut full = vec![None; 3];
-    // Round robin, then whoever can still get one, until nobody can.
+    let mut rejections = vec![None; 3];
+    // Add pods round robin, skipping nodes that have been rejected, until all nodes have been.
     while let Some(at) =
-        (0..3).filter(|at| full[*at].is_none()).min_by_key(|at| (pods.len() + at) % 3)
+        (0..3).filter(|at| rejections[*at].is_none()).min_by_key(|at| (pods.len() + at) % 3)
     {
         match cluster.node(at + 1).add_pod() {
             Ok(pod) => {
@@ -53,24 +56,28 @@ fn every_address_is_handed_out_exactly_once() -> Result {
                 ensure!(held.insert(address), "{address} was handed out twice");
                 pods.push(pod);
             }
-            Err(error) => full[at] = Some(error.to_string()),
+            Err(error) => rejections[at] = Some(error.to_string()),
         }
         ensure!(pods.len() <= 16, "more pods than addresses");
     }
     let all: BTreeSet<IpAddr> = range.hosts().collect();
     let unused: Vec<_> = all.difference(&held).collect();
-    println!("{} pods; refusals: {full:#?}", pods.len());
+    println!("{} pods; refusals: {rejections:#?}", pods.len());
     ensure!(unused.is_empty(), "usable, but never handed out: {unused:?}");
-    for refusal in full.iter().flatten() {
-        ensure!(refusal.contains("code 11"), "a runtime must try again: {refusal}");
-        ensure!(refusal.contains(RANGE), "the refusal names the range: {refusal}");
+    for rejection in rejections.iter().flatten() {
+        ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
+        ensure!(rejection.contains(RANGE), "the refusal names the range: {rejection}");
     }
     cluster.assert_reachable(&pods)?;
 
-    // Such a node stays ready, and says what it lacks: kubelet would leave the pods of another alone.
+    // An exhausted node stays ready and reports `Exhausted`. On a node whose network is not ready,
+    // kubelet would stop syncing pods.
     let node = cluster.node(1);
-    let refused = node.add_pod().err().map(|error| error.to_string());
-    ensure!(refused.is_some_and(|why| why.contains("code 11")), "one more address than there are");
+    let last_error = node.add_pod().err().map(|error| error.to_string());
+    ensure!(
+        last_error.is_some_and(|why| why.contains("code 11")),
+        "one more address than there are"
+    );
     let readiness = node.agent()?.readiness()?;
     ensure!(readiness.ready, "not ready: {:?}", readiness.reasons);
     ensure!(node.request("GET", "/status", b"")?.code == 200, "its pod would not be ready");
@@ -78,12 +85,12 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     let conditions = node.status()?.conditions;
     ensure!(conditions.iter().any(|c| c.reason == Reason::Exhausted), "{conditions:?}");
 
-    // One comes free on one node; another node may have it.
-    let Some(gone) = pods.iter().position(|pod| pod.plan.name.starts_with("n1")) else {
+    // An address that is released on one node becomes available to another.
+    let Some(victim) = pods.iter().position(|pod| pod.plan.name.starts_with("n1")) else {
         bail!("node 1 has no pod")
     };
-    let gone = pods.swap_remove(gone);
-    gone.detach()?;
+    let victim = pods.swap_remove(victim);
+    victim.detach()?;
     let node = cluster.node(2);
     let mut late = None;
     weft_tests::wait_until("an address after DEL", std::time::Duration::from_secs(40), || {

@@ -1,4 +1,4 @@
-//! House rules that no compiler checks, and whether the documentation is whole.
+//! Repository conventions that the compiler does not check, and completeness of the documentation.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,15 +7,15 @@ use anyhow::ensure;
 use weft_proto::api::Reason;
 use weft_tests::{Result, manifest};
 
-const LONGEST: usize = 700;
+const MAX_SOURCE_LINES: usize = 700;
 
-/// Adds all files of a kind below a directory.
-fn files(directory: &Path, kind: &str, found: &mut Vec<PathBuf>) -> Result {
+/// Recursively adds to `found` all files whose extension is `kind`.
+fn collect_files(directory: &Path, kind: &str, found: &mut Vec<PathBuf>) -> Result {
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
-            files(&path, kind, found)?;
+            collect_files(&path, kind, found)?;
         } else if path.extension().is_some_and(|extension| extension == kind) {
             found.push(path);
         }
@@ -26,13 +26,13 @@ fn files(directory: &Path, kind: &str, found: &mut Vec<PathBuf>) -> Result {
 #[test]
 fn no_source_file_is_too_long() -> Result {
     let mut found = Vec::new();
-    files(&manifest::path(""), "rs", &mut found)?;
+    collect_files(&manifest::path(""), "rs", &mut found)?;
     ensure!(found.len() > 20, "the sources are there");
     let mut long = Vec::new();
     for path in found {
         let lines = std::fs::read_to_string(&path)?.lines().count();
-        if lines > LONGEST {
-            long.push(format!("{}: {lines} lines, more than {LONGEST}", path.display()));
+        if lines > MAX_SOURCE_LINES {
+            long.push(format!("{}: {lines} lines, more than {MAX_SOURCE_LINES}", path.display()));
         }
     }
     ensure!(long.is_empty(), "split them by what changes together:\n{}", long.join("\n"));
@@ -49,8 +49,8 @@ fn every_condition_is_explained() -> Result {
     ensure!(unknown.is_empty(), "{PAGE} has no heading for {unknown:?}");
     let root = manifest::path("");
     let mut sources = Vec::new();
-    for room in ["agent", "crates"] {
-        files(&root.join(room), "rs", &mut sources)?;
+    for directory in ["agent", "crates"] {
+        collect_files(&root.join(directory), "rs", &mut sources)?;
     }
     let mut code = String::new();
     for path in sources {
@@ -60,17 +60,17 @@ fn every_condition_is_explained() -> Result {
             code.push_str(&std::fs::read_to_string(&path)?);
         }
     }
-    let said = |heading: &str| match reasons.contains(heading) {
+    let is_raised = |heading: &str| match reasons.contains(heading) {
         true => code.contains(&format!("Reason::{heading}")),
-        // A condition of the Node has it.
+        // Otherwise it must be the reason of a Node condition.
         false => code.contains(&format!("\"{heading}\"")),
     };
-    let gone: Vec<_> = headings.iter().filter(|heading| !said(heading)).collect();
-    ensure!(gone.is_empty(), "{PAGE} explains what is never said: {gone:?}");
+    let stale: Vec<_> = headings.iter().filter(|heading| !is_raised(heading)).collect();
+    ensure!(stale.is_empty(), "{PAGE} explains what is never said: {stale:?}");
     Ok(())
 }
 
-/// Lines of a page outside its blocks of code.
+/// Returns the lines of a page that are outside of code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
     let mut code = false;
     page.lines().filter(move |line| {
@@ -80,7 +80,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Where the links of a page lead, but for those to other sites.
+/// Returns the link targets of a page, except external ones.
 fn links(page: &str) -> Vec<&str> {
     prose(page)
         .flat_map(|line| line.split("](").skip(1))
@@ -89,23 +89,23 @@ fn links(page: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The anchors that GitHub makes of headings. One that is there already gets a number.
+/// Returns the anchors that GitHub generates from the headings. Duplicates get a numeric suffix.
 fn anchors(page: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for heading in prose(page).filter(|line| line.starts_with('#')) {
         let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         let kept = |c: &char| c.is_alphanumeric() || matches!(c, '-' | '_');
         let text: String = text.chars().filter(kept).collect();
-        let (mut anchor, mut again) = (text.clone(), 0);
+        let (mut anchor, mut suffix) = (text.clone(), 0);
         while !found.insert(anchor) {
-            again += 1;
-            anchor = format!("{text}-{again}");
+            suffix += 1;
+            anchor = format!("{text}-{suffix}");
         }
     }
     found
 }
 
-/// The page is printed on consoles, too, where a link is no more than its text.
+/// The page is also printed in terminals, where links cannot be followed.
 #[test]
 fn each_condition_says_what_it_means_and_what_to_do() -> Result {
     let page = manifest::read("docs/conditions.md")?;
@@ -123,7 +123,7 @@ fn each_condition_says_what_it_means_and_what_to_do() -> Result {
     Ok(())
 }
 
-/// Each alert leads to a page that is there.
+/// Each alert links to an existing page.
 #[test]
 fn every_alert_has_a_runbook() -> Result {
     let alerts = manifest::read("deploy/alerts.yaml")?;
@@ -131,28 +131,28 @@ fn every_alert_has_a_runbook() -> Result {
         alerts.lines().filter_map(|line| line.trim().strip_prefix("runbook_url: ")).collect();
     ensure!(urls.len() == alerts.matches("- alert: ").count(), "{urls:?}");
     for url in urls {
-        // What `make release` puts its address before.
+        // `make release` prepends the base URL to such paths.
         ensure!(url.starts_with("docs/"), "{url}");
         let (page, anchor) = url.split_once('#').unwrap_or((url, ""));
-        // The reason is filled in by Prometheus; another test holds the alert's reasons to the page.
-        let named = anchor.is_empty() || anchor.contains("| toLower }}");
+        // Prometheus fills in the reason. Another test checks the alert's reasons against the page.
+        let skip_anchor = anchor.is_empty() || anchor.contains("| toLower }}");
         let page = manifest::read(page)?;
-        ensure!(named || anchors(&page).contains(anchor), "{url} leads nowhere");
+        ensure!(skip_anchor || anchors(&page).contains(anchor), "{url} leads nowhere");
     }
     Ok(())
 }
 
 #[test]
-fn anchors_are_those_of_github() {
+fn anchors_match_those_of_github() {
     let page = "# A `b`: c's d-e_f\n```sh\n# no heading\n```\n## Twice\n### Twice\n";
     let expected = ["a-b-cs-d-e_f", "twice", "twice-1"].map(str::to_owned);
     assert_eq!(anchors(page), BTreeSet::from(expected));
 }
 
 #[test]
-fn every_link_of_the_documentation_leads_somewhere() -> Result {
+fn the_documentation_has_no_broken_links() -> Result {
     let mut pages = Vec::new();
-    files(&manifest::path(""), "md", &mut pages)?;
+    collect_files(&manifest::path(""), "md", &mut pages)?;
     ensure!(pages.len() > 20, "the pages are there");
     let mut broken = Vec::new();
     for path in pages {
@@ -160,12 +160,12 @@ fn every_link_of_the_documentation_leads_somewhere() -> Result {
         for link in links(&page) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let to = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
-            let there = if anchor.is_empty() {
+            let exists = if anchor.is_empty() {
                 to.exists()
             } else {
                 std::fs::read_to_string(&to).is_ok_and(|page| anchors(&page).contains(anchor))
             };
-            if !there {
+            if !exists {
                 broken.push(format!("{}: {link}", path.display()));
             }
         }
@@ -174,15 +174,15 @@ fn every_link_of_the_documentation_leads_somewhere() -> Result {
     Ok(())
 }
 
-/// Whoever looks something up begins there.
+/// The README is the index of the documentation.
 #[test]
-fn the_readme_names_every_page() -> Result {
+fn the_readme_links_to_every_page() -> Result {
     let readme = manifest::read("README.md")?;
-    let named = links(&readme);
+    let linked = links(&readme);
     for entry in std::fs::read_dir(manifest::path("docs"))? {
         let name = entry?.file_name().into_string().unwrap_or_default();
         let page = format!("docs/{name}");
-        let found = !name.ends_with(".md") || named.contains(&page.as_str());
+        let found = !name.ends_with(".md") || linked.contains(&page.as_str());
         ensure!(found, "README.md, Documentation, has no row for {page}");
     }
     Ok(())

@@ -1,14 +1,14 @@
-//! How little it takes: the shim's size and speed, an idle agent's memory and time.
+//! Resource usage: the shim's size and startup time, and an idle agent's memory and CPU time.
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use weft_lab::pods::Call;
-use weft_tests::stats::{ms, percentile, ticks};
+use weft_lab::pods::CniCall;
+use weft_tests::stats::{ms, percentile, process_cpu_ticks};
 use weft_tests::{Cluster, Result, binaries};
 
-/// What is built for debugging has no limits.
-fn optimized() -> Result<bool> {
+/// Returns false for debug builds, to which the limits do not apply.
+fn is_optimized() -> Result<bool> {
     Ok(!binaries::directory()?.ends_with("debug"))
 }
 
@@ -20,8 +20,8 @@ fn the_shim_is_small_and_quick() -> Result {
     for _ in 0..100 {
         let conf = shim.conf("1.0.0");
         let call =
-            Call { verb: "VERSION", container_id: "", ifname: "", netns: None, args: "", conf };
-        times.push(shim.call(&call)?.ok("VERSION")?.took);
+            CniCall { verb: "VERSION", container_id: "", ifname: "", netns: None, args: "", conf };
+        times.push(shim.call(&call)?.ok("VERSION")?.elapsed);
     }
     let bytes = std::fs::metadata(binaries::shim()?)?.len();
     println!(
@@ -30,29 +30,32 @@ fn the_shim_is_small_and_quick() -> Result {
         ms(percentile(&times, 50)),
         ms(percentile(&times, 99))
     );
-    ensure!(!optimized()? || bytes <= 2 << 20, "the shim has {bytes} bytes, more than 2 MiB");
+    ensure!(!is_optimized()? || bytes <= 2 << 20, "the shim has {bytes} bytes, more than 2 MiB");
     Ok(())
 }
 
 #[test]
-fn an_idle_agent_takes_next_to_nothing() -> Result {
-    const WINDOW: Duration = Duration::from_secs(10);
+fn an_idle_agent_uses_few_resources() -> Result {
+    const MEASUREMENT_WINDOW: Duration = Duration::from_secs(10);
     let mut cluster = Cluster::builder().start()?;
     cluster.wait_one_ledger()?;
-    let before: Vec<_> =
-        cluster.nodes().iter().map(|n| ticks(n.agent()?.pid())).collect::<Result<_>>()?;
-    // A measurement over time, not a wait for a condition.
-    std::thread::sleep(WINDOW);
-    let optimized = optimized()?;
+    let before: Vec<_> = cluster
+        .nodes()
+        .iter()
+        .map(|n| process_cpu_ticks(n.agent()?.pid()))
+        .collect::<Result<_>>()?;
+    // This sleep is the measurement window, not a wait for a condition.
+    std::thread::sleep(MEASUREMENT_WINDOW);
+    let optimized = is_optimized()?;
     for (node, before) in cluster.nodes().iter().zip(before) {
-        let used = ticks(node.agent()?.pid())? - before;
+        let used = process_cpu_ticks(node.agent()?.pid())? - before;
         let rss = node.agent()?.rss_kib().context("no memory")?;
         println!(
             "{}: {:.1} MiB, {:.2} % of one CPU",
             node.plan.name,
             rss as f64 / 1024.0,
-            // 100 ticks a second, on every Linux there is.
-            used as f64 / WINDOW.as_secs_f64()
+            // At 100 ticks per second, as on every Linux system, ticks per second equal percent.
+            used as f64 / MEASUREMENT_WINDOW.as_secs_f64()
         );
         ensure!(!optimized || rss <= 21 * 1024, "{rss} KiB are more than 21 MiB");
     }

@@ -1,4 +1,4 @@
-//! The harness itself: what every other test stands on.
+//! Self-tests of the harness that all other tests depend on.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,11 +13,11 @@ use weft_tests::{Cluster, Result};
 
 fn reaches(from: &Netns, to: std::net::IpAddr, seconds: u64) -> Result<bool> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
-    Ok(probe::round_trip(from, to, deadline, &|| false)?.is_some())
+    Ok(probe::measure_rtt(from, to, deadline, &|| false)?.is_some())
 }
 
 #[test]
-fn nodes_reach_each_other_until_cut_and_nothing_stays() -> Result {
+fn nodes_reach_each_other_until_cut_and_drop_cleans_up() -> Result {
     let cluster = Cluster::builder().nodes(2).stopped().start()?;
     let (one, two) = (cluster.node(1), cluster.node(2));
     ensure!(reaches(&one.netns(), two.plan.address, 10)?, "the underlay works");
@@ -27,8 +27,8 @@ fn nodes_reach_each_other_until_cut_and_nothing_stays() -> Result {
     ensure!(reaches(&one.netns(), two.plan.address, 10)?, "a healed node is back");
 
     let names = prefix(&cluster.plan.name);
-    let directories = [cluster.directory().clone(), cluster.programs()];
-    // A process inside must not outlive the lab.
+    let directories = [cluster.directory().clone(), cluster.exec_dir()];
+    // A process in a node's namespace must not outlive the lab.
     let mut child =
         one.netns().run(|| std::process::Command::new("sleep").arg("600").spawn())??;
     drop(cluster);
@@ -52,11 +52,11 @@ fn the_reference_plugin_can_be_measured() -> Result {
     Ok(())
 }
 
-/// If this fails, no podman test can tell anything about weft.
+/// If this fails, weft's podman tests are meaningless.
 #[test]
 fn podman_works_with_the_reference_plugin() -> Result {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
-    let directory = cluster.programs().join("podman");
+    let directory = cluster.exec_dir().join("podman");
     let conf = directory.join("net.d");
     std::fs::create_dir_all(&conf)?;
     let list = serde_json::json!({

@@ -1,5 +1,5 @@
-//! Strangers, garbage, and clients that will not go away: an error with a name,
-//! a counter, and nothing else changes.
+//! Unknown peers, malformed input and slow clients. Each causes a specific error or increments a
+//! counter, and changes nothing else.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -13,12 +13,12 @@ use weft_config::fingerprint;
 use weft_lab::http;
 use weft_proto::api::{Health, Reason};
 use weft_proto::names;
-use weft_tests::conditions::{found, wait_condition};
-use weft_tests::stranger::Stranger;
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::conditions::{find_condition, wait_condition};
+use weft_tests::rogue_peer::RoguePeer;
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-/// Nothing that matters may differ: members, ledger, leases.
-fn essence(node: &Node) -> Result<String> {
+/// Returns the state that must not change: members, ledger and leases.
+fn state_snapshot(node: &Node) -> Result<String> {
     let status = node.status()?;
     let mut members: Vec<_> = status.mesh.members.into_iter().map(|m| (m.id, m.name)).collect();
     members.sort();
@@ -27,7 +27,7 @@ fn essence(node: &Node) -> Result<String> {
 }
 
 #[test]
-fn a_stranger_without_the_key_is_counted_and_kept_out() -> Result {
+fn a_peer_without_the_key_is_counted_and_rejected() -> Result {
     let mut cluster =
         Cluster::builder().node_env(3, "PASSWORD", "not the key").no_wait().start()?;
     for number in [1, 2] {
@@ -35,40 +35,45 @@ fn a_stranger_without_the_key_is_counted_and_kept_out() -> Result {
     }
     let pods = [cluster.node(1).add_pod()?, cluster.node(2).add_pod()?];
     cluster.assert_reachable(&pods)?;
-    wait_until("a counted attempt", PATIENCE, || {
-        Ok(cluster.node(1).counted("key")? + cluster.node(2).counted("key")? > 0)
+    wait_until("a counted attempt", WAIT_TIMEOUT, || {
+        Ok(cluster.node(1).mesh_counter("key")? + cluster.node(2).mesh_counter("key")? > 0)
     })?;
     for number in [1, 2] {
         let members = cluster.node(number).status()?.mesh.members;
         ensure!(members.iter().all(|m| m.name != "n3"), "the stranger is a member: {members:?}");
     }
-    let stranger = cluster.node(3).agent()?.readiness();
-    ensure!(!stranger.is_ok_and(|r| r.ready), "the stranger serves pods");
+    let readiness = cluster.node(3).agent()?.readiness();
+    ensure!(!readiness.is_ok_and(|r| r.ready), "the stranger serves pods");
     let address = cluster.node(3).plan.address.to_string();
-    cluster.node(1).wait_log(&[&address], PATIENCE).map(|line| println!("{line}"))
+    cluster.node(1).wait_log(&[&address], WAIT_TIMEOUT).map(|line| println!("{line}"))
 }
 
-/// Advice to change the settings of a member would break it, and every member would get it at once.
+/// Members must not be advised to change their settings. That would break them, and all of them
+/// would get the advice at once.
 #[test]
-fn a_machine_with_another_key_makes_no_member_ill_and_is_forgiven_at_once() -> Result {
+fn a_wrong_key_degrades_no_member_and_conditions_clear_once_it_is_fixed() -> Result {
     let other = "not the key";
     let mut cluster = Cluster::builder().node_env(3, "PASSWORD", other).no_wait().start()?;
     for number in [1, 2] {
         cluster.node_mut(number).wait_ready(Duration::from_secs(30))?;
     }
     for number in [1, 2] {
-        let note = wait_condition(cluster.node(number), &Reason::PeerRefused)?;
-        ensure!(note.health == Health::Ok, "{note:?}");
-        ensure!(note.message.contains("another cluster key"), "{note:?}");
+        let notice = wait_condition(cluster.node(number), &Reason::PeerRefused)?;
+        ensure!(notice.health == Health::Ok, "{notice:?}");
+        ensure!(notice.message.contains("another cluster key"), "{notice:?}");
         let status = cluster.node(number).status()?;
         ensure!(status.health == Health::Ok, "{:?}", status.conditions);
     }
-    // The machine itself is told, with what its operator can compare.
-    let print = fingerprint(other);
-    wait_until("the fingerprint of its key", PATIENCE, || {
-        let said =
-            found(&cluster.node(3).status()?, &Reason::RefusedByPeer).context("not refused")?;
-        ensure!(said.health == Health::Broken && said.message.contains(&print), "{said:?}");
+    // The rejected machine reports the problem, with a key fingerprint that its operator can
+    // compare.
+    let key_print = fingerprint(other);
+    wait_until("the fingerprint of its key", WAIT_TIMEOUT, || {
+        let condition = find_condition(&cluster.node(3).status()?, &Reason::RefusedByPeer)
+            .context("not refused")?;
+        ensure!(
+            condition.health == Health::Broken && condition.message.contains(&key_print),
+            "{condition:?}"
+        );
         Ok(true)
     })?;
     let env = &mut cluster.node_mut(3).spec_mut().env;
@@ -77,8 +82,8 @@ fn a_machine_with_another_key_makes_no_member_ill_and_is_forgiven_at_once() -> R
     let took = wait_until("nobody to speak of it any more", Duration::from_secs(10), || {
         for node in cluster.nodes() {
             let all = node.status()?.conditions;
-            let still = all.iter().find(|c| c.reason.as_str().contains("Refused"));
-            ensure!(still.is_none(), "{}: {still:?}", node.plan.name);
+            let remaining = all.iter().find(|c| c.reason.as_str().contains("Refused"));
+            ensure!(remaining.is_none(), "{}: {remaining:?}", node.plan.name);
         }
         Ok(true)
     })?;
@@ -92,7 +97,7 @@ fn garbage_on_every_port_changes_nothing() -> Result {
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let node = cluster.node(1);
-    let before = essence(node)?;
+    let before = state_snapshot(node)?;
     let outside = cluster.underlay();
 
     let socket = outside.run(|| UdpSocket::bind((cluster.plan.gateway, 0)))??;
@@ -123,13 +128,13 @@ fn garbage_on_every_port_changes_nothing() -> Result {
     ];
     for line in lines {
         let mut stream = node.netns().run(|| TcpStream::connect(local))??;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(line)?;
         let _ = stream.shutdown(std::net::Shutdown::Write);
-        let mut answer = Vec::new();
-        let end = stream.read_to_end(&mut answer).map_err(|error| error.kind());
-        let text = String::from_utf8_lossy(&answer);
-        // A reset is an end, too.
+        let mut response = Vec::new();
+        let end = stream.read_to_end(&mut response).map_err(|error| error.kind());
+        let text = String::from_utf8_lossy(&response);
+        // A connection reset also counts as closing.
         ensure!(end != Err(ErrorKind::WouldBlock), "neither an answer nor an end: {text}");
         let first = text.lines().next().unwrap_or("closed without a word");
         println!("{:<45.45} -> {first}", String::from_utf8_lossy(line).replace("\r\n", " "));
@@ -139,55 +144,56 @@ fn garbage_on_every_port_changes_nothing() -> Result {
 
     let huge = vec![b'x'; 64 << 20];
     let rss = node.agent()?.rss_kib().context("the agent has memory")?;
-    let answer = node.request("POST", "/v1/attachments", &huge);
-    println!("64 MiB of body: {:?}", answer.map(|a| a.code).map_err(|e| e.to_string()));
+    let response = node.request("POST", "/v1/attachments", &huge);
+    println!("64 MiB of body: {:?}", response.map(|a| a.code).map_err(|e| e.to_string()));
     let grown = node.agent()?.rss_kib().context("the agent lives")?.saturating_sub(rss);
     ensure!(grown < 16 * 1024, "the agent grew by {grown} KiB");
 
-    ensure!(essence(node)? == before, "garbage changed the state");
+    ensure!(state_snapshot(node)? == before, "garbage changed the state");
     cluster.assert_reachable(&pods)?;
     node.add_pod().map(drop)
 }
 
 #[test]
-fn strangers_with_a_valid_handshake_send_garbage() -> Result {
-    // What they may do before they are thrown out, times how often they try.
+fn garbage_after_a_valid_quic_handshake_changes_nothing() -> Result {
+    // Connections per case. The memory bound covers what one peer can send before it is
+    // disconnected, times this number.
     const ROUNDS: usize = 40;
     let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let node = cluster.node(1);
-    let before = essence(node)?;
+    let before = state_snapshot(node)?;
     let health = node.status()?.health;
     let to = SocketAddr::from((node.plan.address, names::MESH_PORT));
-    let stranger = Stranger::new(&cluster.underlay())?;
+    let stranger = RoguePeer::new(&cluster.underlay())?;
 
-    // Magic, kind, version, three zeros, length: as frames begin.
-    let head = |kind: u16, length: u32| {
+    // Frame header: magic, kind, version, three zero bytes, length.
+    let header = |kind: u16, length: u32| {
         [&b"WF"[..], &kind.to_be_bytes(), &[1, 0, 0, 0], &length.to_be_bytes()].concat()
     };
     let body = vec![0xa5; 4 << 20];
     let cases = [
         ("a web request", b"GET / HTTP/1.1\r\n\r\n".to_vec(), "frame_garbage"),
-        ("a head that promises 4 GiB", head(1, u32::MAX), "frame_too_long"),
+        ("a head that promises 4 GiB", header(1, u32::MAX), "frame_too_long"),
         (
             "4 MiB of what only members may send",
-            [head(40, 4 << 20), body].concat(),
+            [header(40, 4 << 20), body].concat(),
             "frame_too_long",
         ),
         ("half a head", b"WF\0".to_vec(), "frame_bad"),
-        ("a greeting of noise", [head(1, 8), vec![0xff; 8]].concat(), "frame_bad"),
+        ("a greeting of noise", [header(1, 8), vec![0xff; 8]].concat(), "frame_bad"),
     ];
     let rss = node.agent()?.rss_kib().context("the agent has memory")?;
     for (what, bytes, counter) in &cases {
-        let had = node.counted(counter)?;
+        let baseline = node.mesh_counter(counter)?;
         for _ in 0..ROUNDS {
             let connection = stranger.connect(to)?;
             stranger.send(&connection, bytes)?;
-            stranger.closed(&connection)?;
+            stranger.wait_closed(&connection)?;
         }
-        wait_until(&format!("{counter} to count {what}"), PATIENCE, || {
-            let counted = node.counted(counter)? - had;
+        wait_until(&format!("{counter} to count {what}"), WAIT_TIMEOUT, || {
+            let counted = node.mesh_counter(counter)? - baseline;
             if counted < ROUNDS as u64 {
                 bail!("only {counted}");
             }
@@ -197,7 +203,7 @@ fn strangers_with_a_valid_handshake_send_garbage() -> Result {
     let grown = node.agent()?.rss_kib().context("the agent lives")?.saturating_sub(rss);
     println!("{} connections of strangers: the agent grew by {grown} KiB", ROUNDS * cases.len());
     ensure!(grown < 16 * 1024, "the agent grew by {grown} KiB");
-    ensure!(essence(node)? == before, "strangers changed the state");
+    ensure!(state_snapshot(node)? == before, "strangers changed the state");
     ensure!(node.status()?.health == health, "{:?}", node.status()?.conditions);
     cluster.assert_reachable(&pods)?;
     node.add_pod().map(drop)
@@ -207,7 +213,7 @@ fn strangers_with_a_valid_handshake_send_garbage() -> Result {
 fn changes_need_the_token() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node(1);
-    let before = essence(node)?;
+    let before = state_snapshot(node)?;
     let local: SocketAddr = names::HTTP_ADDR.parse()?;
     let body = br#"{"container_id":"thief","ifname":"eth0"}"#;
     let wrong = "0".repeat(64);
@@ -219,31 +225,32 @@ fn changes_need_the_token() -> Result {
             ("DELETE", "/ip/thief"),
             ("DELETE", "/peer"),
         ] {
-            let answer = node.netns().run(|| http::request(local, method, path, token, body))??;
+            let response =
+                node.netns().run(|| http::request(local, method, path, token, body))??;
             ensure!(
-                (400..500).contains(&answer.code),
+                (400..500).contains(&response.code),
                 "{method} {path} without a good token: {} {}",
-                answer.code,
-                answer.text()
+                response.code,
+                response.text()
             );
         }
     }
-    ensure!(essence(node)? == before, "it changed something");
+    ensure!(state_snapshot(node)? == before, "it changed something");
     Ok(())
 }
 
 #[test]
-fn the_socket_file_is_roots_alone_and_has_the_same_checks() -> Result {
+fn the_unix_socket_is_root_only_and_has_the_same_checks() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let path = cluster.node(1).spec().run_dir().join(names::SOCKET_FILE);
     let mode = || Ok::<_, std::io::Error>(fs::metadata(&path)?.permissions().mode() & 0o777);
-    let expect = |head: &str, code: u16| -> Result {
+    let expect = |header: &str, code: u16| -> Result {
         let mut stream = UnixStream::connect(&path)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        write!(stream, "{head}\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        ensure!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{head:?}: {answer}");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        write!(stream, "{header}\r\nConnection: close\r\n\r\n")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        ensure!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{header:?}: {response}");
         Ok(())
     };
     ensure!(mode()? == 0o600, "others can connect");
@@ -252,7 +259,7 @@ fn the_socket_file_is_roots_alone_and_has_the_same_checks() -> Result {
     expect("GET /v1/ready HTTP/1.1\r\nHost: localhost\r\nOrigin: http://evil.example", 403)?;
     expect("DELETE /v1/attachments/thief/eth0 HTTP/1.1\r\nHost: localhost", 403)?;
     expect("DELETE /peer HTTP/1.1\r\nHost: localhost", 403)?;
-    // Without it the plugin goes by TCP; the next start makes it anew.
+    // Without the socket file, the plugin falls back to TCP. The next start recreates the file.
     fs::remove_file(&path)?;
     let first = cluster.node(1).add_pod()?;
     cluster.node_mut(1).restart()?;
@@ -271,7 +278,7 @@ fn slow_clients_do_not_keep_others_waiting() -> Result {
         (0..200).map(|_| TcpStream::connect(local)).collect::<std::io::Result<Vec<_>>>()
     })??;
     for stream in &mut slow {
-        // A server that already hung up is fine.
+        // The server may already have closed the connection.
         let _ = stream.write_all(b"GET /v1/status HTTP/1.1\r\nHost: 127.");
         stream.set_nonblocking(true)?;
     }

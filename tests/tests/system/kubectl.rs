@@ -1,13 +1,14 @@
-//! `kubectl weft` picks the right cluster and pod. A stand-in for `kubectl` logs every call.
+//! `kubectl weft` picks the right cluster and pod. A mock `kubectl` logs every call.
 
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use anyhow::ensure;
 use weft_testkit::TempDir;
-use weft_tests::{Result, manifest, stand_ins};
+use weft_tests::{Result, manifest, stub_scripts};
 
-/// Answers `get` from files that hold rows in the plugin's formats, and prints other commands.
+/// The mock `kubectl`. It serves `get` from files with rows in the plugin's output formats, and
+/// echoes other commands.
 const KUBECTL: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 (printf '[%s]' "$@"; echo) >>calls
@@ -43,7 +44,7 @@ struct MockCluster(TempDir);
 impl MockCluster {
     fn new() -> Result<Self> {
         let cluster = Self(TempDir::new());
-        stand_ins::install(&cluster.0, "kubectl", KUBECTL)?;
+        stub_scripts::install(&cluster.0, "kubectl", KUBECTL)?;
         cluster.set("daemonsets", "net|weft|uid|\n")?;
         cluster.set("pods", PODS)?;
         Ok(cluster)
@@ -53,42 +54,42 @@ impl MockCluster {
         Ok(fs::write(self.0.join(file), rows)?)
     }
 
-    /// Runs the plugin. Returns its exit code, and its standard output followed by its errors.
+    /// Runs the plugin. Returns its exit code, and its stdout followed by its stderr.
     fn weft(&self, arguments: &[&str]) -> Result<(Option<i32>, String)> {
         self.set("calls", "")?;
-        let usual = env::var("PATH").unwrap_or_default();
+        let inherited_path = env::var("PATH").unwrap_or_default();
         let output = Command::new("sh")
             .arg(manifest::path("deploy/kubectl-weft"))
             .args(arguments)
-            .env("PATH", format!("{}:{usual}", self.0.display()))
+            .env("PATH", format!("{}:{inherited_path}", self.0.display()))
             .stdin(Stdio::null())
             .output()?;
-        let said = [output.stdout, output.stderr].concat();
-        Ok((output.status.code(), String::from_utf8(said)?.trim_end().to_owned()))
+        let text = [output.stdout, output.stderr].concat();
+        Ok((output.status.code(), String::from_utf8(text)?.trim_end().to_owned()))
     }
 
-    /// The last run's calls of kubectl, one per line, with each argument in brackets.
+    /// Returns the kubectl calls of the last run, one per line, with each argument in brackets.
     fn calls(&self) -> Result<String> {
         Ok(fs::read_to_string(self.0.join("calls"))?)
     }
 
     fn expect_exec(&self, arguments: &[&str], pod: &str, command: &str) -> Result {
-        let (code, said) = self.weft(arguments)?;
+        let (code, text) = self.weft(arguments)?;
         let expected = format!("exec -n net {pod} -c weft -- agent {command}");
-        ensure!(code == Some(7) && said == expected, "{arguments:?}: {code:?}: {said}");
+        ensure!(code == Some(7) && text == expected, "{arguments:?}: {code:?}: {text}");
         Ok(())
     }
 
-    fn expect_refusal(&self, arguments: &[&str], reason: &str) -> Result {
-        let (code, said) = self.weft(arguments)?;
-        ensure!(code == Some(2) && said.contains(reason), "{arguments:?}: {code:?}: {said}");
+    fn expect_rejection(&self, arguments: &[&str], reason: &str) -> Result {
+        let (code, text) = self.weft(arguments)?;
+        ensure!(code == Some(2) && text.contains(reason), "{arguments:?}: {code:?}: {text}");
         ensure!(!self.calls()?.contains("[exec]"), "{arguments:?} ran in a pod");
         Ok(())
     }
 }
 
 #[test]
-fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
+fn it_selects_the_agent_of_the_given_node_or_a_ready_one() -> Result {
     let cluster = MockCluster::new()?;
     for (arguments, pod, command) in [
         (&["test"][..], "weft-b", "test --dns 10.96.0.10"),
@@ -103,9 +104,9 @@ fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
     ] {
         cluster.expect_exec(arguments, pod, command)?;
     }
-    cluster.expect_refusal(&["--node", "n9", "status"], "node n9; those that do: n1 n2 n3")?;
+    cluster.expect_rejection(&["--node", "n9", "status"], "node n9; those that do: n1 n2 n3")?;
 
-    // With no ready agent, one that runs can still explain. A terminating pod cannot.
+    // If no agent is ready, a running one can still report why. A terminating pod cannot.
     let pods = "net old|n1|uid|True|deleted|started\nnet pending|n2|uid|||\nnet new|n1|uid|False||started\n";
     cluster.set("pods", pods)?;
     cluster.expect_exec(&["status"], "new", "status")?;
@@ -142,12 +143,12 @@ fn global_flags_reach_every_kubectl_call_and_never_the_agent() -> Result {
     }
     for arguments in [&["--node"][..], &["takeover", "--all", "--context", ""], &["--kubeconfig="]]
     {
-        cluster.expect_refusal(arguments, "needs a value")?;
+        cluster.expect_rejection(arguments, "needs a value")?;
     }
     // The commands that the agent suggests would otherwise run on the default cluster.
-    let (_, said) =
+    let (_, text) =
         cluster.weft(&["takeover", "--all", "--context", "staging", "--token", "secret"])?;
-    ensure!(said.contains("add --context 'staging' to") && !said.contains("secret"), "{said}");
+    ensure!(text.contains("add --context 'staging' to") && !text.contains("secret"), "{text}");
     Ok(())
 }
 
@@ -155,25 +156,26 @@ fn global_flags_reach_every_kubectl_call_and_never_the_agent() -> Result {
 fn it_runs_only_in_pods_of_the_one_daemonset() -> Result {
     let cluster = MockCluster::new()?;
     cluster.set("daemonsets", "apps|weft|other|\nnet|weft|uid|\n")?;
-    cluster.expect_refusal(&["status"], "apps/weft net/weft")?;
+    cluster.expect_rejection(&["status"], "apps/weft net/weft")?;
     cluster.expect_exec(&["status", "-n", "net"], "weft-b", "status")?;
-    cluster.expect_refusal(&["status", "-n", "shop"], "no DaemonSet in namespace shop")?;
+    cluster.expect_rejection(&["status", "-n", "shop"], "no DaemonSet in namespace shop")?;
     cluster.set("daemonsets", "net|copy|other|\nnet|weft|uid|\n")?;
-    cluster.expect_refusal(&["status", "-n", "net"], "net/copy net/weft")?;
+    cluster.expect_rejection(&["status", "-n", "net"], "net/copy net/weft")?;
     cluster.set("daemonsets", "net|weft|recreated|\n")?;
-    cluster.expect_refusal(&["status"], "net/weft has no pod")?;
+    cluster.expect_rejection(&["status"], "net/weft has no pod")?;
     cluster.set("daemonsets", "")?;
-    cluster.expect_refusal(&[], "is weft installed")
+    cluster.expect_rejection(&[], "is weft installed")
 }
 
 #[test]
-fn during_a_migration_it_asks_a_migrated_node() -> Result {
+fn during_a_migration_it_selects_a_migrated_node() -> Result {
     let cluster = MockCluster::new()?;
     cluster.set("daemonsets", "net|weft|uid|TAKEOVER\n")?;
     cluster.set("nodes", "n1=\nn2=\nn3=\n")?;
     cluster.expect_exec(&["flows"], "weft-b", "flows")?;
     cluster.set("role-weft-c", "voter")?;
-    // Only n3 has migrated; n2 has migrated and gone back; the user may not list Nodes.
+    // Three cases: only n3 has migrated; n2 has migrated and rolled back; the user may not list
+    // Nodes.
     for nodes in ["n1=\nn2=\nn3=id\n", "n1=\nn2=id\nn3=id\n", ""] {
         cluster.set("nodes", nodes)?;
         cluster.expect_exec(&["flows"], "weft-c", "flows")?;
@@ -184,9 +186,9 @@ fn during_a_migration_it_asks_a_migrated_node() -> Result {
 #[test]
 fn cluster_status_is_not_ok_while_an_agent_pod_is_not_ready() -> Result {
     let cluster = MockCluster::new()?;
-    let (code, said) = cluster.weft(&[])?;
-    ensure!(code == Some(1) && said.contains("1 of 3 agent pods are not ready"), "{said}");
-    ensure!(said.contains("Their nodes: n1\n"), "{said}");
+    let (code, text) = cluster.weft(&[])?;
+    ensure!(code == Some(1) && text.contains("1 of 3 agent pods are not ready"), "{text}");
+    ensure!(text.contains("Their nodes: n1\n"), "{text}");
     cluster.set("pods", &PODS.replace("False", "True"))?;
     let expected = "exec -n net weft-a -c weft -- agent status --all";
     ensure!(cluster.weft(&[])? == (Some(0), expected.to_owned()));
@@ -194,13 +196,13 @@ fn cluster_status_is_not_ok_while_an_agent_pod_is_not_ready() -> Result {
 }
 
 #[test]
-fn it_forwards_a_port_to_the_page_and_leaves_nothing_running() -> Result {
+fn it_forwards_a_port_to_the_web_ui_and_leaves_nothing_running() -> Result {
     let cluster = MockCluster::new()?;
-    // The output ends only when the stand-in for `agent ui` has seen the end of its input.
+    // The output ends only after the mock `agent ui` has read EOF on its stdin.
     for (arguments, port) in [(&["ui"][..], 39000), (&["ui", "--port", "8080"], 8080)] {
-        let (code, said) = cluster.weft(arguments)?;
-        ensure!(said.starts_with(&format!("http://127.0.0.1:{port}/key/ui\n")), "{said}");
-        ensure!(code == Some(2) && said.ends_with("has ended"), "{said}");
+        let (code, text) = cluster.weft(arguments)?;
+        ensure!(text.starts_with(&format!("http://127.0.0.1:{port}/key/ui\n")), "{text}");
+        ensure!(code == Some(2) && text.ends_with("has ended"), "{text}");
     }
-    cluster.expect_refusal(&["ui", "now"], "usage")
+    cluster.expect_rejection(&["ui", "now"], "usage")
 }

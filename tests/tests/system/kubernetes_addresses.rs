@@ -1,15 +1,15 @@
-//! Nodes whose addresses change, or are the same.
+//! Nodes whose addresses change, and nodes that share an address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, bail, ensure};
 use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::{SOON, wait_condition};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::{Cluster, Pod, Result, wait_until};
 
-/// A cluster whose pods reach each other; the address of node 2, and one that it can have next.
-fn about_to_move() -> Result<(Cluster, Vec<Pod>, [Ipv4Addr; 2])> {
+/// Starts a cluster with connected pods. Also returns node 2's current address and an unused one.
+fn start_cluster() -> Result<(Cluster, Vec<Pod>, [Ipv4Addr; 2])> {
     let cluster = Cluster::builder().kubernetes().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
@@ -19,13 +19,13 @@ fn about_to_move() -> Result<(Cluster, Vec<Pod>, [Ipv4Addr; 2])> {
 
 #[test]
 fn a_nodes_new_address_is_followed() -> Result {
-    let (cluster, pods, [old, new]) = about_to_move()?;
+    let (cluster, pods, [old, new]) = start_cluster()?;
     let node = cluster.node(2);
     let length = cluster.plan.base.prefix_len();
     node.exec(&["sysctl", "-qw", "net.ipv4.conf.eth0.promote_secondaries=1"])?;
     node.netns().ip(&format!("addr add {new}/{length} dev eth0\n"))?;
     cluster.api()?.edit("nodes", "", "n2", |node| objects::set_addresses(node, &[new.into()]))?;
-    wait_until("n2 to live at its new address", SOON, || {
+    wait_until("n2 to live at its new address", CONDITION_TIMEOUT, || {
         Ok(node.status()?.node.underlay.first() == Some(&new.into()))
     })
     .with_context(|| node.log_tail())?;
@@ -33,24 +33,25 @@ fn a_nodes_new_address_is_followed() -> Result {
     wait_moved(&cluster, &pods, new.into())
 }
 
-/// Waits until the others know node 2 at this address, and its pod is reached.
+/// Waits until the peers know node 2 at address `new` and its pod is reachable.
 fn wait_moved(cluster: &Cluster, pods: &[Pod], new: IpAddr) -> Result {
     for other in [1, 3] {
-        wait_until("the others to know it", SOON, || {
+        wait_until("the others to know it", CONDITION_TIMEOUT, || {
             let members = cluster.node(other).status()?.mesh.members;
             Ok(members.iter().any(|m| m.name == "n2" && m.underlay.first() == Some(&new)))
         })?;
     }
     for (from, to) in [(0, 1), (1, 2), (2, 1)] {
-        pods[from].wait_ping(pods[to].address(), SOON)?;
+        pods[from].wait_ping(pods[to].address(), CONDITION_TIMEOUT)?;
     }
     Ok(())
 }
 
-/// As DHCP gives it to a node of k3s, whose kubelet keeps to the address that it was started with.
+/// Simulates a DHCP address change on a k3s node, whose kubelet keeps reporting the address that it
+/// started with.
 #[test]
-fn a_new_address_is_used_though_the_node_never_tells_it() -> Result {
-    let (cluster, pods, [old, new]) = about_to_move()?;
+fn a_new_address_is_used_although_the_node_object_is_stale() -> Result {
+    let (cluster, pods, [old, new]) = start_cluster()?;
     let node = cluster.node(2);
     let (gateway, length) = (cluster.plan.gateway, cluster.plan.base.prefix_len());
     node.netns().ip(&format!(
@@ -62,9 +63,9 @@ fn a_new_address_is_used_though_the_node_never_tells_it() -> Result {
     Ok(())
 }
 
-/// As machines of Vagrant, whose first interface has the same address everywhere.
+/// Simulates Vagrant machines, whose first interface has the same address on every machine.
 #[test]
-fn nodes_with_the_same_address_are_told_so() -> Result {
+fn nodes_with_the_same_address_are_reported() -> Result {
     let shared = Ipv4Addr::new(10, 0, 2, 15);
     let mut cluster = Cluster::builder().nodes(2).kubernetes().stopped().start()?;
     for node in cluster.nodes() {
@@ -75,7 +76,10 @@ fn nodes_with_the_same_address_are_told_so() -> Result {
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
     cluster.node_mut(2).start()?;
-    let told = wait_condition(cluster.node(2), &Reason::PeerIsSelf)?;
-    ensure!(told.message.contains("n1") && told.hint.contains("--node-ip"), "{told:?}");
+    let condition = wait_condition(cluster.node(2), &Reason::PeerIsSelf)?;
+    ensure!(
+        condition.message.contains("n1") && condition.hint.contains("--node-ip"),
+        "{condition:?}"
+    );
     Ok(())
 }

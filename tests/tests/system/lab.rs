@@ -1,4 +1,4 @@
-//! `agent lab` itself: judged from outside, by its exit code and what it leaves.
+//! Black-box tests of `agent lab`: its exit code and what it leaves behind.
 
 use std::fs::File;
 use std::process::{Child, Command, Output, Stdio};
@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use weft_lab::netns;
 use weft_lab::topology::prefix;
-use weft_tests::{PATIENCE, Result, binaries, wait_until};
+use weft_tests::{Result, WAIT_TIMEOUT, binaries, wait_until};
 
 struct Lab {
     name: String,
@@ -61,10 +61,10 @@ impl Lab {
         Ok(())
     }
 
-    fn end(&self, mut child: Child, signal: Signal) -> Result<Option<i32>> {
+    fn terminate(&self, mut child: Child, signal: Signal) -> Result<Option<i32>> {
         kill(Pid::from_raw(child.id().cast_signed()), signal)?;
         let mut code = None;
-        wait_until("the end of the lab", PATIENCE, || {
+        wait_until("the end of the lab", WAIT_TIMEOUT, || {
             let status = child.try_wait()?;
             code = status.and_then(|status| status.code());
             Ok(status.is_some())
@@ -112,13 +112,14 @@ fn ten_nodes_forty_pods() -> Result {
 }
 
 #[test]
-fn interrupted_at_any_moment_it_leaves_nothing() -> Result {
+fn an_interrupted_lab_leaves_nothing_behind() -> Result {
     for (at, when) in [0, 1, 4, 7].into_iter().enumerate() {
         let lab = Lab::new(&format!("i{at}"));
         let child = lab.command(&[])?.spawn()?;
-        // The more namespaces there are, the further it is.
-        wait_until("a lab in the making", PATIENCE, || Ok(lab.namespaces() >= when))?;
-        let code = lab.end(child, if at % 2 == 0 { Signal::SIGINT } else { Signal::SIGTERM })?;
+        // The number of namespaces indicates how far the setup has progressed.
+        wait_until("a lab in the making", WAIT_TIMEOUT, || Ok(lab.namespaces() >= when))?;
+        let code =
+            lab.terminate(child, if at % 2 == 0 { Signal::SIGINT } else { Signal::SIGTERM })?;
         println!("{:?} after {when} namespaces: exit {code:?}", lab.name);
         lab.assert_gone().with_context(|| format!("interrupted after {when} namespaces"))?;
     }
@@ -129,11 +130,12 @@ fn interrupted_at_any_moment_it_leaves_nothing() -> Result {
 fn what_a_crashed_lab_leaves_is_removed_by_the_next() -> Result {
     let lab = Lab::new("k");
     let child = lab.command(&[])?.spawn()?;
-    wait_until("a lab in the making", PATIENCE, || Ok(lab.namespaces() > 3))?;
-    // Other tests that start now would remove what it leaves before it is seen.
+    wait_until("a lab in the making", WAIT_TIMEOUT, || Ok(lab.namespaces() > 3))?;
+    // Hold the lock, or other tests that start now would remove the leftovers before they are
+    // checked.
     let registry = File::open("/var/lib/weft-lab/lock")?;
     registry.lock()?;
-    lab.end(child, Signal::SIGKILL)?;
+    lab.terminate(child, Signal::SIGKILL)?;
     ensure!(lab.namespaces() > 3, "a crash leaves something");
     drop(registry);
     let other = Lab::new("o");
@@ -150,7 +152,7 @@ fn a_kept_lab_runs_until_taken_down() -> Result {
     let second = lab.run(&["--check"])?;
     ensure!(!second.status.success(), "a second lab of the same name");
     let agents = netns::list(&format!("{}n1", prefix(&lab.name)));
-    ensure!(agents.iter().any(|space| !space.processes().is_empty()), "its agents run");
+    ensure!(agents.iter().any(|namespace| !namespace.processes().is_empty()), "its agents run");
     ensure!(lab.run(&["--down"])?.status.success());
     lab.assert_gone()
 }

@@ -1,7 +1,7 @@
-//! Whole agents, mostly in network namespaces of their own, and what no unit test sees. One
-//! program for all of them: linking the daemon thirty times took longer than running them.
+//! System tests: complete agents, mostly in their own network namespaces, and checks that unit
+//! tests cannot do. They share one binary, because linking the daemon thirty times takes longer
+//! than running them.
 
-mod ahead;
 mod apiserver;
 mod chaos;
 mod chart;
@@ -14,12 +14,13 @@ mod dead_links;
 mod dead_nodes;
 mod detours;
 mod diagnose;
+mod disk_warnings;
 mod disks;
-mod disks_in_time;
 mod dual_stack;
 mod duplicate_identity;
 mod e2e;
 mod e2e_harness;
+mod early_veth;
 mod egress;
 mod encryption;
 mod exhaustion;
@@ -30,37 +31,37 @@ mod footprint;
 mod grow;
 mod harness;
 mod intruders;
-mod ipv6_alone;
+mod ipv6_only;
 mod kubectl;
 mod kubernetes;
 mod kubernetes_addresses;
-mod kubernetes_reach;
+mod kubernetes_api_access;
 mod lab;
 mod layers;
 mod manifest;
 mod missing_agents;
 mod monitoring;
-mod moved;
+mod moved_machines;
 mod mutants;
 mod nat;
+mod node_environment;
 mod packages;
 mod pod_cidr;
 mod podman;
 mod policy;
 mod policy_compile;
 mod quorum;
+mod rbac;
 mod reachability;
 mod recover;
-mod refusals;
+mod rejections;
 mod repair;
 mod restart;
-mod rights;
 mod scale_down;
 mod scripts;
 mod services;
 mod settings;
 mod storm;
-mod surroundings;
 mod takeover;
 mod takeover_checks;
 mod takeover_cni_files;

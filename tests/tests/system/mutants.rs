@@ -1,10 +1,10 @@
-//! The patches of `tests/mutants` still fit the source they break.
+//! The patches in `tests/mutants` must still apply to the source that they mutate.
 
 use std::fs;
 use std::path::Path;
 
-/// The text a hunk expects, without the lines it adds.
-fn expected(hunk: &str) -> String {
+/// Returns the text that a hunk expects to find: its context and removed lines.
+fn preimage(hunk: &str) -> String {
     let lines = hunk.lines().filter(|line| !line.starts_with('+'));
     lines.map(|line| format!("{}\n", line.get(1..).unwrap_or_default())).collect()
 }
@@ -24,11 +24,11 @@ fn every_mutant_still_applies() {
         for part in patch.split("--- a/").skip(1) {
             let file = part.lines().next().unwrap();
             let source = fs::read_to_string(root.join(file)).unwrap();
-            // "@@ -1,2 +1,3 @@", then the lines.
+            // Each hunk is a header such as `@@ -1,2 +1,3 @@`, followed by its lines.
             for hunk in part.split("\n@@ ").skip(1) {
                 let (_, hunk) = hunk.split_once('\n').unwrap();
                 assert!(
-                    source.contains(&expected(hunk)),
+                    source.contains(&preimage(hunk)),
                     "{} no longer fits {file}: make the patch anew",
                     path.display()
                 );

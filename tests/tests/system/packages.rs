@@ -1,5 +1,5 @@
-//! What a release consists of besides the image: packed twice, installed, and held to the
-//! specifications of others.
+//! The release artifacts other than the image: they are built reproducibly, install cleanly and
+//! conform to third-party specifications.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,44 +8,44 @@ use std::{env, fs};
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use weft_image::{Image, Labels, Program};
+use weft_image::{Binary, Image, Labels};
 use weft_testkit::TempDir;
-use weft_tests::{Result, binaries, manifest, stand_ins};
+use weft_tests::{Result, binaries, manifest, stub_scripts};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const NAME: &str = "ghcr.io/example/weft";
+const IMAGE_NAME: &str = "ghcr.io/example/weft";
 const MANIFESTS: [&str; 2] = ["deploy/daemonset.yaml", "deploy/cleanup/daemonset.yaml"];
 
 fn output(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {}: {said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A static program, as far as its header tells.
-fn program(name: &str) -> Program {
+/// Returns a stub whose ELF header is that of a static x86-64 binary.
+fn stub_binary(name: &str) -> Binary {
     let mut bytes = b"\x7fELF\x02\x01".to_vec();
     bytes.resize(64, 0);
     bytes[18] = 62;
     bytes.extend(name.bytes());
-    Program { name: name.to_owned(), bytes }
+    Binary { name: name.to_owned(), bytes }
 }
 
-/// Packs two programs into `out`, with the scripts of the checkout `from`.
+/// Packs two stub binaries into `out`, using the scripts of the checkout `from`.
 fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
     let version = output(Command::new("bash").arg(from.join("deploy/release/version")))?;
     let version = version.trim();
     let programs = scratch.join("programs");
     fs::create_dir_all(&programs)?;
-    let all = [program("agent"), program("weft")];
+    let all = [stub_binary("agent"), stub_binary("weft")];
     for program in &all {
         fs::write(programs.join(&program.name), &program.bytes)?;
     }
     let out = scratch.join(out);
     fs::create_dir_all(&out)?;
     let labels = Labels {
-        reference: format!("{NAME}:{version}"),
+        reference: format!("{IMAGE_NAME}:{version}"),
         version: version.to_owned(),
         created: 0,
         revision: None,
@@ -58,13 +58,13 @@ fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
             .arg(from.join("deploy/release/pack.sh"))
             .arg(&out)
             .arg(format!("amd64={}", programs.display()))
-            .env("IMAGE", NAME)
+            .env("IMAGE", IMAGE_NAME)
             .env("SOURCE_DATE_EPOCH", "1767225600"),
     )?;
     Ok(out)
 }
 
-fn contents(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
+fn read_files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     fs::read_dir(directory)?
         .map(|entry| {
             let path = entry?.path();
@@ -82,12 +82,12 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     for part in ["deploy", "LICENSE", "CHANGELOG.md", "Cargo.toml"] {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&other))?;
     }
-    // Its owner keeps it to himself.
+    // Make the second checkout readable only by its owner. That must not affect the artifacts.
     output(Command::new("chmod").args(["-R", "go="]).arg(&other))?;
-    let one = contents(&pack(&manifest::path(""), &scratch, "one")?)?;
-    let two = contents(&pack(&other, &scratch, "two")?)?;
+    let one = read_files(&pack(&manifest::path(""), &scratch, "one")?)?;
+    let two = read_files(&pack(&other, &scratch, "two")?)?;
     let names: Vec<_> = one.keys().map(String::as_str).collect();
-    let wanted = [
+    let expected = [
         "SHA256SUMS",
         "kubectl-weft",
         "weft-0-licences.txt",
@@ -101,19 +101,19 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
         "weft_0_amd64.deb",
     ]
     .map(|name| name.replace("-0.tar.gz", "-0-linux-amd64.tar.gz").replace('0', VERSION));
-    ensure!(names == wanted, "{names:?}");
+    ensure!(names == expected, "{names:?}");
     for (name, bytes) in &one {
         ensure!(two.get(name) == Some(bytes), "{name} differs");
     }
     let sums = String::from_utf8_lossy(&one["SHA256SUMS"]).into_owned();
     ensure!(sums.lines().count() == one.len() - 1, "{sums}");
 
-    // What is pulled is what was built, by the manifest as by the chart.
+    // Both the manifest and the chart pin the digest of the image that was built.
     let tar = scratch.join(format!("one/weft-image-{VERSION}.tar"));
     let index: Value =
         serde_json::from_str(&output(Command::new("tar").arg("-xOf").arg(tar).arg("index.json"))?)?;
     let digest = index["manifests"][0]["digest"].as_str().context("no digest")?;
-    let image = format!("image: {NAME}:{VERSION}@{digest}\n");
+    let image = format!("image: {IMAGE_NAME}:{VERSION}@{digest}\n");
     let chart = output(
         Command::new("tar")
             .arg("-xOf")
@@ -127,10 +127,10 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     Ok(())
 }
 
-/// On a copy of this machine that is gone afterwards. There is no systemd in it.
+/// Runs in a throwaway overlay of this machine's root file system, without systemd.
 #[test]
-fn the_package_installs_and_leaves_nothing() -> Result {
-    const STEPS: &str = r#"
+fn the_package_installs_and_purges_cleanly() -> Result {
+    const INSTALL_SCRIPT: &str = r#"
 set -eu
 mount -t tmpfs memory "$1"
 mkdir "$1/written" "$1/work" "$1/root"
@@ -165,28 +165,28 @@ done
     let scratch = TempDir::new();
     let out = pack(&manifest::path(""), &scratch, "out")?;
     let package = out.join(format!("weft_{VERSION}_amd64.deb"));
-    let said = output(
+    let log = output(
         Command::new("unshare")
-            .args(["--mount", "--propagation", "private", "bash", "-c", STEPS, "install"])
+            .args(["--mount", "--propagation", "private", "bash", "-c", INSTALL_SCRIPT, "install"])
             .arg(scratch.join("out"))
             .arg(&scratch_copy(&scratch, &package)?)
             .env("DEBIAN_FRONTEND", "noninteractive"),
     )?;
-    ensure!(said.contains("key 600 65 "), "{said}");
-    ensure!(said.contains("agent /usr/lib/weft/agent"), "{said}");
+    ensure!(log.contains("key 600 65 "), "{log}");
+    ensure!(log.contains("agent /usr/lib/weft/agent"), "{log}");
     Ok(())
 }
 
-/// The directory of the original is mounted over.
+/// Copies the package, because the script mounts a tmpfs over the original's directory.
 fn scratch_copy(scratch: &TempDir, file: &Path) -> Result<PathBuf> {
     let copy = scratch.join("weft.deb");
     fs::copy(file, &copy)?;
     Ok(copy)
 }
 
-/// As a package has it: the program in a directory of its own, with a link on the PATH.
+/// Uses the package's layout: the binaries in their own directory, with a symlink on the `PATH`.
 #[test]
-fn the_lab_runs_away_from_the_checkout() -> Result {
+fn the_lab_runs_outside_the_checkout() -> Result {
     let scratch = TempDir::new();
     let (home, bin) = (scratch.join("lib/weft"), scratch.join("bin"));
     fs::create_dir_all(&home)?;
@@ -198,8 +198,8 @@ fn the_lab_runs_away_from_the_checkout() -> Result {
     std::os::unix::fs::symlink("../lib/weft/agent", &link)?;
     let name = format!("away-{}", std::process::id());
     let options = ["lab", "--check", "--nodes", "2", "--pods", "1", "--name", &name];
-    let said = output(Command::new(&link).args(options).current_dir("/"))?;
-    ensure!(said.contains("2/2 pairs reachable"), "{said}");
+    let log = output(Command::new(&link).args(options).current_dir("/"))?;
+    ensure!(log.contains("2/2 pairs reachable"), "{log}");
     fs::remove_file(home.join("weft"))?;
     let error = output(Command::new(&link).args(options)).err().context("it has no plugin")?;
     ensure!(error.to_string().contains("weft-cni-shim"), "{error}");
@@ -225,8 +225,13 @@ if error: sys.exit(repr(error))
         "x86_64-unknown-linux-gnu",
     ]))?;
     let lock = manifest::read("Cargo.lock")?;
-    let bill = weft_image::bill(&serde_json::from_str(&metadata)?, &lock, &[("glibc", "2.36")], 0)?;
-    let names: Vec<&str> = bill["components"]
+    let sbom = weft_image::bill_of_materials(
+        &serde_json::from_str(&metadata)?,
+        &lock,
+        &[("glibc", "2.36")],
+        0,
+    )?;
+    let names: Vec<&str> = sbom["components"]
         .as_array()
         .into_iter()
         .flatten()
@@ -237,19 +242,19 @@ if error: sys.exit(repr(error))
 
     let scratch = TempDir::new();
     let file = scratch.join("bill.json");
-    fs::write(&file, bill.to_string())?;
-    let said = Command::new(manifest::path("tests/pypi"))
+    fs::write(&file, sbom.to_string())?;
+    let validation = Command::new(manifest::path("tests/pypi"))
         .args(["cyclonedx-python-lib[json-validation]==11.14.0", "python", "-c", VALIDATE])
         .stdin(fs::File::open(&file)?)
         .output()?;
-    ensure!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+    ensure!(validation.status.success(), "{}", String::from_utf8_lossy(&validation.stderr));
     Ok(())
 }
 
-/// Runs on a copy: it writes into its own checkout.
+/// Runs on a copy, because the script modifies its own checkout.
 #[test]
 fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
-    const NEXT: &str = "9.8.7-rc.1";
+    const NEXT_VERSION: &str = "9.8.7-rc.1";
     let scratch = TempDir::new();
     for part in ["deploy", "docs", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
@@ -260,7 +265,7 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
             .args(["-i", &format!("s|image: .*@sha256:.*|image: localhost/weft:{VERSION}|")])
             .args(MANIFESTS.map(|file| scratch.join(file))),
     )?;
-    // It would look for the crates, to write Cargo.lock.
+    // Stub out cargo, which would need the crates to update `Cargo.lock`.
     fs::write(scratch.join("cargo"), "#!/bin/sh\n")?;
     output(Command::new("chmod").arg("+x").arg(scratch.join("cargo")))?;
     let path = format!("{}:{}", scratch.display(), env::var("PATH")?);
@@ -271,29 +276,33 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     };
     ensure!(output(&mut script())?.trim() == VERSION);
     ensure!(output(script().arg("soon")).is_err(), "that is no version");
-    output(script().arg(NEXT))?;
-    ensure!(output(&mut script())?.trim() == NEXT);
+    output(script().arg(NEXT_VERSION))?;
+    ensure!(output(&mut script())?.trim() == NEXT_VERSION);
     let found = |text: &str| {
         let files = ["deploy", "docs", "README.md", "Cargo.toml"].map(|part| scratch.join(part));
         let found = Command::new("grep").args(["-rF", text]).args(files).output()?.stdout;
         Ok::<_, anyhow::Error>(String::from_utf8_lossy(&found).lines().count())
     };
     ensure!(found(&format!("/weft:{VERSION}"))? == 0);
-    ensure!(found(&format!("/weft:{NEXT}"))? >= 4 && found(&format!("ersion: {NEXT}"))? == 2);
+    ensure!(
+        found(&format!("/weft:{NEXT_VERSION}"))? >= 4
+            && found(&format!("ersion: {NEXT_VERSION}"))? == 2
+    );
 
-    // GitHub renames files whose names have other characters, and their checksums are not found then.
+    // GitHub renames release files whose names contain other characters, after which their
+    // checksums cannot be looked up.
     let out = pack(&scratch, &scratch, "out")?;
     let good = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    for name in contents(&out)?.keys() {
+    for name in read_files(&out)?.keys() {
         ensure!(good(name), "{name}");
     }
-    let package = out.join(format!("weft_{NEXT}_amd64.deb"));
+    let package = out.join(format!("weft_{NEXT_VERSION}_amd64.deb"));
     let version = output(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?;
     ensure!(version.trim() == "9.8.7~rc.1", "{version}: the release itself would be no upgrade");
     Ok(())
 }
 
-/// A copy of the checkout, with a stand-in for skopeo that logs its destination.
+/// A copy of the checkout, with a mock skopeo that logs its destination.
 struct PushCheckout(TempDir);
 
 impl PushCheckout {
@@ -310,7 +319,7 @@ printf 'sha256:%064d' "$(wc -l <pushed)" >"$4"
         for part in ["deploy", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
             output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
         }
-        stand_ins::install(&scratch, "skopeo", Self::SKOPEO)?;
+        stub_scripts::install(&scratch, "skopeo", Self::SKOPEO)?;
         Ok(Self(scratch))
     }
 
@@ -346,7 +355,7 @@ fn push_pins_the_pushed_image_in_both_manifests() -> Result {
     }
     // A release from this checkout names its own image.
     let release = fs::read_to_string(pack(&checkout.0, &checkout.0, "out")?.join("weft.yaml"))?;
-    ensure!(release.contains(&format!("image: {NAME}:{VERSION}@sha256:")), "{release}");
+    ensure!(release.contains(&format!("image: {IMAGE_NAME}:{VERSION}@sha256:")), "{release}");
     Ok(())
 }
 
@@ -375,7 +384,7 @@ fn a_failed_push_changes_nothing() -> Result {
 }
 
 #[test]
-fn a_version_has_notes() -> Result {
+fn the_current_version_has_release_notes() -> Result {
     let script = manifest::path("deploy/release/notes");
     let notes = output(Command::new("bash").arg(&script).arg(VERSION))?;
     ensure!(notes.lines().count() > 3, "{notes}");

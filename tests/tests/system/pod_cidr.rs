@@ -12,11 +12,11 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use weft_proto::api::Reason;
 use weft_tests::apiserver::{Verb, objects};
-use weft_tests::conditions::{SOON, found, wait_condition, wait_well};
-use weft_tests::old_network::{self, OldNetwork};
+use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, wait_healthy};
+use weft_tests::previous_cni::{self, PreviousCni};
 use weft_tests::{Cluster, Node, Result, wait_until};
 
-const DEFAULT: &str = "10.32.0.0/12";
+const DEFAULT_POD_CIDR: &str = "10.32.0.0/12";
 const DUAL_STACK: &str = "10.244.0.0/16,fd00:10:244::/56";
 
 /// Serves kube-proxy's `/configz` on a node's loopback until it is dropped.
@@ -59,7 +59,7 @@ fn set_pod_subnet(cluster: &Cluster, pod_subnet: &str) -> Result {
     cluster.api()?.put(&objects::config_map("kube-system", "kubeadm-config", &data)).map(drop)
 }
 
-fn start(cluster: &mut Cluster, numbers: &[usize]) -> Result {
+fn start_nodes(cluster: &mut Cluster, numbers: &[usize]) -> Result {
     numbers.iter().try_for_each(|number| cluster.node_mut(*number).start())?;
     cluster.wait_ready().map(drop)
 }
@@ -72,7 +72,7 @@ fn assert_pod_cidr(cluster: &Cluster, numbers: &[usize], expected: &str) -> Resu
     for (number, pod) in numbers.iter().zip(&pods) {
         let status = cluster.node(*number).status()?;
         assert_eq!(status.ipam.ranges, expected, "node {number}");
-        assert_eq!(found(&status, &Reason::RangeIgnored), None);
+        assert_eq!(find_condition(&status, &Reason::RangeIgnored), None);
         ensure!(expected.iter().any(|cidr| cidr.contains(&pod.address())), "{}", pod.address());
     }
     cluster.assert_reachable(&pods).map(drop)
@@ -82,14 +82,14 @@ fn assert_pod_cidr(cluster: &Cluster, numbers: &[usize], expected: &str) -> Resu
 fn kubeadms_pod_subnet_is_adopted_and_then_kept() -> Result {
     let mut cluster = stopped_cluster(3)?;
     set_pod_subnet(&cluster, DUAL_STACK)?;
-    start(&mut cluster, &[1, 2])?;
+    start_nodes(&mut cluster, &[1, 2])?;
     assert_pod_cidr(&cluster, &[1, 2], DUAL_STACK)?;
     let config: Value = cluster.node(1).request("GET", "/v1/config", b"")?.json()?;
     assert_eq!(config["values"][0]["value"], DUAL_STACK);
-    wait_well(&cluster.nodes()[..2])?;
+    wait_healthy(&cluster.nodes()[..2])?;
 
     set_pod_subnet(&cluster, "10.100.0.0/16")?;
-    start(&mut cluster, &[3])?;
+    start_nodes(&mut cluster, &[3])?;
     cluster.api()?.stop()?;
     cluster.node_mut(1).restart()?;
     cluster.api_mut()?.resume()?;
@@ -100,8 +100,8 @@ fn kubeadms_pod_subnet_is_adopted_and_then_kept() -> Result {
 fn without_a_pod_cidr_in_kubernetes_the_default_applies() -> Result {
     let mut cluster = stopped_cluster(2)?;
     set_pod_subnet(&cluster, "\"\"")?;
-    start(&mut cluster, &[1, 2])?;
-    assert_pod_cidr(&cluster, &[1, 2], DEFAULT)
+    start_nodes(&mut cluster, &[1, 2])?;
+    assert_pod_cidr(&cluster, &[1, 2], DEFAULT_POD_CIDR)
 }
 
 /// Node 2 starts while node 1 has claimed the bootstrap but not completed it.
@@ -114,11 +114,11 @@ fn nodes_that_discover_different_pod_cidrs_agree_on_one() -> Result {
     ];
     let denial = cluster.api()?.deny(Verb::Update, "configmaps");
     cluster.node_mut(1).start()?;
-    cluster.node(1).wait_log(&["agent is up"], SOON)?;
+    cluster.node(1).wait_log(&["agent is up"], CONDITION_TIMEOUT)?;
     cluster.node_mut(2).start()?;
-    cluster.node(2).wait_log(&["10.44.0.0/16 from kube-proxy"], SOON)?;
-    cluster.node(2).wait_log(&["agent is up"], SOON)?;
-    cluster.api()?.lift(denial);
+    cluster.node(2).wait_log(&["10.44.0.0/16 from kube-proxy"], CONDITION_TIMEOUT)?;
+    cluster.node(2).wait_log(&["agent is up"], CONDITION_TIMEOUT)?;
+    cluster.api()?.remove_rule(denial);
     cluster.wait_ready()?;
     assert_pod_cidr(&cluster, &[1, 2], "10.42.0.0/16")
 }
@@ -130,13 +130,13 @@ fn a_first_start_waits_for_kube_proxy_if_the_node_has_a_pod_cidr() -> Result {
         .api()?
         .edit("nodes", "", "n1", |node| node["spec"]["podCIDR"] = json!("10.42.0.0/24"))?;
     cluster.node_mut(1).start()?;
-    cluster.node(1).wait_log(&["waiting for kube-proxy"], SOON)?;
+    cluster.node(1).wait_log(&["waiting for kube-proxy"], CONDITION_TIMEOUT)?;
     let _proxy = KubeProxy::start(cluster.node(1), "10.42.0.0/16")?;
     cluster.wait_ready()?;
     assert_pod_cidr(&cluster, &[1], "10.42.0.0/16")
 }
 
-/// On k3s the default contains the service CIDR.
+/// On k3s, the default pod CIDR contains the Service CIDR.
 #[test]
 fn a_start_that_the_default_blocks_continues_once_kube_proxy_answers() -> Result {
     let mut cluster = stopped_cluster(1)?;
@@ -163,11 +163,11 @@ fn an_api_server_outage_does_not_select_the_default() -> Result {
 /// Earlier versions write the ConfigMap without the key `pod-cidrs`.
 #[test]
 fn a_cluster_of_an_earlier_version_keeps_its_pod_cidr() -> Result {
-    for (configured, expected) in [("", DEFAULT), ("10.50.0.0/16", "10.50.0.0/16")] {
+    for (configured, expected) in [("", DEFAULT_POD_CIDR), ("10.50.0.0/16", "10.50.0.0/16")] {
         let mut cluster = stopped_cluster(2)?;
         configured.clone_into(&mut cluster.node_mut(1).spec_mut().range);
-        start(&mut cluster, &[1])?;
-        wait_until("the pod CIDR to be recorded", SOON, || {
+        start_nodes(&mut cluster, &[1])?;
+        wait_until("the pod CIDR to be recorded", CONDITION_TIMEOUT, || {
             let map = cluster.api()?.get("configmaps", "kube-system", "weft")?;
             Ok(map.context("no ConfigMap")?["data"]["pod-cidrs"] == expected)
         })?;
@@ -177,9 +177,9 @@ fn a_cluster_of_an_earlier_version_keeps_its_pod_cidr() -> Result {
         })?;
         set_pod_subnet(&cluster, "10.244.0.0/16")?;
         cluster.node_mut(2).start()?;
-        cluster.node(2).wait_log(&[DEFAULT, "from ConfigMap weft"], SOON)?;
+        cluster.node(2).wait_log(&[DEFAULT_POD_CIDR, "from ConfigMap weft"], CONDITION_TIMEOUT)?;
         cluster.node_mut(1).spec_mut().range.clear();
-        start(&mut cluster, &[1])?;
+        start_nodes(&mut cluster, &[1])?;
         assert_pod_cidr(&cluster, &[1, 2], expected)?;
     }
     Ok(())
@@ -187,11 +187,11 @@ fn a_cluster_of_an_earlier_version_keeps_its_pod_cidr() -> Result {
 
 #[test]
 fn a_takeover_adopts_flannels_network_despite_a_leftover_weave_bridge() -> Result {
-    let network = OldNetwork::Flannel;
+    let network = PreviousCni::Flannel;
     let builder = Cluster::builder().nodes(2).kubernetes().range(network.range());
     let mut cluster = builder.env("TAKEOVER", "on").env("IPALLOC_RANGE", "").stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 1)?;
-    assert_ne!(network.range(), DEFAULT);
+    let old = previous_cni::set_up(&mut cluster, network, 1)?;
+    assert_ne!(network.range(), DEFAULT_POD_CIDR);
     for node in [1, 2] {
         cluster.node(node).exec(&["ip", "link", "add", "weave", "type", "bridge"])?;
     }
@@ -203,7 +203,7 @@ fn a_takeover_adopts_flannels_network_despite_a_leftover_weave_bridge() -> Resul
         "kube-flannel-cfg",
         &[("net-conf.json", &net_conf)],
     ))?;
-    start(&mut cluster, &[1, 2])?;
+    start_nodes(&mut cluster, &[1, 2])?;
     assert_pod_cidr(&cluster, &[1, 2], network.range())?;
-    cluster.node(1).add_pod()?.wait_ping(old.pods[1].address, SOON).map(drop)
+    cluster.node(1).add_pod()?.wait_ping(old.pods[1].address, CONDITION_TIMEOUT).map(drop)
 }

@@ -1,11 +1,11 @@
-//! podman, a CNI runtime nobody here wrote, drives the plugin on two nodes.
+//! podman, an independent CNI runtime, drives the plugin on two nodes.
 
 use std::net::SocketAddr;
 
 use anyhow::{Context, ensure};
 use weft_lab::http;
 use weft_tests::podman::Podman;
-use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn containers_reach_each_other_and_publish_ports() -> Result {
@@ -14,7 +14,7 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
     let leases = [one.status()?.ipam.leases, two.status()?.ipam.leases];
     for node in [one, two] {
         let list = node.spec().conf_dir().join("10-weft.conflist");
-        wait_until("the agent's conflist", PATIENCE, || Ok(list.is_file()))?;
+        wait_until("the agent's conflist", WAIT_TIMEOUT, || Ok(list.is_file()))?;
         ensure!(node.spec().bin_dir().join("weft").is_file(), "the agent installs the plugin");
     }
     let (here, there) = (Podman::new(one)?, Podman::new(two)?);
@@ -25,7 +25,7 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
     ensure!(client != server);
 
     let ping = |to: &str| here.exec("client", &["ping", "-c", "1", "-W", "1", to]);
-    wait_until("ping across nodes", PATIENCE, || ping(&server.to_string()).map(|_| true))?;
+    wait_until("ping across nodes", WAIT_TIMEOUT, || ping(&server.to_string()).map(|_| true))?;
     there
         .exec("server", &["ping", "-c", "1", "-W", "2", &client.to_string()])
         .context("and the other way")?;
@@ -33,17 +33,20 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
     let get = |from: &weft_tests::Node, to: SocketAddr| -> Result<u16> {
         Ok(from.netns().run(|| http::request(to, "GET", "/nothing", None, b""))??.code)
     };
-    // Not found, but by busybox httpd: the request arrived.
+    // A 404 comes from busybox httpd, so it proves that the request arrived.
     let direct = SocketAddr::new(server, 80);
     ensure!(get(one, direct)? == 404, "from the other node to the container");
     let published = SocketAddr::new(two.plan.address, 8080);
-    wait_until("the published port", PATIENCE, || Ok(get(one, published)? == 404))?;
+    wait_until("the published port", WAIT_TIMEOUT, || Ok(get(one, published)? == 404))?;
     ensure!(get(two, published)? == 404, "from its own node to the published port");
     let text = format!("{}:{}", published.ip(), published.port());
     let script =
         format!("printf 'GET /nothing HTTP/1.0\\r\\n\\r\\n' | nc {}", text.replace(':', " "));
-    let answer = here.exec("client", &["sh", "-c", &script])?;
-    ensure!(answer.contains("404"), "from a pod of the other node to the published port: {answer}");
+    let response = here.exec("client", &["sh", "-c", &script])?;
+    ensure!(
+        response.contains("404"),
+        "from a pod of the other node to the published port: {response}"
+    );
 
     here.remove("client")?;
     there.remove("server")?;
@@ -56,12 +59,12 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
 }
 
 #[test]
-fn many_containers_come_and_go() -> Result {
+fn container_churn_leaks_nothing() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node(1);
     let leases = node.status()?.ipam.leases;
     let list = node.spec().conf_dir().join("10-weft.conflist");
-    wait_until("the agent's conflist", PATIENCE, || Ok(list.is_file()))?;
+    wait_until("the agent's conflist", WAIT_TIMEOUT, || Ok(list.is_file()))?;
     let podman = Podman::new(node)?;
     for round in 0..3 {
         for at in 0..3 {

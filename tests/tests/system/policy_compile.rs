@@ -1,7 +1,8 @@
-//! The policy compiler against a naive reading of the API, without any kernel: what the
-//! state of each node says of every connection, and every delta on the way there.
+//! Compares the policy compiler with a naive implementation of the API's semantics, without a
+//! kernel. It checks each node's verdict on every connection, and every intermediate delta.
 //!
-//! `WEFT_WORLDS` worlds are compared (2,000 if not set); `WEFT_SEED` repeats a run.
+//! `WEFT_WORLDS` sets the number of worlds to compare (default 2,000). `WEFT_SEED` reproduces a
+//! run.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of a test may fail it")]
 
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::Value;
-use weft_policy::explain::{End, Question};
+use weft_policy::explain::{Endpoint, ExplainQuery};
 use weft_policy::objects::{LocalPod, PodRef};
 use weft_policy::state::{Chain, Delta, Element, Peers, PolicyState, Ports, Protocol, SetKind};
 use weft_policy::verdict::Flow;
@@ -20,8 +21,9 @@ use weft_tests::policy::naive::{self, Connection};
 use weft_tests::policy::{Generator, Objects, PORTS, PROTOCOLS, Plan, Step, cases, key};
 use weft_tests::seeded_rng::SeededRng;
 
-/// Worlds of one history: one from nothing, the others by a step each.
-const STEPS: usize = 6;
+/// Number of worlds per history. The first is generated from scratch, and each later one differs
+/// from its predecessor by one step.
+const WORLDS_PER_HISTORY: usize = 6;
 
 fn settings() -> Settings {
     Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true }
@@ -49,8 +51,9 @@ fn delete(object: &Value) -> Change {
     }
 }
 
-/// Live pods with addresses: those that can open or take a connection.
-fn live(objects: &Objects) -> Vec<(&Value, Vec<IpAddr>)> {
+/// Returns the running pods outside the host network, with their addresses. Only these can open or
+/// accept a connection.
+fn live_pods(objects: &Objects) -> Vec<(&Value, Vec<IpAddr>)> {
     let ips = |pod: &Value| {
         let list = pod["status"]["podIPs"].as_array().cloned().unwrap_or_default();
         list.iter().filter_map(|one| one["ip"].as_str()?.parse().ok()).collect::<Vec<IpAddr>>()
@@ -60,9 +63,10 @@ fn live(objects: &Objects) -> Vec<(&Value, Vec<IpAddr>)> {
     objects.pods.iter().filter(alive).map(|pod| (pod, ips(pod))).collect()
 }
 
-/// Leases of a node. Those of `strangers` are of pods that nobody has told of yet.
-fn leases(objects: &Objects, node: &str, strangers: &BTreeSet<String>) -> Vec<LocalPod> {
-    let here = live(objects).into_iter().filter(|(pod, _)| pod["spec"]["nodeName"] == node);
+/// Returns the leases of a node. Pods whose UID is in `unknown_uids` get a different UID, as if the
+/// API server had not reported them yet.
+fn leases(objects: &Objects, node: &str, unknown_uids: &BTreeSet<String>) -> Vec<LocalPod> {
+    let here = live_pods(objects).into_iter().filter(|(pod, _)| pod["spec"]["nodeName"] == node);
     here.map(|(pod, ips)| {
         let (_, namespace, name) = key(pod);
         let uid = pod["metadata"]["uid"].as_str().unwrap();
@@ -70,14 +74,14 @@ fn leases(objects: &Objects, node: &str, strangers: &BTreeSet<String>) -> Vec<Lo
             id: format!("lease-{uid}").into(),
             addresses: ips.into(),
             pod: Some(PodRef::new(&namespace, &name)),
-            uid: Some(if strangers.contains(uid) { "another" } else { uid }.into()),
+            uid: Some(if unknown_uids.contains(uid) { "another" } else { uid }.into()),
         }
     })
     .collect()
 }
 
-/// Carries a delta out, and refuses what a kernel would refuse.
-fn patch(state: &mut PolicyState, delta: &Delta) {
+/// Applies a delta to `state`, and panics on anything that the kernel would reject.
+fn apply_delta(state: &mut PolicyState, delta: &Delta) {
     for (id, kind) in &delta.new_sets {
         assert!(
             state.sets.insert(id.clone(), (*kind, BTreeSet::new())).is_none(),
@@ -114,8 +118,8 @@ fn patch(state: &mut PolicyState, delta: &Delta) {
     }
 }
 
-/// What every state must be like.
-fn check_shape(state: &PolicyState) {
+/// Checks the invariants that every state must satisfy.
+fn check_invariants(state: &PolicyState) {
     let name_ok = |name: &str| {
         name.len() <= 24
             && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -123,7 +127,8 @@ fn check_shape(state: &PolicyState) {
     let mut chains = BTreeSet::new();
     for subject in state.subjects.values() {
         assert!(subject.chains().next().is_some());
-        // Who is kept from its node is in the sets of those that are restricted towards others.
+        // A pod whose traffic with its own node is restricted must also be in the sets of pods that
+        // are restricted toward other peers.
         assert!(subject.cluster_ingress.is_none() || subject.ingress.is_some());
         assert!(subject.cluster_egress.is_none() || subject.egress.is_some());
         for (slot, id) in subject.chains() {
@@ -181,22 +186,23 @@ fn check_shape(state: &PolicyState) {
     }
 }
 
-/// A world per node, as the agents of a cluster have them.
+/// One `World` per node, as the agents of a cluster have.
 struct Cluster {
     plan: Plan,
     nodes: BTreeMap<String, World>,
-    strangers: BTreeSet<String>,
+    unknown_uids: BTreeSet<String>,
 }
 
 impl Cluster {
     fn new(plan: &Plan) -> Self {
         let world = || World::new(settings());
         let nodes = plan.nodes.iter().map(|node| (node.name.clone(), world())).collect();
-        Self { plan: plan.clone(), nodes, strangers: BTreeSet::new() }
+        Self { plan: plan.clone(), nodes, unknown_uids: BTreeSet::new() }
     }
 
-    /// Takes steps, in an order in which they may arrive, and checks every delta.
-    fn take(&mut self, steps: &[Step], objects: &Objects, rng: &mut SeededRng) {
+    /// Applies `steps` on every node, in an order in which they could arrive, and checks every
+    /// delta.
+    fn apply_steps(&mut self, steps: &[Step], objects: &Objects, rng: &mut SeededRng) {
         for (name, world) in &mut self.nodes {
             let mut changes: Vec<Change> = steps
                 .iter()
@@ -205,42 +211,43 @@ impl Cluster {
                     Step::Delete(object) => delete(object),
                 })
                 .collect();
-            // Leases come and go at any time between.
+            // Lease changes can arrive at any point between the steps.
             let at = rng.below(changes.len() + 1);
-            changes.insert(at, Change::AllLocal(leases(objects, name, &self.strangers)));
+            changes.insert(at, Change::AllLocal(leases(objects, name, &self.unknown_uids)));
             let mut old = world.state().clone();
             if rng.below(2) == 0 {
                 let delta = world.apply_all(changes);
-                patch(&mut old, &delta);
+                apply_delta(&mut old, &delta);
             } else {
                 for change in changes {
                     let delta = world.apply(change);
-                    patch(&mut old, &delta);
-                    check_shape(world.state());
+                    apply_delta(&mut old, &delta);
+                    check_invariants(world.state());
                 }
             }
             assert_eq!(old, *world.state(), "{name}: old state and delta make the new state");
         }
     }
 
-    /// Compares with a world that learns everything at once.
+    /// Compares each node's world with a fresh one that receives all objects at once.
     fn check_from_scratch(&self, objects: &Objects) {
         for (name, world) in &self.nodes {
             let mut fresh = World::new(settings());
             let mut changes: Vec<Change> = objects.all().map(put).collect();
             changes.reverse();
-            changes.push(Change::AllLocal(leases(objects, name, &self.strangers)));
+            changes.push(Change::AllLocal(leases(objects, name, &self.unknown_uids)));
             let delta = fresh.apply_all(changes);
             let mut state = PolicyState::default();
-            patch(&mut state, &delta);
+            apply_delta(&mut state, &delta);
             assert_eq!(state, *fresh.state());
             assert_eq!(fresh.state(), world.state(), "{name}: the same knowledge, the same state");
-            check_shape(world.state());
+            check_invariants(world.state());
         }
     }
 
-    /// Both halves, each where it is enforced. What a pod sends to its own node is not forwarded,
-    /// and what the node sends to it is not judged.
+    /// Returns whether a connection passes both egress and ingress policy, each evaluated on the
+    /// node that enforces it. Traffic from a pod to its own node is not forwarded and has a
+    /// separate verdict. Traffic from the node to its pod is not filtered.
     fn allowed(&self, connection: Connection<'_>, node_of: &BTreeMap<IpAddr, String>) -> bool {
         let flow = Flow { protocol: Protocol::parse(connection.protocol), port: connection.port };
         let Connection { from, to, .. } = connection;
@@ -268,9 +275,9 @@ impl Cluster {
     fn check_cells(&self, objects: &Objects, plan: &Plan, rng: &mut SeededRng) -> usize {
         let mut node_of = BTreeMap::new();
         let mut ends = Vec::new();
-        for (pod, ips) in live(objects) {
+        for (pod, ips) in live_pods(objects) {
             let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
-            if self.strangers.contains(uid) {
+            if self.unknown_uids.contains(uid) {
                 continue;
             }
             let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
@@ -302,52 +309,52 @@ impl Cluster {
     fn check_explain(&self, objects: &Objects, cell: Connection<'_>, expected: bool) {
         let Connection { from, to, port, .. } = cell;
         let on = |pod, other| {
-            naive::pod_at(objects, pod).is_some_and(|pod| naive::is_on(objects, pod, other))
+            naive::pod_at(objects, pod).is_some_and(|pod| naive::is_own_node(objects, pod, other))
         };
         let protocol = Protocol::parse(cell.protocol).unwrap();
-        let question = Question {
-            one_node: on(from, to) || on(to, from),
-            ..Question::new(End::Address(from), End::Address(to), protocol, port)
+        let query = ExplainQuery {
+            pod_and_own_node: on(from, to) || on(to, from),
+            ..ExplainQuery::new(Endpoint::Address(from), Endpoint::Address(to), protocol, port)
         };
         for world in self.nodes.values() {
-            let explanation = world.explain(&question).unwrap();
+            let explanation = world.explain(&query).unwrap();
             assert_eq!(explanation.allowed, expected, "{cell:?}\n{explanation}");
         }
     }
 }
 
-fn history(seed: u64) -> usize {
+fn run_history(seed: u64) -> usize {
     let (ipv4, ipv6) =
         [(true, false), (false, true), (true, true), (true, false)][(seed % 4) as usize];
-    let plan = Plan::nine(ipv4, ipv6);
-    let mut generator = Generator::new(seed, plan.clone()).odd_pods();
+    let plan = Plan::nine_pods(ipv4, ipv6);
+    let mut generator = Generator::new(seed, plan.clone()).with_unaddressable_pods();
     if !seed.is_multiple_of(3) {
-        generator = generator.cluster();
+        generator = generator.with_cluster_policies();
     }
     if seed.is_multiple_of(5) {
-        generator = generator.nonsense();
+        generator = generator.with_invalid_policies();
     }
     let mut rng = SeededRng::seeded(seed ^ 0x5eed);
     let mut objects = generator.world();
     let mut cluster = Cluster::new(&plan);
-    // Policies before pods, and pods before policies.
+    // Shuffle, so that policies arrive both before and after their pods.
     let mut first: Vec<Step> = objects.all().cloned().map(Step::Put).collect();
     for i in (1..first.len()).rev() {
         first.swap(i, rng.below(i + 1));
     }
-    cluster.take(&first, &objects, &mut rng);
+    cluster.apply_steps(&first, &objects, &mut rng);
     let mut cells = 0;
-    for step in 0..STEPS {
+    for step in 0..WORLDS_PER_HISTORY {
         if step > 0 {
             let steps = generator.step(&objects);
-            steps.iter().for_each(|step| objects.take(step));
+            steps.iter().for_each(|step| objects.apply(step));
             if rng.below(3) == 0 {
                 let pod = &objects.pods[rng.below(objects.pods.len())];
-                cluster.strangers.insert(pod["metadata"]["uid"].as_str().unwrap().to_owned());
+                cluster.unknown_uids.insert(pod["metadata"]["uid"].as_str().unwrap().to_owned());
             } else {
-                cluster.strangers.clear();
+                cluster.unknown_uids.clear();
             }
-            cluster.take(&steps, &objects, &mut rng);
+            cluster.apply_steps(&steps, &objects, &mut rng);
         }
         cells += cluster.check_cells(&objects, &plan, &mut rng);
         cluster.check_from_scratch(&objects);
@@ -356,16 +363,17 @@ fn history(seed: u64) -> usize {
 }
 
 #[test]
-fn random_worlds_mean_what_the_api_says() {
+fn random_worlds_match_the_api_semantics() {
     let worlds: u64 = env::number("WEFT_WORLDS").unwrap_or(2_000);
-    let first = env::number("WEFT_SEED").unwrap_or_else(|| SeededRng::new("policy").word() >> 32);
-    let histories = worlds.div_ceil(STEPS as u64);
+    let first =
+        env::number("WEFT_SEED").unwrap_or_else(|| SeededRng::new("policy").next_u64() >> 32);
+    let histories = worlds.div_ceil(WORLDS_PER_HISTORY as u64);
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
-    println!("seeds {first} to {}, {STEPS} worlds each", first + histories - 1);
+    println!("seeds {first} to {}, {WORLDS_PER_HISTORY} worlds each", first + histories - 1);
     let run = |thread: u64| {
         let mut cells = 0;
         for seed in (first + thread..first + histories).step_by(threads as usize) {
-            let outcome = std::panic::catch_unwind(|| history(seed));
+            let outcome = std::panic::catch_unwind(|| run_history(seed));
             match outcome {
                 Ok(more) => cells += more,
                 Err(_) => panic!("seed {seed}: repeat with WEFT_SEED={seed} WEFT_WORLDS=1"),
@@ -377,25 +385,28 @@ fn random_worlds_mean_what_the_api_says() {
         let running: Vec<_> = (0..threads).map(|thread| scope.spawn(move || run(thread))).collect();
         running.into_iter().map(|thread| thread.join().unwrap()).sum()
     });
-    println!("{} worlds, {cells} cells, all as the API says", histories * STEPS as u64);
+    println!(
+        "{} worlds, {cells} cells, all as the API says",
+        histories * WORLDS_PER_HISTORY as u64
+    );
 }
 
 #[test]
 fn every_field_and_every_pair_of_fields() {
-    let plan = Plan::nine(true, true);
+    let plan = Plan::nine_pods(true, true);
     let (mut objects, cases) = cases(&plan);
     assert!(cases.len() >= 200);
     let mut rng = SeededRng::seeded(1);
     let mut cluster = Cluster::new(&plan);
     let first: Vec<Step> = objects.all().cloned().map(Step::Put).collect();
-    cluster.take(&first, &objects, &mut rng);
-    let mut refused = 0;
-    let mut expected_of_all = BTreeSet::new();
-    // Each case follows from the one before by an update of the policy.
+    cluster.apply_steps(&first, &objects, &mut rng);
+    let mut denied = 0;
+    let mut distinct_tables = BTreeSet::new();
+    // Each case is applied as an update of the previous case's policy.
     for case in &cases {
         let step = Step::Put(case.policy.clone());
-        objects.take(&step);
-        cluster.take(&[step], &objects, &mut rng);
+        objects.apply(&step);
+        cluster.apply_steps(&[step], &objects, &mut rng);
         let node_of: BTreeMap<IpAddr, String> = plan
             .pods
             .iter()
@@ -411,14 +422,14 @@ fn every_field_and_every_pair_of_fields() {
             };
             let actual = cluster.allowed(connection, &node_of);
             assert_eq!(actual, cell.allowed, "{}: {cell:?}\n{}", case.name, case.policy);
-            refused += usize::from(!actual);
+            denied += usize::from(!actual);
         }
-        expected_of_all.insert(table.iter().map(|cell| cell.allowed).collect::<Vec<bool>>());
+        distinct_tables.insert(table.iter().map(|cell| cell.allowed).collect::<Vec<bool>>());
     }
     println!(
-        "{} cases, {} different tables, {refused} refused cells",
+        "{} cases, {} different tables, {denied} refused cells",
         cases.len(),
-        expected_of_all.len()
+        distinct_tables.len()
     );
-    assert!(expected_of_all.len() >= 100, "the cases tell the fields apart");
+    assert!(distinct_tables.len() >= 100, "the cases tell the fields apart");
 }

@@ -1,24 +1,24 @@
-//! Voters die, nodes are cut off: what still works, and that it all comes back.
+//! Dead voters and partitioned nodes: what keeps working, and that everything recovers.
 
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{wait_condition, wait_no_condition};
-use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+use weft_tests::fault_log::{human_duration, record_fault};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use crate::faults::common::{TOO_MANY, until_new_block};
+use crate::faults::common::{MAX_FILLER_PODS, add_pods_until_new_block};
 
 #[test]
-fn a_minority_of_voters_grants_no_block_and_says_so() -> Result {
-    // A small range has small blocks: they run out quickly.
+fn a_minority_of_voters_grants_no_block_and_reports_why() -> Result {
+    // A small range has small blocks, which run out quickly.
     let mut cluster = Cluster::builder().range("10.32.0.0/23").start()?;
     let mut pods = cluster.add_pods(1)?;
     cluster.wait_one_ledger()?;
 
     cluster.node_mut(3).kill9()?;
-    pods.extend(until_new_block(cluster.node(1))?);
+    pods.extend(add_pods_until_new_block(cluster.node(1))?);
     println!("one of three voters dead: a new block after {} pods", pods.len());
 
     cluster.node_mut(2).kill9()?;
@@ -26,8 +26,8 @@ fn a_minority_of_voters_grants_no_block_and_says_so() -> Result {
         Ok(!cluster.node(1).status()?.consensus.quorum)
     })?;
     let mut owned = 0;
-    let refusal = loop {
-        ensure!(owned < TOO_MANY, "{owned} pods without quorum, and still no end");
+    let rejection = loop {
+        ensure!(owned < MAX_FILLER_PODS, "{owned} pods without quorum, and still no end");
         match cluster.node(1).add_pod() {
             Ok(pod) => {
                 pods.push(pod);
@@ -36,13 +36,13 @@ fn a_minority_of_voters_grants_no_block_and_says_so() -> Result {
             Err(error) => break error.to_string(),
         }
     };
-    println!("two of three voters dead: {owned} more pods from owned blocks, then: {refusal}");
+    println!("two of three voters dead: {owned} more pods from owned blocks, then: {rejection}");
     ensure!(owned > 0, "pods still start from owned blocks");
-    ensure!(refusal.contains("code 11"), "a runtime must try again: {refusal}");
-    let reason = refusal.to_lowercase();
+    ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
+    let reason = rejection.to_lowercase();
     ensure!(
         ["quorum", "majority", "voter"].iter().any(|word| reason.contains(word)),
-        "the refusal says what it waits for: {refusal}"
+        "the refusal says what it waits for: {rejection}"
     );
 
     cluster.node_mut(2).restart()?;
@@ -55,12 +55,12 @@ fn a_minority_of_voters_grants_no_block_and_says_so() -> Result {
     cluster.node_mut(3).restart()?;
     cluster.wait_one_ledger()?;
     cluster.assert_unique(&pods)?;
-    let ends = [pods[0].clone(), pods[1].clone(), pods[2].clone(), pods[pods.len() - 1].clone()];
-    cluster.assert_reachable(&ends).map(drop)
+    let sample = [pods[0].clone(), pods[1].clone(), pods[2].clone(), pods[pods.len() - 1].clone()];
+    cluster.assert_reachable(&sample).map(drop)
 }
 
 #[test]
-fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
+fn a_partitioned_node_catches_up_with_the_ledger() -> Result {
     let mut cluster = Cluster::builder().start()?;
     let mut pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
@@ -73,15 +73,15 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
     ensure!(cause.message.starts_with("eth0 has no carrier"), "{}", cause.message);
     ensure!(cause.health == weft_proto::api::Health::Broken, "{cause:?}");
     ensure!(cluster.node(3).request("GET", "/status", b"")?.code == 200, "its pod stays ready");
-    // The others decide something, which node 3 has to learn afterwards.
-    let answer = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
-    ensure!(answer.code == 204, "{answer:?}");
-    // Both sides go on, from what they own.
+    // The majority commits an entry that node 3 must replicate later.
+    let response = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
+    ensure!(response.code == 204, "{response:?}");
+    // Both sides keep starting pods from the blocks that they own.
     for node in [1, 3, 2, 3, 1, 3] {
         pods.push(cluster.node(node).add_pod()?);
     }
     cluster.assert_unique(&pods)?;
-    pods[0].wait_ping(pods[3].address(), PATIENCE)?;
+    pods[0].wait_ping(pods[3].address(), WAIT_TIMEOUT)?;
 
     cluster.node(3).heal()?;
     let ledger = cluster.wait_one_ledger()?;
@@ -92,8 +92,8 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
         "pods start on both sides, from blocks owned there",
         &format!(
             "one ledger {} after the repair, all pods reached {}",
-            took(ledger),
-            took(reached)
+            human_duration(ledger),
+            human_duration(reached)
         ),
     );
     wait_until("all members alive for all", Duration::from_secs(60), || {
@@ -114,34 +114,34 @@ fn a_frozen_agent_does_not_stop_the_others() -> Result {
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     cluster.node(2).freeze()?;
-    // Its data path needs no agent; new pods elsewhere do not need it either.
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    // The frozen node's data path needs no agent, and neither do new pods on other nodes.
+    pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
     let more = cluster.node(1).add_pod()?;
-    more.wait_ping(pods[2].address(), PATIENCE)?;
+    more.wait_ping(pods[2].address(), WAIT_TIMEOUT)?;
     cluster.node(2).thaw()?;
     let late = cluster.node(2).add_pod()?;
-    late.wait_ping(more.address(), PATIENCE).map(drop)
+    late.wait_ping(more.address(), WAIT_TIMEOUT).map(drop)
 }
 
 #[test]
-fn a_node_that_could_not_leave_keeps_its_pods_addresses() -> Result {
+fn a_node_with_an_unfinished_leave_leases_no_address_until_quorum_returns() -> Result {
     let mut cluster = Cluster::builder().start()?;
     cluster.wait_one_ledger()?;
     for other in [2, 3] {
         cluster.node_mut(other).kill9()?;
     }
-    let answer = cluster.node(1).request("DELETE", "/peer", b"")?;
-    let text = answer.text();
-    ensure!(answer.code == 503 && text.contains("not finished"), "{} {text}", answer.code);
-    // The command may be in its log, and be decided once there is a majority.
+    let response = cluster.node(1).request("DELETE", "/peer", b"")?;
+    let text = response.text();
+    ensure!(response.code == 503 && text.contains("not finished"), "{} {text}", response.code);
+    // The command may be in the node's Raft log, and may be committed once there is a majority.
     cluster.node_mut(1).start()?;
     wait_until("node 1 to say why it waits", Duration::from_secs(30), || {
         let reasons = cluster.node(1).agent()?.readiness()?.reasons;
         ensure!(reasons.iter().any(|reason| reason.contains("DELETE /peer")), "{reasons:?}");
         Ok(true)
     })?;
-    let refusal = cluster.node(1).add_pod().map(drop);
-    ensure!(refusal.is_err(), "a pod has an address that may be gone");
+    let rejection = cluster.node(1).add_pod().map(drop);
+    ensure!(rejection.is_err(), "a pod has an address that may be gone");
     for other in [2, 3] {
         cluster.node_mut(other).start()?;
     }
@@ -149,7 +149,7 @@ fn a_node_that_could_not_leave_keeps_its_pods_addresses() -> Result {
     record_fault(
         "`DELETE /peer` without a majority, then a restart",
         "no pod gets an address of blocks that may be gone",
-        &format!("ready {} after the other voters had started", took(ready)),
+        &format!("ready {} after the other voters had started", human_duration(ready)),
     );
     let pods = cluster.add_pods(2)?;
     cluster.wait_one_ledger()?;

@@ -1,10 +1,10 @@
-//! Every pod reaches every other: small packets, the largest, and a gigabyte. And who is gone is
-//! missed at once.
+//! Every pod reaches every other pod, with small packets, MTU-sized packets and a gigabyte of TCP.
+//! Connections to a deleted pod fail at once.
 
 use std::net::SocketAddr;
 
 use anyhow::ensure;
-use weft_tests::{Cluster, PATIENCE, Result, stream};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, stream};
 
 #[test]
 fn pods_reach_each_other_with_every_size() -> Result {
@@ -17,8 +17,8 @@ fn pods_reach_each_other_with_every_size() -> Result {
     let (a, b) = (&pods[0], &pods[5]);
     let mtu = a.mtu()?;
     ensure!(mtu == 1450, "1500 of the underlay minus 50 of VXLAN, not {mtu}");
-    ensure!(matches!(a.ping_whole(b.address(), mtu)?, Ok(true)), "{mtu} bytes with DF pass");
-    ensure!(a.ping_whole(b.address(), mtu + 1)?.is_err(), "one byte more is refused at once");
+    ensure!(matches!(a.ping_df(b.address(), mtu)?, Ok(true)), "{mtu} bytes with DF pass");
+    ensure!(a.ping_df(b.address(), mtu + 1)?.is_err(), "one byte more is refused at once");
 
     let bytes = match std::env::var("WEFT_BULK_BYTES") {
         Ok(text) => text.parse()?,
@@ -32,42 +32,43 @@ fn pods_reach_each_other_with_every_size() -> Result {
 }
 
 #[test]
-fn clients_of_a_deleted_pod_are_told() -> Result {
-    clients_are_told(&Cluster::builder().nodes(2).start()?)
+fn clients_of_a_deleted_pod_get_unreachable_errors() -> Result {
+    assert_deleted_pod_unreachable(&Cluster::builder().nodes(2).start()?)
 }
 
-/// Whoever has looked up a name before still has the address of a pod that is gone.
-pub(crate) fn clients_are_told(cluster: &Cluster) -> Result {
+/// Verifies that clients get an unreachable error for a deleted pod. A client that resolved a name
+/// earlier may still have that pod's address.
+pub(crate) fn assert_deleted_pod_unreachable(cluster: &Cluster) -> Result {
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     cluster.assert_reachable(&pods)?;
     pods[0].detach()?;
-    let gone = SocketAddr::new(pods[0].address(), 80);
+    let deleted = SocketAddr::new(pods[0].address(), 80);
     for (who, client) in [
         ("a pod of the same node", pods[1].netns()),
         ("a pod of another node", pods[2].netns()),
         ("the node itself", cluster.node(1).netns()),
         ("another node", cluster.node(2).netns()),
     ] {
-        println!("{who} is told after {:?}", stream::told_unreachable(&client, gone)?);
+        println!("{who} is told after {:?}", stream::expect_unreachable(&client, deleted)?);
     }
     Ok(())
 }
 
 #[test]
 fn pods_reach_the_outside_and_their_node() -> Result {
-    reaches_outside_and_nodes(&Cluster::builder().nodes(2).start()?)
+    assert_reaches_outside_and_nodes(&Cluster::builder().nodes(2).start()?)
 }
 
-/// A pod of the first node does.
-pub(crate) fn reaches_outside_and_nodes(cluster: &Cluster) -> Result {
+/// Verifies that a pod on the first node reaches the outside and the nodes.
+pub(crate) fn assert_reaches_outside_and_nodes(cluster: &Cluster) -> Result {
     let pod = cluster.node(1).add_pod()?;
-    // The underlay's bridge stands for the world: only masqueraded packets come back.
-    pod.wait_ping(cluster.plan.gateway, PATIENCE)?;
-    pod.wait_ping(cluster.node(1).plan.address, PATIENCE)?;
-    pod.wait_ping(cluster.node(2).plan.address, PATIENCE)?;
+    // The underlay bridge represents the outside world. It can reply only to masqueraded packets.
+    pod.wait_ping(cluster.plan.gateway, WAIT_TIMEOUT)?;
+    pod.wait_ping(cluster.node(1).plan.address, WAIT_TIMEOUT)?;
+    pod.wait_ping(cluster.node(2).plan.address, WAIT_TIMEOUT)?;
     for node in cluster.nodes() {
         for address in node.status()?.node.overlay {
-            pod.wait_ping(address, PATIENCE)?;
+            pod.wait_ping(address, WAIT_TIMEOUT)?;
         }
     }
     Ok(())

@@ -1,20 +1,20 @@
-//! Most voters are lost for good: the survivor founds consensus again, with
-//! the operator's consent, and keeps what it had.
+//! A majority of the voters is lost permanently. With the operator's consent, a survivor rebuilds
+//! the quorum and keeps its blocks and leases.
 
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use weft_tests::captured_log::{record_fault, took};
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::{Cluster, Node, Pod, Result, binaries, wait_until};
 
-use crate::faults::common::TOO_MANY;
+use crate::faults::common::MAX_FILLER_PODS;
 
-/// `agent recover --yes`, as a request.
-pub(crate) const CONSENT: &str = "/v1/recover?yes-i-accept-the-loss=true";
+/// The request that `agent recover --yes` sends.
+pub(crate) const CONFIRMED_RECOVER_PATH: &str = "/v1/recover?yes-i-accept-the-loss=true";
 
-/// `agent recover` on this node: exit code, and what it said.
-fn command(node: &Node, args: &[&str]) -> Result<(Option<i32>, String)> {
+/// Runs `agent recover` on the node. Returns its exit code and output.
+fn run_recover(node: &Node, args: &[&str]) -> Result<(Option<i32>, String)> {
     let spec = node.spec();
     let output = node.netns().run(|| {
         Command::new(&spec.exe)
@@ -28,28 +28,28 @@ fn command(node: &Node, args: &[&str]) -> Result<(Option<i32>, String)> {
     Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// Pods until none gets an address any more; why not.
-fn exhaust(node: &Node, pods: &mut Vec<Pod>) -> Result<String> {
-    for _ in 0..TOO_MANY {
+/// Adds pods until an ADD fails, and returns its error message.
+fn add_pods_until_failure(node: &Node, pods: &mut Vec<Pod>) -> Result<String> {
+    for _ in 0..MAX_FILLER_PODS {
         match node.add_pod() {
             Ok(pod) => pods.push(pod),
             Err(error) => return Ok(format!("{error:#}")),
         }
     }
-    anyhow::bail!("{TOO_MANY} pods without quorum, and no end")
+    anyhow::bail!("{MAX_FILLER_PODS} pods without quorum, and no end")
 }
 
 #[test]
-fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
+fn a_survivor_rebuilds_the_quorum_and_keeps_its_blocks() -> Result {
     binaries::agent()?;
-    // A small range has small blocks: they run out quickly.
+    // A small range has small blocks, which run out quickly.
     let mut cluster = Cluster::builder().range("10.32.0.0/23").start()?;
     let mut pods = cluster.add_pods(1)?;
     cluster.wait_one_ledger()?;
 
-    let answer = cluster.node(1).request("POST", CONSENT, b"")?;
-    ensure!(answer.code == 409, "with a quorum: {} {}", answer.code, answer.text());
-    let (code, text) = command(cluster.node(1), &["--yes"])?;
+    let response = cluster.node(1).request("POST", CONFIRMED_RECOVER_PATH, b"")?;
+    ensure!(response.code == 409, "with a quorum: {} {}", response.code, response.text());
+    let (code, text) = run_recover(cluster.node(1), &["--yes"])?;
     ensure!(code == Some(1) && text.contains("quorum"), "with a quorum: {code:?} {text}");
 
     cluster.node_mut(2).kill9()?;
@@ -59,16 +59,16 @@ fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
         let consensus = node.status()?.consensus;
         Ok(!consensus.quorum && consensus.voters.iter().filter(|v| v.alive).count() == 1)
     })?;
-    let refusal = exhaust(node, &mut pods)?;
-    println!("without quorum, after {} pods: {refusal}", pods.len());
-    ensure!(refusal.contains("code 11"), "a runtime must try again: {refusal}");
-    let reason = refusal.to_lowercase();
-    ensure!(reason.contains("quorum") || reason.contains("voter"), "it says why: {refusal}");
+    let rejection = add_pods_until_failure(node, &mut pods)?;
+    println!("without quorum, after {} pods: {rejection}", pods.len());
+    ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
+    let reason = rejection.to_lowercase();
+    ensure!(reason.contains("quorum") || reason.contains("voter"), "it says why: {rejection}");
     let before = node.status()?;
 
-    let answer = node.request("POST", "/v1/recover", b"")?;
-    ensure!(answer.code == 400, "without consent: {} {}", answer.code, answer.text());
-    let (code, text) = command(node, &[])?;
+    let response = node.request("POST", "/v1/recover", b"")?;
+    ensure!(response.code == 400, "without consent: {} {}", response.code, response.text());
+    let (code, text) = run_recover(node, &[])?;
     println!("{text}");
     ensure!(code == Some(1), "nothing was done: {code:?}");
     for part in ["n2", "n3", "STATE_DIR", "--yes"] {
@@ -76,7 +76,7 @@ fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
     }
     ensure!(!node.status()?.consensus.quorum, "asking changed something");
 
-    let (code, text) = command(node, &["--yes"])?;
+    let (code, text) = run_recover(node, &["--yes"])?;
     println!("{text}");
     ensure!(code == Some(0), "{code:?} {text}");
     let mut added = None;
@@ -99,7 +99,7 @@ fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
     let on_one = [pods[0].clone(), pods[3].clone(), pods[pods.len() - 1].clone()];
     cluster.assert_reachable(&on_one)?;
 
-    // The lost voters come back as told: with an empty state directory.
+    // The lost voters return as instructed, with an empty state directory.
     for number in [2, 3] {
         let node = cluster.node_mut(number);
         let state = node.spec().state_dir();
@@ -115,24 +115,24 @@ fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
     for number in [2, 3] {
         pods.push(cluster.node(number).add_pod()?);
     }
-    let ends = [pods[0].clone(), pods[pods.len() - 2].clone(), pods[pods.len() - 1].clone()];
-    cluster.assert_reachable(&ends)?;
+    let sample = [pods[0].clone(), pods[pods.len() - 2].clone(), pods[pods.len() - 1].clone()];
+    cluster.assert_reachable(&sample)?;
     record_fault(
         "most voters lost for good",
         "`agent recover` on a survivor keeps all blocks and leases",
-        &format!("a new block {} after the recovery", took(granted)),
+        &format!("a new block {} after the recovery", human_duration(granted)),
     );
     Ok(())
 }
 
-/// The leader of two nodes is the only voter. Its machine keeps RUN_DIR, and with it the overlay
-/// address at which its former self is asked whether it lives.
+/// In a two-node cluster, the leader is the only voter. Its machine keeps `RUN_DIR`, and with it
+/// the overlay address that is probed to check whether the old identity is still alive.
 #[test]
-fn one_of_two_nodes_goes_on_after_the_state_of_their_leader_was_emptied() -> Result {
+fn a_two_node_cluster_recovers_after_the_leader_loses_its_state() -> Result {
     let mut cluster = Cluster::builder().nodes(2).start()?;
     cluster.wait_one_ledger()?;
-    let leads = cluster.node(1).status()?.consensus.role == "leader";
-    let (emptied, other) = if leads { (1, 2) } else { (2, 1) };
+    let is_leader = cluster.node(1).status()?.consensus.role == "leader";
+    let (emptied, other) = if is_leader { (1, 2) } else { (2, 1) };
     let mut pods = vec![cluster.node(other).add_pod()?];
     let node = cluster.node_mut(emptied);
     node.terminate()?;
@@ -140,8 +140,8 @@ fn one_of_two_nodes_goes_on_after_the_state_of_their_leader_was_emptied() -> Res
     node.start()?;
     let survivor = cluster.node(other);
     wait_until("the other node to recover", Duration::from_secs(60), || {
-        let answer = survivor.request("POST", CONSENT, b"")?;
-        ensure!(answer.code == 200, "{} {}", answer.code, answer.text());
+        let response = survivor.request("POST", CONFIRMED_RECOVER_PATH, b"")?;
+        ensure!(response.code == 200, "{} {}", response.code, response.text());
         Ok(true)
     })?;
     cluster.wait_ready()?;
@@ -151,12 +151,12 @@ fn one_of_two_nodes_goes_on_after_the_state_of_their_leader_was_emptied() -> Res
 }
 
 #[test]
-fn a_node_that_was_away_while_the_range_grew_comes_back() -> Result {
+fn a_node_that_was_down_while_the_range_grew_rejoins() -> Result {
     let mut cluster = Cluster::builder().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.node_mut(3).kill9()?;
-    let answer = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
-    ensure!(answer.code == 204, "{answer:?}");
+    let response = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
+    ensure!(response.code == 204, "{response:?}");
     cluster.wait_one_ledger()?;
     cluster.node_mut(3).restart()?;
     cluster.wait_one_ledger()?;

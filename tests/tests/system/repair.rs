@@ -1,19 +1,20 @@
-//! Whatever is deleted behind the agent's back is put back, without a restart.
+//! The agent restores kernel objects that other software deletes or changes, without a restart.
 
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use weft_tests::{Cluster, PATIENCE, Result, audit, wait_until};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, audit, wait_until};
 
-/// iproute2 cannot flush routes that use nexthop objects (the kernel refuses
-/// its request half-way), so they are also deleted one by one.
+/// iproute2 cannot flush routes that use nexthop objects (the kernel rejects its request halfway),
+/// so they are also deleted one by one.
 const FLUSH_ROUTES: &str = "ip route flush proto 117 2>/dev/null
     ip -o route show proto 117 | sed 's/ nhid .*//; s/ dev .*//' |
     while read -r route; do ip route del $route; done
     ip route flush cache";
 
-/// `HOST` is the host end of a pod, and `POD` the pod's address.
-const DAMAGES: [&str; 16] = [
+/// Commands that damage the node's state. `HOST` stands for a pod's host-side veth, and `POD` for
+/// the pod's address.
+const DAMAGE_COMMANDS: [&str; 16] = [
     "ip link del weft-vx",
     "ip link del weft",
     "ip link set weft down",
@@ -33,45 +34,45 @@ const DAMAGES: [&str; 16] = [
 ];
 
 #[test]
-fn deleted_objects_come_back() -> Result {
+fn deleted_objects_are_restored() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(2)?;
     cluster.assert_reachable(&pods)?;
     let node = cluster.node(1);
     let outside = cluster.plan.gateway;
-    pods[0].wait_ping(outside, PATIENCE)?;
-    wait_until("a node in sync", PATIENCE, || Ok(node.status()?.dataplane.in_sync))?;
+    pods[0].wait_ping(outside, WAIT_TIMEOUT)?;
+    wait_until("a node in sync", WAIT_TIMEOUT, || Ok(node.status()?.dataplane.in_sync))?;
     let rules = || -> Result<usize> {
         let tables = node.exec(&["nft", "list", "tables"])?;
         Ok(tables.lines().filter(|line| line.ends_with(" weft")).count())
     };
-    // Not the link-local address of IPv6: that is the kernel's.
+    // IPv4 only, because the kernel manages the IPv6 link-local address.
     let addresses = || -> Result<Vec<String>> {
         let shown = node.exec(&["ip", "-br", "-4", "addr", "show", "dev", "weft"])?;
         Ok(shown.split_whitespace().skip(2).map(str::to_owned).collect())
     };
     let (tables, address) = (rules()?, addresses()?);
     let pid = node.agent()?.pid();
-    let (host, pod) = (pods[0].host_end(), pods[0].address().to_string());
+    let (host, pod) = (pods[0].host_veth(), pods[0].address().to_string());
 
-    for damage in DAMAGES {
+    for damage in DAMAGE_COMMANDS {
         let damage = damage.replace("HOST", &host).replace("POD", &pod);
         let what = damage.lines().next().unwrap_or_default();
         let start = Instant::now();
         node.exec(&["sh", "-c", &damage]).with_context(|| format!("damage: {what}"))?;
-        let all_back = || -> Result<bool> {
+        let is_restored = || -> Result<bool> {
             for (from, to) in [(0, 2), (0, 1), (2, 0), (3, 1)] {
                 if pods[from].ping(pods[to].address())?.is_none() {
                     return Ok(false);
                 }
             }
-            // Only masqueraded packets get an answer from outside.
+            // Only masqueraded packets get a reply from outside.
             Ok(pods[1].ping(outside)?.is_some() && rules()? == tables && addresses()? == address)
         };
-        wait_until(&format!("all traffic back after `{what}`"), PATIENCE, all_back)
+        wait_until(&format!("all traffic back after `{what}`"), WAIT_TIMEOUT, is_restored)
             .with_context(|| node.log_tail())?;
         let traffic = start.elapsed();
-        // No packet misses what keeps a pod from sending as another.
+        // Pings do not reveal missing anti-spoofing state, so audit the kernel too.
         audit::wait_exactly(node, &[&pods[0], &pods[1]])
             .with_context(|| format!("after `{what}`"))?;
         let [traffic, all] = [traffic, start.elapsed()].map(|took| took.as_secs_f64() * 1000.0);

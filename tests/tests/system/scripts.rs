@@ -1,5 +1,5 @@
-//! The scripts that build, set up and judge, on machines that lack something. Whatever they call
-//! that would take long or change the machine is a stand-in.
+//! The build, setup and CI scripts, on machines that lack some tools. Commands that are slow or
+//! would change the machine are mocked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -8,26 +8,26 @@ use std::{env, fs, iter};
 use anyhow::ensure;
 use serde_json::Value;
 use weft_testkit::TempDir;
-use weft_tests::{Result, manifest, stand_ins};
+use weft_tests::{Result, manifest, stub_scripts};
 
-/// A directory of stand-ins, which note how they are called. It is home and working directory, too.
-struct Machine(TempDir);
+/// A directory of mock commands that log their calls. It is also the home and working directory.
+struct MockMachine(TempDir);
 
-impl Machine {
+impl MockMachine {
     fn new(tools: &[(&str, &str)]) -> Result<Self> {
         let own = Self(TempDir::new());
         let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", "")];
-        for (tool, does) in always.iter().chain(tools) {
-            let note = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
-            stand_ins::install(&own.0, tool, &format!("#!/bin/sh\n{note}\n{does}\n"))?;
+        for (tool, body) in always.iter().chain(tools) {
+            let log_call = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
+            stub_scripts::install(&own.0, tool, &format!("#!/bin/sh\n{log_call}\n{body}\n"))?;
         }
         Ok(own)
     }
 
-    /// Runs a script of this repository; what it prints.
+    /// Runs a script of this repository and returns its stdout.
     fn run(&self, script: &str, arguments: &[&str]) -> Result<String> {
-        let usual = env::var_os("PATH").unwrap_or_default();
-        let path = iter::once(self.0.to_path_buf()).chain(env::split_paths(&usual));
+        let inherited_path = env::var_os("PATH").unwrap_or_default();
+        let path = iter::once(self.0.to_path_buf()).chain(env::split_paths(&inherited_path));
         let output = Command::new("bash")
             .arg(manifest::path(script))
             .args(arguments)
@@ -37,12 +37,12 @@ impl Machine {
             .env_remove("WEFT_CACHE")
             .stdin(Stdio::null())
             .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{script}: {}: {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{script}: {}: {stderr}", output.status);
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// How often a tool was called with these words.
+    /// Returns the number of logged calls that contain `words`.
     fn calls(&self, words: &str) -> Result<usize> {
         let calls = fs::read_to_string(self.0.join("calls"))?;
         Ok(calls.lines().filter(|line| line.contains(words)).count())
@@ -50,16 +50,16 @@ impl Machine {
 }
 
 #[test]
-fn the_plugin_is_built_without_musl_wherever_it_is_to_be() -> Result {
+fn the_plugin_builds_without_musl_for_any_output_path() -> Result {
     let rustc = "case $2 in host-tuple) echo x-linux-gnu ;; *) echo /nowhere ;; esac";
     let tools = [("rustc", rustc), ("rustup", "exit 1"), ("cargo", "")];
-    let machine = Machine::new(&tools)?;
-    let cargos = "target/x-linux-gnu/dist";
-    fs::create_dir_all(machine.0.join(cargos))?;
-    // The image wants it where cargo has put it.
-    let its = format!("{cargos}/weft");
-    fs::write(machine.0.join(&its), "the plugin")?;
-    for file in [its.as_str(), "weft"] {
+    let machine = MockMachine::new(&tools)?;
+    let cargo_dir = "target/x-linux-gnu/dist";
+    fs::create_dir_all(machine.0.join(cargo_dir))?;
+    // The image build uses cargo's own output path as the destination.
+    let cargo_output = format!("{cargo_dir}/weft");
+    fs::write(machine.0.join(&cargo_output), "the plugin")?;
+    for file in [cargo_output.as_str(), "weft"] {
         machine.run("cni-shim/build.sh", &["dist", file])?;
         ensure!(fs::read_to_string(machine.0.join(file))? == "the plugin", "{file}");
     }
@@ -67,8 +67,8 @@ fn the_plugin_is_built_without_musl_wherever_it_is_to_be() -> Result {
 }
 
 #[test]
-fn one_image_is_built_for_two_other_machines() -> Result {
-    // The compilers of both are there. No toolchain has musl, so no plugin has to be copied.
+fn one_image_is_cross_built_for_two_architectures() -> Result {
+    // Both cross compilers are installed. No toolchain has musl, so no plugin has to be copied.
     let rustc =
         "case $2 in host-tuple) echo riscv64gc-unknown-linux-gnu ;; *) echo /nowhere ;; esac";
     let rustup = "case $* in *musl) exit 1 ;; esac";
@@ -82,7 +82,7 @@ fn one_image_is_built_for_two_other_machines() -> Result {
         ("aarch64-linux-gnu-gcc", gcc),
         ("x86_64-linux-gnu-gcc", gcc),
     ];
-    let machine = Machine::new(&tools)?;
+    let machine = MockMachine::new(&tools)?;
     machine.run("deploy/image/build.sh", &["amd64", "arm64"])?;
     ensure!(machine.calls("apt-get")? == 0, "nothing is missing");
     for one in ["x86_64", "aarch64"] {
@@ -96,51 +96,56 @@ fn one_image_is_built_for_two_other_machines() -> Result {
     ensure!(machine.calls(&both)? == 1, "one image");
     ensure!(machine.run("deploy/image/build.sh", &["sparc"]).is_err(), "there is none for it");
 
-    // As where the toolchain is Debian's. What the last one lacks is said before the first is built.
+    // Simulates Debian's toolchain, without rustup. A missing target for the last architecture must
+    // be reported before the first one is built.
     let rustup = "case $* in *aarch64*) exit 127 ;; esac";
-    let tools = tools.map(|(tool, does)| (tool, if tool == "rustup" { rustup } else { does }));
-    let machine = Machine::new(&tools)?;
+    let tools = tools.map(|(tool, body)| (tool, if tool == "rustup" { rustup } else { body }));
+    let machine = MockMachine::new(&tools)?;
     let error = machine.run("deploy/image/build.sh", &["amd64", "arm64"]).err();
-    let said = error.map(|error| error.to_string()).unwrap_or_default();
-    ensure!(said.contains("https://rustup.rs"), "{said}");
+    let message = error.map(|error| error.to_string()).unwrap_or_default();
+    ensure!(message.contains("https://rustup.rs"), "{message}");
     ensure!(machine.calls("cargo build")? == 0, "it cannot be built");
     Ok(())
 }
 
 #[test]
-fn packages_wait_for_a_machine_that_installs_its_own() -> Result {
-    // It has no static C library.
+fn setup_waits_for_the_apt_lock() -> Result {
+    // The machine has no static C library.
     let gcc = ("gcc", "echo libc.a");
     let busy = "[ -e free ] || { touch free; echo 'E: Could not get lock /x' >&2; exit 100; }";
-    let machine = Machine::new(&[gcc, ("cargo", ""), ("apt-get", busy)])?;
+    let machine = MockMachine::new(&[gcc, ("cargo", ""), ("apt-get", busy)])?;
     machine.run("tests/setup.sh", &["build"])?;
     ensure!(machine.calls("apt-get -q update")? == 2, "it waits");
     ensure!(machine.calls("libc6-dev")? > 0, "it installs");
-    let machine = Machine::new(&[gcc, ("cargo", ""), ("apt-get", "exit 100")])?;
+    let machine = MockMachine::new(&[gcc, ("cargo", ""), ("apt-get", "exit 100")])?;
     ensure!(machine.run("tests/setup.sh", &["build"]).is_err(), "there are no packages");
     ensure!(machine.calls("apt-get")? == 1, "waiting does not help");
     Ok(())
 }
 
 #[test]
-fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
-    let says = "echo Kubernetes v1.30.4";
-    let machine = Machine::new(&[("kube-apiserver", says), ("kube-proxy", says)])?;
-    let refused = |directory: &str, proxy: &str, family: &str| -> String {
+fn unsupported_kubernetes_options_are_rejected_before_the_build() -> Result {
+    let prints_version = "echo Kubernetes v1.30.4";
+    let machine =
+        MockMachine::new(&[("kube-apiserver", prints_version), ("kube-proxy", prints_version)])?;
+    let error_for = |directory: &str, proxy: &str, family: &str| -> String {
         let ran = machine.run("tests/kubernetes/check", &[directory, proxy, family]);
         ran.map_or_else(|error| error.to_string(), |_| String::new())
     };
-    ensure!(refused(".", "iptables", "dual").is_empty() && refused("1.20", "", "").is_empty());
-    ensure!(refused("", "nftables", "dual").is_empty());
-    for (asked, word) in [
+    ensure!(error_for(".", "iptables", "dual").is_empty() && error_for("1.20", "", "").is_empty());
+    ensure!(error_for("", "nftables", "dual").is_empty());
+    for (arguments, word) in [
         ((".", "nftables", "4"), "1.31 or later, and this kube-proxy is 1.30"),
         (("1.20", "", "dual"), "1.21 or later, and this kube-apiserver is 1.20"),
         ((".", "ipvs", ""), "not ipvs"),
         ((".", "", "5"), "not 5"),
         (("elsewhere", "", ""), "no kube-apiserver in KUBERNETES=elsewhere"),
     ] {
-        let said = refused(asked.0, asked.1, asked.2);
-        ensure!(said.contains(word) && said.trim().lines().count() == 1, "{asked:?}: {said}");
+        let message = error_for(arguments.0, arguments.1, arguments.2);
+        ensure!(
+            message.contains(word) && message.trim().lines().count() == 1,
+            "{arguments:?}: {message}"
+        );
     }
     Ok(())
 }
@@ -148,14 +153,14 @@ fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
 #[test]
 fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
     let (cargo, micromamba) = (("cargo", "[ \"$*\" != 'deny --version' ]"), ("micromamba", ""));
-    let machine = Machine::new(&[cargo, micromamba, ("make", "")])?;
+    let machine = MockMachine::new(&[cargo, micromamba, ("make", "")])?;
     machine.run(".ci/run", &[])?;
     ensure!(machine.calls("conda-forge cargo-deny")? == 1);
     for target in ["lint", "scripts", "deny", "kubernetes", "test", "sim", "e2e"] {
         ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
         // 124 is the exit status of a timeout.
         let make = format!("[ \"$1\" != {target} ] || exit 124");
-        let failing = Machine::new(&[cargo, micromamba, ("make", &make)])?;
+        let failing = MockMachine::new(&[cargo, micromamba, ("make", &make)])?;
         ensure!(failing.run(".ci/run", &[]).is_err(), "a failure of {target} is ignored");
         ensure!(failing.calls(&format!("make {target}"))? == 1, "{target} is retried");
     }
@@ -165,16 +170,16 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
 #[test]
 fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
     let checks = ["upgrade", "mutants", "release"];
-    let machine = Machine::new(&[("make", "")])?;
+    let machine = MockMachine::new(&[("make", "")])?;
     machine.run("tests/release-check", &checks)?;
     for from in ["448c736", "9cd0f8e6"] {
         ensure!(machine.calls(&format!("make test-upgrade FROM={from}"))? == 1, "{from}");
     }
     // The first of the two upgrades fails.
-    let machine = Machine::new(&[("make", "case $* in *448c736*) exit 2 ;; esac")])?;
+    let machine = MockMachine::new(&[("make", "case $* in *448c736*) exit 2 ;; esac")])?;
     ensure!(machine.run("tests/release-check", &checks).is_err(), "a failure is ignored");
     ensure!(machine.calls("make release")? == 1, "the remaining checks did not run");
-    let machine = Machine::new(&[("make", ""), ("cargo", "")])?;
+    let machine = MockMachine::new(&[("make", ""), ("cargo", "")])?;
     ensure!(machine.run("tests/release-check", &["release", "typo"]).is_err());
     ensure!(machine.calls("make").is_err(), "a check ran despite an unknown name");
     Ok(())
@@ -182,7 +187,7 @@ fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
 
 #[test]
 fn the_release_checks_arguments_do_not_reach_the_checks() -> Result {
-    let machine = Machine::new(&[("make", "[ -z \"$ARGS$MAKEFLAGS\" ]")])?;
+    let machine = MockMachine::new(&[("make", "[ -z \"$ARGS$MAKEFLAGS\" ]")])?;
     let script = machine.0.join("as-make-runs-it");
     let release_check = manifest::path("tests/release-check");
     let environment = "ARGS=mutants MAKEFLAGS=' -- ARGS=mutants'";
@@ -197,12 +202,12 @@ fn a_failed_test_is_not_retried() -> Result {
     let output = "failures:\n    a::b\n\ntest result: FAILED. 7 passed; 1 failed;\n\
                   error: 1 target failed:\n    `-p weft-tests --test system`";
     let cargo = format!("cat <<'END'\n{output}\nEND\nexit 101");
-    let machine = Machine::new(&[("cargo", cargo.as_str())])?;
+    let machine = MockMachine::new(&[("cargo", cargo.as_str())])?;
     ensure!(machine.run("tests/run.sh", &["cargo test"]).is_err());
     ensure!(machine.calls("cargo test")? == 1);
-    // All tests of a program share one process, and its open files.
+    // All tests of a binary share one process, and therefore its limit on open files.
     let limits = ("cargo", "[ $(ulimit -Sn) = $(ulimit -Hn) ]");
-    Machine::new(&[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
+    MockMachine::new(&[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
 }
 
 #[test]
@@ -215,7 +220,7 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         ("7.0.1", 1, "--skip iptables_legacy"),
     ] {
         let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
-        let machine = Machine::new(&[("uname", &uname), ("unshare", &unshare)])?;
+        let machine = MockMachine::new(&[("uname", &uname), ("unshare", &unshare)])?;
         let options = machine.run("tests/unsupported", &[])?;
         ensure!(options.trim() == expected, "{release}: {options}");
     }
@@ -224,11 +229,11 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
 
 #[test]
 fn a_test_that_passes_gets_one_line() -> Result {
-    let said = "running 2 tests\ntest a::good ... ok\ntest a::bad ... FAILED\n\nsuccesses:\n\n\
+    let transcript = "running 2 tests\ntest a::good ... ok\ntest a::bad ... FAILED\n\nsuccesses:\n\n\
         ---- a::good stdout ----\nround trip: 19 us\n\n\nsuccesses:\n    a::good\n\nfailures:\n\n\
         ---- a::bad stdout ----\nno answer\n\n\nfailures:\n    a::bad\n\ntest result: FAILED. 1 passed";
-    let cargo = format!("cat <<'END'\n{said}\nEND");
-    let machine = Machine::new(&[("cargo", cargo.as_str())])?;
+    let cargo = format!("cat <<'END'\n{transcript}\nEND");
+    let machine = MockMachine::new(&[("cargo", cargo.as_str())])?;
     let shown = machine.run("tests/run.sh", &["cargo test"])?;
     ensure!(!shown.contains("19 us") && !shown.contains("successes"), "{shown}");
     for line in ["test a::good ... ok", "no answer", "test result: FAILED"] {
@@ -239,14 +244,14 @@ fn a_test_that_passes_gets_one_line() -> Result {
     Ok(())
 }
 
-/// Features of each crate that a command of cargo would build.
+/// Returns the feature sets of each crate that a cargo command would build.
 fn features(arguments: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .args(arguments)
         .args(["--release", "--locked", "--workspace", "--unit-graph", "-Zunstable-options"])
         .current_dir(manifest::path(""))
-        // What is asked for is not stable yet.
+        // `--unit-graph` is unstable.
         .env("RUSTC_BOOTSTRAP", "1")
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -261,7 +266,7 @@ fn features(arguments: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
     Ok(found)
 }
 
-/// Were one feature of one crate another, that crate and all above it would be built twice.
+/// If one feature of one crate differed, that crate and all its dependents would be built twice.
 #[test]
 fn tests_reuse_what_make_programs_has_built() -> Result {
     let mut make = Command::new("make");
@@ -273,8 +278,8 @@ fn tests_reuse_what_make_programs_has_built() -> Result {
     let tests = features(&["test", "--no-run"])?;
     ensure!(programs.len() > 100, "{programs:?}");
     for (name, features) in programs {
-        let there = tests.get(&name).is_some_and(|all| features.is_subset(all));
-        ensure!(there, "{name}: {features:?} for programs, {:?} for tests", tests.get(&name));
+        let reused = tests.get(&name).is_some_and(|all| features.is_subset(all));
+        ensure!(reused, "{name}: {features:?} for programs, {:?} for tests", tests.get(&name));
     }
     Ok(())
 }

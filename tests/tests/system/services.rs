@@ -1,5 +1,5 @@
-//! Services beside the network: what kube-proxy writes into iptables, with real
-//! connections, on nodes whose FORWARD chain accepts and on nodes where it drops.
+//! Kubernetes Services on top of weft: kube-proxy's iptables rules with real connections, on nodes
+//! whose FORWARD policy is ACCEPT or DROP.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -9,17 +9,17 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
 use weft_proto::api::Reason;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, stream, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, stream, wait_until};
 
-const SERVICE: &str = "10.96.0.10";
+const CLUSTER_IP: &str = "10.96.0.10";
 const PORT: u16 = 8080;
-/// externalTrafficPolicy Cluster and Local.
+/// NodePorts with `externalTrafficPolicy` `Cluster` and `Local`.
 const CLUSTER_PORT: u16 = 30080;
 const LOCAL_PORT: u16 = 30081;
-/// A machine that is no node: the underlay's own address.
-const OUTSIDE: &str = "172.31.117.1";
+/// A host outside the cluster: the underlay's own address.
+const OUTSIDE_IP: &str = "172.31.117.1";
 
-/// Answers every connection with the address it comes from.
+/// Replies to every connection with the client's source address.
 fn serve(netns: &Netns, port: u16) -> Result<()> {
     let listener = netns.run(|| TcpListener::bind(("0.0.0.0", port)))??;
     std::thread::spawn(move || {
@@ -33,8 +33,8 @@ fn serve(netns: &Netns, port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Connects from a namespace; whom the server thinks it talks to.
-fn seen(from: &Netns, to: SocketAddr) -> Result<IpAddr> {
+/// Connects from a namespace and returns the source address that the server sees.
+fn observed_source(from: &Netns, to: SocketAddr) -> Result<IpAddr> {
     let stream = from.run(|| TcpStream::connect_timeout(&to, Duration::from_secs(2)))?;
     let mut stream = stream.with_context(|| format!("{} to {to}", from.name()))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;
@@ -43,11 +43,11 @@ fn seen(from: &Netns, to: SocketAddr) -> Result<IpAddr> {
     text.parse().with_context(|| format!("the server said `{text}`"))
 }
 
-/// The first connection may need a moment; what is seen then counts.
-fn sees(what: &str, from: &Netns, to: SocketAddr, expected: Option<IpAddr>) -> Result {
+/// Retries until a connection succeeds, then checks its source address against `expected`.
+fn assert_source(what: &str, from: &Netns, to: SocketAddr, expected: Option<IpAddr>) -> Result {
     let mut found = None;
-    wait_until(what, PATIENCE, || {
-        found = Some(seen(from, to)?);
+    wait_until(what, WAIT_TIMEOUT, || {
+        found = Some(observed_source(from, to)?);
         Ok(true)
     })?;
     println!("{what}: seen as {found:?}");
@@ -55,7 +55,7 @@ fn sees(what: &str, from: &Netns, to: SocketAddr, expected: Option<IpAddr>) -> R
     Ok(())
 }
 
-fn restore(node: &Node, rules: &str) -> Result {
+fn iptables_restore(node: &Node, rules: &str) -> Result {
     let mut child = Command::new("ip")
         .args(["netns", "exec", &node.plan.netns, "iptables-nft-restore", "--noflush"])
         .stdin(Stdio::piped())
@@ -69,9 +69,9 @@ fn restore(node: &Node, rules: &str) -> Result {
     Ok(())
 }
 
-/// One service with one endpoint, in the form that kube-proxy gives it in its
-/// iptables mode. `here`: the endpoint is on this node.
-fn proxy(endpoint: IpAddr, here: bool) -> String {
+/// Returns the rules that kube-proxy in iptables mode writes for one Service with one endpoint.
+/// `here` is true if the endpoint is on this node.
+fn kube_proxy_rules(endpoint: IpAddr, here: bool) -> String {
     let local = if here { "-A KUBE-EXT-L -j KUBE-SEP" } else { "-A KUBE-EXT-L -j RETURN" };
     format!(
         "*nat
@@ -90,14 +90,14 @@ fn proxy(endpoint: IpAddr, here: bool) -> String {
 -A KUBE-POSTROUTING -m mark ! --mark 0x4000/0x4000 -j RETURN
 -A KUBE-POSTROUTING -j MARK --xor-mark 0x4000
 -A KUBE-POSTROUTING -j MASQUERADE --random-fully
--A KUBE-SERVICES -d {SERVICE}/32 -p tcp -m tcp --dport 80 -j KUBE-SVC
+-A KUBE-SERVICES -d {CLUSTER_IP}/32 -p tcp -m tcp --dport 80 -j KUBE-SVC
 -A KUBE-SERVICES -m addrtype --dst-type LOCAL -j KUBE-NODEPORTS
 -A KUBE-NODEPORTS -p tcp -m tcp --dport {CLUSTER_PORT} -j KUBE-EXT
 -A KUBE-NODEPORTS -p tcp -m tcp --dport {LOCAL_PORT} -j KUBE-EXT-L
 -A KUBE-EXT -j KUBE-MARK-MASQ
 -A KUBE-EXT -j KUBE-SVC
 {local}
--A KUBE-SVC ! -s 10.32.0.0/12 -d {SERVICE}/32 -p tcp -m tcp --dport 80 -j KUBE-MARK-MASQ
+-A KUBE-SVC ! -s 10.32.0.0/12 -d {CLUSTER_IP}/32 -p tcp -m tcp --dport 80 -j KUBE-MARK-MASQ
 -A KUBE-SVC -j KUBE-SEP
 -A KUBE-SEP -s {endpoint}/32 -j KUBE-MARK-MASQ
 -A KUBE-SEP -p tcp -m tcp -j DNAT --to-destination {endpoint}:{PORT}
@@ -113,20 +113,20 @@ COMMIT
     )
 }
 
-struct Scene {
+struct Testbed {
     cluster: Cluster,
-    /// Two on the first node, one on the second; the second of them serves.
+    /// Two pods on the first node and one on the second. `pods[1]` is the server.
     pods: Vec<Pod>,
     outside: Netns,
 }
 
-impl Scene {
+impl Testbed {
     fn new(cluster: Cluster) -> Result<Self> {
         let outside = cluster.underlay();
         let pods = cluster.add_pods_on(&[1, 1, 2])?;
         serve(&pods[1].netns(), PORT)?;
         for (number, here) in [(1, true), (2, false)] {
-            restore(cluster.node(number), &proxy(pods[1].address(), here))?;
+            iptables_restore(cluster.node(number), &kube_proxy_rules(pods[1].address(), here))?;
         }
         Ok(Self { cluster, pods, outside })
     }
@@ -141,48 +141,65 @@ impl Scene {
         own.first().copied().context("no overlay address")
     }
 
-    /// Every way to the one server.
-    fn everybody_is_served(&self) -> Result {
-        let service = SocketAddr::new(SERVICE.parse()?, 80);
-        let outside: IpAddr = OUTSIDE.parse()?;
-        let [near, server, far] = [0, 1, 2].map(|at| &self.pods[at]);
+    /// Verifies every path to the Service's only endpoint.
+    fn verify_service_paths(&self) -> Result {
+        let service = SocketAddr::new(CLUSTER_IP.parse()?, 80);
+        let outside: IpAddr = OUTSIDE_IP.parse()?;
+        let [local, server, remote] = [0, 1, 2].map(|at| &self.pods[at]);
         let ((n1, one), (n2, two)) = (self.node(1), self.node(2));
 
-        // Within the cluster nobody's address changes.
+        // Source addresses are preserved within the cluster.
         let own = |pod: &Pod| Some(pod.address());
-        sees("pod to ClusterIP, same node", &near.netns(), service, own(near))?;
-        sees("pod to ClusterIP, other node", &far.netns(), service, own(far))?;
-        sees("pod to itself by ClusterIP", &server.netns(), service, None)?;
-        sees("node to ClusterIP, own pod", &n1, service, None)?;
-        // kube-proxy masquerades it, and the tunnel's device has no address to give.
-        sees("node to ClusterIP, other node's pod", &n2, service, None)?;
+        assert_source("pod to ClusterIP, same node", &local.netns(), service, own(local))?;
+        assert_source("pod to ClusterIP, other node", &remote.netns(), service, own(remote))?;
+        assert_source("pod to itself by ClusterIP", &server.netns(), service, None)?;
+        assert_source("node to ClusterIP, own pod", &n1, service, None)?;
+        // kube-proxy masquerades this connection, and the VXLAN device has no address to use for
+        // that.
+        assert_source("node to ClusterIP, other node's pod", &n2, service, None)?;
 
         let at = |ip, port| SocketAddr::new(ip, port);
-        sees("outside to NodePort", &self.outside, at(one, CLUSTER_PORT), None)?;
-        sees("outside to NodePort of the other node", &self.outside, at(two, CLUSTER_PORT), None)?;
-        sees("pod to NodePort of the other node", &near.netns(), at(two, CLUSTER_PORT), None)?;
-        sees("pod to itself by NodePort", &server.netns(), at(one, CLUSTER_PORT), None)?;
-        sees("node to its NodePort", &n1, at(one, CLUSTER_PORT), None)?;
+        assert_source("outside to NodePort", &self.outside, at(one, CLUSTER_PORT), None)?;
+        assert_source(
+            "outside to NodePort of the other node",
+            &self.outside,
+            at(two, CLUSTER_PORT),
+            None,
+        )?;
+        assert_source(
+            "pod to NodePort of the other node",
+            &local.netns(),
+            at(two, CLUSTER_PORT),
+            None,
+        )?;
+        assert_source("pod to itself by NodePort", &server.netns(), at(one, CLUSTER_PORT), None)?;
+        assert_source("node to its NodePort", &n1, at(one, CLUSTER_PORT), None)?;
 
-        // What externalTrafficPolicy: Local is for.
-        sees("outside to NodePort, Local", &self.outside, at(one, LOCAL_PORT), Some(outside))?;
-        sees("node to NodePort, Local", &n2, at(one, LOCAL_PORT), Some(two))?;
+        // `externalTrafficPolicy: Local` preserves the source address.
+        assert_source(
+            "outside to NodePort, Local",
+            &self.outside,
+            at(one, LOCAL_PORT),
+            Some(outside),
+        )?;
+        assert_source("node to NodePort, Local", &n2, at(one, LOCAL_PORT), Some(two))?;
         Ok(())
     }
 
-    /// kube-proxy leads clients to a pod that was deleted until it hears of that.
-    fn clients_of_a_deleted_endpoint_are_told(&self) -> Result {
+    /// kube-proxy keeps sending clients to a deleted pod until it learns of the deletion. They must
+    /// get an unreachable error.
+    fn verify_deleted_endpoint_unreachable(&self) -> Result {
         self.pods[1].detach()?;
-        let service = SocketAddr::new(SERVICE.parse()?, 80);
+        let service = SocketAddr::new(CLUSTER_IP.parse()?, 80);
         for client in [&self.pods[0], &self.pods[2]] {
-            let took = stream::told_unreachable(&client.netns(), service)?;
+            let took = stream::expect_unreachable(&client.netns(), service)?;
             println!("{} is told after {took:?}", client.plan.name);
         }
         Ok(())
     }
 
-    /// Nodes and pods reach each other directly, each under its own address.
-    fn nodes_and_pods(&self) -> Result {
+    /// Verifies that nodes and pods reach each other directly, with the expected source addresses.
+    fn verify_node_pod_paths(&self) -> Result {
         for number in [1, 2] {
             serve(&self.node(number).0, PORT)?;
         }
@@ -190,52 +207,64 @@ impl Scene {
             let (netns, address) = self.node(number);
             let own = self.overlay(number)?;
             let to = SocketAddr::new(self.pods[1].address(), PORT);
-            sees("node to pod", &netns, to, Some(own))?;
+            assert_source("node to pod", &netns, to, Some(own))?;
             for (at, pod) in self.pods.iter().enumerate() {
                 let to = SocketAddr::new(own, PORT);
-                sees("pod to a node's overlay address", &pod.netns(), to, Some(pod.address()))?;
+                assert_source(
+                    "pod to a node's overlay address",
+                    &pod.netns(),
+                    to,
+                    Some(pod.address()),
+                )?;
                 let to = SocketAddr::new(address, PORT);
-                // Through another node it leaves the pod network under its node's address.
+                // Traffic to another node's underlay address is masqueraded to the address of the
+                // pod's node.
                 let same = (at < 2) == (number == 1);
                 let expected = if same { pod.address() } else { self.node(other).1 };
-                sees("pod to a node", &pod.netns(), to, Some(expected))?;
+                assert_source("pod to a node", &pod.netns(), to, Some(expected))?;
             }
         }
         Ok(())
     }
 }
 
-/// A second interface in the nodes' own network, as macvlan gives it, by which a pod does not reach
-/// its node. What the node sends it in the name of others must come from the pod network.
+/// The pod has a second interface in the node network, as with macvlan, through which it cannot
+/// reach its own node. Traffic that the node masqueraded must therefore have a source in the pod
+/// CIDR.
 #[test]
 fn a_pod_with_an_interface_in_the_nodes_network_is_served() -> Result {
-    let scene = Scene::new(Cluster::builder().nodes(2).start()?)?;
-    let server = scene.pods[1].netns();
+    let testbed = Testbed::new(Cluster::builder().nodes(2).start()?)?;
+    let server = testbed.pods[1].netns();
     let batch = "link add net1 type bridge\nlink set net1 up\naddr add 172.31.117.99/24 dev net1\n";
     server.ip(batch)?;
-    let ((netns, node), own) = (scene.node(1), Some(scene.overlay(1)?));
-    let service = SocketAddr::new(SERVICE.parse()?, 80);
-    sees("outside to NodePort", &scene.outside, SocketAddr::new(node, CLUSTER_PORT), own)?;
-    sees("pod to itself by ClusterIP", &server, service, own)?;
-    sees("node to ClusterIP", &netns, service, own)
+    let ((netns, node), own) = (testbed.node(1), Some(testbed.overlay(1)?));
+    let service = SocketAddr::new(CLUSTER_IP.parse()?, 80);
+    assert_source(
+        "outside to NodePort",
+        &testbed.outside,
+        SocketAddr::new(node, CLUSTER_PORT),
+        own,
+    )?;
+    assert_source("pod to itself by ClusterIP", &server, service, own)?;
+    assert_source("node to ClusterIP", &netns, service, own)
 }
 
-fn drops(node: &Node) -> Result<bool> {
+fn has_drop_policy(node: &Node) -> Result<bool> {
     Ok(node.exec(&["iptables-nft", "-S", "FORWARD"])?.contains("-P FORWARD DROP"))
 }
 
 #[test]
 fn services_of_kube_proxy() -> Result {
     let cluster = Cluster::builder().nodes(2).node_env(1, "EXPOSE_IP", "10.32.0.77").start()?;
-    let scene = Scene::new(cluster)?;
-    ensure!(scene.overlay(1)? == "10.32.0.77".parse::<IpAddr>()?, "EXPOSE_IP");
-    scene.everybody_is_served()?;
-    scene.nodes_and_pods()?;
-    scene.clients_of_a_deleted_endpoint_are_told()
+    let testbed = Testbed::new(cluster)?;
+    ensure!(testbed.overlay(1)? == "10.32.0.77".parse::<IpAddr>()?, "EXPOSE_IP");
+    testbed.verify_service_paths()?;
+    testbed.verify_node_pod_paths()?;
+    testbed.verify_deleted_endpoint_unreachable()
 }
 
 #[test]
-fn a_forward_chain_that_drops_lets_pods_through() -> Result {
+fn pod_traffic_passes_a_forward_chain_with_a_drop_policy() -> Result {
     let mut cluster = Cluster::builder().nodes(2).stopped().start()?;
     for node in cluster.nodes() {
         node.exec(&["iptables-nft", "-P", "FORWARD", "DROP"])?;
@@ -244,23 +273,23 @@ fn a_forward_chain_that_drops_lets_pods_through() -> Result {
         cluster.node_mut(number).start()?;
     }
     cluster.wait_ready()?;
-    let scene = Scene::new(cluster)?;
-    scene.everybody_is_served()?;
-    scene.nodes_and_pods()?;
-    for node in scene.cluster.nodes() {
-        ensure!(drops(node)?, "the policy is not ours to change");
-        let told: Vec<_> = node.status()?.conditions.into_iter().map(|c| c.reason).collect();
-        ensure!(!told.contains(&Reason::ForwardDrop), "{told:?}");
-        // A rule of somebody who flushes is not the last word, either.
+    let testbed = Testbed::new(cluster)?;
+    testbed.verify_service_paths()?;
+    testbed.verify_node_pod_paths()?;
+    for node in testbed.cluster.nodes() {
+        ensure!(has_drop_policy(node)?, "the policy is not ours to change");
+        let reasons: Vec<_> = node.status()?.conditions.into_iter().map(|c| c.reason).collect();
+        ensure!(!reasons.contains(&Reason::ForwardDrop), "{reasons:?}");
+        // The agent also restores its rules after other software flushes the chain.
         node.exec(&["iptables-nft", "-F", "FORWARD"])?;
     }
-    let (from, to) = (&scene.pods[0], scene.pods[2].address());
-    from.wait_ping(to, PATIENCE)?;
+    let (from, to) = (&testbed.pods[0], testbed.pods[2].address());
+    from.wait_ping(to, WAIT_TIMEOUT)?;
     Ok(())
 }
 
 #[test]
-fn told_to_keep_off_it_names_what_drops() -> Result {
+fn with_forward_accept_off_a_drop_policy_is_reported() -> Result {
     let mut cluster = Cluster::builder().nodes(2).env("FORWARD_ACCEPT", "off").stopped().start()?;
     cluster.node(1).exec(&["iptables-nft", "-P", "FORWARD", "DROP"])?;
     for number in [1, 2] {
@@ -269,7 +298,7 @@ fn told_to_keep_off_it_names_what_drops() -> Result {
     cluster.wait_ready()?;
     let node = cluster.node(1);
     let mut hint = String::new();
-    wait_until("the condition", PATIENCE, || {
+    wait_until("the condition", WAIT_TIMEOUT, || {
         let found = node.status()?.conditions.into_iter().find(|c| c.reason == Reason::ForwardDrop);
         hint = found.map(|c| c.hint).unwrap_or_default();
         Ok(!hint.is_empty())
@@ -278,8 +307,8 @@ fn told_to_keep_off_it_names_what_drops() -> Result {
     ensure!(rules.trim() == "-P FORWARD DROP", "{rules}");
     let pods = cluster.add_pods(1)?;
     ensure!(pods[0].ping(pods[1].address())?.is_none(), "it drops");
-    // What the condition says to type helps.
+    // The command in the hint fixes the problem.
     node.exec(&["sh", "-c", &hint.replace("iptables", "iptables-nft")])?;
-    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
     Ok(())
 }

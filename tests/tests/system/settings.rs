@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::ensure;
 use weft_proto::api::{Health, Reason};
 use weft_tests::cluster::KEY;
-use weft_tests::conditions::{SOON, wait_condition, wait_no_condition};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result, wait_until};
 
 const COMMENT: &str = "# production key";
@@ -23,7 +23,7 @@ fn agent_config(node: &Node, env: &[(&str, &str)]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn line<'a>(text: &'a str, name: &str) -> &'a str {
+fn line_for<'a>(text: &'a str, name: &str) -> &'a str {
     text.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or_default()
 }
 
@@ -32,7 +32,7 @@ fn a_misspelled_variable_is_named_in_the_log_in_status_and_by_agent_config() -> 
     const WARNING: &str = "ENCRYPTON is unknown and ignored; did you mean ENCRYPTION?";
     let cluster = Cluster::builder().nodes(1).env("ENCRYPTON", "require").start()?;
     let node = cluster.node(1);
-    node.wait_log(&["WARN", WARNING], SOON)?;
+    node.wait_log(&["WARN", WARNING], CONDITION_TIMEOUT)?;
     let condition = wait_condition(node, &Reason::UnknownVariable)?;
     ensure!(condition.message.contains(WARNING), "{condition:?}");
     assert_eq!(node.status()?.health, Health::Degraded);
@@ -44,8 +44,8 @@ fn a_misspelled_variable_is_named_in_the_log_in_status_and_by_agent_config() -> 
 fn agent_config_shows_the_running_agent_unless_the_caller_sets_something_else() -> Result {
     let mut cluster = Cluster::builder().nodes(1).env("MTU", "1400").start()?;
     let node = cluster.node(1);
-    wait_until("the key's fingerprint", SOON, || {
-        Ok(line(&agent_config(node, &[])?, "PASSWORD").contains("fingerprint"))
+    wait_until("the key's fingerprint", CONDITION_TIMEOUT, || {
+        Ok(line_for(&agent_config(node, &[])?, "PASSWORD").contains("fingerprint"))
     })?;
     for (env, mtu) in [
         (("HOSTNAME", "shell"), "1400"),
@@ -55,14 +55,15 @@ fn agent_config_shows_the_running_agent_unless_the_caller_sets_something_else() 
         (("WEFT_MTU", "1300"), "auto"),
     ] {
         let text = agent_config(node, &[env])?;
-        ensure!(line(&text, "MTU").contains(mtu), "{env:?}: {text}");
+        ensure!(line_for(&text, "MTU").contains(mtu), "{env:?}: {text}");
     }
     cluster.node_mut(1).terminate()?;
-    ensure!(line(&agent_config(cluster.node(1), &[])?, "MTU").contains("auto"));
+    ensure!(line_for(&agent_config(cluster.node(1), &[])?, "MTU").contains("auto"));
     Ok(())
 }
 
-/// A node whose only line is the comment signs with it, as the first version of weft does.
+/// A node whose key file contains only the comment uses it as its key, as the first version of weft
+/// does.
 #[test]
 fn a_comment_above_the_key_admits_members_only_and_is_reported_until_it_is_gone() -> Result {
     let builder = Cluster::builder().peers(1).env("PASSWORD", COMMENT);
@@ -88,7 +89,7 @@ fn a_comment_above_the_key_admits_members_only_and_is_reported_until_it_is_gone(
     cluster.node_mut(3).start()?;
     wait_condition(cluster.node(3), &Reason::RefusedByPeer)?;
     let node = cluster.node(1);
-    wait_until("node 2 to connect, and no other", SOON, || {
+    wait_until("node 2 to connect, and no other", CONDITION_TIMEOUT, || {
         let members = node.status()?.mesh.members;
         let alive = members.iter().filter(|member| member.is_alive() && member.name != "n1");
         Ok(alive.map(|member| member.name.as_str()).eq(["n2"]))

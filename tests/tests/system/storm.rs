@@ -1,6 +1,5 @@
-//! Five thousand Nodes with a pod each in the API server, and a few real agents: what each of
-//! them asks of it at its start, at rest, for the first policies, when connections break, and
-//! after an outage.
+//! API server load with 5,000 Nodes, one pod each, and a few real agents. Counts their requests at
+//! startup, when idle, for the first policies, after broken connections and after an outage.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -11,27 +10,27 @@ use weft_tests::apiserver::{ApiServer, Counts, Verb, objects};
 use weft_tests::conditions::wait_api;
 use weft_tests::{Cluster, Result, wait_until};
 
-const OTHERS: usize = 5_000;
-/// More than vote: the others list no Nodes.
+const OTHER_NODES: usize = 5_000;
+/// More than the number of voters, because non-voters must not list Nodes.
 const AGENTS: usize = 7;
-/// Of five nodes and more.
+/// Number of voters in a cluster of five or more nodes.
 const VOTERS: u64 = 5;
-/// Of Nodes, in a list.
-const PAGE: u64 = 500;
-/// Requests of one agent that come again and again: Node, Secret, ConfigMap.
-const ROUND: u64 = 3;
-const LONG: Duration = Duration::from_secs(120);
+/// Number of objects per page of a list.
+const LIST_PAGE_SIZE: u64 = 500;
+/// Requests in one polling round of an agent: Node, Secret and ConfigMap.
+const REQUESTS_PER_ROUND: u64 = 3;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn watching(api: &ApiServer) -> usize {
+fn total_watches(api: &ApiServer) -> usize {
     api.open_watches().values().sum()
 }
 
-fn watching_one(api: &ApiServer, resource: &str) -> usize {
+fn watches_of(api: &ApiServer, resource: &str) -> usize {
     api.open_watches().get(resource).copied().unwrap_or(0)
 }
 
-/// One Node with a pod.
-fn put_other(api: &ApiServer, number: usize) -> Result {
+/// Creates one Node with a pod.
+fn put_node_with_pod(api: &ApiServer, number: usize) -> Result {
     let name = format!("other-{number}");
     api.put(&objects::large_node(&name, "192.0.2.1".parse()?, 10))?;
     let address = IpAddr::from(Ipv4Addr::from(0x0a21_0000 + u32::try_from(number)?));
@@ -39,42 +38,48 @@ fn put_other(api: &ApiServer, number: usize) -> Result {
     Ok(())
 }
 
-/// What one list of all pods is at most, by each agent, beside that of its own ones.
-fn ensure_pods(news: &Counts) -> Result {
-    let most = AGENTS as u64 * ((OTHERS as u64).div_ceil(PAGE) + 1);
-    ensure!(news.of(Verb::List, "pods").requests <= most, "each lists pods once:\n{news}");
+/// Checks that each agent listed all pods at most once, in addition to listing its own pods.
+fn ensure_pods_listed_once(delta: &Counts) -> Result {
+    let limit = AGENTS as u64 * ((OTHER_NODES as u64).div_ceil(LIST_PAGE_SIZE) + 1);
+    ensure!(delta.of(Verb::List, "pods").requests <= limit, "each lists pods once:\n{delta}");
     Ok(())
 }
 
-/// The first policies, none of which speaks of Nodes: each agent wants to know all pods.
-fn first_policies(cluster: &Cluster) -> Result {
+/// Creates the first policies, none of which refers to Nodes. Each agent then needs to know all
+/// pods.
+fn apply_first_policies(cluster: &Cluster) -> Result {
     let api = cluster.api()?;
     let before = api.counts();
-    let nobody = json!([{"namespaces": {"matchLabels": {"ns": "nobody"}}}]);
+    let no_peers = json!([{"namespaces": {"matchLabels": {"ns": "nobody"}}}]);
     let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
-        "ingress": [{"action": "Deny", "from": nobody}]});
+        "ingress": [{"action": "Deny", "from": no_peers}]});
     api.put(&objects::cluster_network_policy("all", spec))?;
     api.put(&objects::network_policy("default", "closed", json!({"podSelector": {}})))?;
-    wait_until("all pods to be watched", LONG, || Ok(watching_one(api, "pods") >= 2 * AGENTS))?;
-    let news = api.counts().since(&before);
-    println!("the first policies, {OTHERS} pods:\n{news}");
-    ensure_pods(&news)
+    wait_until("all pods to be watched", WAIT_TIMEOUT, || {
+        Ok(watches_of(api, "pods") >= 2 * AGENTS)
+    })?;
+    let delta = api.counts().since(&before);
+    println!("the first policies, {OTHER_NODES} pods:\n{delta}");
+    ensure_pods_listed_once(&delta)
 }
 
-/// One list of all Nodes: pages, of metadata only.
-fn ensure_lists(news: &Counts, lists: u64) -> Result {
-    let nodes = (OTHERS + AGENTS) as u64;
-    let seen = news.of(Verb::List, "nodes");
-    ensure!(seen.requests <= lists * nodes.div_ceil(PAGE), "{lists} lists at most:\n{news}");
-    ensure!(seen.bytes <= lists * nodes * 1024, "metadata only:\n{news}");
+/// Checks that all Nodes were listed at most `lists` times, paginated and as metadata only.
+fn ensure_node_lists(delta: &Counts, lists: u64) -> Result {
+    let nodes = (OTHER_NODES + AGENTS) as u64;
+    let seen = delta.of(Verb::List, "nodes");
+    ensure!(
+        seen.requests <= lists * nodes.div_ceil(LIST_PAGE_SIZE),
+        "{lists} lists at most:\n{delta}"
+    );
+    ensure!(seen.bytes <= lists * nodes * 1024, "metadata only:\n{delta}");
     Ok(())
 }
 
 #[test]
-fn five_thousand_nodes_and_no_storm() -> Result {
+fn five_thousand_nodes_cause_no_request_storm() -> Result {
     let mut cluster = Cluster::builder().nodes(AGENTS).kubernetes().stopped().start()?;
-    for number in 0..OTHERS {
-        put_other(cluster.api()?, number)?;
+    for number in 0..OTHER_NODES {
+        put_node_with_pod(cluster.api()?, number)?;
     }
 
     let before = cluster.api()?.counts();
@@ -82,71 +87,73 @@ fn five_thousand_nodes_and_no_storm() -> Result {
         cluster.node_mut(number).start()?;
     }
     cluster.wait_ready()?;
-    wait_until("voters to watch Nodes", LONG, || {
-        Ok(watching_one(cluster.api()?, "nodes") as u64 >= VOTERS)
+    wait_until("voters to watch Nodes", WAIT_TIMEOUT, || {
+        Ok(watches_of(cluster.api()?, "nodes") as u64 >= VOTERS)
     })?;
-    let news = cluster.api()?.counts().since(&before);
-    println!("{AGENTS} agents start, {} Nodes:\n{news}", OTHERS + AGENTS);
-    // Every voter, and whoever founds the cluster.
-    ensure_lists(&news, VOTERS + 1)?;
-    let pods = news.of(Verb::List, "pods");
+    let delta = cluster.api()?.counts().since(&before);
+    println!("{AGENTS} agents start, {} Nodes:\n{delta}", OTHER_NODES + AGENTS);
+    // One list for each voter, and one for the bootstrap node.
+    ensure_node_lists(&delta, VOTERS + 1)?;
+    let pods = delta.of(Verb::List, "pods");
     ensure!(pods.bytes <= pods.requests * 1024, "each lists its own pods, of which it has none");
 
-    // At rest: no lists, a few small requests.
-    let rounds = 3 * ROUND * AGENTS as u64;
+    // When idle, the agents send no lists and only a few small requests.
+    let rounds = 3 * REQUESTS_PER_ROUND * AGENTS as u64;
     let before = cluster.api()?.counts();
-    wait_until("some rounds", LONG, || {
-        let news = cluster.api()?.counts().since(&before);
-        Ok(news.of(Verb::Get, "secrets").requests * ROUND >= rounds)
+    wait_until("some rounds", WAIT_TIMEOUT, || {
+        let delta = cluster.api()?.counts().since(&before);
+        Ok(delta.of(Verb::Get, "secrets").requests * REQUESTS_PER_ROUND >= rounds)
     })?;
-    let news = cluster.api()?.counts().since(&before);
-    println!("three rounds at rest:\n{news}");
-    ensure!(news.of(Verb::List, "nodes").requests == 0, "nobody lists:\n{news}");
-    let total = news.total();
-    ensure!(total.requests <= 2 * rounds, "a round is {ROUND} requests:\n{news}");
-    // Its own Node, without the list of others', is the largest of them.
-    ensure!(total.bytes <= total.requests * 8192, "small answers:\n{news}");
+    let delta = cluster.api()?.counts().since(&before);
+    println!("three rounds at rest:\n{delta}");
+    ensure!(delta.of(Verb::List, "nodes").requests == 0, "nobody lists:\n{delta}");
+    let total = delta.total();
+    ensure!(total.requests <= 2 * rounds, "a round is {REQUESTS_PER_ROUND} requests:\n{delta}");
+    // The largest response is the agent's own Node.
+    ensure!(total.bytes <= total.requests * 8192, "small answers:\n{delta}");
 
-    first_policies(&cluster)?;
+    apply_first_policies(&cluster)?;
 
-    // Connections break: watches go on where they were.
+    // After connections break, the watches resume from their last resource version.
     let before = cluster.api()?.counts();
-    let watched = watching(cluster.api()?);
-    cluster.api()?.cut_watches();
-    wait_until("watches again", LONG, || {
+    let watched = total_watches(cluster.api()?);
+    cluster.api()?.close_watches();
+    wait_until("watches again", WAIT_TIMEOUT, || {
         let again = cluster.api()?.counts().since(&before).of(Verb::Watch, "nodes");
-        Ok(again.requests >= VOTERS && watching(cluster.api()?) >= watched)
+        Ok(again.requests >= VOTERS && total_watches(cluster.api()?) >= watched)
     })?;
-    let news = cluster.api()?.counts().since(&before);
-    println!("connections broke:\n{news}");
-    ensure!(lists(&news) == 0, "watches are resumed:\n{news}");
-    let nodes = watching_one(cluster.api()?, "nodes") as u64;
+    let delta = cluster.api()?.counts().since(&before);
+    println!("connections broke:\n{delta}");
+    ensure!(count_lists(&delta) == 0, "watches are resumed:\n{delta}");
+    let nodes = watches_of(cluster.api()?, "nodes") as u64;
     ensure!(nodes <= VOTERS, "{nodes} agents watch Nodes, and no policy speaks of them");
 
-    // An outage that everybody remembers well enough.
-    let before = outage(&mut cluster, watched, false)?;
-    let news = cluster.api()?.counts().since(&before);
-    println!("after an outage:\n{news}");
-    ensure!(lists(&news) == 0, "watches are resumed:\n{news}");
+    // After a short outage, the watches can resume.
+    let before = simulate_outage(&mut cluster, watched, false)?;
+    let delta = cluster.api()?.counts().since(&before);
+    println!("after an outage:\n{delta}");
+    ensure!(count_lists(&delta) == 0, "watches are resumed:\n{delta}");
 
-    // And one so long that nobody can go on where he was.
-    let before = outage(&mut cluster, watched, true)?;
-    let news = cluster.api()?.counts().since(&before);
-    println!("after a long outage:\n{news}");
-    ensure_pods(&news)?;
-    ensure_lists(&news, VOTERS)
+    // After a long outage, their resource versions have been compacted, so the agents must relist.
+    let before = simulate_outage(&mut cluster, watched, true)?;
+    let delta = cluster.api()?.counts().since(&before);
+    println!("after a long outage:\n{delta}");
+    ensure_pods_listed_once(&delta)?;
+    ensure_node_lists(&delta, VOTERS)
 }
 
-/// Lists of anything but the one name by which each watch learns the server's version.
-fn lists(news: &Counts) -> u64 {
+/// Counts list requests, except the single-name lists with which each watch gets the server's
+/// version.
+fn count_lists(delta: &Counts) -> u64 {
     ["nodes", "pods", "networkpolicies.networking.k8s.io"]
-        .map(|resource| news.of(Verb::List, resource).requests)
+        .map(|resource| delta.of(Verb::List, resource).requests)
         .iter()
         .sum()
 }
 
-/// The server goes, all agents notice, it comes back; counts at its return.
-fn outage(cluster: &mut Cluster, watched: usize, long: bool) -> Result<Counts> {
+/// Stops the API server until all agents notice, then resumes it. Returns the request counts at the
+/// moment it resumes.
+fn simulate_outage(cluster: &mut Cluster, watched: usize, long: bool) -> Result<Counts> {
     cluster.api()?.stop()?;
     for node in cluster.nodes() {
         wait_api(node, false)?;
@@ -159,6 +166,8 @@ fn outage(cluster: &mut Cluster, watched: usize, long: bool) -> Result<Counts> {
     for node in cluster.nodes() {
         wait_api(node, true)?;
     }
-    wait_until("the watches to be back", LONG, || Ok(watching(cluster.api()?) >= watched))?;
+    wait_until("the watches to be back", WAIT_TIMEOUT, || {
+        Ok(total_watches(cluster.api()?) >= watched)
+    })?;
     Ok(before)
 }

@@ -1,4 +1,5 @@
-//! Moving in where another network is: its pods keep their connections, and become weft's.
+//! Migration from another CNI plugin: its pods keep their connections and are managed by weft
+//! afterward.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,28 +7,28 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use weft_lab::old_network::CACHE;
+use weft_lab::previous_cni::CACHE_DIR_NAME;
 use weft_lab::{http, weaver};
 use weft_proto::api::{Condition, Health, Reason};
-use weft_tests::old_network::{self, Old, OldNetwork, OldPod};
 use weft_tests::pinger::Pinger;
-use weft_tests::stream::Steady;
-use weft_tests::{Cluster, PATIENCE, wait_until};
+use weft_tests::previous_cni::{self, OldPod, PreviousCni, PreviousCniSetup};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Cluster, WAIT_TIMEOUT, wait_until};
 
-/// The chain of flannel's agent for what leaves the pod network.
-const RULES: &str = "FLANNEL-POSTRTG";
+/// The iptables chain in which flanneld masquerades egress traffic.
+const FLANNEL_NAT_CHAIN: &str = "FLANNEL-POSTRTG";
 
-/// Between two pings, and two words of a connection. Tests run side by side: thirty pairs at ten milliseconds
-/// take a whole processor.
-const PERIOD: Duration = Duration::from_millis(50);
-/// A pause is some milliseconds, or half a second with Weave Net; on a busy machine it may be longer. What
-/// lasts longer than this does not end by itself.
-const PAUSE: Duration = Duration::from_secs(5);
+/// Interval between pings, and between writes on a connection. Tests run in parallel, and thirty
+/// pairs at 10 ms would use a whole CPU.
+const SEND_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest acceptable outage. An outage normally lasts a few milliseconds, or half a second with
+/// Weave Net, and longer on a busy machine. One that exceeds this limit is permanent.
+const MAX_OUTAGE: Duration = Duration::from_secs(5);
 
-/// From one pod to another, all the time: a connection, and pings.
+/// Continuous traffic from one pod to another: a TCP connection and pings.
 pub(crate) struct Traffic {
     what: String,
-    stream: Steady,
+    stream: SteadyStream,
     pings: Pinger,
 }
 
@@ -36,23 +37,24 @@ impl Traffic {
         let at = SocketAddr::new(to.address, 0);
         Ok(Self {
             what: format!("{} to {}", from.plan.name, to.plan.name),
-            stream: Steady::start_every(PERIOD, &from.netns(), &to.netns(), at)?,
-            pings: Pinger::start_in(&from.netns(), to.address, PERIOD)?,
+            stream: SteadyStream::start_every(SEND_INTERVAL, &from.netns(), &to.netns(), at)?,
+            pings: Pinger::start_in(&from.netns(), to.address, SEND_INTERVAL)?,
         })
     }
 
-    /// No connection may break, and no pair may stay apart. The longest pause.
+    /// Stops the traffic and returns the longest outage. Fails if the connection broke or an outage
+    /// reached `MAX_OUTAGE`.
     fn stop(self) -> Result<Duration> {
         let pings = self.pings.stop()?;
         self.stream.stop().with_context(|| self.what.clone())?;
-        let pause = PERIOD * pings.longest_gap() as u32;
-        ensure!(pause < PAUSE, "{}: no ping was answered for {pause:?}", self.what);
-        Ok(pause)
+        let outage = SEND_INTERVAL * pings.longest_gap() as u32;
+        ensure!(outage < MAX_OUTAGE, "{}: no ping was answered for {outage:?}", self.what);
+        Ok(outage)
     }
 }
 
-/// From each pod to each other one.
-pub(crate) fn everywhere(pods: &[OldPod]) -> Result<Vec<Traffic>> {
+/// Starts traffic from each pod to every other pod.
+pub(crate) fn start_all_pairs(pods: &[OldPod]) -> Result<Vec<Traffic>> {
     let pairs = pods.iter().flat_map(|from| pods.iter().map(move |to| (from, to)));
     pairs
         .filter(|(from, to)| from.address != to.address)
@@ -60,14 +62,14 @@ pub(crate) fn everywhere(pods: &[OldPod]) -> Result<Vec<Traffic>> {
         .collect()
 }
 
-pub(crate) fn stop(traffic: Vec<Traffic>) -> Result<()> {
+pub(crate) fn stop_traffic(traffic: Vec<Traffic>) -> Result<()> {
     let (mut longest, mut broken) = (Duration::ZERO, Vec::new());
-    // All at once: each waits a second for what may still arrive.
-    let ends: Vec<_> =
+    // Stop all pairs in parallel, because each waits a second for packets in flight.
+    let threads: Vec<_> =
         traffic.into_iter().map(|pair| std::thread::spawn(move || pair.stop())).collect();
-    for end in ends {
-        match end.join().map_err(|_| anyhow!("it panicked"))? {
-            Ok(pause) => longest = longest.max(pause),
+    for thread in threads {
+        match thread.join().map_err(|_| anyhow!("it panicked"))? {
+            Ok(outage) => longest = longest.max(outage),
             Err(error) => broken.push(error),
         }
     }
@@ -76,20 +78,25 @@ pub(crate) fn stop(traffic: Vec<Traffic>) -> Result<()> {
     Ok(())
 }
 
-/// Pods that are still wired by the old network.
-pub(crate) fn pods_left(cluster: &Cluster, old: &Old, number: usize) -> Result<usize> {
-    old.network.pods_left(&cluster.node(number).spec().netns)
+/// Returns the number of the node's pods that are still attached to the previous CNI plugin's
+/// network.
+pub(crate) fn unmigrated_pods(
+    cluster: &Cluster,
+    old: &PreviousCniSetup,
+    number: usize,
+) -> Result<usize> {
+    old.network.count_unmigrated_pods(&cluster.node(number).spec().netns)
 }
 
-fn set(cluster: &mut Cluster, number: usize, wish: &str) {
-    cluster.node_mut(number).spec_mut().env.push(("TAKEOVER".to_owned(), wish.to_owned()));
+fn set_takeover(cluster: &mut Cluster, number: usize, mode: &str) {
+    cluster.node_mut(number).spec_mut().env.push(("TAKEOVER".to_owned(), mode.to_owned()));
 }
 
-/// Three nodes with two pods each, all taken over.
-fn taken_over(network: OldNetwork) -> Result<(Cluster, Old)> {
+/// Starts three nodes with two pods each, and migrates them all.
+fn start_migrated_cluster(network: PreviousCni) -> Result<(Cluster, PreviousCniSetup)> {
     let cluster = Cluster::builder().range(network.range()).env("TAKEOVER", "on").stopped();
     let mut cluster = cluster.start()?;
-    let old = old_network::wire(&mut cluster, network, 2)?;
+    let old = previous_cni::set_up(&mut cluster, network, 2)?;
     for number in 1..=3 {
         cluster.node_mut(number).start()?;
     }
@@ -99,40 +106,41 @@ fn taken_over(network: OldNetwork) -> Result<(Cluster, Old)> {
 }
 
 #[test]
-fn pods_of_flannel_change_over_node_by_node_and_notice_nothing() -> Result<()> {
-    node_by_node(OldNetwork::Flannel)
+fn flannel_pods_migrate_node_by_node_without_disruption() -> Result<()> {
+    migrate_node_by_node(PreviousCni::Flannel)
 }
 
 #[test]
-fn pods_of_weave_net_change_over_node_by_node_and_notice_nothing() -> Result<()> {
-    node_by_node(OldNetwork::Weave)
+fn weave_net_pods_migrate_node_by_node_without_disruption() -> Result<()> {
+    migrate_node_by_node(PreviousCni::Weave)
 }
 
 #[test]
-fn pods_with_both_families_change_over_node_by_node_and_notice_nothing() -> Result<()> {
-    node_by_node(OldNetwork::FlannelDualStack)
+fn dual_stack_pods_migrate_node_by_node_without_disruption() -> Result<()> {
+    migrate_node_by_node(PreviousCni::FlannelDualStack)
 }
 
 #[test]
-fn pods_of_canal_change_over_node_by_node_and_notice_nothing() -> Result<()> {
-    node_by_node(OldNetwork::Canal)
+fn canal_pods_migrate_node_by_node_without_disruption() -> Result<()> {
+    migrate_node_by_node(PreviousCni::Canal)
 }
 
-fn node_by_node(network: OldNetwork) -> Result<()> {
+fn migrate_node_by_node(network: PreviousCni) -> Result<()> {
     let cluster = Cluster::builder().range(network.range()).env("TAKEOVER", "on").stopped();
     let mut cluster = cluster.start()?;
-    let old = old_network::wire(&mut cluster, network, 2)?;
+    let old = previous_cni::set_up(&mut cluster, network, 2)?;
     let pods = &old.pods;
-    if network == OldNetwork::Flannel {
-        // A rule of its agent's, which is of use until all have changed.
+    if network == PreviousCni::Flannel {
+        // flanneld's masquerade rule, which is needed until all nodes have migrated.
         let (node, range) = (cluster.node(1), network.range());
-        node.exec(&["iptables-nft", "-t", "nat", "-N", RULES])?;
-        let hide = ["-A", RULES, "-s", range, "!", "-d", range, "-j", "MASQUERADE"];
-        node.exec(&[&["iptables-nft", "-t", "nat"], &hide[..]].concat())?;
+        node.exec(&["iptables-nft", "-t", "nat", "-N", FLANNEL_NAT_CHAIN])?;
+        let masquerade =
+            ["-A", FLANNEL_NAT_CHAIN, "-s", range, "!", "-d", range, "-j", "MASQUERADE"];
+        node.exec(&[&["iptables-nft", "-t", "nat"], &masquerade[..]].concat())?;
     }
-    let before: Vec<String> = pods.iter().map(OldPod::inside).collect::<Result<_>>()?;
-    let traffic = everywhere(pods)?;
-    // Two can found the cluster. The third still has its old network for a while.
+    let before: Vec<String> = pods.iter().map(OldPod::network_state).collect::<Result<_>>()?;
+    let traffic = start_all_pairs(pods)?;
+    // Two nodes can bootstrap the cluster. The third stays on the previous CNI plugin for a while.
     for number in 1..=2 {
         cluster.node_mut(number).start()?;
     }
@@ -143,39 +151,41 @@ fn node_by_node(network: OldNetwork) -> Result<()> {
     cluster.wait_one_ledger()?;
     for number in 1..=3 {
         assert_eq!(
-            (pods_left(&cluster, &old, number)?, cluster.node(number).veths()?.len()),
+            (unmigrated_pods(&cluster, &old, number)?, cluster.node(number).veths()?.len()),
             (0, 2)
         );
     }
-    // Whatever they remember of the old network is not needed.
+    // The pods must not depend on neighbor entries from before the migration.
     for pod in pods {
         pod.netns().exec(&["ip", "neigh", "flush", "all"])?;
     }
     std::thread::sleep(Duration::from_secs(1));
-    stop(traffic)?;
-    let after: Vec<String> = pods.iter().map(OldPod::inside).collect::<Result<_>>()?;
+    stop_traffic(traffic)?;
+    let after: Vec<String> = pods.iter().map(OldPod::network_state).collect::<Result<_>>()?;
     assert_eq!(before, after);
-    // New pods are weft's, and reach the others.
+    // New pods are attached by weft and reach the migrated ones.
     let new = cluster.add_pods(1)?;
     for new in &new {
         for old in pods {
-            new.wait_ping(old.address, PATIENCE)?;
+            new.wait_ping(old.address, WAIT_TIMEOUT)?;
         }
     }
-    // A pod that the old plugin has made all the same becomes weft's as well.
-    let late = old_network::add_pod(&cluster, network, 1, 77)?;
-    wait_until("the late pod is taken over", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
-    new[2].wait_ping(late.address, PATIENCE)?;
-    if network == OldNetwork::Flannel {
-        weft_comes_first(&cluster)?;
+    // A pod that the previous plugin attaches after the migration is migrated too.
+    let late = previous_cni::add_pod(&cluster, network, 1, 77)?;
+    wait_until("the late pod is taken over", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
+    })?;
+    new[2].wait_ping(late.address, WAIT_TIMEOUT)?;
+    if network == PreviousCni::Flannel {
+        assert_weft_conflist_first(&cluster)?;
     }
-    wait_until("the node is well, with a note", PATIENCE, || {
+    wait_until("the node is well, with a note", WAIT_TIMEOUT, || {
         let status = cluster.node(1).status()?;
         let old = status.conditions.iter().any(|it| it.reason == Reason::OldNetwork);
         ensure!(status.health == Health::Ok, "{:?}", status.conditions);
         Ok(old)
     })?;
-    // The plugin checks and ends pods that the old one has made.
+    // weft's plugin handles CHECK and DEL for pods that the previous plugin attached.
     let shim = cluster.node(1).shim();
     shim.pod("CHECK", &pods[0].plan)?.ok("CHECK of an old pod")?;
     pods[0].netns().exec(&["ip", "-4", "addr", "flush", "dev", "eth0"])?;
@@ -183,16 +193,17 @@ fn node_by_node(network: OldNetwork) -> Result<()> {
     ensure!(broken.contains("has lost address"), "{broken}");
     shim.pod("DEL", &pods[0].plan)?.ok("DEL of an old pod")?;
     let left =
-        wait_until("its device is gone", PATIENCE, || Ok(cluster.node(1).veths()?.len() == 3));
+        wait_until("its device is gone", WAIT_TIMEOUT, || Ok(cluster.node(1).veths()?.len() == 3));
     left?;
-    if network == OldNetwork::Flannel {
-        an_address_of_two_is_named(&cluster, &old, new[0].address())?;
+    if network == PreviousCni::Flannel {
+        assert_duplicate_address_reported(&cluster, &old, new[0].address())?;
     }
     Ok(())
 }
 
-/// The old agent writes its configuration at each start, and runtimes take the first file.
-fn weft_comes_first(cluster: &Cluster) -> Result<()> {
+/// Verifies that weft's conflist stays first. flannel rewrites its configuration at each start, and
+/// runtimes use the first file.
+fn assert_weft_conflist_first(cluster: &Cluster) -> Result<()> {
     let conf = cluster.node(1).spec().conf_dir();
     fs::write(conf.join("10-flannel.conflist"), "{}")?;
     let files = fs::read_dir(&conf)?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
@@ -201,200 +212,212 @@ fn weft_comes_first(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// An old plugin does not know which addresses weft has given to pods.
-fn an_address_of_two_is_named(cluster: &Cluster, old: &Old, taken: IpAddr) -> Result<()> {
+/// Verifies that a duplicate address is reported. The previous plugin does not know which addresses
+/// weft has leased.
+fn assert_duplicate_address_reported(
+    cluster: &Cluster,
+    old: &PreviousCniSetup,
+    taken: IpAddr,
+) -> Result<()> {
     let IpAddr::V4(taken) = taken else { bail!("no IPv4") };
-    let clash = old_network::add_pod(cluster, old.network, 1, usize::from(taken.octets()[3]))?;
-    old_network::add_pod(cluster, old.network, 1, 78)?;
-    wait_until("one pod is taken over, and the other named", PATIENCE, || {
+    let clash = previous_cni::add_pod(cluster, old.network, 1, usize::from(taken.octets()[3]))?;
+    previous_cni::add_pod(cluster, old.network, 1, 78)?;
+    wait_until("one pod is taken over, and the other named", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         let named = conditions.iter().any(|it| it.message.contains(&clash.plan.name));
         ensure!(named, "{conditions:?}");
-        Ok(pods_left(cluster, old, 1)? == 1)
+        Ok(unmigrated_pods(cluster, old, 1)? == 1)
     })
     .map(drop)
 }
 
-/// Removed under a living agent of flannel's, the tunnel would be there again for good.
+/// If the tunnel were removed while flanneld runs, flanneld would recreate it and it would stay
+/// forever.
 #[test]
 fn flannel_is_not_removed_while_it_runs() -> Result<()> {
-    let network = OldNetwork::Flannel;
+    let network = PreviousCni::Flannel;
     let cluster =
         Cluster::builder().nodes(1).range(network.range()).env("TAKEOVER", "on").stopped();
     let mut cluster = cluster.start()?;
-    old_network::wire(&mut cluster, network, 1)?;
+    previous_cni::set_up(&mut cluster, network, 1)?;
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    set(&mut cluster, 1, "finish");
+    set_takeover(&mut cluster, 1, "finish");
     cluster.node_mut(1).terminate()?;
     let netns = cluster.node(1).netns();
     let remake = "for n in $(seq 100); do ip link add flannel.1 type bridge; sleep 0.1; done; true";
     let agent = std::thread::spawn(move || netns.exec(&["sh", "-c", remake]));
     cluster.node_mut(1).start()?;
-    wait_until("flannel is told of", PATIENCE, || {
+    wait_until("flannel is told of", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|it| it.message.contains("still runs on this node")))
     })?;
     agent.join().map_err(|_| anyhow!("it panicked"))??;
-    wait_until("it is gone", PATIENCE, || {
+    wait_until("it is gone", WAIT_TIMEOUT, || {
         Ok(!cluster.node(1).exec(&["ip", "-br", "link"])?.contains("flannel"))
     })
     .map(drop)
 }
 
 #[test]
-fn a_node_can_go_back_and_forth_and_then_flannel_goes() -> Result<()> {
-    back_and_forth(OldNetwork::Flannel)
+fn a_flannel_node_can_undo_redo_and_finish_the_migration() -> Result<()> {
+    undo_redo_and_finish(PreviousCni::Flannel)
 }
 
 #[test]
-fn a_node_can_go_back_and_forth_and_then_weave_net_goes() -> Result<()> {
-    back_and_forth(OldNetwork::Weave)
+fn a_weave_net_node_can_undo_redo_and_finish_the_migration() -> Result<()> {
+    undo_redo_and_finish(PreviousCni::Weave)
 }
 
 #[test]
-fn a_node_with_both_families_can_go_back_and_forth() -> Result<()> {
-    back_and_forth(OldNetwork::FlannelDualStack)
+fn a_dual_stack_node_can_undo_redo_and_finish_the_migration() -> Result<()> {
+    undo_redo_and_finish(PreviousCni::FlannelDualStack)
 }
 
 #[test]
-fn a_node_can_go_back_and_forth_and_then_canal_goes() -> Result<()> {
-    back_and_forth(OldNetwork::Canal)
+fn a_canal_node_can_undo_redo_and_finish_the_migration() -> Result<()> {
+    undo_redo_and_finish(PreviousCni::Canal)
 }
 
-fn back_and_forth(network: OldNetwork) -> Result<()> {
-    let (mut cluster, mut old) = taken_over(network)?;
+fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
+    let (mut cluster, mut old) = start_migrated_cluster(network)?;
     let pods = &old.pods;
-    let (new, beside) = (cluster.node(2).add_pod()?, cluster.node(1).add_pod()?);
-    let traffic = everywhere(pods)?;
-    set(&mut cluster, 1, "undo");
+    let (new, neighbor) = (cluster.node(2).add_pod()?, cluster.node(1).add_pod()?);
+    let traffic = start_all_pairs(pods)?;
+    set_takeover(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    wait_until("the pods are back on their bridge", PATIENCE, || {
-        Ok(pods_left(&cluster, &old, 1)? == 2)
+    wait_until("the pods are back on their bridge", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 2)
     })?;
-    // Without Kubernetes an agent that has nothing to do ends.
-    cluster.node_mut(1).wait_exit(PATIENCE)?;
+    // Outside of Kubernetes, an agent with nothing to do exits.
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
     for pod in &pods[..2] {
         pod.netns().exec(&["ip", "neigh", "flush", "all"])?;
-        new.wait_ping(pod.address, PATIENCE)?;
-        beside.wait_ping(pod.address, PATIENCE)?;
+        new.wait_ping(pod.address, WAIT_TIMEOUT)?;
+        neighbor.wait_ping(pod.address, WAIT_TIMEOUT)?;
     }
     let conf = cluster.node(1).spec().conf_dir();
-    assert!(conf.join(network.configuration()).exists() && !conf.join("10-weft.conflist").exists());
-    set(&mut cluster, 1, "on");
+    assert!(conf.join(network.conflist_name()).exists() && !conf.join("10-weft.conflist").exists());
+    set_takeover(&mut cluster, 1, "on");
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's again", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
+    wait_until("the pods are weft's again", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
+    })?;
     cluster.wait_one_ledger()?;
     for number in 1..=3 {
-        set(&mut cluster, number, "finish");
+        set_takeover(&mut cluster, number, "finish");
         cluster.node_mut(number).terminate()?;
         cluster.node_mut(number).start()?;
         if !old.agents.is_empty() {
-            wait_until("its agent, which still runs, is told of", PATIENCE, || {
+            wait_until("its agent, which still runs, is told of", WAIT_TIMEOUT, || {
                 let conditions = cluster.node(number).status()?.conditions;
                 Ok(conditions.iter().any(|it| it.message.contains("still runs on this node")))
             })?;
             old.agents.clear();
         }
-        wait_until("what the old network has left is gone", PATIENCE, || {
+        wait_until("what the old network has left is gone", WAIT_TIMEOUT, || {
             let links = cluster.node(number).exec(&["ip", "-br", "link"])?;
             Ok(["cni0", "flannel", "weave", "vethwe-"].iter().all(|name| !links.contains(name)))
         })?;
     }
     cluster.wait_ready()?;
     std::thread::sleep(Duration::from_secs(1));
-    stop(traffic)?;
+    stop_traffic(traffic)?;
     for pod in pods {
         pod.netns().exec(&["ip", "neigh", "flush", "all"])?;
-        new.wait_ping(pod.address, PATIENCE)?;
+        new.wait_ping(pod.address, WAIT_TIMEOUT)?;
     }
     for node in cluster.nodes() {
         let routes = node.exec(&["ip", "route", "show", "root", "10.0.0.0/8", "proto", "boot"])?;
         ensure!(routes.trim().is_empty(), "the old network has left {routes}");
-        let noted = fs::read_dir(node.spec().directory.join(CACHE).join("results"))?;
-        ensure!(noted.count() == 0, "the runtime still knows the old network");
+        let cached = fs::read_dir(node.spec().directory.join(CACHE_DIR_NAME).join("results"))?;
+        ensure!(cached.count() == 0, "the runtime still knows the old network");
     }
     Ok(())
 }
 
-/// Weave Net's agent does not start beside weft's routes, so who goes back cannot wait for it.
+/// Weave Net's agent does not start while weft's routes exist, so an undo cannot wait for it.
 #[test]
-fn a_node_goes_back_to_weave_net_though_its_agent_has_ended() -> Result<()> {
-    let (mut cluster, mut old) = taken_over(OldNetwork::Weave)?;
+fn undo_restores_weave_net_although_its_agent_has_exited() -> Result<()> {
+    let (mut cluster, mut old) = start_migrated_cluster(PreviousCni::Weave)?;
     let netns = cluster.node(1).netns();
     let account = old.agents.remove(0).stop().context("it panicked")?;
     // A node is ready as soon as it can accept an ADD, which may be before it has its routes.
-    wait_until("weft's routes, which keep that agent from starting", PATIENCE, || {
+    wait_until("weft's routes, which keep that agent from starting", WAIT_TIMEOUT, || {
         Ok(netns.exec(&["ip", "route"])?.contains("10.32.0.0/26"))
     })?;
-    set(&mut cluster, 1, "undo");
+    set_takeover(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    wait_until("the pods are back on their bridge", PATIENCE, || {
-        Ok(pods_left(&cluster, &old, 1)? == 2)
+    wait_until("the pods are back on their bridge", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 2)
     })?;
-    cluster.node_mut(1).wait_exit(PATIENCE)?;
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
     let _agent = account.serve(&netns)?;
-    // Now it can be told.
+    // Now weft can hand the addresses back to Weave Net's agent.
     cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_exit(PATIENCE)?;
-    let owned = netns.run(|| http::request(weaver::ADDRESS, "GET", "/ip", None, b""))??.text();
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
+    let owned = netns.run(|| http::request(weaver::API_ADDR, "GET", "/ip", None, b""))??.text();
     assert!(!owned.contains("\"weft\"") && owned.matches("containerid").count() == 3, "{owned}");
     Ok(())
 }
 
-/// In Kubernetes the agent waits, and a rollout does not wait for it.
+/// In Kubernetes, a waiting agent keeps running and reports ready, so that it does not block a
+/// rollout.
 #[test]
-fn a_node_says_first_what_would_happen() -> Result<()> {
-    say_first(OldNetwork::Flannel)
+fn a_waiting_flannel_node_previews_the_migration() -> Result<()> {
+    preview_then_migrate(PreviousCni::Flannel)
 }
 
 #[test]
-fn a_node_with_weave_net_says_first_what_would_happen() -> Result<()> {
-    say_first(OldNetwork::Weave)
+fn a_waiting_weave_net_node_previews_the_migration() -> Result<()> {
+    preview_then_migrate(PreviousCni::Weave)
 }
 
-fn say_first(network: OldNetwork) -> Result<()> {
+fn preview_then_migrate(network: PreviousCni) -> Result<()> {
     let cluster = Cluster::builder().kubernetes().nodes(1).range(network.range());
     let mut cluster = cluster.env("TAKEOVER", "wait").stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 2)?;
+    let old = previous_cni::set_up(&mut cluster, network, 2)?;
     cluster.node_mut(1).start()?;
-    wait_until("the agent tells of the old network", PATIENCE, || {
+    wait_until("the agent tells of the old network", WAIT_TIMEOUT, || {
         let status = cluster.node(1).status()?;
-        let told =
+        let is_reported =
             |it: &Condition| it.reason == Reason::OldNetwork && it.message.contains("its 2 pods");
-        ensure!(status.conditions.iter().any(told), "{:?}", status.conditions);
+        ensure!(status.conditions.iter().any(is_reported), "{:?}", status.conditions);
         Ok(true)
     })?;
     assert_eq!(cluster.node(1).request("GET", "/status", b"")?.code, 200);
-    assert_eq!(pods_left(&cluster, &old, 1)?, 2);
-    let traffic = everywhere(&old.pods)?;
-    set(&mut cluster, 1, "on");
+    assert_eq!(unmigrated_pods(&cluster, &old, 1)?, 2);
+    let traffic = start_all_pairs(&old.pods)?;
+    set_takeover(&mut cluster, 1, "on");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
-    stop(traffic)
+    wait_until("the pods are weft's", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
+    })?;
+    stop_traffic(traffic)
 }
 
-/// Whenever the agent is killed, its next life goes on, and pods have their network all the while.
+/// Whenever the agent is killed, its next run resumes the migration, and the pods stay connected
+/// throughout.
 #[test]
-fn a_takeover_that_is_cut_off_goes_on() -> Result<()> {
-    cut_off(OldNetwork::Flannel)
+fn an_interrupted_takeover_resumes() -> Result<()> {
+    interrupt_repeatedly(PreviousCni::Flannel)
 }
 
 #[test]
-fn a_takeover_of_weave_net_that_is_cut_off_goes_on() -> Result<()> {
-    cut_off(OldNetwork::Weave)
+fn an_interrupted_takeover_of_weave_net_resumes() -> Result<()> {
+    interrupt_repeatedly(PreviousCni::Weave)
 }
 
-fn cut_off(network: OldNetwork) -> Result<()> {
+fn interrupt_repeatedly(network: PreviousCni) -> Result<()> {
     let cluster = Cluster::builder().nodes(1).range(network.range()).env("TAKEOVER", "on");
     let mut cluster = cluster.stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 12)?;
-    let traffic = everywhere(&old.pods[..3])?;
+    let old = previous_cni::set_up(&mut cluster, network, 12)?;
+    let traffic = start_all_pairs(&old.pods[..3])?;
     for millis in [60, 90, 120, 150, 200, 300, 500] {
         cluster.node_mut(1).start()?;
         std::thread::sleep(Duration::from_millis(millis));
@@ -402,33 +425,35 @@ fn cut_off(network: OldNetwork) -> Result<()> {
     }
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    assert_eq!((pods_left(&cluster, &old, 1)?, cluster.node(1).veths()?.len()), (0, 12));
+    assert_eq!((unmigrated_pods(&cluster, &old, 1)?, cluster.node(1).veths()?.len()), (0, 12));
     std::thread::sleep(Duration::from_secs(1));
-    stop(traffic)
+    stop_traffic(traffic)
 }
 
-/// Weave Net's agent goes on running, and may give out addresses at any time.
+/// Weave Net's agent keeps running and may allocate addresses at any time.
 #[test]
-fn weave_net_and_weft_give_no_address_twice() -> Result<()> {
-    let network = OldNetwork::Weave;
+fn weave_net_and_weft_never_allocate_the_same_address() -> Result<()> {
+    let network = PreviousCni::Weave;
     let cluster = Cluster::builder().nodes(1).range(network.range()).env("TAKEOVER", "on");
     let mut cluster = cluster.stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 2)?;
+    let old = previous_cni::set_up(&mut cluster, network, 2)?;
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
     let own = cluster.node(1).add_pod()?;
-    let late = old_network::add_pod(&cluster, network, 1, 0)?;
-    wait_until("the late pod is taken over", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
+    let late = previous_cni::add_pod(&cluster, network, 1, 0)?;
+    wait_until("the late pod is taken over", WAIT_TIMEOUT, || {
+        Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
+    })?;
     cluster.node(1).shim().pod("DEL", &old.pods[0].plan)?.ok("DEL of an old pod")?;
-    set(&mut cluster, 1, "undo");
+    set_takeover(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_exit(PATIENCE)?;
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
     let mut used = BTreeSet::from([own.address(), late.address, old.pods[1].address]);
     for _ in 0..4 {
-        let new = old_network::add_pod(&cluster, network, 1, 0)?;
+        let new = previous_cni::add_pod(&cluster, network, 1, 0)?;
         ensure!(used.insert(new.address), "{} has two pods", new.address);
-        own.wait_ping(new.address, PATIENCE)?;
+        own.wait_ping(new.address, WAIT_TIMEOUT)?;
     }
     ensure!(
         used.contains(&old.pods[0].address),

@@ -1,4 +1,4 @@
-//! `agent takeover` refuses a step that cannot work, and verifies the others with packets.
+//! `agent takeover` rejects a step that cannot work, and verifies the other steps with packets.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, UdpSocket};
@@ -12,22 +12,22 @@ use weft_lab::http;
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
-use weft_tests::old_network::{self, Old, OldNetwork};
-use weft_tests::{Cluster, Node, PATIENCE, wait_until};
+use weft_tests::previous_cni::{self, PreviousCni, PreviousCniSetup};
+use weft_tests::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 
-use crate::takeover::pods_left;
-use crate::takeover_command::{succeeds, takeover, wait_stages};
+use crate::takeover::unmigrated_pods;
+use crate::takeover_command::{run_takeover, takeover_succeeds, wait_stages};
 
-const FLANNEL: OldNetwork = OldNetwork::Flannel;
+const FLANNEL: PreviousCni = PreviousCni::Flannel;
 
-/// Starts flannel nodes with one pod each, and agents that wait.
-fn waiting(builder: Builder, nodes: usize) -> Result<(Cluster, Old)> {
+/// Starts flannel nodes with one pod each, and agents with `TAKEOVER=wait`.
+fn start_waiting_cluster(builder: Builder, nodes: usize) -> Result<(Cluster, PreviousCniSetup)> {
     let builder = builder.nodes(nodes).range(FLANNEL.range()).env("TAKEOVER", "wait");
     let mut cluster = builder.stopped().start()?;
-    let old = old_network::wire(&mut cluster, FLANNEL, 1)?;
+    let old = previous_cni::set_up(&mut cluster, FLANNEL, 1)?;
     (1..=nodes).try_for_each(|number| cluster.node_mut(number).start())?;
     for node in cluster.nodes() {
-        wait_until("the agents to meet", PATIENCE, || {
+        wait_until("the agents to meet", WAIT_TIMEOUT, || {
             Ok(node.status()?.mesh.members.iter().filter(|it| it.is_alive()).count() >= nodes - 1)
         })?;
     }
@@ -35,7 +35,7 @@ fn waiting(builder: Builder, nodes: usize) -> Result<(Cluster, Old)> {
 }
 
 /// Replaces the test's firewall rule on a node's prerouting hook.
-fn firewall(node: &Node, rule: &str) -> Result<()> {
+fn set_firewall(node: &Node, rule: &str) -> Result<()> {
     let rules = format!(
         "add table inet test; add chain inet test in {{ type filter hook prerouting priority -500; }}; \
          flush chain inet test in; add rule inet test in {rule}"
@@ -43,78 +43,89 @@ fn firewall(node: &Node, rule: &str) -> Result<()> {
     node.exec(&["nft", &rules]).map(drop)
 }
 
-/// Runs a command that must fail and say all of `parts`.
-fn refuses(node: &Node, arguments: &[&str], parts: &[&str]) -> Result<()> {
-    let (code, said) = takeover(node, arguments)?;
-    ensure!(code == Some(1) && parts.iter().all(|part| said.contains(part)), "{code:?}: {said}");
+/// Runs `agent takeover`, which must fail and print all of `parts`.
+fn takeover_fails(node: &Node, arguments: &[&str], parts: &[&str]) -> Result<()> {
+    let (code, output) = run_takeover(node, arguments)?;
+    ensure!(
+        code == Some(1) && parts.iter().all(|part| output.contains(part)),
+        "{code:?}: {output}"
+    );
     Ok(())
 }
 
 #[test]
 fn the_check_probes_the_tunnel_port() -> Result<()> {
-    let (cluster, old) = waiting(Cluster::builder(), 2)?;
+    let (cluster, old) = start_waiting_cluster(Cluster::builder(), 2)?;
     let (n1, n2) = (cluster.node(1), cluster.node(2));
-    firewall(n2, "udp dport 6784 drop")?;
+    set_firewall(n2, "udp dport 6784 drop")?;
     let closed = ["UDP port 6784", "not reachable from n1"];
-    refuses(n1, &["--check"], &closed)?;
-    refuses(n1, &["--all"], &closed)?;
-    ensure!(pods_left(&cluster, &old, 1)? + pods_left(&cluster, &old, 2)? == 2, "a node changed");
-    // An agent repeats its last answer for a moment.
-    let soon = |parts: &[&str]| {
-        wait_until("the refusal", PATIENCE, || refuses(n1, &["--check"], parts).map(|()| true))
+    takeover_fails(n1, &["--check"], &closed)?;
+    takeover_fails(n1, &["--all"], &closed)?;
+    ensure!(
+        unmigrated_pods(&cluster, &old, 1)? + unmigrated_pods(&cluster, &old, 2)? == 2,
+        "a node changed"
+    );
+    // An agent caches its last result for a moment.
+    let wait_rejection = |parts: &[&str]| {
+        wait_until("the refusal", WAIT_TIMEOUT, || {
+            takeover_fails(n1, &["--check"], parts).map(|()| true)
+        })
     };
-    firewall(n2, "udp dport 6784 meta length > 1480 drop")?;
-    soon(&["packets of 1500 bytes from n1"])?;
-    firewall(n2, "accept")?;
-    let squatter = n2.netns().run(|| UdpSocket::bind("0.0.0.0:6784"))??;
-    soon(&["cannot use UDP port 6784"])?;
-    drop(squatter);
-    wait_until("the check to pass", PATIENCE, || succeeds(n1, &["--check"]).map(|_| true)).map(drop)
+    set_firewall(n2, "udp dport 6784 meta length > 1480 drop")?;
+    wait_rejection(&["packets of 1500 bytes from n1"])?;
+    set_firewall(n2, "accept")?;
+    let port_holder = n2.netns().run(|| UdpSocket::bind("0.0.0.0:6784"))??;
+    wait_rejection(&["cannot use UDP port 6784"])?;
+    drop(port_holder);
+    wait_until("the check to pass", WAIT_TIMEOUT, || {
+        takeover_succeeds(n1, &["--check"]).map(|_| true)
+    })
+    .map(drop)
 }
 
 #[test]
 fn a_node_is_not_done_while_the_tunnel_loses_packets() -> Result<()> {
     // Only real VXLAN packets have this first byte, so the check passes.
-    waits_for_packets(1, "udp dport 6784 @th,64,8 8 drop", "through the tunnel to n1")
+    verify_takeover_waits(1, "udp dport 6784 @th,64,8 8 drop", "through the tunnel to n1")
 }
 
 #[test]
 fn a_node_is_not_done_while_the_tunnel_loses_large_packets() -> Result<()> {
     let rule = "udp dport 6784 @th,64,8 8 meta length > 1400 drop";
-    waits_for_packets(1, rule, "through the tunnel to n1")
+    verify_takeover_waits(1, rule, "through the tunnel to n1")
 }
 
 #[test]
 fn a_node_is_not_done_while_unmigrated_nodes_cannot_reach_its_pods() -> Result<()> {
     let rule = "iifname \"weft*\" ip daddr 10.244.3.0/24 drop";
-    waits_for_packets(2, rule, "from n3 to 10.244.2.10")
+    verify_takeover_waits(2, rule, "from n3 to 10.244.2.10")
 }
 
 /// Migrates n1, then n2 and n3 with a firewall `rule` on the node `number` that cuts off n2. The
 /// command must report `expected` and leave n3 alone until the rule is gone.
-fn waits_for_packets(number: usize, rule: &str, expected: &str) -> Result<()> {
-    let (cluster, old) = waiting(Cluster::builder().kubernetes(), 3)?;
+fn verify_takeover_waits(number: usize, rule: &str, expected: &str) -> Result<()> {
+    let (cluster, old) = start_waiting_cluster(Cluster::builder().kubernetes(), 3)?;
     let n3 = cluster.node(3);
-    succeeds(n3, &["n1"])?;
-    firewall(cluster.node(number), rule)?;
+    takeover_succeeds(n3, &["n1"])?;
+    set_firewall(cluster.node(number), rule)?;
     let mut command = n3.spec().command();
     command.args(["takeover", "n2", "n3"]).stderr(Stdio::piped());
     let mut child = n3.netns().run(|| command.spawn())??;
     let mut lines = BufReader::new(child.stderr.take().context("no stderr")?).lines();
-    // The command gives up by itself, which ends the lines.
+    // The command eventually gives up, which ends its output.
     let mut printed = lines.by_ref().map_while(Result::ok).inspect(|line| println!("{line}"));
     let reports_loss = |line: &String| line.contains("n2: no answer") && line.contains(expected);
     // The first report may come before a working path has been probed.
     let report = printed.by_ref().filter(reports_loss).nth(1);
-    let untouched = pods_left(&cluster, &old, 3);
-    let reopened = firewall(cluster.node(number), "accept");
+    let untouched = unmigrated_pods(&cluster, &old, 3);
+    let reopened = set_firewall(cluster.node(number), "accept");
     printed.for_each(drop);
     let status = child.wait()?;
     reopened?;
     let report = report.context("the command did not report the lost packets")?;
     ensure!(report.contains("takeover --undo n2"), "{report}");
     ensure!(untouched? == 1, "n3 changed while n2 was cut off");
-    ensure!(status.success() && pods_left(&cluster, &old, 3)? == 0, "{status}");
+    ensure!(status.success() && unmigrated_pods(&cluster, &old, 3)? == 0, "{status}");
     Ok(())
 }
 
@@ -124,34 +135,34 @@ fn the_node_with_the_first_ipv6_subnet_reaches_migrated_nodes() -> Result<()> {
     const FIRST: &str = "fd00:244:0:2::";
     let builder = Cluster::builder().kubernetes().range(&format!("10.244.0.0/16,{FIRST}/63"));
     let mut cluster = builder.env("TAKEOVER", "wait").stopped().start()?;
-    old_network::wire(&mut cluster, OldNetwork::FlannelDualStack, 1)?;
+    previous_cni::set_up(&mut cluster, PreviousCni::FlannelDualStack, 1)?;
     (2..=3).try_for_each(|number| cluster.node_mut(number).start())?;
     let (n2, n3) = (cluster.node(2), cluster.node(3));
     wait_stages(n2, &[None, Some(Stage::Before), Some(Stage::Before)])?;
     let ping = || n2.exec(&["ping", "-c1", "-w10", "-I", FIRST, "fd00:244:0:3::a"]);
     for name in ["n3", "n2"] {
-        succeeds(n2, &[name])?;
+        takeover_succeeds(n2, &[name])?;
         ping().with_context(|| format!("after the takeover of {name}"))?;
     }
-    succeeds(n2, &["--finish", "n3"])?;
+    takeover_succeeds(n2, &["--finish", "n3"])?;
     ping().context("after the finish of n3")?;
     let route = n3.exec(&["ip", "-6", "route", "get", FIRST])?;
     ensure!(!route.contains("anycast"), "{route}");
     Ok(())
 }
 
-/// Checks that a finish is refused with all of `parts`, and that no node has begun it.
-fn finish_is_refused(cluster: &Cluster, parts: &[&str]) -> Result<()> {
+/// Checks that a finish is rejected with all of `parts`, and that no node has started it.
+fn assert_finish_rejected(cluster: &Cluster, parts: &[&str]) -> Result<()> {
     let n1 = cluster.node(1);
-    refuses(n1, &["--finish", "--all"], &[&["nothing was removed"], parts].concat())?;
+    takeover_fails(n1, &["--finish", "--all"], &[&["nothing was removed"], parts].concat())?;
     let nodes: Vec<NodeTakeover> = n1.request("GET", "/v1/takeover", b"")?.json()?;
-    ensure!(nodes.iter().all(|it| json!(it.wish) == "on"), "{nodes:?}");
+    ensure!(nodes.iter().all(|it| json!(it.desired) == "on"), "{nodes:?}");
     cluster.nodes().iter().try_for_each(|node| node.exec(&["ip", "link", "show", "cni0"]).map(drop))
 }
 
-/// Waits until the agent of n1 reports the old agent as `running` on the last node.
+/// Waits until n1 reports whether the previous plugin's agent is `running` on the last node.
 fn wait_old_agent(cluster: &Cluster, running: bool) -> Result<()> {
-    wait_until("the old agent's state to be reported", PATIENCE, || {
+    wait_until("the old agent's state to be reported", WAIT_TIMEOUT, || {
         let nodes: Vec<NodeTakeover> =
             cluster.node(1).request("GET", "/v1/takeover", b"")?.json()?;
         let last = nodes.last().filter(|it| it.stage.is_some()).context("no answer")?;
@@ -161,8 +172,8 @@ fn wait_old_agent(cluster: &Cluster, running: bool) -> Result<()> {
 }
 
 #[test]
-fn a_finish_is_refused_while_flannel_runs_in_a_pod_or_in_k3s() -> Result<()> {
-    let (cluster, _old) = waiting(Cluster::builder().kubernetes(), 2)?;
+fn a_finish_is_rejected_while_flannel_runs_in_a_pod_or_in_k3s() -> Result<()> {
+    let (cluster, _old) = start_waiting_cluster(Cluster::builder().kubernetes(), 2)?;
     let (api, n1) = (cluster.api()?, cluster.node(1));
     api.put(&objects::namespace("network", &[]))?;
     let pod = objects::pod("network", "overlay-x").node("n2").host_network();
@@ -171,13 +182,13 @@ fn a_finish_is_refused_while_flannel_runs_in_a_pod_or_in_k3s() -> Result<()> {
     pod["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "overlay", "uid": "1"}]);
     api.put(&pod)?;
-    succeeds(n1, &["--all"])?;
-    finish_is_refused(
+    takeover_succeeds(n1, &["--all"])?;
+    assert_finish_rejected(
         &cluster,
         &["n2: flannel still runs", "-n network delete daemonset overlay"],
     )?;
-    let wish = json!({"node": "n2", "wish": "finish"}).to_string();
-    assert_eq!(n1.request("POST", "/v1/takeover", wish.as_bytes())?.code, 409);
+    let request = json!({"node": "n2", "wish": "finish"}).to_string();
+    assert_eq!(n1.request("POST", "/v1/takeover", request.as_bytes())?.code, 409);
     api.delete("pods", "network", "overlay-x")?;
     wait_old_agent(&cluster, false)?;
     let k3s = |args: &str| {
@@ -187,18 +198,18 @@ fn a_finish_is_refused_while_flannel_runs_in_a_pod_or_in_k3s() -> Result<()> {
     };
     k3s(r#"["server","--flannel-backend","host-gw"]"#)?;
     wait_old_agent(&cluster, true)?;
-    finish_is_refused(&cluster, &["n2: flannel still runs", "--flannel-backend=none"])?;
+    assert_finish_rejected(&cluster, &["n2: flannel still runs", "--flannel-backend=none"])?;
     k3s(r#"["server","--flannel-backend","none"]"#)?;
     wait_old_agent(&cluster, false)?;
-    succeeds(n1, &["--finish", "--all"]).map(drop)
+    takeover_succeeds(n1, &["--finish", "--all"]).map(drop)
 }
 
 #[test]
-fn a_finish_is_refused_while_flannel_maintains_its_rules() -> Result<()> {
+fn a_finish_is_rejected_while_flannel_maintains_its_rules() -> Result<()> {
     const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
-    let (cluster, _old) = waiting(Cluster::builder(), 1)?;
+    let (cluster, _old) = start_waiting_cluster(Cluster::builder(), 1)?;
     let node = cluster.node(1);
-    succeeds(node, &["--all"])?;
+    takeover_succeeds(node, &["--all"])?;
     node.exec(&["iptables-nft", "-N", "FLANNEL-FWD"])?;
     let (netns, rule) =
         (node.netns(), "FORWARD -m comment --comment 'flanneld forward' -j FLANNEL-FWD");
@@ -209,32 +220,32 @@ fn a_finish_is_refused_while_flannel_maintains_its_rules() -> Result<()> {
         let (netns, resync) = (&netns, &resync);
         scope.spawn(move || {
             while stopped.recv_timeout(RESYNC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // Like flanneld, it tries again after a failure.
+                // Like flanneld, retry after a failure.
                 let _ = netns.exec(&["sh", "-c", resync]);
             }
         });
         wait_old_agent(&cluster, true)?;
-        finish_is_refused(&cluster, &["n1: flannel still runs", "stop flanneld"])
+        assert_finish_rejected(&cluster, &["n1: flannel still runs", "stop flanneld"])
     })?;
     wait_old_agent(&cluster, false)?;
-    succeeds(node, &["--finish", "--all"])?;
+    takeover_succeeds(node, &["--finish", "--all"])?;
     let left = node.exec(&["iptables-nft", "-S"])?;
     ensure!(!left.to_lowercase().contains("flannel"), "{left}");
     Ok(())
 }
 
 #[test]
-fn too_few_nodes_to_bootstrap_the_cluster_are_refused() -> Result<()> {
-    let (cluster, old) = waiting(Cluster::builder(), 3)?;
-    refuses(cluster.node(1), &["n1"], &["nothing was changed", "agent takeover n1 n2"])?;
-    assert_eq!(pods_left(&cluster, &old, 1)?, 1);
-    succeeds(cluster.node(1), &["n1", "n2"])?;
-    succeeds(cluster.node(1), &["n3"]).map(drop)
+fn too_few_nodes_to_bootstrap_the_cluster_are_rejected() -> Result<()> {
+    let (cluster, old) = start_waiting_cluster(Cluster::builder(), 3)?;
+    takeover_fails(cluster.node(1), &["n1"], &["nothing was changed", "agent takeover n1 n2"])?;
+    assert_eq!(unmigrated_pods(&cluster, &old, 1)?, 1);
+    takeover_succeeds(cluster.node(1), &["n1", "n2"])?;
+    takeover_succeeds(cluster.node(1), &["n3"]).map(drop)
 }
 
 #[test]
 fn takeover_routes_need_the_token_and_the_cluster_key() -> Result<()> {
-    let (cluster, old) = waiting(Cluster::builder().env("PASSWORD", ""), 2)?;
+    let (cluster, old) = start_waiting_cluster(Cluster::builder().env("PASSWORD", ""), 2)?;
     let n1 = cluster.node(1);
     let address = n1.spec().http();
     let anonymous =
@@ -243,9 +254,9 @@ fn takeover_routes_need_the_token_and_the_cluster_key() -> Result<()> {
     let nodes: Vec<NodeTakeover> = n1.request("GET", "/v1/takeover", b"")?.json()?;
     let listed = nodes.iter().flat_map(|node| &node.pods).flat_map(|pod| pod.addresses.clone());
     assert_eq!(listed.collect::<Vec<IpAddr>>(), [old.pods[0].address], "only its own pod");
-    refuses(n1, &["--all"], &["nothing was changed", "n2: it has no cluster key"])?;
-    let wish = json!({"node": "n2", "wish": "on"}).to_string();
-    assert_eq!(n1.request("POST", "/v1/takeover", wish.as_bytes())?.code, 409);
-    assert_eq!((pods_left(&cluster, &old, 1)?, pods_left(&cluster, &old, 2)?), (1, 1));
+    takeover_fails(n1, &["--all"], &["nothing was changed", "n2: it has no cluster key"])?;
+    let request = json!({"node": "n2", "wish": "on"}).to_string();
+    assert_eq!(n1.request("POST", "/v1/takeover", request.as_bytes())?.code, 409);
+    assert_eq!((unmigrated_pods(&cluster, &old, 1)?, unmigrated_pods(&cluster, &old, 2)?), (1, 1));
     Ok(())
 }

@@ -1,32 +1,32 @@
-//! A takeover keeps the old network's masquerading behavior.
+//! A takeover keeps the masquerading behavior of the previous CNI plugin.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use anyhow::ensure;
 use weft_lab::netns::Netns;
-use weft_lab::old_network::CACHE;
-use weft_tests::old_network::OldNetwork;
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_lab::previous_cni::CACHE_DIR_NAME;
+use weft_tests::previous_cni::PreviousCni;
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-use crate::takeover_obstacles::{finish, notes, set_env, take_over, undo, wired};
+use crate::takeover_obstacles::{finish, notes, set_env, take_over, undo, unmigrated_node};
 
 const SERVERS: [&str; 2] = ["198.51.100.1", "203.0.113.1"];
 
 /// kube-proxy masquerades only marked packets.
-const KUBE_PROXY: &str = "-N KUBE-POSTROUTING
+const KUBE_PROXY_RULES: &str = "-N KUBE-POSTROUTING
     -A POSTROUTING -m comment --comment kubernetes -j KUBE-POSTROUTING
     -A KUBE-POSTROUTING -m mark ! --mark 0x4000/0x4000 -j RETURN
     -A KUBE-POSTROUTING -j MARK --xor-mark 0x4000
     -A KUBE-POSTROUTING -j MASQUERADE
     -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE";
-const FLANNEL: &str = "-N FLANNEL-POSTRTG
+const FLANNEL_RULES: &str = "-N FLANNEL-POSTRTG
     -A POSTROUTING -j FLANNEL-POSTRTG
     -A FLANNEL-POSTRTG -m mark --mark 0x4000/0x4000 -j RETURN
     -A FLANNEL-POSTRTG -s 10.244.1.0/24 -d 10.244.0.0/16 -j RETURN
     -A FLANNEL-POSTRTG -s 10.244.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE --random-fully
     -A FLANNEL-POSTRTG ! -s 10.244.0.0/16 -d 10.244.0.0/16 -j MASQUERADE";
-const IP_MASQ_AGENT: &str = "-N IP-MASQ-AGENT
+const IP_MASQ_AGENT_RULES: &str = "-N IP-MASQ-AGENT
     -A POSTROUTING -m addrtype ! --dst-type LOCAL -j IP-MASQ-AGENT
     -A IP-MASQ-AGENT -d 10.0.0.0/8 -m comment --comment local -j RETURN
     -A IP-MASQ-AGENT -d 198.51.100.0/25 -j RETURN
@@ -52,7 +52,7 @@ fn add_servers(cluster: &Cluster) -> Result {
 fn servers_see_pod(cluster: &Cluster, pod: &Netns, address: IpAddr) -> Result<Vec<bool>> {
     let sees_pod = |server: &&str| {
         let server = cluster.underlay().run(|| UdpSocket::bind((*server, 0)))??;
-        server.set_read_timeout(Some(PATIENCE))?;
+        server.set_read_timeout(Some(WAIT_TIMEOUT))?;
         pod.run(|| UdpSocket::bind("0.0.0.0:0"))??.send_to(b"request", server.local_addr()?)?;
         Ok(server.recv_from(&mut [0; 16])?.1.ip() == address)
     };
@@ -66,7 +66,7 @@ fn servers_see_new_pod(cluster: &Cluster) -> Result<Vec<bool>> {
 
 #[test]
 fn pods_that_were_not_masqueraded_keep_their_address_until_the_variable_is_set() -> Result {
-    let (mut cluster, old) = wired(OldNetwork::Flannel)?;
+    let (mut cluster, old) = unmigrated_node(PreviousCni::Flannel)?;
     add_servers(&cluster)?;
     let note = notes(cluster.node(1))?;
     ensure!(note.contains("set MASQUERADE=off"), "{note}");
@@ -76,7 +76,7 @@ fn pods_that_were_not_masqueraded_keep_their_address_until_the_variable_is_set()
     assert_eq!(servers_see_new_pod(&cluster)?, [true; 2]);
     set_env(&mut cluster, "MASQUERADE", "on");
     cluster.node_mut(1).restart()?;
-    wait_until("masquerading", PATIENCE, || {
+    wait_until("masquerading", WAIT_TIMEOUT, || {
         Ok(servers_see_pod(&cluster, &old.pods[0].netns(), old.pods[0].address)? == [false; 2])
     })
     .map(drop)
@@ -84,9 +84,9 @@ fn pods_that_were_not_masqueraded_keep_their_address_until_the_variable_is_set()
 
 #[test]
 fn exceptions_of_ip_masq_agent_are_kept_and_undo_forgets_them() -> Result {
-    let (mut cluster, old) = wired(OldNetwork::Flannel)?;
+    let (mut cluster, old) = unmigrated_node(PreviousCni::Flannel)?;
     add_servers(&cluster)?;
-    set_nat_rules(cluster.node(1), "iptables-nft", &[KUBE_PROXY, IP_MASQ_AGENT])?;
+    set_nat_rules(cluster.node(1), "iptables-nft", &[KUBE_PROXY_RULES, IP_MASQ_AGENT_RULES])?;
     let pod = &old.pods[0];
     assert_eq!(servers_see_pod(&cluster, &pod.netns(), pod.address)?, [true, false]);
     take_over(&mut cluster)?;
@@ -101,7 +101,7 @@ fn exceptions_of_ip_masq_agent_are_kept_and_undo_forgets_them() -> Result {
 
 #[test]
 fn both_iptables_backends_are_evaluated() -> Result {
-    let (cluster, _old) = wired(OldNetwork::Flannel)?;
+    let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
     let exemption = "-A POSTROUTING -s 10.244.0.0/16 -d 192.168.0.0/20 -j ACCEPT";
     let by_port = "-A POSTROUTING -p tcp --dport 5432 -j ACCEPT";
@@ -111,13 +111,16 @@ fn both_iptables_backends_are_evaluated() -> Result {
         -A CNI-1 ! -d 224.0.0.0/4 -j MASQUERADE";
     for tool in ["iptables-nft", "iptables-legacy"] {
         for (rules, expected) in [
-            (&[KUBE_PROXY][..], "set MASQUERADE=off"),
-            (&[KUBE_PROXY, FLANNEL], ""),
+            (&[KUBE_PROXY_RULES][..], "set MASQUERADE=off"),
+            (&[KUBE_PROXY_RULES, FLANNEL_RULES], ""),
             (&[per_pod], ""),
-            (&[KUBE_PROXY, IP_MASQ_AGENT], "set NO_MASQUERADE_CIDRS=10.0.0.0/8,198.51.100.0/25 "),
-            (&[IP_MASQ_AGENT, FLANNEL], ""),
-            (&[exemption, FLANNEL], "set NO_MASQUERADE_CIDRS=192.168.0.0/20 "),
-            (&[by_port, FLANNEL], "by interface, port or IP set"),
+            (
+                &[KUBE_PROXY_RULES, IP_MASQ_AGENT_RULES],
+                "set NO_MASQUERADE_CIDRS=10.0.0.0/8,198.51.100.0/25 ",
+            ),
+            (&[IP_MASQ_AGENT_RULES, FLANNEL_RULES], ""),
+            (&[exemption, FLANNEL_RULES], "set NO_MASQUERADE_CIDRS=192.168.0.0/20 "),
+            (&[by_port, FLANNEL_RULES], "by interface, port or IP set"),
         ] {
             set_nat_rules(node, tool, rules)?;
             let note = notes(node)?;
@@ -132,7 +135,7 @@ fn both_iptables_backends_are_evaluated() -> Result {
 /// k3s masquerades IPv6 only with `--flannel-ipv6-masq`.
 #[test]
 fn address_families_are_evaluated_separately() -> Result {
-    let (cluster, _old) = wired(OldNetwork::FlannelDualStack)?;
+    let (cluster, _old) = unmigrated_node(PreviousCni::FlannelDualStack)?;
     let node = cluster.node(1);
     let table = "table inet flannel { chain postrtg { type nat hook postrouting priority 100;
         meta mark 0x4000 return; ip saddr 10.244.0.0/16 ip daddr != 224.0.0.0/4 masquerade; }; }";
@@ -149,11 +152,12 @@ fn address_families_are_evaluated_separately() -> Result {
     Ok(())
 }
 
-/// flanneld removes its rules when it exits. What its plugin has stored shows that it masqueraded.
+/// flanneld removes its rules when it exits. The configuration that its plugin has cached shows
+/// that flanneld did the masquerading.
 #[test]
 fn a_stopped_flannel_does_not_turn_masquerading_off() -> Result {
-    let (mut cluster, _old) = wired(OldNetwork::Flannel)?;
-    let dir = cluster.node(1).spec().directory.join(CACHE).join("flannel");
+    let (mut cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
+    let dir = cluster.node(1).spec().directory.join(CACHE_DIR_NAME).join("flannel");
     fs::create_dir_all(&dir)?;
     fs::write(dir.join("0123abcd"), r#"{"type": "bridge", "ipMasq": false}"#)?;
     assert_eq!(notes(cluster.node(1))?, "");

@@ -1,17 +1,20 @@
-//! A takeover reads the node: flannel's uplink, stale subnets, and the state of runtime and IPAM.
+//! A takeover inspects the node: flannel's uplink, stale subnets, the runtime's cache and the IPAM
+//! state.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
-use weft_lab::old_network::CACHE;
+use weft_lab::previous_cni::CACHE_DIR_NAME;
 use weft_proto::api::NodeTakeover;
-use weft_tests::old_network::{self, OldNetwork};
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::previous_cni::{self, PreviousCni};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-use crate::takeover::pods_left;
-use crate::takeover_obstacles::{follow_hint, host_local, obstacles, set_env, take_over, wired};
+use crate::takeover::unmigrated_pods;
+use crate::takeover_obstacles::{
+    follow_hint, host_local, obstacles, set_env, take_over, unmigrated_node,
+};
 
 /// Adds the interface `private`, and binds `flannel.1` to it.
 fn move_flannel_to_private_link(node: &Node) -> Result {
@@ -22,15 +25,15 @@ fn move_flannel_to_private_link(node: &Node) -> Result {
 }
 
 #[test]
-fn traffic_does_not_leave_flannels_interface() -> Result {
-    for network in [OldNetwork::Flannel, OldNetwork::Canal] {
-        let (mut cluster, old) = wired(network)?;
+fn traffic_stays_on_flannels_uplink() -> Result {
+    for network in [PreviousCni::Flannel, PreviousCni::Canal] {
+        let (mut cluster, old) = unmigrated_node(network)?;
         move_flannel_to_private_link(cluster.node(1))?;
         let output = obstacles(cluster.node(1))?;
         ensure!(output.contains("set UPLINK=private (or UPLINK=192.168.77.0/24"), "{output}");
         cluster.node_mut(1).start()?;
-        cluster.node_mut(1).wait_exit(PATIENCE)?;
-        assert_eq!(pods_left(&cluster, &old, 1)?, 2);
+        cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
+        assert_eq!(unmigrated_pods(&cluster, &old, 1)?, 2);
         set_env(&mut cluster, "UPLINK", "private");
         assert_eq!(obstacles(cluster.node(1))?, "");
         take_over(&mut cluster)?;
@@ -40,8 +43,8 @@ fn traffic_does_not_leave_flannels_interface() -> Result {
 }
 
 #[test]
-fn the_routes_of_host_gw_decide_over_a_leftover_tunnel() -> Result {
-    let (cluster, _old) = wired(OldNetwork::Flannel)?;
+fn host_gw_routes_take_precedence_over_a_leftover_tunnel() -> Result {
+    let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
     move_flannel_to_private_link(node)?;
     node.netns().ip("route add 10.244.2.0/24 dev eth0\n")?;
@@ -55,25 +58,25 @@ fn the_routes_of_host_gw_decide_over_a_leftover_tunnel() -> Result {
 /// With `TAKEOVER=on`, the first start must not decide by the default route alone.
 #[test]
 fn the_nodes_internal_ip_is_read_before_the_uplink_is_compared() -> Result {
-    let network = OldNetwork::Flannel;
+    let network = PreviousCni::Flannel;
     let builder = Cluster::builder().kubernetes().nodes(1).range(network.range());
     let mut cluster = builder.env("NODE_IP", "").stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 1)?;
+    let old = previous_cni::set_up(&mut cluster, network, 1)?;
     move_flannel_to_private_link(cluster.node(1))?;
     cluster.node(1).netns().ip("route replace default via 192.168.77.2\n")?;
     set_env(&mut cluster, "TAKEOVER", "on");
     cluster.node_mut(1).start()?;
-    wait_until("the InternalIP is found on another interface", PATIENCE, || {
+    wait_until("the InternalIP is found on another interface", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|it| it.hint.contains("but weft would use eth0")))
     })?;
-    assert_eq!(pods_left(&cluster, &old, 1)?, 1);
+    assert_eq!(unmigrated_pods(&cluster, &old, 1)?, 1);
     Ok(())
 }
 
 #[test]
 fn a_stale_bridge_address_is_an_obstacle_that_its_hint_removes() -> Result {
-    let (cluster, _old) = wired(OldNetwork::FlannelDualStack)?;
+    let (cluster, _old) = unmigrated_node(PreviousCni::FlannelDualStack)?;
     let node = cluster.node(1);
     for (setup, evidence) in [
         ("addr add 10.244.3.1/24 dev cni0\n", "flannel.1 has 10.244.1.0"),
@@ -92,20 +95,21 @@ fn a_stale_bridge_address_is_an_obstacle_that_its_hint_removes() -> Result {
     Ok(())
 }
 
-/// A cloned machine has a bridge and a tunnel that agree with each other.
+/// On a cloned machine, bridge and tunnel are consistent, so only a comparison between nodes
+/// reveals the duplicate.
 #[test]
 fn two_nodes_with_one_subnet_are_not_taken_over() -> Result {
-    let network = OldNetwork::Flannel;
+    let network = PreviousCni::Flannel;
     let builder = Cluster::builder().nodes(2).range(network.range()).env("TAKEOVER", "wait");
     let mut cluster = builder.stopped().start()?;
-    old_network::wire(&mut cluster, network, 0)?;
+    previous_cni::set_up(&mut cluster, network, 0)?;
     cluster.node(2).netns().ip("addr flush dev cni0\naddr flush dev flannel.1\n\
          addr add 10.244.1.1/24 dev cni0\naddr add 10.244.1.0/32 dev flannel.1\n")?;
     for number in [1, 2] {
         cluster.node_mut(number).start()?;
     }
     let node = cluster.node(1);
-    wait_until("both nodes have an obstacle", PATIENCE, || {
+    wait_until("both nodes have an obstacle", WAIT_TIMEOUT, || {
         let nodes: Vec<NodeTakeover> = node.request("GET", "/v1/takeover", b"")?.json()?;
         Ok(nodes.iter().filter(|node| !node.obstacles.is_empty()).count() == 2)
     })?;
@@ -120,9 +124,9 @@ fn two_nodes_with_one_subnet_are_not_taken_over() -> Result {
 
 #[test]
 fn the_caches_of_cri_dockerd_and_multus_are_read() -> Result {
-    let (cluster, _old) = wired(OldNetwork::Flannel)?;
+    let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
-    let root = node.spec().directory.join(CACHE);
+    let root = node.spec().directory.join(CACHE_DIR_NAME);
     let mut results = root.join("results");
     for (parent, is_read) in [("cache", true), ("multus", true), ("elsewhere", false)] {
         let moved = root.join(parent).join("results");
@@ -138,11 +142,11 @@ fn the_caches_of_cri_dockerd_and_multus_are_read() -> Result {
     Ok(())
 }
 
-/// After a reboot, Canal's new sandbox of a pod has the interface name of the old one.
+/// After a reboot, Canal gives a pod's new sandbox the same interface name as the old one.
 #[test]
 fn a_cache_entry_of_an_earlier_sandbox_is_ignored() -> Result {
-    let (mut cluster, old) = wired(OldNetwork::Canal)?;
-    let results = cluster.node(1).spec().directory.join(CACHE).join("results");
+    let (mut cluster, old) = unmigrated_node(PreviousCni::Canal)?;
+    let results = cluster.node(1).spec().directory.join(CACHE_DIR_NAME).join("results");
     let pod = &old.pods[0];
     let entry = results.join(format!("k8s-pod-network-{}-eth0", pod.plan.container_id));
     let stale = fs::read_to_string(entry)?
@@ -151,15 +155,15 @@ fn a_cache_entry_of_an_earlier_sandbox_is_ignored() -> Result {
     fs::write(results.join("stale"), stale)?;
     File::open(results.join("stale"))?.set_modified(SystemTime::UNIX_EPOCH)?;
     take_over(&mut cluster)?;
-    cluster.node(1).add_pod()?.wait_ping(pod.address, PATIENCE)?;
+    cluster.node(1).add_pod()?.wait_ping(pod.address, WAIT_TIMEOUT)?;
     cluster.node(1).shim().pod("CHECK", &pod.plan)?.ok("CHECK of the current sandbox")?;
     Ok(())
 }
 
 #[test]
 fn late_pods_of_flannel_do_not_get_the_addresses_of_wefts_pods() -> Result {
-    let (mut cluster, _old) = wired(OldNetwork::Flannel)?;
-    // This ADD has its address, and is still running during the takeover.
+    let (mut cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
+    // This ADD has allocated its address and is still running during the takeover.
     let pending = host_local(cluster.node(1), "ADD", "pending", None)?;
     let mut addresses = vec![pending.context("no address")?];
     take_over(&mut cluster)?;

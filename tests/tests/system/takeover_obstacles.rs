@@ -1,4 +1,5 @@
-//! What a takeover refuses, and what the old network is told when its pods come back.
+//! Obstacles that block a takeover, and the IPAM state that the previous CNI plugin gets back on
+//! undo.
 
 use std::fs;
 use std::net::{IpAddr, TcpListener};
@@ -6,20 +7,20 @@ use std::process::Output;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weft_lab::old_network::CACHE;
-use weft_lab::pods::{Call, Shim};
-use weft_tests::old_network::{self, Old, OldNetwork};
-use weft_tests::{Cluster, Node, PATIENCE, wait_until};
+use weft_lab::pods::{CniCall, Shim};
+use weft_lab::previous_cni::CACHE_DIR_NAME;
+use weft_tests::previous_cni::{self, PreviousCni, PreviousCniSetup};
+use weft_tests::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 
-/// One node with two pods of another network; its agent has not started.
-pub(crate) fn wired(network: OldNetwork) -> Result<(Cluster, Old)> {
+/// Creates one node with two pods of the previous CNI plugin. Its agent is not started.
+pub(crate) fn unmigrated_node(network: PreviousCni) -> Result<(Cluster, PreviousCniSetup)> {
     let cluster = Cluster::builder().nodes(1).range(network.range()).env("TAKEOVER", "on");
     let mut cluster = cluster.stopped().start()?;
-    let old = old_network::wire(&mut cluster, network, 2)?;
+    let old = previous_cni::set_up(&mut cluster, network, 2)?;
     Ok((cluster, old))
 }
 
-/// What `agent takeover` says is in the way on a node.
+/// Returns the obstacles that `agent takeover` prints on a node.
 pub(crate) fn obstacles(node: &Node) -> Result<String> {
     report_lines(node, "in the way")
 }
@@ -33,9 +34,9 @@ fn report_lines(node: &Node, prefix: &str) -> Result<String> {
     let mut command = node.spec().command();
     command.arg("takeover");
     let Output { status, stdout, .. } = node.netns().run(|| command.output())??;
-    let said = String::from_utf8_lossy(&stdout);
-    ensure!(status.success() != said.contains("\nin the way"), "{status}: {said}");
-    Ok(said.lines().filter(|line| line.starts_with(prefix)).collect::<Vec<_>>().join("\n"))
+    let text = String::from_utf8_lossy(&stdout);
+    ensure!(status.success() != text.contains("\nin the way"), "{status}: {text}");
+    Ok(text.lines().filter(|line| line.starts_with(prefix)).collect::<Vec<_>>().join("\n"))
 }
 
 /// Sets an environment variable of node 1 for the agent's next start.
@@ -49,27 +50,27 @@ pub(crate) fn take_over(cluster: &mut Cluster) -> Result<()> {
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
     let dir = cluster.node(1).spec().conf_dir();
-    wait_until("weft's configuration is active", PATIENCE, || {
+    wait_until("weft's configuration is active", WAIT_TIMEOUT, || {
         Ok(dir.join("00-weft.conflist").exists() && !dir.join("10-flannel.conflist").exists())
     })
     .map(drop)
 }
 
-/// Restarts node 1 with `TAKEOVER=undo`, and waits until the agent has given its pods back.
+/// Restarts node 1 with `TAKEOVER=undo`, and waits until the agent has handed its pods back.
 pub(crate) fn undo(cluster: &mut Cluster) -> Result<()> {
     set_env(cluster, "TAKEOVER", "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_exit(PATIENCE).map(drop)
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT).map(drop)
 }
 
-/// Restarts node 1 with `TAKEOVER=finish`, and waits until the old network is removed.
+/// Restarts node 1 with `TAKEOVER=finish`, and waits until the previous CNI plugin is removed.
 pub(crate) fn finish(cluster: &mut Cluster) -> Result<()> {
     set_env(cluster, "TAKEOVER", "finish");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    wait_until("the agent runs without the old network", PATIENCE, || {
+    wait_until("the agent runs without the old network", WAIT_TIMEOUT, || {
         let log = node.log();
         Ok(log
             .split_once("is removed from this node")
@@ -86,24 +87,24 @@ pub(crate) fn follow_hint(node: &Node, obstacle: &str) -> Result<()> {
 }
 
 #[test]
-fn canal_is_not_taken_over_under_calicos_agent() -> Result<()> {
-    let (cluster, _old) = wired(OldNetwork::Canal)?;
+fn canal_is_not_taken_over_while_calico_node_runs() -> Result<()> {
+    let (cluster, _old) = unmigrated_node(PreviousCni::Canal)?;
     let node = cluster.node(1);
     let felix = node.netns().run(|| TcpListener::bind("127.0.0.1:9099"))??;
-    let said = obstacles(node)?;
-    ensure!(said.contains("calico-node runs"), "{said}");
+    let output = obstacles(node)?;
+    ensure!(output.contains("calico-node runs"), "{output}");
     drop(felix);
     assert_eq!(obstacles(node)?, "");
-    // Calico with the same plugins, but routes of its own.
+    // Plain Calico has the same plugins, but its own routing.
     node.exec(&["ip", "link", "del", "flannel.1"])?;
-    let said = obstacles(node)?;
-    ensure!(said.contains("no VXLAN device of flannel's"), "{said}");
+    let output = obstacles(node)?;
+    ensure!(output.contains("no VXLAN device of flannel's"), "{output}");
     Ok(())
 }
 
 #[test]
-fn what_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
-    let (cluster, _old) = wired(OldNetwork::Flannel)?;
+fn traffic_that_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
+    let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
     let policy = |to: &str| {
         let add = format!("ip xfrm policy add src 10.244.1.0/24 dst {to} dir out");
@@ -112,88 +113,95 @@ fn what_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
     policy("192.168.7.0/24")?;
     assert_eq!(obstacles(node)?, "", "the policy is of a VPN");
     policy("10.244.2.0/24")?;
-    let said = obstacles(node)?;
-    ensure!(said.contains("backend ipsec"), "{said}");
+    let output = obstacles(node)?;
+    ensure!(output.contains("backend ipsec"), "{output}");
     node.exec(&["ip", "link", "add", "flannel-wg", "type", "bridge"])?;
-    let said = obstacles(node)?;
-    ensure!(said.contains("backend wireguard"), "{said}");
+    let output = obstacles(node)?;
+    ensure!(output.contains("backend wireguard"), "{output}");
     Ok(())
 }
 
 #[test]
-fn what_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
-    let (mut cluster, mut old) = wired(OldNetwork::Weave)?;
+fn traffic_that_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
+    let (mut cluster, mut old) = unmigrated_node(PreviousCni::Weave)?;
     let mut account = old.agents.remove(0).stop().context("it panicked")?;
     account.has_password = true;
     // Under `cargo test`, a child that another test has forked holds these sockets until exec.
-    wait_until("the stopped agent's ports to be free", PATIENCE, || {
+    wait_until("the stopped agent's ports to be free", WAIT_TIMEOUT, || {
         let listening = cluster.node(1).exec(&["ss", "-ltun"])?;
         Ok(!listening.contains(":6783 ") && !listening.contains(":6782 "))
     })?;
     let _agent = account.serve(&cluster.node(1).netns())?;
     for mode in ["off", "prefer", "require"] {
         cluster.node_mut(1).spec_mut().env.push(("ENCRYPTION".to_owned(), mode.to_owned()));
-        let said = obstacles(cluster.node(1))?;
-        ensure!(said.contains("set ENCRYPTION=require") == (mode != "require"), "{mode}: {said}");
+        let output = obstacles(cluster.node(1))?;
+        ensure!(
+            output.contains("set ENCRYPTION=require") == (mode != "require"),
+            "{mode}: {output}"
+        );
     }
     let node = cluster.node(1);
-    let said = obstacles(node)?;
+    let output = obstacles(node)?;
     let has_wireguard = node.exec(&["ip", "link", "add", "wg0", "type", "wireguard"]).is_ok();
-    ensure!(if has_wireguard { said.is_empty() } else { said.contains("no WireGuard") }, "{said}");
+    ensure!(
+        if has_wireguard { output.is_empty() } else { output.contains("no WireGuard") },
+        "{output}"
+    );
     Ok(())
 }
 
-/// Calls the real `host-local` as flannel's plugin does; the address, if it gives one.
+/// Calls the real `host-local` as flannel's plugin does. Returns the allocated address, if any.
 pub(crate) fn host_local(
     node: &Node,
     verb: &str,
     container: &str,
-    wish: Option<IpAddr>,
+    requested: Option<IpAddr>,
 ) -> Result<Option<IpAddr>> {
     let plugin = Shim { exe: "/usr/lib/cni/host-local".into(), ..node.shim() };
     let ipam = json!({
         "type": "host-local", "subnet": "10.244.1.0/24",
-        "dataDir": node.spec().directory.join(CACHE).join("networks")
+        "dataDir": node.spec().directory.join(CACHE_DIR_NAME).join("networks")
     });
-    let answer = plugin.call(&Call {
+    let response = plugin.call(&CniCall {
         verb,
         container_id: container,
         ifname: "eth0",
         netns: Some("/nowhere".into()),
-        args: &wish.map(|ip| format!("IP={ip}")).unwrap_or_default(),
+        args: &requested.map(|ip| format!("IP={ip}")).unwrap_or_default(),
         conf: json!({"cniVersion": "1.0.0", "name": "cbr0", "ipam": ipam}),
     })?;
-    Ok(answer.addresses().first().map(ipnet::IpNet::addr))
+    Ok(response.addresses().first().map(ipnet::IpNet::addr))
 }
 
 #[test]
-fn flannel_and_weft_give_no_address_twice_and_lose_none() -> Result<()> {
-    let (mut cluster, old) = wired(OldNetwork::Flannel)?;
-    let (ended, living) = (&old.pods[0], &old.pods[1]);
-    let notes = cluster.node(1).spec().directory.join(CACHE).join("flannel");
-    fs::create_dir_all(&notes)?;
+fn flannel_and_weft_neither_duplicate_nor_leak_addresses() -> Result<()> {
+    let (mut cluster, old) = unmigrated_node(PreviousCni::Flannel)?;
+    let (deleted, running) = (&old.pods[0], &old.pods[1]);
+    let flannel_cache = cluster.node(1).spec().directory.join(CACHE_DIR_NAME).join("flannel");
+    fs::create_dir_all(&flannel_cache)?;
     for pod in &old.pods {
-        let given = host_local(cluster.node(1), "ADD", &pod.plan.container_id, Some(pod.address))?;
-        assert_eq!(given, Some(pod.address));
-        fs::write(notes.join(&pod.plan.container_id), "{}")?;
+        let allocated =
+            host_local(cluster.node(1), "ADD", &pod.plan.container_id, Some(pod.address))?;
+        assert_eq!(allocated, Some(pod.address));
+        fs::write(flannel_cache.join(&pod.plan.container_id), "{}")?;
     }
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
     let own = cluster.node(1).add_pod()?;
-    cluster.node(1).shim().pod("DEL", &ended.plan)?.ok("DEL of an old pod")?;
+    cluster.node(1).shim().pod("DEL", &deleted.plan)?.ok("DEL of an old pod")?;
     cluster.node_mut(1).spec_mut().env.push(("TAKEOVER".to_owned(), "undo".to_owned()));
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_exit(PATIENCE)?;
+    cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
     let node = cluster.node(1);
     let is_free = |ip: IpAddr| {
         let container = format!("new-{ip}");
-        host_local(node, "ADD", &container, Some(ip)).map(|given| given.is_some())
+        host_local(node, "ADD", &container, Some(ip)).map(|allocated| allocated.is_some())
     };
-    ensure!(!is_free(living.address)? && !is_free(own.address())?, "an address has two pods");
-    ensure!(is_free(ended.address)?, "the address of the pod that is gone stays in use");
-    // flannel's plugin passes a DEL on only if it has a note.
-    ensure!(notes.join(&own.plan.container_id).exists());
+    ensure!(!is_free(running.address)? && !is_free(own.address())?, "an address has two pods");
+    ensure!(is_free(deleted.address)?, "the address of the pod that is gone stays in use");
+    // flannel's plugin delegates a DEL only if it has a cached configuration for the container.
+    ensure!(flannel_cache.join(&own.plan.container_id).exists());
     host_local(node, "DEL", &own.plan.container_id, None)?;
     ensure!(is_free(own.address())?, "the address of weft's pod stays in use");
     Ok(())

@@ -1,5 +1,6 @@
-//! Files that released versions wrote, opened by this one. They are kept in
-//! `tests/fixtures/upgrade`, a directory for each version; `make upgrade-fixture` records one.
+//! This version must read the files that released versions wrote. They are in
+//! `tests/fixtures/upgrade`, one directory per version, and `make upgrade-fixture` records a new
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,19 +13,20 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_proto::api::LeaseInfo;
 use weft_tests::cluster::Builder;
-use weft_tests::{Cluster, Node, PATIENCE, Result, binaries, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, binaries, wait_until};
 
 const NODES: usize = 3;
 const RANGE: &str = "10.32.0.0/23";
-/// After the recorded cluster grew.
-const WIDER: &str = "10.32.0.0/22";
+/// The range after the recorded cluster has grown.
+const GROWN_RANGE: &str = "10.32.0.0/22";
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/upgrade")
 }
 
-/// What a node held when its files were kept.
-fn held(node: &Node) -> Result<Value> {
+/// Returns the node's identity, leases, blocks and ranges, which are stored with its files for
+/// comparison.
+fn node_state(node: &Node) -> Result<Value> {
     let leases: Vec<LeaseInfo> = node.request("GET", "/v1/attachments", b"")?.json()?;
     let leases: BTreeMap<String, Vec<IpAddr>> =
         leases.into_iter().map(|lease| (lease.key.to_string(), lease.addresses)).collect();
@@ -49,72 +51,81 @@ fn tar(what: &[&str]) -> Result {
     Ok(())
 }
 
-fn text(path: &Path) -> Result<&str> {
+fn path_str(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| format!("{} is no text", path.display()))
 }
 
-/// All nodes' files and what they held; the agents have ended.
-fn keep(cluster: &Cluster, held: &[Value], into: &Path) -> Result {
+/// Archives all nodes' files and their expected state into a fixture. The agents must have exited.
+fn save_fixture(cluster: &Cluster, states: &[Value], into: &Path) -> Result {
     fs::create_dir_all(into)?;
     for node in cluster.nodes() {
         let archive = into.join(format!("{}.tar.gz", node.plan.name));
         let from = &node.spec().directory;
-        tar(&["-czf", text(&archive)?, "-C", text(from)?, "--exclude=released", "state", "run"])?;
+        tar(&[
+            "-czf",
+            path_str(&archive)?,
+            "-C",
+            path_str(from)?,
+            "--exclude=released",
+            "state",
+            "run",
+        ])?;
     }
-    fs::write(into.join("held.json"), serde_json::to_vec_pretty(held)?)?;
+    fs::write(into.join("held.json"), serde_json::to_vec_pretty(states)?)?;
     Ok(())
 }
 
-/// Puts kept files in place of every node's; what they held.
-fn restore(cluster: &Cluster, from: &Path) -> Result<Vec<Value>> {
+/// Extracts a fixture into every node's directory. Returns the nodes' expected state.
+fn restore_fixture(cluster: &Cluster, from: &Path) -> Result<Vec<Value>> {
     for node in cluster.nodes() {
         let into = &node.spec().directory;
         fs::create_dir_all(into)?;
         let archive = from.join(format!("{}.tar.gz", node.plan.name));
-        tar(&["-xzf", text(&archive)?, "-C", text(into)?])?;
+        tar(&["-xzf", path_str(&archive)?, "-C", path_str(into)?])?;
     }
-    let held = from.join("held.json");
-    serde_json::from_slice(&fs::read(&held)?).with_context(|| held.display().to_string())
+    let state_file = from.join("held.json");
+    serde_json::from_slice(&fs::read(&state_file)?)
+        .with_context(|| state_file.display().to_string())
 }
 
-fn plain() -> Builder {
+fn standalone_cluster() -> Builder {
     Cluster::builder().nodes(NODES).range(RANGE)
 }
 
-fn in_kubernetes() -> Builder {
+fn kubernetes_cluster() -> Builder {
     Cluster::builder().nodes(1).range(RANGE).kubernetes()
 }
 
-/// A cluster in which everything has happened that leaves something in a file.
+/// Records a fixture from a cluster that has gone through every operation that is persisted.
 #[test]
 #[ignore = "records files of another version: make upgrade-fixture FROM=…"]
 fn record() -> Result {
     let old = binaries::previous()?;
     let name = std::env::var("WEFT_FIXTURE").context("WEFT_FIXTURE names what is recorded")?;
     let into = fixtures().join(name);
-    let mut cluster = plain().binaries(&old).start()?;
+    let mut cluster = standalone_cluster().binaries(&old).start()?;
     for _ in 0..6 {
         let mut pods = cluster.add_pods(2)?;
         for pod in pods.drain(..NODES) {
             pod.detach()?;
         }
     }
-    let body = format!("{{\"range\":\"{WIDER}\"}}");
-    let answer = cluster.node(2).request("POST", "/v1/ranges", body.as_bytes())?;
-    ensure!(answer.code == 204, "{answer:?}");
-    // One is removed and comes back: addresses rest, and are claimed.
+    let body = format!("{{\"range\":\"{GROWN_RANGE}\"}}");
+    let response = cluster.node(2).request("POST", "/v1/ranges", body.as_bytes())?;
+    ensure!(response.code == 204, "{response:?}");
+    // Remove a node and let it rejoin, so that its addresses are quarantined and reclaimed.
     cluster.node_mut(3).kill9()?;
-    let answer = cluster.node(1).request("DELETE", "/v1/peers/n3?force=true", b"")?;
-    ensure!(answer.code == 200, "{answer:?}");
+    let response = cluster.node(1).request("DELETE", "/v1/peers/n3?force=true", b"")?;
+    ensure!(response.code == 200, "{response:?}");
     cluster.node_mut(3).restart()?;
     cluster.add_pods(1)?;
-    // In short form for one, as it was written for the others.
+    // A restart compacts the files of one node. The others keep them as they were written.
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).restart()?;
     cluster.wait_one_ledger()?;
     let mut last = Vec::new();
     wait_until("nothing under way", Duration::from_secs(30), || {
-        let now = cluster.nodes().iter().map(held).collect::<Result<Vec<_>>>()?;
+        let now = cluster.nodes().iter().map(node_state).collect::<Result<Vec<_>>>()?;
         let same = now == last;
         last = now;
         std::thread::sleep(Duration::from_secs(3));
@@ -123,25 +134,25 @@ fn record() -> Result {
     for number in 1..=NODES {
         cluster.node_mut(number).terminate()?;
     }
-    keep(&cluster, &last, &into.join("plain"))?;
+    save_fixture(&cluster, &last, &into.join("plain"))?;
 
-    let mut cluster = in_kubernetes().binaries(&old).start()?;
+    let mut cluster = kubernetes_cluster().binaries(&old).start()?;
     cluster.add_pods(3)?;
-    let memory = cluster.node(1).spec().state_dir().join("kubernetes.json");
+    let cache_file = cluster.node(1).spec().state_dir().join("kubernetes.json");
     wait_until("all that the API server can say", Duration::from_secs(60), || {
-        let known: Value = serde_json::from_slice(&fs::read(&memory)?)?;
+        let known: Value = serde_json::from_slice(&fs::read(&cache_file)?)?;
         let contacts = known["contacts"].as_array().is_some_and(|list| !list.is_empty());
         Ok(known["cluster"].is_string() && contacts)
     })?;
-    let held = vec![held(cluster.node(1))?];
+    let states = vec![node_state(cluster.node(1))?];
     cluster.node_mut(1).terminate()?;
-    keep(&cluster, &held, &into.join("kubernetes"))?;
+    save_fixture(&cluster, &states, &into.join("kubernetes"))?;
     println!("recorded {}", into.display());
     Ok(())
 }
 
-/// Versions of which files are kept.
-fn kept(kind: &str) -> Result<Vec<PathBuf>> {
+/// Returns the fixture directory of this `kind` for every recorded version.
+fn fixture_dirs(kind: &str) -> Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(fixtures())? {
         let path = entry?.path().join(kind);
@@ -153,9 +164,9 @@ fn kept(kind: &str) -> Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// Nothing was taken for damaged or lost.
-fn read_all(node: &Node) -> Result {
-    const WORDS: [&str; 6] = [
+/// Checks that the agent logged no file as damaged or lost.
+fn assert_all_files_read(node: &Node) -> Result {
+    const FAILURE_PHRASES: [&str; 6] = [
         "damaged",
         "empty book",
         "learned anew",
@@ -163,7 +174,7 @@ fn read_all(node: &Node) -> Result {
         "counts as absent",
         "numbered by clock",
     ];
-    for word in WORDS {
+    for word in FAILURE_PHRASES {
         let log = node.log();
         let line = log.lines().find(|line| line.contains(word));
         ensure!(line.is_none(), "{}: {line:?}", node.plan.name);
@@ -171,28 +182,29 @@ fn read_all(node: &Node) -> Result {
     Ok(())
 }
 
-const WHAT_TO_DO: &str = "this version reads files of an earlier one differently. If that is meant, \
-    the files have a new form: raise FORM in agent/src/daemon/state_format.rs, and read the old form, too \
+const FORMAT_CHANGE_HINT: &str = "this version reads files of an earlier one differently. If that is meant, \
+    the files have a new form: raise STATE_FORMAT in agent/src/daemon/state_format.rs, and read the old form, too \
     (ARCHITECTURE.md, Versions)";
 
-/// All is there that was; a block may have come, since nodes ask ahead.
-fn same(from: &Path, before: &Value, now: &Value) -> Result {
+/// Checks that the recorded state is intact. A node may have gained a block, because nodes request
+/// blocks in advance.
+fn assert_state_kept(from: &Path, before: &Value, now: &Value) -> Result {
     for field in ["node", "cluster", "overlay", "leases", "ranges"] {
         let (was, is) = (&before[field], &now[field]);
-        ensure!(was == is, "{}: {WHAT_TO_DO}\n{was}\nbecame\n{is}", from.display());
+        ensure!(was == is, "{}: {FORMAT_CHANGE_HINT}\n{was}\nbecame\n{is}", from.display());
     }
     let (was, is) = (before["blocks"].as_array(), now["blocks"].as_array());
     let (was, is) = (was.context("blocks")?, is.context("blocks")?);
     let all = was.iter().all(|block| is.contains(block));
-    ensure!(all, "{}: {WHAT_TO_DO}\n{was:?}\nbecame\n{is:?}", from.display());
+    ensure!(all, "{}: {FORMAT_CHANGE_HINT}\n{was:?}\nbecame\n{is:?}", from.display());
     Ok(())
 }
 
 #[test]
-fn files_of_earlier_versions_are_opened_whole() -> Result {
-    for from in kept("plain")? {
-        let mut cluster = plain().stopped().start()?;
-        let before = restore(&cluster, &from)?;
+fn files_of_earlier_versions_are_read_completely() -> Result {
+    for from in fixture_dirs("plain")? {
+        let mut cluster = standalone_cluster().stopped().start()?;
+        let before = restore_fixture(&cluster, &from)?;
         let sessions: Vec<u64> = cluster.nodes().iter().map(session).collect::<Result<_>>()?;
         for number in 1..=NODES {
             cluster.node_mut(number).start()?;
@@ -200,14 +212,14 @@ fn files_of_earlier_versions_are_opened_whole() -> Result {
         cluster.wait_ready().with_context(|| from.display().to_string())?;
         cluster.wait_one_ledger()?;
         for (node, before) in cluster.nodes().iter().zip(&before) {
-            same(&from, before, &held(node)?)?;
-            read_all(node)?;
+            assert_state_kept(&from, before, &node_state(node)?)?;
+            assert_all_files_read(node)?;
         }
         for (node, before) in cluster.nodes().iter().zip(sessions) {
             ensure!(session(node)? > before, "a life is numbered higher than the one before");
         }
-        // What is in use by somebody is not given to others.
-        let used: BTreeSet<IpAddr> = before.iter().flat_map(addresses).collect();
+        // Addresses that are in use are not leased again.
+        let used: BTreeSet<IpAddr> = before.iter().flat_map(leased_addresses).collect();
         let pods = cluster.add_pods(4)?;
         ensure!(pods.iter().all(|pod| !used.contains(&pod.address())), "{used:?}, {pods:?}");
         cluster.assert_unique(&pods)?;
@@ -217,8 +229,8 @@ fn files_of_earlier_versions_are_opened_whole() -> Result {
     Ok(())
 }
 
-fn addresses(held: &Value) -> Vec<IpAddr> {
-    let lists = held["leases"].as_object().into_iter().flat_map(serde_json::Map::values);
+fn leased_addresses(state: &Value) -> Vec<IpAddr> {
+    let lists = state["leases"].as_object().into_iter().flat_map(serde_json::Map::values);
     lists.filter_map(Value::as_array).flatten().filter_map(|ip| ip.as_str()?.parse().ok()).collect()
 }
 
@@ -227,27 +239,28 @@ fn session(node: &Node) -> Result<u64> {
     Ok(text.trim().parse()?)
 }
 
-/// What the API server said last is in a file, too: an agent starts without it.
+/// The last data from the API server is persisted too, so an agent can start while the server is
+/// down.
 #[test]
-fn a_start_from_the_memory_of_an_earlier_version() -> Result {
-    for from in kept("kubernetes")? {
-        let mut cluster = in_kubernetes().stopped().start()?;
+fn an_agent_starts_from_the_kubernetes_cache_of_an_earlier_version() -> Result {
+    for from in fixture_dirs("kubernetes")? {
+        let mut cluster = kubernetes_cluster().stopped().start()?;
         cluster.api()?.stop()?;
-        let before = restore(&cluster, &from)?;
+        let before = restore_fixture(&cluster, &from)?;
         cluster.node_mut(1).restart().with_context(|| from.display().to_string())?;
-        same(&from, &before[0], &held(cluster.node(1))?)?;
-        read_all(cluster.node(1))?;
+        assert_state_kept(&from, &before[0], &node_state(cluster.node(1))?)?;
+        assert_all_files_read(cluster.node(1))?;
     }
     Ok(())
 }
 
-/// All files below, with their bytes.
-fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+/// Returns all files below `directory`, with their contents.
+fn read_tree(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
-            all.extend(contents(&path)?);
+            all.extend(read_tree(&path)?);
         } else {
             all.insert(path.clone(), fs::read(&path)?);
         }
@@ -256,22 +269,22 @@ fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 #[test]
-fn files_of_a_later_version_are_refused_by_name_and_left_alone() -> Result {
-    let from = kept("plain")?.pop().context("some")?;
-    let mut cluster = plain().stopped().start()?;
-    restore(&cluster, &from)?;
+fn files_of_a_later_version_are_rejected_by_name_and_left_unchanged() -> Result {
+    let from = fixture_dirs("plain")?.pop().context("some")?;
+    let mut cluster = standalone_cluster().stopped().start()?;
+    restore_fixture(&cluster, &from)?;
     let node = cluster.node_mut(1);
     let (state, run) = (node.spec().state_dir(), node.spec().run_dir());
     fs::write(state.join("form"), r#"{"form":77,"weft":"7.7.7"}"#)?;
-    let before = (contents(&state)?, contents(&run)?);
+    let before = (read_tree(&state)?, read_tree(&run)?);
     node.start()?;
-    let code = node.wait_exit(PATIENCE)?;
+    let code = node.wait_exit(WAIT_TIMEOUT)?;
     ensure!(code == Some(1), "exit {code:?}");
     let log = node.log();
-    for part in ["form 77", "weft 7.7.7", "Nothing was changed", text(&state.join("form"))?] {
+    for part in ["form 77", "weft 7.7.7", "Nothing was changed", path_str(&state.join("form"))?] {
         ensure!(log.contains(part), "`{part}` is not said: {log}");
     }
-    ensure!((contents(&state)?, contents(&run)?) == before, "something was changed");
+    ensure!((read_tree(&state)?, read_tree(&run)?) == before, "something was changed");
     let links = node.exec(&["ip", "-o", "link"])?;
     ensure!(!links.contains(": weft"), "not even in the kernel: {links}");
     Ok(())

@@ -1,4 +1,4 @@
-//! `UPLINK` on nodes that have a private link beside the one with their InternalIP.
+//! `UPLINK` on nodes that have a private link in addition to the one with their InternalIP.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::{SOON, wait_condition, wait_well};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::tap::Tap;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 const PRIVATE_MTU: usize = 1400;
 const VXLAN_OVERHEAD: usize = 50;
@@ -19,7 +19,7 @@ const PORT: u16 = 2222;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PAYLOAD: &[u8] = b"for the private link only";
 
-/// Connects nodes 1 and 2 directly, by interfaces with different names and without addresses.
+/// Connects nodes 1 and 2 directly, through interfaces with different names and without addresses.
 fn add_private_link(cluster: &Cluster) -> Result {
     let [first, second] = [1, 2].map(|number| cluster.node(number).netns());
     first.ip(&format!(
@@ -58,7 +58,7 @@ fn restart_on_private_link(cluster: &mut Cluster) -> Result {
 
 fn wait_underlay(node: &Node, address: &str) -> Result {
     let expected = [address.parse::<IpAddr>()?];
-    wait_until(&format!("underlay address {address}"), SOON, || {
+    wait_until(&format!("underlay address {address}"), CONDITION_TIMEOUT, || {
         Ok(node.status()?.node.underlay == expected)
     })?;
     Ok(())
@@ -70,7 +70,7 @@ fn public_frames(cluster: &Cluster, pods: &[Pod]) -> Result<usize> {
     let tap = Tap::start(&cluster.underlay(), PAYLOAD)?;
     let bind = |pod: &Pod| -> Result<UdpSocket> {
         let socket = pod.netns().run(|| UdpSocket::bind((pod.address(), 0)))??;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(socket)
     };
     let (first, second) = (bind(&pods[0])?, bind(&pods[1])?);
@@ -89,10 +89,11 @@ fn on_kubernetes_pod_traffic_uses_the_uplink() -> Result {
     let pods = start_on_private_link(&mut cluster)?;
     assert_eq!(public_frames(&cluster, &pods)?, 0);
     assert_eq!(pods[0].mtu()?, PRIVATE_MTU - VXLAN_OVERHEAD);
-    wait_well(cluster.nodes())
+    wait_healthy(cluster.nodes())
 }
 
-/// A node reaches remote pods from its overlay address, which policy must tie to its InternalIP.
+/// A node reaches remote pods from its overlay address, which network policy must map to its
+/// InternalIP.
 #[test]
 fn network_policy_still_knows_nodes_by_their_internal_ips() -> Result {
     let mut lab = PolicyLab::start(|builder| builder)?;
@@ -108,7 +109,7 @@ fn network_policy_still_knows_nodes_by_their_internal_ips() -> Result {
         .collect::<Result<Vec<_>>>()?;
     let expect = |from: &Netns, to: IpAddr, connects: bool| {
         let to = SocketAddr::new(to, PORT);
-        wait_until(&format!("{to} to accept connections: {connects}"), SOON, || {
+        wait_until(&format!("{to} to accept connections: {connects}"), CONDITION_TIMEOUT, || {
             Ok(from.run(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))?.is_ok() == connects)
         })
     };
@@ -145,7 +146,7 @@ fn a_cidr_wins_over_node_ip_and_the_peers_public_addresses() -> Result {
     ensure!(public_frames(&cluster, &pods)? > 0, "the tap sees the public link");
     add_private_link(&cluster)?;
     restart_on_private_link(&mut cluster)?;
-    wait_until("traffic to leave the public link", SOON, || {
+    wait_until("traffic to leave the public link", CONDITION_TIMEOUT, || {
         Ok(public_frames(&cluster, &pods)? == 0)
     })?;
     Ok(())
@@ -163,9 +164,9 @@ fn a_new_cluster_bootstraps_from_a_list_of_public_addresses() -> Result {
 fn without_kubernetes_an_uplink_that_matches_nothing_is_an_error() -> Result {
     let mut cluster = Cluster::builder().nodes(1).env("UPLINK", "eth1").no_wait().start()?;
     let node = cluster.node_mut(1);
-    assert_eq!(node.wait_exit(PATIENCE)?, Some(1));
+    assert_eq!(node.wait_exit(WAIT_TIMEOUT)?, Some(1));
     let listed = format!("eth0 {}", node.plan.address);
-    node.wait_log(&["UPLINK=eth1 matches no interface", &listed], PATIENCE)?;
+    node.wait_log(&["UPLINK=eth1 matches no interface", &listed], WAIT_TIMEOUT)?;
     ensure!(!node.exec(&["ip", "link"])?.contains(": weft"), "the agent created devices");
     Ok(())
 }
@@ -200,7 +201,7 @@ fn a_cidr_skips_an_interface_without_carrier_and_a_virtual_ip_on_loopback() -> R
 }
 
 #[test]
-fn a_link_local_address_is_left_when_a_dhcp_lease_arrives() -> Result {
+fn a_dhcp_lease_replaces_a_link_local_address() -> Result {
     let mut cluster = Cluster::builder().nodes(2).env("UPLINK", "priv?").stopped().start()?;
     add_private_link(&cluster)?;
     cluster.node(1).netns().ip("addr add 169.254.7.7/16 dev priv1 scope global\n")?;
@@ -208,7 +209,7 @@ fn a_link_local_address_is_left_when_a_dhcp_lease_arrives() -> Result {
     for number in [1, 2] {
         cluster.node_mut(number).start()?;
     }
-    cluster.node(1).wait_log(&["UPLINK selects", "169.254.7.7"], PATIENCE)?;
+    cluster.node(1).wait_log(&["UPLINK selects", "169.254.7.7"], WAIT_TIMEOUT)?;
     add_private_address(&cluster, 1)?;
     wait_underlay(cluster.node(1), "192.168.77.1")
 }

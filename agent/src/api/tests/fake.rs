@@ -1,5 +1,5 @@
-//! An agent that is not there, a server in front of it, a client that can
-//! misbehave.
+//! Test helpers: a fake backend, an HTTP server in front of it, and a client that can send
+//! malformed requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,45 +20,45 @@ use crate::api::backend::Backend;
 use crate::api::{ApiOptions, ApiStats, Limits, Token, serve};
 use futures_util::future::BoxFuture;
 use weft_cluster::leases::BackendError;
-use weft_config::Callers;
-use weft_policy::explain::{End, Explanation, PortName, Question, Reason, Side};
+use weft_config::ApiCallers;
+use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec, Reason, Side};
 
-/// What it does depends on the id: `hang` never answers, `conflict` and its
-/// like fail so, others succeed.
+/// A backend whose behavior depends on the ID in the request: `hang` never completes, `conflict`
+/// and the other error names fail with that error, and all other IDs succeed.
 #[derive(Default)]
-pub(crate) struct Fake {
+pub(crate) struct FakeBackend {
     calls: Mutex<Vec<String>>,
     waiting: AtomicUsize,
     leases: Mutex<Vec<AttachmentKey>>,
-    /// What `status` says; 0, 1, 2.
+    /// The health that `status` reports: 0 is ok, 1 degraded, 2 broken.
     pub(crate) health: AtomicUsize,
-    /// ADD cannot be served.
+    /// If set, CNI ADD cannot be served.
     pub(crate) unready: AtomicBool,
-    /// The plugin cannot be installed.
+    /// If set, the CNI plugin cannot be installed.
     pub(crate) uninstalled: AtomicBool,
-    /// It has not read its leases.
+    /// If set, the leases have not been loaded yet.
     pub(crate) starting: AtomicBool,
 }
 
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaitingGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Fake {
+impl FakeBackend {
     pub(crate) fn calls(&self) -> Vec<String> {
         std::mem::take(&mut self.calls.lock().unwrap())
     }
 
-    /// Futures not yet dropped.
+    /// Returns the number of hanging futures that have not been dropped.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    fn note(&self, call: String) {
+    fn record_call(&self, call: String) {
         self.calls.lock().unwrap().push(call);
     }
 
@@ -67,7 +67,7 @@ impl Fake {
         match id {
             "hang" => {
                 self.waiting.fetch_add(1, Ordering::SeqCst);
-                let _guard = Waiting(&self.waiting);
+                let _guard = WaitingGuard(&self.waiting);
                 std::future::pending().await
             }
             "exhausted" => Err(BackendError::Exhausted(text())),
@@ -75,14 +75,14 @@ impl Fake {
             "notfound" | "nobody" => Err(BackendError::NotFound(text())),
             "conflict" => Err(BackendError::Conflict(text())),
             "held" => Err(BackendError::Held(text())),
-            "bad" => Err(BackendError::Bad(text())),
+            "bad" => Err(BackendError::BadRequest(text())),
             "internal" => Err(BackendError::Internal(text())),
             _ => Ok(()),
         }
     }
 }
 
-impl Backend for Fake {
+impl Backend for FakeBackend {
     fn status(&self) -> Status {
         let mut status = crate::status::sample::status();
         status.health = match self.health.load(Ordering::SeqCst) {
@@ -99,22 +99,23 @@ impl Backend for Fake {
 
     fn readiness(&self) -> Readiness {
         let ready = !self.unready.load(Ordering::Relaxed);
-        Readiness { ready, connectivity: true, passing: false, reasons: vec![] }
+        Readiness { ready, connectivity: true, transient: false, reasons: vec![] }
     }
 
     fn config(&self) -> serde_json::Value {
         serde_json::json!({ "values": [] })
     }
 
-    fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+    fn explain(&self, query: ExplainQuery) -> BoxFuture<'_, Result<Explanation, BackendError>> {
         Box::pin(async move {
-            // Port 80 is open to all; namespaces do as ids do.
-            let port = if let PortName::Number(port) = question.port { port } else { 80 };
+            // Only port 80 is allowed. The destination's namespace selects the outcome, as an ID
+            // does elsewhere.
+            let port = if let PortSpec::Number(port) = query.port { port } else { 80 };
             let allowed = port == 80;
-            let side = |end: &End| {
+            let side = |end: &Endpoint| {
                 let (pod, address) = match end {
-                    End::Pod(pod) => (Some(pod.clone()), IpAddr::from([10, 32, 0, 5])),
-                    End::Address(address) => (None, *address),
+                    Endpoint::Pod(pod) => (Some(pod.clone()), IpAddr::from([10, 32, 0, 5])),
+                    Endpoint::Address(address) => (None, *address),
                 };
                 Side {
                     allowed,
@@ -126,14 +127,14 @@ impl Backend for Fake {
                     here: true,
                 }
             };
-            if let End::Pod(pod) = &question.to {
+            if let Endpoint::Pod(pod) = &query.to {
                 self.outcome(&pod.namespace).await?;
             }
             Ok(Explanation {
                 allowed,
                 unknown: false,
-                egress: side(&question.from),
-                ingress: side(&question.to),
+                egress: side(&query.from),
+                ingress: side(&query.to),
                 protocol: "TCP".into(),
                 port,
                 notes: vec![],
@@ -144,7 +145,7 @@ impl Backend for Fake {
     fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>> {
         Box::pin(async move {
             let key = request.key;
-            self.note(format!("attach {key} wait {}", request.wait_ms.unwrap()));
+            self.record_call(format!("attach {key} wait {}", request.wait_ms.unwrap()));
             self.outcome(&key.container_id).await?;
             self.leases.lock().unwrap().push(key.clone());
             Ok(Attachment {
@@ -176,7 +177,7 @@ impl Backend for Fake {
         self.leases().into_iter().find(|lease| lease.key == *key)
     }
 
-    fn knows_leases(&self) -> bool {
+    fn has_loaded_leases(&self) -> bool {
         !self.starting.load(Ordering::Relaxed)
     }
 
@@ -203,10 +204,10 @@ impl Backend for Fake {
         &self,
         id: String,
         subnet: Option<IpNet>,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<IpNet, BackendError>> {
         Box::pin(async move {
-            self.note(format!("allocate {id} {subnet:?} {patience:?}"));
+            self.record_call(format!("allocate {id} {subnet:?} {timeout:?}"));
             self.outcome(&id).await?;
             let len = subnet.map_or(12, |net| net.prefix_len());
             Ok(format!("10.32.0.5/{len}").parse().unwrap())
@@ -227,8 +228,8 @@ impl Backend for Fake {
         _: Duration,
     ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            self.note(format!("claim {id} {address}"));
-            // For the anonymous, whose id is their address.
+            self.record_call(format!("claim {id} {address}"));
+            // The ID of an anonymous claim is its address.
             let id = match id.as_str() {
                 "none" => "notready",
                 "10.32.0.98" => "conflict",
@@ -248,12 +249,12 @@ impl Backend for Fake {
     }
 
     fn release_one(&self, id: &str, _: IpAddr) -> BoxFuture<'_, Result<(), BackendError>> {
-        // Nothing is filed under `_`.
+        // No address is ever stored under the ID `_`.
         let id = if id == "_" { "nobody" } else { id }.to_owned();
         Box::pin(async move { self.outcome(&id).await })
     }
 
-    fn owned(&self) -> BTreeMap<String, Vec<IpNet>> {
+    fn addresses_by_id(&self) -> BTreeMap<String, Vec<IpNet>> {
         [("weave:expose".to_owned(), vec!["10.32.0.1/12".parse().unwrap()])].into()
     }
 
@@ -261,24 +262,24 @@ impl Backend for Fake {
         Some("10.32.0.0/12".parse().unwrap())
     }
 
-    fn prime(&self, patience: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
-        let id = if patience == Duration::from_secs(10) { "ok" } else { "hang" };
+    fn wait_until_joined(&self, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+        let id = if timeout == Duration::from_secs(10) { "ok" } else { "hang" };
         Box::pin(self.outcome(id))
     }
 
     fn connect(&self, targets: Vec<String>, replace: bool) -> Result<(), BackendError> {
-        self.note(format!("connect {targets:?} {replace}"));
+        self.record_call(format!("connect {targets:?} {replace}"));
         let bad = targets.iter().filter(|t| t.contains('!')).map(|t| format!("bad target {t}"));
         let bad: Vec<_> = bad.collect();
-        if bad.is_empty() { Ok(()) } else { Err(BackendError::Bad(bad.join("\n"))) }
+        if bad.is_empty() { Ok(()) } else { Err(BackendError::BadRequest(bad.join("\n"))) }
     }
 
     fn forget(&self, targets: Vec<String>) {
-        self.note(format!("forget {targets:?}"));
+        self.record_call(format!("forget {targets:?}"));
     }
 
     fn expose(&self, address: IpNet, skip: bool) -> BoxFuture<'_, Result<(), BackendError>> {
-        self.note(format!("expose {address} {skip}"));
+        self.record_call(format!("expose {address} {skip}"));
         Box::pin(async { Ok(()) })
     }
 
@@ -304,10 +305,10 @@ impl Backend for Fake {
     }
 }
 
-/// A listener on loopback with the fake behind it.
+/// An API server on the loopback address, backed by [`FakeBackend`].
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    pub(crate) fake: Arc<Fake>,
+    pub(crate) fake: Arc<FakeBackend>,
     pub(crate) token: Token,
     pub(crate) stats: Arc<ApiStats>,
     stop: Option<oneshot::Sender<()>>,
@@ -317,11 +318,15 @@ pub(crate) struct Server {
 pub(crate) type Stop = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Server {
-    pub(crate) async fn start(callers: Callers) -> Self {
-        Self::with(callers, Limits { grace: Duration::from_millis(100), ..Limits::default() }).await
+    pub(crate) async fn start(callers: ApiCallers) -> Self {
+        Self::with(
+            callers,
+            Limits { shutdown_grace: Duration::from_millis(100), ..Limits::default() },
+        )
+        .await
     }
 
-    pub(crate) async fn with(callers: Callers, limits: Limits) -> Self {
+    pub(crate) async fn with(callers: ApiCallers, limits: Limits) -> Self {
         let token = Token::random().unwrap();
         let given = token.clone();
         let mut server =
@@ -335,7 +340,7 @@ impl Server {
         server
     }
 
-    pub(crate) async fn listen<F, Fut>(fake: Arc<Fake>, serve: F) -> Self
+    pub(crate) async fn listen<F, Fut>(fake: Arc<FakeBackend>, serve: F) -> Self
     where
         F: FnOnce(TcpListener, Arc<dyn Backend>, Limits, Arc<ApiStats>, Stop) -> Fut,
         Fut: Future<Output = ()> + Send + 'static,
@@ -363,7 +368,7 @@ impl Server {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// With the token.
+    /// Sends a request with the token.
     pub(crate) async fn call(&self, method: &str, path: &str, body: &str) -> Reply {
         let token = format!("x-weft-token: {}\r\n", self.token.reveal());
         self.send(method, path, &token, body).await
@@ -378,8 +383,8 @@ impl Server {
         self.raw(format!("{head}{body}").as_bytes()).await
     }
 
-    /// Sends a request and does not wait.
-    pub(crate) async fn begin(&self, method: &str, path: &str, body: &str) -> TcpStream {
+    /// Sends a request without waiting for the response.
+    pub(crate) async fn start_request(&self, method: &str, path: &str, body: &str) -> TcpStream {
         let mut stream = self.connect().await;
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: x-weft\r\nx-weft-token: {}\r\nContent-Length: {}\r\n\r\n{body}",
@@ -395,19 +400,19 @@ impl Server {
         Reply::parse(&self.until_closed(bytes).await)
     }
 
-    /// Everything the server says until it closes the connection.
+    /// Sends `bytes` and returns everything that the server sends until it closes the connection.
     pub(crate) async fn until_closed(&self, bytes: &[u8]) -> String {
         let stream = self.connect().await;
         let (mut reader, mut writer) = stream.into_split();
-        let mut answer = Vec::new();
-        // The server may close before it has read everything.
-        let (_, _) = tokio::join!(writer.write_all(bytes), reader.read_to_end(&mut answer));
-        String::from_utf8(answer).unwrap()
+        let mut response = Vec::new();
+        // The server may close the connection before it has read the whole request.
+        let (_, _) = tokio::join!(writer.write_all(bytes), reader.read_to_end(&mut response));
+        String::from_utf8(response).unwrap()
     }
 }
 
 pub(crate) struct Reply {
-    /// 0 if there was no answer.
+    /// The status code, or 0 if there was no response.
     pub(crate) code: u16,
     head: String,
     pub(crate) body: String,
@@ -432,12 +437,12 @@ impl Reply {
     }
 }
 
-/// Waits for a condition.
+/// Polls until `condition` is true. Panics after 20 s.
 pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let waits = async {
+    let poll = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), waits).await.expect("it never comes true");
+    tokio::time::timeout(Duration::from_secs(20), poll).await.expect("it never comes true");
 }

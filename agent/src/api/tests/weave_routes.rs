@@ -1,11 +1,12 @@
-//! Weave's routes, one line each: method, path, code, body.
+//! Tests of the Weave Net-compatible routes.
 
 use super::fake::{Server, eventually};
-use weft_config::Callers;
+use weft_config::ApiCallers;
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// `None`: the body is looked at elsewhere.
+/// Method, path, expected status code and expected body. `None` means that the body is checked
+/// elsewhere.
 const ROUTES: &[(&str, &str, u16, Option<&str>)] = &[
     ("POST", "/ip/c1", 200, Some("10.32.0.5/12")),
     ("POST", "/ip/c1?check-alive=true", 200, Some("10.32.0.5/12")),
@@ -102,8 +103,8 @@ const ROUTES: &[(&str, &str, u16, Option<&str>)] = &[
 ];
 
 #[tokio::test]
-async fn every_route_has_weaves_code_and_text() {
-    let server = Server::start(Callers::Token).await;
+async fn every_route_matches_weave_net_status_and_body() {
+    let server = Server::start(ApiCallers::Token).await;
     for (method, path, code, body) in ROUTES {
         let reply = server.call(method, path, "").await;
         assert_eq!(reply.code, *code, "{method} {path}: {}", reply.body);
@@ -121,7 +122,7 @@ async fn every_route_has_weaves_code_and_text() {
 
 #[tokio::test]
 async fn forms_are_read_from_query_and_body() {
-    let server = Server::start(Callers::Token).await;
+    let server = Server::start(ApiCallers::Token).await;
     server.call("POST", "/connect?peer=a", "peer=b%3A6783&replace=true\n").await;
     server.call("POST", "/forget", "peer=a&peer=b").await;
     assert_eq!(server.call("POST", "/expose/10.32.0.1/12", "skipNAT=maybe").await.code, 400);
@@ -133,12 +134,12 @@ async fn forms_are_read_from_query_and_body() {
 }
 
 #[tokio::test]
-async fn a_relaxed_claim_goes_on_in_the_background() {
-    let server = Server::start(Callers::Token).await;
+async fn relaxed_claim_is_retried_in_the_background() {
+    let server = Server::start(ApiCallers::Token).await;
     let path = "/ip/notready/10.32.0.9/12";
     assert_eq!(server.call("PUT", path, "").await.code, 503);
     server.fake.calls();
-    // In the body, as `curl -d` has it.
+    // The parameter is in the body, where `curl -d` puts it.
     assert_eq!(server.call("PUT", path, "noErrorOnUnknown=true").await.code, 204);
     let metrics = server.call("GET", "/metrics", "").await.body;
     assert!(metrics.contains("\nweave_ipam_pending_claims 1\n"), "{metrics}");
@@ -151,8 +152,8 @@ async fn a_relaxed_claim_goes_on_in_the_background() {
 }
 
 #[tokio::test]
-async fn a_container_that_ends_takes_its_claims_with_it() {
-    let server = Server::start(Callers::Token).await;
+async fn releasing_an_id_cancels_its_pending_claims() {
+    let server = Server::start(ApiCallers::Token).await;
     for _ in 0..2 {
         let path = "/ip/none/10.32.0.9/12?noErrorOnUnknown=true";
         assert_eq!(server.call("PUT", path, "").await.code, 204);
@@ -163,7 +164,7 @@ async fn a_container_that_ends_takes_its_claims_with_it() {
 
 #[tokio::test]
 async fn report_is_json() {
-    let server = Server::start(Callers::Token).await;
+    let server = Server::start(ApiCallers::Token).await;
     for headers in ["", "Accept: application/json\r\n", "Accept: */*\r\n"] {
         let reply = server.send("GET", "/report", headers, "").await;
         assert_eq!((reply.code, reply.header("content-type")), (200, Some("application/json")));
@@ -173,10 +174,11 @@ async fn report_is_json() {
     assert_eq!(server.send("GET", "/report", "Accept: text/html\r\n", "").await.code, 406);
 }
 
-/// The text is there either way; the code is for probes.
+/// The body is the same whether or not the node is ready. Only the status code, which probes check,
+/// differs.
 #[tokio::test]
 async fn status_is_a_readiness_probe() {
-    let server = Server::start(Callers::Token).await;
+    let server = Server::start(ApiCallers::Token).await;
     let ready = server.call("GET", "/status", "").await;
     server.fake.uninstalled.store(true, std::sync::atomic::Ordering::Relaxed);
     assert_eq!(server.call("GET", "/status", "").await.code, 503);
@@ -187,6 +189,6 @@ async fn status_is_a_readiness_probe() {
     assert_eq!((ready.code, unready.code), (200, 503));
     assert_eq!(ready.body.trim_end(), unready.body.trim_end());
     assert_eq!(unready.header("retry-after"), Some("5"));
-    // A process that waits is not to be killed for it.
+    // The liveness probe must not kill an agent that is only waiting.
     assert_eq!(server.call("GET", "/healthz", "").await.code, 200);
 }

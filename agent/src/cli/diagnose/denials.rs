@@ -1,23 +1,25 @@
-//! Names the network policy that makes `agent test --to` fail.
+//! Finds the network policy that makes `agent test --to` fail.
 
 use std::net::SocketAddr;
 
 use serde_json::Value;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 
-use crate::cli::client::{Client, encode};
+use crate::cli::client::{Client, url_encode};
 use crate::diagnose::Outcome;
-use crate::diagnose::test::judge::{Check, Mark, Node, Test};
+use crate::diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 
 /// Each explanation lists the cluster's services, so only the first failing nodes get one.
 const MAX_EXPLAINED_NODES: usize = 8;
 
-/// Changes the hints of the failed `outside` checks that a network policy explains.
-pub(super) fn name_policies(client: &Client, test: &Test, checks: &mut [Check]) {
+/// Updates the hint of each failed `outside` check that a network policy explains.
+pub(super) fn add_policy_hints(client: &Client, test: &Test, checks: &mut [Check]) {
     let outside = checks.iter_mut().filter(|check| check.check == "outside");
-    for (check, (_, to)) in outside.zip(&test.named).filter(|it| it.0.result == Mark::Failed) {
+    for (check, (_, to)) in
+        outside.zip(&test.targets).filter(|it| it.0.result == CheckResult::Failed)
+    {
         let Some(index) = test.plan.tcp.iter().position(|planned| planned == to) else { continue };
-        let timed_out = |node: &&Node| node.sent.tcp.get(index) == Some(&Outcome::Silent);
+        let timed_out = |node: &&Node| node.sent.tcp.get(index) == Some(&Outcome::TimedOut);
         let failed = test.nodes.iter().filter(timed_out).take(MAX_EXPLAINED_NODES);
         let denials: Vec<_> = failed.map(|node| find_denial(client, node, *to)).collect();
         let Some(first) = denials.iter().flatten().next() else { continue };
@@ -26,7 +28,7 @@ pub(super) fn name_policies(client: &Client, test: &Test, checks: &mut [Check]) 
         let hint = format!(
             "network policy {verb} this from {} (the test connects from nodes, not from pods): \
              `{}` shows the rule",
-            first_of(names.iter(), MAX_EXPLAINED_NODES),
+            join_first(names.iter(), MAX_EXPLAINED_NODES),
             first.command
         );
         let explains_all = first.is_certain && names.len() == denials.len();
@@ -43,7 +45,7 @@ struct Denial<'a> {
 fn find_denial<'a>(client: &Client, node: &'a Node, to: SocketAddr) -> Option<Denial<'a>> {
     let from = node.overlay.iter().find(|ip| ip.is_ipv4() == to.is_ipv4())?.to_string();
     let (address, port) = (to.ip().to_string(), to.port());
-    let query = format!("from={}&to={}&port={port}", encode(&from), encode(&address));
+    let query = format!("from={}&to={}&port={port}", url_encode(&from), url_encode(&address));
     let answer: Value = client.get_json(&format!("/v1/policy/explain?{query}")).ok()?;
     (answer["ingress"]["allowed"] == false).then(|| Denial {
         node: &node.name,

@@ -1,8 +1,8 @@
-//! The diagnostic commands. They lead the agents through the steps of [`crate::diagnose`].
+//! The diagnostic commands. They drive the agents through the steps in [`crate::diagnose`].
 
 mod capture;
 mod denials;
-mod ends;
+mod endpoints;
 mod report;
 mod test;
 mod trace;
@@ -12,55 +12,59 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use weft_host::text::clean;
+use weft_host::text::sanitize;
 
 use super::client::Client;
-use super::out::complain;
-use crate::diagnose::{Order, Reply, Request, Unanswered};
+use super::out::print_stderr;
+use crate::diagnose::{NodeReply, RelayRequest, Request, StepError};
 pub(super) use capture::{CaptureArgs, capture};
 pub(super) use report::{ReportArgs, report};
 pub(super) use test::{TestArgs, test};
 pub(super) use trace::{TraceArgs, trace};
 
-/// Their names, but for `report`, which is also a command of one node.
+/// Names of the diagnostic commands, except `report`, which is also a single-node command.
 pub(super) const COMMANDS: &[&str] = &["test", "trace", "capture"];
 
-/// Has these nodes do a step; all, if none is named.
-fn order(
+/// Runs one step on the given nodes, or on all nodes if `nodes` is empty.
+fn run_on_nodes(
     client: &Client,
     nodes: &[String],
     request: &Request,
-    patience: Duration,
-) -> anyhow::Result<Vec<Reply>> {
-    let order = Order {
+    timeout: Duration,
+) -> anyhow::Result<Vec<NodeReply>> {
+    let order = RelayRequest {
         nodes: nodes.to_vec(),
         request: serde_json::to_value(request)?,
-        patience_ms: u64::try_from(patience.as_millis())?,
+        timeout_ms: u64::try_from(timeout.as_millis())?,
     };
-    let replies = client.change("POST", "/v1/diagnose", &serde_json::to_string(&order)?)?;
+    let replies =
+        client.send_with_token("POST", "/v1/diagnose", &serde_json::to_string(&order)?)?;
     Ok(serde_json::from_str(&replies)?)
 }
 
-/// The answer of a node, as the type that goes with its step.
-fn read<T: DeserializeOwned>(reply: &Reply) -> Result<T, Unanswered> {
-    // Through text, so that the program has one reader of each type and not two.
-    let answer = reply.answer.as_ref().map_err(Clone::clone)?.to_string();
-    serde_json::from_slice(answer.as_bytes())
-        .map_err(|error| Unanswered::Refused(format!("its answer cannot be read: {error}")))
+/// Parses a node's reply as the result type of its step.
+fn parse_reply<T: DeserializeOwned>(reply: &NodeReply) -> Result<T, StepError> {
+    // Deserialize from text rather than from a `Value`, so that the binary has one deserializer for
+    // each type instead of two.
+    let json = reply.answer.as_ref().map_err(Clone::clone)?.to_string();
+    serde_json::from_slice(json.as_bytes())
+        .map_err(|error| StepError::Rejected(format!("its answer cannot be read: {error}")))
 }
 
-/// Exit code 2 if the command could not find out: 1 is one of its results.
-fn verdict(result: anyhow::Result<bool>) -> ExitCode {
+/// Converts the result of a diagnosis to an exit code. An error gives 2, because 1 means a negative
+/// result.
+fn exit_code(result: anyhow::Result<bool>) -> ExitCode {
     match result {
-        Ok(good) => ExitCode::from(u8::from(!good)),
+        Ok(passed) => ExitCode::from(u8::from(!passed)),
         Err(error) => {
-            complain(&clean(&format!("agent: {error:#}")));
+            print_stderr(&sanitize(&format!("agent: {error:#}")));
             ExitCode::from(2)
         }
     }
 }
 
-/// Standard output, unless that is a terminal. The agent's container has nowhere to put a file.
+/// Locks stdout for binary data, and fails if it is a terminal. The data goes to stdout because the
+/// agent's container has no place for a file.
 fn binary_output(what: &str) -> anyhow::Result<io::StdoutLock<'static>> {
     anyhow::ensure!(!io::stdout().is_terminal(), "this writes {what}");
     Ok(io::stdout().lock())

@@ -1,4 +1,4 @@
-//! `agent report --all`: one archive of all nodes, on standard output.
+//! `agent report --all`: writes one archive with the state of all nodes to stdout.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -9,29 +9,31 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 use weft_host::machine::now_ms;
-use weft_host::text::{clean, count, first_of};
+use weft_host::text::{join_first, pluralize, sanitize};
 
-use super::{binary_output, order, read, verdict};
+use super::{binary_output, exit_code, parse_reply, run_on_nodes};
 use crate::cli::client::Client;
-use crate::cli::out::complain;
+use crate::cli::out::print_stderr;
 use crate::diagnose::Request;
 use crate::diagnose::report::Files;
 use crate::diagnose::report::pseudonyms::Pseudonyms;
 
-/// Nodes that are asked at one time: their answers pass through the memory of this node's agent.
-const AT_ONCE: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Number of nodes that are queried at once. It is small because their replies pass through the
+/// memory of the local agent.
+const MAX_CONCURRENT_NODES: usize = 4;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("archive").args(["nodes", "all"]))]
 pub(in crate::cli) struct ReportArgs {
-    /// The archive of --all, of only these nodes
+    /// Write an archive as with --all, but only of these nodes
     nodes: Vec<String>,
-    /// An archive (tar.gz) on standard output: status, log and kernel state of all nodes, without keys
+    /// Write a tar.gz archive to stdout with the status, log and kernel state of all nodes (no
+    /// keys)
     #[arg(short, long)]
     all: bool,
-    /// In the archive, replace the names of nodes, hosts, namespaces, pods and policies
+    /// In the archive, replace node, host, namespace, pod and policy names with pseudonyms
     #[arg(long, requires = "archive")]
     no_names: bool,
 }
@@ -48,7 +50,7 @@ struct Archive<W: Write> {
 }
 
 impl<W: Write> Archive<W> {
-    /// Adds a node's files, or those of the whole cluster.
+    /// Adds the files of one node, or the cluster-wide files if `node` is `None`.
     fn add(&mut self, node: Option<&str>, files: Files) -> io::Result<()> {
         let document = |(name, text): (&String, &String)| {
             let json = Some(text).filter(|_| name.ends_with(".json"));
@@ -58,21 +60,24 @@ impl<W: Write> Archive<W> {
         if let Some(pseudonyms) = &mut self.pseudonyms {
             documents.iter().flatten().for_each(|document| pseudonyms.learn(document));
         }
-        let hide = |text: &str| {
-            self.pseudonyms.as_ref().map_or_else(|| text.to_owned(), |it| it.text(text))
+        let pseudonymize = |text: &str| {
+            self.pseudonyms.as_ref().map_or_else(|| text.to_owned(), |it| it.replace_in_text(text))
         };
-        let directory =
-            node.map(|node| format!("nodes/{}/", segment(&hide(node)))).unwrap_or_default();
+        let directory = node
+            .map(|node| format!("nodes/{}/", path_segment(&pseudonymize(node))))
+            .unwrap_or_default();
         for ((name, text), document) in files.into_iter().zip(documents) {
             let text = match document {
                 Some(mut document) => {
-                    self.pseudonyms.iter().for_each(|pseudonyms| pseudonyms.json(&mut document));
+                    self.pseudonyms
+                        .iter()
+                        .for_each(|pseudonyms| pseudonyms.replace_in_json(&mut document));
                     format!("{document:#}\n")
                 }
                 None if name.starts_with("kernel/") => text,
-                None => hide(&text),
+                None => pseudonymize(&text),
             };
-            let name: Vec<String> = name.split('/').map(segment).collect();
+            let name: Vec<String> = name.split('/').map(path_segment).collect();
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
@@ -86,19 +91,20 @@ impl<W: Write> Archive<W> {
     }
 }
 
-/// What another node says, as one segment of a path.
-fn segment(name: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' };
-    let name: String = name.chars().take(253).map(plain).collect();
+/// Sanitizes a name from another node for use as a single path segment.
+fn path_segment(name: &str) -> String {
+    let sanitize_char =
+        |c: char| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' };
+    let name: String = name.chars().take(253).map(sanitize_char).collect();
     if name.starts_with('.') || name.is_empty() { format!("_{name}") } else { name }
 }
 
-/// Exit code 1 if a node is missing from the archive.
+/// Runs `agent report --all`. The exit code is 1 if a node is missing from the archive.
 pub(in crate::cli) fn report(client: &Client, args: &ReportArgs) -> ExitCode {
-    verdict(write(client, args))
+    exit_code(write_archive(client, args))
 }
 
-fn write(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
+fn write_archive(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
     let out = binary_output("an archive: add `> weft-report.tar.gz`")?;
     let cluster: Value = client.get_json("/v1/cluster")?;
     let names =
@@ -112,9 +118,11 @@ fn write(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
         pseudonyms: args.no_names.then(|| Pseudonyms::new(&all)),
     };
     let (mut missing, mut reasons) = (Vec::new(), String::new());
-    for some in nodes.chunks(AT_ONCE) {
-        for reply in order(client, some, &Request::Report { names: !args.no_names }, PATIENCE)? {
-            match read(&reply) {
+    for batch in nodes.chunks(MAX_CONCURRENT_NODES) {
+        for reply in
+            run_on_nodes(client, batch, &Request::Report { names: !args.no_names }, REPORT_TIMEOUT)?
+        {
+            match parse_reply(&reply) {
                 Ok(files) => archive.add(Some(&reply.node), files)?,
                 Err(why) => {
                     reasons.push_str(&format!("{}: {why}\n", reply.node));
@@ -123,21 +131,21 @@ fn write(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
             }
         }
     }
-    // Last, when all names are known.
+    // Add these files last, when all names that need pseudonyms are known.
     let mut files = Files::new();
     files.insert("cluster.json".to_owned(), cluster.to_string());
     files.extend((!missing.is_empty()).then(|| ("missing.txt".to_owned(), reasons)));
     archive.add(None, files)?;
     archive.tar.into_inner()?.finish()?.flush()?;
 
-    let has = if args.no_names { "addresses" } else { "names and addresses" };
-    let size = count(nodes.len().saturating_sub(missing.len()), "node");
-    complain(&format!(
-        "The archive has {size}, with {has} and without keys. Read it before you send it."
+    let contents = if args.no_names { "addresses" } else { "names and addresses" };
+    let size = pluralize(nodes.len().saturating_sub(missing.len()), "node");
+    print_stderr(&format!(
+        "The archive has {size}, with {contents} and without keys. Read it before you send it."
     ));
     if !missing.is_empty() {
-        let missing = clean(&first_of(missing.iter(), 6));
-        complain(&format!(
+        let missing = sanitize(&join_first(missing.iter(), 6));
+        print_stderr(&format!(
             "Missing: {missing}. Add the logs of these agents, and `agent report` from there."
         ));
     }
@@ -151,7 +159,7 @@ mod tests {
     #[test]
     fn no_node_writes_outside_its_directory() {
         assert_eq!(
-            ["n-1.example", "..", "a/../b", ""].map(segment),
+            ["n-1.example", "..", "a/../b", ""].map(path_segment),
             ["n-1.example", "_..", "a_.._b", "_"]
         );
     }

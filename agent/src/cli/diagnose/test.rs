@@ -7,72 +7,78 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weft_host::text::{clean, count};
+use weft_host::text::{pluralize, sanitize};
 
-use super::{order, read, verdict};
+use super::{exit_code, parse_reply, run_on_nodes};
 use crate::cli::args::{Output, OutputArg};
 use crate::cli::client::Client;
-use crate::cli::out::Out;
-use crate::diagnose::test::judge::{Check, Mark, Node, Test};
-use crate::diagnose::test::{NODES, OUTSIDE, Plan, query};
-use crate::diagnose::{Reply, Request, Unanswered};
+use crate::cli::out::Printer;
+use crate::diagnose::test::evaluate::{Check, CheckResult, Node, Test};
+use crate::diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
+use crate::diagnose::{NodeReply, Request, StepError};
 
-/// For the first step: a node that needs longer takes no part.
-const BEGIN: Duration = Duration::from_millis(1800);
-/// And more for each node, since the agent that is asked connects to all.
-const BEGIN_EACH: Duration = Duration::from_millis(30);
-/// For the others. The second takes two seconds where something is lost.
-const STEP: Duration = Duration::from_secs(6);
+/// Base timeout for the first step. A node that takes longer is excluded from the test.
+const BEGIN_TIMEOUT: Duration = Duration::from_millis(1800);
+/// Added to [`BEGIN_TIMEOUT`] for each node, because the local agent connects to all of them.
+const BEGIN_TIMEOUT_PER_NODE: Duration = Duration::from_millis(30);
+/// Timeout for the other steps. The second step takes 2 s if packets are lost.
+const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TestArgs {
-    /// Only between these nodes; without any: all, if they are at most 256
+    /// Test only between these nodes; by default, all nodes (at most 256)
     nodes: Vec<String>,
-    /// Also connect to this TCP server from every node: a service, or one outside the cluster
-    #[arg(long, value_name = "HOST:PORT", value_parser = server)]
+    /// Also connect from every node to this TCP server, such as a service or an external host
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     to: Vec<(String, SocketAddr)>,
-    /// Also ask this DNS server from every node
-    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = name_server)]
+    /// Also query this DNS server from every node
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_dns_server)]
     dns: Vec<SocketAddr>,
-    /// The name to ask it for
-    #[arg(long, default_value = "kubernetes.default.svc.cluster.local", value_parser = name)]
+    /// Name to look up on the --dns servers
+    #[arg(long, default_value = "kubernetes.default.svc.cluster.local", value_parser = parse_dns_name)]
     name: String,
     #[command(flatten)]
     output: OutputArg,
 }
 
-fn server(text: &str) -> Result<(String, SocketAddr), String> {
-    let mut found =
+fn parse_server(text: &str) -> Result<(String, SocketAddr), String> {
+    let mut resolved =
         text.to_socket_addrs().map_err(|error| format!("{error}; write 192.0.2.1:443"))?;
-    let first = found.next().ok_or("this name has no address")?;
-    // Few nodes lack IPv4, and many a route for IPv6.
-    let address = [first].into_iter().chain(found).find(SocketAddr::is_ipv4).unwrap_or(first);
+    let first = resolved.next().ok_or("this name has no address")?;
+    // Prefer IPv4: few nodes lack it, but many have no IPv6 route.
+    let address = [first].into_iter().chain(resolved).find(SocketAddr::is_ipv4).unwrap_or(first);
     Ok((text.to_owned(), address))
 }
 
-fn name_server(text: &str) -> Result<SocketAddr, &'static str> {
+fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
     let plain = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
     plain.or_else(|_| text.parse()).map_err(|_| "an address is expected, as 10.96.0.10")
 }
 
-fn name(text: &str) -> Result<String, String> {
-    query(text).map(|_| text.to_owned())
+fn parse_dns_name(text: &str) -> Result<String, String> {
+    encode_query(text).map(|_| text.to_owned())
 }
 
 /// `agent test`.
 pub(in crate::cli) fn test(client: &Client, args: &TestArgs) -> ExitCode {
-    verdict(run(client, args))
+    exit_code(run(client, args))
 }
 
 fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
-    ensure!(args.to.len() + args.dns.len() <= OUTSIDE, "--to and --dns: at most {OUTSIDE} in all");
+    ensure!(
+        args.to.len() + args.dns.len() <= MAX_EXTERNAL_TARGETS,
+        "--to and --dns: at most {MAX_EXTERNAL_TARGETS} in all"
+    );
     let start = Instant::now();
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
-    let test =
-        perform(client, &args.nodes, Test { plan, named: args.to.clone(), ..Test::default() })?;
-    let mut checks = test.judge();
-    super::denials::name_policies(client, &test, &mut checks);
-    let failed = checks.iter().find(|check| check.result == Mark::Failed);
+    let test = run_test_steps(
+        client,
+        &args.nodes,
+        Test { plan, targets: args.to.clone(), ..Test::default() },
+    )?;
+    let mut checks = test.evaluate();
+    super::denials::add_policy_hints(client, &test, &mut checks);
+    let failed = checks.iter().find(|check| check.result == CheckResult::Failed);
     let untested = failed.is_none() && !sent_packets(&checks);
     let summary = summary(&checks, test.nodes.len(), start.elapsed());
     let text = match args.output.output {
@@ -80,20 +86,25 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
             "{:#}",
             json!({ "passed": failed.is_none() && !untested, "summary": summary, "checks": checks })
         ),
-        Output::Text => checks.iter().map(line).chain([format!("\n{summary}")]).collect(),
+        Output::Text => checks.iter().map(format_check).chain([format!("\n{summary}")]).collect(),
     };
-    Out::default().text(&text)?;
+    Printer::default().print(&text)?;
     ensure!(!untested, "nothing to test: start a pod or a second node, or name a server with --to");
     Ok(failed.is_none())
 }
 
-/// Returns true if a check has passed that sends packets. That agents answer does not count.
+/// Returns true if a check that sends packets has passed. The `nodes` check, which only queries the
+/// agents, does not count.
 fn sent_packets(checks: &[Check]) -> bool {
-    checks.iter().any(|check| check.result == Mark::Ok && check.check != "nodes")
+    checks.iter().any(|check| check.result == CheckResult::Ok && check.check != "nodes")
 }
 
-/// Leads these nodes through the three steps.
-pub(super) fn perform(client: &Client, nodes: &[String], mut test: Test) -> anyhow::Result<Test> {
+/// Runs the three steps of a test on the given nodes.
+pub(super) fn run_test_steps(
+    client: &Client,
+    nodes: &[String],
+    mut test: Test,
+) -> anyhow::Result<Test> {
     let size = match nodes.len() {
         0 => {
             let status: serde_json::Value = client.get_json("/v1/status")?;
@@ -102,82 +113,90 @@ pub(super) fn perform(client: &Client, nodes: &[String], mut test: Test) -> anyh
         named => named,
     };
     ensure!(
-        size <= NODES,
-        "a test has at most {NODES} nodes, not {size}: name them, as in `agent test n1 n2`"
+        size <= MAX_NODES,
+        "a test has at most {MAX_NODES} nodes, not {size}: name them, as in `agent test n1 n2`"
     );
     let run = rand::random();
     test.plan.run = run;
-    let begin = BEGIN + BEGIN_EACH * u32::try_from(size)?;
-    for reply in order(client, nodes, &Request::TestBegin(run), begin)? {
-        let (station, (sent, arrivals)) = (read(&reply), Default::default());
-        test.nodes.push(Node { name: reply.node, overlay: reply.overlay, station, sent, arrivals });
+    let begin_timeout = BEGIN_TIMEOUT + BEGIN_TIMEOUT_PER_NODE * u32::try_from(size)?;
+    for reply in run_on_nodes(client, nodes, &Request::TestBegin(run), begin_timeout)? {
+        let (station, (sent, arrivals)) = (parse_reply(&reply), Default::default());
+        test.nodes.push(Node {
+            name: reply.node,
+            overlay: reply.overlay,
+            participant: station,
+            sent,
+            arrivals,
+        });
     }
-    let present: Vec<String> = test.stations().map(|(node, _)| node.name.clone()).collect();
-    if present.is_empty() {
+    let participants: Vec<String> =
+        test.participants().map(|(node, _)| node.name.clone()).collect();
+    if participants.is_empty() {
         let first = test.nodes.first().context("there are no nodes")?;
-        let why = first.station.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let why = first.participant.as_ref().err().map(ToString::to_string).unwrap_or_default();
         bail!("no node takes part; {}: {why}", first.name);
     }
     test.make_plan();
-    let sent = order(client, &present, &Request::TestSend(test.plan.clone()), STEP);
-    // Also after a failure: nothing is to stay open.
-    let ended = order(client, &present, &Request::TestEnd(run), STEP);
+    let sent =
+        run_on_nodes(client, &participants, &Request::TestSend(test.plan.clone()), STEP_TIMEOUT);
+    // End the test even after a failure, so that no sockets stay open.
+    let ended = run_on_nodes(client, &participants, &Request::TestEnd(run), STEP_TIMEOUT);
     let (sent, ended) = (sent?, ended?);
-    for node in test.nodes.iter_mut().filter(|node| node.station.is_ok()) {
-        let own = |reply: &&Reply| reply.node == node.name;
-        let sent = sent.iter().find(own).map_or(Err(Unanswered::Silent), read);
-        let arrivals = ended.iter().find(own).map_or(Err(Unanswered::Silent), read);
+    for node in test.nodes.iter_mut().filter(|node| node.participant.is_ok()) {
+        let own = |reply: &&NodeReply| reply.node == node.name;
+        let sent = sent.iter().find(own).map_or(Err(StepError::NoResponse), parse_reply);
+        let arrivals = ended.iter().find(own).map_or(Err(StepError::NoResponse), parse_reply);
         match (sent, arrivals) {
             (Ok(sent), Ok(arrivals)) => (node.sent, node.arrivals) = (sent, arrivals),
-            (Err(why), _) | (_, Err(why)) => node.station = Err(why),
+            (Err(why), _) | (_, Err(why)) => node.participant = Err(why),
         }
     }
     Ok(test)
 }
 
-fn line(check: &Check) -> String {
+fn format_check(check: &Check) -> String {
     let mark = match check.result {
-        Mark::Ok => "ok",
-        Mark::Failed => "FAILED",
-        Mark::Skipped => "skipped",
-        Mark::Note => "note",
+        CheckResult::Ok => "ok",
+        CheckResult::Failed => "FAILED",
+        CheckResult::Skipped => "skipped",
+        CheckResult::Note => "note",
     };
-    let line = format!("{mark:<8}{:<10}{}\n", check.check, clean(&check.message));
+    let line = format!("{mark:<8}{:<10}{}\n", check.check, sanitize(&check.message));
     if check.hint.is_empty() {
         line
     } else {
-        format!("{line}{:<18}do: {}\n", "", clean(&check.hint))
+        format!("{line}{:<18}do: {}\n", "", sanitize(&check.hint))
     }
 }
 
-/// The sentence at the end: the first failure is the one to mend first.
-fn summary(checks: &[Check], nodes: usize, took: Duration) -> String {
-    let those = |mark| checks.iter().filter(move |check| check.result == mark);
-    let mut failed = those(Mark::Failed);
+/// Returns the final line of the output. It names the first failure, which is the one to fix first.
+fn summary(checks: &[Check], nodes: usize, elapsed: Duration) -> String {
+    let with_mark = |mark| checks.iter().filter(move |check| check.result == mark);
+    let mut failed = with_mark(CheckResult::Failed);
     if let Some(first) = failed.next() {
         let more = match failed.count() {
             0 => String::new(),
-            more => format!(" ({} above)", count(more, "more failure")),
+            more => format!(" ({} above)", pluralize(more, "more failure")),
         };
-        return format!("FAILED: {}{more}.", clean(&first.message));
+        return format!("FAILED: {}{more}.", sanitize(&first.message));
     }
     if !sent_packets(checks) {
         return "NOT TESTED: no packet was sent.".to_owned();
     }
-    let notes = match those(Mark::Note).count() {
+    let notes = match with_mark(CheckResult::Note).count() {
         0 => String::new(),
-        notes => format!(" See {} above.", count(notes, "note")),
+        notes => format!(" See {} above.", pluralize(notes, "note")),
     };
-    let skipped: Vec<&str> = those(Mark::Skipped).map(|check| check.check).collect();
-    let but = if skipped.is_empty() {
+    let skipped: Vec<&str> = with_mark(CheckResult::Skipped).map(|check| check.check).collect();
+    let not_tested = if skipped.is_empty() {
         String::new()
     } else {
         format!("; not tested: {}", skipped.join(", "))
     };
-    let tenths = took.as_millis().div_ceil(100);
+    let tenths = elapsed.as_millis().div_ceil(100);
     format!(
-        "PASSED: the network works on {}, in {}.{} s{but}.{notes}",
-        count(nodes, "node"),
+        "PASSED: the network works on {}, in {}.{} s{not_tested}.{notes}",
+        pluralize(nodes, "node"),
         tenths / 10,
         tenths % 10
     )

@@ -8,73 +8,74 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, value_parser};
 use serde_json::json;
-use weft_host::text::{clean, first_of};
+use weft_host::text::{join_first, sanitize};
 use weft_kube::service_backends::Frontend;
 
-use super::ends::find;
-use super::test::perform;
-use super::{order, read, verdict};
+use super::endpoints::locate;
+use super::test::run_test_steps;
+use super::{exit_code, parse_reply, run_on_nodes};
 use crate::cli::args::{Output, OutputArg};
 use crate::cli::client::Client;
-use crate::cli::out::{Out, complain};
+use crate::cli::out::{Printer, print_stderr};
 use crate::diagnose::Request;
 use crate::diagnose::destination::{Destination, Query};
-use crate::diagnose::test::judge::{Check, Mark, Test};
-use crate::diagnose::trace::{Flow, Hop, LONGEST, Step};
+use crate::diagnose::test::evaluate::{Check, CheckResult, Test};
+use crate::diagnose::trace::{Flow, Hop, MAX_WATCH_SECONDS, Step};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const HOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Covers several requests to the API server and one to another node.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of a service's endpoints that are traced.
+/// Maximum number of a service's endpoints that are traced.
 const MAX_ENDPOINTS: usize = 32;
 const SNAT_CAVEAT: &str = "SNAT may replace the client's address on the way, so the rest cannot be \
                            predicted. Trace to an endpoint, or connect and run `agent flows --all`";
-/// Sender, relay and receiver.
-const HOPS: usize = 3;
+/// A packet visits at most the sender, one relay and the receiver.
+const MAX_HOPS: usize = 3;
 const PROTOCOLS: [(&str, u8); 3] = [("tcp", 6), ("udp", 17), ("sctp", 132)];
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TraceArgs {
-    /// Who opens the connection: a pod (NAMESPACE/NAME, NAME or its address), or a node's address
+    /// Source: a pod (NAMESPACE/NAME, NAME or its IP address), or a node's IP address
     from: String,
-    /// To whom: the same, or any other address, such as that of a service
+    /// Destination: a pod, or any IP address, such as that of a node or a service
     to: String,
-    /// PORT or PORT/PROTOCOL: 80, 53/udp
-    #[arg(value_parser = port)]
+    /// Destination port as PORT or PORT/PROTOCOL: 80, 53/udp
+    #[arg(value_parser = parse_port)]
     port: (u16, usize),
-    /// Also wait so long for a real packet, and follow it through the firewalls of the nodes
-    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u8).range(1..=i64::from(LONGEST)))]
+    /// Also wait up to SECONDS (at most 30) for a real packet, and follow it through the nodes'
+    /// firewalls
+    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u8).range(1..=i64::from(MAX_WATCH_SECONDS)))]
     watch: Option<u8>,
     #[command(flatten)]
     output: OutputArg,
 }
 
-/// The number, and the place of its protocol in [`PROTOCOLS`].
-fn port(text: &str) -> Result<(u16, usize), &'static str> {
+/// Parses `PORT` or `PORT/PROTOCOL` into the port number and an index into [`PROTOCOLS`].
+fn parse_port(text: &str) -> Result<(u16, usize), &'static str> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = PROTOCOLS.iter().position(|(name, _)| name.eq_ignore_ascii_case(protocol));
     let port = number.parse().ok().filter(|port| *port > 0).zip(protocol);
     port.ok_or("a port from 1 to 65535 is expected, as 80, 53/udp or 9/sctp")
 }
 
-/// A node on the way, or the path between two, with what happens there.
+/// A node that the packet visits, or the path between two nodes, with the steps that happen there.
 type Stage = (String, Vec<Step>);
 
-/// What a trace has found.
+/// The result of a trace.
 #[derive(Default)]
 struct Route {
     stages: Vec<Stage>,
-    /// The packet leaves the pod network.
+    /// Whether the packet leaves the pod network.
     leaves: bool,
-    /// The last node has seen a real packet.
+    /// Whether the last node saw a real packet.
     watched: bool,
     /// Why the stages do not prove that the connection passes.
     unknown: Option<String>,
 }
 
 impl Route {
-    /// Returns the first step that stops the packet, and where it does.
-    fn stop(&self) -> Option<(&String, &Step)> {
+    /// Returns the first step that blocks the packet, and the stage where that happens.
+    fn first_blocking_step(&self) -> Option<(&String, &Step)> {
         let mut steps = self.stages.iter().flat_map(|(at, all)| all.iter().map(move |it| (at, it)));
         steps.find(|(_, step)| !step.passes)
     }
@@ -88,11 +89,11 @@ impl Route {
 
 /// `agent trace`.
 pub(in crate::cli) fn trace(client: &Client, args: &TraceArgs) -> ExitCode {
-    run(client, args).unwrap_or_else(|error| verdict(Err(error)))
+    run(client, args).unwrap_or_else(|error| exit_code(Err(error)))
 }
 
 fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
-    let (mut from, mut to) = (find(client, &args.from)?, find(client, &args.to)?);
+    let (mut from, mut to) = (locate(client, &args.from)?, locate(client, &args.to)?);
     let pairs =
         from.addresses.iter().flat_map(|from| to.addresses.iter().map(move |to| (*from, *to)));
     let pair = pairs.into_iter().find(|(from, to)| from.is_ipv4() == to.is_ipv4());
@@ -115,7 +116,7 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
         None => tracer.predict(&destination)?,
     };
 
-    let (code, summary) = match (route.stop(), &route.unknown) {
+    let (code, summary) = match (route.first_blocking_step(), &route.unknown) {
         (Some((at, step)), _) => (1, format!("STOPPED at {at}: {}.", step.message)),
         (None, Some(why)) => (2, format!("UNKNOWN: {why}.")),
         (None, None) => {
@@ -129,24 +130,24 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
             (0, format!("PASSES: {what} is in its way{until}.{more}"))
         }
     };
-    let head = format!("{from} → {to}, {protocol} {port}");
+    let title = format!("{from} → {to}, {protocol} {port}");
     let text = match args.output.output {
         Output::Json => {
             let hop = |(at, steps): &Stage| json!({ "at": at, "steps": steps });
             let hops: Vec<_> = route.stages.iter().map(hop).collect();
             let document = json!({
                 "passes": code == 0, "unknown": code == 2, "summary": summary,
-                "connection": head, "hops": hops,
+                "connection": title, "hops": hops,
             });
             format!("{document:#}")
         }
-        Output::Text => render(&head, &route.stages, &summary),
+        Output::Text => render(&title, &route.stages, &summary),
     };
-    Out::default().text(&text)?;
+    Printer::default().print(&text)?;
     Ok(ExitCode::from(code))
 }
 
-/// Asks the client's node whether the destination is a service or a host port.
+/// Queries the client's node to find out whether the destination is a service or a host port.
 fn resolve(
     client: &Client,
     node: &str,
@@ -154,8 +155,9 @@ fn resolve(
     protocol: &str,
 ) -> anyhow::Result<Destination> {
     let query = Query { to, protocol: protocol.to_owned(), client_node: Some(node.to_owned()) };
-    let replies = order(client, &[node.to_owned()], &Request::Resolve(query), RESOLVE_TIMEOUT)?;
-    Ok(read(replies.first().context("there is no reply")?).unwrap_or_else(|why| {
+    let replies =
+        run_on_nodes(client, &[node.to_owned()], &Request::Resolve(query), RESOLVE_TIMEOUT)?;
+    Ok(parse_reply(replies.first().context("there is no reply")?).unwrap_or_else(|why| {
         Destination::Unknown(format!("{node} cannot tell whether {to} is a service: {why}"))
     }))
 }
@@ -165,7 +167,7 @@ struct Tracer<'a> {
     client: &'a Client,
     node: String,
     flow: Flow,
-    /// The measured paths, by their last node.
+    /// The paths that were already measured, keyed by their last node.
     paths: BTreeMap<String, Vec<Step>>,
 }
 
@@ -180,7 +182,7 @@ impl Tracer<'_> {
             }
             Destination::Translated { name, frontend, backends } => (name, frontend, backends),
         };
-        let addresses = first_of(backends.iter().map(|backend| backend.address), 4);
+        let addresses = join_first(backends.iter().map(|backend| backend.address), 4);
         let mut message = format!("{to} is {name}, which leads to {addresses}");
         let mut route = Route { stages: vec![(self.node.clone(), Vec::new())], ..Route::default() };
         if backends.is_empty() {
@@ -190,10 +192,11 @@ impl Tracer<'_> {
             let traced = backends.iter().take(MAX_ENDPOINTS);
             let routes = traced.map(|backend| Ok((self.trace_to(backend.address)?, backend)));
             let routes: Vec<_> = routes.collect::<anyhow::Result<_>>()?;
-            let stopped = routes.iter().filter(|(route, _)| route.stop().is_some()).count();
+            let stopped =
+                routes.iter().filter(|(route, _)| route.first_blocking_step().is_some()).count();
             let total = routes.len();
             if let Some((worst, backend)) =
-                routes.into_iter().min_by_key(|it| it.0.stop().is_none())
+                routes.into_iter().min_by_key(|it| it.0.first_blocking_step().is_none())
             {
                 let (passing, shown) = (total - stopped, backend.address);
                 message = format!("{message}; {passing} of {total} pass; shown: {shown}");
@@ -210,12 +213,14 @@ impl Tracer<'_> {
 
     /// Waits for a real packet, and traces the flow to the endpoint that DNAT chooses for it.
     fn observe(&mut self, destination: &Destination, seconds: u8) -> anyhow::Result<Route> {
-        let mut route = walk(self.client, self.node.clone(), self.flow)?;
-        complain(&format!("Waiting up to {seconds} s for a packet: have the client connect now."));
-        route.watched = watch(self.client, self.flow, seconds, &mut route.stages)?;
+        let mut route = trace_hops(self.client, self.node.clone(), self.flow)?;
+        print_stderr(&format!(
+            "Waiting up to {seconds} s for a packet: have the client connect now."
+        ));
+        route.watched = watch_packet(self.client, self.flow, seconds, &mut route.stages)?;
         let steps = route.stages.first().map(|(_, steps)| steps.as_slice()).unwrap_or_default();
         let seen: Vec<Step> = steps.iter().filter(|step| step.step == "seen").cloned().collect();
-        match (seen.iter().find_map(|step| step.becomes), destination) {
+        match (seen.iter().find_map(|step| step.dnat_to), destination) {
             (None, Destination::Direct) => {
                 self.add_path(&mut route)?;
                 return Ok(route);
@@ -253,7 +258,7 @@ impl Tracer<'_> {
 
     fn trace_to(&mut self, to: SocketAddr) -> anyhow::Result<Route> {
         let flow = Flow { to: to.ip(), port: to.port(), ..self.flow };
-        let mut route = walk(self.client, self.node.clone(), flow)?;
+        let mut route = trace_hops(self.client, self.node.clone(), flow)?;
         self.add_path(&mut route)?;
         Ok(route)
     }
@@ -263,7 +268,7 @@ impl Tracer<'_> {
         let [(first, _), .., (last, _)] = &route.stages[..] else { return Ok(()) };
         let steps = match self.paths.get(last) {
             Some(steps) => steps.clone(),
-            None => measure(self.client, first, last)?,
+            None => measure_path(self.client, first, last)?,
         };
         self.paths.insert(last.clone(), steps.clone());
         let stage = (format!("{first} ↔ {last}"), steps);
@@ -272,20 +277,24 @@ impl Tracer<'_> {
     }
 }
 
-/// Asks each node where it sends the packet, and then that one.
-fn walk(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<Route> {
+/// Follows the packet from node to node, querying each one for its next hop.
+fn trace_hops(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<Route> {
     let mut stages = Vec::new();
     loop {
-        let replies =
-            order(client, std::slice::from_ref(&node), &Request::TraceHop(flow), PATIENCE)?;
-        let mut hop: Hop = match read(replies.first().context("there is no reply")?) {
+        let replies = run_on_nodes(
+            client,
+            std::slice::from_ref(&node),
+            &Request::TraceHop(flow),
+            HOP_TIMEOUT,
+        )?;
+        let mut hop: Hop = match parse_reply(replies.first().context("there is no reply")?) {
             Ok(hop) => hop,
             Err(why) => {
                 bail!("the way leads to {node}, which cannot be asked: {why}; try `agent test`")
             }
         };
         let next = hop.next.take();
-        if let Some(next) = next.as_ref().filter(|_| stages.len() + 1 == HOPS) {
+        if let Some(next) = next.as_ref().filter(|_| stages.len() + 1 == MAX_HOPS) {
             hop.steps.push(Step::new(
                 "route",
                 false,
@@ -293,56 +302,62 @@ fn walk(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<Route> 
             ));
         }
         stages.push((node, hop.steps));
-        match next.filter(|_| stages.len() < HOPS) {
+        match next.filter(|_| stages.len() < MAX_HOPS) {
             Some(next) => node = next,
-            None => return Ok(Route { stages, leaves: hop.leaves, ..Route::default() }),
+            None => return Ok(Route { stages, leaves: hop.leaves_overlay, ..Route::default() }),
         }
     }
 }
 
-/// Probes between the first node and the last, on the way that their routes take.
-fn measure(client: &Client, first: &str, last: &str) -> anyhow::Result<Vec<Step>> {
-    let test = perform(
+/// Sends probes between the first and the last node, along the path that their routes select.
+fn measure_path(client: &Client, first: &str, last: &str) -> anyhow::Result<Vec<Step>> {
+    let test = run_test_steps(
         client,
         &[first.to_owned(), last.to_owned()],
         Test { paths_only: true, ..Test::default() },
     )?;
-    let checks = test.judge().into_iter().filter(|check| match check.result {
-        Mark::Ok => ["small", "large"].contains(&check.check),
-        Mark::Failed => ["nodes", "small", "large"].contains(&check.check),
-        Mark::Skipped | Mark::Note => false,
+    let checks = test.evaluate().into_iter().filter(|check| match check.result {
+        CheckResult::Ok => ["small", "large"].contains(&check.check),
+        CheckResult::Failed => ["nodes", "small", "large"].contains(&check.check),
+        CheckResult::Skipped | CheckResult::Note => false,
     });
     let step = |check: Check| {
         let hint = if check.hint.is_empty() { String::new() } else { format!("; {}", check.hint) };
-        Step::new("path", check.result == Mark::Ok, check.message + &hint)
+        Step::new("path", check.result == CheckResult::Ok, check.message + &hint)
     };
     Ok(checks.map(step).collect())
 }
 
-/// Adds what each node sees of a real packet. True if the last one has seen it.
-fn watch(client: &Client, flow: Flow, seconds: u8, stages: &mut [Stage]) -> anyhow::Result<bool> {
+/// Adds the steps that each node observes for a real packet. Returns true if the last node saw the
+/// packet.
+fn watch_packet(
+    client: &Client,
+    flow: Flow,
+    seconds: u8,
+    stages: &mut [Stage],
+) -> anyhow::Result<bool> {
     let nodes: Vec<String> = stages.iter().map(|(node, _)| node.clone()).collect();
-    let patience = PATIENCE + Duration::from_secs(seconds.into());
-    let replies = order(client, &nodes, &Request::TraceWatch(flow, seconds), patience)?;
-    let (mut sent, mut came) = (false, false);
+    let timeout = HOP_TIMEOUT + Duration::from_secs(seconds.into());
+    let replies = run_on_nodes(client, &nodes, &Request::TraceWatch(flow, seconds), timeout)?;
+    let (mut sent, mut arrived) = (false, false);
     for (node, steps) in stages {
         let reply =
             replies.iter().find(|reply| reply.node == *node).context("a reply is missing")?;
-        let seen: Vec<Step> = read(reply).with_context(|| format!("{node} cannot watch"))?;
+        let seen: Vec<Step> = parse_reply(reply).with_context(|| format!("{node} cannot watch"))?;
         if seen.is_empty() {
-            // That the client has sent nothing is no fault of the network.
+            // It is not a network failure if the client sent nothing.
             steps.push(Step::new("seen", !sent, format!("no such packet came within {seconds} s")));
         }
-        // Once it is translated, the next node does not know it for the same.
+        // After NAT, the next node cannot recognize the packet.
         sent = matches!(&seen[..], [only] if only.passes);
-        came = !seen.is_empty();
+        arrived = !seen.is_empty();
         steps.extend(seen);
     }
-    Ok(came)
+    Ok(arrived)
 }
 
-fn render(head: &str, stages: &[Stage], summary: &str) -> String {
-    let mut lines = vec![head.to_owned()];
+fn render(title: &str, stages: &[Stage], summary: &str) -> String {
+    let mut lines = vec![title.to_owned()];
     for (at, steps) in stages {
         lines.extend([String::new(), at.clone()]);
         for Step { step, passes, message, .. } in steps {
@@ -350,5 +365,5 @@ fn render(head: &str, stages: &[Stage], summary: &str) -> String {
         }
     }
     lines.extend([String::new(), summary.to_owned()]);
-    lines.iter().map(|line| clean(line) + "\n").collect()
+    lines.iter().map(|line| sanitize(line) + "\n").collect()
 }

@@ -1,11 +1,11 @@
-//! Formats what the takeover keeps of each node's setup, and what the operator still has to do.
+//! Formats what the migration keeps of each node's setup, and what the operator still has to do.
 
 use std::collections::BTreeMap;
 
-use weft_host::text::{clean, first_of};
+use weft_host::text::{join_first, sanitize};
 use weft_proto::api::NodeTakeover;
 
-/// Number of nodes that a note names. The rest are counted.
+/// Maximum number of nodes that a note lists by name. The rest are counted.
 const MAX_NAMED_NODES: usize = 5;
 
 /// Returns one line for each distinct note, with the nodes that it applies to.
@@ -17,7 +17,7 @@ pub(super) fn lines(nodes: &[NodeTakeover]) -> String {
         }
     }
     let line = |(note, names): (&str, Vec<&str>)| {
-        clean(&format!("note ({}): {note}", first_of(names.iter(), MAX_NAMED_NODES))) + "\n"
+        sanitize(&format!("note ({}): {note}", join_first(names.iter(), MAX_NAMED_NODES))) + "\n"
     };
     by_note.into_iter().map(line).collect()
 }

@@ -1,46 +1,47 @@
-//! Which nodes follow in which order, and when the next one's turn is: pure.
+//! Pure functions that decide the order in which nodes migrate, and when a node has completed its
+//! step.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_host::collections::CollectTree;
-use weft_host::text::{clean, first_of};
+use weft_host::text::{join_first, sanitize};
 use weft_proto::api::takeover::{PathKind, PathProbe};
 use weft_proto::api::{NodeTakeover, Reason, Stage};
 use weft_proto::settings::Takeover;
 
-use super::screen::command;
-use super::{Names, goal};
-use crate::takeover::wish::word;
+use super::screen::takeover_command;
+use super::{NodeNames, target_stage};
+use crate::takeover::mode::mode_name;
 
-/// Names in a message; the rest is a number.
-const NAMED: usize = 5;
+/// Maximum number of names in a message. The rest are counted.
+const MAX_LISTED_NAMES: usize = 5;
 
-/// The nodes in their order: those that do not answer come last, so that they keep nobody back. An error
-/// if nothing is to begin.
-pub(super) fn plan<'a>(
+/// Returns the selected nodes in the order in which they take the step. Unresponsive nodes come
+/// last, so that they do not hold up the others. Fails if the step must not start at all.
+pub(super) fn plan_order<'a>(
     nodes: &'a [NodeTakeover],
-    names: &Names,
-    wish: Takeover,
+    names: &NodeNames,
+    desired: Takeover,
 ) -> Result<Vec<&'a NodeTakeover>, String> {
-    let named = |node: &&NodeTakeover| names.is_empty() || names.contains(&node.name);
-    let mut chosen: Vec<&NodeTakeover> = nodes.iter().filter(named).collect();
-    // Without the old tunnels, they and the others would not reach each other any more.
-    if wish == Takeover::Finish {
-        let behind = |node: &&NodeTakeover| match node.stage {
+    let is_selected = |node: &&NodeTakeover| names.is_empty() || names.contains(&node.name);
+    let mut chosen: Vec<&NodeTakeover> = nodes.iter().filter(is_selected).collect();
+    // Finishing removes the old tunnels, which would cut off the nodes that have not migrated.
+    if desired == Takeover::Finish {
+        let unmigrated = |node: &&NodeTakeover| match node.stage {
             Some(stage) => stage == Stage::Before,
             None => names.is_empty(),
         };
-        let behind: Vec<&str> =
-            nodes.iter().filter(behind).map(|node| node.name.as_str()).collect();
-        if !behind.is_empty() {
+        let unmigrated: Vec<&str> =
+            nodes.iter().filter(unmigrated).map(|node| node.name.as_str()).collect();
+        if !unmigrated.is_empty() {
             return Err(format!(
                 "nothing was removed, as not all nodes have changed over: {}",
-                first_of(behind.iter(), NAMED)
+                join_first(unmigrated.iter(), MAX_LISTED_NAMES)
             ));
         }
     }
-    let blocked = |node: &&&NodeTakeover| wish == Takeover::On && !node.obstacles.is_empty();
+    let blocked = |node: &&&NodeTakeover| desired == Takeover::On && !node.obstacles.is_empty();
     let blocked: Vec<String> = chosen
         .iter()
         .filter(blocked)
@@ -50,17 +51,17 @@ pub(super) fn plan<'a>(
         return Err(format!("nothing was changed, as this is in the way:\n{}", blocked.join("\n")));
     }
     chosen.sort_by_key(|node| (node.stage.is_none(), &node.name));
-    if wish == Takeover::On {
+    if desired == Takeover::On {
         check_quorum(nodes, &chosen)?;
     }
     Ok(chosen)
 }
 
-/// Refuses to migrate too few nodes to bootstrap the cluster: they could start no pod, and the
-/// command would wait in vain.
+/// Fails if too few nodes would migrate to bootstrap the cluster. They could not start pods, and
+/// the command would wait in vain.
 fn check_quorum(nodes: &[NodeTakeover], chosen: &[&NodeTakeover]) -> Result<(), String> {
-    let answering = nodes.iter().filter(|node| node.stage.is_some());
-    let quorum = answering.map(|node| node.bootstrap_quorum).min().unwrap_or(0);
+    let responding = nodes.iter().filter(|node| node.stage.is_some());
+    let quorum = responding.map(|node| node.bootstrap_quorum).min().unwrap_or(0);
     let takes_part = |node: &&NodeTakeover| {
         matches!(node.stage, Some(Stage::Over | Stage::None))
             || chosen.iter().any(|it| it.name == node.name)
@@ -76,7 +77,7 @@ fn check_quorum(nodes: &[NodeTakeover], chosen: &[&NodeTakeover]) -> Result<(), 
         "start the agents of the other nodes first".to_owned()
     } else {
         let names = chosen.iter().chain(&more).map(|node| node.name.as_str());
-        command(&names.collect::<Vec<_>>(), Takeover::On)
+        takeover_command(&names.collect::<Vec<_>>(), Takeover::On)
     };
     Err(format!(
         "nothing was changed: to bootstrap the cluster, {quorum} of the nodes in KUBE_PEERS must \
@@ -84,12 +85,16 @@ fn check_quorum(nodes: &[NodeTakeover], chosen: &[&NodeTakeover]) -> Result<(), 
     ))
 }
 
-/// Checks before a finish that the old network's agent has stopped on the selected nodes. Returns
-/// what is still unknown, or an error if an agent runs.
-pub(super) fn old_agents(nodes: &[NodeTakeover], names: &Names) -> Result<Option<String>, String> {
+/// Checks, before `--finish`, that the previous CNI plugin's agent has stopped on the selected
+/// nodes. Returns a message if a node's state is still unknown, or an error if such an agent is
+/// running.
+pub(super) fn check_old_agents(
+    nodes: &[NodeTakeover],
+    names: &NodeNames,
+) -> Result<Option<String>, String> {
     let (mut running, mut unknown) = (Vec::new(), None);
     for node in nodes.iter().filter(|node| names.is_empty() || names.contains(&node.name)) {
-        let line = |message: &str| clean(&format!("{}: {message}", node.name));
+        let line = |message: &str| sanitize(&format!("{}: {message}", node.name));
         match &node.old_agent {
             Some(agent) if agent.running => running.push(line(&agent.message)),
             Some(agent) => unknown = unknown.or(Some(line(&agent.message))),
@@ -102,14 +107,15 @@ pub(super) fn old_agents(nodes: &[NodeTakeover], names: &Names) -> Result<Option
     if running.is_empty() {
         return Ok(unknown);
     }
-    let more = running.len().saturating_sub(NAMED);
-    running.truncate(NAMED);
+    let more = running.len().saturating_sub(MAX_LISTED_NAMES);
+    running.truncate(MAX_LISTED_NAMES);
     running.extend((more > 0).then(|| format!("and {more} more nodes")));
     Err(format!("nothing was removed, because the old network still runs:\n{}", running.join("\n")))
 }
 
-/// Says why the node's packets to and from other nodes are not verified. A TCP probe counts only if
-/// it was answered before the step, because firewalls may always have dropped it.
+/// Returns why the node's paths to and from other nodes are not verified, or `None` if they are. A
+/// TCP probe counts only if it got a reply before the step, because a firewall may always have
+/// dropped it.
 fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String> {
     let answered_before =
         |path: &PathProbe| before.paths.contains(&PathProbe { answers: true, ..path.clone() });
@@ -125,76 +131,92 @@ fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String>
     };
     let failed: Vec<String> = failed.map(describe).collect();
     if !failed.is_empty() {
-        return Some(clean(&format!("no answer to probes {}", first_of(failed.iter(), NAMED))));
+        return Some(sanitize(&format!(
+            "no answer to probes {}",
+            join_first(failed.iter(), MAX_LISTED_NAMES)
+        )));
     }
     let isolated = now.paths.is_empty() && before.paths.iter().any(|path| path.answers);
     isolated.then(|| "no other node has answered its probes yet".to_owned())
 }
 
-/// How far a node is that was asked.
+/// The progress of a node on the step that was requested from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
-    There,
-    /// All but that others have to found the cluster with it.
-    Founding,
+    Done,
+    /// The step is done, except that more nodes must join to bootstrap the cluster.
+    Bootstrapping,
     /// The step is done, but packets to or from other nodes have not arrived.
-    CutOff(String),
-    Not {
-        why: String,
-        help: String,
+    PathsUnverified(String),
+    Pending {
+        message: String,
+        hint: String,
     },
-    /// It is to go somewhere else by now.
-    Elsewhere(&'static str),
+    /// A different step has been requested from the node since.
+    Superseded(&'static str),
 }
 
-/// `before`: as it was when it was asked.
-pub(super) fn progress(before: &NodeTakeover, now: &NodeTakeover, wish: Takeover) -> Progress {
-    let not = |why: String| Progress::Not { why, help: String::new() };
+/// Evaluates a node's progress. `before` is its state when the step was requested.
+pub(super) fn evaluate_step(
+    before: &NodeTakeover,
+    now: &NodeTakeover,
+    desired: Takeover,
+) -> Progress {
+    let pending = |why: String| Progress::Pending { message: why, hint: String::new() };
     let problem = now
         .problem
         .as_ref()
-        // A node that goes back has left the cluster on purpose, and reports that as a problem.
+        // A node that rolls back has left the cluster on purpose, but reports that as a problem.
         .filter(|it| {
-            wish != Takeover::Undo || now.stage.is_none() || it.reason == Reason::TakeoverUnfinished
+            desired != Takeover::Undo
+                || now.stage.is_none()
+                || it.reason == Reason::TakeoverUnfinished
         })
-        .map(|it| Progress::Not { why: clean(&it.message), help: clean(&it.hint) });
+        .map(|it| Progress::Pending { message: sanitize(&it.message), hint: sanitize(&it.hint) });
     let Some(stage) = now.stage else {
-        return problem.unwrap_or_else(|| not("its agent does not answer".to_owned()));
+        return problem.unwrap_or_else(|| pending("its agent does not answer".to_owned()));
     };
-    // Who is there without having been asked stays as it is.
-    let rests = now.wish == Takeover::Wait && stage == goal(wish);
-    if stage != Stage::None && now.variable == Takeover::Wait && now.wish != wish && !rests {
-        return Progress::Elsewhere(word(now.wish));
+    // A node that is already at the target stage, without any request, stays as it is.
+    let is_idle_at_target = now.desired == Takeover::Wait && stage == target_stage(desired);
+    if stage != Stage::None
+        && now.configured == Takeover::Wait
+        && now.desired != desired
+        && !is_idle_at_target
+    {
+        return Progress::Superseded(mode_name(now.desired));
     }
-    if stage != goal(wish) && stage != Stage::None {
+    if stage != target_stage(desired) && stage != Stage::None {
         return problem.unwrap_or_else(|| match now.obstacles.is_empty() {
-            true => not("it is not there yet".to_owned()),
-            false => not(clean(&now.obstacles.join("; "))),
+            true => pending("it is not there yet".to_owned()),
+            false => pending(sanitize(&now.obstacles.join("; "))),
         });
     }
-    let silent: BTreeSet<&[IpAddr]> =
+    let unresponsive: BTreeSet<&[IpAddr]> =
         now.pods.iter().filter(|pod| !pod.answers).map(|pod| &pod.addresses[..]).collect_tree();
     let lost: Vec<&str> = before
         .pods
         .iter()
-        .filter(|pod| pod.answers && silent.contains(&pod.addresses[..]))
+        .filter(|pod| pod.answers && unresponsive.contains(&pod.addresses[..]))
         .map(|pod| pod.name.as_str())
         .collect();
     if !lost.is_empty() {
-        return not(format!("its pods {} do not answer any more", first_of(lost.iter(), NAMED)));
+        return pending(format!(
+            "its pods {} do not answer any more",
+            join_first(lost.iter(), MAX_LISTED_NAMES)
+        ));
     }
-    let verified = unverified_paths(before, now).map_or(Progress::There, Progress::CutOff);
-    // A node that waits has no conditions of its own.
+    let verified = unverified_paths(before, now).map_or(Progress::Done, Progress::PathsUnverified);
+    // A node that is waiting to migrate has no conditions of its own.
     if stage == Stage::Before {
         return verified;
     }
-    if now.founding {
-        return Progress::Founding;
+    if now.bootstrapping {
+        return Progress::Bootstrapping;
     }
     match problem {
         Some(problem) => problem,
         None if now.ready => verified,
-        None => not("it cannot start pods yet".to_owned()),
+        None => pending("it cannot start pods yet".to_owned()),
     }
 }
 
@@ -215,23 +237,23 @@ mod tests {
             stage,
             network: Some("flannel".into()),
             pods: vec![pod(2), pod(9)],
-            variable: Takeover::Wait,
-            wish: Takeover::On,
+            configured: Takeover::Wait,
+            desired: Takeover::On,
             ready: true,
             ..NodeTakeover::default()
         }
     }
 
-    fn names(list: &[&str]) -> Names {
+    fn names(list: &[&str]) -> NodeNames {
         list.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn who_does_not_answer_comes_last() {
+    fn unresponsive_nodes_come_last() {
         let nodes =
             [node("n1", None), node("n3", Some(Stage::Before)), node("n2", Some(Stage::Over))];
         let order = |chosen: &[&str]| -> Vec<String> {
-            let plan = plan(&nodes, &names(chosen), Takeover::On).unwrap();
+            let plan = plan_order(&nodes, &names(chosen), Takeover::On).unwrap();
             plan.into_iter().map(|node| node.name.clone()).collect()
         };
         assert_eq!(order(&[]), ["n2", "n3", "n1"]);
@@ -239,20 +261,20 @@ mod tests {
     }
 
     #[test]
-    fn nothing_begins_with_something_in_the_way() {
+    fn migration_does_not_start_if_a_selected_node_is_blocked() {
         let mut nodes = [node("n1", Some(Stage::Before)), node("n2", Some(Stage::Before))];
         nodes[1].obstacles.push("ENCRYPTION is on".into());
-        let why = plan(&nodes, &names(&[]), Takeover::On).unwrap_err();
+        let why = plan_order(&nodes, &names(&[]), Takeover::On).unwrap_err();
         assert!(why.contains("n2: ENCRYPTION is on"), "{why}");
-        assert!(plan(&nodes, &names(&["n1"]), Takeover::On).is_ok());
-        assert!(plan(&nodes, &names(&[]), Takeover::Undo).is_ok());
+        assert!(plan_order(&nodes, &names(&["n1"]), Takeover::On).is_ok());
+        assert!(plan_order(&nodes, &names(&[]), Takeover::Undo).is_ok());
     }
 
     #[test]
     fn the_old_tunnels_stay_as_long_as_a_node_needs_them() {
         let mut nodes = [node("n1", Some(Stage::Over)), node("n2", Some(Stage::Before))];
         let finish = |nodes: &[NodeTakeover], chosen: &[&str]| {
-            plan(nodes, &names(chosen), Takeover::Finish).map(|plan| plan.len())
+            plan_order(nodes, &names(chosen), Takeover::Finish).map(|plan| plan.len())
         };
         assert!(finish(&nodes, &["n1"]).unwrap_err().ends_with(": n2"));
         nodes[1].stage = None;
@@ -263,26 +285,35 @@ mod tests {
     }
 
     #[test]
-    fn the_next_turn_is_when_the_node_is_well_and_its_pods_answer() {
+    fn a_step_is_done_when_the_node_is_healthy_and_its_pods_respond() {
         let before = node("n1", Some(Stage::Before));
         let over = node("n1", Some(Stage::Over));
-        let on = |now: &NodeTakeover| progress(&before, now, Takeover::On);
-        assert_eq!(on(&over), Progress::There, "one pod was silent before");
-        assert!(matches!(on(&before), Progress::Not { .. }));
+        let on = |now: &NodeTakeover| evaluate_step(&before, now, Takeover::On);
+        assert_eq!(on(&over), Progress::Done, "one pod was silent before");
+        assert!(matches!(on(&before), Progress::Pending { .. }));
         let mut lost = over.clone();
         lost.pods[0].answers = false;
-        let Progress::Not { why, .. } = on(&lost) else { panic!("a pod is lost") };
+        let Progress::Pending { message: why, .. } = on(&lost) else { panic!("a pod is lost") };
         assert!(why.contains("default/p2"), "{why}");
         let mut gone = over.clone();
         gone.pods.clear();
-        assert_eq!(on(&gone), Progress::There, "pods end at any time");
-        assert_eq!(on(&NodeTakeover { founding: true, ..over.clone() }), Progress::Founding);
-        assert!(matches!(on(&NodeTakeover { ready: false, ..over.clone() }), Progress::Not { .. }));
+        assert_eq!(on(&gone), Progress::Done, "pods end at any time");
+        assert_eq!(
+            on(&NodeTakeover { bootstrapping: true, ..over.clone() }),
+            Progress::Bootstrapping
+        );
+        assert!(matches!(
+            on(&NodeTakeover { ready: false, ..over.clone() }),
+            Progress::Pending { .. }
+        ));
         let problem = Condition::new(Health::Degraded, Reason::DataPath, "lost", "open the port");
-        let ill = on(&NodeTakeover { problem: Some(problem), ..over.clone() });
-        assert_eq!(ill, Progress::Not { why: "lost".into(), help: "open the port".into() });
-        let undone = on(&NodeTakeover { wish: Takeover::Undo, ..over });
-        assert_eq!(undone, Progress::Elsewhere("undo"));
+        let unhealthy = on(&NodeTakeover { problem: Some(problem), ..over.clone() });
+        assert_eq!(
+            unhealthy,
+            Progress::Pending { message: "lost".into(), hint: "open the port".into() }
+        );
+        let undone = on(&NodeTakeover { desired: Takeover::Undo, ..over });
+        assert_eq!(undone, Progress::Superseded("undo"));
     }
 
     #[test]
@@ -296,7 +327,7 @@ mod tests {
         let done = |before: Vec<PathProbe>, now: Vec<PathProbe>| {
             let before = NodeTakeover { paths: before, ..node("n1", Some(Stage::Before)) };
             let now = NodeTakeover { paths: now, ..node("n1", Some(Stage::Over)) };
-            progress(&before, &now, Takeover::On) == Progress::There
+            evaluate_step(&before, &now, Takeover::On) == Progress::Done
         };
         for kind in [PathKind::Inbound, PathKind::Outbound] {
             assert!(done(vec![path(kind, true)], vec![path(kind, true)]));
@@ -309,25 +340,27 @@ mod tests {
     }
 
     #[test]
-    fn too_few_nodes_to_bootstrap_are_refused() {
+    fn too_few_nodes_to_bootstrap_are_rejected() {
         let listed = |name| NodeTakeover { bootstrap_quorum: 2, ..node(name, Some(Stage::Before)) };
         let mut nodes = ["n1", "n2", "n3"].map(listed);
-        let why = plan(&nodes, &names(&["n3"]), Takeover::On).unwrap_err();
+        let why = plan_order(&nodes, &names(&["n3"]), Takeover::On).unwrap_err();
         assert!(why.ends_with("takeover n3 n1"), "{why}");
-        assert!(plan(&nodes, &names(&["n1", "n3"]), Takeover::On).is_ok());
-        assert!(plan(&nodes[..1], &names(&[]), Takeover::On).unwrap_err().contains("start the"));
+        assert!(plan_order(&nodes, &names(&["n1", "n3"]), Takeover::On).is_ok());
+        assert!(
+            plan_order(&nodes[..1], &names(&[]), Takeover::On).unwrap_err().contains("start the")
+        );
         nodes[0].stage = Some(Stage::Over);
-        assert!(plan(&nodes, &names(&["n3"]), Takeover::On).is_ok());
+        assert!(plan_order(&nodes, &names(&["n3"]), Takeover::On).is_ok());
     }
 
     #[test]
-    fn a_node_without_another_network_is_there() {
-        let none = NodeTakeover { wish: Takeover::Wait, ..node("n1", Some(Stage::None)) };
-        for wish in [Takeover::On, Takeover::Undo, Takeover::Finish] {
-            assert_eq!(progress(&none, &none, wish), Progress::There);
+    fn a_node_without_a_previous_cni_plugin_is_already_done() {
+        let none = NodeTakeover { desired: Takeover::Wait, ..node("n1", Some(Stage::None)) };
+        for desired in [Takeover::On, Takeover::Undo, Takeover::Finish] {
+            assert_eq!(evaluate_step(&none, &none, desired), Progress::Done);
         }
-        // Not asked for anything, and never changed over.
-        let waits = NodeTakeover { wish: Takeover::Wait, ..node("n1", Some(Stage::Before)) };
-        assert_eq!(progress(&waits, &waits, Takeover::Undo), Progress::There);
+        // This node never got a request and never migrated.
+        let waiting = NodeTakeover { desired: Takeover::Wait, ..node("n1", Some(Stage::Before)) };
+        assert_eq!(evaluate_step(&waiting, &waiting, Takeover::Undo), Progress::Done);
     }
 }

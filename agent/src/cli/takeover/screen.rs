@@ -1,99 +1,100 @@
-//! What an operator reads of a takeover, and the commands that go on.
+//! The operator-facing output of `agent takeover`, including the commands to run next.
 
-use weft_host::text::{clean, count};
+use weft_host::text::{pluralize, sanitize};
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_proto::settings::Takeover;
 
-use crate::status::screen::columns;
+use crate::status::screen::format_columns;
 
-/// As it is called where this runs: in a pod somebody else types the command.
-fn tool() -> &'static str {
+/// Returns the command that the operator types: `kubectl weft` if this process runs in a pod,
+/// otherwise `agent`.
+fn cli_name() -> &'static str {
     if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() { "kubectl weft" } else { "agent" }
 }
 
-/// The command by which nodes get there.
-pub(super) fn command(names: &[&str], wish: Takeover) -> String {
-    let option = match wish {
+/// Returns the command line that runs the step on these nodes.
+pub(super) fn takeover_command(names: &[&str], desired: Takeover) -> String {
+    let option = match desired {
         Takeover::Undo => " --undo",
         Takeover::Finish => " --finish",
         Takeover::Off | Takeover::Wait | Takeover::On => "",
     };
     let names = if names.is_empty() { "--all".to_owned() } else { names.join(" ") };
-    format!("{} takeover{option} {names}", tool())
+    format!("{} takeover{option} {names}", cli_name())
 }
 
-/// Where to look for more.
-pub(super) fn status_of(name: &str) -> String {
-    match tool() {
+/// Returns a hint that says how to get a node's detailed status.
+pub(super) fn status_hint(name: &str) -> String {
+    match cli_name() {
         "agent" => format!("`agent status` on {name} says more"),
         tool => format!("{tool} --node {name} status"),
     }
 }
 
-/// A line for each node, and how to go on.
+/// Returns a table with one row for each node, followed by the next step.
 pub(super) fn table(nodes: &[NodeTakeover]) -> String {
     let mut rows = vec![["NODE", "NETWORK", "PODS", "STATE"].map(str::to_owned)];
     rows.extend(nodes.iter().map(|node| {
-        let told = |text: String| if node.stage.is_some() { text } else { "-".to_owned() };
+        let if_known = |text: String| if node.stage.is_some() { text } else { "-".to_owned() };
         [
-            clean(&node.name),
-            clean(node.network.as_deref().unwrap_or("-")),
-            told(node.pods.len().to_string()),
-            state(node),
+            sanitize(&node.name),
+            sanitize(node.network.as_deref().unwrap_or("-")),
+            if_known(node.pods.len().to_string()),
+            describe_state(node),
         ]
     }));
-    let next = next(nodes).map(|next| format!("\n{next}\n")).unwrap_or_default();
-    format!("{}{}{next}", columns(&rows), super::notes::lines(nodes))
+    let next = next_step_hint(nodes).map(|next| format!("\n{next}\n")).unwrap_or_default();
+    format!("{}{}{next}", format_columns(&rows), super::notes::lines(nodes))
 }
 
-fn state(node: &NodeTakeover) -> String {
-    let silent = node.pods.iter().filter(|pod| !pod.answers).count();
-    let silent = match silent {
+fn describe_state(node: &NodeTakeover) -> String {
+    let unresponsive = node.pods.iter().filter(|pod| !pod.answers).count();
+    let unresponsive = match unresponsive {
         0 => String::new(),
-        silent => format!("; {} did not answer", count(silent, "pod")),
+        unresponsive => format!("; {} did not answer", pluralize(unresponsive, "pod")),
     };
-    let problem = node.problem.as_ref().map(|it| clean(&format!("{}; {}", it.message, it.hint)));
+    let problem = node.problem.as_ref().map(|it| sanitize(&format!("{}; {}", it.message, it.hint)));
     match (node.stage, problem) {
         (None, problem) => problem.unwrap_or_else(|| "its agent does not answer".to_owned()),
         (Some(Stage::None), _) => "has no other network".to_owned(),
         (Some(Stage::Before), _) if !node.obstacles.is_empty() => {
-            format!("in the way: {}", clean(&node.obstacles.join("; ")))
+            format!("in the way: {}", sanitize(&node.obstacles.join("; ")))
         }
-        (Some(Stage::Before), _) => format!("can change over with its running pods{silent}"),
+        (Some(Stage::Before), _) => format!("can change over with its running pods{unresponsive}"),
         (Some(Stage::Over), None) => {
             let old_agent = node.old_agent.as_ref().filter(|agent| agent.running);
-            let old_agent = old_agent.map(|agent| format!("; {}", clean(&agent.message)));
-            format!("has changed over{silent}{}", old_agent.unwrap_or_default())
+            let old_agent = old_agent.map(|agent| format!("; {}", sanitize(&agent.message)));
+            format!("has changed over{unresponsive}{}", old_agent.unwrap_or_default())
         }
         (Some(Stage::Over), Some(problem)) => format!("has changed over, but {problem}"),
     }
 }
 
-/// The next step, if all nodes are ready for it.
-pub(super) fn next(nodes: &[NodeTakeover]) -> Option<String> {
+/// Returns a hint with the next step, if all nodes are ready for it.
+pub(super) fn next_step_hint(nodes: &[NodeTakeover]) -> Option<String> {
     if nodes.iter().any(|node| node.stage.is_none() || !node.obstacles.is_empty()) {
         return None;
     }
-    let at = |stage| nodes.iter().find(|node| node.stage == Some(stage));
-    if at(Stage::Before).is_some() {
-        return Some(format!("to change over: {}", command(&[], Takeover::On)));
+    let find_at_stage = |stage| nodes.iter().find(|node| node.stage == Some(stage));
+    if find_at_stage(Stage::Before).is_some() {
+        return Some(format!("to change over: {}", takeover_command(&[], Takeover::On)));
     }
-    let network = at(Stage::Over)?.network.as_deref().unwrap_or("the old network");
+    let network = find_at_stage(Stage::Over)?.network.as_deref().unwrap_or("the old network");
     Some(format!(
         "all nodes have changed over. When you have deleted the DaemonSet of {}: {}",
-        clean(network),
-        command(&[], Takeover::Finish)
+        sanitize(network),
+        takeover_command(&[], Takeover::Finish)
     ))
 }
 
-/// What a node has done.
-pub(super) fn change(before: &NodeTakeover, wish: Takeover, seconds: u64) -> String {
-    let pods = count(before.pods.len(), "pod");
-    let network = clean(before.network.as_deref().unwrap_or("another network"));
+/// Describes the step that a node has completed.
+pub(super) fn describe_step(before: &NodeTakeover, desired: Takeover, seconds: u64) -> String {
+    let pods = pluralize(before.pods.len(), "pod");
+    let network = sanitize(before.network.as_deref().unwrap_or("another network"));
     if before.stage == Some(Stage::None) {
         return "has no other network".to_owned();
     }
-    match (wish, before.stage) {
+    match (desired, before.stage) {
         (Takeover::On, Some(Stage::Over)) => "has changed over already".to_owned(),
         (Takeover::On, _) => format!("{pods} of {network} changed over in {seconds} s"),
         (Takeover::Finish, _) => format!("{network} is removed"),
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_each_node_and_the_next_command() {
+    fn table_lists_each_node_and_the_next_command() {
         let mut nodes = vec![node("n1", Some(Stage::Over)), node("n2", Some(Stage::Before))];
         let text = table(&nodes);
         assert!(text.contains("n2    flannel  0     can change over"), "{text}");
@@ -125,6 +126,6 @@ mod tests {
         nodes[1] = node("n2", Some(Stage::None));
         assert!(table(&nodes).contains("agent takeover --finish --all"));
         nodes.remove(0);
-        assert_eq!(next(&nodes), None);
+        assert_eq!(next_step_hint(&nodes), None);
     }
 }

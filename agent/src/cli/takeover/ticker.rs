@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::cli::out::complain;
+use crate::cli::out::print_stderr;
 
 const PRINT_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -25,14 +25,17 @@ impl Ticker {
                 match receiver.recv_timeout(due.saturating_duration_since(Instant::now())) {
                     Ok(latest) => status = latest,
                     Err(RecvTimeoutError::Timeout) => {
-                        complain(&format!("  waiting ({} s): {status}", start.elapsed().as_secs()));
+                        print_stderr(&format!(
+                            "  waiting ({} s): {status}",
+                            start.elapsed().as_secs()
+                        ));
                         due = Instant::now() + PRINT_INTERVAL;
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         };
-        // The command works without the thread, only silently.
+        // If the thread cannot be spawned, the command still works, only without progress output.
         Self { running: thread::Builder::new().spawn(print).ok().map(|thread| (updates, thread)) }
     }
 

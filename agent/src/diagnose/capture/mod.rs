@@ -1,7 +1,8 @@
-//! `agent capture`, on the node of a pod. A packet socket would need `NET_RAW`, so rules log the
-//! pod's packets to this process (NFLOG), and the command fetches them a few times a second.
+//! `agent capture`, on the pod's node. A packet socket would need `NET_RAW`, so nftables rules log
+//! the pod's packets to this process (NFLOG), and the command fetches them a few times per second.
 //!
-//! Other nodes get headers only: root on one node is not to read what pods of all others say.
+//! Other nodes receive only headers: root on one node must not be able to read the payloads of pods
+//! on all other nodes.
 
 mod packet;
 pub(crate) mod pcapng;
@@ -15,53 +16,54 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use weft_host::lock;
 use weft_host::text::hex;
-use weft_netlink::codec::{F_ACK, Writer, attr, be32, text};
-use weft_netlink::nft::batch::header;
+use weft_netlink::codec::{NLM_F_ACK, Writer, attr, be32, text};
+use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::nft::expr::{ACCEPT, Rule};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 
-use super::tap::{self, Place, Table};
-use super::{Asker, locate};
+use super::tap::{self, HookPoint, Table};
+use super::{Requester, locate};
 use crate::daemon::App;
 
-/// `NFULNL_MSG_PACKET` and `NFULNL_MSG_CONFIG`.
-const PACKET: u16 = 4 << 8;
-const CONFIG: u16 = PACKET | 1;
-/// A capture whose packets nobody fetches ends after this.
-const ABANDONED: Duration = Duration::from_secs(5);
-/// Bytes that wait to be fetched. Packets beyond them are counted as lost.
-const WAITING: usize = 1 << 20;
-/// Enough for the longest headers of IPv4 and TCP.
-const HEADERS: u32 = 128;
-/// The most that the kernel copies.
-const WHOLE: u32 = 65_531;
+/// Message types of `nfnetlink_log`, including the subsystem ID.
+const NFULNL_MSG_PACKET: u16 = 4 << 8;
+const NFULNL_MSG_CONFIG: u16 = NFULNL_MSG_PACKET | 1;
+/// A capture stops if its packets are not fetched for this long.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of bytes waiting to be fetched. Further packets are counted as lost.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
+/// Snapshot length that fits the longest IPv4 and TCP headers.
+const HEADER_SNAPLEN: u32 = 128;
+/// The largest snapshot length that the kernel supports.
+const FULL_SNAPLEN: u32 = 65_531;
 
-/// What to capture. Each node takes the ends that are its own.
+/// What to capture. Each node captures only the endpoints that it hosts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Wish {
+pub(crate) struct CaptureSpec {
     pub(crate) id: u64,
-    /// One or two: an address of the pod, and those that it must be talking to, if any.
+    /// One or two endpoints. Each is a pod's address and the peer addresses to filter on (empty
+    /// matches any peer).
     pub(crate) ends: Vec<(IpAddr, Vec<IpAddr>)>,
-    /// Of TCP, UDP or SCTP, on either side.
+    /// TCP, UDP or SCTP port to filter on, as either source or destination port.
     pub(crate) port: Option<u16>,
 }
 
 /// A packet on a pod's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Packet {
-    /// Unix microseconds, by the clock of its node.
+    /// Unix time in microseconds, by the clock of the capturing node.
     pub(crate) at_us: u64,
-    /// Index in [`Wish::ends`].
+    /// Index into [`CaptureSpec::ends`].
     pub(crate) end: u8,
-    /// The pod has sent it.
+    /// True if the pod sent the packet, false if it received it.
     pub(crate) sent: bool,
-    /// Before it was cut.
+    /// Original length, before truncation.
     pub(crate) length: u32,
     pub(crate) hex: String,
 }
 
-/// What has come since the last question.
+/// The packets captured since the last fetch.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Packets {
     pub(crate) packets: Vec<Packet>,
@@ -69,51 +71,63 @@ pub(crate) struct Packets {
 }
 
 pub(super) struct Capture {
-    asker: Asker,
-    pub(super) waiting: Packets,
+    requester: Requester,
+    pub(super) buffered: Packets,
     bytes: usize,
-    fetched: Instant,
-    /// The number that the kernel's next message should have.
-    next: u32,
+    last_fetch: Instant,
+    /// Expected sequence number of the next NFLOG message.
+    next_seq: u32,
 }
 
 impl Capture {
-    pub(super) fn new(asker: Asker) -> Self {
-        Self { asker, waiting: Packets::default(), bytes: 0, fetched: Instant::now(), next: 0 }
+    pub(super) fn new(requester: Requester) -> Self {
+        Self {
+            requester,
+            buffered: Packets::default(),
+            bytes: 0,
+            last_fetch: Instant::now(),
+            next_seq: 0,
+        }
     }
 
-    /// Takes a message of the log group.
+    /// Buffers the packet of an NFLOG message.
     pub(super) fn add(&mut self, payload: &[u8], at_us: u64) -> Option<()> {
         let body = payload.get(4..)?;
-        let number = be32(attr(body, 12)?)?;
-        self.waiting.lost += u64::from(number.wrapping_sub(self.next));
-        self.next = number.wrapping_add(1);
+        let seq = be32(attr(body, 12)?)?;
+        self.buffered.lost += u64::from(seq.wrapping_sub(self.next_seq));
+        self.next_seq = seq.wrapping_add(1);
         let (bytes, mark) = (attr(body, 9)?, text(attr(body, 10)?).parse::<u8>().ok()?);
-        if self.bytes >= WAITING {
-            self.waiting.lost += 1;
+        if self.bytes >= MAX_BUFFERED_BYTES {
+            self.buffered.lost += 1;
             return None;
         }
-        let kept = if self.asker == Asker::ThisNode { bytes } else { packet::headers(bytes) };
+        let kept =
+            if self.requester == Requester::ThisNode { bytes } else { packet::headers(bytes) };
         self.bytes += kept.len() + size_of::<Packet>();
         let (end, sent, length) = (mark / 2, mark % 2 == 1, packet::length(bytes));
-        self.waiting.packets.push(Packet { at_us, end, sent, length, hex: hex(kept) });
+        self.buffered.packets.push(Packet { at_us, end, sent, length, hex: hex(kept) });
         Some(())
     }
 }
 
-/// The captures that are under way on this node.
+/// The captures in progress on this node.
 #[derive(Default)]
 pub(super) struct Captures(Arc<Mutex<BTreeMap<u64, Capture>>>);
 
 impl Captures {
-    /// Hands over what waits. After the `last` time the capture ends.
-    pub(super) fn fetch(&self, id: u64, last: bool, asker: Asker) -> Result<Packets, String> {
+    /// Returns the buffered packets. If `last` is true, also stops the capture.
+    pub(super) fn fetch(
+        &self,
+        id: u64,
+        last: bool,
+        requester: Requester,
+    ) -> Result<Packets, String> {
         let mut all = lock(&self.0);
-        let capture = all.get_mut(&id).filter(|capture| capture.asker == asker).ok_or_else(|| {
-            format!("the capture has ended: its agent has restarted, or nothing was read for {ABANDONED:?}")
+        let capture = all.get_mut(&id).filter(|capture| capture.requester == requester).ok_or_else(|| {
+            format!("the capture has ended: its agent has restarted, or nothing was read for {FETCH_TIMEOUT:?}")
         })?;
-        (capture.bytes, capture.fetched) = (0, Instant::now());
-        let packets = std::mem::take(&mut capture.waiting);
+        (capture.bytes, capture.last_fetch) = (0, Instant::now());
+        let packets = std::mem::take(&mut capture.buffered);
         if last {
             all.remove(&id);
         }
@@ -121,14 +135,14 @@ impl Captures {
     }
 }
 
-/// The rules for one end. A packet that one of them logs passes none of the others.
-fn rules(
+/// Builds the rules for one endpoint. A packet that one rule logs skips the remaining rules.
+fn build_rules(
     end: usize,
     device: &str,
     peers: &[IpAddr],
     port: Option<u16>,
     group: u16,
-) -> Vec<(Place, Rule)> {
+) -> Vec<(HookPoint, Rule)> {
     let peers: Vec<_> =
         if peers.is_empty() { vec![None] } else { peers.iter().copied().map(Some).collect() };
     let ports = |port| {
@@ -136,7 +150,7 @@ fn rules(
     };
     let ports: Vec<_> = port.map_or_else(|| vec![None], |port| ports(port).collect());
     let mut rules = Vec::new();
-    for (place, sent) in [(Place::Arriving, true), (Place::Leaving, false)] {
+    for (point, sent) in [(HookPoint::Prerouting, true), (HookPoint::Postrouting, false)] {
         for (peer, port) in
             peers.iter().flat_map(|peer| ports.iter().map(move |port| (*peer, *port)))
         {
@@ -148,87 +162,98 @@ fn rules(
             };
             let rule = match port {
                 Some((l4, port, true)) => rule.l4proto(l4).dport(port, port),
-                Some((l4, port, false)) => rule.l4proto(l4).sport_from(port).sport_to(port),
+                Some((l4, port, false)) => rule.l4proto(l4).min_sport(port).max_sport(port),
                 None => rule,
             };
             let mark = (2 * end + usize::from(sent)).to_string();
-            rules.push((place, rule.log(&mark, group, WHOLE).verdict(ACCEPT, None)));
+            rules.push((point, rule.log(&mark, group, FULL_SNAPLEN).verdict(ACCEPT, None)));
         }
     }
     rules
 }
 
-/// Binds a log group that nobody else has.
-fn bind(bytes: u32) -> Result<(Requests, u16), Refused> {
-    const BIND: u8 = 1;
-    const COPY_PACKET: u8 = 2;
-    const NUMBERED: u16 = 1;
-    let (mut socket, mut tries) = (tap::netfilter()?, 0..4);
+/// Binds an unused NFLOG group with a snapshot length of `bytes`.
+fn bind_log_group(bytes: u32) -> Result<(NetlinkSocket, u16), NetlinkError> {
+    const NFULNL_CFG_CMD_BIND: u8 = 1;
+    const NFULNL_COPY_PACKET: u8 = 2;
+    const NFULNL_CFG_F_SEQ: u16 = 1;
+    let (mut socket, mut tries) = (tap::open_netfilter()?, 0..4);
     loop {
         let group = rand::random::<u16>() | 0x8000;
         let (mut request, seq) = (Writer::default(), socket.next_seq());
-        request.message(CONFIG, F_ACK, seq, |w| {
-            header(w, 0, group);
-            w.attr(1, &[BIND]);
-            w.attr(2, &[&bytes.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
-            // Each packet at once: it gets its time when it is read.
+        request.message(NFULNL_MSG_CONFIG, NLM_F_ACK, seq, |w| {
+            nfgen_header(w, 0, group);
+            w.attr(1, &[NFULNL_CFG_CMD_BIND]);
+            w.attr(2, &[&bytes.to_be_bytes()[..], &[NFULNL_COPY_PACKET, 0]].concat());
+            // Disable batching, because a packet is timestamped when it is read.
             w.attr_be32(5, 1);
-            w.attr(6, &NUMBERED.to_be_bytes());
+            w.attr(6, &NFULNL_CFG_F_SEQ.to_be_bytes());
         });
         match socket.send(&request)?.pop() {
             None => return Ok((socket, group)),
-            Some(refused) if tries.next().is_none() => return Err(refused),
+            Some(error) if tries.next().is_none() => return Err(error),
             Some(_) => {}
         }
     }
 }
 
-/// Starts a capture; true if it has whole packets.
-pub(super) async fn begin(app: &App, wish: Wish, asker: Asker) -> Result<bool, String> {
-    let Wish { id, ends, port } = wish;
+/// Starts a capture. Returns true if it includes payloads, false if it has only headers.
+pub(super) async fn begin(
+    app: &App,
+    spec: CaptureSpec,
+    requester: Requester,
+) -> Result<bool, String> {
+    let CaptureSpec { id, ends, port } = spec;
     if ends.len() > 2 || ends.iter().any(|(_, peers)| peers.len() > 2) {
         return Err("a capture has at most two ends, with two addresses each".to_owned());
     }
-    let own = |(end, (pod, peers))| Some((end, locate::device(app, pod)?, peers));
+    let own = |(end, (pod, peers))| Some((end, locate::host_veth(app, pod)?, peers));
     let ends: Vec<(usize, String, Vec<IpAddr>)> =
         ends.into_iter().enumerate().filter_map(own).collect();
     if ends.is_empty() {
         return Err("the pod is not there any more".to_owned());
     }
-    let (all, (tell, told)) = (Arc::clone(&app.health.diagnoses.captures.0), oneshot::channel());
+    let (all, (started_tx, started_rx)) =
+        (Arc::clone(&app.health.diagnostics.captures.0), oneshot::channel());
     if lock(&all).contains_key(&id) {
         return Err("this capture runs already".to_owned());
     }
     tap::spawn(app, move || {
-        let mut tell = Some(tell);
-        let ended = bind(if asker == Asker::ThisNode { WHOLE } else { HEADERS }).and_then(
-            |(socket, group)| {
-                let start = || {
-                    let rules = ends
-                        .iter()
-                        .flat_map(|(end, device, peers)| rules(*end, device, peers, port, group));
-                    let table = Table::new(rules.collect())?;
-                    lock(&all).insert(id, Capture::new(asker));
-                    let _ = tell.take().map(|tell| tell.send(Ok(())));
-                    Ok(table)
-                };
-                tap::listen(socket, None, start, |_, message| {
-                    let mut all = lock(&all);
-                    let Some(capture) = all.get_mut(&id) else { return false };
-                    if let Some((PACKET, payload)) = message {
-                        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                        capture.add(payload, u64::try_from(now.as_micros()).unwrap_or(0));
-                    }
-                    capture.fetched.elapsed() < ABANDONED
-                })
-            },
-        );
+        let mut started_tx = Some(started_tx);
+        let result = bind_log_group(if requester == Requester::ThisNode {
+            FULL_SNAPLEN
+        } else {
+            HEADER_SNAPLEN
+        })
+        .and_then(|(socket, group)| {
+            let start = || {
+                let rules = ends
+                    .iter()
+                    .flat_map(|(end, device, peers)| build_rules(*end, device, peers, port, group));
+                let table = Table::new(rules.collect())?;
+                lock(&all).insert(id, Capture::new(requester));
+                let _ = started_tx.take().map(|started_tx| started_tx.send(Ok(())));
+                Ok(table)
+            };
+            tap::listen(socket, None, start, |_, message| {
+                let mut all = lock(&all);
+                let Some(capture) = all.get_mut(&id) else { return false };
+                if let Some((NFULNL_MSG_PACKET, payload)) = message {
+                    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                    capture.add(payload, u64::try_from(now.as_micros()).unwrap_or(0));
+                }
+                capture.last_fetch.elapsed() < FETCH_TIMEOUT
+            })
+        });
         lock(&all).remove(&id);
-        let _ = tell.map(|tell| tell.send(ended));
+        let _ = started_tx.map(|started_tx| started_tx.send(result));
     })?;
-    told.await.map_err(|error| error.to_string())?.map_err(|why| tap::refusal(&why))?;
-    tracing::info!("packets of a pod are being captured, for a command on {asker}");
-    Ok(asker == Asker::ThisNode)
+    started_rx
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|why| tap::rejection_message(&why))?;
+    tracing::info!("packets of a pod are being captured, for a command on {requester}");
+    Ok(requester == Requester::ThisNode)
 }
 
 #[cfg(test)]
@@ -239,7 +264,7 @@ mod tests {
 
     fn message(number: u32, packet: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();
-        header(&mut w, 2, 0x8000);
+        nfgen_header(&mut w, 2, 0x8000);
         w.attr_str(10, "3");
         w.attr_be32(12, number);
         w.attr(9, packet);
@@ -247,15 +272,15 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_counted_and_only_the_asker_gets_the_rest() {
-        let mut capture = Capture::new(Asker::ThisNode);
-        // The kernel has lost the first five.
+    fn overflow_counts_as_lost_and_only_the_requester_can_fetch() {
+        let mut capture = Capture::new(Requester::ThisNode);
+        // The kernel dropped the first five messages.
         (5..105).for_each(|number| _ = capture.add(&message(number, &[0x45; 60_000]), 1));
         let captures = Captures::default();
         lock(&captures.0).insert(7, capture);
-        assert!(captures.fetch(7, true, Asker::Node(NodeId([1; 16]))).is_err());
-        let Packets { packets, lost } = captures.fetch(7, true, Asker::ThisNode).unwrap();
+        assert!(captures.fetch(7, true, Requester::Node(NodeId([1; 16]))).is_err());
+        let Packets { packets, lost } = captures.fetch(7, true, Requester::ThisNode).unwrap();
         assert_eq!((packets.len(), lost, packets[0].end, packets[0].sent), (18, 87, 1, true));
-        assert!(captures.fetch(7, false, Asker::ThisNode).is_err(), "that was the last");
+        assert!(captures.fetch(7, false, Requester::ThisNode).is_err(), "that was the last");
     }
 }

@@ -1,27 +1,28 @@
-//! Lengths in an IP packet, which may be cut short or made up by a pod.
+//! Computes lengths within an IP packet, which may be truncated or forged by a pod.
 
 use weft_netlink::codec::be16;
 
-fn field(packet: &[u8], at: usize) -> Option<u32> {
+fn u16_field(packet: &[u8], at: usize) -> Option<u32> {
     be16(packet.get(at..)?).map(u32::from)
 }
 
-/// How long it was. One that is yet to be cut into segments may say 0.
+/// Returns the packet's original length. The length field of a GSO packet may be 0.
 pub(super) fn length(packet: &[u8]) -> u32 {
-    let said = match packet.first().map(|first| first >> 4) {
-        Some(4) => field(packet, 2),
-        _ => field(packet, 4).map(|payload| payload + 40),
+    let declared = match packet.first().map(|first| first >> 4) {
+        Some(4) => u16_field(packet, 2),
+        _ => u16_field(packet, 4).map(|payload| payload + 40),
     };
-    said.unwrap_or(0).max(u32::try_from(packet.len()).unwrap_or(u32::MAX))
+    declared.unwrap_or(0).max(u32::try_from(packet.len()).unwrap_or(u32::MAX))
 }
 
-/// Its header of IP, and that of TCP, UDP, SCTP or ICMP if one follows directly: never a payload.
+/// Returns the IP header, and the TCP, UDP, SCTP or ICMP header if one follows directly. Never
+/// includes payload.
 pub(super) fn headers(packet: &[u8]) -> &[u8] {
     let end = || {
         let first = *packet.first()?;
         let (ip, protocol) = match first >> 4 {
-            // A later fragment has no second header.
-            4 if field(packet, 6)? & 0x1fff != 0 => (usize::from(first & 15) * 4, 0),
+            // A non-first fragment has no transport header.
+            4 if u16_field(packet, 6)? & 0x1fff != 0 => (usize::from(first & 15) * 4, 0),
             4 => (usize::from(first & 15) * 4, *packet.get(9)?),
             6 => (40, *packet.get(6)?),
             _ => return None,
@@ -42,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_payload_is_taken_for_a_header() {
+    fn headers_never_include_payload() {
         let packet = |changes: &[(usize, u8)]| {
             let mut packet = [0; 200];
             changes.iter().for_each(|(at, byte)| packet[*at] = *byte);

@@ -1,28 +1,29 @@
-//! The kernel's network state as text, read over netlink: the image has neither `ip` nor `nft`.
+//! Dumps the kernel's network state as text. It is read over netlink, because the image has neither
+//! `ip` nor `nft`.
 
 pub(super) mod nftables;
 pub(super) mod routing;
 
 use std::fmt::{Arguments, Write};
 
-use weft_netlink::socket::Refused;
+use weft_netlink::socket::NetlinkError;
 
-/// A text that stops growing at a limit, and says so.
+/// A text buffer that stops growing at a size limit and reports how many lines it omitted.
 #[derive(Debug)]
 pub(super) struct Lines {
     text: String,
     limit: usize,
-    left_out: usize,
+    omitted: usize,
 }
 
 impl Lines {
     pub(super) fn new(limit: usize) -> Self {
-        Self { text: String::new(), limit, left_out: 0 }
+        Self { text: String::new(), limit, omitted: 0 }
     }
 
     pub(super) fn add(&mut self, line: Arguments<'_>) {
         if self.is_full() {
-            self.left_out += 1;
+            self.omitted += 1;
         } else {
             let _ = writeln!(self.text, "{line}");
         }
@@ -32,10 +33,10 @@ impl Lines {
         self.text.len() >= self.limit
     }
 
-    /// The text, with what kept it from being whole.
-    pub(super) fn finish(mut self, read: Result<(), Refused>) -> String {
-        if self.left_out > 0 {
-            let _ = writeln!(self.text, "# {} more lines are left out", self.left_out);
+    /// Returns the text, followed by a note if lines were omitted or `read` failed.
+    pub(super) fn finish(mut self, read: Result<(), NetlinkError>) -> String {
+        if self.omitted > 0 {
+            let _ = writeln!(self.text, "# {} more lines are left out", self.omitted);
         }
         if let Err(why) = read {
             let _ = writeln!(self.text, "# not read to its end: {why}");
@@ -49,10 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_that_is_cut_says_so() {
+    fn truncated_text_ends_with_a_note() {
         let mut lines = Lines::new(4);
         (10..15).for_each(|number| lines.add(format_args!("{number}")));
         assert_eq!(lines.finish(Ok(())), "10\n11\n# 3 more lines are left out\n");
-        assert!(Lines::new(4).finish(Err(Refused::interrupted())).starts_with("# not read"));
+        assert!(Lines::new(4).finish(Err(NetlinkError::interrupted())).starts_with("# not read"));
     }
 }

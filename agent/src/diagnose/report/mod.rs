@@ -1,4 +1,4 @@
-//! `agent report --all`, on each node: its part of the archive.
+//! `agent report --all`: collects this node's part of the archive.
 
 pub(crate) mod pseudonyms;
 mod recent_log;
@@ -14,17 +14,18 @@ use crate::api::backend::Backend;
 use crate::daemon::App;
 pub(crate) use recent_log::LogWriter;
 
-/// Longest list of the kernel, in bytes. With all nine that long, and the status of 5,000 nodes, the
-/// answer still fits into its frame.
-const LIST: usize = 256 << 10;
-/// Shorter keys are words that occur by chance, and the gaps would give them away.
-const SECRET: usize = 8;
+/// Maximum size of one kernel dump, in bytes. With all nine dumps at this size and the status of
+/// 5,000 nodes, the response still fits in one frame.
+const MAX_DUMP_BYTES: usize = 256 << 10;
+/// Shorter secrets are not redacted: they occur in ordinary text by chance, and the redactions
+/// would reveal them.
+const MIN_SECRET_LEN: usize = 8;
 
-/// Below `/proc`.
-const COUNTERS: [&str; 5] =
+/// Files under `/proc`.
+const PROC_FILES: [&str; 5] =
     ["version", "net/snmp", "net/snmp6", "net/stat/nf_conntrack", "net/softnet_stat"];
-/// Below `/proc/sys/net`.
-const PARAMETERS: [&str; 11] = [
+/// Files under `/proc/sys/net`.
+const SYSCTLS: [&str; 11] = [
     "ipv4/ip_forward",
     "ipv4/conf/all/rp_filter",
     "ipv4/conf/default/rp_filter",
@@ -38,15 +39,16 @@ const PARAMETERS: [&str; 11] = [
     "netfilter/nf_conntrack_max",
 ];
 
-/// Texts by the name of their file.
+/// File contents by file name.
 pub(crate) type Files = BTreeMap<String, String>;
 
-/// Without `names`, what the kernel holds has none. The other files have them: [`pseudonyms`] needs
-/// those of all nodes to replace them alike.
+/// Collects this node's files. If `names` is false, the kernel dumps omit names. The other files
+/// always contain names, because [`pseudonyms`] needs those of all nodes to replace them
+/// consistently.
 pub(super) async fn gather(app: &App, names: bool) -> Result<Files, String> {
     let run_dir = app.config.run_dir.clone();
     let (mut files, token) =
-        super::read_kernel(app, move || (kernel(names), Token::load(&run_dir))).await?;
+        super::read_kernel(app, move || (dump_kernel_state(names), Token::load(&run_dir))).await?;
     let config = app.config.report(None);
     for (name, json) in [
         ("status.json", serde_json::to_vec(&app.status())),
@@ -58,20 +60,22 @@ pub(super) async fn gather(app: &App, names: bool) -> Result<Files, String> {
         files.insert(name.to_owned(), String::from_utf8_lossy(&json).into_owned());
     }
     files.insert("agent.log".to_owned(), recent_log::read());
-    files.values_mut().for_each(|text| *text = without_fingerprints(text));
+    files.values_mut().for_each(|text| *text = redact_fingerprints(text));
 
-    // None of these is meant to have a secret. This holds if one gets there by mistake.
+    // None of these files should contain a secret. This is a safeguard in case one leaks by
+    // mistake.
     let token = token.ok().map(|token| token.reveal().to_owned());
     let secrets = app.config.password.iter().cloned().chain(app.mesh.key()).chain(token);
-    for secret in secrets.filter(|secret| secret.len() >= SECRET) {
+    for secret in secrets.filter(|secret| secret.len() >= MIN_SECRET_LEN) {
         files.values_mut().for_each(|text| *text = text.replace(&secret, "(secret)"));
     }
     Ok(files)
 }
 
-/// Log and conditions name keys by their fingerprints, against which guesses could be tried. These
-/// are eight hexadecimal digits, a few words after that word.
-fn without_fingerprints(text: &str) -> String {
+/// Redacts key fingerprints, which appear in the log and in conditions and could be used to verify
+/// guessed keys. A fingerprint is eight hexadecimal digits within a few words after the word
+/// "fingerprint".
+fn redact_fingerprints(text: &str) -> String {
     let (mut out, mut near) = (String::with_capacity(text.len()), 0_u8);
     for word in text.split_inclusive(' ') {
         let digits = word.bytes().take_while(u8::is_ascii_hexdigit).count();
@@ -85,16 +89,18 @@ fn without_fingerprints(text: &str) -> String {
     out
 }
 
-fn kernel(names: bool) -> Files {
-    let routing = Routing::open().map(|mut routing| routing.lists(LIST, names));
+fn dump_kernel_state(names: bool) -> Files {
+    let routing = Routing::open().map(|mut routing| routing.dump(MAX_DUMP_BYTES, names));
     let mut lists = Vec::new();
-    for (name, read) in [("links", routing), ("nftables-weft", nftables::lists(LIST, names))] {
+    for (name, read) in
+        [("links", routing), ("nftables-weft", nftables::dump(MAX_DUMP_BYTES, names))]
+    {
         lists.extend(read.unwrap_or_else(|why| vec![(name, format!("# not read: {why}\n"))]));
     }
-    let parameters = sysctl::read(PARAMETERS.map(|name| format!("net/{name}")));
+    let parameters = sysctl::read(SYSCTLS.map(|name| format!("net/{name}")));
     let parameters = parameters.iter().map(|(name, value)| format!("{name} = {value}\n"));
     lists.push(("parameters", parameters.collect()));
-    let counters = COUNTERS.iter().map(|name| {
+    let counters = PROC_FILES.iter().map(|name| {
         let text = std::fs::read_to_string(format!("/proc/{name}"));
         format!("# /proc/{name}\n{}\n", text.unwrap_or_else(|error| error.to_string()))
     });
@@ -109,9 +115,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprints_go_and_ids_of_nodes_stay() {
+    fn fingerprints_are_redacted_but_node_ids_are_not() {
         let text = "node 4fe76d7d: the fingerprint of this node's is de561e1b\"}";
         let left = "node 4fe76d7d: the fingerprint of this node's is (secret)\"}";
-        assert_eq!(without_fingerprints(text), left);
+        assert_eq!(redact_fingerprints(text), left);
     }
 }

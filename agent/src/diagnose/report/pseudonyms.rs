@@ -1,33 +1,33 @@
-//! Replaces the names of nodes, hosts, namespaces, pods and policies, each by the same pseudonym
-//! throughout one archive.
+//! Replaces the names of nodes, hosts, namespaces, pods and policies with pseudonyms. A name gets
+//! the same pseudonym throughout one archive.
 //!
-//! Names in use are learned from the nodes' answers. A log also has names of what is gone, and these
-//! are known by their form. In doubt a word is replaced.
+//! Current names are learned from the nodes' responses. Logs also contain names of deleted objects,
+//! which are recognized by their syntax. When in doubt, a word is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
 use serde_json::Value;
 
-/// In every cluster.
-const COMMON: [&str; 3] = ["default", "kube-system", "weft"];
-/// What follows one of these in a path of the API is a name.
-const KINDS: [&str; 5] =
+/// Names that exist in every cluster and are left unchanged.
+const WELL_KNOWN_NAMES: [&str; 3] = ["default", "kube-system", "weft"];
+/// In a Kubernetes API path, the segment after one of these is a name.
+const API_RESOURCES: [&str; 5] =
     ["namespaces", "pods", "nodes", "networkpolicies", "clusternetworkpolicies"];
-/// Words with dots that are no host names.
-const ENDINGS: [&str; 8] =
+/// Suffixes of dotted words that are not host names.
+const NON_HOST_SUFFIXES: [&str; 8] =
     [".json", ".sock", ".key", ".redb", ".conflist", ".yaml", ".k8s.io", ".forwarding"];
 
 #[derive(Debug, Default)]
 pub(crate) struct Pseudonyms {
     nodes: BTreeMap<String, String>,
     known: BTreeSet<String>,
-    /// Keyed anew for each archive, so that names cannot be guessed and compared.
+    /// Randomly keyed for each archive, so that guessed names cannot be verified.
     hasher: RandomState,
 }
 
 impl Pseudonyms {
-    /// Nodes become `node-1`, `node-2`, ….
+    /// Assigns the pseudonyms `node-1`, `node-2` and so on to `nodes`.
     pub(crate) fn new(nodes: &[String]) -> Self {
         let mut own = Self::default();
         own.nodes
@@ -35,24 +35,24 @@ impl Pseudonyms {
         own
     }
 
-    /// Notes the names in a document of a node.
+    /// Records the names that appear in a node's JSON document.
     pub(crate) fn learn(&mut self, document: &Value) {
         self.walk("", document);
     }
 
     fn walk(&mut self, key: &str, value: &Value) {
         match value {
-            // Their `name` is a variable, or a kind of object.
+            // In these objects, `name` is an environment variable or a resource kind.
             _ if ["values", "sources"].contains(&key) => {}
             Value::Object(map) => map.iter().for_each(|(key, value)| self.walk(key, value)),
             Value::Array(list) => list.iter().for_each(|value| self.walk(key, value)),
             Value::String(text)
                 if ["name", "namespace", "pod", "targets", "server"].contains(&key) =>
             {
-                let words = text.split(|c| !is_of_name(c));
+                let words = text.split(|c| !is_name_char(c));
                 let names = words.filter(|word| has_letter(word) && !word.starts_with("http"));
                 let is_address = text.contains("::") || text.starts_with('[');
-                let whole = Some(text.as_str()).filter(|text| text.chars().all(is_of_name));
+                let whole = Some(text.as_str()).filter(|text| text.chars().all(is_name_char));
                 let names = names
                     .chain(whole.filter(|text| has_letter(text)))
                     .chain(text.split('/').filter(|_| key == "pod"));
@@ -64,34 +64,35 @@ impl Pseudonyms {
         }
     }
 
-    /// Replaces names in all texts of a document, but not in its keys.
-    pub(crate) fn json(&self, value: &mut Value) {
+    /// Replaces names in all string values of a JSON document, but not in its keys.
+    pub(crate) fn replace_in_json(&self, value: &mut Value) {
         match value {
-            Value::Object(map) => map.values_mut().for_each(|value| self.json(value)),
-            Value::Array(list) => list.iter_mut().for_each(|value| self.json(value)),
-            Value::String(text) => *text = self.text(text),
+            Value::Object(map) => map.values_mut().for_each(|value| self.replace_in_json(value)),
+            Value::Array(list) => list.iter_mut().for_each(|value| self.replace_in_json(value)),
+            Value::String(text) => *text = self.replace_in_text(text),
             _ => {}
         }
     }
 
     /// Replaces names in a text.
-    pub(crate) fn text(&self, text: &str) -> String {
+    pub(crate) fn replace_in_text(&self, text: &str) -> String {
         let (mut out, mut before) = (String::with_capacity(text.len()), "");
-        let inside = |c| is_of_name(c) || c == '/';
+        let inside = |c| is_name_char(c) || c == '/';
         for piece in text.split_inclusive(|c| !inside(c)) {
-            // The full stop of a sentence is no part of the name before it.
+            // A period that ends a sentence is not part of the preceding name.
             let path = piece.trim_end_matches(|c| !inside(c)).trim_end_matches('.');
             let parts: Vec<&str> = path.split('/').collect();
-            // `namespace/name`; not `10.32.0.0/12`, `fd00::a/64`, `53/udp` or `/status`.
+            // Matches `namespace/name`, but not `10.32.0.0/12`, `fd00::a/64`, `53/udp` or
+            // `/status`.
             let is_pair =
                 matches!(parts[..], [space, name] if has_letter(space) && has_letter(name));
             for (at, part) in parts.iter().enumerate() {
                 let named = match at {
                     0 => before == "ClusterNetworkPolicy",
-                    _ => KINDS.contains(&parts[at - 1]),
+                    _ => API_RESOURCES.contains(&parts[at - 1]),
                 };
                 out.push_str(if at > 0 { "/" } else { "" });
-                out.push_str(&self.word(part, is_pair || named));
+                out.push_str(&self.replace_word(part, is_pair || named));
             }
             out.push_str(&piece[path.len()..]);
             before = path;
@@ -99,19 +100,19 @@ impl Pseudonyms {
         out
     }
 
-    fn word(&self, word: &str, is_name: bool) -> String {
+    fn replace_word(&self, word: &str, is_name: bool) -> String {
         if let Some(node) = self.nodes.get(word) {
             return node.clone();
         }
         let hidden = is_name || self.known.contains(word) || is_host(word);
-        if !hidden || word.is_empty() || COMMON.contains(&word) {
+        if !hidden || word.is_empty() || WELL_KNOWN_NAMES.contains(&word) {
             return word.to_owned();
         }
         format!("name-{:08x}", self.hasher.hash_one(word) >> 32)
     }
 }
 
-fn is_of_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_alphanumeric() || matches!(c, '-' | '.' | '_')
 }
 
@@ -123,7 +124,7 @@ fn is_host(word: &str) -> bool {
     let last = word.rsplit_once('.').map_or("", |(_, last)| last);
     last.starts_with(char::is_alphabetic)
         && !word.starts_with("spec.")
-        && !ENDINGS.iter().any(|ending| word.ends_with(ending))
+        && !NON_HOST_SUFFIXES.iter().any(|ending| word.ends_with(ending))
 }
 
 #[cfg(test)]
@@ -143,29 +144,29 @@ mod tests {
     }
 
     #[test]
-    fn names_go_in_whatever_form() {
-        let told = pseudonyms().text(
+    fn names_are_replaced_in_every_syntax() {
+        let replaced = pseudonyms().replace_in_text(
             "berlin-2, berlin. pod=\"shop/httpd\" httpd in shop; gone/since https://api.corp.example:6443\
              /api/v1/namespaces/bank/pods/vault ClusterNetworkPolicy lockdown, gate:6783",
         );
         for name in "berlin shop httpd gone since corp bank vault lockdown gate".split(' ') {
-            assert!(!told.contains(name), "{name}: {told}");
+            assert!(!replaced.contains(name), "{name}: {replaced}");
         }
-        assert!(told.starts_with("node-2, node-1. pod=\"name-"), "{told}");
+        assert!(replaced.starts_with("node-2, node-1. pod=\"name-"), "{replaced}");
     }
 
     #[test]
-    fn what_is_no_name_stays() {
+    fn text_without_names_is_unchanged() {
         let text = "2026-02-24T11:55:03.5Z WARN 3 pods: 10.32.0.0/12 fd00::a/64 192.0.2.1:6783 53/udp \
                     → /run/weft/leases.json spec.ingress[1] weft 0.1.0 in kube-system";
-        assert_eq!(pseudonyms().text(text), text);
+        assert_eq!(pseudonyms().replace_in_text(text), text);
     }
 
     #[test]
-    fn a_name_has_one_pseudonym_in_an_archive_and_another_in_the_next() {
+    fn pseudonyms_are_stable_within_an_archive_and_differ_between_archives() {
         let (one, mut document) = (pseudonyms(), json!({ "shop": ["shop"] }));
-        one.json(&mut document);
-        assert_eq!(document, json!({ "shop": [one.text("shop")] }));
-        assert_ne!(one.text("shop"), pseudonyms().text("shop"));
+        one.replace_in_json(&mut document);
+        assert_eq!(document, json!({ "shop": [one.replace_in_text("shop")] }));
+        assert_ne!(one.replace_in_text("shop"), pseudonyms().replace_in_text("shop"));
     }
 }

@@ -1,5 +1,5 @@
-//! The end of the agent's log, kept in memory: what it has written to standard error, it cannot read
-//! again.
+//! Keeps the tail of the agent's log in memory, because the agent cannot read back what it has
+//! written to standard error.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -7,17 +7,17 @@ use std::sync::Mutex;
 
 use weft_host::lock;
 
-/// Some hundred lines.
-const KEPT: usize = 128 << 10;
+/// Enough for several hundred lines.
+const MAX_LOG_BYTES: usize = 128 << 10;
 
 static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
-/// Standard error, with a copy.
+/// Writes to standard error and keeps a copy in memory.
 pub(crate) struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        keep(&mut lock(&RECENT), bytes, KEPT);
+        append_line(&mut lock(&RECENT), bytes, MAX_LOG_BYTES);
         io::stderr().write_all(bytes).map(|()| bytes.len())
     }
 
@@ -26,8 +26,9 @@ impl Write for LogWriter {
     }
 }
 
-/// Makes room by whole lines: a part of a name would not be recognised as one.
-fn keep(log: &mut VecDeque<u8>, line: &[u8], limit: usize) {
+/// Appends `line`, dropping the oldest lines to stay within `limit`. Only whole lines are dropped,
+/// because a partial name would not be recognized and replaced with a pseudonym.
+fn append_line(log: &mut VecDeque<u8>, line: &[u8], limit: usize) {
     if line.len() > limit {
         return;
     }
@@ -38,7 +39,7 @@ fn keep(log: &mut VecDeque<u8>, line: &[u8], limit: usize) {
     log.extend(line);
 }
 
-/// What is kept, without the colours of a terminal.
+/// Returns the buffered log without ANSI color codes.
 pub(super) fn read() -> String {
     let log = String::from_utf8_lossy(lock(&RECENT).make_contiguous()).into_owned();
     let mut parts = log.split("\u{1b}[");
@@ -51,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_go_first() {
+    fn the_oldest_lines_are_dropped_first() {
         let mut log = VecDeque::new();
         for line in ["one\n", "two\n", "far too long a line\n", "three\n"] {
-            keep(&mut log, line.as_bytes(), 12);
+            append_line(&mut log, line.as_bytes(), 12);
         }
         assert_eq!(log, b"two\nthree\n");
     }

@@ -1,13 +1,15 @@
-//! `agent test`, on each node, in three steps:
+//! The node side of `agent test`. Each node runs three steps:
 //!
-//! 1. it opens a UDP port at its address in the pod network, and names a pod that answers;
-//! 2. it sends probes to the ports of all others, and connects to their pods, to services and to DNS;
-//! 3. it closes the port, and tells what has arrived there.
+//! 1. It opens a UDP port on its overlay address and picks a local pod that responds.
+//! 2. It sends probes to the ports of all other nodes, and connects to their pods, to services and
+//!    to DNS.
+//! 3. It closes the port and reports the probes that it received.
 //!
-//! What was sent is compared with what has arrived, so each direction of a path is judged by itself.
+//! Sent probes are compared with received probes, so each direction of a path is evaluated
+//! separately.
 
 pub(super) mod dns;
-pub(crate) mod judge;
+pub(crate) mod evaluate;
 pub(super) mod probes;
 
 use std::net::{IpAddr, SocketAddr};
@@ -20,22 +22,22 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use super::connect::{self, Outcome};
 use crate::daemon::App;
-pub(crate) use dns::query;
+pub(crate) use dns::encode_query;
 pub(super) use probes::Runs;
 
-/// Most nodes in one test: each is told of all, in one frame.
-pub(crate) const NODES: usize = 256;
-/// Most addresses outside the pod network in one test, the API server's service aside.
-pub(crate) const OUTSIDE: usize = 8;
-/// "Discard": hardly a pod listens there, and its kernel answers with a reset.
+/// Maximum number of nodes in one test. Each node receives the list of all nodes in a single frame.
+pub(crate) const MAX_NODES: usize = 256;
+/// Maximum number of targets outside the pod CIDR in one test, excluding the API server's service.
+pub(crate) const MAX_EXTERNAL_TARGETS: usize = 8;
+/// The discard port. Pods rarely listen on it, so the kernel replies with a reset.
 pub(crate) const CLOSED_PORT: u16 = 9;
-/// Pods that a node tries, to find one that answers.
-const CANDIDATES: usize = 4;
-/// For a pod of the same node.
-const NEARBY: Duration = Duration::from_millis(300);
+/// Maximum number of local pods that a node tries in order to find one that responds.
+const MAX_CANDIDATE_PODS: usize = 4;
+/// Timeout for connecting to a pod on the same node.
+const LOCAL_POD_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Conditions that explain why packets are lost, or where they go.
-const ABOUT_PACKETS: &[Reason] = &[
+/// Conditions that explain why packets are lost, or which path they take.
+const DATA_PLANE_REASONS: &[Reason] = &[
     Reason::NoUnderlay,
     Reason::ForeignDevice,
     Reason::KernelRefused,
@@ -56,69 +58,71 @@ const ABOUT_PACKETS: &[Reason] = &[
 
 /// A node that is ready for a test.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Station {
-    /// Where it takes probes, one for each family.
+pub(crate) struct Participant {
+    /// The addresses on which the node receives probes, one per family.
     pub(crate) ports: Vec<SocketAddr>,
     pub(crate) mtu: u32,
     pub(crate) vxlan_port: u16,
     pub(crate) mesh_port: u16,
-    /// The addresses of a pod that every node may reach, and that answers this one.
+    /// The addresses of a local pod that responds to this node and that network policy lets every
+    /// node reach.
     pub(crate) pod: Vec<IpAddr>,
-    /// Pods that were tried, if none of them answers.
-    pub(crate) mute: Vec<IpAddr>,
-    /// The service of the API server, as the kubelet tells it.
+    /// The addresses of the pods that were tried, if none of them responded.
+    #[serde(rename = "mute")]
+    pub(crate) unresponsive_pods: Vec<IpAddr>,
+    /// The address of the API server's service, as provided by the kubelet.
     pub(crate) service: Option<SocketAddr>,
     pub(crate) conditions: Vec<Condition>,
 }
 
-/// What every node is to send.
+/// The traffic that every node should send.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// Names the test, and lets its probes in.
+    /// Identifies the test. Only probes that carry this ID are accepted.
     pub(crate) run: u64,
-    /// Ports for probes, with the MTU of their node.
+    /// The nodes' probe addresses, each with the MTU of its node.
     pub(crate) peers: Vec<(SocketAddr, u32)>,
-    /// To connect to.
+    /// Targets of TCP connection attempts.
     pub(crate) tcp: Vec<SocketAddr>,
-    /// DNS servers, to ask for `name`.
+    /// DNS servers to query for `name`.
     pub(crate) dns: Vec<SocketAddr>,
     pub(crate) name: String,
 }
 
-/// Probes in one direction of one path.
+/// Probe counts for one direction of one path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Count {
+pub(crate) struct ProbeCount {
     pub(crate) small: u32,
-    /// Of the full size.
+    /// Number of full-size (MTU) probes.
     pub(crate) large: u32,
-    /// Bytes of the largest, as an IP packet.
+    /// IP packet size of the largest probe, in bytes.
     pub(crate) largest: u32,
 }
 
-/// What a node has sent to another.
+/// The probes that a node sent to one other node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Path {
     pub(crate) to: IpAddr,
-    pub(crate) sent: Count,
-    /// The shortest round trip, in microseconds.
+    pub(crate) sent: ProbeCount,
+    /// The minimum RTT, in microseconds.
     pub(crate) rtt_us: Option<u32>,
-    /// Why the kernel did not take a probe.
+    /// The error, if the kernel failed to send a probe.
     pub(crate) error: Option<String>,
 }
 
-/// What came of a [`Plan`]; `tcp` and `dns` are in its order.
+/// The results of a [`Plan`]. `tcp` and `dns` are in the same order as in the plan.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Sent {
+pub(crate) struct SendResults {
     pub(crate) paths: Vec<Path>,
     pub(crate) tcp: Vec<Outcome>,
     pub(crate) dns: Vec<Outcome>,
 }
 
-/// Probes that have arrived, by sender.
-pub(crate) type Arrivals = Vec<(IpAddr, Count)>;
+/// Counts of received probes, by sender.
+pub(crate) type Arrivals = Vec<(IpAddr, ProbeCount)>;
 
-/// The first step.
-pub(super) async fn begin(app: &App, run: u64) -> Result<Station, String> {
+/// Runs the first step: opens the probe ports and picks a pod that responds.
+pub(super) async fn begin(app: &App, run: u64) -> Result<Participant, String> {
     let own = app.own_addresses();
     let of = |family| own.iter().copied().find(|ip| Family::of(*ip) == family);
     let own: Vec<IpAddr> = Family::ALL.into_iter().filter_map(of).collect();
@@ -127,75 +131,85 @@ pub(super) async fn begin(app: &App, run: u64) -> Result<Station, String> {
             "it has no address in the pod network yet: `agent status` there says why".into()
         );
     }
-    let ports = app.health.diagnoses.tests.begin(run, &own)?;
+    let ports = app.health.diagnostics.tests.begin(run, &own)?;
     let mut status = app.build_status();
-    // Packets between running pods can be fine on a node that starts no new pod.
+    // Also report why new pods cannot start, because traffic between running pods can still work on
+    // such a node.
     status.conditions.retain(|it| {
-        ABOUT_PACKETS.contains(&it.reason)
+        DATA_PLANE_REASONS.contains(&it.reason)
             || it.health == Health::Broken
             || it.reason == Reason::AddressesLow
     });
 
-    let judged = status.policy.iter().flat_map(|policy| &policy.pods);
-    let closed = judged.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
-    let closed: Vec<IpAddr> = closed.flat_map(|pod| pod.addresses.iter().copied()).collect();
+    let policy_pods = status.policy.iter().flat_map(|policy| &policy.pods);
+    let isolated = policy_pods.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
+    let isolated: Vec<IpAddr> = isolated.flat_map(|pod| pod.addresses.iter().copied()).collect();
     let mut pods = app.ipam.leases();
     pods.retain(|pod| {
-        !pod.host_ifname.is_empty() && !pod.addresses.iter().any(|ip| closed.contains(ip))
+        !pod.host_ifname.is_empty() && !pod.addresses.iter().any(|ip| isolated.contains(ip))
     });
-    // The oldest are the least likely to end during the test, or not to be wired yet.
+    // The oldest pods are the least likely to exit during the test or to have no interface yet.
     pods.sort_unstable_by_key(|pod| pod.since_ms);
-    let pods: Vec<Vec<IpAddr>> = pods.into_iter().take(CANDIDATES).map(|p| p.addresses).collect();
-    let firsts: Vec<IpAddr> = pods.iter().filter_map(|pod| pod.first().copied()).collect();
-    let tries = firsts.iter().map(|ip| connect::tcp(&own, (*ip, CLOSED_PORT).into(), NEARBY));
-    let answering = join_all(tries).await.iter().position(Outcome::is_reached);
-    let answering = answering.and_then(|at| pods.iter().find(|pod| pod.contains(&firsts[at])));
+    let pods: Vec<Vec<IpAddr>> =
+        pods.into_iter().take(MAX_CANDIDATE_PODS).map(|p| p.addresses).collect();
+    let candidates: Vec<IpAddr> = pods.iter().filter_map(|pod| pod.first().copied()).collect();
+    let attempts = candidates
+        .iter()
+        .map(|ip| connect::try_tcp(&own, (*ip, CLOSED_PORT).into(), LOCAL_POD_TIMEOUT));
+    let responsive = join_all(attempts).await.iter().position(Outcome::is_reachable);
+    let responsive =
+        responsive.and_then(|at| pods.iter().find(|pod| pod.contains(&candidates[at])));
 
-    Ok(Station {
+    Ok(Participant {
         ports,
         mtu: app.dataplane.mtu(),
         vxlan_port: app.config.vxlan_port,
         mesh_port: app.config.mesh_port,
-        mute: if answering.is_some() { Vec::new() } else { firsts.clone() },
-        pod: answering.cloned().unwrap_or_default(),
+        unresponsive_pods: if responsive.is_some() { Vec::new() } else { candidates.clone() },
+        pod: responsive.cloned().unwrap_or_default(),
         service: crate::kubernetes::service_address(&app.config.kubernetes),
         conditions: status.conditions,
     })
 }
 
-/// The second step.
-pub(super) async fn send(app: &App, plan: &Plan) -> Result<Sent, String> {
+/// Runs the second step: sends the probes, TCP connection attempts and DNS queries.
+pub(super) async fn send(app: &App, plan: &Plan) -> Result<SendResults, String> {
     let ledger = app.consensus.ledger();
-    plan.check(|ip| ledger.ranges().iter().any(|range| range.contains(&ip)))?;
-    let (run, own) = (app.health.diagnoses.tests.get(plan.run)?, app.own_addresses());
-    let question = if plan.dns.is_empty() { Vec::new() } else { query(&plan.name)? };
+    plan.validate(|ip| ledger.ranges().iter().any(|range| range.contains(&ip)))?;
+    let (run, own) = (app.health.diagnostics.tests.get(plan.run)?, app.own_addresses());
+    let dns_query = if plan.dns.is_empty() { Vec::new() } else { encode_query(&plan.name)? };
     let (paths, tcp, dns) = tokio::join!(
         run.probe(&plan.peers, app.dataplane.mtu()),
-        join_all(plan.tcp.iter().map(|to| connect::tcp(&own, *to, connect::PATIENCE))),
-        join_all(plan.dns.iter().map(|server| dns::ask(&own, *server, &question))),
+        join_all(plan.tcp.iter().map(|to| connect::try_tcp(&own, *to, connect::CONNECT_TIMEOUT))),
+        join_all(plan.dns.iter().map(|server| dns::query_server(&own, *server, &dns_query))),
     );
-    Ok(Sent { paths, tcp, dns })
+    Ok(SendResults { paths, tcp, dns })
 }
 
 impl Plan {
-    /// Holds another node's plan to the limits. `inside`: is this address in the pod network?
-    pub(super) fn check(&self, inside: impl Fn(IpAddr) -> bool) -> Result<(), String> {
+    /// Validates a plan from another node against the limits. `in_pod_cidr` returns whether an
+    /// address is in the pod CIDR.
+    pub(super) fn validate(&self, in_pod_cidr: impl Fn(IpAddr) -> bool) -> Result<(), String> {
         let targets = || self.tcp.iter().chain(&self.dns);
-        let outside = self.tcp.iter().filter(|to| !inside(to.ip())).count() + self.dns.len();
-        if outside > OUTSIDE + 1 || self.peers.len().max(self.tcp.len()) > 2 * NODES + OUTSIDE + 1 {
-            return Err(format!("a test has at most {NODES} nodes and {OUTSIDE} other addresses"));
+        let external = self.tcp.iter().filter(|to| !in_pod_cidr(to.ip())).count() + self.dns.len();
+        if external > MAX_EXTERNAL_TARGETS + 1
+            || self.peers.len().max(self.tcp.len()) > 2 * MAX_NODES + MAX_EXTERNAL_TARGETS + 1
+        {
+            return Err(format!(
+                "a test has at most {MAX_NODES} nodes and {MAX_EXTERNAL_TARGETS} other addresses"
+            ));
         }
-        if let Some((stray, _)) = self.peers.iter().find(|(at, _)| !inside(at.ip())) {
+        if let Some((stray, _)) = self.peers.iter().find(|(at, _)| !in_pod_cidr(at.ip())) {
             return Err(format!("{stray} is not in the pod network, as this node knows it"));
         }
-        targets().find_map(|to| connect::forbidden(*to)).map_or(Ok(()), Err)
+        targets().find_map(|to| connect::forbidden_reason(*to)).map_or(Ok(()), Err)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use weft_proto::frame::Message;
-    use weft_proto::wire::v1::DiagnoseAsk;
+    use weft_proto::wire::v1::DiagnoseQuery;
 
     use super::*;
     use crate::diagnose::Request;
@@ -206,22 +220,22 @@ mod tests {
         let all = |count| longest.iter().cycle().take(count).map(|at| at.parse().unwrap());
         let plan = Plan {
             run: u64::MAX,
-            peers: all(2 * NODES).map(|at| (at, 65535)).collect(),
-            tcp: all(2 * NODES + OUTSIDE + 1).collect(),
-            dns: all(OUTSIDE).collect(),
+            peers: all(2 * MAX_NODES).map(|at| (at, 65535)).collect(),
+            tcp: all(2 * MAX_NODES + MAX_EXTERNAL_TARGETS + 1).collect(),
+            dns: all(MAX_EXTERNAL_TARGETS).collect(),
             name: "x".repeat(253),
         };
         let json = serde_json::to_vec(&Request::TestSend(plan)).unwrap();
-        assert!(json.len() + 8 < DiagnoseAsk::LIMIT, "{}", json.len());
+        assert!(json.len() + 8 < DiagnoseQuery::LIMIT, "{}", json.len());
     }
 
     #[test]
-    fn a_plan_beyond_the_limits_is_refused() {
-        let check = |plan: Plan| plan.check(|ip| ip == IpAddr::from([10, 32, 0, 1]));
+    fn a_plan_beyond_the_limits_is_rejected() {
+        let check = |plan: Plan| plan.validate(|ip| ip == IpAddr::from([10, 32, 0, 1]));
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let tcp = |to, count| Plan { tcp: vec![at(to); count], ..Plan::default() };
-        assert_eq!(check(tcp("10.32.0.1:9", NODES)), Ok(()));
-        assert!(check(tcp("10.32.0.1:9", 3 * NODES)).unwrap_err().contains("at most"));
+        assert_eq!(check(tcp("10.32.0.1:9", MAX_NODES)), Ok(()));
+        assert!(check(tcp("10.32.0.1:9", 3 * MAX_NODES)).unwrap_err().contains("at most"));
         assert!(check(tcp("192.0.2.1:80", 10)).unwrap_err().contains("at most"));
         assert!(check(tcp("127.0.0.1:80", 1)).unwrap_err().contains("loopback"));
         let stray = Plan { peers: vec![(at("192.0.2.1:53"), 1450)], ..Plan::default() };

@@ -1,4 +1,5 @@
-//! `agent trace`, on each node of the way: what its kernel and its policies would do with a packet.
+//! `agent trace`, on each node along the path: predicts what the node's kernel and network policies
+//! would do with a packet.
 
 pub(super) mod watch;
 
@@ -7,85 +8,92 @@ use std::net::{IpAddr, SocketAddr};
 use nix::libc::{EHOSTUNREACH, EINVAL};
 use serde::{Deserialize, Serialize};
 use weft_mesh::net::PeerNet;
-use weft_netlink::socket::Refused;
-use weft_policy::explain::{End, Question};
+use weft_netlink::socket::NetlinkError;
+use weft_policy::explain::{Endpoint, ExplainQuery};
 use weft_policy::state::Protocol;
 use weft_proto::names::VXLAN;
 
-use super::kernel::routing::{Link, Routing, Way};
+use super::kernel::routing::{Link, RouteLookup, Routing};
 use super::{Outcome, connect, locate};
 use crate::daemon::App;
-pub(crate) use watch::LONGEST;
+pub(crate) use watch::MAX_WATCH_SECONDS;
 pub(super) use watch::watch;
 
-/// The first packet of a connection.
+/// Describes the first packet of a connection.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Flow {
     pub(crate) from: IpAddr,
     pub(crate) to: IpAddr,
-    /// 6, 17 or 132.
+    /// IP protocol number: 6 (TCP), 17 (UDP) or 132 (SCTP).
     pub(crate) protocol: u8,
     pub(crate) port: u16,
 }
 
-/// One thing that happens to it, or was measured.
+/// One processing step of the packet, or one measurement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Step {
     /// `device`, `policy`, `route`, `path`, `port`, `service` or `seen`.
     pub(crate) step: String,
     pub(crate) passes: bool,
     pub(crate) message: String,
-    /// The destination from here on, if it is translated.
+    /// The new destination, if this step applies DNAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) becomes: Option<SocketAddr>,
+    #[serde(rename = "becomes")]
+    pub(crate) dnat_to: Option<SocketAddr>,
 }
 
 impl Step {
     pub(crate) fn new(step: &str, passes: bool, message: String) -> Self {
-        Self { step: step.to_owned(), passes, message, becomes: None }
+        Self { step: step.to_owned(), passes, message, dnat_to: None }
     }
 }
 
-/// What one node does with it.
+/// How one node handles the packet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Hop {
     pub(crate) steps: Vec<Step>,
-    /// The node that it goes to from here.
+    /// The node that the packet is forwarded to.
     pub(crate) next: Option<String>,
-    /// It is for an address outside the pod network that is not this node's.
-    pub(crate) leaves: bool,
+    /// True if the destination is outside the pod CIDR and is not an address of this node.
+    #[serde(rename = "leaves")]
+    pub(crate) leaves_overlay: bool,
 }
 
-/// What the kernel says.
-struct Looked {
+/// The links and routes that the kernel has for a flow.
+struct KernelLookup {
     from: Option<Link>,
     to: Option<Link>,
-    way: Result<Way, Refused>,
-    /// Of the answer, where a pod of this node gives it.
-    back: Option<Result<Way, Refused>>,
+    route: Result<RouteLookup, NetlinkError>,
+    /// The route of the reply, if a pod on this node sends it.
+    reply_route: Option<Result<RouteLookup, NetlinkError>>,
 }
 
-/// `devices`: of the pods at the two ends, if they are here.
-fn look(flow: Flow, devices: &[Option<String>; 2], is_own: bool) -> Result<Looked, Refused> {
+/// Looks up the links and routes for a flow. `devices` are the host-side veths of the source and
+/// destination pods, if they are on this node.
+fn lookup_flow(
+    flow: Flow,
+    devices: &[Option<String>; 2],
+    is_own: bool,
+) -> Result<KernelLookup, NetlinkError> {
     let mut routing = Routing::open()?;
     let link = |name: &str| routing.link(name).map(|(index, link)| (index, link.clone()));
-    let gone = |name: &String| (0, Link::gone(name));
+    let missing = |name: &String| (0, Link::missing(name));
     let [from, to] = devices
         .each_ref()
-        .map(|name| name.as_ref().map(|name| link(name).unwrap_or_else(|| gone(name))));
-    let by = from.as_ref().map(|(index, _)| *index).or(link(VXLAN).map(|(index, _)| index));
+        .map(|name| name.as_ref().map(|name| link(name).unwrap_or_else(|| missing(name))));
+    let iif = from.as_ref().map(|(index, _)| *index).or(link(VXLAN).map(|(index, _)| index));
     let back = to.as_ref().filter(|(index, _)| *index != 0 && !is_own);
-    Ok(Looked {
-        way: routing.way(flow.from, by.filter(|index| *index != 0 && !is_own), flow.to),
-        back: back.map(|(index, _)| routing.way(flow.to, Some(*index), flow.from)),
+    Ok(KernelLookup {
+        route: routing.lookup(flow.from, iif.filter(|index| *index != 0 && !is_own), flow.to),
+        reply_route: back.map(|(index, _)| routing.lookup(flow.to, Some(*index), flow.from)),
         from: from.map(|(_, link)| link),
         to: to.map(|(_, link)| link),
     })
 }
 
-fn route(lead: &str, to: IpAddr, way: &Result<Way, Refused>) -> Step {
-    let why = match way {
-        Ok(way) => return Step::new("route", true, format!("{lead}{}", way.route)),
+fn route_step(prefix: &str, to: IpAddr, lookup: &Result<RouteLookup, NetlinkError>) -> Step {
+    let why = match lookup {
+        Ok(lookup) => return Step::new("route", true, format!("{prefix}{}", lookup.route)),
         Err(why) if why.errno == EHOSTUNREACH => {
             "no pod has this address, or the node does not forward"
         }
@@ -94,16 +102,16 @@ fn route(lead: &str, to: IpAddr, way: &Result<Way, Refused>) -> Step {
         }
         Err(_) => "`agent status` there may say why",
     };
-    let said = way.as_ref().err().map(ToString::to_string).unwrap_or_default();
-    Step::new("route", false, format!("{lead}no route to {to} ({said}): {why}"))
+    let error = lookup.as_ref().err().map(ToString::to_string).unwrap_or_default();
+    Step::new("route", false, format!("{prefix}no route to {to} ({error}): {why}"))
 }
 
-fn device(link: &Link) -> Step {
+fn device_step(link: &Link) -> Step {
     Step::new("device", link.is_up, link.to_string())
 }
 
-/// What the policies that this node enforces say of one direction: `egress` or `ingress`.
-async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
+/// Evaluates the policies that this node enforces for one direction, `egress` or `ingress`.
+async fn policy_step(app: &App, flow: Flow, direction: &str) -> Step {
     let step = |passes, message| Step::new("policy", passes, message);
     if app.policy.is_none() {
         return step(true, format!("{direction}: this node enforces no network policy"));
@@ -113,8 +121,12 @@ async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
         132 => Protocol::Sctp,
         _ => Protocol::Tcp,
     };
-    let question =
-        Question::new(End::Address(flow.from), End::Address(flow.to), protocol, flow.port);
+    let question = ExplainQuery::new(
+        Endpoint::Address(flow.from),
+        Endpoint::Address(flow.to),
+        protocol,
+        flow.port,
+    );
     if let Some(feed) = &app.feed {
         feed.catch_up().await;
     }
@@ -122,7 +134,8 @@ async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
         Ok(explanation) => {
             let side =
                 if direction == "egress" { &explanation.egress } else { &explanation.ingress };
-            // The direction's own line of `agent policy explain`, and those indented below it.
+            // Take this direction's line from the `agent policy explain` output, and the lines
+            // indented below it.
             let text = explanation.to_string();
             let mut lines =
                 text.lines().skip_while(|line| !line.starts_with(&format!("  {direction} ")));
@@ -137,10 +150,11 @@ async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
     }
 }
 
-/// From the pod's own node, which no policy refuses.
-async fn port(app: &App, flow: Flow) -> Step {
+/// Tests the destination port by connecting from the pod's own node, which network policy always
+/// allows.
+async fn port_step(app: &App, flow: Flow) -> Step {
     let to = SocketAddr::new(flow.to, flow.port);
-    let outcome = connect::tcp(&app.own_addresses(), to, connect::PATIENCE).await;
+    let outcome = connect::try_tcp(&app.own_addresses(), to, connect::CONNECT_TIMEOUT).await;
     let message = match &outcome {
         Outcome::Open(_) => format!("TCP {} is open: tried from its node, {outcome}", flow.port),
         Outcome::Closed(_) => {
@@ -153,49 +167,52 @@ async fn port(app: &App, flow: Flow) -> Step {
     Step::new("port", matches!(outcome, Outcome::Open(_)), message)
 }
 
-/// This node's part of the way.
-pub(super) async fn hop(app: &App, flow: Flow) -> Result<Hop, String> {
+/// Traces the packet through this node.
+pub(super) async fn trace_hop(app: &App, flow: Flow) -> Result<Hop, String> {
     if flow.from.is_ipv4() != flow.to.is_ipv4() {
         return Err("the two addresses are of different families".to_owned());
     }
-    let devices = [flow.from, flow.to].map(|address| locate::device(app, address));
+    let devices = [flow.from, flow.to].map(|address| locate::host_veth(app, address));
     let is_own =
         app.own_addresses().contains(&flow.from) || app.dataplane.addresses().contains(&flow.from);
-    let looked = super::read_kernel(app, move || look(flow, &devices, is_own)).await?;
-    let looked = looked.map_err(|why| format!("its kernel does not answer: {why}"))?;
+    let kernel = super::read_kernel(app, move || lookup_flow(flow, &devices, is_own)).await?;
+    let kernel = kernel.map_err(|why| format!("its kernel does not answer: {why}"))?;
 
     let mut hop = Hop::default();
-    if let Some(link) = &looked.from {
-        hop.steps.extend([device(link), policy(app, flow, "egress").await]);
+    if let Some(link) = &kernel.from {
+        hop.steps.extend([device_step(link), policy_step(app, flow, "egress").await]);
     }
-    hop.steps.push(route("", flow.to, &looked.way));
-    let Ok(way) = &looked.way else { return Ok(hop) };
-    if let Some(link) = &looked.to {
-        if way.device != link.name {
-            let astray = format!("it leads to {}, but the pod is behind {}", way.device, link.name);
-            hop.steps.push(Step::new("route", false, astray));
+    hop.steps.push(route_step("", flow.to, &kernel.route));
+    let Ok(lookup) = &kernel.route else { return Ok(hop) };
+    if let Some(link) = &kernel.to {
+        if lookup.device != link.name {
+            let message =
+                format!("it leads to {}, but the pod is behind {}", lookup.device, link.name);
+            hop.steps.push(Step::new("route", false, message));
         }
-        hop.steps.extend([policy(app, flow, "ingress").await, device(link)]);
+        hop.steps.extend([policy_step(app, flow, "ingress").await, device_step(link)]);
         if flow.protocol == 6 {
-            hop.steps.push(port(app, flow).await);
+            hop.steps.push(port_step(app, flow).await);
         }
-        hop.steps.extend(looked.back.iter().map(|back| route("back: ", flow.from, back)));
-    } else if !way.is_local {
+        hop.steps
+            .extend(kernel.reply_route.iter().map(|back| route_step("back: ", flow.from, back)));
+    } else if !lookup.is_local {
         let (view, ledger) = (app.mesh.view(), app.consensus.ledger());
         let has = |next| view.members.iter().find(|(_, it)| it.record.underlay.contains(&next));
         let owner = ledger
             .owner_of(flow.to)
             .map(|block| block.owner)
-            .filter(|_| way.device.starts_with(VXLAN));
-        let inside = ledger.ranges().iter().any(|range| range.contains(&flow.to));
-        let next = way.next.and_then(has).map(|(node, _)| *node).or(owner).filter(|_| inside);
-        (hop.next, hop.leaves) = (next.map(|node| view.name_of(node)), !inside);
-        if inside && next.is_none() {
-            let astray = format!(
+            .filter(|_| lookup.device.starts_with(VXLAN));
+        let in_pod_cidr = ledger.ranges().iter().any(|range| range.contains(&flow.to));
+        let next =
+            lookup.next_hop.and_then(has).map(|(node, _)| *node).or(owner).filter(|_| in_pod_cidr);
+        (hop.next, hop.leaves_overlay) = (next.map(|node| view.name_of(node)), !in_pod_cidr);
+        if in_pod_cidr && next.is_none() {
+            let message = format!(
                 "it leaves by {}, and not for another node: this route is not weft's",
-                way.device
+                lookup.device
             );
-            hop.steps.push(Step::new("route", false, astray));
+            hop.steps.push(Step::new("route", false, message));
         }
     }
     Ok(hop)

@@ -1,5 +1,6 @@
-//! Follows one real packet through the rules of all programs that use nftables, as `nft monitor
-//! trace` does. The agent cannot send from inside a pod, so it waits for a packet of the pod's own.
+//! Traces one real packet through all nftables rules, including those of other software, like `nft
+//! monitor trace`. The agent cannot send from inside a pod, so it waits for the pod to send a
+//! packet.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -7,42 +8,43 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use weft_netlink::codec::{attr, be16, be32, be64, ip, text};
 use weft_netlink::nft::expr::Rule;
-use weft_netlink::socket::Refused;
+use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
 
 use super::{Flow, Step};
 use crate::daemon::App;
 use crate::diagnose::kernel::nftables;
-use crate::diagnose::kernel::routing::{Routing, named};
-use crate::diagnose::tap::{self, Place, Table};
+use crate::diagnose::kernel::routing::{Routing, netfilter_link_name};
+use crate::diagnose::tap::{self, HookPoint, Table};
 
-/// Longest wait for a packet, in seconds.
-pub(crate) const LONGEST: u8 = 30;
-/// `NFNLGRP_NFTRACE` and `NFT_MSG_TRACE`.
-const GROUP: u32 = 9;
-const TRACE: u16 = 10 << 8 | 17;
-/// `NFT_TRACETYPE_POLICY`.
-const POLICY: u32 = 1;
-/// A packet passes all hooks at once: nothing comes of it after this.
-const PASSED: Duration = Duration::from_millis(100);
-/// Most events of one packet.
-const EVENTS: usize = 256;
+/// Maximum time to wait for a packet, in seconds.
+pub(crate) const MAX_WATCH_SECONDS: u8 = 30;
+/// The multicast group and message type of trace events.
+const NFNLGRP_NFTRACE: u32 = 9;
+const NFT_MSG_TRACE: u16 = 10 << 8 | 17;
+const NFT_TRACETYPE_POLICY: u32 = 1;
+/// How long to collect events after the first one. A packet traverses all hooks without delay, so
+/// no events follow after this time.
+const EVENT_WINDOW: Duration = Duration::from_millis(100);
+/// Maximum number of events per packet.
+const MAX_EVENTS: usize = 256;
 
-/// A packet has matched a rule, or come to the end of a chain.
+/// A trace event: a packet matched a rule or reached the end of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::diagnose) struct Event {
-    /// The same for all events of a packet.
+    /// The trace ID, which is the same for all events of a packet.
     id: u32,
-    /// `inet weft`.
+    /// Family and name of the table, for example `inet weft`.
     table: String,
     chain: String,
     /// The rule's handle; `None` at the end of a chain.
     rule: Option<u64>,
     verdict: &'static str,
-    /// Source and destination. These and what follows come only with the first event of a base chain.
+    /// Source and destination. This field and the following ones are set only in the first event of
+    /// a base chain.
     addresses: Option<(IpAddr, IpAddr)>,
     port: Option<u16>,
-    leaves_by: Option<String>,
+    oif: Option<String>,
 }
 
 pub(in crate::diagnose) fn decode(
@@ -51,9 +53,9 @@ pub(in crate::diagnose) fn decode(
 ) -> Option<Event> {
     let body = payload.get(4..)?;
     let verdict = match be32(attr(body, 4)?)? {
-        POLICY if be32(attr(body, 16)?)? == 0 => "drop",
-        POLICY => "accept",
-        _ => nftables::verdict(attr(body, 5)?)?.0,
+        NFT_TRACETYPE_POLICY if be32(attr(body, 16)?)? == 0 => "drop",
+        NFT_TRACETYPE_POLICY => "accept",
+        _ => nftables::parse_verdict(attr(body, 5)?)?.0,
     };
     let addresses = |header: &[u8]| {
         let (at, length) = if header.first()? >> 4 == 4 { (12, 4) } else { (8, 16) };
@@ -62,41 +64,45 @@ pub(in crate::diagnose) fn decode(
     };
     let port = |header: &[u8]| be16(header.get(2..)?);
     Some(Event {
-        // The kernel writes it in its own byte order; it is only compared.
+        // The kernel writes the ID in host byte order, which is harmless because it is only
+        // compared.
         id: be32(attr(body, 6)?)?,
-        table: format!("{} {}", nftables::family(payload[0]), text(attr(body, 1)?)),
+        table: format!("{} {}", nftables::family_name(payload[0]), text(attr(body, 1)?)),
         chain: text(attr(body, 2)?),
         rule: attr(body, 3).and_then(be64),
         verdict,
         addresses: attr(body, 8).and_then(addresses),
         port: attr(body, 9).and_then(port),
-        leaves_by: device(attr(body, 12)),
+        oif: device(attr(body, 12)),
     })
 }
 
-/// What became of the packet of these events. `own` is the table that has marked it.
-pub(in crate::diagnose) fn steps(events: &[Event], own: &str, flow: Flow) -> Vec<Step> {
+/// Converts the events of one packet to steps. `own` is the tap table that marked the packet.
+pub(in crate::diagnose) fn events_to_steps(events: &[Event], own: &str, flow: Flow) -> Vec<Step> {
     let mut steps = Vec::new();
     let seen = |passes, message| Step::new("seen", passes, message);
     let (mut from, mut to, mut port) = (flow.from, flow.to, flow.port);
-    let (mut tables, mut decided) = (Vec::<&str>::new(), None::<&Event>);
-    let place = |event: &Event| match event.rule {
+    let (mut tables, mut last_accept) = (Vec::<&str>::new(), None::<&Event>);
+    let location = |event: &Event| match event.rule {
         Some(handle) => format!("rule {handle} of chain {} {}", event.table, event.chain),
         None => format!("the policy of chain {} {}", event.table, event.chain),
     };
     for event in events {
-        let by = || decided.map(|event| format!(" by {}", place(event))).unwrap_or_default();
+        let by = || last_accept.map(|event| format!(" by {}", location(event))).unwrap_or_default();
         if let Some((source, destination)) = event.addresses {
-            let now = event.port.unwrap_or(port);
-            if (destination, now) != (to, port) {
-                let message = format!("its destination becomes {destination} port {now}{}", by());
-                steps
-                    .push(Step { becomes: Some((destination, now).into()), ..seen(true, message) });
+            let new_port = event.port.unwrap_or(port);
+            if (destination, new_port) != (to, port) {
+                let message =
+                    format!("its destination becomes {destination} port {new_port}{}", by());
+                steps.push(Step {
+                    dnat_to: Some((destination, new_port).into()),
+                    ..seen(true, message)
+                });
             }
             if source != from {
                 steps.push(seen(true, format!("its source becomes {source}{}", by())));
             }
-            (from, to, port) = (source, destination, now);
+            (from, to, port) = (source, destination, new_port);
         }
         if event.table.ends_with(own) {
             continue;
@@ -105,13 +111,13 @@ pub(in crate::diagnose) fn steps(events: &[Event], own: &str, flow: Flow) -> Vec
             let list = format!("`nft -a list chain {} {}`", event.table, event.chain);
             let message = match event.table.as_str() {
                 "inet weft-policy" => "a packet is dropped by network policy".to_owned(),
-                _ => format!("a packet is dropped by {}: {list}", place(event)),
+                _ => format!("a packet is dropped by {}: {list}", location(event)),
             };
             steps.push(seen(false, message));
             return steps;
         }
-        // A rule that translates accepts, and the next chain shows the result.
-        decided = Some(event).filter(|event| event.verdict == "accept" && event.rule.is_some());
+        // A NAT rule has an accept verdict, and the next chain shows the translated packet.
+        last_accept = Some(event).filter(|event| event.verdict == "accept" && event.rule.is_some());
         if !tables.contains(&event.table.as_str()) {
             tables.push(&event.table);
         }
@@ -122,7 +128,7 @@ pub(in crate::diagnose) fn steps(events: &[Event], own: &str, flow: Flow) -> Vec
         format!("passes {}", tables.join(", "))
     };
     let reached = |chain| events.iter().find(|it| it.table.ends_with(own) && it.chain == chain);
-    steps.push(match reached("leaving").and_then(|event| event.leaves_by.as_ref()) {
+    steps.push(match reached("leaving").and_then(|event| event.oif.as_ref()) {
         Some(device) => seen(true, format!("a packet {passes} and leaves by {device}")),
         None if reached("delivered").is_some() => {
             seen(true, format!("a packet {passes} and is delivered to this node"))
@@ -137,7 +143,7 @@ pub(in crate::diagnose) fn steps(events: &[Event], own: &str, flow: Flow) -> Vec
     steps
 }
 
-/// Waits for a packet of a flow; what became of it, or nothing if none came.
+/// Waits for a packet of a flow and returns its steps. The list is empty if no packet arrived.
 pub(in crate::diagnose) async fn watch(
     app: &App,
     flow: Flow,
@@ -146,33 +152,41 @@ pub(in crate::diagnose) async fn watch(
     if flow.from.is_ipv4() != flow.to.is_ipv4() {
         return Err("the two addresses are of different families".to_owned());
     }
-    let (tell, told) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
     tap::spawn(app, move || {
         let seen =
-            follow(flow, Duration::from_secs(seconds.min(LONGEST).into()), || !tell.is_closed());
-        let _ = tell.send(seen);
+            trace_packet(flow, Duration::from_secs(seconds.min(MAX_WATCH_SECONDS).into()), || {
+                !result_tx.is_closed()
+            });
+        let _ = result_tx.send(seen);
     })?;
-    told.await.map_err(|error| error.to_string())?.map_err(|why| tap::refusal(&why))
+    result_rx.await.map_err(|error| error.to_string())?.map_err(|why| tap::rejection_message(&why))
 }
 
-fn follow(flow: Flow, patience: Duration, wanted: impl Fn() -> bool) -> Result<Vec<Step>, Refused> {
-    let marking = || {
+fn trace_packet(
+    flow: Flow,
+    timeout: Duration,
+    is_needed: impl Fn() -> bool,
+) -> Result<Vec<Step>, NetlinkError> {
+    let trace_rule = || {
         let rule = Rule::default().family(Family::of(flow.to)).source(flow.from.into());
         let rule = rule.destination(flow.to.into()).l4proto(flow.protocol);
-        // Limited, because every rule that a marked packet matches costs a message.
+        // Rate limited, because every rule that a marked packet matches generates a message.
         rule.dport(flow.port, flow.port).limit(2, 1).trace()
     };
     let start = || {
-        // The last two do nothing, but their chains tell where a marked packet has got to.
-        let ends = [Place::Leaving, Place::Delivered].map(|place| (place, Rule::default()));
-        let marks = [Place::Arriving, Place::Made].map(|place| (place, marking()));
+        // The postrouting and input rules do nothing, but their chains show how far a marked packet
+        // got.
+        let ends = [HookPoint::Postrouting, HookPoint::Input].map(|place| (place, Rule::default()));
+        let marks = [HookPoint::Prerouting, HookPoint::Output].map(|place| (place, trace_rule()));
         Table::new(marks.into_iter().chain(ends).collect())
     };
-    let (routing, mut deadline) = (Routing::open()?, Instant::now() + patience);
+    let (routing, mut deadline) = (Routing::open()?, Instant::now() + timeout);
     let (mut events, mut own) = (Vec::<Event>::new(), String::new());
-    tap::listen(tap::netfilter()?, Some(GROUP), start, |table, message| {
-        let message = message.filter(|(kind, _)| *kind == TRACE);
-        if let Some(event) = message.and_then(|(_, it)| decode(it, |index| named(&routing, index)))
+    tap::listen(tap::open_netfilter()?, Some(NFNLGRP_NFTRACE), start, |table, message| {
+        let message = message.filter(|(kind, _)| *kind == NFT_MSG_TRACE);
+        if let Some(event) =
+            message.and_then(|(_, it)| decode(it, |index| netfilter_link_name(&routing, index)))
         {
             let marked = event.table.ends_with(&table.name)
                 && event.rule.is_some()
@@ -180,7 +194,7 @@ fn follow(flow: Flow, patience: Duration, wanted: impl Fn() -> bool) -> Result<V
             match events.first() {
                 None if marked => {
                     own.clone_from(&table.name);
-                    deadline = Instant::now() + PASSED;
+                    deadline = Instant::now() + EVENT_WINDOW;
                     events.push(event);
                 }
                 // The next packet may have the same id.
@@ -189,9 +203,9 @@ fn follow(flow: Flow, patience: Duration, wanted: impl Fn() -> bool) -> Result<V
                 _ => {}
             }
         }
-        Instant::now() < deadline && events.len() < EVENTS && wanted()
+        Instant::now() < deadline && events.len() < MAX_EVENTS && is_needed()
     })?;
-    Ok(if events.is_empty() { Vec::new() } else { steps(&events, &own, flow) })
+    Ok(if events.is_empty() { Vec::new() } else { events_to_steps(&events, &own, flow) })
 }
 
 #[cfg(test)]
@@ -199,20 +213,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_that_vanishes_between_the_chains_has_not_passed() {
+    fn a_packet_lost_between_chains_does_not_pass() {
         let address = IpAddr::from([10, 32, 0, 2]);
         let flow = Flow { from: address, to: address, protocol: 6, port: 80 };
         let event =
             |table: &str| Event { table: table.into(), verdict: "accept", ..Event::default() };
         let mut events = vec![event("inet tap"), event("inet weft")];
-        assert!(!steps(&events, "tap", flow)[0].passes);
+        assert!(!events_to_steps(&events, "tap", flow)[0].passes);
         events.push(Event {
-            leaves_by: Some("eth0".into()),
+            oif: Some("eth0".into()),
             chain: "leaving".into(),
             ..event("inet tap")
         });
         assert_eq!(
-            steps(&events, "tap", flow)[0].message,
+            events_to_steps(&events, "tap", flow)[0].message,
             "a packet passes inet weft and leaves by eth0"
         );
     }

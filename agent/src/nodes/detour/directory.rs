@@ -1,4 +1,4 @@
-//! Where the other nodes are, as far as packets on a chosen path need it.
+//! Looks up the peer addresses that are needed to send a packet on a chosen path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,11 +16,11 @@ use super::paths::{Members, Paths};
 use super::trial::Via;
 use super::wire::Envelope;
 use crate::daemon::App;
-use crate::nodes::overlay::pair;
+use crate::nodes::overlay::same_family_pair;
 use weft_host::lock;
 use weft_mesh::net::PeerNet;
 
-/// A snapshot, which is cheap to take in a cluster of any size.
+/// A snapshot of the peers' addresses and state. It is cheap to take at any cluster size.
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) me: NodeId,
@@ -33,7 +33,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn of(app: &App) -> Self {
+    pub(super) fn snapshot(app: &App) -> Self {
         let peers = Arc::clone(&lock(&app.overlay.routes).peers);
         Self {
             me: app.me,
@@ -41,7 +41,7 @@ impl Directory {
             mtu: app.dataplane.mtu(),
             view: app.mesh.view(),
             peers,
-            encryption: app.encrypting.report(),
+            encryption: app.encryption.report(),
         }
     }
 
@@ -49,25 +49,27 @@ impl Directory {
         self.view.members.get(&node).map(|member| &*member.record)
     }
 
-    /// The headers of what goes to a peer on a path, and the address of the first hop.
+    /// Returns the headers for a packet to `to` on the path `via`, and the first hop's underlay
+    /// address.
     pub(super) fn envelope(&self, to: NodeId, via: Via) -> Option<(Envelope, IpAddr)> {
-        let addresses = pair(&self.own, &self.record(to)?.overlay)?;
+        let addresses = same_family_pair(&self.own, &self.record(to)?.overlay)?;
         let next = via.unwrap_or(to);
         let envelope = Envelope { from: self.me, next, relayed: via.is_some(), addresses };
         Some((envelope, self.peers.get(&next)?.underlay))
     }
 
-    /// The largest packet that both nodes send.
+    /// Returns the smaller of the two nodes' overlay MTUs.
     pub(super) fn mtu(&self, node: NodeId) -> u32 {
         self.record(node).map_or(self.mtu, |record| record.common_mtu(self.mtu))
     }
 
-    /// The address is that node's own in the overlay.
-    pub(super) fn is_of(&self, node: NodeId, address: IpAddr) -> bool {
+    /// Returns true if `address` is an overlay address of `node`.
+    pub(super) fn has_overlay_address(&self, node: NodeId, address: IpAddr) -> bool {
         self.record(node).is_some_and(|record| record.overlay.contains(&address))
     }
 
-    /// Where a node's agent listens. With NAT that says nothing, and the mesh has relays of its own.
+    /// Returns the addresses on which a node's agent listens. Empty if either node is behind NAT:
+    /// the addresses are then meaningless, and the mesh has its own relays.
     pub(super) fn mesh_addresses(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
         let has_nat = self.view.is_behind_nat(node) || self.view.is_behind_nat(self.me);
         self.record(node).filter(|_| !has_nat).into_iter().flat_map(|record| {
@@ -86,8 +88,13 @@ impl Directory {
         peers.map(|(node, _)| *node).find(|node| matches(*node))
     }
 
-    /// Peers whose first hop has got packets, and those of them where nothing has come from it.
-    pub(super) fn busy(&self, traffic: &Traffic, paths: &Paths) -> (BTreeSet<NodeId>, Vec<NodeId>) {
+    /// Returns the peers whose first hop was sent packets, and those among them whose first hop
+    /// sent nothing back.
+    pub(super) fn active_peers(
+        &self,
+        traffic: &Traffic,
+        paths: &Paths,
+    ) -> (BTreeSet<NodeId>, Vec<NodeId>) {
         let (mut busy, mut silent) = (BTreeSet::new(), Vec::new());
         if traffic.sent.is_empty() {
             return (busy, silent);
@@ -109,9 +116,9 @@ impl Members for Directory {
     }
 
     fn relays(&self) -> Vec<NodeId> {
-        // Who encrypts at all takes no detour in the clear.
+        // A node that has any encrypted tunnel never takes an unencrypted detour.
         let encrypted =
-            self.encryption.as_ref().map(|told| &told.live).filter(|live| !live.is_empty());
+            self.encryption.as_ref().map(|report| &report.live).filter(|live| !live.is_empty());
         let fits = |node: &NodeId| encrypted.is_none_or(|live| live.contains(node));
         self.peers.keys().copied().filter(|node| self.view.is_alive(*node) && fits(node)).collect()
     }

@@ -1,4 +1,4 @@
-//! Runs [`Paths`]: the clock, the kernel's traffic, sockets, routes.
+//! Drives [`Paths`]: connects it to the clock, the kernel's traffic records, sockets and routes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,22 +14,22 @@ use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
 
 use super::directory::Directory;
-use super::paths::{Members, Paths, Probe, ROUND};
+use super::paths::{Members, Paths, Probe, ROUND_INTERVAL};
 use super::routes::Detours;
 use super::socket::{TunnelSocket, port_index};
 use super::sweep::PortSweeps;
 use super::trial::Via;
 use super::wire::Message;
 use crate::daemon::App;
-use crate::nodes::probe::{Echo, udp_payload};
+use crate::nodes::probe::{ReplyLimiter, udp_payload};
 
-/// Answers to one node within a second: a trial takes up to 142, and a port sweep 64.
-const ANSWERS: u32 = 256;
+/// Limit on replies to one node: a trial needs up to 142 per second, and a port sweep 64.
+const MAX_REPLIES_PER_SECOND: u32 = 256;
 
-/// What the task shares with the socket of probes and with the mesh.
-pub(crate) struct Detouring {
+/// State that the detour task shares with the probe socket and the mesh.
+pub(crate) struct DetourDriver {
     state: Mutex<State>,
-    /// There is a new suspect, or a new time for the next step.
+    /// Signals a new suspect, or a new time for the next step.
     changed: Notify,
 }
 
@@ -39,14 +39,14 @@ struct State {
     directory: Directory,
     socket: TunnelSocket,
     vxlan_port: u16,
-    echo: Echo,
-    /// Addresses of the mesh of peers on a detour.
+    reply_limiter: ReplyLimiter,
+    /// Mesh addresses of the peers that are on a detour.
     mesh: BTreeMap<SocketAddr, NodeId>,
     sent: u64,
 }
 
 impl State {
-    /// What cannot be sent is lost, as it would be on the way.
+    /// Sends `message` to a peer on the path `via`. A send error is treated like packet loss.
     fn send(&mut self, to: NodeId, via: Via, message: Message<'_>, large: bool) {
         let Some((envelope, next)) = self.directory.envelope(to, via) else { return };
         let mut content = message.encode();
@@ -55,7 +55,7 @@ impl State {
             content.resize(full.max(content.len()), 0);
         }
         let port = match message {
-            Message::Request { nonce, .. } | Message::Answer(nonce) => port_index(nonce),
+            Message::Request { nonce, .. } | Message::Reply(nonce) => port_index(nonce),
             Message::Mesh { .. } => 0,
         };
         if let Some(bytes) = envelope.wrap(&content) {
@@ -63,7 +63,7 @@ impl State {
         }
     }
 
-    /// Sends the probes that look for dead source ports. `losing` peers have lost a standing probe.
+    /// Sends the probes that look for dead source ports. `losing` peers have lost a periodic probe.
     fn sweep_ports(&mut self, now: Duration, losing: &[NodeId]) {
         let Self { paths, sweeps, directory, .. } = self;
         paths.take_losses().iter().chain(losing).for_each(|node| sweeps.suspect(*node));
@@ -78,7 +78,7 @@ impl State {
         }
     }
 
-    fn note_mesh_addresses(&mut self) {
+    fn update_mesh_addresses(&mut self) {
         let addresses = |node: &NodeId| {
             let node = *node;
             self.directory.mesh_addresses(node).map(move |address| (address, node))
@@ -87,7 +87,7 @@ impl State {
     }
 }
 
-impl Detouring {
+impl DetourDriver {
     pub(crate) fn new(detours: &Detours, vxlan_port: u16) -> Arc<Self> {
         let state = State {
             paths: Paths::new(detours.relays().collect_tree()),
@@ -95,14 +95,14 @@ impl Detouring {
             directory: Directory::default(),
             socket: TunnelSocket::default(),
             vxlan_port,
-            echo: Echo::new(ANSWERS),
+            reply_limiter: ReplyLimiter::new(MAX_REPLIES_PER_SECOND),
             mesh: BTreeMap::new(),
             sent: 0,
         };
         Arc::new(Self { state: Mutex::new(state), changed: Notify::new() })
     }
 
-    /// Probes sent since the start.
+    /// Returns the number of probes sent since startup.
     pub(crate) fn sent(&self) -> u64 {
         lock(&self.state).sent
     }
@@ -117,8 +117,8 @@ impl Detouring {
         lock(&self.state).paths.blocked_outbound(now)
     }
 
-    /// Sends a copy of a packet of the mesh on the detour to its node, if there is one.
-    fn carry(&self, to: SocketAddr, packet: &[u8]) {
+    /// Sends a copy of a mesh packet over the detour to its destination, if there is one.
+    fn copy_mesh_packet(&self, to: SocketAddr, packet: &[u8]) {
         let mut state = lock(&self.state);
         if let Some(node) = state.mesh.get(&to).copied() {
             let (from, via) = (state.directory.me, state.paths.via(node));
@@ -127,20 +127,22 @@ impl Detouring {
     }
 }
 
-/// Takes what has come to the socket of probes; false if it is refused.
+/// Handles a message that arrived on the probe socket. Returns false if it is rejected.
 pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bool {
-    let (shared, now) = (&app.overlay.detouring, app.life.started.elapsed());
+    let (shared, now) = (&app.overlay.detour_driver, app.lifecycle.started.elapsed());
     let ledger = app.consensus.ledger();
     let mut state = lock(&shared.state);
-    let is_from = |node| source.port() == PROBE_PORT && state.directory.is_of(node, source.ip());
+    let is_from = |node| {
+        source.port() == PROBE_PORT && state.directory.has_overlay_address(node, source.ip())
+    };
     match message {
-        // Without an answer nobody takes a detour to a node that would not take one back.
-        Message::Request { via: Some(_), .. } if !app.takes_detours() => false,
+        // Do not reply, so that no peer takes a detour to a node that cannot take one back.
+        Message::Request { via: Some(_), .. } if !app.detours_enabled() => false,
         Message::Request { from, via, nonce, trial, lossy } => {
-            if !is_from(from) || !state.echo.allows(now, source, ledger.ranges()) {
+            if !is_from(from) || !state.reply_limiter.allows(now, source, ledger.ranges()) {
                 return false;
             }
-            state.send(from, via, Message::Answer(nonce), false);
+            state.send(from, via, Message::Reply(nonce), false);
             if via.is_none() {
                 state.paths.record_direct_request(now, from);
             }
@@ -153,13 +155,13 @@ pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bo
             }
             true
         }
-        Message::Answer(nonce) => {
+        Message::Reply(nonce) => {
             if state.sweeps.record_answer(nonce) {
                 return true;
             }
-            // Else the task would wake up for the deadline of this probe.
+            // Otherwise the task would still wake up at this probe's deadline.
             shared.changed.notify_one();
-            state.paths.answer(now, nonce)
+            state.paths.record_reply(now, nonce)
         }
         Message::Mesh { from, ipv6, packet } => {
             let address = state.directory.mesh_addresses(from).find(|it| it.is_ipv6() == ipv6);
@@ -171,56 +173,58 @@ pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bo
     }
 }
 
-/// Keeps a path to every peer, for ever.
+/// Maintains a working path to every peer. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
-    let shared = Arc::clone(&app.overlay.detouring);
-    app.mesh.side_path().attach(Box::new(move |to, packet| shared.carry(to, packet)));
+    let shared = Arc::clone(&app.overlay.detour_driver);
+    app.mesh.side_path().attach(Box::new(move |to, packet| shared.copy_mesh_packet(to, packet)));
     let (to_disk, changes) = watch::channel(Detours::default());
-    tokio::join!(steer(&app, &to_disk), store(&app, changes));
+    tokio::join!(select_paths(&app, &to_disk), store(&app, changes));
 }
 
-async fn steer(app: &App, to_disk: &watch::Sender<Detours>) {
-    let shared = &app.overlay.detouring;
+async fn select_paths(app: &App, to_disk: &watch::Sender<Detours>) {
+    let shared = &app.overlay.detour_driver;
     let (mut reader, mut next_round) = (None, Instant::now());
     loop {
         if Instant::now() >= next_round {
-            let busy = round(app, &mut reader);
-            next_round = aligned_timer::next(if busy { ROUND } else { 2 * ROUND });
+            let busy = run_round(app, &mut reader);
+            next_round =
+                aligned_timer::next(if busy { ROUND_INTERVAL } else { 2 * ROUND_INTERVAL });
         }
         let (next_step, relays) = step(app);
-        if let Some(detours) = app.route_by(&relays) {
-            lock(&shared.state).note_mesh_addresses();
+        if let Some(detours) = app.apply_relays(&relays) {
+            lock(&shared.state).update_mesh_addresses();
             to_disk.send_replace(detours);
         }
-        let wake = next_step.map_or(next_round, |at| next_round.min(app.life.started + at));
+        let wake = next_step.map_or(next_round, |at| next_round.min(app.lifecycle.started + at));
         let _ = tokio::time::timeout_at(wake.into(), shared.changed.notified()).await;
     }
 }
 
-/// Looks at the cluster and at the traffic; true if there is some.
-fn round(app: &App, reader: &mut Option<TrafficReader>) -> bool {
-    let (directory, enabled) = (Directory::of(app), app.takes_detours());
-    let traffic = if enabled { read(reader, app) } else { Traffic::default() };
-    let losing = app.losing_peers();
+/// Refreshes the peers and their traffic, and runs a probe round. Returns true if there is traffic.
+fn run_round(app: &App, reader: &mut Option<TrafficReader>) -> bool {
+    let (directory, enabled) = (Directory::snapshot(app), app.detours_enabled());
+    let traffic = if enabled { read_traffic(reader, app) } else { Traffic::default() };
+    let losing = app.peers_with_probe_loss();
     let ledger = app.consensus.ledger();
-    let mut state = lock(&app.overlay.detouring.state);
+    let mut state = lock(&app.overlay.detour_driver.state);
     state.directory = directory;
     let State { paths, directory, .. } = &mut *state;
-    // A ledger that is not read yet has no members.
+    // A ledger that has not been loaded yet has no members.
     let is_member = |node| ledger.cluster().is_none() || ledger.member(node).is_some();
     paths.retain(|node| enabled && is_member(node));
-    let (busy, silent) = directory.busy(&traffic, paths);
-    paths.round(app.life.started.elapsed(), &busy, directory, &mut rand::rng());
+    let (busy, silent) = directory.active_peers(&traffic, paths);
+    paths.run_round(app.lifecycle.started.elapsed(), &busy, directory, &mut rand::rng());
     if enabled {
         silent.iter().chain(&losing).for_each(|node| paths.suspect(*node, None));
     }
-    state.sweep_ports(app.life.started.elapsed(), &losing);
-    state.note_mesh_addresses();
+    state.sweep_ports(app.lifecycle.started.elapsed(), &losing);
+    state.update_mesh_addresses();
     !busy.is_empty()
 }
 
-/// Without it a path that fails is found later, by the probes that all paths get.
-fn read(reader: &mut Option<TrafficReader>, app: &App) -> Traffic {
+/// Reads which peers have traffic. If that fails, the periodic probes still detect a broken path,
+/// only later.
+fn read_traffic(reader: &mut Option<TrafficReader>, app: &App) -> Traffic {
     if reader.is_none() {
         *reader = TrafficReader::open().ok();
     }
@@ -228,11 +232,12 @@ fn read(reader: &mut Option<TrafficReader>, app: &App) -> Traffic {
     traffic.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Sends what is due. Returns when the next is, and the relay of each peer that has one.
+/// Sends the probes that are due. Returns the time of the next step, and each detoured peer's
+/// relay.
 fn step(app: &App) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
-    let mut state = lock(&app.overlay.detouring.state);
+    let mut state = lock(&app.overlay.detour_driver.state);
     let State { paths, directory, .. } = &mut *state;
-    let probes = paths.step(app.life.started.elapsed(), directory, &mut rand::rng());
+    let probes = paths.step(app.lifecycle.started.elapsed(), directory, &mut rand::rng());
     for Probe { to, via, nonce, large, trial, lossy } in probes {
         state.sent += 1;
         state.send(to, via, Message::Request { from: app.me, via, nonce, trial, lossy }, large);
@@ -240,24 +245,24 @@ fn step(app: &App) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
     (state.paths.next_step(), state.paths.detours().clone())
 }
 
-/// A slow disk must not hold up the probes.
+/// Persists the detours separately, so that a slow disk does not delay probes.
 async fn store(app: &App, mut changes: watch::Receiver<Detours>) {
     while changes.changed().await.is_ok() {
         let (detours, dir) = (changes.borrow_and_update().clone(), app.config.state_dir.clone());
         if let Ok(Err(error)) = machine::blocking(move || detours.store(&dir)).await {
             tracing::warn!("detours are not stored, so a restart would interrupt them: {error}");
         }
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
 impl App {
-    fn takes_detours(&self) -> bool {
-        self.config.detours && self.dataplane.takes_detours()
+    fn detours_enabled(&self) -> bool {
+        self.config.detours && self.dataplane.supports_detours()
     }
 
-    /// Hands these relays to the data plane; the detours, if they have changed.
-    fn route_by(&self, relays: &BTreeMap<NodeId, NodeId>) -> Option<Detours> {
+    /// Passes `relays` to the data plane. Returns the detours if they have changed.
+    fn apply_relays(&self, relays: &BTreeMap<NodeId, NodeId>) -> Option<Detours> {
         let mut routes = lock(&self.overlay.routes);
         if routes.detours.relays().eq(relays.iter().map(|(node, via)| (*node, *via))) {
             return None;
@@ -266,7 +271,7 @@ impl App {
         let detours = routes.detours.clone();
         detours.apply(Arc::make_mut(&mut routes.peers));
         drop(routes);
-        self.publish();
+        self.publish_intent();
         let view = self.mesh.view();
         for node in &changed {
             let peer = view.name_of(*node);

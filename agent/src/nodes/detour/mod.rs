@@ -1,4 +1,4 @@
-//! A way round a tunnel that fails: through a third node, whose kernel relays the packets.
+//! Detours route around a failed tunnel through a third node, whose kernel relays the packets.
 //!
 //! ```text
 //! tunnels in use ─► Paths ─► probes on the path in use ─► one is lost ─► Trial of other paths
@@ -6,7 +6,7 @@
 //!                                           ├─► routes
 //!                                           └─► copies of the mesh's packets
 //! ```
-//! [`Paths`] and its trials are pure. `docs/design/detours.md` has the reasons.
+//! [`Paths`] and its trials do no I/O. `docs/design/detours.md` explains the design.
 
 mod directory;
 mod driver;
@@ -19,8 +19,8 @@ mod tests;
 mod trial;
 mod wire;
 
-pub(crate) use driver::{Detouring, receive, run};
-pub use paths::{Members, Paths, Probe, ROUND};
+pub(crate) use driver::{DetourDriver, receive, run};
+pub use paths::{Members, Paths, Probe, ROUND_INTERVAL};
 pub(crate) use routes::Detours;
 pub(crate) use socket::SOURCE_PORTS;
 pub use trial::Via;

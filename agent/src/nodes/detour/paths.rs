@@ -1,7 +1,7 @@
-//! Which path the packets to each peer take, and which probes that needs. Pure.
+//! Chooses the path to each peer and schedules the probes for that choice. This module does no I/O.
 //!
-//! Each node decides for what it sends, by what comes back. Probes are sent only where there is
-//! traffic or a doubt, and never more of them because the cluster is larger.
+//! Each node chooses the path for its own outbound traffic, based on probe replies. Only paths that
+//! carry traffic or are suspect get probes, and the probe rate does not grow with the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,101 +11,100 @@ use rand::RngCore;
 use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
-use super::trial::{Outcome, PATIENCE, Trial, Via};
+use super::trial::{MAX_PROBE_TIMEOUT, Outcome, Trial, Via};
 
-/// Between two rounds of probes on paths that carry packets.
-pub const ROUND: Duration = Duration::from_millis(500);
-/// Most probes of a round, however many paths there are or fail. Paths take turns.
-const BUDGET: usize = 8;
-/// So many of them may go to direct paths that are not in use, each at most once in [`RECHECK`].
-const UNUSED: usize = 3;
-const RECHECK: Duration = Duration::from_secs(2);
-/// Suspects that are probed besides, at once.
-const SUSPECTS: usize = 32;
-/// The least that is waited for an answer.
-const TIMEOUT: Duration = Duration::from_millis(250);
-/// An answer that comes too late, but within this, shows a busy node and no loss.
-const LATEST: Duration = Duration::from_secs(5);
-/// Relays that are compared in a trial.
-const CANDIDATES: usize = 3;
-/// Trials at the same time.
-const TRIALS: usize = 8;
-/// Trials that change nothing: so many in a row, then one a second. A congested link loses probes to
-/// all peers, and must not get more of them for that.
-const FUTILE: u32 = 64;
-/// Such trials of one peer that follow each other at once, each with other relays; then pauses grow
-/// up to [`LONGEST_PAUSE`].
-const RETRIES: u32 = 3;
-const LONGEST_PAUSE: Duration = Duration::from_secs(16);
-/// So many answers in a row end these pauses.
-const RECOVERED: u32 = 8;
-/// A direct path is tried again when it has answered for so long; for twice as long, if it failed
-/// within [`RELAPSE`] after the last return.
-const HOLD: Duration = Duration::from_secs(20);
-const RELAPSE: Duration = Duration::from_secs(300);
+/// Interval between probe rounds on paths that carry traffic.
+pub const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// This limit holds however many paths exist or fail. Paths are probed round-robin.
+const MAX_PROBES_PER_ROUND: usize = 8;
+/// How many of a round's probes may go to bypassed direct paths. Each such path is probed at most
+/// once per [`RECHECK_INTERVAL`].
+const MAX_BYPASSED_PROBES: usize = 3;
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of additional, immediate probes of suspect peers in a round.
+const MAX_SUSPECT_PROBES: usize = 32;
+const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+/// A late reply that arrives within this time indicates a busy node, not packet loss.
+const LATE_REPLY_WINDOW: Duration = Duration::from_secs(5);
+/// Maximum number of relays that a trial compares.
+const MAX_TRIAL_RELAYS: usize = 3;
+const MAX_CONCURRENT_TRIALS: usize = 8;
+/// Burst limit for futile trials (those that change nothing); after that, one per second. A
+/// congested link loses probes to all peers, and must not get more probes as a result.
+const FUTILE_TRIAL_BURST: u32 = 64;
+/// Number of futile trials of one peer that run back to back, each with different relays. After
+/// that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
+const MAX_IMMEDIATE_TRIALS: u32 = 3;
+const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(16);
+/// Number of consecutive replies that reset the backoff.
+const BACKOFF_RESET_REPLIES: u32 = 8;
+/// How long a direct path must reply before it gets a failback trial. The time doubles if the path
+/// failed within [`RELAPSE_WINDOW`] of the last failback.
+const FAILBACK_HOLD_TIME: Duration = Duration::from_secs(20);
+const RELAPSE_WINDOW: Duration = Duration::from_secs(300);
 /// A direct path is blocked one way if this many probes in a row are lost while as many of the peer's
 /// arrive, the last one within [`ONE_WAY_MAX_AGE`].
 const ONE_WAY_PROBES: u32 = 5;
 const ONE_WAY_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// What [`Paths`] has to know of the other nodes.
+/// What [`Paths`] needs to know about the other nodes.
 pub trait Members {
-    /// Its agent is expected to answer.
+    /// Returns true if the node's agent is expected to reply.
     fn is_alive(&self, node: NodeId) -> bool;
-    /// Those that may be asked to relay.
+    /// Returns the nodes that may act as relays.
     fn relays(&self) -> Vec<NodeId>;
 }
 
 /// One probe to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// To whom.
+    /// The destination peer.
     pub to: NodeId,
-    /// The path there, and that of the answer.
+    /// The path for both the request and the reply.
     pub via: Via,
-    /// What the answer will say.
+    /// The value that the reply echoes.
     pub nonce: u64,
-    /// As large as the overlay's MTU.
+    /// Whether the probe is padded to the overlay MTU.
     pub large: bool,
-    /// It is part of a trial: the peer should look at its own path to this node.
+    /// Whether the probe is part of a trial, so the peer should check its own path to this node.
     pub trial: bool,
-    /// That trial has found the direct path to lose packets.
+    /// Whether that trial has found packet loss on the direct path.
     pub lossy: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Flight {
+struct PendingProbe {
     probe: Probe,
     sent: Duration,
-    /// `None` in a trial, which counts its answers itself.
+    /// `None` for the probes of a trial, which counts its own replies.
     deadline: Option<Duration>,
-    /// It was taken for lost.
+    /// Whether the probe has already been counted as lost.
     overdue: bool,
 }
 
 #[derive(Debug, Default)]
-struct Peer {
-    /// Of the path in use: near the longest of late.
+struct PeerState {
+    /// Slowly decaying maximum of the RTT on the path in use.
     rtt: Option<Duration>,
-    /// Probes of that path; every second one is large.
+    /// Number of probes of that path. Every second one is large.
     probes: u32,
     probed: Option<Duration>,
-    answers_in_a_row: u32,
-    /// Trials in a row that changed nothing, and when the next may begin.
-    futile: u32,
+    consecutive_replies: u32,
+    /// Number of consecutive trials that changed nothing.
+    futile_trials: u32,
     next_trial: Duration,
-    /// The relay through which the peer has asked.
+    /// The relay through which the peer's trial probes arrived.
     hint: Via,
-    /// While it is on a detour.
-    direct: Unused,
-    returned: Option<Duration>,
+    /// State of the direct path while the peer is on a detour.
+    direct: BypassedPath,
+    last_failback: Option<Duration>,
 }
 
-/// A direct path that is not in use.
+/// A direct path that a detour bypasses.
 #[derive(Debug, Default)]
-struct Unused {
+struct BypassedPath {
     probed: Option<Duration>,
-    answers_since: Option<Duration>,
+    replying_since: Option<Duration>,
     relapsed: bool,
     /// Probes lost since the last answer.
     lost: u32,
@@ -114,52 +113,53 @@ struct Unused {
     last_received: Duration,
 }
 
-/// See the module.
+/// Path selection state for all peers.
 #[derive(Debug, Default)]
 pub struct Paths {
     /// The relay of each peer that has one.
     detours: BTreeMap<NodeId, NodeId>,
-    /// Only those that were probed.
-    peers: BTreeMap<NodeId, Peer>,
-    flights: BTreeMap<u64, Flight>,
+    /// Contains only the peers that have been probed.
+    peers: BTreeMap<NodeId, PeerState>,
+    in_flight: BTreeMap<u64, PendingProbe>,
     trials: BTreeMap<NodeId, Trial>,
-    /// To be probed at once.
+    /// Peers to probe immediately.
     suspects: BTreeSet<NodeId>,
     suspects_probed: usize,
-    /// They have lost a probe, and wait for a trial.
+    /// Peers that have lost a probe and are waiting for a trial.
     failing: BTreeSet<NodeId>,
     /// Peers that lost a probe on the direct path in use, until [`Self::take_losses`].
     losses: BTreeSet<NodeId>,
-    /// The last peer whose turn it was, of busy ones and of those on a detour.
-    turns: [Option<NodeId>; 2],
-    /// By then all futile trials are paid for, at one a second.
-    paid: Duration,
+    /// Round-robin cursors: the last peer probed among those with traffic, and among those on a
+    /// detour.
+    cursors: [Option<NodeId>; 2],
+    /// Leaky bucket for futile trials: the time at which it is empty, draining one per second.
+    futile_drained_at: Duration,
     outbox: Vec<Probe>,
 }
 
 impl Paths {
-    /// Goes on with the detours of an earlier life.
+    /// Creates the state, resuming the `detours` of a previous agent run.
     pub fn new(detours: BTreeMap<NodeId, NodeId>) -> Self {
         Self { detours, ..Self::default() }
     }
 
-    /// The relay of each peer that has one.
+    /// Returns the relay of each peer that is on a detour.
     pub fn detours(&self) -> &BTreeMap<NodeId, NodeId> {
         &self.detours
     }
 
-    /// The path in use.
+    /// Returns the path in use to `node`.
     pub fn via(&self, node: NodeId) -> Via {
         self.detours.get(&node).copied()
     }
 
-    /// Ends detours to and through nodes that have left the cluster. That an agent is dead ends none:
-    /// its kernel goes on.
+    /// Removes detours to and through nodes that have left the cluster. A dead agent does not end a
+    /// detour, because its kernel keeps forwarding.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.detours.retain(|node, relay| is_member(*node) && is_member(*relay));
     }
 
-    /// Something speaks against the path to a peer. `hint`: a relay that may reach it.
+    /// Marks the path to a peer as suspect. `hint` is a relay that may reach the peer.
     pub fn suspect(&mut self, node: NodeId, hint: Via) {
         self.suspects.insert(node);
         if hint.is_some() {
@@ -182,7 +182,7 @@ impl Paths {
 
     /// Returns the peers on a detour whose direct packets arrive here, while this node's get lost.
     pub fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
-        let is_one_way = |Peer { direct, .. }: &Peer| {
+        let is_one_way = |PeerState { direct, .. }: &PeerState| {
             direct.lost.min(direct.received) >= ONE_WAY_PROBES
                 && now < direct.last_received + ONE_WAY_MAX_AGE
         };
@@ -190,18 +190,18 @@ impl Paths {
         detoured.filter(|node| self.peers.get(node).is_some_and(is_one_way)).collect()
     }
 
-    /// A peer has found the direct path to lose packets. Probes go both ways, so this node would find
-    /// the same, but chance could keep it waiting for seconds.
+    /// Queues a trial because the peer has found packet loss on the direct path. Probes travel both
+    /// ways, so this node would find the same, but possibly only seconds later.
     pub fn join_trial(&mut self, now: Duration, node: NodeId) {
-        let pauses = now < self.peers.entry(node).or_default().next_trial;
-        if self.via(node).is_none() && !pauses && !self.trials.contains_key(&node) {
+        let in_backoff = now < self.peers.entry(node).or_default().next_trial;
+        if self.via(node).is_none() && !in_backoff && !self.trials.contains_key(&node) {
             self.failing.insert(node);
         }
     }
 
-    /// To be called every [`ROUND`] while some peers are `busy`: packets were sent to them. Else once a
-    /// second will do.
-    pub fn round(
+    /// Runs a probe round. Call it every [`ROUND_INTERVAL`] while some peers are `busy` (packets
+    /// were sent to them); otherwise once per second is enough.
+    pub fn run_round(
         &mut self,
         now: Duration,
         busy: &BTreeSet<NodeId>,
@@ -210,35 +210,36 @@ impl Paths {
     ) {
         self.peers.retain(|node, _| members.is_alive(*node));
         self.suspects_probed = 0;
-        let living = |node: &NodeId| members.is_alive(*node);
-        let after = |turn: Option<NodeId>| {
-            (turn.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
+        let is_alive = |node: &NodeId| members.is_alive(*node);
+        let after = |cursor: Option<NodeId>| {
+            (cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
         };
         let due = |node: &NodeId| {
             let probed = self.peers.get(node).and_then(|peer| peer.direct.probed);
-            probed.is_none_or(|at| now >= at + RECHECK - ROUND / 2)
+            probed.is_none_or(|at| now >= at + RECHECK_INTERVAL - ROUND_INTERVAL / 2)
         };
-        let next = self.detours.range(after(self.turns[1])).chain(&self.detours);
+        let next = self.detours.range(after(self.cursors[1])).chain(&self.detours);
         let next = next.take(self.detours.len()).map(|(node, _)| *node);
-        let unused: Vec<_> = next.filter(living).filter(due).take(UNUSED).collect();
-        let budget = BUDGET - unused.len();
-        for node in unused {
-            self.turns[1] = Some(node);
+        let bypassed: Vec<_> =
+            next.filter(is_alive).filter(due).take(MAX_BYPASSED_PROBES).collect();
+        let budget = MAX_PROBES_PER_ROUND - bypassed.len();
+        for node in bypassed {
+            self.cursors[1] = Some(node);
             self.peers.entry(node).or_default().direct.probed = Some(now);
-            self.send(now, (node, None), false, Some(PATIENCE), rng);
+            self.send(now, (node, None), false, Some(MAX_PROBE_TIMEOUT), rng);
         }
-        let next = busy.range(after(self.turns[0])).chain(busy).take(busy.len());
-        // Each probe is one more chance to notice a path that loses only some packets.
+        let next = busy.range(after(self.cursors[0])).chain(busy).take(busy.len());
+        // Each extra probe is another chance to detect partial packet loss.
         let twice = 2 * busy.len() <= budget;
-        for node in next.copied().filter(living).take(budget) {
-            self.turns[0] = Some(node);
+        for node in next.copied().filter(is_alive).take(budget) {
+            self.cursors[0] = Some(node);
             let large = self.peers.entry(node).or_default().probes.is_multiple_of(2);
             let sizes: &[bool] = if twice { &[true, false] } else { &[large] };
             self.probe_path_in_use(now, node, sizes, rng);
         }
     }
 
-    /// `sizes`: of each probe, whether it is large.
+    /// Sends one probe for each entry of `sizes`, where true means large.
     fn probe_path_in_use(
         &mut self,
         now: Duration,
@@ -247,11 +248,14 @@ impl Paths {
         rng: &mut dyn RngCore,
     ) {
         let peer = self.peers.entry(node).or_default();
-        if self.trials.contains_key(&node) || peer.probed.is_some_and(|at| now < at + ROUND / 2) {
+        if self.trials.contains_key(&node)
+            || peer.probed.is_some_and(|at| now < at + ROUND_INTERVAL / 2)
+        {
             return;
         }
         (peer.probes, peer.probed) = (peer.probes.wrapping_add(1), Some(now));
-        let timeout = (4 * peer.rtt.unwrap_or_default()).clamp(TIMEOUT, PATIENCE);
+        let timeout =
+            (4 * peer.rtt.unwrap_or_default()).clamp(MIN_PROBE_TIMEOUT, MAX_PROBE_TIMEOUT);
         for large in sizes {
             self.send(now, (node, self.via(node)), *large, Some(timeout), rng);
         }
@@ -265,60 +269,62 @@ impl Paths {
         timeout: Option<Duration>,
         rng: &mut dyn RngCore,
     ) {
-        let lossy = self.trials.get(&to).is_some_and(Trial::doubts_direct);
+        let lossy = self.trials.get(&to).is_some_and(Trial::is_direct_lossy);
         let probe =
             Probe { to, via, nonce: rng.next_u64(), large, trial: timeout.is_none(), lossy };
         let deadline = timeout.map(|timeout| now + timeout);
-        self.flights.insert(probe.nonce, Flight { probe, sent: now, deadline, overdue: false });
+        self.in_flight
+            .insert(probe.nonce, PendingProbe { probe, sent: now, deadline, overdue: false });
         self.outbox.push(probe);
     }
 
-    /// An answer has come; false if nobody waits for it.
-    pub fn answer(&mut self, now: Duration, nonce: u64) -> bool {
-        let Some(Flight { probe, sent, overdue, .. }) = self.flights.remove(&nonce) else {
+    /// Records a probe reply. Returns false if no probe with this nonce is pending.
+    pub fn record_reply(&mut self, now: Duration, nonce: u64) -> bool {
+        let Some(PendingProbe { probe, sent, overdue, .. }) = self.in_flight.remove(&nonce) else {
             return false;
         };
         let (rtt, used) = (now.saturating_sub(sent), self.via(probe.to));
         if probe.trial {
             if let Some(trial) = self.trials.get_mut(&probe.to) {
-                trial.answer(probe.via, probe.large, rtt);
+                trial.record_reply(probe.via, probe.large, rtt);
             }
             return true;
         }
         if overdue && probe.via == used {
-            // A trial would make busy nodes busier, and so more answers late.
+            // A trial would add load to busy nodes and delay even more replies.
             self.failing.remove(&probe.to);
-            if self.trials.get(&probe.to).is_some_and(|trial| !trial.is_returning()) {
+            if self.trials.get(&probe.to).is_some_and(|trial| !trial.is_failback()) {
                 self.end_trial(probe.to);
             }
         }
         let peer = self.peers.entry(probe.to).or_default();
         if probe.via == used {
             peer.rtt = Some(rtt.max(peer.rtt.unwrap_or_default() * 7 / 8));
-            peer.answers_in_a_row = peer.answers_in_a_row.saturating_add(1);
-            if peer.answers_in_a_row >= RECOVERED {
-                (peer.futile, peer.next_trial) = (0, Duration::ZERO);
+            peer.consecutive_replies = peer.consecutive_replies.saturating_add(1);
+            if peer.consecutive_replies >= BACKOFF_RESET_REPLIES {
+                (peer.futile_trials, peer.next_trial) = (0, Duration::ZERO);
             }
         } else if probe.via.is_none() {
             (peer.direct.lost, peer.direct.received) = (0, 0);
-            let hold = if peer.direct.relapsed { 2 * HOLD } else { HOLD };
-            let is_well = now >= *peer.direct.answers_since.get_or_insert(now) + hold;
-            if is_well && self.trials.len() < TRIALS {
+            let hold =
+                if peer.direct.relapsed { 2 * FAILBACK_HOLD_TIME } else { FAILBACK_HOLD_TIME };
+            let is_stable = now >= *peer.direct.replying_since.get_or_insert(now) + hold;
+            if is_stable && self.trials.len() < MAX_CONCURRENT_TRIALS {
                 self.trials
                     .entry(probe.to)
-                    .or_insert_with(|| Trial::of_return(now, TIMEOUT.max(2 * rtt)));
+                    .or_insert_with(|| Trial::for_failback(now, MIN_PROBE_TIMEOUT.max(2 * rtt)));
             }
         }
         true
     }
 
-    /// When [`Self::step`] is needed next, if no answer comes until then.
+    /// Returns when [`Self::step`] must be called next, unless a reply arrives first.
     pub fn next_step(&self) -> Option<Duration> {
-        let deadlines = self.flights.values().filter_map(|flight| flight.deadline);
+        let deadlines = self.in_flight.values().filter_map(|flight| flight.deadline);
         deadlines.chain(self.trials.values().map(|trial| trial.due)).min()
     }
 
-    /// Does what is due, and returns the probes to send, those of a round included.
+    /// Handles timeouts and trials that are due. Returns the probes to send, including the round's.
     pub fn step(
         &mut self,
         now: Duration,
@@ -326,23 +332,23 @@ impl Paths {
         rng: &mut dyn RngCore,
     ) -> Vec<Probe> {
         self.expire(now);
-        while self.suspects_probed < SUSPECTS
+        while self.suspects_probed < MAX_SUSPECT_PROBES
             && let Some(node) = self.suspects.pop_first()
         {
-            let pauses = self.peers.get(&node).is_some_and(|peer| now < peer.next_trial);
-            if members.is_alive(node) && !pauses && !self.failing.contains(&node) {
+            let in_backoff = self.peers.get(&node).is_some_and(|peer| now < peer.next_trial);
+            if members.is_alive(node) && !in_backoff && !self.failing.contains(&node) {
                 let before = self.outbox.len();
                 self.probe_path_in_use(now, node, &[true], rng);
                 self.suspects_probed += self.outbox.len() - before;
             }
         }
         for node in self.trials_due(now) {
-            self.judge(now, node);
+            self.evaluate_trial(now, node);
         }
-        self.begin_trials(now, members, rng);
+        self.start_trials(now, members, rng);
         for node in self.trials_due(now) {
             let Some(trial) = self.trials.get_mut(&node) else { continue };
-            let (paths, large) = trial.round(now);
+            let (paths, large) = trial.next_round(now);
             for via in paths {
                 self.send(now, (node, via), large, None, rng);
             }
@@ -355,7 +361,7 @@ impl Paths {
     }
 
     fn expire(&mut self, now: Duration) {
-        self.flights.retain(|_, Flight { probe, sent, deadline, overdue }| {
+        self.in_flight.retain(|_, PendingProbe { probe, sent, deadline, overdue }| {
             if deadline.is_none_or(|deadline| now < deadline) {
                 return true;
             }
@@ -364,35 +370,36 @@ impl Paths {
             }
             let peer = self.peers.entry(probe.to).or_default();
             if probe.via == self.detours.get(&probe.to).copied() {
-                peer.answers_in_a_row = 0;
+                peer.consecutive_replies = 0;
                 self.losses.extend(probe.via.is_none().then_some(probe.to));
                 if now >= peer.next_trial && !self.trials.contains_key(&probe.to) {
                     self.failing.insert(probe.to);
                 }
-                (*overdue, *deadline) = (true, Some(*sent + LATEST));
+                (*overdue, *deadline) = (true, Some(*sent + LATE_REPLY_WINDOW));
             } else if probe.via.is_none() {
-                peer.direct.answers_since = None;
+                peer.direct.replying_since = None;
                 peer.direct.lost = peer.direct.lost.saturating_add(1);
             }
             *overdue
         });
     }
 
-    fn begin_trials(&mut self, now: Duration, members: &dyn Members, rng: &mut dyn RngCore) {
-        while self.trials.len() < TRIALS
-            && self.paid < now + FUTILE * Duration::from_secs(1)
+    fn start_trials(&mut self, now: Duration, members: &dyn Members, rng: &mut dyn RngCore) {
+        while self.trials.len() < MAX_CONCURRENT_TRIALS
+            && self.futile_drained_at < now + FUTILE_TRIAL_BURST * Duration::from_secs(1)
             && let Some(node) = self.failing.pop_first()
         {
             let others = self.candidates(node, members, rng);
             let Some(peer) = self.peers.get(&node).filter(|_| !others.is_empty()) else { continue };
-            // Perhaps all paths are slow.
-            let patience = TIMEOUT * peer.futile.saturating_sub(RETRIES - 1).clamp(1, 6);
-            let trial = Trial::of_others(now, self.via(node), &others, patience);
+            // All paths may be slow, so wait longer after repeated futile trials.
+            let timeout = MIN_PROBE_TIMEOUT
+                * peer.futile_trials.saturating_sub(MAX_IMMEDIATE_TRIALS - 1).clamp(1, 6);
+            let trial = Trial::for_failover(now, self.via(node), &others, timeout);
             self.trials.entry(node).or_insert(trial);
         }
     }
 
-    /// The paths to compare with the one in use.
+    /// Returns the paths to compare with the one in use.
     fn candidates(
         &mut self,
         node: NodeId,
@@ -405,12 +412,12 @@ impl Paths {
             |relay: &NodeId| !self.detours.contains_key(relay) && !self.failing.contains(relay);
         relays.retain(|relay| *relay != node && Some(*relay) != used && reached(relay));
         let hint = self.peers.get_mut(&node).and_then(|peer| peer.hint.take());
-        // Where few nodes reach all others, chance alone would take long to find one.
+        // If few nodes reach all others, random choice alone would take long to find one.
         let proven = self.detours.values().copied().collect::<Vec<_>>().choose(rng).copied();
         let known = hint.into_iter().chain(proven).filter(|relay| relays.contains(relay));
         let mut chosen = Vec::new();
-        for relay in known.chain(relays.choose_multiple(rng, CANDIDATES).copied()) {
-            if chosen.len() < CANDIDATES && !chosen.contains(&Some(relay)) {
+        for relay in known.chain(relays.choose_multiple(rng, MAX_TRIAL_RELAYS).copied()) {
+            if chosen.len() < MAX_TRIAL_RELAYS && !chosen.contains(&Some(relay)) {
                 chosen.push(Some(relay));
             }
         }
@@ -418,36 +425,36 @@ impl Paths {
         chosen
     }
 
-    fn judge(&mut self, now: Duration, node: NodeId) {
+    fn evaluate_trial(&mut self, now: Duration, node: NodeId) {
         let Some(trial) = self.trials.get_mut(&node).filter(|trial| !trial.is_sending()) else {
             return;
         };
         let load = |relay| self.detours.values().filter(|used| **used == relay).count() as u32;
-        let Some(outcome) = trial.judge(load) else { return };
+        let Some(outcome) = trial.evaluate(load) else { return };
         let used = self.detours.get(&node).copied();
         let peer = self.peers.entry(node).or_default();
         match outcome {
-            Outcome::Stay if trial.is_returning() => peer.direct.answers_since = None,
+            Outcome::Stay if trial.is_failback() => peer.direct.replying_since = None,
             Outcome::Stay => {
                 peer.rtt = trial.rtt(used).or(peer.rtt);
-                peer.futile = peer.futile.saturating_add(1);
-                match peer.futile.checked_sub(RETRIES) {
+                peer.futile_trials = peer.futile_trials.saturating_add(1);
+                match peer.futile_trials.checked_sub(MAX_IMMEDIATE_TRIALS) {
                     Some(more) => {
-                        let pause = Duration::from_secs(1 << more.min(8));
-                        peer.next_trial = now + pause.min(LONGEST_PAUSE);
+                        let backoff = Duration::from_secs(1 << more.min(8));
+                        peer.next_trial = now + backoff.min(MAX_TRIAL_BACKOFF);
                     }
                     None => drop(self.suspects.insert(node)),
                 }
-                self.paid = self.paid.max(now) + Duration::from_secs(1);
+                self.futile_drained_at = self.futile_drained_at.max(now) + Duration::from_secs(1);
             }
-            Outcome::Take(via) => {
-                (peer.rtt, peer.futile) = (trial.rtt(via), 0);
+            Outcome::Switch(via) => {
+                (peer.rtt, peer.futile_trials) = (trial.rtt(via), 0);
                 if let Some(relay) = via {
-                    let relapsed = peer.returned.is_some_and(|at| now < at + RELAPSE);
-                    peer.direct = Unused { relapsed, ..Unused::default() };
+                    let relapsed = peer.last_failback.is_some_and(|at| now < at + RELAPSE_WINDOW);
+                    peer.direct = BypassedPath { relapsed, ..BypassedPath::default() };
                     self.detours.insert(node, relay);
                 } else {
-                    peer.returned = Some(now);
+                    peer.last_failback = Some(now);
                     self.detours.remove(&node);
                 }
             }
@@ -457,6 +464,6 @@ impl Paths {
 
     fn end_trial(&mut self, node: NodeId) {
         self.trials.remove(&node);
-        self.flights.retain(|_, flight| flight.probe.to != node);
+        self.in_flight.retain(|_, flight| flight.probe.to != node);
     }
 }

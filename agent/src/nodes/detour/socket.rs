@@ -1,11 +1,11 @@
-//! Sends packets of the tunnel that the agent has written itself.
+//! Sends VXLAN packets that the agent builds itself.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::nodes::probe::{Fragments, prepare};
+use crate::nodes::probe::{Fragmentation, configure_socket};
 
 /// Number of source ports that probes use, so that they cross every link of a bond or ECMP group.
 pub(crate) const SOURCE_PORTS: usize = 32;
@@ -16,13 +16,13 @@ pub(super) fn port_index(nonce: u64) -> usize {
     (nonce % SOURCE_PORTS as u64) as usize
 }
 
-/// Sockets for each family, opened when they are needed. Routes and rules treat what they send like
-/// the kernel's own packets, so it is encrypted where these are.
+/// Lazily opened sockets for each address family. Routes and rules treat their packets like the
+/// kernel's own VXLAN packets, so they are encrypted whenever those are.
 #[derive(Debug, Default)]
 pub(super) struct TunnelSocket([Vec<UdpSocket>; 2]);
 
 impl TunnelSocket {
-    /// Sends from the source port with this index, now or not at all.
+    /// Sends from the source port with this index, without blocking.
     pub(super) fn send(&mut self, bytes: &[u8], to: SocketAddr, index: usize) -> io::Result<()> {
         let sockets = &mut self.0[usize::from(to.is_ipv6())];
         if sockets.is_empty() {
@@ -47,8 +47,8 @@ fn open(like: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let any: IpAddr =
         if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, port))?;
-    prepare(&socket, Fragments::Allowed)?;
-    // Nobody reads it.
+    configure_socket(&socket, Fragmentation::Allowed)?;
+    // The socket is never read.
     setsockopt(&socket, sockopt::RcvBuf, &0)?;
     Ok(socket)
 }

@@ -18,21 +18,21 @@ use super::socket::SOURCE_PORTS;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Passes of a sweep, one for each call of [`PortSweeps::tick`].
-const PASSES: u32 = 6;
+const MAX_SWEEP_PASSES: u32 = 6;
 /// A sweep without any answer ends after this many passes.
-const SILENT_PASSES: u32 = 3;
+const MAX_SILENT_PASSES: u32 = 3;
 /// A sweep is inconclusive if more ports than this lose some of their probes.
 const MAX_UNSTEADY_PORTS: usize = 4;
 /// Minimum time between two sweeps of one peer. It doubles with each inconclusive sweep.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(320);
 /// Minimum time from the end of a sweep to the next sweep of any peer.
-const SWEEP_PAUSE: Duration = Duration::from_secs(3);
+const SWEEP_COOLDOWN: Duration = Duration::from_secs(3);
 /// A dead link in this node's uplink affects every peer. Naming a few is enough.
 const MAX_FINDINGS: usize = 8;
 /// The low byte of a nonce holds the pass and the port index. The other bits identify the sweep.
 const INDEX_MASK: u64 = 0xff;
-const _: () = assert!(PASSES as usize * SOURCE_PORTS <= 256 && 256 % SOURCE_PORTS == 0);
+const _: () = assert!(MAX_SWEEP_PASSES as usize * SOURCE_PORTS <= 256 && 256 % SOURCE_PORTS == 0);
 
 #[derive(Debug)]
 struct Sweep {
@@ -55,10 +55,16 @@ impl Sweep {
     /// Returns `None` while more passes are needed.
     fn result(&self) -> Option<SweepResult> {
         let dead = self.answers.iter().filter(|passes| **passes == 0).count();
-        let steady = self.answers.iter().filter(|passes| passes.count_ones() >= PASSES - 1).count();
+        let steady = self
+            .answers
+            .iter()
+            .filter(|passes| passes.count_ones() >= MAX_SWEEP_PASSES - 1)
+            .count();
         if dead == 0 {
             Some(SweepResult::AllPortsWork)
-        } else if self.passes_sent < if dead == SOURCE_PORTS { SILENT_PASSES } else { PASSES } {
+        } else if self.passes_sent
+            < if dead == SOURCE_PORTS { MAX_SILENT_PASSES } else { MAX_SWEEP_PASSES }
+        {
             None
         } else if steady > 0 && SOURCE_PORTS - dead - steady <= MAX_UNSTEADY_PORTS {
             Some(SweepResult::DeadPorts(dead))
@@ -72,7 +78,8 @@ impl Sweep {
     fn next_pass(&mut self) -> impl Iterator<Item = u64> + use<> {
         let (id, pass) = (self.id, self.passes_sent as usize);
         self.passes_sent += 1;
-        let port = move |n: usize| (n + pass * SOURCE_PORTS / PASSES as usize) % SOURCE_PORTS;
+        let port =
+            move |n: usize| (n + pass * SOURCE_PORTS / MAX_SWEEP_PASSES as usize) % SOURCE_PORTS;
         (0..SOURCE_PORTS).map(move |n| id | (pass * SOURCE_PORTS + port(n)) as u64)
     }
 }
@@ -158,7 +165,7 @@ impl PortSweeps {
     fn finish_sweep(&mut self, now: Duration) {
         let Some(sweep) = &self.sweep else { return };
         let (peer, Some(result)) = (sweep.peer, sweep.result()) else { return };
-        (self.sweep, self.next_sweep) = (None, now + SWEEP_PAUSE);
+        (self.sweep, self.next_sweep) = (None, now + SWEEP_COOLDOWN);
         self.suspects.remove(&peer);
         let backoff = self.backoffs.entry(peer).or_default();
         if result == SweepResult::Inconclusive {
@@ -247,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn random_loss_and_a_dead_path_are_no_dead_link_and_cost_few_probes() {
+    fn random_or_total_loss_is_not_a_dead_link_and_costs_few_probes() {
         for loss in [0.02, 0.2, 0.5, 0.9, 1.0] {
             let (sent, reported) = Network::new(7).run(3600, |_| loss);
             assert_eq!(reported, 0, "loss {loss}");

@@ -1,4 +1,4 @@
-//! Clusters of [`Paths`] on a network in memory, whose nodes relay as the kernel's rules do.
+//! Tests clusters of [`Paths`] on an in-memory network whose nodes relay like the kernel's rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use weft_proto::id::NodeId;
 
 use super::*;
 
-const TICK: Duration = Duration::from_millis(25);
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
 
 fn id(n: usize) -> NodeId {
     NodeId((n as u128).to_be_bytes())
@@ -23,18 +23,18 @@ fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// What is wrong with one direction of a tunnel.
+/// A fault in one direction of a tunnel.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Cut,
-    Narrow,
-    Loses(f64),
+    DropsLarge,
+    Lossy(f64),
     Slow(Duration),
 }
 
-struct All(usize, usize);
+struct AllAlive(usize, usize);
 
-impl Members for All {
+impl Members for AllAlive {
     fn is_alive(&self, _: NodeId) -> bool {
         true
     }
@@ -48,29 +48,29 @@ struct World {
     now: Duration,
     tick: Duration,
     nodes: Vec<Paths>,
-    /// To whom each node has traffic.
+    /// The peers to which each node sends traffic.
     busy: Vec<BTreeSet<NodeId>>,
     faults: BTreeMap<(usize, usize), Fault>,
-    /// Nodes whose agent answers nothing.
+    /// Nodes whose agent does not reply.
     stopped: BTreeSet<usize>,
-    answers: BTreeSet<(Duration, usize, u64)>,
+    replies: BTreeSet<(Duration, usize, u64)>,
     rng: StdRng,
     sent: usize,
     changes: usize,
 }
 
 impl World {
-    /// Everybody talks to everybody.
+    /// Creates a cluster in which every node sends traffic to every other.
     fn new(nodes: usize, seed: u64) -> Self {
         let others = |me| (0..nodes).filter(|n| *n != me).map(id).collect();
         Self {
             now: Duration::ZERO,
-            tick: TICK,
+            tick: TICK_INTERVAL,
             nodes: (0..nodes).map(|_| Paths::default()).collect(),
             busy: (0..nodes).map(others).collect(),
             faults: BTreeMap::new(),
             stopped: BTreeSet::new(),
-            answers: BTreeSet::new(),
+            replies: BTreeSet::new(),
             rng: StdRng::seed_from_u64(seed),
             sent: 0,
             changes: 0,
@@ -81,7 +81,7 @@ impl World {
         self.faults.extend([((a, b), fault), ((b, a), fault)]);
     }
 
-    /// The tunnels of a path. A relay passes nothing on to another relay.
+    /// Returns the tunnels of a path. A relay does not forward to another relay.
     fn hops(&self, from: usize, via: Via, to: usize) -> Option<Vec<(usize, usize)>> {
         match via.map(index) {
             None => Some(vec![(from, to)]),
@@ -90,14 +90,14 @@ impl World {
         }
     }
 
-    /// How long a packet takes, if it arrives.
-    fn carry(&mut self, from: usize, via: Via, to: usize, large: bool) -> Option<Duration> {
+    /// Returns a packet's latency, or `None` if it is lost.
+    fn transmit(&mut self, from: usize, via: Via, to: usize, large: bool) -> Option<Duration> {
         let mut time = Duration::ZERO;
         for hop in self.hops(from, via, to)? {
             match self.faults.get(&hop) {
                 Some(Fault::Cut) => return None,
-                Some(Fault::Narrow) if large => return None,
-                Some(Fault::Loses(share)) if self.rng.random_bool(*share) => return None,
+                Some(Fault::DropsLarge) if large => return None,
+                Some(Fault::Lossy(share)) if self.rng.random_bool(*share) => return None,
                 Some(Fault::Slow(more)) => time += *more,
                 _ => {}
             }
@@ -105,14 +105,14 @@ impl World {
         Some(time)
     }
 
-    /// Pairs whose packets go through a tunnel that loses some.
+    /// Returns the number of node pairs whose traffic crosses a lossy tunnel.
     fn failing(&self) -> usize {
-        let sound =
+        let is_healthy =
             |hop: &(usize, usize)| matches!(self.faults.get(hop), None | Some(Fault::Slow(_)));
         let fails = |from: usize, to: &NodeId| {
             !self
                 .hops(from, self.nodes[from].via(*to), index(*to))
-                .is_some_and(|hops| hops.iter().all(sound))
+                .is_some_and(|hops| hops.iter().all(is_healthy))
         };
         (0..self.nodes.len())
             .map(|from| self.busy[from].iter().filter(|to| fails(from, to)).count())
@@ -126,29 +126,32 @@ impl World {
     fn tick(&mut self) {
         self.now += self.tick;
         while let Some((_, node, nonce)) =
-            self.answers.first().copied().filter(|it| it.0 <= self.now)
+            self.replies.first().copied().filter(|it| it.0 <= self.now)
         {
-            self.answers.pop_first();
-            self.nodes[node].answer(self.now, nonce);
+            self.replies.pop_first();
+            self.nodes[node].record_reply(self.now, nonce);
         }
         let size = self.nodes.len();
         for me in 0..size {
             if self.stopped.contains(&me) {
                 continue;
             }
-            if (self.now + TICK * me as u32).as_millis().is_multiple_of(ROUND.as_millis()) {
+            if (self.now + TICK_INTERVAL * me as u32)
+                .as_millis()
+                .is_multiple_of(ROUND_INTERVAL.as_millis())
+            {
                 self.round(me);
             }
             let before = self.nodes[me].detours().clone();
-            let probes = self.nodes[me].step(self.now, &All(size, me), &mut self.rng);
+            let probes = self.nodes[me].step(self.now, &AllAlive(size, me), &mut self.rng);
             self.changes += usize::from(before != *self.nodes[me].detours());
             probes.into_iter().for_each(|probe| self.send(me, probe));
         }
     }
 
     fn round(&mut self, me: usize) {
-        let all = All(self.nodes.len(), me);
-        self.nodes[me].round(self.now, &self.busy[me], &all, &mut self.rng);
+        let all = AllAlive(self.nodes.len(), me);
+        self.nodes[me].run_round(self.now, &self.busy[me], &all, &mut self.rng);
         for node in &self.busy[me] {
             let next = index(self.nodes[me].via(*node).unwrap_or(*node));
             if matches!(self.faults.get(&(next, me)), Some(Fault::Cut)) {
@@ -160,7 +163,7 @@ impl World {
     fn send(&mut self, me: usize, probe: Probe) {
         self.sent += 1;
         let to = index(probe.to);
-        let arrived = self.carry(me, probe.via, to, probe.large);
+        let arrived = self.transmit(me, probe.via, to, probe.large);
         let Some(there) = arrived.filter(|_| !self.stopped.contains(&to)) else { return };
         if probe.via.is_none() {
             self.nodes[to].record_direct_request(self.now, id(me));
@@ -171,8 +174,8 @@ impl World {
                 self.nodes[to].join_trial(self.now, id(me));
             }
         }
-        if let Some(back) = self.carry(to, probe.via, me, false) {
-            self.answers.insert((self.now + there + back, me, probe.nonce));
+        if let Some(back) = self.transmit(to, probe.via, me, false) {
+            self.replies.insert((self.now + there + back, me, probe.nonce));
         }
     }
 
@@ -183,7 +186,7 @@ impl World {
         }
     }
 
-    /// Probes of one node in a second, on average.
+    /// Runs for `time`, and returns the mean number of probes per node and second.
     fn rate(&mut self, time: Duration) -> f64 {
         self.sent = 0;
         self.run(time);
@@ -199,11 +202,11 @@ fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
         .enumerate()
         .flat_map(|(at, one)| pairs[..=at].iter().map(move |other| [*one, *other]));
     for (seed, tunnels) in choices.enumerate() {
-        for (fault, time) in [(Fault::Cut, 2), (Fault::Narrow, 2), (Fault::Loses(0.3), 6)] {
+        for (fault, time) in [(Fault::Cut, 2), (Fault::DropsLarge, 2), (Fault::Lossy(0.3), 6)] {
             for both in [false, true] {
                 let what = format!("{tunnels:?} {fault:?} both: {both}");
                 let mut world = World::new(5, seed as u64);
-                world.run(secs(2) + TICK * seed as u32);
+                world.run(secs(2) + TICK_INTERVAL * seed as u32);
                 for (a, b) in tunnels {
                     world.faults.insert((a, b), fault);
                     world.faults.extend(both.then_some(((b, a), fault)));
@@ -218,14 +221,14 @@ fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
     }
 }
 
-/// Loss is a matter of chance, and so is when it is noticed.
+/// Loss is random, and so is the time to detect it.
 #[test]
-fn a_tunnel_that_loses_three_packets_in_ten_is_left_within_three_seconds() {
+fn a_tunnel_with_30_percent_loss_is_bypassed_within_three_seconds() {
     let run = |seed: u32| {
         let mut world = World::new(5, seed.into());
-        world.run(secs(1) + TICK * (seed % 20));
+        world.run(secs(1) + TICK_INTERVAL * (seed % 20));
         world.tick = Duration::from_millis(5);
-        world.faults.insert((seed as usize % 4, 4), Fault::Loses(0.3));
+        world.faults.insert((seed as usize % 4, 4), Fault::Lossy(0.3));
         let start = world.now;
         while world.failing() > 0 && world.now < start + secs(10) {
             world.tick();
@@ -239,7 +242,7 @@ fn a_tunnel_that_loses_three_packets_in_ten_is_left_within_three_seconds() {
 }
 
 #[test]
-fn two_hundred_nodes_do_without_a_fifth_of_their_tunnels() {
+fn two_hundred_nodes_survive_the_loss_of_20_percent_of_their_tunnels() {
     let mut world = World::new(200, 1);
     let before = world.rate(secs(2));
     assert!(before <= World::new(10, 1).rate(secs(2)), "{before}: more than among ten");
@@ -251,7 +254,7 @@ fn two_hundred_nodes_do_without_a_fifth_of_their_tunnels() {
     let start = world.now;
     while world.failing() > 0 {
         assert!(world.now < start + secs(20), "{} pairs have no path", world.failing());
-        world.run(ROUND);
+        world.run(ROUND_INTERVAL);
     }
     println!("{} detours after {:?}", world.detours(), world.now - start);
     world.run(secs(2));
@@ -280,7 +283,7 @@ fn a_one_way_block_is_attributed_to_its_direction_only() {
     };
     assert_eq!(blamed(&[((0, 1), Fault::Cut)]), [1, 0]);
     assert_eq!(blamed(&[((0, 1), Fault::Cut), ((1, 0), Fault::Cut)]), [0, 0]);
-    assert_eq!(blamed(&[((0, 1), Fault::Loses(0.3))]), [0, 0]);
+    assert_eq!(blamed(&[((0, 1), Fault::Lossy(0.3))]), [0, 0]);
 }
 
 #[test]
@@ -292,17 +295,17 @@ fn without_traffic_nothing_is_sent() {
 }
 
 #[test]
-fn a_lossy_tunnel_is_left_once() {
+fn a_lossy_tunnel_causes_only_one_path_change() {
     for seed in 0..5 {
         let mut world = World::new(4, seed);
-        world.faults.insert((0, 1), Fault::Loses(0.3));
+        world.faults.insert((0, 1), Fault::Lossy(0.3));
         world.run(secs(1800));
         assert_eq!((world.changes, world.detours()), (2, 2), "seed {seed}");
     }
 }
 
 #[test]
-fn a_tunnel_that_comes_and_goes_is_not_followed() {
+fn a_flapping_tunnel_does_not_make_the_path_flap() {
     let mut world = World::new(3, 1);
     for _ in 0..20 {
         world.break_both(0, 1, Fault::Cut);
@@ -313,7 +316,7 @@ fn a_tunnel_that_comes_and_goes_is_not_followed() {
     assert_eq!(world.changes, 2);
     world.run(secs(15));
     assert_eq!(world.detours(), 0);
-    // After a relapse it has to be well for longer.
+    // After a relapse, the hold time is longer.
     world.break_both(0, 1, Fault::Cut);
     world.run(secs(5));
     world.faults.clear();
@@ -324,9 +327,9 @@ fn a_tunnel_that_comes_and_goes_is_not_followed() {
 }
 
 #[test]
-fn no_detour_helps_against_a_bad_node_or_a_stopped_agent() {
+fn a_lossy_node_or_a_stopped_agent_causes_no_detour() {
     let mut world = World::new(5, 1);
-    (1..5).for_each(|other| world.break_both(0, other, Fault::Loses(0.3)));
+    (1..5).for_each(|other| world.break_both(0, other, Fault::Lossy(0.3)));
     world.stopped.insert(4);
     world.run(secs(60));
     let rate = world.rate(secs(600));
@@ -344,7 +347,7 @@ fn the_nearest_relay_is_taken_and_replaced_when_it_fails() {
     world.break_both(3, 1, Fault::Cut);
     world.run(secs(4));
     assert_eq!((world.nodes[0].via(id(1)), world.failing()), (Some(id(2)), 0));
-    // Without a relay there is no waiting.
+    // With no working relay, failback skips the hold time.
     world.faults.remove(&(0, 1));
     world.faults.remove(&(1, 0));
     world.break_both(2, 1, Fault::Cut);
@@ -353,7 +356,7 @@ fn the_nearest_relay_is_taken_and_replaced_when_it_fails() {
 }
 
 #[test]
-fn a_slow_tunnel_is_no_broken_one() {
+fn a_slow_tunnel_is_not_treated_as_broken() {
     let mut world = World::new(3, 1);
     world.break_both(0, 1, Fault::Slow(Duration::from_millis(200)));
     world.run(secs(10));
@@ -361,18 +364,21 @@ fn a_slow_tunnel_is_no_broken_one() {
     assert_eq!(world.changes, 0);
 }
 
-/// As when many virtual machines share a host.
+/// This happens when many virtual machines share a host.
 #[test]
-fn nodes_that_are_busy_now_and_then_get_few_more_probes() {
+fn intermittently_slow_nodes_get_few_extra_probes() {
     let mut world = World::new(20, 1);
-    let calm = world.rate(secs(4));
+    let baseline = world.rate(secs(4));
     let mut rate = 0.0;
     for second in 0..60 {
         let fault = Fault::Slow(Duration::from_millis(if second % 4 == 0 { 160 } else { 0 }));
         (0..20).for_each(|a| (0..a).for_each(|b| world.break_both(a, b, fault)));
         rate += world.rate(secs(1)) / 60.0;
     }
-    assert!(rate < calm * 1.5 && world.changes == 0, "{rate} probes a second, instead of {calm}");
+    assert!(
+        rate < baseline * 1.5 && world.changes == 0,
+        "{rate} probes a second, instead of {baseline}"
+    );
 }
 
 #[test]

@@ -1,150 +1,164 @@
-//! A comparison of the paths to one peer: the same probes at the same time on each.
+//! A trial compares the paths to one peer by sending the same probes on each at the same time.
 //!
-//! Whatever is wrong with the peer, its agent or this node's own link strikes all paths alike, and
-//! changes nothing.
+//! A problem with the peer, its agent or this node's own link affects all paths equally, so it
+//! causes no path change.
 
 use std::time::Duration;
 
 use weft_proto::id::NodeId;
 
-/// A path to a peer: through this node, or direct.
+/// A path to a peer: through the given relay, or direct if `None`.
 pub type Via = Option<NodeId>;
 
-/// Between two rounds of probes.
-const PACE: Duration = Duration::from_millis(15);
-/// Rounds after which a path that is dead, or dead for large packets, is left.
-const SHORT: u32 = 14;
-/// Rounds to judge a path that loses some packets, or to return to the direct one.
-const LONG: u32 = 50;
-/// Losses in a long trial for which a path is left. One that loses three in ten has them 99 times in
-/// 100. Where all paths are equally bad, one of 500 trials at most ends with a change.
-const LOSSY: u32 = 8;
-/// The least that is waited for the last answers where round trips are known.
-const GRACE: Duration = Duration::from_millis(60);
-/// No answer is waited for longer than this.
-pub(super) const PATIENCE: Duration = Duration::from_millis(1500);
+/// Interval between the probe rounds of a trial.
+const TRIAL_ROUND_INTERVAL: Duration = Duration::from_millis(15);
+/// Rounds needed to abandon a path that drops all packets, or all large ones.
+const SHORT_TRIAL_ROUNDS: u32 = 14;
+/// Rounds needed to evaluate a path with partial loss, or to fail back to the direct path.
+const LONG_TRIAL_ROUNDS: u32 = 50;
+/// Number of losses in a long trial at which a path is abandoned. A path with 30% loss reaches it
+/// in 99% of trials. If all paths are equally bad, at most 1 trial in 500 changes the path.
+const LOSS_THRESHOLD: u32 = 8;
+/// Minimum wait for the last replies when the RTTs are known.
+const MIN_FINAL_WAIT: Duration = Duration::from_millis(60);
+/// Maximum time to wait for any reply.
+pub(super) const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What came back on one path.
+/// The replies received on one path.
 #[derive(Debug, Clone, Copy, Default)]
-struct Tally {
+struct PathStats {
     via: Via,
-    answers: u32,
-    large_answers: u32,
-    /// Sum of their round trips.
-    time: Duration,
+    replies: u32,
+    large_replies: u32,
+    total_rtt: Duration,
 }
 
-impl Tally {
+impl PathStats {
     fn rtt(&self) -> Option<Duration> {
-        self.time.checked_div(self.answers)
+        self.total_rtt.checked_div(self.replies)
     }
 }
 
-/// How a trial has ended.
+/// The result of a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// No path is known to be better.
     Stay,
-    /// Packets are to take this one.
-    Take(Via),
+    /// Switch to this path.
+    Switch(Via),
 }
 
-/// See the module.
+/// A running comparison of the paths to one peer.
 #[derive(Debug)]
 pub(super) struct Trial {
-    /// The path in use comes first; in a trial of return there is only the direct one.
-    paths: Vec<Tally>,
-    returning: bool,
+    /// The path in use comes first. A failback trial has only the direct path.
+    paths: Vec<PathStats>,
+    failback: bool,
     sent: u32,
     last_sent: Duration,
     rounds: u32,
-    /// When the next round is sent, or the answers are counted.
+    /// When to send the next round, or to evaluate the replies.
     pub(super) due: Duration,
-    /// The least that is waited for the last answers where round trips are unknown.
-    patience: Duration,
+    /// Minimum wait for the last replies when the RTTs are unknown.
+    timeout: Duration,
 }
 
 impl Trial {
-    /// Is one of `others` better than the path in use, which has lost a probe?
-    pub(super) fn of_others(now: Duration, used: Via, others: &[Via], patience: Duration) -> Self {
-        let tally = |via: &Via| Tally { via: *via, ..Tally::default() };
-        let paths = [used].iter().chain(others).map(tally).collect();
-        Self { paths, returning: false, sent: 0, last_sent: now, rounds: SHORT, due: now, patience }
+    /// Starts a trial of whether one of `others` is better than the path in use, which has lost a
+    /// probe.
+    pub(super) fn for_failover(
+        now: Duration,
+        used: Via,
+        others: &[Via],
+        timeout: Duration,
+    ) -> Self {
+        let stats = |via: &Via| PathStats { via: *via, ..PathStats::default() };
+        let paths = [used].iter().chain(others).map(stats).collect();
+        Self {
+            paths,
+            failback: false,
+            sent: 0,
+            last_sent: now,
+            rounds: SHORT_TRIAL_ROUNDS,
+            due: now,
+            timeout,
+        }
     }
 
-    /// Is the direct path well again?
-    pub(super) fn of_return(now: Duration, patience: Duration) -> Self {
-        Self { returning: true, ..Self::of_others(now, None, &[], patience) }
+    /// Starts a trial of whether the direct path has recovered.
+    pub(super) fn for_failback(now: Duration, timeout: Duration) -> Self {
+        Self { failback: true, ..Self::for_failover(now, None, &[], timeout) }
     }
 
-    /// It is [`Self::of_return`].
-    pub(super) fn is_returning(&self) -> bool {
-        self.returning
+    /// Returns true if the trial was created by [`Self::for_failback`].
+    pub(super) fn is_failback(&self) -> bool {
+        self.failback
     }
 
-    /// The direct path is in use, and has lost probes of this trial as well.
-    pub(super) fn doubts_direct(&self) -> bool {
-        !self.returning && self.rounds == LONG && self.paths[0].via.is_none()
+    /// Returns true if the direct path is in use and has lost probes in this trial too.
+    pub(super) fn is_direct_lossy(&self) -> bool {
+        !self.failback && self.rounds == LONG_TRIAL_ROUNDS && self.paths[0].via.is_none()
     }
 
-    /// Some round is still to be sent.
+    /// Returns true if some rounds have not been sent yet.
     pub(super) fn is_sending(&self) -> bool {
         self.sent < self.rounds
     }
 
-    /// The paths of the next round, and whether its probes are large.
-    pub(super) fn round(&mut self, now: Duration) -> (Vec<Via>, bool) {
+    /// Starts the next round. Returns the paths to probe, and whether the probes are large.
+    pub(super) fn next_round(&mut self, now: Duration) -> (Vec<Via>, bool) {
         (self.sent, self.last_sent) = (self.sent + 1, now);
-        let slowest = self.paths.iter().filter_map(Tally::rtt).max().unwrap_or_default();
-        let has_answered = |paths: &[Tally]| paths.iter().any(|path| path.large_answers > 0);
+        let slowest = self.paths.iter().filter_map(PathStats::rtt).max().unwrap_or_default();
+        let has_answered = |paths: &[PathStats]| paths.iter().any(|path| path.large_replies > 0);
         let (used, others) = self.paths.split_at(1);
-        let least = if has_answered(used) && has_answered(others) { GRACE } else { self.patience };
-        let last = least.max(2 * slowest).min(PATIENCE);
-        self.due = now + if self.is_sending() { PACE } else { last };
+        let min_wait =
+            if has_answered(used) && has_answered(others) { MIN_FINAL_WAIT } else { self.timeout };
+        let final_wait = min_wait.max(2 * slowest).min(MAX_PROBE_TIMEOUT);
+        self.due = now + if self.is_sending() { TRIAL_ROUND_INTERVAL } else { final_wait };
         (self.paths.iter().map(|path| path.via).collect(), self.sent % 2 == 1)
     }
 
-    pub(super) fn answer(&mut self, via: Via, large: bool, rtt: Duration) {
+    pub(super) fn record_reply(&mut self, via: Via, large: bool, rtt: Duration) {
         if let Some(path) = self.paths.iter_mut().find(|path| path.via == via) {
-            path.answers += 1;
-            path.large_answers += u32::from(large);
-            path.time += rtt;
+            path.replies += 1;
+            path.large_replies += u32::from(large);
+            path.total_rtt += rtt;
         }
         if !self.is_sending() {
-            // On a long path even the first answer comes after the last probe.
-            self.due = self.due.max(self.last_sent + PATIENCE.min(2 * rtt));
+            // On a high-latency path, even the first reply arrives after the last probe was sent.
+            self.due = self.due.max(self.last_sent + MAX_PROBE_TIMEOUT.min(2 * rtt));
         }
     }
 
-    /// The mean round trip on a path.
+    /// Returns the mean RTT of a path.
     pub(super) fn rtt(&self, via: Via) -> Option<Duration> {
         self.paths.iter().find(|path| path.via == via)?.rtt()
     }
 
-    /// Counts the answers; `None` if it takes more rounds to tell. `load` is how many detours of this
-    /// node go through a relay already.
-    pub(super) fn judge(&mut self, load: impl Fn(NodeId) -> u32) -> Option<Outcome> {
-        let lost = |path: &Tally| self.sent.saturating_sub(path.answers);
+    /// Evaluates the replies. Returns `None` if more rounds are needed. `load` returns how many of
+    /// this node's detours already use a relay.
+    pub(super) fn evaluate(&mut self, load: impl Fn(NodeId) -> u32) -> Option<Outcome> {
+        let lost = |path: &PathStats| self.sent.saturating_sub(path.replies);
         let Some((used, others)) = self.paths.split_first() else { return Some(Outcome::Stay) };
-        // A relay that is busy answers later. And each detour through it weighs as a quarter of the
-        // round trip, of a millisecond at least, so that equal relays share the work.
-        let cost = |path: &&Tally| {
+        // A busy relay has a higher RTT. Each existing detour through it also adds 25% of the RTT
+        // (taken as at least 1 ms), so that equal relays share the load.
+        let cost = |path: &&PathStats| {
             let rtt = path.rtt().unwrap_or_default().max(Duration::from_millis(1));
             path.via.map(|relay| rtt * (4 + load(relay)))
         };
         let best = others.iter().filter(|path| lost(path) == 0).min_by_key(cost);
         let better = match best {
-            _ if self.returning => (lost(used) == 0).then_some(None),
-            Some(best) if used.large_answers == 0 => return Some(Outcome::Take(best.via)),
+            _ if self.failback => (lost(used) == 0).then_some(None),
+            Some(best) if used.large_replies == 0 => return Some(Outcome::Switch(best.via)),
             Some(best) => {
-                let enough = if self.rounds == SHORT { 1 } else { LOSSY };
+                let enough = if self.rounds == SHORT_TRIAL_ROUNDS { 1 } else { LOSS_THRESHOLD };
                 (lost(used) >= enough).then_some(best.via)
             }
             // A direct path that loses some packets is better than a detour that loses all.
             None => {
-                let direct = others.iter().any(|path| path.via.is_none() && path.answers > 0);
-                return Some(if direct && used.answers == 0 {
-                    Outcome::Take(None)
+                let direct = others.iter().any(|path| path.via.is_none() && path.replies > 0);
+                return Some(if direct && used.replies == 0 {
+                    Outcome::Switch(None)
                 } else {
                     Outcome::Stay
                 });
@@ -152,11 +166,11 @@ impl Trial {
         };
         match better {
             None => Some(Outcome::Stay),
-            Some(via) if self.rounds == LONG => Some(Outcome::Take(via)),
+            Some(via) if self.rounds == LONG_TRIAL_ROUNDS => Some(Outcome::Switch(via)),
             Some(via) => {
                 let used = used.via;
                 self.paths.retain(|path| [used, via].contains(&path.via));
-                self.rounds = LONG;
+                self.rounds = LONG_TRIAL_ROUNDS;
                 None
             }
         }

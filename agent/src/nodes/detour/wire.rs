@@ -1,7 +1,7 @@
-//! What goes along a chosen path, and the tunnel's headers around it.
+//! Wire format of the messages that are sent on a chosen path, and their tunnel headers.
 //!
-//! The kernel knows one route to a peer. So the agent writes these headers itself, and sends the
-//! packet to the tunnel's port of the first hop, where it is like any that a kernel has made.
+//! The kernel has only one route to a peer. So the agent builds the headers itself and sends the
+//! packet to the VXLAN port of the first hop, which treats it like any other tunnel packet.
 
 use std::net::IpAddr;
 
@@ -11,74 +11,76 @@ use weft_proto::names::{PROBE_PORT, RELAY_VNI, VNI, vxlan_mac};
 
 use super::trial::Via;
 
-/// As [other probes](crate::nodes::probe::Packet) begin: `"WP"` and the version. Their kinds are 1 and 2.
-const START: [u8; 3] = *b"WP\x01";
-const REQUEST: u8 = 3;
-const ANSWER: u8 = 4;
-const MESH: u8 = 5;
-const UDP: u8 = 17;
+/// The same prefix as for [overlay probes](crate::nodes::probe::Packet), which use kinds 1 and 2:
+/// `"WP"` and the version.
+const PREFIX: [u8; 3] = *b"WP\x01";
+const KIND_REQUEST: u8 = 3;
+const KIND_REPLY: u8 = 4;
+const KIND_MESH: u8 = 5;
+const IPPROTO_UDP: u8 = 17;
 const HOP_LIMIT: u8 = 64;
 
-/// The content of a datagram between the probe ports of two nodes.
+/// The payload of a datagram between the probe ports of two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// To be answered on the same path.
+    /// A probe. The reply must take the same path.
     Request {
-        /// Who asks.
+        /// The sender.
         from: NodeId,
         /// The path.
         via: Via,
-        /// What to answer with.
+        /// The value that the reply must echo.
         nonce: u64,
-        /// The asker compares paths, because one has failed.
+        /// Whether the sender is comparing paths because one has failed.
         trial: bool,
-        /// It has found the direct one to lose packets.
+        /// Whether the sender has found packet loss on the direct path.
         lossy: bool,
     },
-    /// With the nonce of the request.
-    Answer(u64),
-    /// A packet of the mesh.
+    /// A reply, with the nonce of the request.
+    Reply(u64),
+    /// A copy of a mesh packet.
     Mesh {
-        /// Who has sent it.
+        /// The sender.
         from: NodeId,
-        /// It was meant for an address of IPv6.
+        /// Whether the packet was addressed to an IPv6 address.
         ipv6: bool,
-        /// As QUIC has made it.
+        /// The unmodified QUIC packet.
         packet: &'a [u8],
     },
 }
 
 impl<'a> Message<'a> {
-    /// The bytes. A request may be padded.
+    /// Encodes the message. The caller may pad a request.
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Request { from, via, nonce, trial, lossy } => {
                 let flags = u8::from(trial) | u8::from(via.is_some()) << 1 | u8::from(lossy) << 2;
                 let relay = via.unwrap_or_default();
-                [&START[..], &[REQUEST, flags], &from.0, &relay.0, &nonce.to_be_bytes()].concat()
+                [&PREFIX[..], &[KIND_REQUEST, flags], &from.0, &relay.0, &nonce.to_be_bytes()]
+                    .concat()
             }
-            Self::Answer(nonce) => [&START[..], &[ANSWER], &nonce.to_be_bytes()].concat(),
+            Self::Reply(nonce) => [&PREFIX[..], &[KIND_REPLY], &nonce.to_be_bytes()].concat(),
             Self::Mesh { from, ipv6, packet } => {
-                [&START[..], &[MESH, u8::from(ipv6)], &from.0, packet].concat()
+                [&PREFIX[..], &[KIND_MESH, u8::from(ipv6)], &from.0, packet].concat()
             }
         }
     }
 
-    /// `None` for what is none of these.
+    /// Decodes a message. Returns `None` if `bytes` is not one.
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
         let nonce = |bytes: &[u8]| bytes.first_chunk().copied().map(u64::from_be_bytes);
         let node =
             |bytes: &'a [u8]| bytes.split_first_chunk().map(|(id, rest)| (NodeId(*id), rest));
-        match bytes.strip_prefix(&START)? {
-            [REQUEST, flags, rest @ ..] => {
+        match bytes.strip_prefix(&PREFIX)? {
+            [KIND_REQUEST, flags, rest @ ..] => {
                 let (from, rest) = node(rest)?;
                 let (relay, rest) = node(rest)?;
                 let via = (flags & 2 != 0).then_some(relay);
                 let (trial, lossy) = (flags & 1 != 0, flags & 4 != 0);
                 Some(Self::Request { from, via, nonce: nonce(rest)?, trial, lossy })
             }
-            [ANSWER, rest @ ..] => nonce(rest).map(Self::Answer),
-            [MESH, flags, rest @ ..] => {
+            [KIND_REPLY, rest @ ..] => nonce(rest).map(Self::Reply),
+            [KIND_MESH, flags, rest @ ..] => {
                 let (from, packet) = node(rest)?;
                 Some(Self::Mesh { from, ipv6: flags & 1 != 0, packet })
             }
@@ -94,35 +96,35 @@ pub(super) struct Envelope {
     pub from: NodeId,
     /// The first hop.
     pub next: NodeId,
-    /// That is a relay.
+    /// Whether the first hop is a relay.
     pub relayed: bool,
     /// Overlay addresses of this node and the peer, of one family.
     pub addresses: (IpAddr, IpAddr),
 }
 
 impl Envelope {
-    /// VXLAN, Ethernet, IP and UDP around `content`. `None` if the addresses are of two families, or
-    /// the content is too long.
+    /// Wraps `content` in VXLAN, Ethernet, IP and UDP headers. Returns `None` if the addresses are
+    /// of different families or the content is too long.
     pub(super) fn wrap(&self, content: &[u8]) -> Option<Vec<u8>> {
         let length = u16::try_from(content.len() + 8).ok()?.to_be_bytes();
         let (ethertype, ip, addresses) = match self.addresses {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
                 let [high, low] = u16::try_from(content.len() + 28).ok()?.to_be_bytes();
-                let mut header = vec![0x45, 0, high, low, 0, 0, 0, 0, HOP_LIMIT, UDP, 0, 0];
+                let mut header = vec![0x45, 0, high, low, 0, 0, 0, 0, HOP_LIMIT, IPPROTO_UDP, 0, 0];
                 let addresses = [from.octets(), to.octets()].concat();
                 let sum = checksum(&[&header, &addresses]);
                 header[10..].copy_from_slice(&sum.to_be_bytes());
                 ([8, 0], header, addresses)
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
-                let header = vec![0x60, 0, 0, 0, length[0], length[1], UDP, HOP_LIMIT];
+                let header = vec![0x60, 0, 0, 0, length[0], length[1], IPPROTO_UDP, HOP_LIMIT];
                 ([0x86, 0xdd], header, [from.octets(), to.octets()].concat())
             }
             _ => return None,
         };
         let udp = [PROBE_PORT.to_be_bytes(), PROBE_PORT.to_be_bytes(), length].concat();
-        // Zero would mean that there is none.
-        let sum = match checksum(&[&addresses, &[0, UDP], &length, &udp, content]) {
+        // In UDP, zero means "no checksum".
+        let sum = match checksum(&[&addresses, &[0, IPPROTO_UDP], &length, &udp, content]) {
             0 => u16::MAX,
             sum => sum,
         };
@@ -145,7 +147,7 @@ mod tests {
     const TWO: NodeId = NodeId([2; 16]);
 
     #[test]
-    fn messages_are_read_back_and_no_part_of_a_header_is() {
+    fn messages_round_trip_and_truncated_headers_are_rejected() {
         for message in [
             Message::Request { from: ONE, via: None, nonce: 7, trial: true, lossy: false },
             Message::Request {
@@ -155,7 +157,7 @@ mod tests {
                 trial: false,
                 lossy: true,
             },
-            Message::Answer(9),
+            Message::Reply(9),
             Message::Mesh { from: TWO, ipv6: true, packet: b"" },
         ] {
             let bytes = message.encode();

@@ -1,8 +1,8 @@
-//! Spreads what nodes say of their keys, and asks for what is lacking.
+//! Gossips the nodes' key statements, and requests missing ones.
 //!
-//! News are passed on to a few random neighbours, who do the same. That reaches almost all. Records
-//! tell of each life of a node, so whoever has missed what it says in that life knows that something
-//! is lacking, and asks for it.
+//! Each node forwards new statements to a few random neighbors, which reaches almost all nodes.
+//! Gossip records carry each node's incarnation, so a node that missed the statement for an
+//! incarnation notices that and requests it.
 
 #[cfg(test)]
 mod tests;
@@ -20,61 +20,61 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use weft_proto::frame::{Frame, FrameError, Message};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{Failure, TunnelKey, TunnelKeyAsk, TunnelKeys};
+use weft_proto::wire::v1::{Failure, TunnelKey, TunnelKeyQuery, TunnelKeys};
 
-use super::book::{Book, FILE};
+use super::key_store::{KEYS_FILE, KeyStore};
 use super::statement;
-use weft_host::rate_limit::write_pause;
+use weft_host::rate_limit::write_cooldown;
 use weft_host::{lock, machine};
 use weft_mesh::Identity;
 use weft_mesh::identity::node_id;
 use weft_mesh::net::{PeerNet, Service};
 
-/// To how many neighbours news are passed on.
+/// Number of neighbors to which a new statement is forwarded.
 const FAN_OUT: usize = 4;
-/// News are collected for this long before they are passed on.
-const COALESCE: Duration = Duration::from_millis(50);
-/// Statements in one message of news. It stays below 64 KiB, for which a node always has room.
-const NEWS: usize = 200;
+/// New statements are batched for this long before they are forwarded.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Keeps a gossip message below 64 KiB, a size that a node can always accept.
+const MAX_STATEMENTS_PER_MESSAGE: usize = 200;
 
-/// Pause between questions.
-const ROUND: Duration = Duration::from_secs(5);
-/// The same just after a start, when the most is lacking.
-const SOON: Duration = Duration::from_secs(1);
-/// How long that is.
-const EARLY: Duration = Duration::from_secs(20);
-/// Longest pause before a node that nobody knows anything of is asked about again.
-const RARELY: Duration = Duration::from_secs(60);
-/// Nodes that are asked about themselves in one round.
-const THEMSELVES: usize = 8;
-/// Nodes that are asked about in each round although nothing seems to be lacking: no record tells
-/// that a node has changed its mind within a life.
-const CHECKED: usize = 8;
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Interval between rounds of requests.
+const FETCH_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval right after startup, when most statements are missing.
+const STARTUP_FETCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the startup interval applies.
+const STARTUP_PERIOD: Duration = Duration::from_secs(20);
+/// Maximum backoff between requests for a statement that no peer has.
+const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum number of neighbors per round that are queried for their own statement.
+const MAX_DIRECT_REQUESTS: usize = 8;
+/// Number of stored statements that are requested again in each round, because no gossip record
+/// shows that a node has changed its statement within an incarnation.
+const RECHECKS_PER_ROUND: usize = 8;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The book is written this often at most, if it has changed; a long one more rarely.
-const WRITE: Duration = Duration::from_secs(30);
+/// Minimum interval between writes of a changed key store. A large store is written less often.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// See the module.
-pub(crate) struct Exchange {
+/// The key exchange service.
+pub(crate) struct KeyExchange {
     net: Arc<dyn PeerNet>,
     identity: Identity,
     session: u64,
-    book: Mutex<Book>,
-    /// Nodes whose statements are to be passed on, and from whom each came (this node's own: from
-    /// nobody).
-    fresh: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
-    fresh_wake: Notify,
-    /// Counts news of others.
-    news: watch::Sender<u64>,
+    store: Mutex<KeyStore>,
+    /// Nodes whose statements are waiting to be forwarded, each with the peer that sent it (`None`
+    /// for this node's own).
+    outbox: Mutex<BTreeMap<NodeId, Option<NodeId>>>,
+    outbox_wake: Notify,
+    /// Incremented whenever new statements of other nodes are stored.
+    generation: watch::Sender<u64>,
 }
 
-impl Exchange {
-    /// What it serves.
-    pub(crate) const KINDS: &'static [u16] = &[TunnelKeyAsk::KIND, TunnelKeys::KIND];
+impl KeyExchange {
+    /// The message kinds that this service handles.
+    pub(crate) const KINDS: &'static [u16] = &[TunnelKeyQuery::KIND, TunnelKeys::KIND];
 
-    /// Knows what an earlier life has kept in the state directory. `session`: this life.
+    /// Creates the service, and loads the statements that a previous agent run saved in
+    /// `state_dir`. `session` identifies this run.
     pub(crate) fn new(
         net: Arc<dyn PeerNet>,
         identity: Identity,
@@ -85,138 +85,144 @@ impl Exchange {
             net,
             identity,
             session,
-            book: Mutex::new(Book::open(state_dir)),
-            fresh: Mutex::default(),
-            fresh_wake: Notify::new(),
-            news: watch::Sender::new(0),
+            store: Mutex::new(KeyStore::open(state_dir)),
+            outbox: Mutex::default(),
+            outbox_wake: Notify::new(),
+            generation: watch::Sender::new(0),
         })
     }
 
-    /// Says from now on that this node has this key (`None`: that it does not encrypt), and tells the
-    /// neighbours. No news if the same was said already.
+    /// Sets this node's key (`None` if it does not encrypt) and notifies the neighbors. Does
+    /// nothing if the statement is unchanged.
     pub(crate) fn announce(&self, key: Option<[u8; 32]>, port: u16) {
         let me = self.net.me();
-        // The mesh gives this life a later number if others know of a later one.
+        // The mesh raises this run's incarnation if peers know a higher one.
         let view = self.net.view();
-        let life = view.members.get(&me).map_or(0, |own| own.record.incarnation).max(self.session);
+        let incarnation =
+            view.members.get(&me).map_or(0, |own| own.record.incarnation).max(self.session);
         {
-            let mut book = lock(&self.book);
-            let before = book.of(me);
-            if before.is_some_and(|own| (own.session, own.key, own.port) == (life, key, port)) {
+            let mut store = lock(&self.store);
+            let before = store.get(me);
+            if before
+                .is_some_and(|own| (own.session, own.key, own.port) == (incarnation, key, port))
+            {
                 return;
             }
             let version = before.map_or(1, |own| own.version.saturating_add(1));
-            // Where nobody encrypts, nobody needs to be told that this node does not either.
-            let matters = key.is_some() || book.has_keys();
-            book.set_own(statement::sign(&self.identity, life, version, key, port));
+            // If no node encrypts, there is no need to announce that this one does not either.
+            let matters = key.is_some() || store.has_keys();
+            store.set_own(statement::sign(&self.identity, incarnation, version, key, port));
             if !matters {
                 return;
             }
         }
-        self.pass(me, None);
+        self.enqueue(me, None);
     }
 
-    /// Key and port of a node that encrypts.
+    /// Returns the key and port of `node`, if it encrypts.
     pub(crate) fn key_of(&self, node: NodeId) -> Option<([u8; 32], u16)> {
-        let book = lock(&self.book);
-        let said = book.of(node)?;
-        Some((said.key?, said.port))
+        let store = lock(&self.store);
+        let statement = store.get(node)?;
+        Some((statement.key?, statement.port))
     }
 
-    /// True if it is known whether a node encrypts.
-    pub(crate) fn has_heard(&self, node: NodeId) -> bool {
-        lock(&self.book).of(node).is_some()
+    /// Returns true if it is known whether `node` encrypts.
+    pub(crate) fn has_statement(&self, node: NodeId) -> bool {
+        lock(&self.store).get(node).is_some()
     }
 
-    /// Changes whenever a statement of another node was taken.
+    /// Returns a receiver that changes whenever a statement of another node is stored.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+        self.generation.subscribe()
     }
 
-    /// Asks for what is lacking, passes news on and writes the book, for ever.
+    /// Requests missing statements, forwards new ones, and persists the key store. Never returns.
     pub(crate) async fn run(self: Arc<Self>, is_member: impl Fn(NodeId) -> bool + Send + 'static) {
-        tokio::join!(self.pass_on(), self.fetch(is_member), self.write());
+        tokio::join!(self.forward(), self.fetch(is_member), self.write());
     }
 
-    /// What a node says is to be passed on soon.
-    fn pass(&self, node: NodeId, from: Option<NodeId>) {
-        lock(&self.fresh).insert(node, from);
-        self.fresh_wake.notify_one();
+    /// Queues a node's statement for forwarding.
+    fn enqueue(&self, node: NodeId, from: Option<NodeId>) {
+        lock(&self.outbox).insert(node, from);
+        self.outbox_wake.notify_one();
     }
 
-    /// Takes what is new. `asked`: it answers a question. Then others know it, too, unless it is what
-    /// the answerer says itself.
-    async fn take(&self, from: NodeId, keys: Vec<TunnelKey>, asked: bool) {
+    /// Stores the new statements among `keys`. If they were `solicited`, other nodes have them too,
+    /// so only the sender's own statement is forwarded.
+    async fn ingest(&self, from: NodeId, keys: Vec<TunnelKey>, solicited: bool) {
         let (me, view) = (self.net.me(), self.net.view());
-        // The record of a neighbour may still be on its way.
-        let may = |node: NodeId| node != me && (node == from || view.members.contains_key(&node));
-        let (mut news, mut told) = (false, BTreeSet::new());
-        for said in keys {
-            let node = node_id(&said.identity);
-            // Nobody who is honest tells two things of one node, or what is forged. The rest of such a
-            // message is not looked at, since each signature takes time to check.
-            if !told.insert(node) {
+        // A neighbor's gossip record may not have arrived yet.
+        let is_allowed =
+            |node: NodeId| node != me && (node == from || view.members.contains_key(&node));
+        let (mut changed, mut seen) = (false, BTreeSet::new());
+        for statement in keys {
+            let node = node_id(&statement.identity);
+            // An honest peer never sends two statements for one node, or a forged one. Skip the
+            // rest of such a message, because verifying signatures is expensive.
+            if !seen.insert(node) {
                 break;
             }
-            let taken = {
-                let mut book = lock(&self.book);
-                book.wants(&said, may).then(|| book.offer(said, may))
+            let accepted = {
+                let mut store = lock(&self.store);
+                store
+                    .would_accept(&statement, is_allowed)
+                    .then(|| store.try_insert(statement, is_allowed))
             };
-            match taken {
+            match accepted {
                 None => continue,
                 Some(false) => break,
-                Some(true) => news = true,
+                Some(true) => changed = true,
             }
-            if !asked || node == from {
-                self.pass(node, Some(from));
+            if !solicited || node == from {
+                self.enqueue(node, Some(from));
             }
             // There may be a thousand signatures to check.
             tokio::task::yield_now().await;
         }
-        if news {
-            self.news.send_modify(|count| *count += 1);
+        if changed {
+            self.generation.send_modify(|count| *count += 1);
         }
     }
 
     async fn serve(&self, from: NodeId, frame: &Frame) -> Result<Option<Frame>, FrameError> {
-        if frame.is::<TunnelKeyAsk>() {
-            let asked = frame.decode()?;
-            let answer = lock(&self.book).answer(&asked);
-            return Frame::new(&answer).map(Some);
+        if frame.is::<TunnelKeyQuery>() {
+            let request = frame.decode()?;
+            let response = lock(&self.store).lookup(&request);
+            return Frame::new(&response).map(Some);
         }
-        self.take(from, statements(frame)?, false).await;
+        self.ingest(from, statements(frame)?, false).await;
         Ok(None)
     }
 
-    async fn pass_on(&self) {
+    async fn forward(&self) {
         loop {
-            self.fresh_wake.notified().await;
-            sleep(COALESCE).await;
-            // Just after a start there is nobody to tell yet.
-            while self.net.neighbours().is_empty() {
-                sleep(SOON).await;
+            self.outbox_wake.notified().await;
+            sleep(BATCH_DELAY).await;
+            // Right after startup there are no neighbors yet.
+            while self.net.neighbors().is_empty() {
+                sleep(STARTUP_FETCH_INTERVAL).await;
             }
-            self.send_fresh();
+            self.flush_outbox();
         }
     }
 
-    fn send_fresh(&self) {
-        let fresh = std::mem::take(&mut *lock(&self.fresh));
-        // Grouped by who must not get it back.
+    fn flush_outbox(&self) {
+        let queued = std::mem::take(&mut *lock(&self.outbox));
+        // Group by sender, so that no statement is sent back to where it came from.
         let mut groups: BTreeMap<Option<NodeId>, Vec<TunnelKey>> = BTreeMap::new();
         {
-            let book = lock(&self.book);
-            for (node, from) in fresh {
-                groups.entry(from).or_default().extend(book.of(node).cloned());
+            let store = lock(&self.store);
+            for (node, from) in queued {
+                groups.entry(from).or_default().extend(store.get(node).cloned());
             }
         }
         for (from, keys) in groups {
-            let mut others = self.net.neighbours();
+            let mut others = self.net.neighbors();
             others.retain(|node| Some(*node) != from);
-            // What this node says itself goes to all.
+            // This node's own statement goes to all neighbors.
             let count = if from.is_some() { FAN_OUT } else { usize::MAX };
-            for some in keys.chunks(NEWS) {
-                let Ok(frame) = Frame::new(&TunnelKeys { keys: some.to_vec() }) else { continue };
+            for chunk in keys.chunks(MAX_STATEMENTS_PER_MESSAGE) {
+                let Ok(frame) = Frame::new(&TunnelKeys { keys: chunk.to_vec() }) else { continue };
                 for node in others.choose_multiple(&mut machine::rng(), count) {
                     self.net.notify(*node, frame.clone());
                 }
@@ -225,86 +231,91 @@ impl Exchange {
     }
 
     async fn fetch(&self, is_member: impl Fn(NodeId) -> bool) {
-        let (started, mut unheard) = (Instant::now(), Unheard::default());
+        let (started, mut backoffs) = (Instant::now(), FetchBackoffs::default());
         loop {
-            let pause = if started.elapsed() < EARLY { SOON } else { ROUND };
-            let pause = pause.mul_f64(machine::rng().random_range(0.8..1.2));
-            sleep(pause).await;
-            let questions = self.questions(&mut unheard, &is_member);
-            join_all(questions.into_iter().map(|(to, nodes)| self.ask(to, nodes))).await;
+            let interval = if started.elapsed() < STARTUP_PERIOD {
+                STARTUP_FETCH_INTERVAL
+            } else {
+                FETCH_INTERVAL
+            };
+            let interval = interval.mul_f64(machine::rng().random_range(0.8..1.2));
+            sleep(interval).await;
+            let requests = self.plan_requests(&mut backoffs, &is_member);
+            join_all(requests.into_iter().map(|(to, nodes)| self.request_keys(to, nodes))).await;
         }
     }
 
-    /// Whom to ask now, and about which nodes.
-    fn questions(
+    /// Returns this round's requests: the peer to query, and the nodes to query it about.
+    fn plan_requests(
         &self,
-        unheard: &mut Unheard,
+        backoffs: &mut FetchBackoffs,
         is_member: &impl Fn(NodeId) -> bool,
     ) -> Vec<(NodeId, Vec<NodeId>)> {
         let (me, view) = (self.net.me(), self.net.view());
         if !is_member(me) {
-            // The ledger is not known yet, and with it the members.
+            // The ledger, and so the member list, is not known yet.
             return Vec::new();
         }
-        lock(&self.book).keep(|node| is_member(node) || view.members.contains_key(&node));
-        let own = lock(&self.book).of(me).map(|own| (own.key, own.port));
+        lock(&self.store)
+            .retain_members(|node| is_member(node) || view.members.contains_key(&node));
+        let own = lock(&self.store).get(me).map(|own| (own.key, own.port));
         let Some((key, port)) = own else { return Vec::new() };
-        // This life may have got another number.
+        // This run's incarnation may have changed.
         self.announce(key, port);
         if key.is_none() {
-            // Who does not encrypt needs no keys.
+            // A node that does not encrypt needs no keys.
             return Vec::new();
         }
-        let neighbours = self.net.neighbours();
+        let neighbours = self.net.neighbors();
         let Some(any) = neighbours.choose(&mut machine::rng()) else { return Vec::new() };
         let records = view.members.values().map(|member| &member.record);
         let others = records.filter(|record| record.node != me && is_member(record.node));
-        let lives = others.map(|record| (record.node, record.incarnation));
-        let (lacking, checked) = {
-            let book = lock(&self.book);
-            (book.lacking(lives), book.some(CHECKED))
+        let incarnations = others.map(|record| (record.node, record.incarnation));
+        let (missing, checked) = {
+            let store = lock(&self.store);
+            (store.missing(incarnations), store.random_nodes(RECHECKS_PER_ROUND))
         };
-        let due = unheard.due(&lacking, Instant::now());
-        // Nobody knows it better than the node itself.
+        let due = backoffs.due(&missing, Instant::now());
+        // A node is the best source for its own statement.
         let near: Vec<NodeId> =
             due.iter().filter(|node| neighbours.contains(node)).copied().collect();
-        let near = near.choose_multiple(&mut machine::rng(), THEMSELVES);
-        let mut questions: Vec<_> = near.map(|node| (*node, vec![*node])).collect();
+        let near = near.choose_multiple(&mut machine::rng(), MAX_DIRECT_REQUESTS);
+        let mut requests: Vec<_> = near.map(|node| (*node, vec![*node])).collect();
         let nodes = [due, checked].concat();
         if !nodes.is_empty() {
-            questions.push((*any, nodes));
+            requests.push((*any, nodes));
         }
-        questions
+        requests
     }
 
-    async fn ask(&self, to: NodeId, nodes: Vec<NodeId>) {
-        let Ok(frame) = Frame::new(&TunnelKeyAsk { nodes }) else { return };
-        // Without an answer, another is asked in the next round.
-        let Ok(answer) = self.net.call(to, frame, PATIENCE).await else { return };
-        if let Ok(keys) = statements(&answer) {
-            self.take(to, keys, true).await;
+    async fn request_keys(&self, to: NodeId, nodes: Vec<NodeId>) {
+        let Ok(frame) = Frame::new(&TunnelKeyQuery { nodes }) else { return };
+        // Without a response, the next round queries another neighbor.
+        let Ok(response) = self.net.call(to, frame, REQUEST_TIMEOUT).await else { return };
+        if let Ok(keys) = statements(&response) {
+            self.ingest(to, keys, true).await;
         }
     }
 
     async fn write(&self) {
-        let (mut written, mut failed, mut pause) = (0, false, WRITE);
+        let (mut written, mut failed, mut interval) = (0, false, MIN_WRITE_INTERVAL);
         loop {
-            sleep(std::mem::replace(&mut pause, WRITE)).await;
-            let latest = *self.news.borrow();
+            sleep(std::mem::replace(&mut interval, MIN_WRITE_INTERVAL)).await;
+            let latest = *self.generation.borrow();
             if latest == written {
                 continue;
             }
-            let book = lock(&self.book).clone();
-            let stored = machine::blocking(move || book.store()).await;
+            let store = lock(&self.store).clone();
+            let stored = machine::blocking(move || store.save()).await;
             match stored.unwrap_or_else(|e| Err(io::Error::other(e))) {
                 Ok(bytes) => {
                     (written, failed) = (latest, false);
-                    pause = write_pause(bytes).max(WRITE);
+                    interval = write_cooldown(bytes).max(MIN_WRITE_INTERVAL);
                 }
                 Err(e) => {
                     if !std::mem::replace(&mut failed, true) {
                         tracing::warn!(
-                            "cannot write {FILE} to STATE_DIR: {e}; unless that is mended, this \
+                            "cannot write {KEYS_FILE} to STATE_DIR: {e}; unless that is mended, this \
                              node encrypts after a restart only once others have told it their keys"
                         );
                     }
@@ -314,39 +325,41 @@ impl Exchange {
     }
 }
 
-impl Service for Exchange {
+impl Service for KeyExchange {
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move { self.serve(from, &frame).await.map_err(Failure::from) })
     }
 }
 
-/// The statements of a message, unless there are too many.
+/// Decodes the statements of a message. Fails if there are too many.
 fn statements(frame: &Frame) -> Result<Vec<TunnelKey>, FrameError> {
     let TunnelKeys { keys } = frame.decode()?;
-    if keys.len() > TunnelKeys::MOST {
-        let why = format!("{} keys, more than {}", keys.len(), TunnelKeys::MOST);
+    if keys.len() > TunnelKeys::MAX_KEYS {
+        let why = format!("{} keys, more than {}", keys.len(), TunnelKeys::MAX_KEYS);
         return Err(FrameError::Payload { name: TunnelKeys::NAME, why });
     }
     Ok(keys)
 }
 
-/// Lives of nodes in which they have said nothing that is known here: when each is asked about
-/// again, and the pause after that. Pure.
+/// Backoff state for each node incarnation whose statement is missing: the time of the next
+/// request, and the delay after it.
 #[derive(Debug, Default)]
-struct Unheard(BTreeMap<(NodeId, u64), (Instant, Duration)>);
+struct FetchBackoffs(BTreeMap<(NodeId, u64), (Instant, Duration)>);
 
-impl Unheard {
-    /// Of all that are lacking, those to ask about now: each ever more rarely.
-    fn due(&mut self, lacking: &[(NodeId, u64)], now: Instant) -> Vec<NodeId> {
+impl FetchBackoffs {
+    /// Returns the nodes in `missing` that are due for a request, with exponential backoff for
+    /// each.
+    fn due(&mut self, missing: &[(NodeId, u64)], now: Instant) -> Vec<NodeId> {
         let before = std::mem::take(&mut self.0);
         let mut due = Vec::new();
-        for life in lacking {
-            let (mut next, mut pause) = before.get(life).copied().unwrap_or((now, SOON));
-            if next <= now && due.len() < TunnelKeys::MOST - CHECKED {
-                due.push(life.0);
-                (next, pause) = (now + pause, (2 * pause).min(RARELY));
+        for incarnation in missing {
+            let (mut next, mut delay) =
+                before.get(incarnation).copied().unwrap_or((now, STARTUP_FETCH_INTERVAL));
+            if next <= now && due.len() < TunnelKeys::MAX_KEYS - RECHECKS_PER_ROUND {
+                due.push(incarnation.0);
+                (next, delay) = (now + delay, (2 * delay).min(MAX_FETCH_BACKOFF));
             }
-            self.0.insert(*life, (next, pause));
+            self.0.insert(*incarnation, (next, delay));
         }
         due
     }

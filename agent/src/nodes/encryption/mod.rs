@@ -1,9 +1,9 @@
-//! What nodes tell each other of encryption: their keys ([`statement`], [`book`], [`exchange`]), and
-//! tunnels that are left unused for a while because packets are lost in them ([`fallback`],
-//! [`plaintext_fallback`]). The kernel's part is [`weft_dataplane::wireguard`].
+//! The encryption state that nodes exchange: their public keys ([`statement`], [`key_store`],
+//! [`exchange`]), and which tunnels are paused because they lose packets ([`fallback`],
+//! [`plaintext_fallback`]). The kernel side is in [`weft_dataplane::wireguard`].
 
-mod book;
 pub(crate) mod exchange;
 mod fallback;
+mod key_store;
 pub(crate) mod plaintext_fallback;
 mod statement;

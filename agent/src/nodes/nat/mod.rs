@@ -1,7 +1,8 @@
-//! Nodes behind NAT, with `ENCRYPTION`: whether this one is, and where the others are.
+//! NAT traversal, with `ENCRYPTION`: detects whether this node is behind NAT, and locates peers
+//! that are.
 //!
-//! Such a node adds a virtual address to its record, which takes the place of its own in routes and
-//! tunnels. `docs/design/nat.md` has the reasons.
+//! A node behind NAT adds a virtual address to its record, which replaces its real one in routes
+//! and tunnels. `docs/design/nat.md` explains the design.
 
 mod search;
 
@@ -22,53 +23,54 @@ use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::names::virtual_address;
 use weft_proto::settings::EncryptionMode;
-use weft_proto::wire::v1::{EndpointAsk, Endpoints, Failure};
+use weft_proto::wire::v1::{EndpointQuery, Endpoints, Failure};
 
 use crate::daemon::App;
-use search::Search;
+use search::EndpointSearch;
 
-/// In STATE_DIR while this node is behind NAT: after a restart its tunnels must stay as they are.
-const FILE: &str = "behind-nat";
-const TICK: Duration = Duration::from_secs(1);
-/// Neighbours that are asked where others are, and how long each may take.
-const WITNESSES: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Exists in `STATE_DIR` while this node is behind NAT, so that its tunnels survive a restart.
+const NAT_MARKER_FILE: &str = "behind-nat";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of neighbors (witnesses) that are queried for the endpoints of peers.
+const MAX_WITNESSES: usize = 3;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where the encrypted packets of peers behind NAT are to go.
-pub(crate) type Guesses = BTreeMap<NodeId, Endpoint>;
+/// The WireGuard endpoints to try for peers behind NAT.
+pub(crate) type EndpointGuesses = BTreeMap<NodeId, Endpoint>;
 
-/// The addresses for this node's first record.
-pub(crate) fn announced(config: &Config, me: NodeId, underlay: &[IpAddr]) -> Vec<IpAddr> {
-    let is_behind = can_be_behind(config, underlay) && config.state_dir.join(FILE).exists();
+/// Returns the addresses for this node's first gossip record.
+pub(crate) fn initial_addresses(config: &Config, me: NodeId, underlay: &[IpAddr]) -> Vec<IpAddr> {
+    let is_behind =
+        supports_nat_traversal(config, underlay) && config.state_dir.join(NAT_MARKER_FILE).exists();
     underlay.iter().copied().chain(is_behind.then(|| virtual_address(&me.0))).collect()
 }
 
-fn can_be_behind(config: &Config, underlay: &[IpAddr]) -> bool {
+fn supports_nat_traversal(config: &Config, underlay: &[IpAddr]) -> bool {
     config.encryption != EncryptionMode::Off && underlay.first().is_some_and(IpAddr::is_ipv4)
 }
 
 impl App {
-    /// What stands for this node in the tunnels, if it is behind NAT.
+    /// Returns the address that represents this node in the tunnels, if it is behind NAT.
     pub(crate) fn virtual_address(&self) -> Option<IpAddr> {
         self.mesh.view().is_behind_nat(self.me).then(|| virtual_address(&self.me.0))
     }
 }
 
-/// For ever.
+/// Runs NAT detection and endpoint discovery. Never returns.
 pub(crate) async fn run(app: Arc<App>) {
-    if !can_be_behind(&app.config, &app.overlay.underlay) {
-        remember(&app.config.state_dir, false).await;
+    if !supports_nat_traversal(&app.config, &app.overlay.underlay) {
+        set_nat_marker(&app.config.state_dir, false).await;
     }
     if app.config.encryption == EncryptionMode::Off {
         return std::future::pending().await;
     }
-    let service: Arc<dyn Service> = Arc::new(Witness(Arc::downgrade(&app)));
-    app.mesh.register(&[EndpointAsk::KIND], &service);
+    let service: Arc<dyn Service> = Arc::new(WitnessService(Arc::downgrade(&app)));
+    app.mesh.register(&[EndpointQuery::KIND], &service);
     tokio::join!(detect(&app), locate(&app));
 }
 
-async fn remember(state_dir: &Path, is_behind: bool) {
-    let path = state_dir.join(FILE);
+async fn set_nat_marker(state_dir: &Path, is_behind: bool) {
+    let path = state_dir.join(NAT_MARKER_FILE);
     if path.exists() == is_behind {
         return;
     }
@@ -76,19 +78,21 @@ async fn remember(state_dir: &Path, is_behind: bool) {
         move || if is_behind { files::replace(&path, b"", 0o600) } else { files::remove(&path) };
     if let Ok(Err(error)) = machine::blocking(change).await {
         tracing::warn!(
-            "cannot write STATE_DIR/{FILE}, so a restart will interrupt tunnels: {error}"
+            "cannot write STATE_DIR/{NAT_MARKER_FILE}, so a restart will interrupt tunnels: {error}"
         );
     }
 }
 
-/// Ends when this node is known to be behind NAT, or cannot be. A translated address alone does not
-/// tell: the node may be reached at its own all the same.
+/// Returns once this node is known to be behind NAT, or cannot be. A translated address alone is
+/// not proof: the node may still be reachable at its own address.
 async fn detect(app: &App) {
     let mut reached_by = BTreeSet::new();
-    while can_be_behind(&app.config, &app.overlay.underlay) && app.virtual_address().is_none() {
-        aligned_timer::wait(TICK).await;
+    while supports_nat_traversal(&app.config, &app.overlay.underlay)
+        && app.virtual_address().is_none()
+    {
+        aligned_timer::wait(POLL_INTERVAL).await;
         let own = [app.dataplane.addresses(), app.overlay.underlay.clone()].concat();
-        let mut links = app.mesh.links();
+        let mut links = app.mesh.direct_links();
         links.shuffle(&mut rand::rng());
         let translated =
             |link: &&Link| link.observed.is_ipv4() && !own.contains(&link.observed.ip());
@@ -96,7 +100,7 @@ async fn detect(app: &App) {
         else {
             continue;
         };
-        match app.mesh.is_reached_by(link.node).await {
+        match app.mesh.is_reachable_from(link.node).await {
             Some(true) => {
                 if reached_by.is_empty() {
                     let seen_at = link.observed.ip();
@@ -105,7 +109,7 @@ async fn detect(app: &App) {
                 reached_by.insert(link.node);
             }
             Some(false) => {
-                remember(&app.config.state_dir, true).await;
+                set_nat_marker(&app.config.state_dir, true).await;
                 let address = virtual_address(&app.me.0);
                 app.mesh.update_record(Box::new(move |record| record.underlay.push(address)));
                 let (seen_at, by) = (link.observed.ip(), app.mesh.view().name_of(link.node));
@@ -117,72 +121,79 @@ async fn detect(app: &App) {
     }
 }
 
-/// Looks for the peers behind NAT whose tunnels do not work.
+/// Searches for the endpoints of peers behind NAT whose tunnels do not work.
 async fn locate(app: &App) {
-    let mut search = Search::default();
+    let mut search = EndpointSearch::default();
     loop {
-        aligned_timer::wait(TICK).await;
-        let Some(told) = app.encrypting.report().filter(|told| !told.roaming.is_empty()) else {
+        aligned_timer::wait(POLL_INTERVAL).await;
+        let Some(report) = app.encryption.report().filter(|report| !report.roaming.is_empty())
+        else {
             continue;
         };
-        let (view, links) = (app.mesh.view(), app.mesh.links());
+        let (view, links) = (app.mesh.view(), app.mesh.direct_links());
         let (lost, detours) = (app.lost_peers(&view), lock(&app.overlay.routes).detours.clone());
         let fails = |node: NodeId| {
-            let works = told.live.contains(&node) && detours.via(node).is_none();
+            let works = report.live.contains(&node) && detours.via(node).is_none();
             view.is_alive(node) && (!works || lost.contains_key(&node))
         };
-        let nodes = search.note(Instant::now(), &told.roaming, fails);
+        let nodes = search.update(Instant::now(), &report.roaming, fails);
         if !nodes.is_empty() {
             let mut witnesses: Vec<_> =
-                links.iter().filter(|it| told.live.contains(&it.node)).collect();
+                links.iter().filter(|it| report.live.contains(&it.node)).collect();
             witnesses.shuffle(&mut rand::rng());
-            // Those of this site see what this node sees.
+            // Witnesses at this site see the same endpoints as this node, so they come last.
             let (inside, outside): (Vec<&Link>, Vec<_>) = witnesses
                 .into_iter()
                 .partition(|link| app.overlay.underlay.contains(&link.observed.ip()));
-            let asked = outside.iter().chain(&inside).take(WITNESSES);
-            let answers = join_all(asked.map(|link| ask(app, link.node, &nodes))).await;
-            search.learn(
+            let queried = outside.iter().chain(&inside).take(MAX_WITNESSES);
+            let responses =
+                join_all(queried.map(|link| query_endpoints(app, link.node, &nodes))).await;
+            search.record_responses(
                 Instant::now(),
                 &nodes,
-                &answers.into_iter().flatten().flatten().collect::<Vec<_>>(),
+                &responses.into_iter().flatten().flatten().collect::<Vec<_>>(),
             );
         }
         let known = |node: NodeId| {
-            let (_, port) = app.encrypting.key_of(node)?;
+            let (_, port) = app.encryption.key_of(node)?;
             let record = &view.members.get(&node)?.record;
-            // Who has answered a call, or is seen at its own address, is reached there.
+            // A peer is reachable at an address that this node dialed, or that is its own.
             let reached = |it: &&Link| it.outbound || record.underlay.contains(&it.remote.ip());
             let link =
                 links.iter().filter(|it| it.node == node && it.remote.is_ipv4()).find(reached);
             let own = SocketAddr::new(record.real_addresses().next()?, port);
             Some((link.map(|link| SocketAddr::new(link.remote.ip(), port)), own))
         };
-        app.encrypting.guess(search.guesses(Instant::now(), known));
+        app.encryption.set_endpoint_guesses(search.guesses(Instant::now(), known));
     }
 }
 
-async fn ask(app: &App, witness: NodeId, nodes: &[NodeId]) -> Option<Vec<(NodeId, SocketAddr)>> {
-    let question = Frame::new(&EndpointAsk { nodes: nodes.to_vec() }).ok()?;
-    let answer = app.mesh.call(witness, question, PATIENCE).await.ok()?;
-    answer.decode::<Endpoints>().ok().map(|answer| answer.found)
+async fn query_endpoints(
+    app: &App,
+    witness: NodeId,
+    nodes: &[NodeId],
+) -> Option<Vec<(NodeId, SocketAddr)>> {
+    let request = Frame::new(&EndpointQuery { nodes: nodes.to_vec() }).ok()?;
+    let response = app.mesh.call(witness, request, QUERY_TIMEOUT).await.ok()?;
+    response.decode::<Endpoints>().ok().map(|response| response.found)
 }
 
-/// Tells others where this node sees those behind NAT. Weak: the mesh, which keeps this, is a part of
-/// the agent.
-struct Witness(Weak<App>);
+/// Reports to peers the endpoints at which this node sees nodes behind NAT. The reference is weak
+/// because the agent owns the mesh, which owns this service.
+struct WitnessService(Weak<App>);
 
-impl Service for Witness {
+impl Service for WitnessService {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
-            let asked: EndpointAsk = frame.decode()?;
+            let request: EndpointQuery = frame.decode()?;
             let Some(app) = self.0.upgrade() else { return Ok(None) };
-            let told = app.encrypting.report().unwrap_or_default();
+            let report = app.encryption.report().unwrap_or_default();
             let detours = lock(&app.overlay.routes).detours.clone();
-            // Of a tunnel that fails, the endpoint is itself a guess.
-            let works = |node: &&NodeId| told.live.contains(node) && detours.via(**node).is_none();
-            let nodes = asked.nodes.iter().take(EndpointAsk::MOST).filter(works);
-            let found = nodes.filter_map(|node| Some((*node, told.roaming.get(node)?.endpoint?)));
+            // The endpoint of a failing tunnel is itself only a guess.
+            let works =
+                |node: &&NodeId| report.live.contains(node) && detours.via(**node).is_none();
+            let nodes = request.nodes.iter().take(EndpointQuery::MAX_NODES).filter(works);
+            let found = nodes.filter_map(|node| Some((*node, report.roaming.get(node)?.endpoint?)));
             Ok(Some(Frame::new(&Endpoints { found: found.collect() })?))
         })
     }

@@ -1,7 +1,8 @@
-//! Where to look for a peer behind NAT. Pure.
+//! Chooses the endpoints to try for a peer behind NAT (UDP hole punching). This module does no I/O.
 //!
-//! WireGuard calls a silent peer every five seconds, and so does the peer. Once both call the address
-//! that the other's router has chosen, each has opened its own router for the other.
+//! WireGuard sends a handshake to a silent peer every five seconds, and the peer does the same.
+//! Once both send to the address that the other's router has mapped, each has opened its own router
+//! for the other.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,112 +11,127 @@ use std::time::{Duration, Instant};
 use weft_dataplane::wireguard::{Endpoint, Tunnel};
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::EndpointAsk;
+use weft_proto::wire::v1::EndpointQuery;
 
-use super::Guesses;
+use super::EndpointGuesses;
 
-/// A tunnel from which something has come within this time is left alone.
-const SILENCE: Duration = Duration::from_secs(4);
-/// Each address is tried for so long: two calls from each side.
-const TURN: Duration = Duration::from_secs(12);
-/// Others are asked about a peer this often; after [`TURN`] only once in that time.
-const ASK: Duration = Duration::from_secs(1);
-/// Addresses that are kept of what others tell.
-const TOLD: usize = 2;
+/// A tunnel that has received data within this time is left alone.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long each endpoint is tried: enough for two handshakes from each side.
+const ATTEMPT_DURATION: Duration = Duration::from_secs(12);
+/// Interval between queries to witnesses about a peer. After the first [`ATTEMPT_DURATION`], that
+/// duration becomes the interval.
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of endpoints from witnesses that are kept for a peer.
+const MAX_REPORTED_ENDPOINTS: usize = 2;
 
 #[derive(Debug)]
-struct Peer {
+struct PeerSearch {
     received: u64,
-    /// When that has last grown.
-    heard: Option<Instant>,
-    sought_since: Option<Instant>,
-    next_question: Instant,
-    /// Where others see it, and since when.
-    told: Vec<SocketAddr>,
-    told_since: Instant,
+    /// When `received` last increased.
+    last_received: Option<Instant>,
+    searching_since: Option<Instant>,
+    next_query: Instant,
+    /// The endpoints at which witnesses see the peer.
+    reported: Vec<SocketAddr>,
+    reported_at: Instant,
 }
 
-/// See the module.
+/// The state of the endpoint search for each peer behind NAT.
 #[derive(Debug, Default)]
-pub(super) struct Search(BTreeMap<NodeId, Peer>);
+pub(super) struct EndpointSearch(BTreeMap<NodeId, PeerSearch>);
 
-impl Search {
-    /// Takes the state of the tunnels; returns the peers to ask others about.
-    pub(super) fn note(
+impl EndpointSearch {
+    /// Updates the search from the tunnel state. Returns the peers to query witnesses about.
+    pub(super) fn update(
         &mut self,
         now: Instant,
         tunnels: &BTreeMap<NodeId, Tunnel>,
         fails: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
         self.0.retain(|node, _| tunnels.contains_key(node));
-        let mut questions = Vec::new();
+        let mut to_query = Vec::new();
         for (node, tunnel) in tunnels {
             let received = tunnel.received;
-            let peer = self.0.entry(*node).or_insert_with(|| Peer {
+            let peer = self.0.entry(*node).or_insert_with(|| PeerSearch {
                 received,
-                // An earlier life may have left a tunnel that works.
-                heard: (received > 0).then_some(now),
-                sought_since: None,
-                next_question: now,
-                told: Vec::new(),
-                told_since: now,
+                // A previous agent run may have left a working tunnel.
+                last_received: (received > 0).then_some(now),
+                searching_since: None,
+                next_query: now,
+                reported: Vec::new(),
+                reported_at: now,
             });
             if std::mem::replace(&mut peer.received, received) < received {
-                peer.heard = Some(now);
+                peer.last_received = Some(now);
             }
-            if !fails(*node) || peer.heard.is_some_and(|at| now < at + SILENCE) {
-                (peer.sought_since, peer.next_question) = (None, now);
-                peer.told.clear();
+            if !fails(*node) || peer.last_received.is_some_and(|at| now < at + SILENCE_TIMEOUT) {
+                (peer.searching_since, peer.next_query) = (None, now);
+                peer.reported.clear();
                 continue;
             }
-            let since = *peer.sought_since.get_or_insert(now);
-            if now >= peer.next_question && questions.len() < EndpointAsk::MOST {
-                peer.next_question = now + if now < since + TURN { ASK / 2 } else { TURN };
-                questions.push(*node);
+            let since = *peer.searching_since.get_or_insert(now);
+            if now >= peer.next_query && to_query.len() < EndpointQuery::MAX_NODES {
+                peer.next_query = now
+                    + if now < since + ATTEMPT_DURATION {
+                        QUERY_INTERVAL / 2
+                    } else {
+                        ATTEMPT_DURATION
+                    };
+                to_query.push(*node);
             }
         }
-        questions
+        to_query
     }
 
-    /// What others have answered about these peers, the best witness first.
-    pub(super) fn learn(&mut self, now: Instant, asked: &[NodeId], found: &[(NodeId, SocketAddr)]) {
-        for node in asked {
+    /// Records the witnesses' responses about the `queried` peers. `found` lists the best witness
+    /// first.
+    pub(super) fn record_responses(
+        &mut self,
+        now: Instant,
+        queried: &[NodeId],
+        found: &[(NodeId, SocketAddr)],
+    ) {
+        for node in queried {
             let Some(peer) = self.0.get_mut(node) else { continue };
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             for (_, address) in found.iter().filter(|(of, at)| of == node && is_usable(*at)) {
-                if told.len() < TOLD && !told.contains(address) {
-                    told.push(*address);
+                if reported.len() < MAX_REPORTED_ENDPOINTS && !reported.contains(address) {
+                    reported.push(*address);
                 }
             }
-            // News is tried at once. Witnesses change, and their order must not keep the turns from
-            // going on.
-            if told.iter().any(|address| !peer.told.contains(address)) {
-                (peer.told, peer.told_since) = (told, now);
+            // Try a new endpoint at once. A mere change of order, as witnesses vary, must not
+            // restart the rotation.
+            if reported.iter().any(|address| !peer.reported.contains(address)) {
+                (peer.reported, peer.reported_at) = (reported, now);
             }
         }
     }
 
-    /// `known` gives a peer's address at which the mesh reaches it, if any, and its own.
+    /// Returns the endpoint to try now for each peer that is being searched for. `known` returns
+    /// the address at which the mesh reaches a peer, if any, and the peer's own address.
     pub(super) fn guesses(
         &self,
         now: Instant,
         known: impl Fn(NodeId) -> Option<(Option<SocketAddr>, SocketAddr)>,
-    ) -> Guesses {
-        let guess = |(node, peer): (&NodeId, &Peer)| {
-            let since = peer.sought_since?.max(peer.told_since);
+    ) -> EndpointGuesses {
+        let guess = |(node, peer): (&NodeId, &PeerSearch)| {
+            let since = peer.searching_since?.max(peer.reported_at);
             let (reached, own) = known(*node)?;
-            let mut addresses: Vec<_> = reached.iter().chain(&peer.told).copied().collect();
-            // Two sites may be joined by routes, and leave for the witnesses by NAT.
+            let mut addresses: Vec<_> = reached.iter().chain(&peer.reported).copied().collect();
+            // Two sites may be routed to each other, yet reach the witnesses through NAT.
             addresses.extend(addresses.is_empty().then_some(own));
-            let turn = now.saturating_duration_since(since).as_secs() / TURN.as_secs();
-            let address = if turn == 3 { own } else { addresses[turn as usize % addresses.len()] };
+            let attempt =
+                now.saturating_duration_since(since).as_secs() / ATTEMPT_DURATION.as_secs();
+            let address =
+                if attempt == 3 { own } else { addresses[attempt as usize % addresses.len()] };
             Some((*node, Endpoint::Guess { address, received: peer.received }))
         };
         self.0.iter().filter_map(guess).collect_tree()
     }
 }
 
-/// A witness may lie.
+/// Validates an endpoint, because a witness may be malicious.
 fn is_usable(address: SocketAddr) -> bool {
     let ip = address.ip();
     ip.is_ipv4()
@@ -133,46 +149,53 @@ mod tests {
         text.parse().unwrap()
     }
 
-    struct Run(Search, Instant);
+    struct Run(EndpointSearch, Instant);
 
     impl Run {
-        /// Whether others are asked, and the address that is tried.
-        fn second(
+        /// Runs one tick. Returns whether witnesses are queried, and the endpoint that is tried.
+        fn tick(
             &mut self,
             second: u64,
             received: u64,
-            told: &[&str],
+            reported: &[&str],
         ) -> (bool, Option<SocketAddr>) {
             let now = self.1 + Duration::from_secs(second);
             let tunnels = [(PEER, Tunnel { endpoint: None, received })].into();
-            let asked = self.0.note(now, &tunnels, |_| true);
-            self.0.learn(now, &asked, &told.iter().map(|it| (PEER, at(it))).collect::<Vec<_>>());
+            let queried = self.0.update(now, &tunnels, |_| true);
+            self.0.record_responses(
+                now,
+                &queried,
+                &reported.iter().map(|it| (PEER, at(it))).collect::<Vec<_>>(),
+            );
             let guess = self.0.guesses(now, |_| Some((None, at("192.168.1.2:6786")))).remove(&PEER);
             let Some(Endpoint::Guess { address, .. }) = guess else {
-                return (!asked.is_empty(), None);
+                return (!queried.is_empty(), None);
             };
-            (!asked.is_empty(), Some(address))
+            (!queried.is_empty(), Some(address))
         }
     }
 
     #[test]
-    fn a_peer_is_sought_where_others_see_it_until_it_is_heard() {
-        let mut run = Run(Search::default(), Instant::now());
+    fn reported_endpoints_are_tried_until_data_arrives() {
+        let mut run = Run(EndpointSearch::default(), Instant::now());
         let (first, moved) = ("203.0.113.1:40000", "203.0.113.9:6786");
-        assert_eq!(run.second(0, 0, &["127.0.0.1:1"]), (true, Some(at("192.168.1.2:6786"))));
-        assert_eq!(run.second(1, 0, &[first]), (true, Some(at(first))));
-        assert_eq!(run.second(2, 148, &[first]), (false, None));
-        assert_eq!(run.second(5, 148, &[moved]), (false, None));
-        assert_eq!(run.second(6, 148, &[moved]), (true, Some(at(moved))));
+        assert_eq!(run.tick(0, 0, &["127.0.0.1:1"]), (true, Some(at("192.168.1.2:6786"))));
+        assert_eq!(run.tick(1, 0, &[first]), (true, Some(at(first))));
+        assert_eq!(run.tick(2, 148, &[first]), (false, None));
+        assert_eq!(run.tick(5, 148, &[moved]), (false, None));
+        assert_eq!(run.tick(6, 148, &[moved]), (true, Some(at(moved))));
     }
 
     #[test]
-    fn every_address_gets_its_turn_and_questions_become_rare() {
-        let mut run = Run(Search::default(), Instant::now());
-        let told = ["203.0.113.1:1", "203.0.113.1:2"];
-        let all: Vec<_> = (0..120).map(|second| run.second(second, 0, &told)).collect();
+    fn every_endpoint_is_tried_and_queries_back_off() {
+        let mut run = Run(EndpointSearch::default(), Instant::now());
+        let reported = ["203.0.113.1:1", "203.0.113.1:2"];
+        let all: Vec<_> = (0..120).map(|second| run.tick(second, 0, &reported)).collect();
         let tried = |address| all.iter().filter(|(_, it)| *it == Some(at(address))).count();
-        assert_eq!((tried(told[0]), tried(told[1]), tried("192.168.1.2:6786")), (60, 48, 12));
-        assert_eq!(all[60..].iter().filter(|(asked, _)| *asked).count(), 5);
+        assert_eq!(
+            (tried(reported[0]), tried(reported[1]), tried("192.168.1.2:6786")),
+            (60, 48, 12)
+        );
+        assert_eq!(all[60..].iter().filter(|(queried, _)| *queried).count(), 5);
     }
 }

@@ -1,4 +1,4 @@
-//! Whom to probe when, and what to think of the answers.
+//! Schedules overlay probes and derives a verdict for each peer from the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,253 +7,271 @@ use std::time::Duration;
 
 use weft_proto::id::NodeId;
 
-use super::search::Search;
+use super::search::MtuSearch;
 
-/// In a small cluster everybody is probed this often, in ticks.
-const ROUND: usize = 5;
-/// So many are probed in a tick, and not more: what a node sends at rest must not grow with
-/// the cluster. Who cannot be reached by anybody finds out itself, and soon.
-const MOST: usize = 2;
-/// Besides, so many that are in doubt: if something breaks the way to many peers at once, a verdict
+/// In a small cluster, every peer is probed once in this many ticks.
+const TICKS_PER_ROUND: usize = 5;
+/// Limits round-robin probing, so that an idle node's traffic does not grow with the cluster. A
+/// node that no peer can reach soon detects that itself.
+const MAX_PEERS_PER_TICK: usize = 2;
+/// Limit on additional, urgent peers per tick. If the paths to many peers break at once, verdicts
 /// on all of them must not take minutes.
-const URGENT: usize = 32;
-/// Every so many probes of a peer that is fine are followed by a large one, which costs as much as
-/// fifteen small ones: in a small cluster, and in others.
-const LARGE: [u32; 2] = [8, 16];
-/// No answer within this time counts as a loss.
-const TIMEOUT: Duration = Duration::from_millis(1500);
-/// So many losses in a row make a verdict: over five seconds with the pauses
-/// between, longer than the mesh needs to see that a peer itself is gone.
-const LOSSES: u32 = 4;
-/// A peer that never answered yet may still be starting.
-const GRACE: Duration = Duration::from_secs(10);
+const MAX_URGENT_PER_TICK: usize = 32;
+/// A healthy peer gets one large probe per this many small ones: in a small cluster, and in a
+/// larger one. A large probe costs as much as 15 small ones.
+const LARGE_PROBE_PERIODS: [u32; 2] = [8, 16];
+/// A probe without a reply within this time counts as lost.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Number of consecutive losses that mark a path as faulty. That takes over five seconds, longer
+/// than the mesh needs to detect that the peer itself is down.
+const LOSS_THRESHOLD: u32 = 4;
+/// Losses are ignored for this long for a peer that has never replied, because it may be starting.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Without any answer for this long, the peers that await their turn count as lost too.
 const TOTAL_LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where a peer's echo is, and what it must be able to receive.
+/// A peer to probe: its address and the packet size that it must be able to receive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its own overlay address.
+    /// The peer's overlay address.
     pub address: IpAddr,
-    /// Largest IP packet both sides send.
+    /// Size of the largest IP packet that both sides send.
     pub mtu: u32,
-    /// The life of its agent: a new one starts with a clean slate.
-    pub life: u64,
-    /// The mesh has no doubt about it. A suspect is not asked, and not judged anew.
-    pub sure: bool,
+    /// Incarnation of the peer's agent. A new one resets the probe state.
+    pub incarnation: u64,
+    /// False if the mesh suspects the peer. A suspect is not probed, and its verdict is frozen.
+    pub alive: bool,
 }
 
 /// One probe to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeRequest {
-    /// To whom.
+    /// The destination peer.
     pub node: NodeId,
-    /// Where.
+    /// The destination address.
     pub address: IpAddr,
-    /// What it will answer with.
+    /// The value that the reply echoes.
     pub nonce: u64,
-    /// Size of the IP packet if it shall be a large one.
+    /// Size of the IP packet, for a large probe.
     pub large: Option<u32>,
 }
 
-/// What dies on the way.
+/// Which packets a path drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Everything.
+    /// All packets.
     All,
     /// Packets of the overlay's full MTU.
     Large,
 }
 
-/// What is thought of the path to a peer.
+/// The assessed state of the path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Verdict {
-    /// Fine, not fine, not known yet.
+    /// Whether the path works, or `None` if that is not known yet.
     pub ok: Option<bool>,
-    /// What dies, and since when.
+    /// Which packets are dropped, and since when.
     pub fault: Option<(Fault, Duration)>,
     /// Last round-trip time.
     pub rtt: Option<Duration>,
-    /// Where large packets die: the largest size that gets through, once it is found.
-    pub fits: Option<u32>,
+    /// If large packets are dropped, the largest size that passes, once it has been measured.
+    pub path_mtu: Option<u32>,
 }
 
-/// What happened since the start.
+/// Probe counters since startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Probes sent, small and large.
     pub sent: u64,
-    /// Answers in time.
+    /// Replies that arrived in time.
     pub answered: u64,
-    /// Probes without an answer.
+    /// Probes without a reply.
     pub lost: u64,
-    /// Answers nobody waits for: late, forged, from elsewhere.
-    pub strange: u64,
+    /// Replies that match no pending probe: late, forged, or from the wrong address.
+    pub unexpected: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct LossStreak {
     losses: u32,
     since: Duration,
-    heard: bool,
+    has_replied: bool,
 }
 
 impl LossStreak {
-    fn lose(&mut self, asked: Duration) {
+    fn record_loss(&mut self, sent_at: Duration) {
         if self.losses == 0 {
-            self.since = asked;
+            self.since = sent_at;
         }
         self.losses = self.losses.saturating_add(1);
     }
 
-    fn lost(&self) -> bool {
-        self.losses >= LOSSES
+    fn is_faulty(&self) -> bool {
+        self.losses >= LOSS_THRESHOLD
     }
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
+struct PeerState {
     peer: Peer,
-    known: Duration,
+    added_at: Duration,
     small: LossStreak,
     large: LossStreak,
-    /// While large ones die.
-    search: Option<Search>,
+    /// The path MTU search, while large probes are being dropped.
+    search: Option<MtuSearch>,
     rtt: Option<Duration>,
     in_flight: u8,
-    /// Times it was probed.
+    /// Number of times that the peer was probed.
     turns: u32,
 }
 
-impl Entry {
-    /// Whether a large probe goes with the small one, among so many peers.
-    fn wants_large(&self, peers: usize) -> bool {
-        // While small ones die, large ones would tell nothing more.
-        let fine = self.large.heard && self.large.losses == 0;
-        let every = LARGE[usize::from(peers > ROUND * MOST)];
-        self.small.losses == 0 && (!fine || self.turns.is_multiple_of(every))
+impl PeerState {
+    /// Returns true if a large probe should accompany the small one. `peers` is the number of
+    /// peers.
+    fn needs_large_probe(&self, peers: usize) -> bool {
+        // While small probes are lost, large ones add no information.
+        let healthy = self.large.has_replied && self.large.losses == 0;
+        let every = LARGE_PROBE_PERIODS[usize::from(peers > TICKS_PER_ROUND * MAX_PEERS_PER_TICK)];
+        self.small.losses == 0 && (!healthy || self.turns.is_multiple_of(every))
     }
 
-    /// Sizes of the probes of a turn, among so many peers; `None` is a small one.
-    fn sizes(&mut self, peers: usize) -> Vec<(Size, Option<u32>)> {
+    /// Returns the sizes of the probes for the peer's turn, where `None` is a small one. `peers` is
+    /// the number of peers.
+    fn sizes(&mut self, peers: usize) -> Vec<(ProbeKind, Option<u32>)> {
         let mtu = self.peer.mtu;
-        let mut sizes = vec![(Size::Small, None)];
-        if self.wants_large(peers) {
-            sizes.push((Size::Full, Some(mtu)));
+        let mut sizes = vec![(ProbeKind::Small, None)];
+        if self.needs_large_probe(peers) {
+            sizes.push((ProbeKind::Full, Some(mtu)));
         }
         if matches!(self.verdict().fault, Some((Fault::Large, _))) {
-            let size = self.search.get_or_insert_with(|| Search::new(mtu)).ask();
-            sizes.extend([(Size::Tried, Some(size)); 2]);
+            let size = self.search.get_or_insert_with(|| MtuSearch::new(mtu)).next_size();
+            sizes.extend([(ProbeKind::Search, Some(size)); 2]);
         }
         sizes
     }
 
     fn verdict(&self) -> Verdict {
-        let fault = if self.small.lost() {
+        let fault = if self.small.is_faulty() {
             Some((Fault::All, self.small.since))
-        } else if self.small.losses == 0 && self.large.lost() {
+        } else if self.small.losses == 0 && self.large.is_faulty() {
             Some((Fault::Large, self.large.since))
         } else {
             None
         };
-        let known = self.small.heard && self.large.heard;
+        let known = self.small.has_replied && self.large.has_replied;
         let ok = if fault.is_some() { Some(false) } else { known.then_some(true) };
-        let fits = self.search.as_ref().and_then(Search::fits);
-        Verdict { ok, fault, rtt: self.rtt, fits }
+        let path_mtu = self.search.as_ref().and_then(MtuSearch::path_mtu);
+        Verdict { ok, fault, rtt: self.rtt, path_mtu }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Size {
+enum ProbeKind {
     Small,
     /// The overlay's MTU.
     Full,
-    /// See [`Search`].
-    Tried,
+    /// A candidate size of the [`MtuSearch`].
+    Search,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Flight {
+struct PendingProbe {
     node: NodeId,
     address: IpAddr,
-    at: Duration,
-    size: Size,
+    sent_at: Duration,
+    size: ProbeKind,
 }
 
-/// The scheduler and judge. Call [`Prober::tick`] about once a second.
+/// Schedules probes and evaluates their replies. Call [`Prober::tick`] about once per second.
 #[derive(Debug, Default)]
 pub struct Prober {
-    peers: BTreeMap<NodeId, Entry>,
-    flights: BTreeMap<u64, Flight>,
-    /// Peers to ask at once: a probe was lost, and no verdict is made yet; or their packets go
-    /// another way now, or seem to be lost.
+    peers: BTreeMap<NodeId, PeerState>,
+    pending: BTreeMap<u64, PendingProbe>,
+    /// Peers to probe immediately: a probe was lost and there is no verdict yet, or their path has
+    /// changed or seems to lose packets.
     urgent: BTreeSet<NodeId>,
     cursor: Option<NodeId>,
-    /// The same among peers with a verdict against them.
-    faulty: Option<NodeId>,
-    last_answer: Duration,
+    /// Round-robin cursor over the peers that have a fault.
+    faulty_cursor: Option<NodeId>,
+    last_reply: Duration,
     counters: Counters,
 }
 
 impl Prober {
-    /// Peers that live, with their addresses. Who is not named is forgotten.
+    /// Sets the live peers and their addresses. State for all other peers is dropped.
     pub fn set_peers(&mut self, now: Duration, peers: BTreeMap<NodeId, Peer>) {
         self.peers.retain(|node, _| peers.contains_key(node));
         for (node, peer) in peers {
             match self.peers.get_mut(&node) {
-                Some(old) if old.peer.address == peer.address && old.peer.life == peer.life => {
+                Some(old)
+                    if old.peer.address == peer.address
+                        && old.peer.incarnation == peer.incarnation =>
+                {
                     old.peer = peer;
                 }
                 _ => {
                     let (small, large) = (LossStreak::default(), LossStreak::default());
                     let (search, rtt, in_flight, turns) = (None, None, 0, 0);
-                    let entry =
-                        Entry { peer, known: now, small, large, search, rtt, in_flight, turns };
+                    let entry = PeerState {
+                        peer,
+                        added_at: now,
+                        small,
+                        large,
+                        search,
+                        rtt,
+                        in_flight,
+                        turns,
+                    };
                     self.peers.insert(node, entry);
-                    self.flights.retain(|_, flight| flight.node != node);
+                    self.pending.retain(|_, probe| probe.node != node);
                 }
             }
         }
-        // What is on its way to somebody in doubt says nothing of the path.
+        // Pending probes to a suspect peer say nothing about the path.
         let entries = &mut self.peers;
-        self.flights.retain(|_, f| entries.get(&f.node).is_some_and(|e| e.peer.sure));
-        for entry in entries.values_mut().filter(|e| !e.peer.sure) {
+        self.pending.retain(|_, f| entries.get(&f.node).is_some_and(|e| e.peer.alive));
+        for entry in entries.values_mut().filter(|e| !e.peer.alive) {
             entry.in_flight = 0;
-            if !entry.small.lost() {
+            if !entry.small.is_faulty() {
                 entry.small.losses = 0;
             }
-            if !entry.large.lost() {
+            if !entry.large.is_faulty() {
                 entry.large.losses = 0;
             }
         }
-        self.urgent.retain(|node| entries.get(node).is_some_and(|e| e.peer.sure));
+        self.urgent.retain(|node| entries.get(node).is_some_and(|e| e.peer.alive));
     }
 
-    /// Peers asked in turn within a tick: everybody within [`ROUND`] ticks, but never more
-    /// than [`MOST`].
+    /// Returns the number of peers to probe per tick: enough to cover all within
+    /// [`TICKS_PER_ROUND`] ticks, but at most [`MAX_PEERS_PER_TICK`].
     pub fn budget(peers: usize) -> usize {
-        peers.div_ceil(ROUND).clamp(1, MOST)
+        peers.div_ceil(TICKS_PER_ROUND).clamp(1, MAX_PEERS_PER_TICK)
     }
 
-    /// Gives up what took too long, and says what to send now.
+    /// Expires overdue probes, and returns the probes to send now.
     pub fn tick(&mut self, now: Duration, mut nonce: impl FnMut() -> u64) -> Vec<ProbeRequest> {
         self.expire(now);
         let budget = Self::budget(self.peers.len());
-        let mut chosen: Vec<NodeId> =
-            self.urgent.iter().filter(|n| self.idle(n)).take(URGENT).copied().collect();
+        let mut chosen: Vec<NodeId> = self
+            .urgent
+            .iter()
+            .filter(|n| self.is_ready(n))
+            .take(MAX_URGENT_PER_TICK)
+            .copied()
+            .collect();
         let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let turn = self.peers.range((after, Bound::Unbounded)).chain(self.peers.iter());
         let turn: Vec<NodeId> =
             turn.take(budget.min(self.peers.len())).map(|(node, _)| *node).collect();
         self.cursor = turn.last().copied();
-        // In their turn the faults of a large cluster would outlast their cause by minutes.
-        self.faulty = self.next_faulty();
-        for node in turn.into_iter().chain(self.faulty) {
-            if !chosen.contains(&node) && self.idle(&node) {
+        // In a large cluster, round-robin alone would take minutes to clear a fault that is fixed.
+        self.faulty_cursor = self.next_faulty();
+        for node in turn.into_iter().chain(self.faulty_cursor) {
+            if !chosen.contains(&node) && self.is_ready(&node) {
                 chosen.push(node);
             }
         }
-        let mut asks = Vec::new();
+        let mut requests = Vec::new();
         let peers = self.peers.len();
         for node in chosen {
             let Some(entry) = self.peers.get_mut(&node) else { continue };
@@ -262,105 +280,106 @@ impl Prober {
             entry.turns = entry.turns.wrapping_add(1);
             for (size, large) in sizes {
                 let nonce = nonce();
-                let flight = Flight { node, address, at: now, size };
-                self.flights.insert(nonce, flight);
+                let probe = PendingProbe { node, address, sent_at: now, size };
+                self.pending.insert(nonce, probe);
                 entry.in_flight += 1;
                 self.counters.sent += 1;
-                asks.push(ProbeRequest { node, address, nonce, large });
+                requests.push(ProbeRequest { node, address, nonce, large });
             }
         }
-        asks
+        requests
     }
 
-    /// Asks a peer at once: packets to it go another way now, or seem to be lost.
-    pub fn hurry(&mut self, node: NodeId) {
+    /// Schedules an immediate probe of a peer whose path has changed or seems to lose packets.
+    pub fn probe_soon(&mut self, node: NodeId) {
         self.urgent.insert(node);
     }
 
     fn next_faulty(&self) -> Option<NodeId> {
-        let after = self.faulty.map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.faulty_cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let mut all = self.peers.range((after, Bound::Unbounded)).chain(self.peers.iter());
         all.find(|(_, entry)| entry.verdict().fault.is_some()).map(|(node, _)| *node)
     }
 
-    fn idle(&self, node: &NodeId) -> bool {
-        self.peers.get(node).is_some_and(|e| e.peer.sure && e.in_flight == 0)
+    fn is_ready(&self, node: &NodeId) -> bool {
+        self.peers.get(node).is_some_and(|e| e.peer.alive && e.in_flight == 0)
     }
 
     fn expire(&mut self, now: Duration) {
-        let late = |f: &Flight| now.saturating_sub(f.at) >= TIMEOUT;
-        let gone: Vec<Flight> = self.flights.values().filter(|f| late(f)).copied().collect();
-        self.flights.retain(|_, f| !late(f));
-        for flight in gone {
+        let late = |f: &PendingProbe| now.saturating_sub(f.sent_at) >= PROBE_TIMEOUT;
+        let expired: Vec<PendingProbe> =
+            self.pending.values().filter(|f| late(f)).copied().collect();
+        self.pending.retain(|_, f| !late(f));
+        for probe in expired {
             self.counters.lost += 1;
-            let Some(entry) = self.peers.get_mut(&flight.node) else { continue };
+            let Some(entry) = self.peers.get_mut(&probe.node) else { continue };
             entry.in_flight = entry.in_flight.saturating_sub(1);
-            let starting = now.saturating_sub(entry.known) < GRACE;
-            let lane = match flight.size {
-                Size::Small => &mut entry.small,
-                Size::Full => &mut entry.large,
-                Size::Tried => {
+            let starting = now.saturating_sub(entry.added_at) < STARTUP_GRACE_PERIOD;
+            let streak = match probe.size {
+                ProbeKind::Small => &mut entry.small,
+                ProbeKind::Full => &mut entry.large,
+                ProbeKind::Search => {
                     if let Some(search) = &mut entry.search {
-                        search.lose(entry.peer.mtu);
+                        search.record_loss(entry.peer.mtu);
                     }
                     continue;
                 }
             };
-            if starting && !lane.heard {
+            if starting && !streak.has_replied {
                 continue;
             }
-            lane.lose(flight.at);
-            if lane.lost() {
-                self.urgent.remove(&flight.node);
+            streak.record_loss(probe.sent_at);
+            if streak.is_faulty() {
+                self.urgent.remove(&probe.node);
             } else {
-                self.urgent.insert(flight.node);
+                self.urgent.insert(probe.node);
             }
         }
     }
 
-    /// An answer came in. True if it was waited for.
-    pub fn answer(&mut self, now: Duration, from: IpAddr, nonce: u64) -> bool {
-        let expected = self.flights.get(&nonce).copied().filter(|f| f.address == from);
-        let Some(flight) = expected else {
-            self.counters.strange += 1;
+    /// Records a reply. Returns true if it matches a pending probe.
+    pub fn record_reply(&mut self, now: Duration, from: IpAddr, nonce: u64) -> bool {
+        let expected = self.pending.get(&nonce).copied().filter(|f| f.address == from);
+        let Some(probe) = expected else {
+            self.counters.unexpected += 1;
             return false;
         };
-        self.flights.remove(&nonce);
+        self.pending.remove(&nonce);
         self.counters.answered += 1;
-        self.last_answer = now;
-        let Some(entry) = self.peers.get_mut(&flight.node) else { return true };
+        self.last_reply = now;
+        let Some(entry) = self.peers.get_mut(&probe.node) else { return true };
         entry.in_flight = entry.in_flight.saturating_sub(1);
-        match flight.size {
-            Size::Full => {
-                entry.large = LossStreak { heard: true, ..LossStreak::default() };
+        match probe.size {
+            ProbeKind::Full => {
+                entry.large = LossStreak { has_replied: true, ..LossStreak::default() };
                 entry.search = None;
             }
-            Size::Tried => {
+            ProbeKind::Search => {
                 if let Some(search) = &mut entry.search {
-                    search.answer();
+                    search.record_reply();
                 }
             }
-            Size::Small => {
+            ProbeKind::Small => {
                 if entry.small.losses > 0 {
-                    // Large ones may have died of the same cause: judged afresh.
+                    // Large probes may have been lost for the same reason, so reset their count.
                     entry.large.losses = 0;
                 }
-                entry.small = LossStreak { heard: true, ..LossStreak::default() };
-                entry.rtt = Some(now.saturating_sub(flight.at));
+                entry.small = LossStreak { has_replied: true, ..LossStreak::default() };
+                entry.rtt = Some(now.saturating_sub(probe.sent_at));
             }
         }
         if entry.small.losses == 0 && entry.large.losses == 0 {
-            self.urgent.remove(&flight.node);
+            self.urgent.remove(&probe.node);
         }
         true
     }
 
-    /// What is thought of a peer; `None` for one that is not probed.
+    /// Returns the verdict on a peer, or `None` if the peer is not probed.
     pub fn verdict(&self, node: NodeId) -> Option<Verdict> {
-        self.peers.get(&node).map(Entry::verdict)
+        self.peers.get(&node).map(PeerState::verdict)
     }
 
-    /// Of all peers.
+    /// Returns the verdicts on all peers.
     pub fn verdicts(&self) -> impl Iterator<Item = (NodeId, Verdict)> + '_ {
         self.peers.iter().map(|(node, entry)| (*node, entry.verdict()))
     }
@@ -369,18 +388,18 @@ impl Prober {
     /// cluster it does not wait for a verdict on every peer, which takes minutes.
     pub fn loses_all_peers(&self, now: Duration, is_alive: impl Fn(NodeId) -> bool) -> bool {
         let alive = || self.peers.iter().filter(|(node, _)| is_alive(**node)).map(|(_, it)| it);
-        let lost = alive().filter(|entry| entry.small.lost()).count();
-        let is_silent = now >= self.last_answer + TOTAL_LOSS_TIMEOUT;
-        lost > 0 && lost == alive().count() || lost >= URGENT && is_silent
+        let lost = alive().filter(|entry| entry.small.is_faulty()).count();
+        let is_silent = now >= self.last_reply + TOTAL_LOSS_TIMEOUT;
+        lost > 0 && lost == alive().count() || lost >= MAX_URGENT_PER_TICK && is_silent
     }
 
-    /// Peers whose last probe, small or large, was lost.
-    pub fn losing(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let loses = |entry: &Entry| entry.small.losses > 0 || entry.large.losses > 0;
+    /// Returns the peers whose last probe, small or large, was lost.
+    pub fn peers_with_loss(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let loses = |entry: &PeerState| entry.small.losses > 0 || entry.large.losses > 0;
         self.peers.iter().filter(move |(_, entry)| loses(entry)).map(|(node, _)| *node)
     }
 
-    /// What happened since the start.
+    /// Returns the counters since startup.
     pub fn counters(&self) -> Counters {
         self.counters
     }

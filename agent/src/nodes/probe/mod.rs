@@ -1,15 +1,12 @@
-//! Does the overlay carry packets? Small and full-size probes to every peer,
-//! through the tunnel itself: a mesh can look fine while packets die.
+//! Checks that the overlay carries packets, by sending small and full-size probes to every peer
+//! through the tunnel. The mesh can look healthy while tunnel packets are dropped.
 //!
-//! ```text
-//! members ─► Prober (whom to ask, what to think) ─► asks ─► socket ─► tunnel
-//!                 ▲ answers                                    │
-//!                 └──────── Echo (whom to answer) ◄────────────┘
-//! ```
-//! [`Prober`] and [`Echo`] are pure; time is what the caller says it is.
+//! [`Prober`] decides which members to probe and evaluates the replies. [`ProbeSocket`] sends the
+//! probes through the tunnel, and the peer's [`ReplyLimiter`] decides whether to reply. The prober
+//! and the limiter do no I/O; the caller supplies the time.
 
 mod core;
-mod echo;
+mod reply_limiter;
 mod search;
 mod socket;
 #[cfg(test)]
@@ -17,7 +14,7 @@ mod tests;
 mod wire;
 
 pub use self::core::{Counters, Fault, Peer, ProbeRequest, Prober, Verdict};
-pub use echo::Echo;
+pub use reply_limiter::ReplyLimiter;
 pub use socket::ProbeSocket;
-pub(crate) use socket::{Fragments, prepare};
-pub use wire::{Packet, SMALLEST, udp_payload};
+pub(crate) use socket::{Fragmentation, configure_socket};
+pub use wire::{MIN_PROBE_LEN, Packet, udp_payload};

@@ -1,58 +1,59 @@
-//! How large packets may be that get through to a peer, where those of the overlay's full MTU do not.
+//! Measures the path MTU to a peer that full-size overlay packets do not reach.
 
-/// What every network carries (RFC 791). If not even that gets through, size is not what matters.
-const LEAST: u32 = 576;
+/// The size that every network carries (RFC 791). If even that is lost, size is not the problem.
+const MIN_PATH_MTU: u32 = 576;
 
-/// Halves what is unknown with each turn of the peer. In a turn two packets of the same size are
-/// sent: one may always be lost.
+/// A binary search with one step for each turn of the peer. Each step sends two probes of the same
+/// size, because one may be lost by chance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Search {
-    /// The largest that got through; 0: none yet.
-    passes: u32,
-    /// The smallest that did not.
-    dies: u32,
-    /// Size of those on their way.
-    asked: u32,
-    /// One of them has come back.
-    heard: bool,
+pub(crate) struct MtuSearch {
+    /// The largest size that passed, or 0 if none has yet.
+    largest_passed: u32,
+    /// The smallest size that was dropped.
+    smallest_dropped: u32,
+    /// Size of the probes in flight.
+    probe_size: u32,
+    /// Whether one of those probes got a reply.
+    replied: bool,
 }
 
-impl Search {
-    /// Packets of `mtu` bytes do not get through.
+impl MtuSearch {
+    /// Starts a search, given that packets of `mtu` bytes are dropped.
     pub(crate) fn new(mtu: u32) -> Self {
-        Self { passes: 0, dies: mtu, asked: 0, heard: false }
+        Self { largest_passed: 0, smallest_dropped: mtu, probe_size: 0, replied: false }
     }
 
-    /// A turn begins: the size to try.
-    pub(crate) fn ask(&mut self) -> u32 {
-        self.asked = match (self.passes, self.fits()) {
-            (0, _) => LEAST,
-            // It may be less by now.
+    /// Starts the next step, and returns the size to probe.
+    pub(crate) fn next_size(&mut self) -> u32 {
+        self.probe_size = match (self.largest_passed, self.path_mtu()) {
+            (0, _) => MIN_PATH_MTU,
+            // Recheck the result, because the path MTU may have decreased.
             (_, Some(size)) => size,
-            (passes, None) => passes.midpoint(self.dies),
+            (passed, None) => passed.midpoint(self.smallest_dropped),
         };
-        self.heard = false;
-        self.asked
+        self.replied = false;
+        self.probe_size
     }
 
-    pub(crate) fn answer(&mut self) {
-        self.heard = true;
-        self.passes = self.passes.max(self.asked);
+    pub(crate) fn record_reply(&mut self) {
+        self.replied = true;
+        self.largest_passed = self.largest_passed.max(self.probe_size);
     }
 
-    pub(crate) fn lose(&mut self, mtu: u32) {
-        if self.heard {
+    pub(crate) fn record_loss(&mut self, mtu: u32) {
+        if self.replied {
             return;
         }
-        if self.asked <= self.passes {
+        if self.probe_size <= self.largest_passed {
             *self = Self::new(mtu);
         } else {
-            self.dies = self.asked;
+            self.smallest_dropped = self.probe_size;
         }
     }
 
-    /// The largest size that gets through, once it is found.
-    pub(crate) fn fits(&self) -> Option<u32> {
-        (self.passes > 0 && self.dies - self.passes <= 1).then_some(self.passes)
+    /// Returns the largest size that passes, once the search has converged.
+    pub(crate) fn path_mtu(&self) -> Option<u32> {
+        (self.largest_passed > 0 && self.smallest_dropped - self.largest_passed <= 1)
+            .then_some(self.largest_passed)
     }
 }

@@ -1,4 +1,4 @@
-//! The socket of probes: on one own overlay address, never fragmenting.
+//! The probe socket. It is bound to one of this node's overlay addresses and never fragments.
 #![allow(unsafe_code, reason = "IP_MTU_DISCOVER and AsyncFd have no safe way")]
 
 use std::io;
@@ -11,18 +11,18 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use weft_proto::names::{PROBE_PORT, PROBE_PRIORITY};
 
-/// Whether packets may be cut into fragments on their way.
+/// Whether packets may be fragmented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fragments {
-    /// "Don't fragment" on every packet, and no smaller size learned from ICMP either: what a probe
-    /// is to find out must not be remembered away.
+pub(crate) enum Fragmentation {
+    /// Sets DF on every packet and ignores the cached path MTU, which would hide what the probes
+    /// measure.
     Never,
-    /// As the kernel's own packets of the tunnel.
+    /// Behaves like the kernel's own tunnel packets.
     Allowed,
 }
 
-/// Makes a socket fit for probes.
-pub(crate) fn prepare(socket: &UdpSocket, fragments: Fragments) -> io::Result<()> {
+/// Configures a socket for probes: non-blocking mode, priority and fragmentation.
+pub(crate) fn configure_socket(socket: &UdpSocket, fragments: Fragmentation) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     setsockopt(socket, sockopt::Priority, &PROBE_PRIORITY.cast_signed())?;
     let (level, option, never, allowed) = match socket.local_addr()? {
@@ -39,9 +39,9 @@ pub(crate) fn prepare(socket: &UdpSocket, fragments: Fragments) -> io::Result<()
             libc::IPV6_PMTUDISC_WANT,
         ),
     };
-    let discovery: libc::c_int = if fragments == Fragments::Never { never } else { allowed };
-    // SAFETY: the descriptor is open while `socket` lives; the kernel reads
-    // `size_of::<c_int>()` bytes at the pointer, which is what is there.
+    let discovery: libc::c_int = if fragments == Fragmentation::Never { never } else { allowed };
+    // SAFETY: the descriptor is open while `socket` lives. The kernel reads `size_of::<c_int>()`
+    // bytes at the pointer, which points to a `c_int`.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -54,37 +54,36 @@ pub(crate) fn prepare(socket: &UdpSocket, fragments: Fragments) -> io::Result<()
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A socket for asks and answers.
+/// A socket for probe requests and replies.
 #[derive(Debug)]
 pub struct ProbeSocket {
     address: IpAddr,
-    /// Watched for packets only: sending does not wait, so that room to send
-    /// again is not worth waking up for.
+    /// Registered only for reads: sends never wait, so write readiness is not worth a wakeup.
     socket: AsyncFd<UdpSocket>,
 }
 
 impl ProbeSocket {
-    /// Binds to an address of this node; fails until the bridge carries it.
+    /// Binds to an overlay address of this node. Fails until the bridge has that address.
     pub fn bind(address: IpAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind((address, PROBE_PORT))?;
-        prepare(&socket, Fragments::Never)?;
+        configure_socket(&socket, Fragmentation::Never)?;
         // SAFETY: the socket owns its descriptor, and neither changes nor closes
         // it before it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE)? };
         Ok(Self { address, socket })
     }
 
-    /// The address it is bound to.
+    /// Returns the bound address.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Sends now or not at all.
+    /// Sends without blocking.
     pub fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         self.socket.get_ref().send_to(bytes, to).map(drop)
     }
 
-    /// A packet that is already there.
+    /// Receives a queued packet without blocking.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         self.socket.get_ref().recv_from(buffer)
     }

@@ -1,4 +1,4 @@
-//! The core under a made-up network and clock.
+//! Tests the prober with a simulated network and clock.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,15 +22,15 @@ fn address(n: u16) -> IpAddr {
 }
 
 fn peer(n: u16) -> Peer {
-    Peer { address: address(n), mtu: 1450, life: 1, sure: true }
+    Peer { address: address(n), mtu: 1450, incarnation: 1, alive: true }
 }
 
-/// A network that loses what it is told to lose.
+/// A simulated network that drops the probes that a test selects.
 struct World {
     prober: Prober,
     now: Duration,
     nonce: u64,
-    asked: BTreeMap<NodeId, Vec<Duration>>,
+    probe_times: BTreeMap<NodeId, Vec<Duration>>,
 }
 
 impl World {
@@ -39,7 +39,7 @@ impl World {
             prober: Prober::default(),
             now: Duration::ZERO,
             nonce: 0,
-            asked: BTreeMap::new(),
+            probe_times: BTreeMap::new(),
         };
         world.set((1..=peers).map(|n| (node(n), peer(n))).collect());
         world
@@ -49,29 +49,29 @@ impl World {
         self.prober.set_peers(self.now, peers);
     }
 
-    /// One second; `passes` says what comes back.
-    fn second(&mut self, passes: impl Fn(&ProbeRequest) -> bool) -> Vec<ProbeRequest> {
+    /// Runs one second. `passes` selects the probes that get a reply.
+    fn tick(&mut self, passes: impl Fn(&ProbeRequest) -> bool) -> Vec<ProbeRequest> {
         self.now += Duration::from_secs(1);
         let nonce = &mut self.nonce;
-        let asks = self.prober.tick(self.now, || {
+        let probes = self.prober.tick(self.now, || {
             *nonce += 1;
             *nonce
         });
-        for ask in &asks {
-            if ask.large.is_none() {
-                self.asked.entry(ask.node).or_default().push(self.now);
+        for probe in &probes {
+            if probe.large.is_none() {
+                self.probe_times.entry(probe.node).or_default().push(self.now);
             }
-            if passes(ask) {
+            if passes(probe) {
                 let at = self.now + Duration::from_millis(3);
-                assert!(self.prober.answer(at, ask.address, ask.nonce));
+                assert!(self.prober.record_reply(at, probe.address, probe.nonce));
             }
         }
-        asks
+        probes
     }
 
-    fn seconds(&mut self, count: usize, passes: impl Fn(&ProbeRequest) -> bool) {
+    fn run(&mut self, count: usize, passes: impl Fn(&ProbeRequest) -> bool) {
         for _ in 0..count {
-            self.second(&passes);
+            self.tick(&passes);
         }
     }
 
@@ -81,215 +81,215 @@ impl World {
 }
 
 #[test]
-fn all_is_well() {
+fn healthy_paths_get_an_ok_verdict() {
     let mut world = World::new(3);
-    world.seconds(5, |_| true);
+    world.run(5, |_| true);
     for n in 1..=3 {
         let verdict = world.prober.verdict(node(n)).unwrap();
         assert_eq!((verdict.ok, verdict.fault), (Some(true), None));
         assert_eq!(verdict.rtt, Some(Duration::from_millis(3)));
     }
     let counters = world.prober.counters();
-    assert_eq!((counters.sent, counters.lost, counters.strange), (counters.answered, 0, 0));
+    assert_eq!((counters.sent, counters.lost, counters.unexpected), (counters.answered, 0, 0));
 }
 
 #[test]
-fn a_dead_path_is_named_and_heals() {
+fn a_dead_path_is_detected_and_recovers() {
     let mut world = World::new(2);
-    world.seconds(5, |_| true);
+    world.run(5, |_| true);
     let broken = world.now;
-    world.seconds(15, |ask| ask.node != node(1));
+    world.run(15, |probe| probe.node != node(1));
     assert_eq!((world.fault(1), world.fault(2)), (Some(Fault::All), None));
     let (_, since) = world.prober.verdict(node(1)).unwrap().fault.unwrap();
     assert!(since > broken && since <= broken + Duration::from_secs(5), "{since:?}");
-    world.seconds(5, |_| true);
+    world.run(5, |_| true);
     assert_eq!(world.fault(1), None);
     assert_eq!(world.prober.verdict(node(1)).unwrap().ok, Some(true));
 }
 
 #[test]
-fn total_loss_is_told_from_one_dead_path_in_clusters_of_any_size() {
+fn total_loss_is_distinguished_from_one_dead_path_at_any_cluster_size() {
     for peers in [2, 2000] {
         let mut world = World::new(peers);
-        world.seconds(15, |_| true);
-        world.seconds(40, |ask| ask.node != node(1));
+        world.run(15, |_| true);
+        world.run(40, |probe| probe.node != node(1));
         assert!(!world.prober.loses_all_peers(world.now, |_| true));
-        world.seconds(40, |_| false);
+        world.run(40, |_| false);
         assert!(world.prober.loses_all_peers(world.now, |_| true));
         assert!(!world.prober.loses_all_peers(world.now, |_| false), "no peer is alive");
-        world.seconds(3, |_| true);
+        world.run(3, |_| true);
         assert!(!world.prober.loses_all_peers(world.now, |_| true));
     }
 }
 
 #[test]
-fn a_fault_among_many_ends_soon_after_its_cause() {
+fn a_fixed_fault_clears_quickly_in_a_large_cluster() {
     let mut world = World::new(2000);
-    world.seconds(1100, |_| true);
-    world.seconds(1100, |ask| ![node(1), node(7)].contains(&ask.node));
+    world.run(1100, |_| true);
+    world.run(1100, |probe| ![node(1), node(7)].contains(&probe.node));
     assert_eq!((world.fault(1), world.fault(7)), (Some(Fault::All), Some(Fault::All)));
-    world.seconds(3, |_| true);
+    world.run(3, |_| true);
     assert_eq!((world.fault(1), world.fault(7)), (None, None));
 }
 
 #[test]
-fn another_way_is_judged_soon_also_among_many() {
+fn a_changed_path_gets_a_verdict_quickly_in_a_large_cluster() {
     let mut world = World::new(2000);
-    world.seconds(60, |_| true);
-    world.prober.hurry(node(1000));
-    world.seconds(10, |ask| ask.node != node(1000));
+    world.run(60, |_| true);
+    world.prober.probe_soon(node(1000));
+    world.run(10, |probe| probe.node != node(1000));
     assert_eq!(world.fault(1000), Some(Fault::All));
 }
 
 #[test]
-fn many_are_judged_soon_if_all_break_at_once() {
+fn many_paths_that_break_at_once_get_verdicts_quickly() {
     let mut world = World::new(300);
-    world.seconds(200, |_| true);
+    world.run(200, |_| true);
     let broken: Vec<NodeId> = (1..=100).map(node).collect();
-    broken.iter().for_each(|node| world.prober.hurry(*node));
-    world.seconds(25, |ask| !broken.contains(&ask.node));
+    broken.iter().for_each(|node| world.prober.probe_soon(*node));
+    world.run(25, |probe| !broken.contains(&probe.node));
     assert!((1..=100).all(|n| world.fault(n) == Some(Fault::All)));
     assert!((101..=300).all(|n| world.fault(n).is_none()));
 }
 
 #[test]
-fn an_mtu_black_hole_is_told_apart() {
+fn an_mtu_black_hole_is_distinguished_from_a_dead_path() {
     let mut world = World::new(2);
-    world.seconds(30, |ask| ask.node != node(1) || ask.large.is_none());
+    world.run(30, |probe| probe.node != node(1) || probe.large.is_none());
     assert_eq!((world.fault(1), world.fault(2)), (Some(Fault::Large), None));
-    world.seconds(15, |ask| ask.node != node(1));
+    world.run(15, |probe| probe.node != node(1));
     assert_eq!(world.fault(1), Some(Fault::All));
-    // Small ones first; the large ones are judged afresh.
-    world.second(|_| true);
-    world.seconds(6, |ask| ask.large.is_none());
+    // Small probes recover first; large ones are then evaluated from scratch.
+    world.tick(|_| true);
+    world.run(6, |probe| probe.large.is_none());
     assert_ne!(world.fault(1), Some(Fault::All));
-    world.seconds(6, |_| true);
+    world.run(6, |_| true);
     assert_eq!(world.fault(1), None);
 }
 
 #[test]
-fn the_size_that_gets_through_is_found() {
+fn the_path_mtu_is_measured() {
     for (carries, found) in [(1372, Some(1372)), (576, Some(576)), (1449, Some(1449)), (500, None)]
     {
         let mut world = World::new(2);
-        world.seconds(5, |_| true);
-        let fits = |world: &World| world.prober.verdict(node(1)).unwrap().fits;
-        let narrow = |most: u32| {
-            move |ask: &ProbeRequest| {
-                ask.node != node(1) || ask.large.is_none_or(|size| size <= most)
+        world.run(5, |_| true);
+        let path_mtu = |world: &World| world.prober.verdict(node(1)).unwrap().path_mtu;
+        let with_mtu = |limit: u32| {
+            move |probe: &ProbeRequest| {
+                probe.node != node(1) || probe.large.is_none_or(|size| size <= limit)
             }
         };
-        world.seconds(60, narrow(carries));
-        assert_eq!((world.fault(1), fits(&world)), (Some(Fault::Large), found));
-        // A path may become narrower still.
-        world.seconds(60, narrow(carries.min(1000)));
-        assert_eq!(fits(&world), found.map(|size| size.min(1000)));
-        world.seconds(10, |_| true);
-        assert_eq!((world.fault(1), fits(&world)), (None, None));
+        world.run(60, with_mtu(carries));
+        assert_eq!((world.fault(1), path_mtu(&world)), (Some(Fault::Large), found));
+        // The path MTU may decrease further.
+        world.run(60, with_mtu(carries.min(1000)));
+        assert_eq!(path_mtu(&world), found.map(|size| size.min(1000)));
+        world.run(10, |_| true);
+        assert_eq!((world.fault(1), path_mtu(&world)), (None, None));
     }
 }
 
-/// They are most of what a node sends at rest.
+/// Large probes make up most of an idle node's traffic.
 #[test]
 fn large_probes_are_few_in_a_small_cluster() {
     for (peers, small) in [(2, 320), (10, 640)] {
         let mut world = World::new(peers);
-        world.seconds(60, |_| true);
-        let asks: Vec<ProbeRequest> = (0..320).flat_map(|_| world.second(|_| true)).collect();
-        let large = asks.iter().filter(|ask| ask.large.is_some()).count();
-        assert_eq!((asks.len() - large, large), (small, small / 8));
-        world.seconds(60, |ask| ask.node != node(1) || ask.large.is_none());
+        world.run(60, |_| true);
+        let probes: Vec<ProbeRequest> = (0..320).flat_map(|_| world.tick(|_| true)).collect();
+        let large = probes.iter().filter(|probe| probe.large.is_some()).count();
+        assert_eq!((probes.len() - large, large), (small, small / 8));
+        world.run(60, |probe| probe.node != node(1) || probe.large.is_none());
         assert_eq!(world.fault(1), Some(Fault::Large));
     }
 }
 
-/// What a node sends does not grow with the cluster, and a black hole is still found.
+/// A node's probe traffic does not grow with the cluster, and an MTU black hole is still found.
 #[test]
-fn large_probes_are_few_among_many() {
+fn large_probes_are_few_in_a_large_cluster() {
     let mut world = World::new(40);
-    world.seconds(60, |_| true);
-    let asks: Vec<ProbeRequest> = (0..320).flat_map(|_| world.second(|_| true)).collect();
-    let large = asks.iter().filter(|ask| ask.large.is_some()).count();
-    assert_eq!((asks.len() - large, large), (640, 40));
-    world.seconds(360, |ask| ask.node != node(1) || ask.large.is_none());
+    world.run(60, |_| true);
+    let probes: Vec<ProbeRequest> = (0..320).flat_map(|_| world.tick(|_| true)).collect();
+    let large = probes.iter().filter(|probe| probe.large.is_some()).count();
+    assert_eq!((probes.len() - large, large), (640, 40));
+    world.run(360, |probe| probe.node != node(1) || probe.large.is_none());
     assert_eq!(world.fault(1), Some(Fault::Large));
 }
 
 #[test]
-fn nobody_is_blamed_while_it_starts() {
+fn a_starting_peer_is_not_marked_faulty() {
     let mut world = World::new(2);
-    world.seconds(9, |_| false);
+    world.run(9, |_| false);
     assert_eq!(world.fault(1), None);
-    // A restart is a start.
-    world.seconds(40, |_| false);
+    // A restart gets the same grace period.
+    world.run(40, |_| false);
     assert_eq!(world.fault(1), Some(Fault::All));
-    let fresh = Peer { life: 2, ..peer(1) };
+    let fresh = Peer { incarnation: 2, ..peer(1) };
     world.set([(node(1), fresh), (node(2), peer(2))].into());
     assert_eq!((world.fault(1), world.fault(2)), (None, Some(Fault::All)));
-    world.seconds(9, |_| false);
+    world.run(9, |_| false);
     assert_eq!(world.fault(1), None);
 }
 
 #[test]
-fn a_suspect_is_left_alone() {
+fn a_suspect_peer_is_not_probed() {
     let mut world = World::new(1);
-    world.seconds(5, |_| true);
-    world.seconds(5, |_| false);
-    world.set([(node(1), Peer { sure: false, ..peer(1) })].into());
+    world.run(5, |_| true);
+    world.run(5, |_| false);
+    world.set([(node(1), Peer { alive: false, ..peer(1) })].into());
     for _ in 0..30 {
-        assert_eq!(world.second(|_| false), []);
+        assert_eq!(world.tick(|_| false), []);
     }
     assert_eq!(world.fault(1), None);
     world.set(BTreeMap::new());
     assert_eq!(world.prober.verdict(node(1)), None);
-    assert_eq!(world.second(|_| true), []);
+    assert_eq!(world.tick(|_| true), []);
 }
 
 #[test]
 fn forged_and_late_answers_do_not_count() {
     let mut world = World::new(1);
-    let asks = world.second(|_| false);
+    let probes = world.tick(|_| false);
     let late = world.now + Duration::from_secs(3);
-    for ask in &asks {
-        assert!(!world.prober.answer(world.now, address(9), ask.nonce));
-        assert!(!world.prober.answer(world.now, ask.address, ask.nonce + 77));
+    for probe in &probes {
+        assert!(!world.prober.record_reply(world.now, address(9), probe.nonce));
+        assert!(!world.prober.record_reply(world.now, probe.address, probe.nonce + 77));
     }
     world.prober.tick(late, || 1000);
-    assert!(!world.prober.answer(late, asks[0].address, asks[0].nonce));
-    assert_eq!(world.prober.counters().strange, 5);
+    assert!(!world.prober.record_reply(late, probes[0].address, probes[0].nonce));
+    assert_eq!(world.prober.counters().unexpected, 5);
     assert_eq!(world.prober.verdict(node(1)).unwrap().ok, None);
 }
 
 #[test]
 fn answers_are_bounded() {
     let ranges = ["10.32.0.0/12".parse().unwrap()];
-    let mut echo = Echo::default();
+    let mut limiter = ReplyLimiter::default();
     let now = Duration::from_secs(1);
     let from = |ip: IpAddr| SocketAddr::new(ip, PROBE_PORT);
-    assert!(!echo.allows(now, from("192.0.2.1".parse().unwrap()), &ranges));
-    assert!(!echo.allows(now, SocketAddr::new(address(1), 53), &ranges));
-    let given = (0..100).filter(|_| echo.allows(now, from(address(1)), &ranges)).count();
-    assert_eq!(given, 8);
-    assert!(echo.allows(now, from(address(2)), &ranges), "others are still served");
-    let given = (0..60_000).filter(|n| echo.allows(now, from(address(*n)), &ranges)).count();
-    assert!(given <= 2048, "{given}");
-    assert!(echo.allows(now * 2, from(address(1)), &ranges));
+    assert!(!limiter.allows(now, from("192.0.2.1".parse().unwrap()), &ranges));
+    assert!(!limiter.allows(now, SocketAddr::new(address(1), 53), &ranges));
+    let allowed = (0..100).filter(|_| limiter.allows(now, from(address(1)), &ranges)).count();
+    assert_eq!(allowed, 8);
+    assert!(limiter.allows(now, from(address(2)), &ranges), "others are still served");
+    let allowed = (0..60_000).filter(|n| limiter.allows(now, from(address(*n)), &ranges)).count();
+    assert!(allowed <= 2048, "{allowed}");
+    assert!(limiter.allows(now * 2, from(address(1)), &ranges));
 }
 
 #[test]
 fn payloads_fill_the_mtu() {
     assert_eq!(udp_payload(address(1), 1450), 1422);
     assert_eq!(udp_payload("fd00::1".parse().unwrap(), 1430), 1382);
-    assert_eq!(udp_payload(address(1), 0), SMALLEST);
+    assert_eq!(udp_payload(address(1), 0), MIN_PROBE_LEN);
     assert_eq!(Packet::Request(7).encode(1422).len(), 1422);
 }
 
 proptest! {
     #[test]
-    fn packets_survive_and_garbage_is_refused(nonce: u64, length in 0..2000_usize, junk: Vec<u8>) {
-        for packet in [Packet::Request(nonce), Packet::Answer(nonce)] {
+    fn packets_round_trip_and_garbage_is_rejected(nonce: u64, length in 0..2000_usize, junk: Vec<u8>) {
+        for packet in [Packet::Request(nonce), Packet::Reply(nonce)] {
             prop_assert_eq!(Packet::decode(&packet.encode(length)), Some(packet));
-            for cut in 0..SMALLEST {
+            for cut in 0..MIN_PROBE_LEN {
                 prop_assert_eq!(Packet::decode(&packet.encode(0)[..cut]), None);
             }
         }
@@ -298,29 +298,29 @@ proptest! {
         }
     }
 
-    /// Everybody in turn, and few in a second.
+    /// Every peer is probed in turn, and only a few per second.
     #[test]
-    fn turns_are_fair_and_few(peers in 1..400_u16, dead in 0..400_u16) {
+    fn probing_is_fair_and_bounded(peers in 1..400_u16, dead in 0..400_u16) {
         let mut world = World::new(peers);
         let budget = Prober::budget(usize::from(peers));
         prop_assert!(budget <= 2);
-        // Twice: one that is still waiting for an answer is passed over.
+        // Allow two rounds, because a peer with a pending probe is skipped.
         let turn = usize::from(peers).div_ceil(budget) * 2 + 1;
         for _ in 0..turn {
-            let asks = world.second(|ask| ask.node != node(dead));
-            let asked: std::collections::BTreeSet<_> = asks.iter().map(|a| a.node).collect();
-            prop_assert!(asked.len() <= 2 * budget && asks.len() <= 4 * budget);
+            let probes = world.tick(|probe| probe.node != node(dead));
+            let probed: std::collections::BTreeSet<_> = probes.iter().map(|a| a.node).collect();
+            prop_assert!(probed.len() <= 2 * budget && probes.len() <= 4 * budget);
         }
-        prop_assert_eq!(world.asked.len(), usize::from(peers));
+        prop_assert_eq!(world.probe_times.len(), usize::from(peers));
         if peers <= 10 {
-            for times in world.asked.values() {
+            for times in world.probe_times.values() {
                 prop_assert!(times.windows(2).all(|w| w[1] - w[0] <= Duration::from_secs(6)));
             }
         }
     }
 
-    /// Whatever was lost before: a minute of silence is named, a minute of
-    /// answers is not, and nobody but the silent is.
+    /// Regardless of earlier losses, a minute without replies marks that peer, and only that peer,
+    /// as faulty, and a minute of replies clears the fault.
     #[test]
     fn verdicts_follow_the_network(
         history in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>()), 0..60),
@@ -328,27 +328,27 @@ proptest! {
     ) {
         let mut world = World::new(5);
         for (small, large, sure) in history {
-            world.set((1..=5).map(|n| (node(n), Peer { sure, ..peer(n) })).collect());
-            world.second(|ask| if ask.large.is_some() { large } else { small });
+            world.set((1..=5).map(|n| (node(n), Peer { alive: sure, ..peer(n) })).collect());
+            world.tick(|probe| if probe.large.is_some() { large } else { small });
         }
         world.set((1..=5).map(|n| (node(n), peer(n))).collect());
-        world.seconds(60, |ask| ask.node != node(silent));
+        world.run(60, |probe| probe.node != node(silent));
         for n in 1..=5 {
             prop_assert_eq!(world.fault(n), (n == silent).then_some(Fault::All));
         }
-        world.seconds(60, |ask| ask.node != node(silent) || ask.large.is_none());
+        world.run(60, |probe| probe.node != node(silent) || probe.large.is_none());
         prop_assert_eq!(world.fault(silent), Some(Fault::Large));
-        world.seconds(60, |_| true);
+        world.run(60, |_| true);
         prop_assert!(world.prober.verdicts().all(|(_, v)| v.ok == Some(true)));
     }
 }
 
-/// Nodes of the version before answer only this.
+/// Nodes of the previous release reply only to this format.
 #[test]
 fn the_bytes_of_a_probe_are_frozen() {
-    let ask = [b'W', b'P', 1, 1, 0, 0, 0, 0, 0, 0, 1, 2];
-    assert_eq!(Packet::Request(258).encode(12), ask);
-    assert_eq!(Packet::Request(258).encode(14), [&ask[..], &[0, 0]].concat());
+    let probe = [b'W', b'P', 1, 1, 0, 0, 0, 0, 0, 0, 1, 2];
+    assert_eq!(Packet::Request(258).encode(12), probe);
+    assert_eq!(Packet::Request(258).encode(14), [&probe[..], &[0, 0]].concat());
     let answer = [b'W', b'P', 1, 2, 0, 0, 0, 0, 0, 0, 1, 2];
-    assert_eq!(Packet::Answer(258).encode(0), answer);
+    assert_eq!(Packet::Reply(258).encode(0), answer);
 }

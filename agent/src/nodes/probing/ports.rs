@@ -1,5 +1,5 @@
-//! Asks nodes to which nothing gets through the tunnel which port they have for it. Where that is
-//! another one than here, no firewall is to blame.
+//! Queries peers that are unreachable through the tunnel for their VXLAN port. If it differs from
+//! this node's, the cause is not a firewall.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,76 +14,78 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, TunnelPort};
 
 use crate::daemon::App;
-use crate::daemon::status::NAMED;
+use crate::daemon::status::MAX_LISTED_NODES;
 use futures_util::future::BoxFuture;
 use weft_host::lock;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(2);
-/// An agent that is there answers within this time.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Who has answered has its port for as long as its agent runs. The version before does not know the
-/// question.
-const AGAIN: Duration = Duration::from_secs(60);
-/// Nodes that are asked in one look. A connection of the mesh is needed to each.
-const AT_ONCE: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A running agent responds within this time.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Peers are queried rarely: the port is fixed while an agent runs, and the previous release does
+/// not support the query.
+const REQUERY_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits concurrency, because each query needs a mesh connection.
+const MAX_QUERIES_PER_POLL: usize = 8;
 
-/// Answers such questions from now on.
+/// Registers the handler for VXLAN port queries.
 pub(crate) fn serve(app: &App) {
-    let service: Arc<dyn Service> = Arc::new(Port(app.config.vxlan_port));
+    let service: Arc<dyn Service> = Arc::new(PortService(app.config.vxlan_port));
     app.mesh.register(&[TunnelPort::KIND], &service);
 }
 
-struct Port(u16);
+struct PortService(u16);
 
-impl Service for Port {
-    fn handle(&self, _: NodeId, asked: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        let answer =
-            asked.decode().and_then(|TunnelPort { .. }| Frame::new(&TunnelPort { port: self.0 }));
-        Box::pin(std::future::ready(answer.map(Some).map_err(Failure::from)))
+impl Service for PortService {
+    fn handle(&self, _: NodeId, request: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        let response =
+            request.decode().and_then(|TunnelPort { .. }| Frame::new(&TunnelPort { port: self.0 }));
+        Box::pin(std::future::ready(response.map(Some).map_err(Failure::from)))
     }
 }
 
-/// Asks whoever is to be asked, for ever.
-pub(crate) async fn ask(app: Arc<App>) {
-    // When each was asked last.
-    let mut asked = BTreeMap::<NodeId, Instant>::new();
+/// Periodically queries the unreachable peers that are due. Never returns.
+pub(crate) async fn poll_peers(app: Arc<App>) {
+    // When each peer was last queried.
+    let mut last_queried = BTreeMap::<NodeId, Instant>::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let lost = app.lost_peers(&app.mesh.view());
-        asked.retain(|node, at| lost.contains_key(node) && at.elapsed() < AGAIN);
+        last_queried.retain(|node, at| lost.contains_key(node) && at.elapsed() < REQUERY_INTERVAL);
         lock(&app.overlay.probing).ports.retain(|node, _| lost.contains_key(node));
-        let due = lost.keys().filter(|node| !asked.contains_key(*node)).take(AT_ONCE);
+        let due =
+            lost.keys().filter(|node| !last_queried.contains_key(*node)).take(MAX_QUERIES_PER_POLL);
         let due: Vec<NodeId> = due.copied().collect();
-        let mut answers = JoinSet::new();
+        let mut queries = JoinSet::new();
         for node in due {
-            asked.insert(node, Instant::now());
-            spawn_in(&mut answers, question(app.mesh.clone(), node, app.config.vxlan_port));
+            last_queried.insert(node, Instant::now());
+            spawn_in(&mut queries, query_port(app.mesh.clone(), node, app.config.vxlan_port));
         }
-        // A question that panics ends the process.
-        while let Some(Ok((node, port))) = answers.join_next().await {
+        // A query task that panics terminates the process.
+        while let Some(Ok((node, port))) = queries.join_next().await {
             lock(&app.overlay.probing).ports.extend(port.map(|port| (node, port)));
         }
     }
 }
 
-async fn question(mesh: MeshHandle, node: NodeId, port: u16) -> (NodeId, Option<u16>) {
-    let answer = async {
-        let answer =
-            mesh.call(node, Frame::new(&TunnelPort { port }).ok()?, PATIENCE).await.ok()?;
-        answer.decode::<TunnelPort>().ok()
+async fn query_port(mesh: MeshHandle, node: NodeId, port: u16) -> (NodeId, Option<u16>) {
+    let response = async {
+        let response =
+            mesh.call(node, Frame::new(&TunnelPort { port }).ok()?, QUERY_TIMEOUT).await.ok()?;
+        response.decode::<TunnelPort>().ok()
     };
-    (node, answer.await.map(|answer| answer.port))
+    (node, response.await.map(|response| response.port))
 }
 
-/// `peers` have other ports than this node (`own`); with so many the tunnel is `well`.
-pub(crate) fn condition(peers: &[(String, u16)], own: u16, well: usize) -> Option<Condition> {
+/// Returns the condition for `peers` whose VXLAN port differs from this node's (`own`). `healthy`
+/// is the number of peers with a working tunnel.
+pub(crate) fn condition(peers: &[(String, u16)], own: u16, healthy: usize) -> Option<Condition> {
     let (_, port) = peers.first()?;
-    let names = first_of(peers.iter().map(|(name, port)| format!("{name} has {port}")), NAMED);
-    let hint = if well + 1 > peers.len() {
+    let names =
+        join_first(peers.iter().map(|(name, port)| format!("{name} has {port}")), MAX_LISTED_NODES);
+    let hint = if healthy + 1 > peers.len() {
         format!("set VXLAN_PORT={own} there, too, and restart the agent there")
     } else if peers.len() > 1 && peers.iter().all(|(_, other)| other == port) {
         format!("set VXLAN_PORT={port} on this node, too, and restart its agent")
@@ -106,18 +108,18 @@ mod tests {
 
     #[test]
     fn the_node_that_differs_is_the_one_to_change() {
-        let told = |peers: &[(&str, u16)], well| {
+        let report = |peers: &[(&str, u16)], healthy| {
             let peers: Vec<_> = peers.iter().map(|(n, port)| ((*n).to_owned(), *port)).collect();
-            condition(&peers, 6784, well)
+            condition(&peers, 6784, healthy)
         };
-        assert_eq!(told(&[], 2), None);
-        let other = told(&[("n3", 8472)], 1).unwrap();
+        assert_eq!(report(&[], 2), None);
+        let other = report(&[("n3", 8472)], 1).unwrap();
         assert!(other.message.ends_with("n3 has 8472, this node 6784"), "{}", other.message);
         assert!(other.hint.starts_with("set VXLAN_PORT=6784 there"), "{}", other.hint);
-        let this = told(&[("n1", 8472), ("n2", 8472)], 0).unwrap();
+        let this = report(&[("n1", 8472), ("n2", 8472)], 0).unwrap();
         assert!(this.hint.starts_with("set VXLAN_PORT=8472 on this node"), "{}", this.hint);
         for unclear in [&[("n2", 8472)][..], &[("n1", 8472), ("n2", 4789)]] {
-            assert!(told(unclear, 0).unwrap().hint.starts_with("set the same VXLAN_PORT"));
+            assert!(report(unclear, 0).unwrap().hint.starts_with("set the same VXLAN_PORT"));
         }
     }
 }

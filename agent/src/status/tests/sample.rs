@@ -1,4 +1,4 @@
-//! A status with one of everything.
+//! A sample status with every section filled in.
 
 use weft_proto::api::*;
 
@@ -13,7 +13,7 @@ pub(crate) fn status() -> Status {
             since_s: Some(312),
             ..Condition::new(
                 Health::Degraded,
-                // As a later release may say.
+                // A reason that only a later release knows.
                 Reason::Other("PeerUnreachable".into()),
                 "n3 does not answer",
                 "if it is gone for good: `agent rmpeer n3`",
@@ -105,7 +105,7 @@ pub(crate) fn status() -> Status {
             reachable: true,
             since_s: 60,
             last_answer_s: Some(3),
-            founder: Some("n1".into()),
+            bootstrapper: Some("n1".into()),
             last_error: None,
             last_error_s: None,
             requests: vec![KubernetesRequests {
@@ -145,7 +145,7 @@ fn owner(id: &str, name: &str, addresses: u64, alive: bool) -> OwnerStatus {
     OwnerStatus { id: id.into(), name: name.into(), addresses, blocks: 1, leases: 5, alive }
 }
 
-/// Two pods with policies, one that is not known yet.
+/// Policy status with an open pod, an isolated pod, and a pod that is not known yet.
 pub(crate) fn policy() -> PolicyStatus {
     let direction = |isolated: bool, policies: &[&str], refused| PolicyDirection {
         isolated,
@@ -166,7 +166,7 @@ pub(crate) fn policy() -> PolicyStatus {
         complete: true,
         objects,
         version: 7,
-        heard_s: Some(2),
+        last_contact_s: Some(2),
         failing_s,
         why: why.map(str::to_owned),
     };
@@ -197,7 +197,7 @@ pub(crate) fn policy() -> PolicyStatus {
         },
         refused_in: 12,
         refused_out: 1,
-        refused_ports: vec![PolicyRefusedPort { protocol: "tcp".into(), port: 80, packets: 13 }],
+        refused_ports: vec![PolicyDeniedPort { protocol: "tcp".into(), port: 80, packets: 13 }],
         refused_other: 4,
         established_dropped: 1,
         sources: vec![

@@ -17,18 +17,18 @@ use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, TakeoverProbe};
 
-use crate::nodes::ask::{Asked, read_json, require_key};
+use crate::nodes::query::{MeshAgent, read_json, require_key};
 
 /// A node probes at most this many peers, so that the cost does not grow with the cluster.
 const MAX_PEERS: usize = 8;
 
-/// What a node asks of a peer.
+/// A probe request to a peer.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Request {
-    /// Send datagrams of up to `size` bytes to the asking node's tunnel port.
+    /// Send datagrams of up to `size` bytes to the requesting node's tunnel port.
     SendDatagrams { nonce: u64, size: u32 },
-    /// Connect to these addresses of the asking node, and name some of your own.
+    /// Connect to these addresses of the requesting node, and return some of the peer's own.
     Connect { addresses: Vec<IpAddr>, pods_only: bool },
 }
 
@@ -41,7 +41,7 @@ fn sample_peers(mesh: &MeshHandle, filter: impl Fn(NodeId) -> bool) -> Vec<NodeI
         .collect()
 }
 
-/// Returns `None` if the peer does not take part: it is down, restarting, or of an older version.
+/// Sends a probe request. Returns `None` if the peer is down, restarting, or an older version.
 async fn call<T: DeserializeOwned>(
     mesh: &MeshHandle,
     peer: NodeId,
@@ -49,18 +49,18 @@ async fn call<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Option<T> {
     let frame = Frame::new(&TakeoverProbe { json: serde_json::to_vec(request).ok()? }).ok()?;
-    read_json(mesh.call(peer, frame, timeout).await, |answer: TakeoverProbe| answer.json).ok()
+    read_json(mesh.call(peer, frame, timeout).await, |response: TakeoverProbe| response.json).ok()
 }
 
-/// Answers the probe requests of other nodes from now on.
-pub(super) fn serve(mesh: &MeshHandle, here: Weak<dyn Asked>) {
-    let service: Arc<dyn Service> = Arc::new(ProbeService { here, targets: Default::default() });
+/// Registers the mesh service that handles probe requests from other nodes.
+pub(super) fn serve(mesh: &MeshHandle, agent: Weak<dyn MeshAgent>) {
+    let service: Arc<dyn Service> = Arc::new(ProbeService { agent, targets: Default::default() });
     mesh.register(&[TakeoverProbe::KIND], &service);
 }
 
 struct ProbeService {
     /// Weak, because the agent owns the mesh that owns this service.
-    here: Weak<dyn Asked>,
+    agent: Weak<dyn MeshAgent>,
     targets: paths::TargetCache,
 }
 
@@ -69,18 +69,18 @@ impl Service for ProbeService {
         Box::pin(async move {
             let failure = |code, why: &str| Failure { code, message: why.to_owned() };
             let not_ready = || failure(Failure::BUSY, "the agent is starting or stopping");
-            let here = self.here.upgrade().ok_or_else(not_ready)?;
-            let mesh = here.mesh().ok_or_else(not_ready)?;
+            let agent = self.agent.upgrade().ok_or_else(not_ready)?;
+            let mesh = agent.mesh().ok_or_else(not_ready)?;
             require_key(mesh)?;
             let TakeoverProbe { json } = frame.decode()?;
             let request = serde_json::from_slice(&json)
                 .map_err(|_| failure(Failure::UNKNOWN_KIND, "this probe is not known here"))?;
             let json = match request {
                 Request::SendDatagrams { nonce, size } => serde_json::to_vec(
-                    &tunnel_port::send(here.settings(), mesh, from, nonce, size).await,
+                    &tunnel_port::send(agent.settings(), mesh, from, nonce, size).await,
                 ),
                 Request::Connect { addresses, pods_only } => serde_json::to_vec(
-                    &paths::answer(&*here, &self.targets, &addresses, pods_only).await,
+                    &paths::handle_connect(&*agent, &self.targets, &addresses, pods_only).await,
                 ),
             };
             let json = json.map_err(|error| failure(Failure::INTERNAL, &error.to_string()))?;

@@ -1,7 +1,7 @@
 //! Probes the pod network between this node and others, in both directions and IP families.
 //!
-//! Each side connects to a closed TCP port on addresses of the other side; a reset is an answer.
-//! That works across the old network's tunnels as well as weft's.
+//! Each side connects to a closed TCP port on addresses of the other side, and a reset counts as
+//! success. That works across the old network's tunnels as well as weft's.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use weft_proto::api::takeover::{PathKind, PathProbe};
 use weft_proto::id::NodeId;
 
 use super::{Request, call, sample_peers};
-use crate::nodes::ask::Asked;
-use crate::takeover::report::{Found, find_with_adopted};
+use crate::nodes::query::MeshAgent;
+use crate::takeover::report::{NodeSurvey, inspect_with_adopted};
 
 /// The `discard` port, on which nothing listens.
 const CLOSED_PORT: u16 = 9;
@@ -27,13 +27,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many of a node's pods are probed.
 const MAX_PODS: usize = 3;
-/// The pods' and the gateway's addresses, in two families.
+/// The addresses of the pods and the gateway, in both IP families.
 const MAX_TARGETS: usize = 2 * (MAX_PODS + 1);
 /// Several peers ask at once, and one survey of the node serves them all.
 const TARGET_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Returns true if the kernel at `address` answers within `timeout`, if only with a reset.
-pub(in crate::takeover) async fn answers(address: IpAddr, timeout: Duration) -> bool {
+/// Returns true if the kernel at `address` responds within `timeout`, even with a reset.
+pub(in crate::takeover) async fn is_reachable(address: IpAddr, timeout: Duration) -> bool {
     match tokio::time::timeout(timeout, TcpStream::connect((address, CLOSED_PORT))).await {
         Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
         Ok(Ok(_)) => true,
@@ -43,7 +43,7 @@ pub(in crate::takeover) async fn answers(address: IpAddr, timeout: Duration) -> 
 
 async fn connect_all(addresses: &[IpAddr]) -> Vec<(IpAddr, bool)> {
     let connect =
-        |address: IpAddr| async move { (address, answers(address, CONNECT_TIMEOUT).await) };
+        |address: IpAddr| async move { (address, is_reachable(address, CONNECT_TIMEOUT).await) };
     join_all(addresses.iter().copied().map(connect)).await
 }
 
@@ -57,10 +57,10 @@ pub(super) struct Targets {
 pub(super) type TargetCache = Mutex<Option<(Instant, Targets)>>;
 
 impl Targets {
-    /// Selects addresses that answer locally and that no network policy protects.
-    async fn select(here: &dyn Asked, found: &Found) -> Self {
-        let judged = here.status().policy.into_iter().flat_map(|policy| policy.pods);
-        let protected = judged.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
+    /// Selects addresses that are reachable locally and that no network policy protects.
+    async fn select(agent: &dyn MeshAgent, found: &NodeSurvey) -> Self {
+        let policy_pods = agent.status().policy.into_iter().flat_map(|policy| policy.pods);
+        let protected = policy_pods.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
         let protected: Vec<IpAddr> = protected.flat_map(|pod| pod.addresses).collect();
         let mut pods: Vec<&[IpAddr]> = found.pods.iter().map(|pod| &pod.addresses[..]).collect();
         pods.retain(|addresses| !addresses.iter().any(|ip| protected.contains(ip)));
@@ -69,10 +69,12 @@ impl Targets {
         pods.truncate(MAX_PODS);
         let (pods, gateways) = (pods.concat(), found.gateways.clone());
         let (pods, gateways) = tokio::join!(connect_all(&pods), connect_all(&gateways));
-        let answering = |all: Vec<(IpAddr, bool)>| -> Vec<IpAddr> {
-            all.into_iter().filter_map(|(address, answers)| answers.then_some(address)).collect()
+        let reachable_only = |all: Vec<(IpAddr, bool)>| -> Vec<IpAddr> {
+            all.into_iter()
+                .filter_map(|(address, reachable)| reachable.then_some(address))
+                .collect()
         };
-        Self { pods: answering(pods), gateways: answering(gateways) }
+        Self { pods: reachable_only(pods), gateways: reachable_only(gateways) }
     }
 
     /// Between migrated nodes only pods count: a host firewall may drop TCP on weft's interfaces,
@@ -83,88 +85,88 @@ impl Targets {
     }
 }
 
-/// The answer to [`Request::Connect`].
+/// The response to [`Request::Connect`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Answer {
-    /// The asking node's addresses, each with whether it answered.
+pub(super) struct ConnectResponse {
+    /// The requesting node's addresses, each with whether it was reachable.
     results: Vec<(IpAddr, bool)>,
-    /// The addresses for the asking node to probe.
+    /// The addresses that the requesting node should probe.
     targets: Vec<IpAddr>,
 }
 
 /// Limits another node's list to a few addresses of the pod CIDR.
-fn in_pod_cidr(here: &dyn Asked, addresses: &[IpAddr]) -> Vec<IpAddr> {
-    let inside = |ip: &&IpAddr| here.settings().ranges.iter().any(|range| range.contains(*ip));
+fn in_pod_cidr(agent: &dyn MeshAgent, addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let inside = |ip: &&IpAddr| agent.settings().ranges.iter().any(|range| range.contains(*ip));
     addresses.iter().filter(inside).take(MAX_TARGETS).copied().collect()
 }
 
 /// Does this node's half of a peer's probe.
-pub(super) async fn answer(
-    here: &dyn Asked,
+pub(super) async fn handle_connect(
+    agent: &dyn MeshAgent,
     cache: &TargetCache,
     addresses: &[IpAddr],
     pods_only: bool,
-) -> Answer {
+) -> ConnectResponse {
     let own = async {
         let mut cache = cache.lock().await;
         if let Some((_, targets)) = cache.as_ref().filter(|(at, _)| at.elapsed() < TARGET_CACHE_TTL)
         {
             return targets.addresses(pods_only);
         }
-        let config = here.settings().clone();
-        let Ok(Ok(found)) = machine::blocking(move || find_with_adopted(&config)).await else {
+        let config = agent.settings().clone();
+        let Ok(Ok(found)) = machine::blocking(move || inspect_with_adopted(&config)).await else {
             return Vec::new();
         };
-        let targets = Targets::select(here, &found).await;
+        let targets = Targets::select(agent, &found).await;
         cache.insert((Instant::now(), targets)).1.addresses(pods_only)
     };
-    let theirs = in_pod_cidr(here, addresses);
+    let theirs = in_pod_cidr(agent, addresses);
     let (results, targets) = tokio::join!(connect_all(&theirs), own);
-    Answer { results, targets }
+    ConnectResponse { results, targets }
 }
 
 /// Probes the paths between this node and a sample of its peers.
 pub(in crate::takeover) async fn probe(
-    here: &dyn Asked,
+    agent: &dyn MeshAgent,
     mesh: &MeshHandle,
-    found: &Found,
+    found: &NodeSurvey,
 ) -> Vec<PathProbe> {
-    let (ledger, view) = (here.ledger(), mesh.view());
+    let (ledger, view) = (agent.ledger(), mesh.view());
     let has_blocks = |node: NodeId| ledger.blocks_of(node).next().is_some();
     let tunnels_to = |peer: NodeId| has_blocks(mesh.me()) && has_blocks(peer);
-    let targets = Targets::select(here, found).await;
+    let targets = Targets::select(agent, found).await;
     let exchanges = sample_peers(mesh, |_| true)
         .into_iter()
-        .map(|peer| exchange(here, mesh, (peer, view.name_of(peer)), &targets, tunnels_to(peer)));
+        .map(|peer| exchange(agent, mesh, (peer, view.name_of(peer)), &targets, tunnels_to(peer)));
     let mut paths = join_all(exchanges).await.concat();
     paths.extend(sample_peers(mesh, tunnels_to).into_iter().map(|peer| PathProbe {
         peer: view.name_of(peer),
         kind: PathKind::Tunnel,
         address: None,
-        answers: here.tunnel_verified(peer),
+        answers: agent.tunnel_verified(peer),
     }));
     paths
 }
 
 async fn exchange(
-    here: &dyn Asked,
+    agent: &dyn MeshAgent,
     mesh: &MeshHandle,
     (peer, name): (NodeId, String),
     targets: &Targets,
     pods_only: bool,
 ) -> Vec<PathProbe> {
     let request = Request::Connect { addresses: targets.addresses(pods_only), pods_only };
-    let Some(answer) = call::<Answer>(mesh, peer, &request, CALL_TIMEOUT).await else {
+    let Some(response) = call::<ConnectResponse>(mesh, peer, &request, CALL_TIMEOUT).await else {
         return Vec::new();
     };
-    let outbound = connect_all(&in_pod_cidr(here, &answer.targets)).await;
-    let inbound = answer.results.into_iter().take(MAX_TARGETS).map(|it| (PathKind::Inbound, it));
+    let outbound = connect_all(&in_pod_cidr(agent, &response.targets)).await;
+    let inbound = response.results.into_iter().take(MAX_TARGETS).map(|it| (PathKind::Inbound, it));
     let all = inbound.chain(outbound.into_iter().map(|it| (PathKind::Outbound, it)));
-    all.map(|(kind, (address, answers))| PathProbe {
+    all.map(|(kind, (address, reachable))| PathProbe {
         peer: name.clone(),
         kind,
         address: Some(address),
-        answers,
+        answers: reachable,
     })
     .collect()
 }
@@ -174,7 +176,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_refused_connection_is_an_answer() {
-        assert!(answers([127, 0, 0, 1].into(), CONNECT_TIMEOUT).await);
+    async fn a_refused_connection_counts_as_reachable() {
+        assert!(is_reachable([127, 0, 0, 1].into(), CONNECT_TIMEOUT).await);
     }
 }

@@ -16,7 +16,7 @@ use weft_config::Config;
 use weft_dataplane::facts::overhead;
 use weft_dataplane::takeover::interface_mtus;
 use weft_host::machine;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_proto::Family;
@@ -24,20 +24,20 @@ use weft_proto::id::NodeId;
 use weft_proto::settings::EncryptionMode;
 
 use super::{Request, call, sample_peers};
-use crate::nodes::overlay::pair;
-use crate::nodes::probe::{Fragments, Packet, SMALLEST, prepare, udp_payload};
+use crate::nodes::overlay::same_family_pair;
+use crate::nodes::probe::{Fragmentation, MIN_PROBE_LEN, Packet, configure_socket, udp_payload};
 
 /// A peer whose datagrams are missing is asked again, up to this many times in all.
-const ROUNDS: usize = 3;
-/// Small and full-size datagrams per round, of each size.
-const COPIES: usize = 2;
+const MAX_ROUNDS: usize = 3;
+/// Number of small and of full-size datagrams per round.
+const DATAGRAMS_PER_SIZE: usize = 2;
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long datagrams may trail the peer's answer on the mesh.
+/// How long after the peer's response on the mesh its datagrams may still arrive.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The kernel frees the port of a deleted VXLAN device asynchronously, as after an undo.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
-const MAX_NAMES: usize = 5;
+const MAX_LISTED_PEERS: usize = 5;
 
 /// Returns the ports that can carry pod traffic between nodes, with their variables. One suffices.
 fn tunnel_ports(config: &Config) -> Vec<(u16, &'static str)> {
@@ -56,12 +56,12 @@ fn tunnel_address(config: &Config, mesh: &MeshHandle, peer: NodeId) -> Option<Ip
     let view = mesh.view();
     let underlay = |node| view.members.get(&node).map(|member| &member.record.underlay[..]);
     let (own, theirs) = (underlay(mesh.me()).unwrap_or_default(), underlay(peer)?);
-    let seen = mesh.seen_at(peer);
+    let seen = mesh.remote_ip(peer);
     let translated = seen.is_some_and(|seen| !theirs.contains(&seen));
     if translated && config.encryption != EncryptionMode::Off {
         return None;
     }
-    pair(own, theirs).map(|(_, address)| address).or(theirs.first().copied()).or(seen)
+    same_family_pair(own, theirs).map(|(_, address)| address).or(theirs.first().copied()).or(seen)
 }
 
 fn unspecified(ipv6: bool, port: u16) -> SocketAddr {
@@ -91,11 +91,11 @@ pub(super) async fn send(
     let mtus = machine::blocking(interface_mtus).await.ok()?.ok()?;
     let size = size.min(full_size(config, &mtus, address)?);
     let socket = std::net::UdpSocket::bind(unspecified(address.is_ipv6(), 0)).ok()?;
-    prepare(&socket, Fragments::Allowed).ok()?;
-    let small = Packet::Request(nonce).encode(SMALLEST);
+    configure_socket(&socket, Fragmentation::Allowed).ok()?;
+    let small = Packet::Request(nonce).encode(MIN_PROBE_LEN);
     let large = Packet::Request(!nonce).encode(udp_payload(address, size));
     for (port, _) in tunnel_ports(config) {
-        for datagram in [[&small, &large]; COPIES].into_iter().flatten() {
+        for datagram in [[&small, &large]; DATAGRAMS_PER_SIZE].into_iter().flatten() {
             // An error, as from this node's own firewall, shows as a loss at the peer.
             let _ = socket.send_to(datagram, (address, port));
         }
@@ -141,7 +141,7 @@ pub(in crate::takeover) async fn check(config: &Config, mesh: &MeshHandle) -> Ve
         }
     }
     let mut arrived = BTreeSet::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         let requests = pending.iter().map(|probe| async move {
             let request = Request::SendDatagrams { nonce: probe.nonce, size: probe.size };
             let size: Option<u32> = call(mesh, probe.peer, &request, CALL_TIMEOUT).await?;
@@ -184,7 +184,7 @@ async fn listen(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
 fn drain(socket: &std::net::UdpSocket, arrived: &mut BTreeSet<u64>) {
     /// Bounds the work if something else sends to the port.
     const MAX_DATAGRAMS: usize = 4096;
-    let mut header = [0; SMALLEST];
+    let mut header = [0; MIN_PROBE_LEN];
     for _ in 0..MAX_DATAGRAMS {
         let Ok(length) = socket.recv(&mut header) else { return };
         if let Some(Packet::Request(nonce)) = header.get(..length).and_then(Packet::decode) {
@@ -206,7 +206,7 @@ fn describe(ports: &[(u16, &str)], lost: &[Loss]) -> Vec<String> {
     let peers = |large: bool| {
         let found = lost.iter().filter(|loss| loss.only_size.is_some() == large);
         let names: BTreeSet<&str> = found.map(|loss| loss.peer.as_str()).collect();
-        (!names.is_empty()).then(|| first_of(names.iter(), MAX_NAMES))
+        (!names.is_empty()).then(|| join_first(names.iter(), MAX_LISTED_PEERS))
     };
     let blocked = peers(false).map(|peers| {
         format!(

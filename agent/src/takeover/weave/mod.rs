@@ -1,6 +1,7 @@
-//! Weave Net: its agent owns parts of the pod network, gives out their addresses, and carries packets to
-//! nodes that have not changed over yet. So it goes on running beside weft, on its own ports, and is told
-//! which addresses are weft's by now: it would give them to a pod, or to another node.
+//! Migration from Weave Net. Its agent owns parts of the pod CIDR, allocates their addresses, and
+//! forwards packets to nodes that have not migrated yet. It therefore keeps running alongside weft,
+//! on its own ports. weft reserves its addresses with that agent, which would otherwise give them
+//! to a pod or to another node.
 
 mod client;
 mod ring;
@@ -17,103 +18,116 @@ use weft_dataplane::takeover::device_names;
 use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_proto::attachment::{Alias, AttachmentKey};
-use weft_proto::ledger::list;
+use weft_proto::ledger::format_ranges;
 use weft_proto::names::{BRIDGE, EXPOSE_ID};
 use weft_proto::settings::EncryptionMode;
 
-use super::survey::{PAUSE_INSTEAD, Plan};
+use super::survey::{Plan, REPLACE_HINT};
 
 pub(super) const PLUGIN: &str = "weave-net";
-/// What the devices between its bridge and its tunnels begin with.
-pub(super) const TUNNELS: &str = "vethwe-";
-/// The one on the bridge.
-const JOINT: &str = "vethwe-bridge";
-/// Metrics of its two agents, then what they need to work.
+/// Name prefix of the interfaces between Weave Net's bridge and its tunnels.
+pub(super) const TUNNEL_PREFIX: &str = "vethwe-";
+/// The one of those interfaces that is attached to the bridge.
+const BRIDGE_VETH: &str = "vethwe-bridge";
+/// Weave Net's ports: the metrics ports of its two agents, then the ports that they need to
+/// operate.
 pub(super) const PORTS: RangeInclusive<u16> = 6781..=6784;
-/// Whose weft's addresses are for its agent.
-const RESERVED: &str = "weft";
-/// How long its agent may take to start after weft's. It may have been deleted.
-const START: Duration = Duration::from_secs(60);
+/// The container ID under which weft's addresses are reserved with Weave Net's agent.
+const RESERVATION_ID: &str = "weft";
+/// How long to wait for Weave Net's agent after weft's has started. It may have been deleted.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A pod's device. Its plugin tells the runtime addresses only.
-pub(super) fn device(pod: &AttachmentKey) -> String {
+/// Returns the name of a pod's host-side veth. Weave Net's plugin reports only addresses to the
+/// runtime.
+pub(super) fn host_veth_name(pod: &AttachmentKey) -> String {
     format!("vethwepl{}", pod.container_id.chars().take(7).collect::<String>())
 }
 
-/// Finds the blocks that this node is to have, and what is in the way.
-pub(super) fn judge(config: &Config, plan: &mut Plan) {
+/// Adds the blocks that this node must claim, and any obstacles, to the plan.
+pub(super) fn examine(config: &Config, plan: &mut Plan) {
     let Some(gateway) = plan.gateways.first().copied() else { return };
-    let mut say = |what: String| plan.obstacles.push(what);
-    // Two agents cannot have one port. To ask there would be to ask oneself.
-    if config.http_addr.port() == client::ADDRESS.port() {
-        return say(ports("HTTP_ADDR"));
+    let mut add_obstacle = |what: String| plan.obstacles.push(what);
+    // The two agents cannot share a port, and a query to it would reach weft's own agent.
+    if config.http_addr.port() == client::API_ADDRESS.port() {
+        return add_obstacle(port_conflict("HTTP_ADDR"));
     }
     let report = match client::report() {
         Ok(report) => report,
         Err(error) => {
-            return say(format!("{error:#}; it has to run until all nodes have changed over"));
+            return add_obstacle(format!(
+                "{error:#}; it has to run until all nodes have changed over"
+            ));
         }
     };
     let port = report.router.port;
     for (variable, value) in [("MESH_PORT", config.mesh_port), ("VXLAN_PORT", config.vxlan_port)] {
         if value == port || port.checked_add(1) == Some(value) {
-            say(ports(variable));
+            add_obstacle(port_conflict(variable));
         }
     }
     if config.direct_routing {
-        say("DIRECT_ROUTING is on: turn it on when all nodes have changed over".to_owned());
+        add_obstacle(
+            "DIRECT_ROUTING is on: turn it on when all nodes have changed over".to_owned(),
+        );
     }
     if report.router.encryption && config.encryption != EncryptionMode::Require {
-        say("Weave Net encrypts packets, and weft would send them in the clear: set \
+        add_obstacle(
+            "Weave Net encrypts packets, and weft would send them in the clear: set \
              ENCRYPTION=require"
-            .to_owned());
+                .to_owned(),
+        );
     }
-    if !device_names().is_ok_and(|names| names.contains(JOINT)) {
-        say(format!("its bridge has no {JOINT}, so it is not wired in a way that weft knows"));
+    if !device_names().is_ok_and(|names| names.contains(BRIDGE_VETH)) {
+        add_obstacle(format!(
+            "its bridge has no {BRIDGE_VETH}, so it is not wired in a way that weft knows"
+        ));
     }
     let range = config.ranges.iter().find(|range| range.contains(&gateway.addr()));
     let (Some(range), true) = (range, report.ipam.is_some()) else {
-        return say("Weave Net gives out no addresses of IPALLOC_RANGE".to_owned());
+        return add_obstacle("Weave Net gives out no addresses of IPALLOC_RANGE".to_owned());
     };
     let pods = plan.pods.iter().flat_map(|pod| pod.alias.addresses.iter().copied());
     let used = pods.chain([gateway.addr()]).filter_map(ipv4);
-    match ring::blocks(&report.own(), used, weft_ipam::block_len(range)) {
+    match ring::blocks(&report.owned_spans(), used, weft_ipam::block_prefix_len(range)) {
         Ok(blocks) => plan.parts = blocks.into_iter().map(IpNet::from).collect(),
         Err(shared) => {
             let shared: Vec<IpNet> = shared.into_iter().map(IpNet::from).collect();
             plan.obstacles.push(format!(
                 "weft gives a block of addresses to one node, and in Weave Net this one shares {} with \
-                 others: {PAUSE_INSTEAD}",
-                list(&shared)
+                 others: {REPLACE_HINT}",
+                format_ranges(&shared)
             ));
         }
     }
 }
 
-/// After a reboot, lets its agent start first: that refuses to beside weft's routes. And it has forgotten
-/// which addresses are weft's.
+/// After a reboot, waits for Weave Net's agent, which refuses to start once weft's routes exist.
+/// Then reserves weft's addresses again, because that agent has lost the reservations.
 pub(super) async fn await_start(config: &Config, gateway: IpNet, parts: &[IpNet]) -> Result<()> {
     if machine::blocking(device_names).await??.contains(BRIDGE) {
         return Ok(());
     }
-    let deadline = Instant::now() + START;
+    let deadline = Instant::now() + AGENT_START_TIMEOUT;
     loop {
         let (config, parts) = (config.clone(), parts.to_vec());
-        let reserved = move || answers(&config).then(|| reserve(gateway, &parts));
+        let reserved = move || is_agent_running(&config).then(|| reserve(gateway, &parts));
         if let Some(reserved) = machine::blocking(reserved).await? {
             return reserved;
         }
-        ensure!(Instant::now() < deadline, "its agent has not started within {START:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "its agent has not started within {AGENT_START_TIMEOUT:?}"
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// Its agent runs on this node.
-pub(super) fn answers(config: &Config) -> bool {
-    config.http_addr.port() != client::ADDRESS.port() && client::report().is_ok()
+/// Returns true if Weave Net's agent responds on this node.
+pub(super) fn is_agent_running(config: &Config) -> bool {
+    config.http_addr.port() != client::API_ADDRESS.port() && client::report().is_ok()
 }
 
-fn ports(variable: &str) -> String {
+fn port_conflict(variable: &str) -> String {
     format!(
         "{variable} is a port of Weave Net, which goes on running until all nodes have changed over: \
          docs/moving-in.md has free ones"
@@ -127,63 +141,64 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Keeps all free addresses of these blocks for weft.
+/// Reserves all free addresses in these blocks for weft.
 pub(super) fn reserve(gateway: IpNet, parts: &[IpNet]) -> Result<()> {
     let owned = client::owned()?;
     let taken: BTreeSet<IpAddr> =
         owned.into_values().flatten().chain([gateway.addr()]).collect_tree();
     for address in parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {
-        client::claim(RESERVED, IpNet::new(address, gateway.prefix_len())?)?;
+        client::claim(RESERVATION_ID, IpNet::new(address, gateway.prefix_len())?)?;
     }
     Ok(())
 }
 
-/// All of a block, its first and last among them.
+/// Returns all addresses of a block, including the first and the last.
 fn addresses(block: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     let ends = [block.network(), block.broadcast()].map(|end| ipv4(end).map_or(0, u32::from));
     (ends[0]..=ends[1]).map(|address| Ipv4Addr::from(address).into())
 }
 
-/// Containers that have addresses there: their interfaces may be in the making. Without an answer there
-/// are none.
-pub(super) fn under_way(parts: &[IpNet]) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
+/// Returns the containers with addresses in `parts`, whose interfaces may not exist yet. Empty if
+/// Weave Net's agent does not respond.
+pub(super) fn pending_attachments(parts: &[IpNet]) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
     let owned = client::owned().unwrap_or_default().into_iter();
-    let pods = owned.filter(|(container, _)| ![RESERVED, EXPOSE_ID].contains(&container.as_str()));
-    pods.filter(|(_, addresses)| addresses.iter().all(|ip| inside(parts, ip)))
+    let pods =
+        owned.filter(|(container, _)| ![RESERVATION_ID, EXPOSE_ID].contains(&container.as_str()));
+    pods.filter(|(_, addresses)| addresses.iter().all(|ip| is_within(parts, ip)))
         .map(|(container_id, addresses)| {
             (AttachmentKey { container_id, ifname: "eth0".to_owned() }, addresses)
         })
         .collect()
 }
 
-fn inside(parts: &[IpNet], address: &IpAddr) -> bool {
+fn is_within(parts: &[IpNet], address: &IpAddr) -> bool {
     parts.iter().any(|part| part.contains(address))
 }
 
-/// Tells its agent which pods have addresses of these blocks by now, and frees the others. What was
-/// reserved goes last: without that, all is done.
+/// Tells Weave Net's agent which pods now have addresses in these blocks, and frees the rest.
+/// weft's reservation is released last, so its absence means that the hand-back is complete.
 pub(super) fn hand_back(gateway: IpNet, parts: &[IpNet], pods: &[Alias]) -> Result<()> {
     let owned = client::owned()?;
-    let Some(reserved) = owned.get(RESERVED) else { return Ok(()) };
-    let mut living = BTreeMap::<&str, Vec<IpAddr>>::new();
+    let Some(reserved) = owned.get(RESERVATION_ID) else { return Ok(()) };
+    let mut running = BTreeMap::<&str, Vec<IpAddr>>::new();
     for pod in pods {
-        living.entry(&pod.key.container_id).or_default().extend(&pod.addresses);
+        running.entry(&pod.key.container_id).or_default().extend(&pod.addresses);
     }
     for (container, addresses) in &owned {
-        let weft_had = addresses.iter().all(|ip| inside(parts, ip));
-        let others = [RESERVED, EXPOSE_ID].contains(&container.as_str());
-        if weft_had && !others && !living.contains_key(container.as_str()) {
+        let in_weft_blocks = addresses.iter().all(|ip| is_within(parts, ip));
+        let is_special = [RESERVATION_ID, EXPOSE_ID].contains(&container.as_str());
+        if in_weft_blocks && !is_special && !running.contains_key(container.as_str()) {
             client::free(container, None)?;
         }
     }
-    for (container, addresses) in living {
+    for (container, addresses) in running {
         let known = owned.get(container).map_or(&[][..], Vec::as_slice);
         for address in addresses.into_iter().filter(|ip| !known.contains(ip)) {
             if reserved.contains(&address) {
-                client::free(RESERVED, Some(address))?;
+                client::free(RESERVATION_ID, Some(address))?;
             }
             client::claim(container, IpNet::new(address, gateway.prefix_len())?)?;
         }
     }
-    client::free(RESERVED, None)
+    client::free(RESERVATION_ID, None)
 }

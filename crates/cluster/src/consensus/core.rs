@@ -1,4 +1,4 @@
-//! State that the tasks of consensus share.
+//! State shared by the consensus tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -15,113 +15,115 @@ use tokio::time::Instant;
 use weft_proto::id::{NodeId, RaftId, RequestId};
 use weft_proto::wire::v1::LedgerHead;
 
+use super::bootstrap::{BootstrapMode, BootstrapPlan};
 use super::error::{ConsensusError, StoreError};
-use super::founding::{Founding, Plan};
 use super::network::Network;
-use super::obstacles::Obstacle;
-use super::propose::Unanswered;
+use super::propose::TimedOutRequests;
 use super::replica::Replica;
-pub(crate) use super::running::Running;
+pub(crate) use super::running::RunningEngine;
 use super::seats::Seats;
-use super::store::{Db, LogStore, Machine, Seated};
+use super::store::{Db, LogStore, Machine, SeatAssignment};
 use super::types::{Engine, position};
-use super::voters::{Situation, Stay};
+use super::voters::{MembershipView, NodeLifetime};
+use super::wait_reasons::WaitReason;
 use crate::consensus::ledger_clock::LedgerClock;
 use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
 use weft_mesh::net::{Liveness, MeshView, PeerNet};
 
-/// What consensus needs to know at start.
+/// Startup configuration for consensus.
 #[derive(Debug, Clone)]
 pub struct ConsensusConfig {
-    /// Where `consensus.redb` lives. It must share its fate with the node's key.
+    /// Directory of `consensus.redb`. That file and the node key must be kept or lost together.
     pub state_dir: std::path::PathBuf,
-    /// This node.
+    /// ID of this node.
     pub me: NodeId,
     /// Node name.
     pub name: String,
     /// `IPALLOC_RANGE`.
     pub ranges: Vec<IpNet>,
-    /// This life of the agent: Unix milliseconds at start.
+    /// Session number of this agent run: Unix time in milliseconds at startup.
     pub session: u64,
-    /// How this node takes part in the founding.
-    pub founding: Founding,
-    /// How long blocks of an evicted node rest (used by the founder).
+    /// This node's role in bootstrapping the cluster.
+    pub bootstrap: BootstrapMode,
+    /// How long the blocks of an evicted node are quarantined. Only the bootstrap node uses it.
     pub quarantine: Duration,
-    /// After this a dead voter is replaced, if another node can take over.
+    /// How long a voter must be dead before it is replaced, if a replacement is available.
     pub voter_dead_after: Duration,
-    /// A node that has others in its ledger is silent at first
-    /// ([`super::ConsensusHandle::set_silent`]).
-    pub ask_first: bool,
+    /// If true, a node whose ledger has other members starts suspended (see
+    /// [`super::ConsensusHandle::set_suspended`]).
+    pub start_suspended: bool,
 }
 
 type HeadHook = Box<dyn Fn(LedgerHead) + Send + Sync>;
 
-/// How this node gets into a cluster.
-pub(crate) struct FoundingProgress {
-    pub(crate) plan: Plan,
-    /// It had a seat when this life began.
+/// This node's progress in bootstrapping or joining a cluster.
+pub(crate) struct BootstrapProgress {
+    pub(crate) plan: BootstrapPlan,
+    /// True if the node already had a seat when this run started.
     pub(crate) had_seat: bool,
-    pub(crate) founded_without_us: AtomicBool,
-    pub(crate) founding_waits: Mutex<Option<Obstacle>>,
-    pub(crate) join_waits: Mutex<Option<Obstacle>>,
+    pub(crate) bootstrapped_by_peers: AtomicBool,
+    pub(crate) bootstrap_wait: Mutex<Option<WaitReason>>,
+    pub(crate) join_wait: Mutex<Option<WaitReason>>,
 }
 
-/// The engine, and who sits where.
+/// The Raft engine and the mapping from seats to nodes.
 pub(crate) struct Voting {
     pub(crate) seats: Arc<Seats>,
-    pub(crate) engine: watch::Sender<Option<Arc<Running>>>,
-    pub(crate) starting: tokio::sync::Mutex<()>,
-    /// Another machine may sit in this node's seat: see [`super::ConsensusHandle::set_silent`].
-    pub(crate) silent: Arc<AtomicBool>,
+    pub(crate) engine: watch::Sender<Option<Arc<RunningEngine>>>,
+    pub(crate) start_lock: tokio::sync::Mutex<()>,
+    /// Set while another machine may hold this node's seat. See
+    /// [`super::ConsensusHandle::set_suspended`].
+    pub(crate) suspended: Arc<AtomicBool>,
 }
 
-/// Who should vote.
+/// Inputs for selecting the voters.
 #[derive(Default)]
-pub(crate) struct ElectorateView {
-    pub(crate) gone_since: Mutex<BTreeMap<NodeId, Instant>>,
+pub(crate) struct VoterSelection {
+    pub(crate) down_since: Mutex<BTreeMap<NodeId, Instant>>,
     pub(crate) leaving: Mutex<Arc<BTreeSet<NodeId>>>,
-    pub(crate) stays: Mutex<Arc<BTreeMap<NodeId, Stay>>>,
-    /// What this leader saw when it last looked at the voters.
-    pub(crate) situation: Mutex<Option<Situation>>,
-    /// What the rest of the agent knows to help where the voters decide nothing.
-    pub(crate) advice: Mutex<Option<String>>,
+    pub(crate) lifetimes: Mutex<Arc<BTreeMap<NodeId, NodeLifetime>>>,
+    /// The membership as this leader saw it at its last check.
+    pub(crate) last_view: Mutex<Option<MembershipView>>,
+    /// Hint for the operator from the rest of the agent, shown while there is no quorum.
+    pub(crate) quorum_hint: Mutex<Option<String>>,
 }
 
-/// The replica of the ledger, and how it keeps up.
-pub(crate) struct Following {
+/// The local ledger replica and its synchronization state.
+pub(crate) struct Replication {
     pub(crate) replica: Arc<Replica>,
     pub(crate) heads: mpsc::Sender<(NodeId, LedgerHead)>,
     pub(crate) head_hook: Mutex<Option<HeadHook>>,
-    /// How far others have said that the ledger is, since this life began or was let in again.
-    pub(crate) told: Mutex<Option<u64>>,
-    pub(crate) last_answer: Mutex<Option<NodeId>>,
+    /// Highest ledger position that peers have reported since this run started or the node was
+    /// readmitted.
+    pub(crate) peer_position: Mutex<Option<u64>>,
+    pub(crate) last_responder: Mutex<Option<NodeId>>,
 }
 
-/// What this node asks the log for.
+/// State for proposing commands to the log.
 pub(crate) struct Proposals {
     pub(crate) next_request: AtomicU64,
-    pub(crate) pace: Mutex<LedgerClock>,
-    pub(crate) unanswered: Mutex<Unanswered>,
-    /// What the log has said of members that propose in the name of others.
-    pub(crate) told_strange: Mutex<LogSampler>,
+    pub(crate) clock: Mutex<LedgerClock>,
+    pub(crate) timed_out: Mutex<TimedOutRequests>,
+    /// Rate-limits the warning about members that propose on behalf of another node.
+    pub(crate) impersonation_log: Mutex<LogSampler>,
 }
 
-/// See the module.
+/// State shared by the consensus tasks.
 pub(crate) struct Core {
     pub(super) config: ConsensusConfig,
     pub(super) net: Arc<dyn PeerNet>,
     pub(super) db: Db,
     pub(super) stop: watch::Sender<bool>,
     started: Instant,
-    pub(crate) founding: FoundingProgress,
+    pub(crate) bootstrap: BootstrapProgress,
     pub(crate) voting: Voting,
-    pub(crate) electorate: ElectorateView,
-    pub(crate) following: Following,
+    pub(crate) selection: VoterSelection,
+    pub(crate) replication: Replication,
     pub(crate) proposals: Proposals,
 }
 
-/// Opens the store, or makes it.
+/// Opens the store, creating it if necessary.
 pub(super) async fn open(state_dir: &Path, me: NodeId) -> Result<Db, ConsensusError> {
     let dir = state_dir.to_owned();
     let opened = weft_host::machine::blocking(move || Db::open(&dir, me)).await;
@@ -129,77 +131,78 @@ pub(super) async fn open(state_dir: &Path, me: NodeId) -> Result<Db, ConsensusEr
 }
 
 impl Core {
-    /// Opens the store and loads what is there.
+    /// Opens the store and loads the persisted state.
     pub(crate) async fn load(
         mut config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
         heads: mpsc::Sender<(NodeId, LedgerHead)>,
     ) -> Result<Self, ConsensusError> {
-        let plan = config.founding.plan(config.me, &config.name)?;
+        let plan = config.bootstrap.plan(config.me, &config.name)?;
         let db = open(&config.state_dir, config.me).await?;
         let replica = Arc::new(Replica::load(db.clone()).await?);
-        // An earlier life may have had a clock that ran ahead, and its number may be lost: every
-        // request of a lower one would be refused as stale.
-        let before = replica.ledger().session_of(config.me).unwrap_or(0);
-        config.session = config.session.max(before.saturating_add(1));
-        let others = replica.ledger().members().any(|(node, _)| node != config.me);
-        let silent = Arc::new(AtomicBool::new(config.ask_first && others));
+        // An earlier run may have had a clock that was ahead, and its session number may have been
+        // lost. The ledger would reject every request with a lower session number as stale.
+        let last_session = replica.ledger().session_of(config.me).unwrap_or(0);
+        config.session = config.session.max(last_session.saturating_add(1));
+        let has_peers = replica.ledger().members().any(|(node, _)| node != config.me);
+        let suspended = Arc::new(AtomicBool::new(config.start_suspended && has_peers));
         let seats = Arc::new(Seats::load(db.clone()).await?);
-        let had_seat = db.run(Db::seated).await?.is_some();
+        let had_seat = db.run(Db::stored_seat).await?.is_some();
         Ok(Self {
             config,
             net,
             db,
             stop: watch::Sender::new(false),
             started: Instant::now(),
-            founding: FoundingProgress {
+            bootstrap: BootstrapProgress {
                 plan,
                 had_seat,
-                founded_without_us: AtomicBool::new(false),
-                founding_waits: Mutex::new(None),
-                join_waits: Mutex::new(None),
+                bootstrapped_by_peers: AtomicBool::new(false),
+                bootstrap_wait: Mutex::new(None),
+                join_wait: Mutex::new(None),
             },
             voting: Voting {
                 seats,
                 engine: watch::Sender::new(None),
-                starting: tokio::sync::Mutex::new(()),
-                silent,
+                start_lock: tokio::sync::Mutex::new(()),
+                suspended,
             },
-            electorate: ElectorateView::default(),
-            following: Following {
+            selection: VoterSelection::default(),
+            replication: Replication {
                 replica,
                 heads,
                 head_hook: Mutex::new(None),
-                told: Mutex::default(),
-                last_answer: Mutex::new(None),
+                peer_position: Mutex::default(),
+                last_responder: Mutex::new(None),
             },
             proposals: Proposals {
                 next_request: AtomicU64::new(1),
-                pace: Mutex::default(),
-                unanswered: Mutex::default(),
-                told_strange: Mutex::default(),
+                clock: Mutex::default(),
+                timed_out: Mutex::default(),
+                impersonation_log: Mutex::default(),
             },
         })
     }
 
-    /// The engine, where this node has a seat.
-    pub(crate) fn running(&self) -> Option<Arc<Running>> {
+    /// Returns the engine, or `None` if this node has no seat.
+    pub(crate) fn running(&self) -> Option<Arc<RunningEngine>> {
         self.voting.engine.borrow().clone()
     }
 
-    /// Starts the engine in a seat, once; the seat is on disk before.
+    /// Starts the engine in the given seat, unless it is already running. The seat is persisted
+    /// first.
     pub(crate) async fn start_engine(
         &self,
-        seated: Seated,
-    ) -> Result<Arc<Running>, ConsensusError> {
-        let _one = self.voting.starting.lock().await;
+        seated: SeatAssignment,
+    ) -> Result<Arc<RunningEngine>, ConsensusError> {
+        let _guard = self.voting.start_lock.lock().await;
         if let Some(running) = self.running() {
             return Ok(running);
         }
         if *self.stop.borrow() {
             return Err(ConsensusError::Engine("the agent is shutting down".to_owned()));
         }
-        match self.db.run(Db::seated).await? {
+        match self.db.run(Db::stored_seat).await? {
             None => self.db.run(move |db| db.take_seat(seated)).await?,
             Some(stored) if stored == seated => {}
             Some(stored) => {
@@ -212,25 +215,28 @@ impl Core {
         self.launch(seated).await
     }
 
-    /// Takes the engine out, to stop it.
-    pub(crate) fn take_running(&self) -> Option<Arc<Running>> {
+    /// Removes and returns the engine so that the caller can stop it.
+    pub(crate) fn take_running(&self) -> Option<Arc<RunningEngine>> {
         self.voting.engine.send_replace(None)
     }
 
-    /// Starts the engine in the seat that is on disk.
-    pub(crate) async fn launch(&self, seated: Seated) -> Result<Arc<Running>, ConsensusError> {
+    /// Starts the engine in a seat that is already persisted.
+    pub(crate) async fn launch(
+        &self,
+        seated: SeatAssignment,
+    ) -> Result<Arc<RunningEngine>, ConsensusError> {
         let engine_error = |e: &dyn std::fmt::Display| ConsensusError::Engine(e.to_string());
-        let machine = Machine::load(self.db.clone(), self.following.replica.clone()).await?;
+        let machine = Machine::load(self.db.clone(), self.replication.replica.clone()).await?;
         let network = Network {
             net: self.net.clone(),
             seats: self.voting.seats.clone(),
-            replica: self.following.replica.clone(),
+            replica: self.replication.replica.clone(),
             seated,
-            silent: Arc::clone(&self.voting.silent),
+            suspended: Arc::clone(&self.voting.suspended),
         };
         let mut log = LogStore::new(self.db.clone());
-        let found = log.get_log_state().await.map_err(|e| engine_error(&e))?;
-        let inherited = found.last_log_id.map(|id| id.index);
+        let log_state = log.get_log_state().await.map_err(|e| engine_error(&e))?;
+        let initial_last_index = log_state.last_log_id.map(|id| id.index);
         let engine = Engine::new(
             seated.raft_id,
             engine_config().map_err(|e| engine_error(&e))?,
@@ -241,84 +247,90 @@ impl Core {
         .await
         .map_err(|e| engine_error(&e))?;
         let writes = Arc::clone(self.db.writes());
-        let running = Arc::new(Running::new(seated, engine, inherited, writes));
+        let running = Arc::new(RunningEngine::new(seated, engine, initial_last_index, writes));
         self.voting.engine.send_replace(Some(running.clone()));
         self.publish_seat(Some(seated.raft_id));
         Ok(running)
     }
 
-    /// True if the engine leads, and still counts.
-    pub(crate) fn leads(&self, running: &Running) -> bool {
-        running.leads() && self.is_member(running)
+    /// Returns true if the engine is the leader and is still active.
+    pub(crate) fn is_leader(&self, running: &RunningEngine) -> bool {
+        running.is_leader() && self.is_active(running)
     }
 
-    /// True if the engine still counts: not if the ledger [has gone on without
-    /// it](Self::is_superseded). Nor if a recovery left it behind: then its leader was
-    /// left behind with it, and may well talk. Nor while it is silent.
-    pub(crate) fn is_member(&self, running: &Running) -> bool {
-        running.is_member()
+    /// Returns true if the engine still takes part in the cluster. It does not if it was
+    /// [superseded](Self::is_superseded), or while this node is suspended. It also does not if it
+    /// predates a recovery: its leader then predates the recovery too, and may still be sending
+    /// heartbeats.
+    pub(crate) fn is_active(&self, running: &RunningEngine) -> bool {
+        running.is_in_membership()
             && !self.is_superseded(running)
             && !self.predates_recovery(running)
-            && !self.is_silent()
+            && !self.is_suspended()
     }
 
-    /// True if the ledger has an entry that the engine's log lacks, and no leader talks to
-    /// the engine. Such a voter was removed while it was away, and nobody tells it so: who
-    /// votes now does not know it. It could never win an election.
-    pub(crate) fn is_superseded(&self, running: &Running) -> bool {
+    /// Returns true if the ledger has an entry that the engine's log lacks and the engine has no
+    /// live leader. Such a voter was removed while it was down, and is never notified because the
+    /// current voters do not know it. It could never win an election.
+    pub(crate) fn is_superseded(&self, running: &RunningEngine) -> bool {
         let logged = running.metrics().last_log_index.map_or(0, |index| index + 1);
-        let lacks = self.following.replica.head().index > logged || running.is_log_diverged();
-        lacks && !running.is_led()
+        let lacks_entries =
+            self.replication.replica.head().index > logged || running.is_log_diverged();
+        lacks_entries && !running.has_live_leader()
     }
 
-    /// Notes whether the engine's log has other entries than the ledger, though it is as long: a
-    /// leader that is cut off goes on writing what is never decided.
-    pub(crate) async fn compare_log(&self, running: &Running) {
+    /// Records whether the engine's log is at least as long as the ledger but has different
+    /// entries. This happens when a partitioned leader keeps appending entries that are never
+    /// committed.
+    pub(crate) async fn check_log_divergence(&self, running: &RunningEngine) {
         let metrics = running.metrics();
         let applied = position(metrics.last_applied.as_ref());
-        let (head, logged) = (self.following.replica.head().index, metrics.last_log_index);
+        let (head, logged) = (self.replication.replica.head().index, metrics.last_log_index);
         let mut log_diverged = false;
-        if applied < head && logged.is_some_and(|index| head <= index + 1) && !running.is_led() {
+        if applied < head
+            && logged.is_some_and(|index| head <= index + 1)
+            && !running.has_live_leader()
+        {
             let (from, to) = (Bound::Included(applied), Bound::Excluded(head));
             let log = self.db.run(move |db| db.log_range(from, to)).await;
-            // If the store has failed, the status says so.
-            log_diverged = self.following.replica.differs_from(&log.unwrap_or_default()).await;
+            // A store failure is reported through the status.
+            log_diverged = self.replication.replica.differs_from(&log.unwrap_or_default()).await;
         }
         running.set_log_diverged(log_diverged);
     }
 
-    /// True if the node of a seat is alive. Of who was just removed the mesh knows nothing any
-    /// more; it votes, and leads, all the same as long as it is a voter.
-    pub(crate) fn lives(&self, node: NodeId, view: &MeshView) -> bool {
+    /// Returns true if the node that holds a seat is alive. The mesh view no longer has a node that
+    /// was just evicted, but that node still votes, and may lead, as long as it is a voter.
+    pub(crate) fn is_holder_alive(&self, node: NodeId, view: &MeshView) -> bool {
         match view.members.contains_key(&node) {
             true => view.is_alive(node),
-            false => self.net.neighbours().contains(&node),
+            false => self.net.neighbors().contains(&node),
         }
     }
 
-    /// True while this node takes no part in decisions.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.voting.silent.load(Ordering::Relaxed)
+    /// Returns true while this node's participation in consensus is suspended.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.voting.suspended.load(Ordering::Relaxed)
     }
 
-    /// Puts the seat (or that there is none) into this node's record.
+    /// Publishes this node's seat, or the absence of one, in its mesh record.
     pub(crate) fn publish_seat(&self, seat: Option<RaftId>) {
         self.net.update_record(Box::new(move |record| record.raft_id = seat));
     }
 
-    /// The seat of an earlier life, if it goes on in one. If it ended before it did anything in
-    /// it, others may have founded meanwhile: with another founding to take part in, the seat is
-    /// given up.
-    pub(crate) async fn stored_seat(&self) -> Result<Option<Seated>, StoreError> {
-        // Who is invited at this moment has not done anything either.
-        let _one = self.voting.starting.lock().await;
+    /// Returns the seat persisted by an earlier run, if the node keeps it. If that run exited
+    /// before it used the seat, other nodes may have bootstrapped since. An unused seat is
+    /// therefore released if the bootstrap plan has changed.
+    pub(crate) async fn stored_seat(&self) -> Result<Option<SeatAssignment>, StoreError> {
+        // A seat that this node is being invited to right now is also still unused.
+        let _guard = self.voting.start_lock.lock().await;
         if let Some(running) = self.running() {
             return Ok(Some(running.seated));
         }
-        let plan = self.founding.plan.id;
-        let seat = move |db: &Db| match db.seated()? {
-            Some(seated) if seated.founding != plan && db.is_unused()? => {
-                db.leave_seat()?;
+        let plan = self.bootstrap.plan.id;
+        let seat = move |db: &Db| match db.stored_seat()? {
+            Some(seated) if seated.bootstrap_id != plan && db.is_unused()? => {
+                db.release_seat()?;
                 Ok(None)
             }
             seated => Ok(seated),
@@ -326,7 +338,7 @@ impl Core {
         self.db.run(seat).await
     }
 
-    /// A fresh request id.
+    /// Returns a new request ID.
     pub(crate) fn next_request(&self) -> RequestId {
         RequestId {
             node: self.config.me,
@@ -335,117 +347,118 @@ impl Core {
         }
     }
 
-    /// The founding this node has a seat in was completed by others.
-    pub(crate) fn founded_without_us(&self) -> bool {
-        self.founding.founded_without_us.load(Ordering::Relaxed)
+    /// Returns true if other nodes completed the bootstrap in which this node has a seat.
+    pub(crate) fn is_bootstrapped_by_peers(&self) -> bool {
+        self.bootstrap.bootstrapped_by_peers.load(Ordering::Relaxed)
     }
 
-    /// Notes it.
-    pub(crate) fn set_founded_without_us(&self) {
-        self.founding.founded_without_us.store(true, Ordering::Relaxed);
+    /// Records that other nodes completed the bootstrap.
+    pub(crate) fn set_bootstrapped_by_peers(&self) {
+        self.bootstrap.bootstrapped_by_peers.store(true, Ordering::Relaxed);
     }
 
-    /// What founding waits for.
-    pub(crate) fn set_founding_waits(&self, obstacle: Option<Obstacle>) {
-        let mut slot = lock(&self.founding.founding_waits);
-        if let Some(news) = obstacle.as_ref().filter(|_| *slot != obstacle) {
-            tracing::info!("{}", news.why);
+    /// Sets what the bootstrap is waiting for, and logs each new reason.
+    pub(crate) fn set_bootstrap_wait(&self, reason: Option<WaitReason>) {
+        let mut slot = lock(&self.bootstrap.bootstrap_wait);
+        if let Some(changed) = reason.as_ref().filter(|_| *slot != reason) {
+            tracing::info!("{}", changed.why);
         }
-        *slot = obstacle;
+        *slot = reason;
     }
 
-    /// What joining waits for.
-    pub(crate) fn set_join_waits(&self, obstacle: Option<Obstacle>) {
-        let mut slot = lock(&self.founding.join_waits);
-        if let Some(news) = obstacle.as_ref().filter(|_| *slot != obstacle) {
-            tracing::warn!("{}", news.why);
+    /// Sets what joining is waiting for, and logs each new reason.
+    pub(crate) fn set_join_wait(&self, reason: Option<WaitReason>) {
+        let mut slot = lock(&self.bootstrap.join_wait);
+        if let Some(changed) = reason.as_ref().filter(|_| *slot != reason) {
+            tracing::warn!("{}", changed.why);
         }
-        *slot = obstacle;
+        *slot = reason;
     }
 
-    /// Why joining was refused, if it was.
-    pub(crate) fn join_waits(&self) -> Option<Obstacle> {
-        lock(&self.founding.join_waits).clone()
+    /// Returns why this node cannot join, if it was rejected.
+    pub(crate) fn join_wait(&self) -> Option<WaitReason> {
+        lock(&self.bootstrap.join_wait).clone()
     }
 
-    /// What founding or joining waits for.
-    pub(crate) fn waits(&self) -> Option<Obstacle> {
-        self.join_waits().or_else(|| lock(&self.founding.founding_waits).clone())
+    /// Returns what joining or bootstrapping is waiting for.
+    pub(crate) fn wait_reason(&self) -> Option<WaitReason> {
+        self.join_wait().or_else(|| lock(&self.bootstrap.bootstrap_wait).clone())
     }
 
-    /// Notes who went and who came back.
-    pub(crate) fn note_view(&self, view: &MeshView) {
+    /// Records which nodes went down and which came back.
+    pub(crate) fn track_liveness(&self, view: &MeshView) {
         let now = Instant::now();
-        let ledger = self.following.replica.ledger();
-        let mut gone = lock(&self.electorate.gone_since);
-        // Who was removed is forgotten by the mesh, too.
-        gone.retain(|node, _| {
+        let ledger = self.replication.replica.ledger();
+        let mut down = lock(&self.selection.down_since);
+        // The mesh also drops nodes that were removed from the ledger.
+        down.retain(|node, _| {
             let known = view.members.contains_key(node) || ledger.member(*node).is_some();
             known && !view.is_alive(*node)
         });
         let dead = view.members.iter().filter(|(_, member)| member.liveness == Liveness::Dead);
         for (node, _) in dead {
-            gone.entry(*node).or_insert(now);
+            down.entry(*node).or_insert(now);
         }
     }
 
-    /// How long a node has not been alive; `None` while it is. A node never
-    /// seen counts from the start of this agent.
-    pub(crate) fn gone_for(&self, view: &MeshView, node: NodeId) -> Option<Duration> {
+    /// Returns how long a node has been down, or `None` if it is alive. A node that was never seen
+    /// counts as down since this agent started.
+    pub(crate) fn down_for(&self, view: &MeshView, node: NodeId) -> Option<Duration> {
         if view.is_alive(node) {
             return None;
         }
-        let since = lock(&self.electorate.gone_since).get(&node).copied().unwrap_or(self.started);
+        let since = lock(&self.selection.down_since).get(&node).copied().unwrap_or(self.started);
         Some(since.elapsed())
     }
 
-    /// Members that are about to go: see [`super::ConsensusHandle::set_leaving`].
+    /// Returns the members that are about to leave. See [`super::ConsensusHandle::set_leaving`].
     pub(crate) fn leaving(&self) -> Arc<BTreeSet<NodeId>> {
-        lock(&self.electorate.leaving).clone()
+        lock(&self.selection.leaving).clone()
     }
 
-    /// Notes them.
+    /// Sets the members that are about to leave.
     pub(crate) fn set_leaving(&self, nodes: BTreeSet<NodeId>) {
-        *lock(&self.electorate.leaving) = Arc::new(nodes);
+        *lock(&self.selection.leaving) = Arc::new(nodes);
     }
 
-    /// How long members will be there: see [`super::ConsensusHandle::set_stays`].
-    pub(crate) fn stays(&self) -> Arc<BTreeMap<NodeId, Stay>> {
-        lock(&self.electorate.stays).clone()
+    /// Returns the members' expected lifetimes. See [`super::ConsensusHandle::set_lifetimes`].
+    pub(crate) fn lifetimes(&self) -> Arc<BTreeMap<NodeId, NodeLifetime>> {
+        lock(&self.selection.lifetimes).clone()
     }
 
-    /// Notes it.
-    pub(crate) fn set_stays(&self, stays: BTreeMap<NodeId, Stay>) {
-        *lock(&self.electorate.stays) = Arc::new(stays);
+    /// Sets the members' expected lifetimes.
+    pub(crate) fn set_lifetimes(&self, lifetimes: BTreeMap<NodeId, NodeLifetime>) {
+        *lock(&self.selection.lifetimes) = Arc::new(lifetimes);
     }
 
-    /// See [`super::ConsensusHandle::set_advice`].
-    pub(crate) fn advice(&self) -> Option<String> {
-        lock(&self.electorate.advice).clone()
+    /// See [`super::ConsensusHandle::set_quorum_hint`].
+    pub(crate) fn quorum_hint(&self) -> Option<String> {
+        lock(&self.selection.quorum_hint).clone()
     }
 
-    /// Notes it.
-    pub(crate) fn set_advice(&self, advice: Option<String>) {
-        *lock(&self.electorate.advice) = advice;
+    /// Sets the hint that is shown while there is no quorum.
+    pub(crate) fn set_quorum_hint(&self, hint: Option<String>) {
+        *lock(&self.selection.quorum_hint) = hint;
     }
 
     /// Completes when the agent stops.
     pub(crate) async fn stopped(&self) {
         let mut stop = self.stop.subscribe();
-        // An error means that the sender is gone, which is a stop as well.
+        // An error means that the sender was dropped, which also counts as a stop.
         let _gone = stop.wait_for(|stop| *stop).await;
     }
 
-    /// Tells the hook the present head.
+    /// Calls the head hook with the current ledger head.
     pub(crate) fn notify_head(&self) {
-        let head = self.following.replica.head();
-        if let Some(hook) = lock(&self.following.head_hook).as_ref() {
+        let head = self.replication.replica.head();
+        if let Some(hook) = lock(&self.replication.head_hook).as_ref() {
             hook(head);
         }
     }
 }
 
-/// The same for every engine. Made once: for its defaults, openraft parses a command line.
+/// Returns the configuration shared by all engines. It is built only once because openraft parses a
+/// command line to get its defaults.
 fn engine_config() -> Result<Arc<Config>, String> {
     static CONFIG: LazyLock<Result<Arc<Config>, String>> = LazyLock::new(|| {
         let config = Config {
@@ -454,9 +467,9 @@ fn engine_config() -> Result<Arc<Config>, String> {
             election_timeout_min: 1500,
             election_timeout_max: 3000,
             install_snapshot_timeout: 5000,
-            // At most 64 proposals of 64 KiB stay below the limit of a frame.
+            // 64 proposals of at most 64 KiB each stay below the frame size limit.
             max_payload_entries: 64,
-            // Each has to arrive within the time above, also over a slow link.
+            // Each chunk must arrive within `install_snapshot_timeout`, even over a slow link.
             snapshot_max_chunk_size: 128 << 10,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(1000),
             max_in_snapshot_log_to_keep: 1000,
@@ -472,7 +485,7 @@ mod tests {
     use super::engine_config;
 
     #[test]
-    fn a_snapshot_gets_over_a_slow_link() {
+    fn snapshot_chunk_arrives_in_time_on_a_slow_link() {
         let config = engine_config().unwrap();
         let bits = config.snapshot_max_chunk_size * 8;
         let rate = bits * 1000 / config.install_snapshot_timeout;

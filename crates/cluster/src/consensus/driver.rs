@@ -1,4 +1,4 @@
-//! What the leader does by itself: found the ledger, keep the voters right.
+//! The leader's background task: bootstraps the ledger and reconciles the set of voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,159 +9,175 @@ use rand::Rng;
 use tokio::time::Instant;
 use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId, RaftId};
-use weft_proto::ledger::{Op, Outcome, Refusal};
+use weft_proto::ledger::{Op, Outcome, Rejection};
 
-use super::core::{Core, Running};
-use super::obstacles::Obstacle;
+use super::core::{Core, RunningEngine};
 use super::types::{Seat, seat_of_node};
-use super::voters::{Change, Joined, Patience, SeatView, Situation, Stay, candidates, next_change};
+use super::voters::{
+    LossTimeouts, MemberView, MembershipChange, MembershipView, NodeLifetime, SeatView, candidates,
+    next_change,
+};
+use super::wait_reasons::WaitReason;
 use weft_host::lock;
 use weft_host::merge_join::merge_join;
 use weft_host::rate_limit::LogSampler;
 use weft_mesh::net::{Liveness, Member};
 
-const TICK: Duration = Duration::from_millis(500);
-/// Longest wait for one membership change.
-const CHANGE: Duration = Duration::from_secs(10);
-/// A leader that a majority has answered within this has one.
-const FOLLOWED: Duration = Duration::from_secs(2);
-/// A learner this close to the end of the log may become a voter.
-const CLOSE: u64 = 64;
-/// Founding seats nobody came to are given to others after this.
-const VACANT: Duration = Duration::from_secs(5);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for one membership change.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A leader has a quorum if a majority has acknowledged it within this time.
+const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A learner that is at most this many entries behind may be promoted to voter.
+const MAX_LEARNER_LAG: u64 = 64;
+/// A bootstrap seat that no node has claimed is reassigned after this time.
+const VACANT_SEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a leader remembers of the seats.
+/// State that a leader keeps about the seats between reconcile passes.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    /// Seats that do not answer, and since when.
-    pub(super) unanswered: BTreeMap<RaftId, Instant>,
-    /// See [`Situation::given_up`]; and how often that was.
-    pub(super) given_up: BTreeMap<NodeId, (Instant, u32)>,
-    /// Since when no change has been due.
-    at_rest: Option<Instant>,
+pub(super) struct LeaderState {
+    /// Seats that do not respond, and since when.
+    pub(super) unresponsive: BTreeMap<RaftId, Instant>,
+    /// See [`MembershipView::failed_learners`]. Also counts the failures of each node.
+    pub(super) failed_learners: BTreeMap<NodeId, (Instant, u32)>,
+    /// Since when no membership change has been needed.
+    stable_since: Option<Instant>,
 }
 
-/// How long a node rests that was given up so many times. After a few it will hardly ever take the
-/// log, and each try is written to the disks of all voters.
-fn rest(given_up: u32) -> Duration {
-    const TRIES: u32 = 3;
-    const MOST: u32 = 60;
-    let minutes: u32 = given_up.checked_sub(TRIES).map_or(0, |more| 1 << more.min(6));
-    Duration::from_secs(60) * minutes.min(MOST)
+/// Returns the backoff before retrying a node that has failed as a learner `failures` times. After
+/// a few failures it is unlikely ever to catch up, and every attempt is written to the disks of all
+/// voters.
+fn learner_backoff(failures: u32) -> Duration {
+    const IMMEDIATE_ATTEMPTS: u32 = 3;
+    const MAX_BACKOFF_MINUTES: u32 = 60;
+    let minutes: u32 = failures.checked_sub(IMMEDIATE_ATTEMPTS).map_or(0, |more| 1 << more.min(6));
+    Duration::from_secs(60) * minutes.min(MAX_BACKOFF_MINUTES)
 }
 
-/// Runs until the agent stops.
-pub(crate) async fn lead(core: Arc<Core>) {
-    let mut memory = Memory::default();
-    let mut told = LogSampler::default();
-    let mut seat_shown = true;
+/// Runs the leader's reconcile loop until the agent stops.
+pub(crate) async fn run_leader_loop(core: Arc<Core>) {
+    let mut state = LeaderState::default();
+    let mut log_sampler = LogSampler::default();
+    let mut seat_published = true;
     loop {
         tokio::select! {
             () = core.stopped() => return,
-            () = tokio::time::sleep(TICK) => {}
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
         }
         let Some(running) = core.running() else { continue };
-        core.compare_log(&running).await;
-        // Whoever still follows a leader that was replaced would hear of nobody else. One that is
-        // just elected, or starts again, must not be silent until the next look.
-        let replaced = running.leads() && core.is_superseded(&running);
+        core.check_log_divergence(&running).await;
+        // A replaced leader must stop its heartbeats, or its remaining followers would never learn
+        // of the new one. Heartbeats stay enabled in all other cases, so that a newly elected or
+        // restarted leader sends them without waiting for the next pass.
+        let replaced = running.is_leader() && core.is_superseded(&running);
         running.engine.runtime_config().heartbeat(!replaced);
-        let member = core.is_member(&running) || core.following.replica.head().cluster.is_none();
-        if member != seat_shown {
-            seat_shown = member;
-            core.publish_seat(member.then_some(running.seated.raft_id));
+        let active = core.is_active(&running) || core.replication.replica.head().cluster.is_none();
+        if active != seat_published {
+            seat_published = active;
+            core.publish_seat(active.then_some(running.seated.raft_id));
         }
-        let elects = core.may_elect(&running, member).await;
-        running.engine.runtime_config().elect(elects);
-        if !core.leads(&running) {
-            memory = Memory::default();
-            *lock(&core.electorate.situation) = None;
+        let may_elect = core.may_elect(&running, active).await;
+        running.engine.runtime_config().elect(may_elect);
+        if !core.is_leader(&running) {
+            state = LeaderState::default();
+            *lock(&core.selection.last_view) = None;
             continue;
         }
-        if core.following.replica.head().cluster.is_none() {
-            core.found_ledger(&running).await;
+        if core.replication.replica.head().cluster.is_none() {
+            core.bootstrap_ledger(&running).await;
             continue;
         }
-        // Changes are awaited here, so a joint membership was left half way by
-        // a former leader or a timeout: nobody else completes it. It is not turned back: the
-        // engine takes no other change before both sets have agreed on this one.
+        // This loop awaits its changes, so a joint membership here was left incomplete by a former
+        // leader or by a timeout, and nothing else will complete it. It cannot be rolled back: the
+        // engine accepts no other change until both voter sets have committed this one.
         let metrics = running.metrics();
         if let [_, .., target] =
             metrics.membership_config.membership().get_joint_config().as_slice()
         {
-            core.change(&running, Change::SetVoters(target.clone()), &mut told).await;
+            core.apply_change(
+                &running,
+                MembershipChange::SetVoters(target.clone()),
+                &mut log_sampler,
+            )
+            .await;
             continue;
         }
-        let Some(situation) = core.situation(&running, &mut memory) else { continue };
-        let change = next_change(&situation, core.patience());
-        // A learner that answers was not given up: it is not needed any more.
-        if let Some(Change::RemoveLearner(id)) = &change
-            && let Some(seat) = situation.seats.get(id).filter(|seat| seat.dead_for.is_some())
+        let Some(view) = core.membership_view(&running, &mut state) else { continue };
+        let change = next_change(&view, core.loss_timeouts());
+        // Removing a learner that responds is not a failure: it is just no longer needed.
+        if let Some(MembershipChange::RemoveLearner(id)) = &change
+            && let Some(seat) = view.seats.get(id).filter(|seat| seat.dead_for.is_some())
             && let Some(node) = seat.node
         {
-            let times = memory.given_up.get(&node).map_or(0, |(_, times)| *times);
-            memory.given_up.insert(node, (Instant::now(), times + 1));
+            let times = state.failed_learners.get(&node).map_or(0, |(_, times)| *times);
+            state.failed_learners.insert(node, (Instant::now(), times + 1));
         }
-        *lock(&core.electorate.situation) = Some(situation);
+        *lock(&core.selection.last_view) = Some(view);
         match change {
-            None => drop(memory.at_rest.get_or_insert_with(Instant::now)),
+            None => drop(state.stable_since.get_or_insert_with(Instant::now)),
             Some(change) => {
-                memory.at_rest = None;
-                core.change(&running, change, &mut told).await;
+                state.stable_since = None;
+                core.apply_change(&running, change, &mut log_sampler).await;
             }
         }
     }
 }
 
 impl Core {
-    fn patience(&self) -> Patience {
-        Patience { dead: self.config.voter_dead_after, vacant: VACANT }
+    fn loss_timeouts(&self) -> LossTimeouts {
+        LossTimeouts { dead: self.config.voter_dead_after, vacant: VACANT_SEAT_TIMEOUT }
     }
 
-    /// Who votes, or could soon, if this node leads: members with a seat, and `next` others.
-    pub(crate) fn electorate(&self, next: usize) -> Vec<NodeId> {
-        let situation = lock(&self.electorate.situation);
-        let Some(situation) = situation.as_ref() else { return Vec::new() };
-        let seated = situation.seats.values().filter_map(|seat| seat.node);
-        let others = candidates(situation, self.patience()).into_iter().take(next);
+    /// Returns the members that have a seat, followed by the `next` best candidates. Empty unless
+    /// this node is the leader.
+    pub(crate) fn voters_and_candidates(&self, next: usize) -> Vec<NodeId> {
+        let view = lock(&self.selection.last_view);
+        let Some(view) = view.as_ref() else { return Vec::new() };
+        let seated = view.seats.values().filter_map(|seat| seat.node);
+        let others = candidates(view, self.loss_timeouts()).into_iter().take(next);
         seated.chain(others).collect()
     }
 
-    async fn found_ledger(&self, running: &Running) {
-        let op = Op::Found {
+    async fn bootstrap_ledger(&self, running: &RunningEngine) {
+        let op = Op::Bootstrap {
             cluster: ClusterId(weft_host::machine::rng().random()),
             ranges: self.config.ranges.clone(),
             quarantine_ms: u64::try_from(self.config.quarantine.as_millis()).unwrap_or(u64::MAX),
         };
-        match self.write(running, self.next_request(), op, CHANGE).await {
-            // By the leader before this one, as is known now.
-            Ok((_, Outcome::Refused(Refusal::AlreadyFounded { .. }))) => {}
-            Ok((_, Outcome::Refused(why))) => {
+        match self.write(running, self.next_request(), op, MEMBERSHIP_CHANGE_TIMEOUT).await {
+            // The previous leader had already bootstrapped the ledger.
+            Ok((_, Outcome::Rejected(Rejection::AlreadyBootstrapped { .. }))) => {}
+            Ok((_, Outcome::Rejected(why))) => {
                 let why = format!("no cluster can be founded: {why}");
-                self.set_founding_waits(Some(Obstacle::new(why, "correct IPALLOC_RANGE")));
+                self.set_bootstrap_wait(Some(WaitReason::new(why, "correct IPALLOC_RANGE")));
             }
             Ok((at, _)) => tracing::info!(position = at, "cluster founded"),
             Err(why) => tracing::debug!("founding entry: {why}"),
         }
     }
 
-    pub(super) fn situation(&self, running: &Running, memory: &mut Memory) -> Option<Situation> {
+    pub(super) fn membership_view(
+        &self,
+        running: &RunningEngine,
+        state: &mut LeaderState,
+    ) -> Option<MembershipView> {
         let metrics = running.metrics();
-        // Without a quorum a change would only hang in the log.
-        if !running.is_followed(&metrics, FOLLOWED)
+        // Without a quorum, a change would only sit uncommitted in the log.
+        if !running.has_quorum_ack(&metrics, QUORUM_ACK_TIMEOUT)
             && metrics.membership_config.voter_ids().count() > 1
         {
             return None;
         }
         let view = self.net.view();
-        let ledger = self.following.replica.ledger();
+        let ledger = self.replication.replica.ledger();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<RaftId> = membership.voter_ids().collect_tree();
         let me = running.seated.raft_id;
-        let Memory { unanswered, given_up, at_rest } = memory;
-        // Who gets a seat again has all the time again, and who votes has taken the log.
-        unanswered.retain(|id, _| membership.get_node(id).is_some());
-        given_up.retain(|node, _| {
+        let LeaderState { unresponsive, failed_learners, stable_since } = state;
+        // A seat that is added again gets a fresh timeout. A node that is now a voter has caught
+        // up, so its failures are cleared.
+        unresponsive.retain(|id, _| membership.get_node(id).is_some());
+        failed_learners.retain(|node, _| {
             ledger.member(*node).is_some() && !voters.contains(&seat_of_node(*node))
         });
         let mut seats = BTreeMap::new();
@@ -169,77 +185,94 @@ impl Core {
             let node =
                 if *id == me { Some(self.net.me()) } else { self.voting.seats.holder(*id, seat) };
             let acked = metrics.replication.as_ref().and_then(|r| r.get(id).copied().flatten());
-            // A founder that followed instead is alive, and sits nowhere: what
-            // counts is that its seat has answered this leader.
-            let answers = *id == me || (acked.is_some() && self.voting.seats.answers(*id));
-            let gone_for = node.and_then(|node| self.gone_for(&view, node));
-            let dead_for = if answers {
-                unanswered.remove(id);
-                // Of who was just removed the mesh knows nothing any more; it votes all the same.
-                gone_for.filter(|_| node.is_some_and(|node| view.members.contains_key(&node)))
+            // A bootstrap node that became a follower instead is alive but holds no seat, so what
+            // matters is whether the seat has responded to this leader.
+            let responds = *id == me || (acked.is_some() && self.voting.seats.is_responsive(*id));
+            let down_for = node.and_then(|node| self.down_for(&view, node));
+            let dead_for = if responds {
+                unresponsive.remove(id);
+                // The mesh view no longer has a node that was just evicted, but it still votes.
+                down_for.filter(|_| node.is_some_and(|node| view.members.contains_key(&node)))
             } else {
-                let silent = unanswered.entry(*id).or_insert_with(Instant::now).elapsed();
-                Some(gone_for.unwrap_or_default().max(silent))
+                let unresponsive_for =
+                    unresponsive.entry(*id).or_insert_with(Instant::now).elapsed();
+                Some(down_for.unwrap_or_default().max(unresponsive_for))
             };
             let matched = acked.map_or(0, |log| log.index);
-            let caught_up = matched > 0 && matched + CLOSE >= metrics.last_log_index.unwrap_or(0);
+            let caught_up =
+                matched > 0 && matched + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or(0);
             seats.insert(*id, SeatView { voter: voters.contains(id), node, dead_for, caught_up });
         }
-        // Whoever says that it sits in one of the seats is not asked to take another.
-        let sits = |member: &Member| {
+        // A node that advertises one of the current seats is not offered another.
+        let has_seat = |member: &Member| {
             member.record.raft_id.is_some_and(|id| membership.get_node(&id).is_some())
         };
-        let (leaving, stays) = (self.leaving(), self.stays());
-        let rests = |node: &NodeId| {
-            given_up.get(node).is_some_and(|(at, times)| at.elapsed() < rest(*times))
+        let (leaving, lifetimes) = (self.leaving(), self.lifetimes());
+        let in_backoff = |node: &NodeId| {
+            failed_learners
+                .get(node)
+                .is_some_and(|(at, times)| at.elapsed() < learner_backoff(*times))
         };
-        let told = view.members.iter().map(|(node, member)| (*node, member));
-        let joined = merge_join(ledger.members(), told).filter_map(|(node, info, member)| {
-            let since = info?.joined_at;
-            let could = |member: &Member| member.liveness != Liveness::Dead && !sits(member);
-            let free = member.is_some_and(could) && !rests(&node);
-            let stay = stays.get(&node).copied().unwrap_or_default();
-            let stay = if leaving.contains(&node) { Stay::Leaves } else { stay };
-            Some((node, Joined { free, stay, since }))
-        });
+        let mesh_members = view.members.iter().map(|(node, member)| (*node, member));
+        let joined =
+            merge_join(ledger.members(), mesh_members).filter_map(|(node, info, member)| {
+                let since = info?.joined_at;
+                let eligible =
+                    |member: &Member| member.liveness != Liveness::Dead && !has_seat(member);
+                let free = member.is_some_and(eligible) && !in_backoff(&node);
+                let lifetime = lifetimes.get(&node).copied().unwrap_or_default();
+                let lifetime =
+                    if leaving.contains(&node) { NodeLifetime::Leaving } else { lifetime };
+                Some((node, MemberView { available: free, lifetime, since }))
+            });
         let applied = metrics.membership_config.log_id().as_ref() <= metrics.last_applied.as_ref();
-        Some(Situation {
+        Some(MembershipView {
             me,
-            joined: joined.collect_tree(),
+            members: joined.collect_tree(),
             seats,
             changing: membership.get_joint_config().len() > 1 || !applied,
-            given_up: given_up.iter().map(|(node, (at, _))| (*node, *at)).collect_tree(),
-            at_rest: at_rest.map_or(Duration::ZERO, |since| since.elapsed()),
+            failed_learners: failed_learners
+                .iter()
+                .map(|(node, (at, _))| (*node, *at))
+                .collect_tree(),
+            stable_for: stable_since.map_or(Duration::ZERO, |since| since.elapsed()),
         })
     }
 
-    /// `told`: what the log has said of changes. One that has lost its majority half way is tried
-    /// twice a second.
-    async fn change(&self, running: &Running, change: Change, told: &mut LogSampler) {
-        let times = told.add(1, Instant::now().into_std());
+    /// Applies one membership change. `log_sampler` rate-limits the log lines, because a change
+    /// that lost its majority halfway is retried twice a second.
+    async fn apply_change(
+        &self,
+        running: &RunningEngine,
+        change: MembershipChange,
+        log_sampler: &mut LogSampler,
+    ) {
+        let times = log_sampler.add(1, Instant::now().into_std());
         if let Some(times) = times {
             tracing::info!(times, ?change, "voters change");
         }
         let view = self.net.view();
         let work = async {
             match change {
-                Change::AddLearner(node) => {
+                MembershipChange::AddLearner(node) => {
                     let seat = Seat { label: view.name_of(node), node: Some(node) };
                     running.engine.add_learner(seat_of_node(node), seat, false).await
                 }
-                Change::RemoveLearner(id) => {
+                MembershipChange::RemoveLearner(id) => {
                     let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
                     running.engine.change_membership(remove, false).await
                 }
-                Change::SetVoters(voters) => running.engine.change_membership(voters, false).await,
+                MembershipChange::SetVoters(voters) => {
+                    running.engine.change_membership(voters, false).await
+                }
             }
         };
-        // It takes several entries, one after another.
-        let patience = CHANGE + 2 * self.db.writes().extra();
-        let why = match tokio::time::timeout(patience, work).await {
+        // A change takes several consecutive log entries.
+        let timeout = MEMBERSHIP_CHANGE_TIMEOUT + 2 * self.db.writes().extra_timeout();
+        let why = match tokio::time::timeout(timeout, work).await {
             Ok(Ok(_)) => return,
             Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("not committed within {patience:?}"),
+            Err(_) => format!("not committed within {timeout:?}"),
         };
         if times.is_some() {
             tracing::warn!("voter change failed; retrying: {why}");
@@ -252,9 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_never_takes_the_log_is_tried_ever_more_rarely() {
-        let minutes: Vec<u64> = (0..12).map(|times| rest(times).as_secs() / 60).collect();
+    fn failed_learner_is_retried_with_exponential_backoff() {
+        let minutes: Vec<u64> =
+            (0..12).map(|times| learner_backoff(times).as_secs() / 60).collect();
         assert_eq!(minutes, [0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
-        assert_eq!(rest(u32::MAX), rest(9));
+        assert_eq!(learner_backoff(u32::MAX), learner_backoff(9));
     }
 }

@@ -1,45 +1,45 @@
-//! What can go wrong, in words an operator can act on.
+//! Consensus errors, with messages that an operator can act on.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use weft_proto::wire::v1::Failure;
 
-/// The store on disk failed.
+/// A failure of the on-disk consensus store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// The file is there and cannot be understood.
+    /// The file exists but is corrupt.
     #[error(
         "the consensus store {path} is damaged ({why}); nothing was changed. Move the whole state directory away: the node then joins as a new one, and its old blocks come free after `agent rmpeer`. Do not put back an older copy: the node would forget what it has confirmed",
         path = .path.display()
     )]
     Damaged {
-        /// The file.
+        /// Path of the store.
         path: PathBuf,
-        /// What was found.
+        /// Description of the corruption.
         why: String,
     },
-    /// Another process has it open.
+    /// Another process has the store open.
     #[error("the consensus store {} is in use by another process: is a second agent running with the same STATE_DIR?", .0.display())]
     InUse(PathBuf),
-    /// The disk said no.
+    /// An I/O operation failed.
     #[error("{what} in the consensus store {path} failed: {why}; check the disk (space, read-only mount)", path = .path.display())]
     Io {
-        /// Step that failed.
+        /// The operation that failed.
         what: &'static str,
-        /// The file.
+        /// Path of the store.
         path: PathBuf,
         /// Error text.
         why: String,
     },
-    /// The file belongs to another identity.
+    /// The file belongs to a different node identity.
     #[error("the consensus store {path} belongs to node {stored}, this is node {me}: the state directory was mixed with another one; give every node its own", path = .path.display())]
     OtherNode {
-        /// The file.
+        /// Path of the store.
         path: PathBuf,
-        /// Who wrote it.
+        /// ID of the node that created the store.
         stored: String,
-        /// This node.
+        /// ID of this node.
         me: String,
     },
 }
@@ -50,40 +50,40 @@ pub enum ConsensusError {
     /// See [`StoreError`].
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The founding members make no sense.
+    /// The list of bootstrap members is invalid.
     #[error("founding members: {0}")]
-    Founding(String),
-    /// openraft refused to start.
+    Bootstrap(String),
+    /// openraft failed to start.
     #[error("the consensus engine did not start: {0}")]
     Engine(String),
 }
 
-/// Why a proposal has no outcome. The command may still be committed later;
-/// asking again with the same request id is safe.
+/// Why a proposal has no outcome. The command may still be committed later. Retrying with the same
+/// request ID is safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No voter could be brought to commit it.
+    /// No voter was able to commit the command.
     #[error("no quorum: {why}")]
     NoQuorum {
-        /// Who is missing, as far as known.
+        /// The unreachable voters or other cause, if known.
         why: String,
     },
-    /// There is no cluster yet.
+    /// The cluster has not been bootstrapped yet.
     #[error("no cluster yet: {why}")]
-    NotFounded {
-        /// What is waited for.
+    NotBootstrapped {
+        /// What the bootstrap is waiting for.
         why: String,
     },
-    /// Committed, but this replica has not caught up in time.
+    /// The command was committed, but this replica did not catch up in time.
     #[error(
         "committed at position {position}, but this node's ledger is still at {applied} after {after:?}; try again"
     )]
     Behind {
-        /// Where it is in the ledger.
+        /// Position of the command in the ledger.
         position: u64,
-        /// Where this replica is.
+        /// Position of this replica.
         applied: u64,
-        /// How long was waited.
+        /// How long this node waited.
         after: Duration,
     },
     /// The agent is stopping.
@@ -91,13 +91,13 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// A failure answer; texts are cut so that they fit the frame.
+/// Builds a failure response. The message is truncated to fit in a frame.
 pub(crate) fn failure(code: u16, message: impl Into<String>) -> Failure {
     let message: String = message.into();
     Failure { code, message: message.chars().take(900).collect() }
 }
 
-/// The answer where something broke here.
+/// Builds the failure response for an internal error.
 pub(crate) fn internal(error: impl std::fmt::Display) -> Failure {
     failure(Failure::INTERNAL, error.to_string())
 }

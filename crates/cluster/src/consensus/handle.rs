@@ -1,4 +1,4 @@
-//! The face of consensus to the rest of the agent.
+//! The public interface of consensus for the rest of the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,44 +16,44 @@ use weft_proto::ledger::{Op, Outcome};
 use weft_proto::wire::v1::LedgerHead;
 
 use super::core::{ConsensusConfig, Core, open};
-use super::elections::are_most;
+use super::elections::is_majority;
 use super::error::{ConsensusError, ProposeError};
-use super::obstacles::Obstacle;
 use super::recover::RecoverError;
 use super::replica::Replica;
 use super::service::ConsensusService;
-use super::voters::{Claim, Stay, believed};
-use super::{driver, founder, sync};
+use super::voters::{NodeLifetime, SeatClaim, plausible_claims};
+use super::wait_reasons::WaitReason;
+use super::{bootstrapper, driver, sync};
 use weft_host::{lock, machine};
 use weft_mesh::net::{Liveness, PeerNet, Service};
 
-/// Starts consensus.
+/// Entry point for starting consensus.
 pub struct Consensus;
 
 impl Consensus {
-    /// Opens the store, starts the tasks. The service must be registered with
-    /// the mesh for [`super::KINDS`].
+    /// Opens the store and starts the tasks. The caller must register the returned service with the
+    /// mesh for [`super::KINDS`].
     pub async fn start(
         config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
     ) -> Result<(ConsensusHandle, Arc<dyn Service>), ConsensusError> {
-        let (heads, queue) = mpsc::channel(sync::QUEUE);
+        let (heads, queue) = mpsc::channel(sync::HEAD_QUEUE_CAPACITY);
         let core = Arc::new(Core::load(config, net, heads).await?);
         let mut tasks = JoinSet::new();
         machine::spawn_in(&mut tasks, watch_view(core.clone()));
-        machine::spawn_in(&mut tasks, sync::follow(core.clone(), queue));
-        machine::spawn_in(&mut tasks, sync::spread(core.clone()));
-        machine::spawn_in(&mut tasks, founder::found(core.clone()));
-        machine::spawn_in(&mut tasks, founder::join(core.clone()));
-        machine::spawn_in(&mut tasks, driver::lead(core.clone()));
-        machine::spawn_in(&mut tasks, core.clone().note_rests());
+        machine::spawn_in(&mut tasks, sync::follow_ledger(core.clone(), queue));
+        machine::spawn_in(&mut tasks, sync::announce_heads(core.clone()));
+        machine::spawn_in(&mut tasks, bootstrapper::run_bootstrap(core.clone()));
+        machine::spawn_in(&mut tasks, bootstrapper::join(core.clone()));
+        machine::spawn_in(&mut tasks, driver::run_leader_loop(core.clone()));
+        machine::spawn_in(&mut tasks, core.clone().track_quarantines());
         let service: Arc<dyn Service> = Arc::new(ConsensusService(core.clone()));
         Ok((ConsensusHandle { core, tasks: Arc::new(Mutex::new(Some(tasks))) }, service))
     }
 
-    /// The cluster of which an earlier life has left the ledger in `state_dir`. Only before
-    /// [`Self::start`]: the store can be open once.
-    pub async fn cluster_of(
+    /// Returns the cluster ID of the ledger that an earlier run stored in `state_dir`. Call it only
+    /// before [`Self::start`], because the store cannot be open twice.
+    pub async fn stored_cluster(
         state_dir: &Path,
         me: NodeId,
     ) -> Result<Option<ClusterId>, ConsensusError> {
@@ -61,7 +61,8 @@ impl Consensus {
         Ok(replica.head().cluster)
     }
 
-    /// Reads the ledger in `state_dir`. Like [`Self::cluster_of`], only before [`Self::start`].
+    /// Reads the ledger stored in `state_dir`. Like [`Self::stored_cluster`], call it only before
+    /// [`Self::start`].
     pub async fn stored_ledger(
         state_dir: &Path,
         me: NodeId,
@@ -74,7 +75,7 @@ async fn watch_view(core: Arc<Core>) {
     let mut view = core.net.watch();
     loop {
         let now = view.borrow_and_update().clone();
-        core.note_view(&now);
+        core.track_liveness(&now);
         tokio::select! {
             () = core.stopped() => return,
             changed = view.changed() => if changed.is_err() { return },
@@ -90,143 +91,144 @@ pub struct ConsensusHandle {
 }
 
 impl ConsensusHandle {
-    /// Brings a command into the ledger; returns its position and the answer
-    /// once this node's replica has it. Retries with one request id until
-    /// `patience` is over.
-    pub async fn propose(
-        &self,
-        op: Op,
-        patience: Duration,
-    ) -> Result<(u64, Outcome), ProposeError> {
-        self.propose_as(self.core.next_request(), op, patience).await
+    /// Commits a command to the ledger, and returns its position and outcome once the local replica
+    /// has applied it. Retries with the same request ID until `timeout` expires.
+    pub async fn propose(&self, op: Op, timeout: Duration) -> Result<(u64, Outcome), ProposeError> {
+        self.propose_as(self.core.next_request(), op, timeout).await
     }
 
-    /// The same with a given request id, to ask again after an error.
+    /// Like [`Self::propose`], but with the given request ID, so that the caller can retry after an
+    /// error.
     pub async fn propose_as(
         &self,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Outcome), ProposeError> {
-        self.core.propose(request, op, patience).await
+        self.core.propose(request, op, timeout).await
     }
 
-    /// A request id for [`Self::propose_as`].
+    /// Returns a new request ID for [`Self::propose_as`].
     pub fn next_request(&self) -> RequestId {
         self.core.next_request()
     }
 
-    /// The ledger as known here.
+    /// Returns the local replica of the ledger.
     pub fn ledger(&self) -> Arc<Ledger> {
-        self.core.following.replica.ledger()
+        self.core.replication.replica.ledger()
     }
 
-    /// Told of every change of the ledger.
+    /// Returns a receiver that is notified of every ledger change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Ledger>> {
-        self.core.following.replica.subscribe()
+        self.core.replication.replica.subscribe()
     }
 
-    /// True if this node is a member of the ledger and was not refused.
-    pub fn joined(&self) -> bool {
-        self.core.join_waits().is_none()
-            && self.core.following.replica.ledger().member(self.core.net.me()).is_some()
+    /// Returns true if this node is a member of the ledger and its `Join` was not rejected.
+    pub fn has_joined(&self) -> bool {
+        self.core.join_wait().is_none()
+            && self.core.replication.replica.ledger().member(self.core.net.me()).is_some()
     }
 
-    /// A head another node told (the mesh calls this for every one it hears).
+    /// Handles a ledger head announced by a peer. The mesh calls this for every head that it
+    /// receives.
     pub fn on_head(&self, from: NodeId, head: LedgerHead) {
         self.core.on_head(from, head);
     }
 
-    /// True once somebody has said how far the ledger is, and this replica is there: what this
-    /// node owned in an earlier life may belong to others since.
+    /// Returns true once a peer has reported its ledger position and this replica has reached it.
+    /// Until then, blocks that this node owned in an earlier run may belong to other nodes.
     pub(crate) fn has_caught_up(&self) -> bool {
-        let told = *lock(&self.core.following.told);
-        told.is_some_and(|index| self.core.following.replica.head().index >= index)
+        let reported = *lock(&self.core.replication.peer_position);
+        reported.is_some_and(|index| self.core.replication.replica.head().index >= index)
     }
 
-    /// What was said before counts no more: this node was out of touch since.
-    pub(crate) fn forget_told(&self) {
-        *lock(&self.core.following.told) = None;
+    /// Discards the ledger position that peers have reported, because this node has been out of
+    /// contact since.
+    pub(crate) fn reset_peer_position(&self) {
+        *lock(&self.core.replication.peer_position) = None;
     }
 
-    /// Calls `hook` with every new head of this replica, and once now.
+    /// Calls `hook` with the current head of this replica, and then with every new head.
     pub fn on_head_changed(&self, hook: impl Fn(LedgerHead) + Send + Sync + 'static) {
-        *lock(&self.core.following.head_hook) = Some(Box::new(hook));
+        *lock(&self.core.replication.head_hook) = Some(Box::new(hook));
         self.core.notify_head();
     }
 
-    /// How often ledger entries of peers were refused (other cluster, no fit).
-    pub fn refused(&self) -> u64 {
-        self.core.following.replica.refused()
+    /// Returns how often ledger data from peers was rejected as inconsistent or as belonging to
+    /// another cluster.
+    pub fn rejected_count(&self) -> u64 {
+        self.core.replication.replica.rejected_count()
     }
 
-    /// Founds again from this node's ledger, when the majority of the voters
-    /// is lost for good; returns the new position. The caller has the
-    /// operator's consent that the lost voters stay away, or come back with
-    /// an empty state directory. Refused while there is a quorum.
+    /// Rebuilds the quorum from this node's ledger after a majority of the voters is permanently
+    /// lost, and returns the new position. The caller must have the operator's confirmation that
+    /// the lost voters will stay down or return with an empty state directory. Fails while there is
+    /// a quorum.
     pub async fn recover(&self) -> Result<u64, RecoverError> {
         self.core.recover(0).await
     }
 
-    /// The same for a survivor that was chosen by [`weft_kube::recovery`]: its ledger goes on at
-    /// `position`, or further.
+    /// Like [`Self::recover`], for a survivor chosen by [`weft_kube::recovery`]. The ledger
+    /// continues at `position` or later.
     pub async fn recover_at(&self, position: u64) -> Result<u64, RecoverError> {
         self.core.recover(position).await
     }
 
-    /// Takes no part in decisions, or does again: neither votes nor keeps others' entries for
-    /// them. For a machine that is, or may be, one of two with the same state directory: both
-    /// have one seat, and one seat that votes twice makes two majorities.
-    pub(crate) fn set_silent(&self, silent: bool) {
-        let before = self.core.voting.silent.swap(silent, Ordering::Relaxed);
-        if silent && !before {
+    /// Suspends or resumes this node's participation in consensus. A suspended node neither votes
+    /// nor accepts log entries. This is for a machine that may be one of two with the same state
+    /// directory: both hold the same seat, and a seat that votes twice can create two majorities.
+    pub(crate) fn set_suspended(&self, suspended: bool) {
+        let before = self.core.voting.suspended.swap(suspended, Ordering::Relaxed);
+        if suspended && !before {
             tracing::warn!("no part in decisions: another machine runs as this node");
-        } else if before && !silent {
+        } else if before && !suspended {
             tracing::info!("the others know this node: it takes part in decisions");
         }
     }
 
-    /// Members that are about to go, alive or not: while this node leads, it sees to it that
-    /// their votes are not missed. Where that was wrong, nothing is lost.
+    /// Sets the members that are about to leave, whether or not they are alive. While this node is
+    /// the leader, it ensures that the quorum does not depend on them. A false positive is
+    /// harmless.
     pub fn set_leaving(&self, nodes: BTreeSet<NodeId>) {
         self.core.set_leaving(nodes);
     }
 
-    /// How long members will be there, where that is known: votes go to those who stay, while this
-    /// node leads.
-    pub fn set_stays(&self, stays: BTreeMap<NodeId, Stay>) {
-        self.core.set_stays(stays);
+    /// Sets the members' expected lifetimes, where known. While this node is the leader, it prefers
+    /// long-lived members as voters.
+    pub fn set_lifetimes(&self, lifetimes: BTreeMap<NodeId, NodeLifetime>) {
+        self.core.set_lifetimes(lifetimes);
     }
 
-    /// Members that vote, and the `next` ones who could; nobody if this node does not lead.
-    pub fn electorate(&self, next: usize) -> Vec<NodeId> {
-        self.core.electorate(next)
+    /// Returns the members that have a seat, followed by the `next` best candidates. Empty unless
+    /// this node is the leader.
+    pub fn voters_and_candidates(&self, next: usize) -> Vec<NodeId> {
+        self.core.voters_and_candidates(next)
     }
 
-    /// So many voters answer that they could decide, as far as this node knows who they are.
-    pub fn could_decide(&self) -> bool {
-        self.core.could_decide()
+    /// Returns true if a majority of the voters known to this node is reachable.
+    pub fn is_majority_reachable(&self) -> bool {
+        self.core.is_majority_reachable()
     }
 
-    /// What helps where the voters decide nothing, for [`Self::status`]: the rest of the agent may
-    /// know more of them.
-    pub fn set_advice(&self, advice: Option<String>) {
-        self.core.set_advice(advice);
+    /// Sets the hint that [`Self::status`] shows while there is no quorum. The rest of the agent
+    /// may know more about the voters.
+    pub fn set_quorum_hint(&self, hint: Option<String>) {
+        self.core.set_quorum_hint(hint);
     }
 
-    /// How long the disk takes to write a change of the ledger.
+    /// Returns the median latency of recent writes to the consensus store.
     pub fn write_time(&self) -> Duration {
-        self.core.db.writes().usual()
+        self.core.db.writes().median()
     }
 
-    /// Who votes beside this node, as far as its log says; nobody if it has no vote itself. `None`
-    /// while the log of an earlier life is still being read.
-    pub fn fellow_voters(&self) -> Option<Vec<NodeId>> {
+    /// Returns the other voters according to this node's log, or an empty list if this node has no
+    /// seat. Returns `None` while the log of an earlier run is still loading.
+    pub fn other_voters(&self) -> Option<Vec<NodeId>> {
         let Some(running) = self.core.running() else {
-            return (!self.core.founding.had_seat).then(Vec::new);
+            return (!self.core.bootstrap.had_seat).then(Vec::new);
         };
         let metrics = running.metrics();
-        if !running.knows_its_log(&metrics) {
+        if !running.has_loaded_log(&metrics) {
             return None;
         }
         let membership = metrics.membership_config.membership();
@@ -235,34 +237,33 @@ impl ConsensusHandle {
         Some(others.filter_map(holder).collect())
     }
 
-    /// Why this node takes no more part in decisions, if its store or its
-    /// engine failed. What is decided elsewhere passes it by until the agent
-    /// starts again.
-    pub fn failed(&self) -> Option<String> {
+    /// Returns the error if this node's store or engine has failed. The node then takes no part in
+    /// consensus and misses all new entries until the agent restarts.
+    pub fn fatal_error(&self) -> Option<String> {
         let stored = self.core.db.failed().map(ToString::to_string);
         stored.or_else(|| match self.core.running()?.metrics().running_state {
-            // Stopped by us.
+            // `Stopped` is a deliberate shutdown.
             Ok(()) | Err(openraft::error::Fatal::Stopped) => None,
             Err(fatal) => Some(format!("the consensus engine has ended: {fatal}")),
         })
     }
 
-    /// What [`Self::status`] says of this node's role, and nothing else of it: whoever asks all
-    /// the time does not want to know of all voters.
+    /// Returns only the role from [`Self::status`], for frequent callers that do not need the list
+    /// of voters.
     pub fn role(&self) -> &'static str {
         self.core.role()
     }
 
-    /// For `agent status`.
+    /// Returns the consensus status for `agent status`.
     pub fn status(&self) -> ConsensusStatus {
         self.core.status()
     }
 
-    /// Stops the tasks and the engine; what is on disk stays.
+    /// Stops the tasks and the engine. The on-disk state is kept.
     pub async fn shutdown(&self) {
         self.core.stop.send_replace(true);
         if let Some(running) = self.core.running() {
-            // An error means that the engine has already ended.
+            // An error means that the engine has already stopped.
             let _ended = running.engine.shutdown().await;
         }
         let tasks = lock(&self.tasks).take();
@@ -274,13 +275,13 @@ impl ConsensusHandle {
 }
 
 impl Core {
-    /// Voters, by what this node can know: its engine's membership, or who
-    /// says in the mesh that it has a seat.
+    /// Returns the voters known to this node: from the engine's membership if it is active,
+    /// otherwise from the seats that nodes advertise in the mesh.
     pub(crate) fn voters(&self) -> Vec<VoterStatus> {
         let view = self.net.view();
         let alive =
             |node: NodeId| view.members.get(&node).is_some_and(|m| m.liveness != Liveness::Dead);
-        if let Some(running) = self.running().filter(|r| self.is_member(r)) {
+        if let Some(running) = self.running().filter(|r| self.is_active(r)) {
             let metrics = running.metrics();
             let membership = metrics.membership_config.membership();
             return membership
@@ -291,7 +292,7 @@ impl Core {
                     VoterStatus {
                         seat: seat.label.clone(),
                         name: node.map(|node| view.name_of(node)),
-                        alive: node.is_some_and(|node| self.lives(node, &view)),
+                        alive: node.is_some_and(|node| self.is_holder_alive(node, &view)),
                     }
                 })
                 .collect();
@@ -302,13 +303,13 @@ impl Core {
             .filter_map(|(node, m)| m.record.raft_id.map(|seat| (*node, seat)))
             .map(|(node, seat)| {
                 let dead_for =
-                    (!alive(node)).then(|| self.gone_for(&view, node).unwrap_or_default());
-                Claim { node, seat, dead_for }
+                    (!alive(node)).then(|| self.down_for(&view, node).unwrap_or_default());
+                SeatClaim { node, seat, dead_for }
             })
             .collect();
         let members =
-            self.following.replica.ledger().members().map(|(node, _)| node).collect_tree();
-        believed(claims, &members)
+            self.replication.replica.ledger().members().map(|(node, _)| node).collect_tree();
+        plausible_claims(claims, &members)
             .into_iter()
             .map(|claim| VoterStatus {
                 seat: claim.seat.short(),
@@ -318,58 +319,59 @@ impl Core {
             .collect()
     }
 
-    /// True if so many voters can be reached that they could decide. While they change, that takes a
-    /// majority of those before and one of those after.
-    pub(super) fn could_decide(&self) -> bool {
-        let Some(running) = self.running().filter(|r| self.is_member(r)) else {
+    /// Returns true if a majority of the voters is reachable. During joint consensus, this requires
+    /// a majority of both the old and the new set.
+    pub(super) fn is_majority_reachable(&self) -> bool {
+        let Some(running) = self.running().filter(|r| self.is_active(r)) else {
             let voters = self.voters();
             return voters.iter().filter(|v| v.alive).count() * 2 > voters.len();
         };
         let view = self.net.view();
         let metrics = running.metrics();
         let membership = metrics.membership_config.membership();
-        let lives = |id: &RaftId| {
+        let is_alive = |id: &RaftId| {
             let seat = membership.get_node(id);
             let node = seat.and_then(|seat| self.voting.seats.resolve(*id, seat, &view));
-            node.is_some_and(|node| self.lives(node, &view))
+            node.is_some_and(|node| self.is_holder_alive(node, &view))
         };
-        let living: BTreeSet<RaftId> = membership.voter_ids().filter(lives).collect_tree();
-        are_most(&living, membership.get_joint_config())
+        let alive_ids: BTreeSet<RaftId> = membership.voter_ids().filter(is_alive).collect_tree();
+        is_majority(&alive_ids, membership.get_joint_config())
     }
 
     fn role(&self) -> &'static str {
-        if self.following.replica.head().cluster.is_none() {
+        if self.replication.replica.head().cluster.is_none() {
             return "founding";
         }
-        match self.running().filter(|running| self.is_member(running)) {
-            Some(running) if running.leads() => "leader",
-            Some(running) if running.has_vote() => "voter",
+        match self.running().filter(|running| self.is_active(running)) {
+            Some(running) if running.is_leader() => "leader",
+            Some(running) if running.is_voter() => "voter",
             _ => "follower",
         }
     }
 
     pub(crate) fn status(&self) -> ConsensusStatus {
-        let head = self.following.replica.head();
+        let head = self.replication.replica.head();
         let running = self.running();
         let metrics = running.as_ref().map(|r| r.metrics());
         let voters = self.voters();
-        // A voter that was removed while it was away knows a leader of old.
-        let counts = running.as_ref().filter(|r| self.is_member(r));
-        let leader = counts.and_then(|r| self.leader_of(r));
+        // A voter that was removed while it was down knows only a stale leader.
+        let active = running.as_ref().filter(|r| self.is_active(r));
+        let leader = active.and_then(|r| self.leader_of(r));
         let role = self.role();
         let reachable = voters.iter().filter(|v| v.alive).count();
         let acked = match running.as_ref() {
-            Some(r) if role == "leader" && voters.len() > 1 => r.is_led(),
-            Some(r) if role == "voter" => r.is_led(),
+            Some(r) if role == "leader" && voters.len() > 1 => r.has_live_leader(),
+            Some(r) if role == "voter" => r.has_live_leader(),
             _ => true,
         };
         let quorum = head.cluster.is_some() && reachable * 2 > voters.len() && acked;
-        let undecided = || {
+        let no_quorum = || {
             let why = self.no_quorum(None).to_string();
-            (head.cluster.is_some() && !quorum).then(|| Obstacle { why, hint: self.advice() })
+            (head.cluster.is_some() && !quorum)
+                .then(|| WaitReason { why, hint: self.quorum_hint() })
         };
-        let (waiting, hint) = match self.waits().or_else(undecided) {
-            Some(Obstacle { why, hint }) => (Some(why), hint),
+        let (waiting, hint) = match self.wait_reason().or_else(no_quorum) {
+            Some(WaitReason { why, hint }) => (Some(why), hint),
             None => (None, None),
         };
         ConsensusStatus {

@@ -1,10 +1,10 @@
-//! What simulations and tests look at, or leave behind.
+//! Hooks that let simulations and tests inspect or seed consensus state.
 
 use std::path::Path;
 
 use weft_ipam::ledger::Ledger;
 use weft_proto::frame::{Frame, Message};
-use weft_proto::id::{FoundingId, NodeId, RaftId};
+use weft_proto::id::{BootstrapId, NodeId, RaftId};
 use weft_proto::wire::v1::{Raft, RaftReply};
 
 use super::network::VOTE;
@@ -12,52 +12,52 @@ use super::store::Db;
 use super::types::{Vote, decode};
 use super::{ConsensusHandle, StoreError};
 
-/// Leaves this ledger in `dir`, as an earlier session of `me` would.
-pub fn leave_ledger(dir: &Path, me: NodeId, ledger: &Ledger) -> Result<(), StoreError> {
+/// Stores `ledger` in `dir`, as an earlier session of `me` would have.
+pub fn seed_ledger(dir: &Path, me: NodeId, ledger: &Ledger) -> Result<(), StoreError> {
     Db::open(dir, me)?.save_replica(&ledger.encode())
 }
 
-/// Seats, and who sits there.
+/// A set of seats, each with its holder if known.
 pub type Voters = Vec<(RaftId, Option<NodeId>)>;
 
-/// A vote: term, candidate, and whether a majority has given it.
+/// A vote: the term, the candidate, and whether a majority has granted it.
 pub type Ballot = (u64, RaftId, bool);
 
 fn ballot(vote: Vote) -> Ballot {
     (vote.leader_id.term, vote.leader_id.node_id, vote.committed)
 }
 
-/// The seat of a founding that is asked for its vote, if this does.
-pub fn vote_asked(request: &Frame) -> Option<(FoundingId, RaftId)> {
+/// Returns the bootstrap ID and the target seat if `request` is a vote request.
+pub fn parse_vote_request(request: &Frame) -> Option<(BootstrapId, RaftId)> {
     if request.kind != Raft::KIND {
         return None;
     }
-    let Raft { founding, to, kind, .. } = request.decode().ok()?;
+    let Raft { bootstrap_id: founding, to, kind, .. } = request.decode().ok()?;
     (kind == VOTE).then_some((founding, to))
 }
 
-/// The vote that is given with this answer to who asked for one.
-pub fn vote_given(answer: &Frame) -> Option<Ballot> {
-    let RaftReply { body } = answer.decode().ok()?;
-    type Answer = Result<
+/// Returns the vote that a response to a vote request carries.
+pub fn parse_vote_response(response: &Frame) -> Option<Ballot> {
+    let RaftReply { body } = response.decode().ok()?;
+    type Response = Result<
         openraft::raft::VoteResponse<RaftId>,
         openraft::error::RaftError<RaftId, openraft::error::Infallible>,
     >;
-    let answer = decode::<Answer>(&body).ok()?.ok()?;
-    Some(ballot(answer.vote))
+    let response = decode::<Response>(&body).ok()?.ok()?;
+    Some(ballot(response.vote))
 }
 
 impl ConsensusHandle {
-    /// Founding, seat and vote that are on this node's disk.
-    pub async fn stored_vote(&self) -> Option<(FoundingId, RaftId, Option<Ballot>)> {
-        let seated = self.core.db.run(Db::seated).await.ok()??;
+    /// Returns the bootstrap ID, seat and vote that this node has persisted.
+    pub async fn stored_vote(&self) -> Option<(BootstrapId, RaftId, Option<Ballot>)> {
+        let seated = self.core.db.run(Db::stored_seat).await.ok()??;
         let vote = self.core.db.run(Db::vote).await.ok()?;
-        Some((seated.founding, seated.raft_id, vote.map(ballot)))
+        Some((seated.bootstrap_id, seated.raft_id, vote.map(ballot)))
     }
 
-    /// Where this node's engine is, for people.
+    /// Returns a human-readable summary of the engine's state.
     pub fn describe(&self) -> String {
-        let ledger = self.core.following.replica.head().index;
+        let ledger = self.core.replication.replica.head().index;
         let Some(running) = self.core.running() else { return format!("no seat, at {ledger}") };
         let m = running.metrics();
         let short = |id: RaftId| id.short();
@@ -79,18 +79,18 @@ impl ConsensusHandle {
             m.last_log_index,
             m.last_applied.map(|id| id.index),
             m.membership_config.log_id().map(|id| id.index),
-            self.core.is_member(&running),
+            self.core.is_active(&running),
         )
     }
 
-    /// The seat this node really sits in.
+    /// Returns the seat that this node's engine actually runs in.
     pub fn seat(&self) -> Option<RaftId> {
         self.core.running().map(|running| running.seated.raft_id)
     }
 
-    /// The sets of voters as this node's engine knows them (two while one
-    /// becomes another), by who sits there.
-    pub fn seats(&self) -> Option<Vec<Voters>> {
+    /// Returns the voter sets known to this node's engine (two during joint consensus), with the
+    /// holder of each seat.
+    pub fn voter_sets(&self) -> Option<Vec<Voters>> {
         let running = self.core.running()?;
         let metrics = running.metrics();
         let membership = metrics.membership_config.membership();
@@ -105,12 +105,13 @@ impl ConsensusHandle {
         Some(sets.map(|voters| voters.iter().map(with_holder).collect()).collect())
     }
 
-    /// The same, and what they may become next: each with some of the learners.
-    pub fn seats_soon(&self) -> Option<Vec<Voters>> {
+    /// Returns [`Self::voter_sets`] and their possible successors: each set extended by any subset
+    /// of the learners.
+    pub fn possible_voter_sets(&self) -> Option<Vec<Voters>> {
         let running = self.core.running()?;
         let metrics = running.metrics();
         let membership = metrics.membership_config.membership();
-        let mut sets = self.seats()?;
+        let mut sets = self.voter_sets()?;
         for learner in membership.learner_ids() {
             let node = membership.get_node(&learner)?.node;
             let with = |voters: &Voters| voters.iter().copied().chain([(learner, node)]).collect();

@@ -1,25 +1,26 @@
-//! How far the leader lets the ledger's clock run: pure.
+//! Pure logic that limits how far the leader advances the ledger clock.
 //!
-//! The ledger has no clock but the stamps that leaders put on its entries. By these, the blocks of
-//! a removed node rest for the quarantine, so that the node itself, and the pods it still serves,
-//! can notice the removal in time.
+//! The ledger's only clock is the timestamps that leaders put on its entries. They time the
+//! quarantine of an evicted node's blocks, which gives that node, and the pods that it still
+//! serves, time to notice the eviction.
 //!
-//! **A rest must not be cut short.** It begins with the stamp of the removal, which is the time at
-//! which the removal was *asked for*. Without a quorum it may take long until the removal is
-//! *done*, and wall clocks may jump. So the leader stamps no entry beyond the end of a rest before
-//! it has known for the whole quarantine, by its monotonic clock, that the removal is done. A
-//! removal that is still under way counts as one that was done just now.
+//! **A quarantine must not end early.** It starts at the timestamp of the eviction, which is when
+//! the eviction was *proposed*. Without a quorum it may be *committed* much later, and wall clocks
+//! may jump. So the leader issues no timestamp beyond the end of a quarantine until it has known of
+//! the commit for a full quarantine period, by its monotonic clock. An eviction that is still in
+//! flight counts as committed just now.
 //!
-//! **Two rests must not be mistaken for one.** What tells them apart is their end, so no two
-//! removals may have the same stamp. The last part of every rest ([`ROOM`]) is kept for the stamps
-//! of removals.
+//! **Two quarantines must be distinguishable.** They are identified by their end time, so no two
+//! evictions may have the same timestamp. The last part of every quarantine
+//! ([`EVICTION_RESERVE_MS`]) is reserved for the timestamps of evictions.
 //!
-//! **A rest must end.** If a wall clock was ahead once, the ledger's clock is ahead, too, since it
-//! never goes back. Blocks would then rest until real time has caught up. So while any do, the
-//! ledger's clock also goes on by the monotonic clock ([`LedgerClock::passed`]).
+//! **A quarantine must end.** The ledger clock never goes back, so it stays ahead if a wall clock
+//! was ever ahead. Blocks would then be quarantined until real time catches up. So while any are
+//! quarantined, the ledger clock also advances with the monotonic clock
+//! ([`LedgerClock::monotonic_bounds`]).
 //!
-//! A leader that was just elected, or started again, knows of the removals in its log only once
-//! that is applied. Before that it stamps nothing ([`super::propose`]).
+//! A newly elected or restarted leader knows the evictions in its log only once it has applied the
+//! log. It issues no timestamps before that ([`super::propose`]).
 
 use std::collections::BTreeMap;
 
@@ -28,91 +29,94 @@ use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 
-/// The last milliseconds of a rest. Only removals get stamps within them.
-const ROOM: u64 = 1_000;
+/// Milliseconds at the end of a quarantine in which only evictions get timestamps.
+const EVICTION_RESERVE_MS: u64 = 1_000;
 
-/// What a removal under way has come to.
+/// State of an in-flight eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Removal {
-    /// Its answer is waited for.
-    Asked,
-    /// Nobody waits for its answer any more, but it may be in the log.
-    Left,
+enum EvictionState {
+    /// The proposer is waiting for the outcome.
+    Awaited,
+    /// The proposer has stopped waiting, but the entry may be in the log.
+    Abandoned,
 }
 
-/// See the module.
+/// Issues the timestamps of the entries that this leader writes. See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct LedgerClock {
-    /// Rests, by former owner and end, and when this node learned of each.
-    known: BTreeMap<(NodeId, u64), Instant>,
-    /// Removals under way: ticket, stamp.
-    removals: BTreeMap<u64, (u64, Removal)>,
+    /// When this node first saw each quarantine, keyed by former owner and end time.
+    first_seen: BTreeMap<(NodeId, u64), Instant>,
+    /// Timestamp and state of each in-flight eviction, keyed by ticket number.
+    evictions: BTreeMap<u64, (u64, EvictionState)>,
     term: u64,
-    /// The latest stamp of this term.
+    /// The latest timestamp issued in this term.
     last_ms: u64,
     next: u64,
 }
 
-/// One entry that is being written.
+/// Identifies an entry that is being written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket {
     number: u64,
-    /// What it is stamped with, Unix milliseconds.
+    /// Timestamp of the entry, in Unix milliseconds.
     pub at_ms: u64,
 }
 
 impl LedgerClock {
-    /// Notes the rests of a ledger that is in force.
-    pub(crate) fn see(&mut self, ledger: &Ledger, now: Instant) {
-        let rests: BTreeMap<_, ()> =
-            ledger.quarantine().map(|rest| ((rest.former, rest.until_ms), ())).collect_tree();
-        self.known.retain(|rest, _| rests.contains_key(rest));
-        for rest in rests.into_keys() {
-            self.known.entry(rest).or_insert(now);
+    /// Records the quarantines of a committed ledger.
+    pub(crate) fn observe(&mut self, ledger: &Ledger, now: Instant) {
+        let quarantines: BTreeMap<_, ()> = ledger
+            .quarantined_prefixes()
+            .map(|entry| ((entry.former_owner, entry.until_ms), ()))
+            .collect_tree();
+        self.first_seen.retain(|entry, _| quarantines.contains_key(entry));
+        for entry in quarantines.into_keys() {
+            self.first_seen.entry(entry).or_insert(now);
         }
     }
 
-    /// By the monotonic clock: the end of the first rest that is not over, and how far the ledger's
-    /// clock may go on in any case.
-    fn passed(&self, quarantine_ms: u64, now: Instant) -> (Option<u64>, u64) {
-        let known = self.known.iter().map(|((_, until_ms), since)| {
-            let rested = now.saturating_duration_since(*since).as_millis();
-            (*until_ms, u64::try_from(rested).unwrap_or(u64::MAX))
+    /// Returns, by the monotonic clock, the end of the earliest unexpired quarantine and the time
+    /// to which the ledger clock may advance in any case.
+    fn monotonic_bounds(&self, quarantine_ms: u64, now: Instant) -> (Option<u64>, u64) {
+        let known = self.first_seen.iter().map(|((_, until_ms), since)| {
+            let elapsed = now.saturating_duration_since(*since).as_millis();
+            (*until_ms, u64::try_from(elapsed).unwrap_or(u64::MAX))
         });
-        let asked =
-            self.removals.values().map(|(at_ms, _)| (at_ms.saturating_add(quarantine_ms), 0));
-        let (over, resting): (Vec<_>, Vec<_>) =
-            known.chain(asked).partition(|(_, rested_ms)| *rested_ms >= quarantine_ms);
-        let passed = resting.iter().map(|(end, rested)| end.saturating_sub(quarantine_ms - rested));
-        let all_over = over.iter().map(|(end, _)| *end).max().unwrap_or(0);
-        (resting.iter().map(|(end, _)| *end).min(), passed.min().unwrap_or(all_over))
+        let in_flight =
+            self.evictions.values().map(|(at_ms, _)| (at_ms.saturating_add(quarantine_ms), 0));
+        let (expired, active): (Vec<_>, Vec<_>) =
+            known.chain(in_flight).partition(|(_, elapsed_ms)| *elapsed_ms >= quarantine_ms);
+        let passed =
+            active.iter().map(|(end, elapsed)| end.saturating_sub(quarantine_ms - elapsed));
+        let last_expiry = expired.iter().map(|(end, _)| *end).max().unwrap_or(0);
+        (active.iter().map(|(end, _)| *end).min(), passed.min().unwrap_or(last_expiry))
     }
 
-    /// The stamp of an entry that the leader of `term` writes at `wall_ms` of its wall clock.
-    /// `removes`: it takes blocks from a node. `None`: too many were removed in too short a
-    /// time; the next rest that ends makes room.
+    /// Issues the timestamp for an entry that the leader of `term` writes at wall-clock time
+    /// `wall_ms`. `evicts` is true if the entry takes a node's blocks away. Returns `None` if too
+    /// many nodes were evicted in a short time, until the next quarantine ends.
     pub(crate) fn begin(
         &mut self,
         term: u64,
-        removes: bool,
+        evicts: bool,
         ledger: &Ledger,
         wall_ms: u64,
         now: Instant,
     ) -> Option<Ticket> {
-        self.see(ledger, now);
+        self.observe(ledger, now);
         if self.term != term {
-            // What an earlier leader has left is applied or gone.
-            (self.term, self.removals, self.last_ms) = (term, BTreeMap::new(), 0);
+            // Entries from earlier terms have been applied or discarded by now.
+            (self.term, self.evictions, self.last_ms) = (term, BTreeMap::new(), 0);
         }
         let quarantine_ms = ledger.quarantine_ms();
-        let (end, passed_ms) = self.passed(quarantine_ms, now);
-        // All that is in the log already has told the ledger at least this.
+        let (end, passed_ms) = self.monotonic_bounds(quarantine_ms, now);
+        // The entries already in the log advance the ledger clock at least this far.
         let clock_ms = ledger.clock_ms().max(self.last_ms);
-        let room = if removes { 1 } else { ROOM.min(quarantine_ms / 2).max(1) };
-        let limit = end.map_or(u64::MAX, |end| end.saturating_sub(room));
+        let reserve = if evicts { 1 } else { EVICTION_RESERVE_MS.min(quarantine_ms / 2).max(1) };
+        let limit = end.map_or(u64::MAX, |end| end.saturating_sub(reserve));
         let times = [wall_ms, passed_ms].into_iter().filter(|ms| *ms <= limit);
         let mut at_ms = times.fold(clock_ms, u64::max);
-        if removes {
+        if evicts {
             at_ms = at_ms.max(clock_ms.saturating_add(1));
             if end.is_some_and(|end| at_ms >= end) {
                 return None;
@@ -120,29 +124,31 @@ impl LedgerClock {
         }
         self.next += 1;
         self.last_ms = at_ms;
-        if removes {
-            self.removals.insert(self.next, (at_ms, Removal::Asked));
+        if evicts {
+            self.evictions.insert(self.next, (at_ms, EvictionState::Awaited));
         }
         Some(Ticket { number: self.next, at_ms })
     }
 
-    /// The entry is in force: whatever was written before it is as well, or never will be.
-    pub(crate) fn done(&mut self, ticket: Ticket) {
-        self.removals.retain(|number, (_, removal)| {
-            *number != ticket.number && (*number > ticket.number || *removal == Removal::Asked)
+    /// Records that the entry was committed. Every earlier entry is then also committed, or never
+    /// will be.
+    pub(crate) fn mark_committed(&mut self, ticket: Ticket) {
+        self.evictions.retain(|number, (_, removal)| {
+            *number != ticket.number
+                && (*number > ticket.number || *removal == EvictionState::Awaited)
         });
     }
 
-    /// Nobody waits for the entry any more; it may come into force.
-    pub(crate) fn leave(&mut self, ticket: Ticket) {
-        if let Some((_, removal)) = self.removals.get_mut(&ticket.number) {
-            *removal = Removal::Left;
+    /// Records that the proposer has stopped waiting. The entry may still be committed.
+    pub(crate) fn mark_abandoned(&mut self, ticket: Ticket) {
+        if let Some((_, removal)) = self.evictions.get_mut(&ticket.number) {
+            *removal = EvictionState::Abandoned;
         }
     }
 
-    /// The entry was not written in this term.
-    pub(crate) fn refused(&mut self, ticket: Ticket) {
-        self.removals.remove(&ticket.number);
+    /// Records that the entry was not written in this term.
+    pub(crate) fn mark_rejected(&mut self, ticket: Ticket) {
+        self.evictions.remove(&ticket.number);
     }
 }
 
@@ -156,26 +162,26 @@ mod tests {
 
     use super::*;
 
-    const QUARANTINE: u64 = 1_000;
+    const QUARANTINE_MS: u64 = 1_000;
 
     fn node(n: u8) -> NodeId {
         NodeId([n; 16])
     }
 
-    /// A ledger that is fed with what the leader stamps.
+    /// A ledger that applies the entries that the leader timestamps.
     struct Log {
         ledger: Ledger,
-        /// Written, not in force.
-        waiting: Vec<(Ticket, Op)>,
+        /// Entries that are written but not committed.
+        uncommitted: Vec<(Ticket, Op)>,
     }
 
     impl Log {
-        fn founded() -> Self {
-            let mut log = Self { ledger: Ledger::new(), waiting: Vec::new() };
+        fn bootstrapped() -> Self {
+            let mut log = Self { ledger: Ledger::new(), uncommitted: Vec::new() };
             let ranges = vec!["10.32.0.0/24".parse().unwrap()];
             let cluster = ClusterId([7; 16]);
-            let quarantine_ms = QUARANTINE;
-            log.apply(0, Op::Found { cluster, ranges: ranges.clone(), quarantine_ms });
+            let quarantine_ms = QUARANTINE_MS;
+            log.apply(0, Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms });
             for n in 1..=3 {
                 log.apply(0, join(n));
                 log.apply(0, Op::Acquire { node: node(n), ipv6: false, count: 1 });
@@ -197,10 +203,10 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        /// Time passes; the wall clock is off by so much from now on.
+        /// Advances time by the first value, and sets the wall-clock offset to the second.
         Wait(u64, i64),
         Write(u8, bool),
-        /// All that is in the log comes into force.
+        /// Commits everything in the log.
         Commit,
         Elected,
     }
@@ -209,66 +215,66 @@ mod tests {
         prop_oneof![
             (0..700u64, -5_000..5_000i64).prop_map(|(by, off)| Step::Wait(by, off)),
             (0..700u64).prop_map(|by| Step::Wait(by, 0)),
-            (1..4u8, any::<bool>()).prop_map(|(n, removes)| Step::Write(n, removes)),
+            (1..4u8, any::<bool>()).prop_map(|(n, evicts)| Step::Write(n, evicts)),
             Just(Step::Commit),
             Just(Step::Elected),
         ]
     }
 
     proptest! {
-        /// Whatever the log keeps waiting and the wall clock says: no block of a removed
-        /// node is free before the quarantine has passed since its removal was in force.
+        /// Regardless of commit delays and wall-clock errors, no block of an evicted node is freed
+        /// until a full quarantine period after the eviction was committed.
         #[test]
-        fn a_rest_is_never_cut_short(steps in prop::collection::vec(step(), 1..60)) {
-            let mut log = Log::founded();
-            let mut pace = LedgerClock::default();
+        fn quarantine_never_ends_early(steps in prop::collection::vec(step(), 1..60)) {
+            let mut log = Log::bootstrapped();
+            let mut clock = LedgerClock::default();
             let start = Instant::now();
-            let (mut passed, mut wrong, mut term) = (1_000_000u64, 0i64, 1);
-            let mut in_force: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
+            let (mut passed, mut skew, mut term) = (1_000_000u64, 0i64, 1);
+            let mut committed_at: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
             for step in steps {
                 let now = start + Duration::from_millis(passed);
                 match step {
-                    Step::Wait(by, off) => (passed, wrong) = (passed + by, off),
-                    Step::Write(n, removes) => {
-                        let wall = passed.saturating_add_signed(wrong);
-                        let op = if removes { Op::Evict { node: node(n) } } else { join(n) };
-                        let ticket = pace.begin(term, removes, &log.ledger, wall, now);
+                    Step::Wait(by, off) => (passed, skew) = (passed + by, off),
+                    Step::Write(n, evicts) => {
+                        let wall = passed.saturating_add_signed(skew);
+                        let op = if evicts { Op::Evict { node: node(n) } } else { join(n) };
+                        let ticket = clock.begin(term, evicts, &log.ledger, wall, now);
                         if let Some(ticket) = ticket {
-                            log.waiting.push((ticket, op));
-                            // The one who asked does not wait.
-                            pace.leave(ticket);
+                            log.uncommitted.push((ticket, op));
+                            // The proposer does not wait for the outcome.
+                            clock.mark_abandoned(ticket);
                         }
                     }
                     Step::Commit => {
-                        for (ticket, op) in std::mem::take(&mut log.waiting) {
+                        for (ticket, op) in std::mem::take(&mut log.uncommitted) {
                             log.apply(ticket.at_ms, op);
-                            for rest in log.ledger.quarantine() {
-                                in_force.entry((rest.former, rest.until_ms)).or_insert(passed);
+                            for entry in log.ledger.quarantined_prefixes() {
+                                committed_at.entry((entry.former_owner, entry.until_ms)).or_insert(passed);
                             }
                             let kept: Vec<_> =
-                                log.ledger.quarantine().map(|r| (r.former, r.until_ms)).collect();
-                            for (rest, since) in &in_force {
-                                let over = passed - since >= QUARANTINE;
-                                prop_assert!(over || kept.contains(rest), "{rest:?} since {since}, now {passed}");
+                                log.ledger.quarantined_prefixes().map(|r| (r.former_owner, r.until_ms)).collect();
+                            for (entry, since) in &committed_at {
+                                let over = passed - since >= QUARANTINE_MS;
+                                prop_assert!(over || kept.contains(entry), "{entry:?} since {since}, now {passed}");
                             }
-                            pace.done(ticket);
+                            clock.mark_committed(ticket);
                         }
-                        pace.see(&log.ledger, now);
+                        clock.observe(&log.ledger, now);
                     }
                     Step::Elected => {
-                        // What is in the log is applied before anything is written.
-                        for (ticket, op) in std::mem::take(&mut log.waiting) {
+                        // A new leader applies its log before it writes anything.
+                        for (ticket, op) in std::mem::take(&mut log.uncommitted) {
                             log.apply(ticket.at_ms, op);
                         }
-                        for rest in log.ledger.quarantine() {
-                            in_force.entry((rest.former, rest.until_ms)).or_insert(passed);
+                        for entry in log.ledger.quarantined_prefixes() {
+                            committed_at.entry((entry.former_owner, entry.until_ms)).or_insert(passed);
                         }
                         term += 1;
-                        // Half of the time it is another node, which knows less.
+                        // Every other election is won by another node, which has no history.
                         if term % 2 == 0 {
-                            pace = LedgerClock::default();
+                            clock = LedgerClock::default();
                         }
-                        pace.see(&log.ledger, now);
+                        clock.observe(&log.ledger, now);
                     }
                 }
             }
@@ -276,84 +282,85 @@ mod tests {
     }
 
     proptest! {
-        /// Once a clock was ahead, and whoever else is removed meanwhile: a rest lasts for
-        /// another quarantine at most, and a moment, for no two removals have one stamp.
+        /// After a wall clock was ahead, and regardless of other evictions, a quarantine lasts at
+        /// most one extra period, plus a few milliseconds because evictions need distinct
+        /// timestamps.
         #[test]
-        fn a_clock_that_was_ahead_locks_no_block(
+        fn quarantine_ends_even_if_a_clock_was_ahead(
             ahead in 0..100_000u64,
             steps in prop::collection::vec((0..700u64, 1..4u8, any::<bool>()), 1..60),
         ) {
-            let mut log = Log::founded();
-            let mut pace = LedgerClock::default();
+            let mut log = Log::bootstrapped();
+            let mut clock = LedgerClock::default();
             let (start, mut passed) = (Instant::now(), 0);
             log.apply(1_000_000 + ahead, join(1));
-            let mut in_force: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
-            for (by, n, removes) in steps {
+            let mut committed_at: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
+            for (by, n, evicts) in steps {
                 passed += by;
                 let now = start + Duration::from_millis(passed);
-                let ticket = pace.begin(1, removes, &log.ledger, 1_000_000 + passed, now);
+                let ticket = clock.begin(1, evicts, &log.ledger, 1_000_000 + passed, now);
                 let Some(ticket) = ticket else { continue };
-                if removes {
+                if evicts {
                     log.apply(ticket.at_ms, Op::Evict { node: node(n) });
                 } else {
                     log.apply(ticket.at_ms, join(n));
                     log.apply(ticket.at_ms, Op::Acquire { node: node(n), ipv6: false, count: 1 });
                 }
-                pace.see(&log.ledger, now);
-                pace.done(ticket);
-                for rest in log.ledger.quarantine() {
-                    let since = *in_force.entry((rest.former, rest.until_ms)).or_insert(passed);
-                    prop_assert!(passed < since + 2 * QUARANTINE + 60, "{rest:?} since {since}, now {passed}");
+                clock.observe(&log.ledger, now);
+                clock.mark_committed(ticket);
+                for entry in log.ledger.quarantined_prefixes() {
+                    let since = *committed_at.entry((entry.former_owner, entry.until_ms)).or_insert(passed);
+                    prop_assert!(passed < since + 2 * QUARANTINE_MS + 60, "{entry:?} since {since}, now {passed}");
                 }
             }
         }
     }
 
     #[test]
-    fn a_removal_that_waits_for_a_majority_holds_the_clock() {
-        let mut log = Log::founded();
-        let mut pace = LedgerClock::default();
+    fn uncommitted_eviction_holds_back_the_clock() {
+        let mut log = Log::bootstrapped();
+        let mut clock = LedgerClock::default();
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let removal = pace.begin(1, true, &log.ledger, 10_000, at(0)).unwrap();
+        let removal = clock.begin(1, true, &log.ledger, 10_000, at(0)).unwrap();
         assert_eq!(removal.at_ms, 10_000);
-        pace.leave(removal);
-        let after = pace.begin(1, false, &log.ledger, 19_000, at(9_000)).unwrap();
+        clock.mark_abandoned(removal);
+        let after = clock.begin(1, false, &log.ledger, 19_000, at(9_000)).unwrap();
         assert_eq!(after.at_ms, 10_000, "the clock stands");
         log.apply(removal.at_ms, Op::Evict { node: node(1) });
         log.apply(after.at_ms, join(2));
-        pace.see(&log.ledger, at(9_500));
-        pace.done(after);
-        let stamp = |pace: &mut LedgerClock, removes, wall, now| {
-            pace.begin(1, removes, &log.ledger, wall, at(now)).map(|ticket| ticket.at_ms)
+        clock.observe(&log.ledger, at(9_500));
+        clock.mark_committed(after);
+        let stamp = |clock: &mut LedgerClock, evicts, wall, now| {
+            clock.begin(1, evicts, &log.ledger, wall, at(now)).map(|ticket| ticket.at_ms)
         };
-        assert_eq!(stamp(&mut pace, false, 20_000, 10_000), Some(10_500), "half of the rest");
-        assert_eq!(stamp(&mut pace, false, 20_500, 10_500), Some(20_500), "the rest is over");
-        // Refused removals hold nothing.
-        let removal = pace.begin(1, true, &log.ledger, 20_600, at(10_600)).unwrap();
-        pace.refused(removal);
-        assert_eq!(stamp(&mut pace, false, 30_000, 20_000), Some(30_000));
+        assert_eq!(stamp(&mut clock, false, 20_000, 10_000), Some(10_500), "half of the rest");
+        assert_eq!(stamp(&mut clock, false, 20_500, 10_500), Some(20_500), "the rest is over");
+        // A rejected eviction does not hold back the clock.
+        let removal = clock.begin(1, true, &log.ledger, 20_600, at(10_600)).unwrap();
+        clock.mark_rejected(removal);
+        assert_eq!(stamp(&mut clock, false, 30_000, 20_000), Some(30_000));
     }
 
     #[test]
-    fn no_two_removals_have_one_stamp() {
-        let mut log = Log::founded();
-        let mut pace = LedgerClock::default();
+    fn evictions_get_distinct_timestamps() {
+        let mut log = Log::bootstrapped();
+        let mut clock = LedgerClock::default();
         let now = Instant::now();
         let mut stamps = Vec::new();
-        // The wall clock is far ahead of what the rests allow, and then stands.
+        // The wall clock jumps far beyond what the quarantines allow, and then stops.
         for wall in [5_000, 90_000] {
-            while let Some(ticket) = pace.begin(1, true, &log.ledger, wall, now) {
+            while let Some(ticket) = clock.begin(1, true, &log.ledger, wall, now) {
                 stamps.push(ticket.at_ms);
                 log.apply(ticket.at_ms, Op::Evict { node: node(1) });
-                pace.done(ticket);
+                clock.mark_committed(ticket);
                 log.apply(ticket.at_ms, join(1));
                 log.apply(ticket.at_ms, Op::Acquire { node: node(1), ipv6: false, count: 1 });
             }
         }
-        assert!(stamps.len() as u64 >= QUARANTINE / 2, "{} removals", stamps.len());
+        assert!(stamps.len() as u64 >= QUARANTINE_MS / 2, "{} removals", stamps.len());
         assert!(stamps.windows(2).all(|two| two[0] < two[1]));
-        let ends = stamps[0] + QUARANTINE;
+        let ends = stamps[0] + QUARANTINE_MS;
         assert!(stamps.iter().all(|at| *at < ends), "none ends another's rest");
     }
 }

@@ -1,27 +1,28 @@
-//! Consensus: which node owns which block.
+//! Raft consensus on which node owns which block.
 //!
-//! A few voters (1, 3 or 5) run openraft; everybody else follows the ledger by
-//! pulling from whoever is further. The data path needs none of this to run.
+//! The voters (1, 3 or 5) run openraft. All other nodes replicate the ledger by pulling from any
+//! peer that is ahead of them. The data path does not depend on any of this.
 //!
 //! ```text
 //! propose ─► leader ─► log (redb, fsync) ─► Machine ─┐
 //!                                                    ├─► Replica ─► watch<Ledger>
 //! heads by gossip ─► pull (delta or snapshot) ───────┘      └─► heads to others
 //! ```
-//! *Position* = index in openraft's log + 1 = number of entries applied.
+//! Terms: a *position* is the index in openraft's log + 1, which is the number of applied entries.
+//! The *engine* is this node's openraft instance. A *seat* is a slot in the Raft membership (voter
+//! or learner), identified by a `RaftId`.
 
+mod bootstrap;
+mod bootstrapper;
 mod core;
 mod driver;
 mod elections;
 mod error;
-mod founder;
-mod founding;
 mod handle;
 #[doc(hidden)]
 pub mod inspect;
 mod ledger_clock;
 mod network;
-mod obstacles;
 mod propose;
 mod recover;
 mod replica;
@@ -36,11 +37,12 @@ pub(crate) mod tests;
 #[doc(hidden)]
 pub mod types;
 mod voters;
+mod wait_reasons;
 
 pub use self::core::ConsensusConfig;
+pub use bootstrap::BootstrapMode;
 pub use error::{ConsensusError, ProposeError, StoreError};
-pub use founding::Founding;
 pub use handle::{Consensus, ConsensusHandle};
-pub use recover::{JUMP, RecoverError};
+pub use recover::{RECOVERY_JUMP, RecoverError};
 pub use service::KINDS;
-pub use voters::Stay;
+pub use voters::NodeLifetime;

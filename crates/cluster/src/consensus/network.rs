@@ -1,4 +1,4 @@
-//! The engine's messages over the mesh.
+//! Transport for openraft's RPCs over the mesh.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,163 +16,175 @@ use weft_proto::frame::Frame;
 use weft_proto::id::RaftId;
 use weft_proto::wire::v1::{Failure, Raft, RaftReply};
 
-use super::core::Running;
+use super::core::RunningEngine;
 use super::error::{failure, internal};
-use super::recover::is_jump;
+use super::recover::is_recovery_jump;
 use super::replica::Replica;
 use super::seats::Seats;
-use super::store::Seated;
+use super::store::SeatAssignment;
 use super::types::{LogId, Seat, TypeConfig, Vote, decode, encode};
 use weft_host::machine;
 use weft_mesh::net::PeerNet;
 
-/// Kind of append-entries in [`Raft`].
+/// Value of `kind` in a [`Raft`] message for AppendEntries.
 pub(crate) const APPEND: u8 = 1;
-/// Kind of vote.
+/// Message kind for RequestVote.
 pub(crate) const VOTE: u8 = 2;
-/// Kind of install-snapshot.
+/// Message kind for InstallSnapshot.
 pub(crate) const SNAPSHOT: u8 = 3;
-/// Kind of the question whether a seat would vote for another leader now. Not the engine's.
-pub(crate) const ASK: u8 = 4;
+/// Message kind for a pre-vote, which asks whether a seat would vote for a new leader now. The
+/// engine never sees it.
+pub(crate) const PRE_VOTE: u8 = 4;
 
-/// Makes connections to other seats.
+/// Creates the RPC clients for other seats.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(super) net: Arc<dyn PeerNet>,
     pub(super) seats: Arc<Seats>,
     pub(super) replica: Arc<Replica>,
-    pub(super) seated: Seated,
-    pub(super) silent: Arc<AtomicBool>,
+    pub(super) seated: SeatAssignment,
+    pub(super) suspended: Arc<AtomicBool>,
 }
 
-/// Patience for the answer to entries of the log, as for a vote. The engine has less: it gives up
-/// after a heartbeat, and asks again.
-const APPENDED: Duration = Duration::from_millis(1500);
+/// Timeout for an AppendEntries response, the same as for a vote. The engine's own timeout is
+/// shorter: it gives up after one heartbeat interval and retries.
+const APPEND_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The way to one seat.
+/// Sends RPCs to one seat.
 struct SeatClient {
     network: Network,
     target: RaftId,
     seat: Seat,
 }
 
-/// The engine's messages to one seat.
-pub(crate) struct Wire {
-    way: Arc<SeatClient>,
-    late: Option<Late>,
+/// The engine's connection to one seat.
+pub(crate) struct RaftConnection {
+    client: Arc<SeatClient>,
+    pending: Option<PendingAppend>,
 }
 
-/// Entries that the engine has given up waiting for: from a voter that is farther away than a
-/// heartbeat, no answer would ever be in time.
-struct Late {
+/// An AppendEntries RPC that stays in flight after the engine has stopped waiting for it.
+/// Otherwise, every RPC would time out for a voter whose RTT exceeds the heartbeat interval.
+struct PendingAppend {
     vote: Vote,
     prev: Option<LogId>,
     last: Option<LogId>,
-    answer: JoinSet<WireResult<AppendEntriesResponse<RaftId>>>,
+    response: JoinSet<RpcResult<AppendEntriesResponse<RaftId>>>,
 }
 
-/// Why a message did not get through, for the engine's log.
+/// Why a message was not delivered. The engine logs it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Lost(String);
+struct DeliveryError(String);
 
-fn lost<E: std::error::Error>(
+fn undelivered<E: std::error::Error>(
     why: impl Into<String>,
 ) -> RPCError<RaftId, Seat, RaftError<RaftId, E>> {
-    RPCError::Unreachable(Unreachable::new(&Lost(why.into())))
+    RPCError::Unreachable(Unreachable::new(&DeliveryError(why.into())))
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Wire;
+    type Network = RaftConnection;
 
-    async fn new_client(&mut self, target: RaftId, node: &Seat) -> Wire {
-        let way = SeatClient { network: self.clone(), target, seat: node.clone() };
-        Wire { way: Arc::new(way), late: None }
+    async fn new_client(&mut self, target: RaftId, node: &Seat) -> RaftConnection {
+        let client = SeatClient { network: self.clone(), target, seat: node.clone() };
+        RaftConnection { client: Arc::new(client), pending: None }
     }
 }
 
-type WireResult<T, E = openraft::error::Infallible> =
+type RpcResult<T, E = openraft::error::Infallible> =
     Result<T, RPCError<RaftId, Seat, RaftError<RaftId, E>>>;
 
 impl SeatClient {
-    /// Sends what an engine whose log reaches `reach` has to say. One that a recovery left
-    /// behind says no more: who listened would take it for its leader, and not hear of
-    /// those who count.
+    /// Sends an RPC for an engine whose log extends to `reach`. An engine that predates a recovery
+    /// sends nothing: a receiver would accept it as the leader and never learn of the current
+    /// voters.
     async fn send<Q, A, E>(
         &self,
         kind: u8,
         request: &Q,
         reach: Option<LogId>,
-        patience: Duration,
-    ) -> WireResult<A, E>
+        timeout: Duration,
+    ) -> RpcResult<A, E>
     where
         Q: Serialize,
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
-        let Network { net, seats, replica, seated, silent } = &self.network;
-        if silent.load(Ordering::Relaxed) {
-            return Err(lost("another machine may sit in this seat"));
+        let Network { net, seats, replica, seated, suspended } = &self.network;
+        if suspended.load(Ordering::Relaxed) {
+            return Err(undelivered("another machine may sit in this seat"));
         }
-        if is_jump(reach.map(|id| id.index), replica.head().index) {
-            return Err(lost("left behind by a recovery elsewhere"));
+        if is_recovery_jump(reach.map(|id| id.index), replica.head().index) {
+            return Err(undelivered("left behind by a recovery elsewhere"));
         }
         let Some(node) = seats.resolve(self.target, &self.seat, &net.view()) else {
-            return Err(lost(format!("nobody is known in seat {}", self.seat)));
+            return Err(undelivered(format!("nobody is known in seat {}", self.seat)));
         };
-        let body = encode(request).map_err(|e| lost(e.to_string()))?;
-        let message =
-            Raft { founding: seated.founding, from: seated.raft_id, to: self.target, kind, body };
-        let frame = Frame::new(&message).map_err(|e| lost(e.to_string()))?;
-        let answer = net.call(node, frame, patience).await.map_err(|e| lost(e.to_string()))?;
-        let reply: RaftReply = answer.decode().map_err(|e| lost(e.to_string()))?;
+        let body = encode(request).map_err(|e| undelivered(e.to_string()))?;
+        let message = Raft {
+            bootstrap_id: seated.bootstrap_id,
+            from: seated.raft_id,
+            to: self.target,
+            kind,
+            body,
+        };
+        let frame = Frame::new(&message).map_err(|e| undelivered(e.to_string()))?;
+        let response =
+            net.call(node, frame, timeout).await.map_err(|e| undelivered(e.to_string()))?;
+        let reply: RaftReply = response.decode().map_err(|e| undelivered(e.to_string()))?;
         let result: Result<A, RaftError<RaftId, E>> =
-            decode(&reply.body).map_err(|e| lost(e.to_string()))?;
-        // An engine that has ended, of a full disk say, answers for ever that it has.
+            decode(&reply.body).map_err(|e| undelivered(e.to_string()))?;
+        // An engine that has stopped (because of a full disk, for example) returns a fatal error
+        // forever, which must not count as a response.
         if !matches!(result, Err(RaftError::Fatal(_))) {
-            seats.check_binding(self.target, node).await.map_err(|e| lost(e.to_string()))?;
+            seats.check_binding(self.target, node).await.map_err(|e| undelivered(e.to_string()))?;
         }
         result.map_err(|e| RPCError::RemoteError(RemoteError::new(self.target, e)))
     }
 }
 
-impl RaftNetwork<TypeConfig> for Wire {
+impl RaftNetwork<TypeConfig> for RaftConnection {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> WireResult<AppendEntriesResponse<RaftId>> {
+    ) -> RpcResult<AppendEntriesResponse<RaftId>> {
         let (vote, prev) = (rpc.vote, rpc.prev_log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
         let reach = last.max(rpc.leader_commit);
-        // A heartbeat between two tries does not end what is on its way. That may begin elsewhere:
-        // a new leader looks for the place up to which the logs are the same.
-        let entries = move |late: &Late| late.vote == vote && late.last > late.prev;
-        if last == prev && self.late.as_ref().is_some_and(entries) {
-            return self.way.send(APPEND, &rpc, reach, APPENDED).await;
+        // A heartbeat between two attempts does not cancel the in-flight entries. Their `prev` may
+        // differ from the heartbeat's, because a new leader probes for the point up to which the
+        // logs match.
+        let has_entries =
+            move |pending: &PendingAppend| pending.vote == vote && pending.last > pending.prev;
+        if last == prev && self.pending.as_ref().is_some_and(has_entries) {
+            return self.client.send(APPEND, &rpc, reach, APPEND_TIMEOUT).await;
         }
-        // Nor do entries wait for the answer to a heartbeat, which says nothing of them.
-        let same = move |late: &Late| late.vote == vote && late.prev == prev;
-        let alike = |late: &Late| late.last <= last && (late.last == prev) == (last == prev);
-        let late = self.late.take().filter(|late| same(late) && alike(late));
-        let late = self.late.insert(late.unwrap_or_else(|| {
-            let way = Arc::clone(&self.way);
-            let sent = async move { way.send(APPEND, &rpc, reach, APPENDED).await };
-            let mut answer = JoinSet::new();
-            machine::spawn_in(&mut answer, sent);
-            Late { vote, prev, last, answer }
+        // Likewise, entries do not wait for a heartbeat's response, which says nothing about them.
+        let same = move |pending: &PendingAppend| pending.vote == vote && pending.prev == prev;
+        let compatible = |pending: &PendingAppend| {
+            pending.last <= last && (pending.last == prev) == (last == prev)
+        };
+        let pending = self.pending.take().filter(|pending| same(pending) && compatible(pending));
+        let pending = self.pending.insert(pending.unwrap_or_else(|| {
+            let client = Arc::clone(&self.client);
+            let sent = async move { client.send(APPEND, &rpc, reach, APPEND_TIMEOUT).await };
+            let mut response = JoinSet::new();
+            machine::spawn_in(&mut response, sent);
+            PendingAppend { vote, prev, last, response }
         }));
-        // The engine may end it here.
-        let answer = late.answer.join_next().await;
-        let reached = late.last;
-        self.late = None;
-        match answer {
+        // The engine may cancel this future here.
+        let response = pending.response.join_next().await;
+        let reached = pending.last;
+        self.pending = None;
+        match response {
             Some(Ok(Ok(AppendEntriesResponse::Success))) if reached < last => {
                 Ok(AppendEntriesResponse::PartialSuccess(reached))
             }
-            Some(Ok(answer)) => answer,
-            Some(Err(e)) => Err(lost(e.to_string())),
-            None => Err(lost("nothing was sent")),
+            Some(Ok(response)) => response,
+            Some(Err(e)) => Err(undelivered(e.to_string())),
+            None => Err(undelivered("nothing was sent")),
         }
     }
 
@@ -180,16 +192,16 @@ impl RaftNetwork<TypeConfig> for Wire {
         &mut self,
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
-    ) -> WireResult<InstallSnapshotResponse<RaftId>, InstallSnapshotError> {
-        self.way.send(SNAPSHOT, &rpc, rpc.meta.last_log_id, option.hard_ttl()).await
+    ) -> RpcResult<InstallSnapshotResponse<RaftId>, InstallSnapshotError> {
+        self.client.send(SNAPSHOT, &rpc, rpc.meta.last_log_id, option.hard_ttl()).await
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<RaftId>,
         option: RPCOption,
-    ) -> WireResult<VoteResponse<RaftId>> {
-        self.way.send(VOTE, &rpc, rpc.last_log_id, option.hard_ttl()).await
+    ) -> RpcResult<VoteResponse<RaftId>> {
+        self.client.send(VOTE, &rpc, rpc.last_log_id, option.hard_ttl()).await
     }
 
     fn backoff(&self) -> Backoff {
@@ -197,8 +209,8 @@ impl RaftNetwork<TypeConfig> for Wire {
     }
 }
 
-/// Answers a message of another seat, or has the engine answer it.
-pub(crate) async fn deliver(running: &Running, message: &Raft) -> Result<RaftReply, Failure> {
+/// Handles a message from another seat. All kinds except pre-votes are passed to the engine.
+pub(crate) async fn deliver(running: &RunningEngine, message: &Raft) -> Result<RaftReply, Failure> {
     fn bad(e: impl std::fmt::Display) -> Failure {
         failure(Failure::BAD_REQUEST, format!("consensus message: {e}"))
     }
@@ -216,7 +228,7 @@ pub(crate) async fn deliver(running: &Running, message: &Raft) -> Result<RaftRep
             let request = decode(&message.body).map_err(bad)?;
             encode(&engine.install_snapshot(request).await)
         }
-        ASK => encode(&running.wants_leader()),
+        PRE_VOTE => encode(&running.grants_pre_vote()),
         other => return Err(bad(format!("unknown kind {other}"))),
     };
     let body = body.map_err(internal)?;

@@ -1,4 +1,4 @@
-//! Bringing a command to the leader, from wherever it is asked.
+//! Forwards commands from any node to the leader, and writes them to the log there.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -12,32 +12,32 @@ use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Command, Op, Outcome};
 use weft_proto::wire::v1::{Failure, LedgerHead, Propose, ProposeReply};
 
-use super::core::{Core, Running};
+use super::core::{Core, RunningEngine};
 use super::error::{ProposeError, failure};
-use super::recover::is_jump;
+use super::recover::is_recovery_jump;
 use super::types::{Proposal, position};
 use crate::consensus::ledger_clock::{LedgerClock, Ticket};
 use weft_host::lock;
 use weft_mesh::net::Liveness;
 
-/// Longest wait for one voter before the next is asked.
-const ONE_TRY: Duration = Duration::from_secs(3);
-/// Pause between tries.
-const PAUSE: Duration = Duration::from_millis(150);
-/// A proposal is forwarded at most so often.
+/// Timeout for one attempt with one voter, before the next is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(150);
+/// Maximum number of times that a proposal is forwarded.
 const MAX_HOPS: u8 = 3;
-/// A name is taken over only from a node that has been gone this long.
-const NAME_GONE: Duration = Duration::from_secs(10);
+/// A joining node may take over the name of a member only if that member has been down this long.
+const NAME_REUSE_DELAY: Duration = Duration::from_secs(10);
 
 impl Core {
-    /// Brings `op` into the ledger and waits until this replica has it.
+    /// Commits `op` to the ledger and waits until this replica has applied it.
     pub(crate) async fn propose(
         &self,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Outcome), ProposeError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut last = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -47,73 +47,74 @@ impl Core {
             if left.is_zero() {
                 return Err(self.no_quorum(last));
             }
-            match self.attempt(request, &op, left.min(ONE_TRY)).await {
+            match self.attempt(request, &op, left.min(ATTEMPT_TIMEOUT)).await {
                 Ok((at, outcome, by)) => {
-                    self.catch_up(at, by, left.max(ONE_TRY)).await?;
-                    if !is_jump(Some(at), self.following.replica.head().index) {
+                    self.catch_up(at, by, left.max(ATTEMPT_TIMEOUT)).await?;
+                    if !is_recovery_jump(Some(at), self.replication.replica.head().index) {
                         return Ok((at, outcome));
                     }
-                    // No survivor may have known of it: whoever leads now answers the same request.
+                    // A recovery may have dropped the entry if no survivor had it. Send the same
+                    // request to the current leader.
                     last = Some("the cluster was recovered meanwhile".to_owned());
                 }
                 Err(why) => last = Some(why),
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(PAUSE.min(left)).await;
+            tokio::time::sleep(RETRY_DELAY.min(left)).await;
         }
     }
 
-    /// One try; also says who answered.
+    /// Makes one attempt. Also returns the node that responded.
     async fn attempt(
         &self,
         request: RequestId,
         op: &Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Outcome, NodeId), String> {
-        if self.is_silent() {
-            // The ledger takes the requests of the later of two lives for the only ones.
+        if self.is_suspended() {
+            // Of two sessions of one node, the ledger accepts requests only from the later one.
             return Err("another machine may run as this node".to_owned());
         }
         let running = self.running();
-        if let Some(running) = running.as_ref().filter(|r| self.leads(r)) {
-            let (at, outcome) = self.write(running, request, op.clone(), patience).await?;
+        if let Some(running) = running.as_ref().filter(|r| self.is_leader(r)) {
+            let (at, outcome) = self.write(running, request, op.clone(), timeout).await?;
             return Ok((at, outcome, self.net.me()));
         }
-        let target = self.candidate(running.as_deref()).ok_or("no voter is reachable")?;
+        let target = self.pick_target(running.as_deref()).ok_or("no voter is reachable")?;
         let message = Propose { request, op: op.clone(), hops: 1 };
-        let reply = self.ask(target, &message, patience).await;
-        let mut hint = lock(&self.following.last_answer);
+        let reply = self.forward(target, &message, timeout).await;
+        let mut hint = lock(&self.replication.last_responder);
         *hint = reply.is_ok().then_some(target);
         let ProposeReply { index, outcome } = reply?;
         Ok((index, outcome, target))
     }
 
-    async fn ask(
+    async fn forward(
         &self,
         to: NodeId,
         message: &Propose,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<ProposeReply, String> {
         let frame = Frame::new(message).map_err(|e| e.to_string())?;
-        let answer = self
+        let response = self
             .net
-            .call(to, frame, patience)
+            .call(to, frame, timeout)
             .await
             .map_err(|e| format!("{}: {e}", self.net.view().name_of(to)))?;
-        answer.decode().map_err(|e| e.to_string())
+        response.decode().map_err(|e| e.to_string())
     }
 
-    /// Whom to ask: the leader, who answered last, or any voter.
-    fn candidate(&self, running: Option<&Running>) -> Option<NodeId> {
+    /// Picks the node to send a proposal to: the leader, else the last responder, else any voter.
+    fn pick_target(&self, running: Option<&RunningEngine>) -> Option<NodeId> {
         let view = self.net.view();
         let me = self.net.me();
         let usable = |node: &NodeId| *node != me && view.is_alive(*node);
-        // A voter that was removed while it was away knows a leader of old.
-        let running = running.filter(|r| self.is_member(r));
+        // A voter that was removed while it was down knows only a stale leader.
+        let running = running.filter(|r| self.is_active(r));
         if let Some(leader) = running.and_then(|r| self.leader_of(r)).filter(usable) {
             return Some(leader);
         }
-        let hint = *lock(&self.following.last_answer);
+        let hint = *lock(&self.replication.last_responder);
         if let Some(node) = hint.filter(usable) {
             return Some(node);
         }
@@ -130,67 +131,69 @@ impl Core {
         preferred.or(voters.first()).copied()
     }
 
-    /// The node of the leader the engine knows of, if it is alive: a voter that calls for no votes
-    /// forgets none.
-    pub(crate) fn leader_of(&self, running: &Running) -> Option<NodeId> {
+    /// Returns the leader known to the engine, if it is alive. A voter that starts no election
+    /// never clears a dead leader.
+    pub(crate) fn leader_of(&self, running: &RunningEngine) -> Option<NodeId> {
         let metrics = running.metrics();
         let id = metrics.current_leader?;
         let seat = metrics.membership_config.membership().get_node(&id)?;
         let view = self.net.view();
-        self.voting.seats.resolve(id, seat, &view).filter(|node| self.lives(*node, &view))
+        self.voting.seats.resolve(id, seat, &view).filter(|node| self.is_holder_alive(*node, &view))
     }
 
-    /// Writes into the log; this node leads.
+    /// Writes a command to the log. This node must be the leader.
     pub(crate) async fn write(
         &self,
-        running: &Running,
+        running: &RunningEngine,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Outcome), String> {
-        let deadline = Instant::now() + patience;
-        if !running.is_up_to_date(patience).await {
-            return Err(format!("the new leader knew not all that is decided within {patience:?}"));
+        let deadline = Instant::now() + timeout;
+        if !running.wait_until_applied(timeout).await {
+            return Err(format!("the new leader knew not all that is decided within {timeout:?}"));
         }
-        if !running.has_room(deadline).await {
+        if !running.wait_for_capacity(deadline).await {
             return Err("no majority answers, and enough waits for one already".to_owned());
         }
-        let op = self.vet(op);
-        let removes = matches!(op, Op::Evict { .. } | Op::Join { replace: true, .. });
+        let op = self.resolve_replace(op);
+        let evicts = matches!(op, Op::Evict { .. } | Op::Join { replace: true, .. });
         let term = running.metrics().current_term;
-        let ledger = self.following.replica.ledger();
-        if let Some(outcome) = ledger.answer_to(&request) {
+        let ledger = self.replication.replica.ledger();
+        if let Some(outcome) = ledger.outcome_of(&request) {
             return Ok((ledger.head().index, outcome));
         }
-        if self.written().has(&request, term, Instant::now()) {
-            return self.answer_to(request, deadline).await;
+        if self.timed_out().has(&request, term, Instant::now()) {
+            return self.wait_for_outcome(request, deadline).await;
         }
-        if let Some(refusal) = ledger.refuses(&request, &op).filter(|_| running.is_led()) {
-            return Ok((ledger.head().index, Outcome::Refused(refusal)));
+        if let Some(refusal) =
+            ledger.early_rejection(&request, &op).filter(|_| running.has_live_leader())
+        {
+            return Ok((ledger.head().index, Outcome::Rejected(refusal)));
         }
         let wall_ms = weft_host::machine::now_ms();
-        let ticket = self.pace().begin(
+        let ticket = self.clock().begin(
             term,
-            removes,
-            &self.following.replica.ledger(),
+            evicts,
+            &self.replication.replica.ledger(),
             wall_ms,
             Instant::now(),
         );
         let ticket = ticket.ok_or("too many nodes were removed at once: others rest first")?;
-        let written = Written { core: self, ticket };
+        let in_flight = InFlightWrite { core: self, ticket };
         let command = Command { request, at_ms: ticket.at_ms, op };
         let write = running.engine.client_write(Proposal(command));
         match tokio::time::timeout_at(deadline, write).await {
             Err(_) => {
-                self.written().add(request, term, Instant::now());
-                Err(format!("not committed within {patience:?}"))
+                self.timed_out().add(request, term, Instant::now());
+                Err(format!("not committed within {timeout:?}"))
             }
             Ok(Err(e)) => {
-                written.refused();
+                in_flight.mark_rejected();
                 Err(format!("the leader could not write: {e}"))
             }
             Ok(Ok(done)) => {
-                written.done();
+                in_flight.mark_committed();
                 match done.data.0 {
                     Some(outcome) => Ok((position(Some(&done.log_id)), outcome)),
                     None => Err("the log gave no outcome".to_owned()),
@@ -199,17 +202,17 @@ impl Core {
         }
     }
 
-    /// Waits for the answer to a request that this leader has written already. One more copy would
-    /// only keep the disks busy, and where they are slow, no copy would ever be answered in time.
-    async fn answer_to(
+    /// Waits for the outcome of a request that this leader has already written. Another copy would
+    /// only add disk load, and with slow disks no copy would ever be committed in time.
+    async fn wait_for_outcome(
         &self,
         request: RequestId,
         deadline: Instant,
     ) -> Result<(u64, Outcome), String> {
-        let mut ledger = self.following.replica.subscribe();
+        let mut ledger = self.replication.replica.subscribe();
         loop {
             let now = ledger.borrow_and_update().clone();
-            if let Some(outcome) = now.answer_to(&request) {
+            if let Some(outcome) = now.outcome_of(&request) {
                 return Ok((now.head().index, outcome));
             }
             if !matches!(tokio::time::timeout_at(deadline, ledger.changed()).await, Ok(Ok(()))) {
@@ -218,45 +221,40 @@ impl Core {
         }
     }
 
-    fn written(&self) -> MutexGuard<'_, Unanswered> {
-        lock(&self.proposals.unanswered)
+    fn timed_out(&self) -> MutexGuard<'_, TimedOutRequests> {
+        lock(&self.proposals.timed_out)
     }
 
-    fn pace(&self) -> MutexGuard<'_, LedgerClock> {
-        lock(&self.proposals.pace)
+    fn clock(&self) -> MutexGuard<'_, LedgerClock> {
+        lock(&self.proposals.clock)
     }
 
-    /// Notes from when on what rests does so, also where nobody asks for anything.
-    pub(crate) async fn note_rests(self: Arc<Self>) {
-        let mut ledgers = self.following.replica.subscribe();
+    /// Records when each quarantine first appears in the ledger, even while there are no proposals.
+    pub(crate) async fn track_quarantines(self: Arc<Self>) {
+        let mut ledgers = self.replication.replica.subscribe();
         loop {
             let ledger = ledgers.borrow_and_update().clone();
-            self.pace().see(&ledger, Instant::now());
+            self.clock().observe(&ledger, Instant::now());
             if ledgers.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// The leader decides whether a name may be taken over.
-    fn vet(&self, op: Op) -> Op {
+    /// Sets `replace` in a `Join`: only the leader decides whether a name may be taken over.
+    fn resolve_replace(&self, op: Op) -> Op {
         let Op::Join { node, name, ranges, .. } = op else { return op };
-        let holder = self.following.replica.ledger().node_by_name(&name);
+        let holder = self.replication.replica.ledger().node_by_name(&name);
         let replace = holder.filter(|holder| *holder != node).is_some_and(|holder| {
-            self.gone_for(&self.net.view(), holder).is_some_and(|gone| gone > NAME_GONE)
+            self.down_for(&self.net.view(), holder).is_some_and(|down| down > NAME_REUSE_DELAY)
         });
         Op::Join { node, name, ranges, replace }
     }
 
-    /// Waits until the replica has reached `at`, pulling from who said so.
-    async fn catch_up(
-        &self,
-        at: u64,
-        from: NodeId,
-        patience: Duration,
-    ) -> Result<(), ProposeError> {
-        let deadline = Instant::now() + patience;
-        let mut ledger = self.following.replica.subscribe();
+    /// Waits until the replica has reached position `at`, pulling from the node that reported it.
+    async fn catch_up(&self, at: u64, from: NodeId, timeout: Duration) -> Result<(), ProposeError> {
+        let deadline = Instant::now() + timeout;
+        let mut ledger = self.replication.replica.subscribe();
         loop {
             let head = ledger.borrow_and_update().head();
             if head.index >= at {
@@ -266,21 +264,21 @@ impl Core {
                 return Err(ProposeError::Behind {
                     position: at,
                     applied: head.index,
-                    after: patience,
+                    after: timeout,
                 });
             }
             if from != self.net.me() {
-                // A full queue means that pulls are under way already.
+                // A full queue means that pulls are already in progress.
                 let _full = self
-                    .following
+                    .replication
                     .heads
                     .try_send((from, LedgerHead { cluster: head.cluster, index: at }));
             }
-            let _nudge = tokio::time::timeout(PAUSE, ledger.changed()).await;
+            let _nudge = tokio::time::timeout(RETRY_DELAY, ledger.changed()).await;
         }
     }
 
-    /// Serves a proposal of another node: writes it, or passes it on.
+    /// Handles a proposal from another node: writes it to the log or forwards it to the leader.
     pub(crate) async fn on_propose(
         &self,
         from: NodeId,
@@ -290,10 +288,10 @@ impl Core {
         let Some(running) = self.running() else {
             return Err(no_leader("this node is not a voter".to_owned()));
         };
-        let passed_on = message.hops > 1 && self.is_seated(&running, from);
-        if !(passed_on || may_ask(from, &message)) {
+        let forwarded = message.hops > 1 && self.holds_seat(&running, from);
+        if !(forwarded || is_authorized(from, &message)) {
             let name = self.net.view().name_of(from);
-            let times = lock(&self.proposals.told_strange).add(1, Instant::now().into_std());
+            let times = lock(&self.proposals.impersonation_log).add(1, Instant::now().into_std());
             if let Some(times) = times {
                 tracing::warn!(times, %from, "refused: {name} proposes in the name of another node");
             }
@@ -302,9 +300,9 @@ impl Core {
                 format!("{name} proposes in the name of another node; a node asks for itself only"),
             ));
         }
-        if self.leads(&running) {
+        if self.is_leader(&running) {
             return self
-                .write(&running, message.request, message.op, ONE_TRY)
+                .write(&running, message.request, message.op, ATTEMPT_TIMEOUT)
                 .await
                 .map(|(index, outcome)| ProposeReply { index, outcome })
                 .map_err(|why| no_leader(self.no_quorum(Some(why)).to_string()));
@@ -312,36 +310,37 @@ impl Core {
         if message.hops >= MAX_HOPS {
             return Err(no_leader("passed on too often; the leader is changing".to_owned()));
         }
-        // The leader takes what is passed on from voters only, not from who was one.
-        let leader = Some(&running).filter(|r| self.is_member(r)).and_then(|r| self.leader_of(r));
+        // The leader accepts forwarded proposals only from current seat holders, not from former
+        // ones.
+        let leader = Some(&running).filter(|r| self.is_active(r)).and_then(|r| self.leader_of(r));
         let leader = leader.filter(|node| *node != self.net.me());
         let Some(leader) = leader else {
             return Err(no_leader(self.no_quorum(None).to_string()));
         };
         let onward = Propose { hops: message.hops + 1, ..message };
-        self.ask(leader, &onward, ONE_TRY).await.map_err(no_leader)
+        self.forward(leader, &onward, ATTEMPT_TIMEOUT).await.map_err(no_leader)
     }
 
-    /// True if this node has a seat, so that what others asked may come through it.
-    fn is_seated(&self, running: &Running, node: NodeId) -> bool {
+    /// Returns true if `node` holds a seat and may therefore forward the proposals of other nodes.
+    fn holds_seat(&self, running: &RunningEngine, node: NodeId) -> bool {
         let metrics = running.metrics();
         let membership = metrics.membership_config.membership();
         membership.nodes().any(|(id, seat)| self.voting.seats.holder(*id, seat) == Some(node))
     }
 
-    /// Why nothing can be committed, as far as known here.
+    /// Returns the error that explains why nothing can be committed, as far as this node knows.
     pub(crate) fn no_quorum(&self, last: Option<String>) -> ProposeError {
-        if self.following.replica.head().cluster.is_none()
-            && let Some(found) = self.waits()
+        if self.replication.replica.head().cluster.is_none()
+            && let Some(reason) = self.wait_reason()
         {
-            return ProposeError::NotFounded { why: found.why };
+            return ProposeError::NotBootstrapped { why: reason.why };
         }
-        ProposeError::NoQuorum { why: undecided(self.voters(), last) }
+        ProposeError::NoQuorum { why: explain_no_quorum(self.voters(), last) }
     }
 }
 
-/// Why the voters decide nothing. `last`: what came of asking them.
-fn undecided(voters: Vec<VoterStatus>, last: Option<String>) -> String {
+/// Explains why the voters commit nothing. `last` is the error of the last attempt.
+fn explain_no_quorum(voters: Vec<VoterStatus>, last: Option<String>) -> String {
     let (living, missing): (Vec<_>, Vec<_>) = voters.into_iter().partition(|voter| voter.alive);
     let names = |voters: Vec<VoterStatus>| {
         let names = voters.into_iter().map(|voter| voter.name.unwrap_or(voter.seat));
@@ -356,7 +355,7 @@ fn undecided(voters: Vec<VoterStatus>, last: Option<String>) -> String {
     if living.is_empty() {
         return "no leader is known".to_owned();
     }
-    // An election, or most of their disks are slow or full.
+    // Either an election is in progress, or most voters have slow or full disks.
     format!(
         "all voters answer, but decide nothing; if it stays so, look for SlowDisk and StoreFailed in \
          `agent status` on {}",
@@ -364,54 +363,56 @@ fn undecided(voters: Vec<VoterStatus>, last: Option<String>) -> String {
     )
 }
 
-/// Requests that are in this leader's log, and were not answered in time.
+/// Requests that are in this leader's log but were not committed in time.
 #[derive(Debug, Default)]
-pub(super) struct Unanswered(BTreeMap<RequestId, (u64, Instant)>);
+pub(super) struct TimedOutRequests(BTreeMap<RequestId, (u64, Instant)>);
 
-impl Unanswered {
-    /// After so long something else is wrong than a slow disk: it is written once more.
-    const LONG: Duration = Duration::from_secs(60);
+impl TimedOutRequests {
+    /// After this time the cause cannot be just a slow disk, so the request is written again.
+    const REWRITE_DELAY: Duration = Duration::from_secs(60);
 
     fn add(&mut self, request: RequestId, term: u64, now: Instant) {
-        self.0.retain(|_, (_, since)| now.saturating_duration_since(*since) < Self::LONG);
+        self.0.retain(|_, (_, since)| now.saturating_duration_since(*since) < Self::REWRITE_DELAY);
         self.0.entry(request).or_insert((term, now));
     }
 
-    /// True if it was written in this term: then it is there, or this node leads no more.
+    /// Returns true if the request was recently written in this term. It is then still in the log,
+    /// unless this node is no longer the leader.
     fn has(&self, request: &RequestId, term: u64, now: Instant) -> bool {
-        let is_recent = |since| now.saturating_duration_since(since) < Self::LONG;
+        let is_recent = |since| now.saturating_duration_since(since) < Self::REWRITE_DELAY;
         self.0.get(request).is_some_and(|(at, since)| *at == term && is_recent(*since))
     }
 }
 
-/// An entry on its way into the log. Whoever stops waiting for it leaves it there.
-struct Written<'a> {
+/// Guard for an entry that is being written. Dropping it marks the entry as abandoned, but leaves
+/// it in the log.
+struct InFlightWrite<'a> {
     core: &'a Core,
     ticket: Ticket,
 }
 
-impl Written<'_> {
-    fn done(self) {
-        let mut pace = self.core.pace();
-        pace.see(&self.core.following.replica.ledger(), Instant::now());
-        pace.done(self.ticket);
+impl InFlightWrite<'_> {
+    fn mark_committed(self) {
+        let mut clock = self.core.clock();
+        clock.observe(&self.core.replication.replica.ledger(), Instant::now());
+        clock.mark_committed(self.ticket);
     }
 
-    fn refused(self) {
-        self.core.pace().refused(self.ticket);
+    fn mark_rejected(self) {
+        self.core.clock().mark_rejected(self.ticket);
     }
 }
 
-impl Drop for Written<'_> {
+impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
-        self.core.pace().leave(self.ticket);
+        self.core.clock().mark_abandoned(self.ticket);
     }
 }
 
-/// True if the one who asks may ask this: members act for themselves, in requests of
-/// their own. To remove a node, or to add a range, is for any member; to found is for
-/// nobody from outside.
-fn may_ask(from: NodeId, message: &Propose) -> bool {
+/// Returns true if `from` may make this proposal. Members act only for themselves and with their
+/// own request IDs. Any member may evict a node or add a range. A bootstrap command is never
+/// accepted from another node.
+fn is_authorized(from: NodeId, message: &Propose) -> bool {
     let subject = match &message.op {
         Op::Join { node, .. }
         | Op::Acquire { node, .. }
@@ -419,7 +420,7 @@ fn may_ask(from: NodeId, message: &Propose) -> bool {
         | Op::Release { node, .. } => *node,
         Op::Transfer { from, .. } => *from,
         Op::Evict { .. } | Op::Grow { .. } => from,
-        Op::Found { .. } => return false,
+        Op::Bootstrap { .. } => return false,
     };
     subject == from && message.request.node == from
 }
@@ -429,22 +430,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_that_decide_nothing_are_named() {
+    fn no_quorum_message_names_the_voters() {
         let voter = |seat: &str, alive| VoterStatus { seat: seat.into(), name: None, alive };
-        let told = |living| undecided(vec![voter("n1", true), voter("n2", living)], None);
-        assert_eq!(told(false), "voters not reachable: n2");
+        let message =
+            |living| explain_no_quorum(vec![voter("n1", true), voter("n2", living)], None);
+        assert_eq!(message(false), "voters not reachable: n2");
         assert!(
-            told(true).ends_with("look for SlowDisk and StoreFailed in `agent status` on n1, n2")
+            message(true)
+                .ends_with("look for SlowDisk and StoreFailed in `agent status` on n1, n2")
         );
-        assert_eq!(undecided(vec![voter("n1", true)], Some("late".into())), "late");
-        assert_eq!(undecided(vec![], None), "no leader is known");
+        assert_eq!(explain_no_quorum(vec![voter("n1", true)], Some("late".into())), "late");
+        assert_eq!(explain_no_quorum(vec![], None), "no leader is known");
     }
 
     #[test]
-    fn an_entry_is_not_written_again_while_it_may_be_answered() {
-        let (mut written, start) = (Unanswered::default(), Instant::now());
+    fn timed_out_entry_is_not_rewritten_while_it_may_commit() {
+        let (mut written, start) = (TimedOutRequests::default(), Instant::now());
         let request = |seq| RequestId { node: NodeId([1; 16]), session: 1, seq };
-        let late = start + Unanswered::LONG;
+        let late = start + TimedOutRequests::REWRITE_DELAY;
         written.add(request(1), 7, start);
         written.add(request(1), 7, late - Duration::from_secs(1));
         assert!(written.has(&request(1), 7, start) && !written.has(&request(2), 7, start));
@@ -455,10 +458,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_asks_for_itself_only() {
+    fn node_may_only_propose_for_itself() {
         let (me, other) = (NodeId([1; 16]), NodeId([2; 16]));
-        let ask = |node, op| {
-            may_ask(me, &Propose { request: RequestId { node, session: 1, seq: 1 }, op, hops: 1 })
+        let allowed = |node, op| {
+            is_authorized(
+                me,
+                &Propose { request: RequestId { node, session: 1, seq: 1 }, op, hops: 1 },
+            )
         };
         let prefix: ipnet::IpNet = "10.32.0.0/26".parse().unwrap();
         let ops = |node| {
@@ -471,11 +477,11 @@ mod tests {
                 Op::Transfer { from: node, to: other, prefix },
             ]
         };
-        assert!(ops(me).into_iter().all(|op| ask(me, op)));
-        assert!(!ops(other).into_iter().any(|op| ask(me, op)), "blocks of another");
-        assert!(!ops(me).into_iter().any(|op| ask(other, op)), "requests of another");
-        assert!(ask(me, Op::Evict { node: other }) && ask(me, Op::Grow { range: prefix }));
+        assert!(ops(me).into_iter().all(|op| allowed(me, op)));
+        assert!(!ops(other).into_iter().any(|op| allowed(me, op)), "blocks of another");
+        assert!(!ops(me).into_iter().any(|op| allowed(other, op)), "requests of another");
+        assert!(allowed(me, Op::Evict { node: other }) && allowed(me, Op::Grow { range: prefix }));
         let (cluster, ranges) = (weft_proto::id::ClusterId([7; 16]), vec![prefix]);
-        assert!(!ask(me, Op::Found { cluster, ranges, quarantine_ms: 1 }));
+        assert!(!allowed(me, Op::Bootstrap { cluster, ranges, quarantine_ms: 1 }));
     }
 }

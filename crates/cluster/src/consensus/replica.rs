@@ -1,9 +1,9 @@
-//! The ledger as this node publishes it, voter or not.
+//! The ledger replica that this node publishes, whether or not it is a voter.
 //!
-//! Two sources feed it: the consensus engine (on voters) and pulls from other
-//! nodes. Both bring committed entries only, so whichever is further wins, and
-//! the replica never goes back. Entries are on disk before they are published:
-//! a restart without a quorum knows every block it ever acted on.
+//! It has two sources: the Raft engine (on voters) and pulls from other nodes. Both deliver only
+//! committed entries, so whichever is ahead wins and the replica never moves back. Entries are
+//! persisted before they are published, so a node that restarts without a quorum knows every block
+//! that it ever acted on.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,48 +20,48 @@ use super::error::StoreError;
 use super::store::Db;
 use super::types::Entry;
 
-/// Entries kept to serve others.
-const TAIL: usize = 4096;
-/// Entries between two snapshots on disk.
-const SNAPSHOT_EVERY: u64 = 1024;
-/// Entries in one answer.
-const DELTA: usize = 256;
+/// Maximum number of recent entries kept to serve pulls.
+const MAX_TAIL_ENTRIES: usize = 4096;
+/// Number of entries between two on-disk snapshots.
+const ENTRIES_PER_SNAPSHOT: u64 = 1024;
+/// Maximum number of entries in one pull response.
+const MAX_DELTA_ENTRIES: usize = 256;
 
-/// Why entries were not taken.
+/// Why entries were not applied to the replica.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum TakeError {
-    /// They belong to another cluster.
+pub(crate) enum ApplyError {
+    /// The entries belong to another cluster.
     #[error("ledger entries of cluster {theirs} offered, this node is in cluster {ours}")]
     OtherCluster {
-        /// Ours.
+        /// This node's cluster ID.
         ours: String,
-        /// Theirs.
+        /// Cluster ID of the entries.
         theirs: String,
     },
-    /// They do not continue this replica.
+    /// There is a gap between this replica and the entries.
     #[error("ledger entries from position {first} offered, this replica is at {at}")]
     Gap {
-        /// First offered.
+        /// Position of the first received entry.
         first: u64,
-        /// Here.
+        /// Position of this replica.
         at: u64,
     },
-    /// They contradict themselves.
+    /// The entries are inconsistent.
     #[error("ledger entries do not fit together: {0}")]
-    Bad(String),
+    Inconsistent(String),
     /// The disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Answer to a pull.
+/// Response to a pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Pulled {
-    /// The entries that follow.
+pub(crate) enum PullResponse {
+    /// The entries after the requested position.
     Delta(LedgerDelta),
-    /// Too far behind for entries.
+    /// The whole ledger, because the peer is too far behind for a delta.
     Snapshot(LedgerSnapshot),
-    /// Another cluster.
+    /// The peer belongs to another cluster.
     OtherCluster,
 }
 
@@ -72,31 +72,31 @@ struct Tail {
     saved: u64,
 }
 
-/// See the module.
+/// The local copy of the ledger. See the module documentation.
 pub(crate) struct Replica {
     db: Db,
-    /// Serialises writers; also what is served to others.
+    /// The recent entries that are served to peers. The lock also serializes writers.
     tail: Mutex<Tail>,
     ledger: watch::Sender<Arc<Ledger>>,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
-/// True if a log has another entry in some place than the ledger, of which these are the `last`
-/// ones, up to position `head`.
-fn differ(log: &[Entry], last: &VecDeque<Option<Command>>, head: u64) -> bool {
+/// Returns true if `log` differs from the ledger at any position. `last` holds the ledger's most
+/// recent entries, up to position `head`.
+fn logs_diverge(log: &[Entry], last: &VecDeque<Option<Command>>, head: u64) -> bool {
     let before = head.saturating_sub(last.len() as u64);
     log.iter().any(|entry| {
-        let place = entry.log_id.index.checked_sub(before);
-        let decided = place.and_then(|place| last.get(usize::try_from(place).ok()?));
+        let offset = entry.log_id.index.checked_sub(before);
+        let committed = offset.and_then(|offset| last.get(usize::try_from(offset).ok()?));
         let command = match &entry.payload {
             EntryPayload::Normal(proposal) => Some(&proposal.0),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
-        decided.is_some_and(|decided| decided.as_ref() != command)
+        committed.is_some_and(|committed| committed.as_ref() != command)
     })
 }
 
-fn text(cluster: Option<ClusterId>) -> String {
+fn format_cluster(cluster: Option<ClusterId>) -> String {
     cluster.map_or_else(|| "(none)".to_owned(), |id| id.to_string())
 }
 
@@ -107,7 +107,7 @@ impl Replica {
         let mut ledger = match saved.snapshot {
             None => Ledger::new(),
             Some(bytes) => {
-                Ledger::decode(&bytes).map_err(|e| db.bad_replica(LedgerHead::default(), e))?
+                Ledger::decode(&bytes).map_err(|e| db.corrupt_replica(LedgerHead::default(), e))?
             }
         };
         let snapshot_at = ledger.head().index;
@@ -115,79 +115,82 @@ impl Replica {
         let mut expected = None;
         for (at, entry) in saved.tail {
             if expected.is_some_and(|next| next != at) {
-                return Err(db.bad_replica(ledger.head(), format!("entry {at} follows a gap")));
+                return Err(db.corrupt_replica(ledger.head(), format!("entry {at} follows a gap")));
             }
             expected = Some(at + 1);
             if at > ledger.head().index {
-                ledger.apply(at, entry.as_ref()).map_err(|e| db.bad_replica(ledger.head(), e))?;
+                ledger
+                    .apply(at, entry.as_ref())
+                    .map_err(|e| db.corrupt_replica(ledger.head(), e))?;
             }
             tail.entries.push_back(entry);
         }
         if expected.is_some_and(|next| next != ledger.head().index + 1) {
-            return Err(db.bad_replica(ledger.head(), "its entries end before its snapshot"));
+            return Err(db.corrupt_replica(ledger.head(), "its entries end before its snapshot"));
         }
         let (sender, _) = watch::channel(Arc::new(ledger));
-        Ok(Self { db, tail: Mutex::new(tail), ledger: sender, refused: AtomicU64::new(0) })
+        Ok(Self { db, tail: Mutex::new(tail), ledger: sender, rejected: AtomicU64::new(0) })
     }
 
-    /// The ledger as published now.
+    /// Returns the currently published ledger.
     pub(crate) fn ledger(&self) -> Arc<Ledger> {
         self.ledger.borrow().clone()
     }
 
-    /// Told of every change.
+    /// Returns a receiver that is notified of every change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Ledger>> {
         self.ledger.subscribe()
     }
 
-    /// Position and cluster.
+    /// Returns the position and the cluster ID.
     pub(crate) fn head(&self) -> LedgerHead {
         self.ledger.borrow().head()
     }
 
-    /// How often entries of another cluster, or unfit ones, were refused.
-    pub(crate) fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns how often entries were rejected as inconsistent or as belonging to another cluster.
+    pub(crate) fn rejected_count(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
-    fn refuse(&self, error: TakeError) -> TakeError {
-        self.refused.fetch_add(1, Ordering::Relaxed);
+    fn count_rejection(&self, error: ApplyError) -> ApplyError {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
         error
     }
 
-    /// Counts a head of another cluster.
-    pub(crate) fn note_foreign(&self, from: NodeId, head: LedgerHead) {
-        if self.refused.fetch_add(1, Ordering::Relaxed) == 0 {
+    /// Counts a head from another cluster as a rejection. Only the first rejection is logged.
+    pub(crate) fn reject_foreign_head(&self, from: NodeId, head: LedgerHead) {
+        if self.rejected.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(
-                from = %from, cluster = %text(head.cluster), ours = %text(self.head().cluster),
+                from = %from, cluster = %format_cluster(head.cluster), ours = %format_cluster(self.head().cluster),
                 "a member of another cluster talks to this node; its ledger is refused"
             );
         }
     }
 
-    fn check_cluster(&self, theirs: Option<ClusterId>) -> Result<(), TakeError> {
+    fn check_cluster(&self, theirs: Option<ClusterId>) -> Result<(), ApplyError> {
         let ours = self.head().cluster;
         if ours.is_some() && ours != theirs {
-            return Err(
-                self.refuse(TakeError::OtherCluster { ours: text(ours), theirs: text(theirs) })
-            );
+            return Err(self.count_rejection(ApplyError::OtherCluster {
+                ours: format_cluster(ours),
+                theirs: format_cluster(theirs),
+            }));
         }
         Ok(())
     }
 
-    /// Takes entries from `first` on. Those already here are skipped.
-    /// `cluster` is the cluster after the last of them.
-    pub(crate) async fn take_entries(
+    /// Applies entries that start at position `first`, skipping those that the replica already has.
+    /// `cluster` is the cluster ID after the last entry.
+    pub(crate) async fn apply_entries(
         &self,
         cluster: Option<ClusterId>,
         first: u64,
         mut entries: Vec<Option<Command>>,
-    ) -> Result<LedgerHead, TakeError> {
+    ) -> Result<LedgerHead, ApplyError> {
         let mut tail = self.tail.lock().await;
         let current = self.ledger();
         let at = current.head().index;
         if first > at + 1 {
-            return Err(self.refuse(TakeError::Gap { first, at }));
+            return Err(self.count_rejection(ApplyError::Gap { first, at }));
         }
         let known = usize::try_from(at + 1 - first).unwrap_or(usize::MAX);
         if known >= entries.len() {
@@ -198,36 +201,36 @@ impl Replica {
         let mut next = (*current).clone();
         for (at, entry) in (at + 1..).zip(&entries) {
             next.apply(at, entry.as_ref())
-                .map_err(|e| self.refuse(TakeError::Bad(e.to_string())))?;
+                .map_err(|e| self.count_rejection(ApplyError::Inconsistent(e.to_string())))?;
         }
         let head = next.head();
         if head.cluster != cluster {
-            return Err(self.refuse(TakeError::OtherCluster {
-                ours: text(head.cluster),
-                theirs: text(cluster),
+            return Err(self.count_rejection(ApplyError::OtherCluster {
+                ours: format_cluster(head.cluster),
+                theirs: format_cluster(cluster),
             }));
         }
-        let forget = head.index.saturating_sub(TAIL as u64).min(tail.saved);
-        let snapshot = (head.index >= tail.saved + SNAPSHOT_EVERY).then(|| next.encode());
+        let prune_to = head.index.saturating_sub(MAX_TAIL_ENTRIES as u64).min(tail.saved);
+        let snapshot = (head.index >= tail.saved + ENTRIES_PER_SNAPSHOT).then(|| next.encode());
         if snapshot.is_some() {
             tail.saved = head.index;
         }
         let (save, from) = (entries.clone(), at + 1);
-        self.db.run(move |db| db.save_tail(from, &save, forget, snapshot.as_deref())).await?;
+        self.db.run(move |db| db.save_tail(from, &save, prune_to, snapshot.as_deref())).await?;
         tail.entries.extend(entries);
-        while tail.entries.len() > TAIL {
+        while tail.entries.len() > MAX_TAIL_ENTRIES {
             tail.entries.pop_front();
         }
         self.ledger.send_replace(Arc::new(next));
         Ok(head)
     }
 
-    /// Takes a whole ledger, if it is further than this one.
-    pub(crate) async fn take_snapshot(
+    /// Replaces the replica with `ledger` if that is ahead of it.
+    pub(crate) async fn apply_snapshot(
         &self,
         ledger: Ledger,
         bytes: Vec<u8>,
-    ) -> Result<LedgerHead, TakeError> {
+    ) -> Result<LedgerHead, ApplyError> {
         let mut tail = self.tail.lock().await;
         self.check_cluster(ledger.cluster())?;
         let head = ledger.head();
@@ -240,54 +243,58 @@ impl Replica {
         Ok(head)
     }
 
-    /// True if a log has another entry in some place than this ledger, as far back as its entries
-    /// are known.
+    /// Returns true if `log` differs from this ledger at any position whose entry is still
+    /// retained.
     pub(crate) async fn differs_from(&self, log: &[Entry]) -> bool {
         let tail = self.tail.lock().await;
-        differ(log, &tail.entries, self.head().index)
+        logs_diverge(log, &tail.entries, self.head().index)
     }
 
-    /// Takes a delta of a peer: it must be of this cluster and continue exactly.
-    pub(crate) async fn take_delta(&self, delta: LedgerDelta) -> Result<LedgerHead, TakeError> {
+    /// Applies a delta from a peer. It must belong to this cluster and leave no gap.
+    pub(crate) async fn apply_delta(&self, delta: LedgerDelta) -> Result<LedgerHead, ApplyError> {
         if delta.entries.is_empty() {
             return Ok(self.head());
         }
         if delta.cluster.is_none() || delta.first == 0 {
-            return Err(self.refuse(TakeError::Bad("entries without a cluster".to_owned())));
+            return Err(self.count_rejection(ApplyError::Inconsistent(
+                "entries without a cluster".to_owned(),
+            )));
         }
-        self.take_entries(delta.cluster, delta.first, delta.entries).await
+        self.apply_entries(delta.cluster, delta.first, delta.entries).await
     }
 
-    /// Takes a snapshot of a peer.
-    pub(crate) async fn take_peer_snapshot(
+    /// Validates and applies a snapshot from a peer.
+    pub(crate) async fn apply_peer_snapshot(
         &self,
         snapshot: LedgerSnapshot,
-    ) -> Result<LedgerHead, TakeError> {
+    ) -> Result<LedgerHead, ApplyError> {
         let ledger = Ledger::decode(&snapshot.state)
-            .map_err(|e| self.refuse(TakeError::Bad(e.to_string())))?;
+            .map_err(|e| self.count_rejection(ApplyError::Inconsistent(e.to_string())))?;
         if ledger.head() != snapshot.head || snapshot.head.cluster.is_none() {
-            return Err(self.refuse(TakeError::Bad("a snapshot with another head".to_owned())));
+            return Err(self.count_rejection(ApplyError::Inconsistent(
+                "a snapshot with another head".to_owned(),
+            )));
         }
-        self.take_snapshot(ledger, snapshot.state).await
+        self.apply_snapshot(ledger, snapshot.state).await
     }
 
-    /// What follows `pull.after`.
-    pub(crate) async fn serve(&self, pull: LedgerPull) -> Pulled {
+    /// Returns the entries after `pull.after`, or a snapshot if they are no longer retained.
+    pub(crate) async fn serve(&self, pull: LedgerPull) -> PullResponse {
         let tail = self.tail.lock().await;
         let ledger = self.ledger();
         let head = ledger.head();
         if pull.after.cluster.is_some() && pull.after.cluster != head.cluster {
-            return Pulled::OtherCluster;
+            return PullResponse::OtherCluster;
         }
         let first = pull.after.index + 1;
         let missing = head.index.saturating_sub(pull.after.index);
         let have = tail.entries.len() as u64;
         if missing > have {
-            return Pulled::Snapshot(LedgerSnapshot { head, state: ledger.encode() });
+            return PullResponse::Snapshot(LedgerSnapshot { head, state: ledger.encode() });
         }
         let skip = usize::try_from(have - missing).unwrap_or(usize::MAX);
-        let entries = tail.entries.iter().skip(skip).take(DELTA).cloned().collect();
-        Pulled::Delta(LedgerDelta { cluster: head.cluster, first, entries })
+        let entries = tail.entries.iter().skip(skip).take(MAX_DELTA_ENTRIES).cloned().collect();
+        PullResponse::Delta(LedgerDelta { cluster: head.cluster, first, entries })
     }
 }
 
@@ -300,7 +307,7 @@ mod tests {
     use super::*;
     use crate::consensus::types::{LogId, Proposal};
 
-    /// Request `n`, or an entry without a command for 0.
+    /// Returns a command with sequence number `n`, or a blank entry for 0.
     fn command(n: u64) -> Option<Command> {
         let node = NodeId([1; 16]);
         let request = RequestId { node, session: 1, seq: n };
@@ -308,8 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_as_long_may_be_another() {
-        // Of the ledger the entries 5, 6 and 7 are known.
+    fn log_of_equal_length_can_diverge() {
+        // The ledger retains entries 5, 6 and 7.
         let last: VecDeque<_> = [0, 1, 2].map(command).into();
         let differs = |first: u64, log: &[u64]| {
             let entry = |(at, n): (u64, &u64)| {
@@ -317,11 +324,11 @@ mod tests {
                 let proposal = command(*n).map(|command| EntryPayload::Normal(Proposal(command)));
                 Entry { log_id, payload: proposal.unwrap_or(EntryPayload::Blank) }
             };
-            differ(&(first..).zip(log).map(entry).collect::<Vec<_>>(), &last, 7)
+            logs_diverge(&(first..).zip(log).map(entry).collect::<Vec<_>>(), &last, 7)
         };
         assert!(!differs(5, &[0, 1, 2]) && !differs(5, &[0, 1]) && !differs(5, &[]));
         assert!(differs(5, &[1, 2, 3]) && differs(5, &[0, 1, 3]) && differs(6, &[0]));
-        // What is not known, or not decided, may be anything.
+        // Entries that are no longer retained or not yet committed are not compared.
         assert!(!differs(3, &[8, 9, 0, 1]) && !differs(5, &[0, 1, 2, 8, 9]));
     }
 }

@@ -1,4 +1,4 @@
-//! The engine, and what this node makes of what it says.
+//! The running Raft engine, and predicates derived from its metrics.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,148 +7,158 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_proto::id::RaftId;
 
-use super::store::{Seated, WriteTimes};
+use super::store::{SeatAssignment, WriteTimes};
 use super::types::{Engine, Metrics, position};
 use weft_host::lock;
 
-/// A leader that no majority has answered for so long leads nobody; one that has not been
-/// heard for so long does not lead us.
-const LONELY: Duration = Duration::from_secs(3);
-/// Entries that may wait for a majority. While there is none, whoever has no answer asks again every
-/// few seconds, and nobody may come by for days: the disk would fill.
-pub(super) const WAITING: u64 = 256;
-/// Between two looks whether there is room for one more.
-const LOOK: Duration = Duration::from_millis(150);
+/// A leader counts as lost after this long without an acknowledgment from a majority (on the
+/// leader) or without a message from it (on a follower).
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of uncommitted entries while there is no quorum. Proposers retry every few
+/// seconds and the outage may go unattended for days, so the disk would otherwise fill up.
+pub(super) const MAX_UNCOMMITTED_ENTRIES: u64 = 256;
+/// Interval between checks whether another entry may be written.
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The engine and the seat it runs in.
-pub(crate) struct Running {
-    /// Seat and founding.
-    pub seated: Seated,
-    /// The engine.
+pub(crate) struct RunningEngine {
+    /// The engine's seat and bootstrap ID.
+    pub seated: SeatAssignment,
+    /// The openraft instance.
     pub engine: Engine,
-    /// When its leader was last heard.
-    heard: Mutex<Instant>,
-    /// Last entry of the log it was started with.
-    inherited: Option<u64>,
-    /// Its log has other entries than the ledger: see [`super::core::Core::compare_log`].
+    /// When the last message from the leader arrived.
+    leader_contact: Mutex<Instant>,
+    /// Index of the last log entry when the engine started.
+    initial_last_index: Option<u64>,
+    /// True if the log conflicts with the ledger. See [`super::core::Core::check_log_divergence`].
     log_diverged: AtomicBool,
     writes: Arc<WriteTimes>,
 }
 
-impl Running {
-    /// An engine that was just started on a log with this last entry.
+impl RunningEngine {
+    /// Wraps an engine that was just started on a log that ends at `initial_last_index`.
     pub(super) fn new(
-        seated: Seated,
+        seated: SeatAssignment,
         engine: Engine,
-        inherited: Option<u64>,
+        initial_last_index: Option<u64>,
         writes: Arc<WriteTimes>,
     ) -> Self {
-        let heard = Mutex::new(Instant::now());
-        Self { seated, engine, heard, inherited, log_diverged: AtomicBool::new(false), writes }
+        let leader_contact = Mutex::new(Instant::now());
+        Self {
+            seated,
+            engine,
+            leader_contact,
+            initial_last_index,
+            log_diverged: AtomicBool::new(false),
+            writes,
+        }
     }
 
-    /// See [`super::core::Core::compare_log`].
+    /// See [`super::core::Core::check_log_divergence`].
     pub(super) fn is_log_diverged(&self) -> bool {
         self.log_diverged.load(Ordering::Relaxed)
     }
 
-    /// Notes it.
+    /// Records whether the log conflicts with the ledger.
     pub(super) fn set_log_diverged(&self, log_diverged: bool) {
         self.log_diverged.store(log_diverged, Ordering::Relaxed);
     }
 
-    /// A majority has answered this leader within `usual`, or what slow disks add to that.
-    pub(super) fn is_followed(&self, metrics: &Metrics, usual: Duration) -> bool {
+    /// Returns true if a majority has acknowledged this leader within `timeout` plus the allowance
+    /// for slow disks.
+    pub(super) fn has_quorum_ack(&self, metrics: &Metrics, timeout: Duration) -> bool {
         let acked = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-        acked.is_some_and(|ago| ago < usual + self.writes.extra())
+        acked.is_some_and(|ago| ago < timeout + self.writes.extra_timeout())
     }
 
-    /// What the engine says of itself.
+    /// Returns the engine's current metrics.
     pub(crate) fn metrics(&self) -> Metrics {
         self.engine.metrics().borrow().clone()
     }
 
-    /// True if it takes itself for the leader.
-    pub(crate) fn leads(&self) -> bool {
+    /// Returns true if the engine considers itself the leader.
+    pub(crate) fn is_leader(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();
         metrics.running_state.is_ok() && metrics.current_leader == Some(self.seated.raft_id)
     }
 
-    /// True if its seat is among the voters, as far as is known here.
-    pub(crate) fn has_vote(&self) -> bool {
+    /// Returns true if this seat is a voter in the locally known membership.
+    pub(crate) fn is_voter(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();
         metrics.membership_config.voter_ids().any(|id| id == self.seated.raft_id)
     }
 
-    /// Notes that seat `from` was heard.
-    pub(crate) fn note_heard(&self, from: RaftId) {
+    /// Records that a message arrived from seat `from`, if that is the leader.
+    pub(crate) fn record_contact(&self, from: RaftId) {
         if self.engine.metrics().borrow().current_leader == Some(from) {
-            *lock(&self.heard) = Instant::now();
+            *lock(&self.leader_contact) = Instant::now();
         }
     }
 
-    /// True if a leader is known that can lead. The engine takes a leader for
-    /// one until it hears of another, itself included: alone among lost voters,
-    /// or a learner of a founding that is no more, it would go on for ever, and
-    /// hear of nothing.
-    pub(crate) fn is_led(&self) -> bool {
+    /// Returns true if a functioning leader is known. The engine keeps its leader, which may be
+    /// itself, until it learns of another. A voter whose peers are all lost, or a learner of a
+    /// defunct bootstrap, would otherwise wait forever and receive no updates.
+    pub(crate) fn has_live_leader(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();
         match metrics.current_leader {
             None => false,
-            // While it writes, a leader says nothing.
+            // A leader sends nothing while it writes to its disk.
             Some(leader) if leader != self.seated.raft_id => {
-                lock(&self.heard).elapsed() < LONELY + self.writes.extra()
+                lock(&self.leader_contact).elapsed() < LEADER_TIMEOUT + self.writes.extra_timeout()
             }
             Some(_) => {
                 metrics.membership_config.voter_ids().count() < 2
-                    || self.is_followed(&metrics, LONELY)
+                    || self.has_quorum_ack(&metrics, LEADER_TIMEOUT)
             }
         }
     }
 
-    /// False as long as its engine has not said what is in the log it was started with.
-    pub(crate) fn knows_its_log(&self, metrics: &Metrics) -> bool {
-        metrics.last_log_index >= self.inherited
+    /// Returns true once the engine's metrics reflect the log that it was started with.
+    pub(crate) fn has_loaded_log(&self, metrics: &Metrics) -> bool {
+        metrics.last_log_index >= self.initial_last_index
     }
 
-    /// True if this seat would vote for another leader now.
-    pub(crate) fn wants_leader(&self) -> bool {
-        self.metrics().running_state.is_ok() && !self.is_led()
+    /// Returns true if this seat would vote for a new leader now.
+    pub(crate) fn grants_pre_vote(&self) -> bool {
+        self.metrics().running_state.is_ok() && !self.has_live_leader()
     }
 
-    /// Completes once this leader has applied all it found in its log: what was there at
-    /// its start (a leader that is started again goes on in its term), and an entry of its
-    /// own term, before which all others are.
-    pub(crate) async fn is_up_to_date(&self, patience: Duration) -> bool {
-        let inherited = self.inherited;
+    /// Waits until this leader has applied all earlier entries: those that were in the log at
+    /// startup (a restarted leader continues in its term), and an entry of its own term, which
+    /// follows all others. Returns false on timeout.
+    pub(crate) async fn wait_until_applied(&self, timeout: Duration) -> bool {
+        let initial_last_index = self.initial_last_index;
         let applied = move |metrics: &Metrics| {
             let last = metrics.last_applied.map(|id| (id.leader_id.term, Some(id.index)));
-            last.is_some_and(|(term, index)| term == metrics.current_term && index >= inherited)
+            last.is_some_and(|(term, index)| {
+                term == metrics.current_term && index >= initial_last_index
+            })
         };
-        self.engine.wait(Some(patience)).metrics(applied, "an entry of this term").await.is_ok()
+        self.engine.wait(Some(timeout)).metrics(applied, "an entry of this term").await.is_ok()
     }
 
-    /// Completes once one more entry may be written: see [`WAITING`]. False if that takes too long.
-    pub(crate) async fn has_room(&self, deadline: Instant) -> bool {
+    /// Waits until another entry may be written (see [`MAX_UNCOMMITTED_ENTRIES`]). Returns false if
+    /// `deadline` passes first.
+    pub(crate) async fn wait_for_capacity(&self, deadline: Instant) -> bool {
         loop {
             let metrics = self.metrics();
             let logged = metrics.last_log_index.map_or(0, |index| index + 1);
-            let waiting = logged.saturating_sub(position(metrics.last_applied.as_ref()));
-            if waiting < WAITING || self.is_led() {
+            let uncommitted = logged.saturating_sub(position(metrics.last_applied.as_ref()));
+            if uncommitted < MAX_UNCOMMITTED_ENTRIES || self.has_live_leader() {
                 return true;
             }
             if Instant::now() >= deadline {
                 return false;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;
         }
     }
 
-    /// True if the membership, as known here, has this seat.
-    pub(crate) fn is_member(&self) -> bool {
+    /// Returns true if the locally known membership contains this seat.
+    pub(crate) fn is_in_membership(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();
         metrics.membership_config.membership().get_node(&self.seated.raft_id).is_some()

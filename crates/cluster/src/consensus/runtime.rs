@@ -1,5 +1,5 @@
-//! The runtime of the consensus engine: Tokio's, with tasks and random numbers of
-//! [`machine`](weft_host::machine), so that a simulator can replace them.
+//! The async runtime for openraft: Tokio, but with task spawning and random numbers from
+//! [`machine`](weft_host::machine) so that the simulator can replace them.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use openraft::{AsyncRuntime, TokioRuntime};
 
 use weft_host::machine::{Random, rng, spawn};
 
-/// See the module.
+/// openraft's `AsyncRuntime`, implemented with Tokio and `weft_host::machine`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostRuntime;
 

@@ -1,8 +1,8 @@
-//! Which node sits in which seat.
+//! Maps Raft seats to the nodes that hold them.
 //!
-//! Seats of later voters are their node ids. A founding seat is bound to the
-//! first node heard in it, on disk; another node there is refused, because it
-//! would have forgotten the votes and entries its predecessor acknowledged.
+//! A voter that is added after the bootstrap uses its node ID as its seat. A bootstrap seat is
+//! bound, on disk, to the first node that uses it. Any other node is rejected for that seat,
+//! because it lacks the votes and entries that its predecessor acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,29 +18,29 @@ use super::types::{Seat, seat_of_node};
 use weft_host::lock;
 use weft_mesh::net::MeshView;
 
-/// Four heartbeats: who has answered none of them for so long may be gone.
-const MOMENT: Duration = Duration::from_secs(2);
+/// A seat that has not responded for this long (four heartbeats) may be down.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The seat bindings, and when each seat last responded.
 pub(crate) struct Seats {
     db: Db,
     bound: Mutex<BTreeMap<RaftId, NodeId>>,
-    /// Who last said to sit in a seat in which nobody was heard.
-    said: Mutex<BTreeMap<RaftId, NodeId>>,
-    answered: Mutex<BTreeMap<RaftId, Instant>>,
+    /// For each unbound seat, the node that last advertised it in the mesh.
+    advertised: Mutex<BTreeMap<RaftId, NodeId>>,
+    last_response: Mutex<BTreeMap<RaftId, Instant>>,
 }
 
-/// Somebody else sits there.
+/// Why a node could not be bound to a seat.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum SeatError {
-    /// Two nodes, one seat.
+    /// The seat is bound to another node.
     #[error("seat {} belongs to node {holder}, not to {claims}: a voter that lost its disk joins as a new node", seat.short())]
     Taken {
         /// The seat.
         seat: RaftId,
-        /// Who was first heard in it.
+        /// The node that the seat is bound to.
         holder: NodeId,
-        /// Who claims it.
+        /// The node that claims the seat.
         claims: NodeId,
     },
     /// The binding could not be saved.
@@ -52,55 +52,56 @@ impl Seats {
     /// Loads the bindings.
     pub(crate) async fn load(db: Db) -> Result<Self, StoreError> {
         let bound = db.run(Db::bindings).await?.into_iter().collect_tree();
-        let (bound, said) = (Mutex::new(bound), Mutex::default());
-        Ok(Self { db, bound, said, answered: Mutex::default() })
+        let (bound, advertised) = (Mutex::new(bound), Mutex::default());
+        Ok(Self { db, bound, advertised, last_response: Mutex::default() })
     }
 
-    /// Forgets all bindings in memory; the store has forgotten them.
-    pub(crate) fn forget(&self) {
+    /// Clears the in-memory bindings after the store has been reset.
+    pub(crate) fn clear(&self) {
         lock(&self.bound).clear();
-        lock(&self.said).clear();
+        lock(&self.advertised).clear();
     }
 
-    /// Who was first heard in a seat.
+    /// Returns the node that a seat is bound to.
     pub(crate) fn get(&self, seat: RaftId) -> Option<NodeId> {
         lock(&self.bound).get(&seat).copied()
     }
 
-    /// True if this node was heard in a founding seat.
-    pub(crate) fn knows(&self, node: NodeId) -> bool {
+    /// Returns true if `node` is bound to a bootstrap seat.
+    pub(crate) fn is_bound(&self, node: NodeId) -> bool {
         lock(&self.bound).values().any(|bound| *bound == node)
     }
 
-    /// Who sits in a seat of the membership, if it was ever heard.
+    /// Returns the holder of a seat in the membership, if it is known.
     pub(crate) fn holder(&self, id: RaftId, seat: &Seat) -> Option<NodeId> {
         seat.node.or_else(|| self.get(id))
     }
 
-    /// Whom to call for a seat: its holder, or who says that it is its own, or last said so. A
-    /// voter that lacks the end of the log says nothing while nobody leads it; without its vote
-    /// there may never be a leader again.
+    /// Returns the node to contact for a seat: its holder, or else the node that advertises it or
+    /// last did so. A voter that lacks the end of the log stops advertising its seat while it has
+    /// no leader, and without its vote no leader may ever be elected again.
     pub(crate) fn resolve(&self, id: RaftId, seat: &Seat, view: &MeshView) -> Option<NodeId> {
         self.holder(id, seat).or_else(|| {
-            let mut said = lock(&self.said);
+            let mut advertised = lock(&self.advertised);
             let mut members = view.members.iter();
             if let Some((node, _)) = members.find(|(_, m)| m.record.raft_id == Some(id)) {
-                said.insert(id, *node);
+                advertised.insert(id, *node);
             }
             let now = |node: &NodeId| view.members.get(node).and_then(|m| m.record.raft_id);
-            said.get(&id).copied().filter(|node| now(node).is_none_or(|seat| seat == id))
+            advertised.get(&id).copied().filter(|node| now(node).is_none_or(|seat| seat == id))
         })
     }
 
-    /// True if a seat has answered a moment ago. The mesh takes seconds to notice a death, and
-    /// does not notice that a node came back without its disk.
-    pub(crate) fn answers(&self, seat: RaftId) -> bool {
-        let moment = MOMENT + self.db.writes().extra();
-        let answered = lock(&self.answered);
-        answered.get(&seat).is_some_and(|at| at.elapsed() < moment)
+    /// Returns true if a seat has responded recently. The mesh takes seconds to detect a dead node,
+    /// and does not detect that a node came back without its disk.
+    pub(crate) fn is_responsive(&self, seat: RaftId) -> bool {
+        let timeout = RESPONSE_TIMEOUT + self.db.writes().extra_timeout();
+        let last_response = lock(&self.last_response);
+        last_response.get(&seat).is_some_and(|at| at.elapsed() < timeout)
     }
 
-    /// `node` was heard in `seat`: binds it, or refuses.
+    /// Records a message from `node` in `seat`. Binds an unbound seat, and fails if the seat is
+    /// bound to another node.
     pub(crate) async fn check_binding(&self, seat: RaftId, node: NodeId) -> Result<(), SeatError> {
         if seat != seat_of_node(node) {
             match self.get(seat) {
@@ -109,15 +110,15 @@ impl Seats {
                 None => self.bind(vec![(seat, node)]).await?,
             }
         }
-        let moment = MOMENT + self.db.writes().extra();
-        let mut answered = lock(&self.answered);
-        // Seats come and go with the nodes that have them.
-        answered.retain(|_, at| at.elapsed() < moment);
-        answered.insert(seat, Instant::now());
+        let timeout = RESPONSE_TIMEOUT + self.db.writes().extra_timeout();
+        let mut last_response = lock(&self.last_response);
+        // Prune old entries, because seats come and go with their nodes.
+        last_response.retain(|_, at| at.elapsed() < timeout);
+        last_response.insert(seat, Instant::now());
         Ok(())
     }
 
-    /// Binds on disk, then in memory.
+    /// Persists the bindings, then adds them in memory.
     pub(crate) async fn bind(&self, pairs: Vec<(RaftId, NodeId)>) -> Result<(), StoreError> {
         let saved = pairs.clone();
         self.db.run(move |db| db.bind(&saved)).await?;
@@ -132,16 +133,16 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[tokio::test(start_paused = true)]
-    async fn a_year_of_voters_leaves_nothing() {
+    async fn a_year_of_voter_churn_leaks_no_entries() {
         let dir = TempDir::new();
         let seats = Seats::load(Db::open(&dir, NodeId([255; 16])).unwrap()).await.unwrap();
         for day in 0..365_u128 {
             let node = NodeId(day.to_be_bytes());
             let seat = seat_of_node(node);
             seats.check_binding(seat, node).await.unwrap();
-            assert!(seats.answers(seat) && lock(&seats.answered).len() == 1);
+            assert!(seats.is_responsive(seat) && lock(&seats.last_response).len() == 1);
             tokio::time::advance(Duration::from_secs(24 * 3600)).await;
         }
-        assert!(lock(&seats.bound).is_empty() && lock(&seats.said).is_empty());
+        assert!(lock(&seats.bound).is_empty() && lock(&seats.advertised).is_empty());
     }
 }

@@ -1,25 +1,25 @@
-//! Frames of other nodes that concern consensus.
+//! Handles consensus frames from other nodes.
 
 use std::sync::Arc;
 
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    Failure, FoundingAsk, LedgerHead, LedgerPull, Propose, Raft, RaftReply,
+    BootstrapQuery, Failure, LedgerHead, LedgerPull, Propose, Raft, RaftReply,
 };
 
-use super::core::{Core, Running};
+use super::core::{Core, RunningEngine};
 use super::error::{failure, internal};
-use super::network::{ASK, VOTE, deliver};
-use super::store::Seated;
+use super::network::{PRE_VOTE, VOTE, deliver};
+use super::store::SeatAssignment;
 use super::types::seat_of_node;
 use futures_util::future::BoxFuture;
 use weft_mesh::net::Service;
 
-/// Kinds the [`Service`] of consensus handles. 32 and 33 come as answers only.
+/// Frame kinds that the consensus [`Service`] handles. Kinds 32 and 33 arrive only as responses.
 pub const KINDS: &[u16] = &[30, 31, 32, 33, 40, 42, 50];
 
-/// See the module.
+/// The mesh service that dispatches consensus frames.
 pub(crate) struct ConsensusService(pub(super) Arc<Core>);
 
 fn reply<M: Message>(message: &M) -> Result<Option<Frame>, Failure> {
@@ -43,9 +43,9 @@ impl Service for ConsensusService {
                     let message = frame.decode()?;
                     reply(&core.on_raft(from, &message).await?)
                 }
-                FoundingAsk::KIND => {
-                    let _ask: FoundingAsk = frame.decode()?;
-                    reply(&core.founding_state(from))
+                BootstrapQuery::KIND => {
+                    let _query: BootstrapQuery = frame.decode()?;
+                    reply(&core.bootstrap_state(from))
                 }
                 Propose::KIND => {
                     let message = frame.decode()?;
@@ -62,38 +62,38 @@ impl Service for ConsensusService {
 
 impl Core {
     async fn on_raft(self: &Arc<Self>, from: NodeId, message: &Raft) -> Result<RaftReply, Failure> {
-        if self.is_silent() {
+        if self.is_suspended() {
             let why = "another machine may sit in this seat: neither votes before that is known";
             return Err(failure(Failure::NO_LEADER, why));
         }
         let running = match self.running() {
             Some(running) => running,
-            None => self.invited(from, message).await?,
+            None => self.accept_invitation(from, message).await?,
         };
-        let deserted = if running.seated.founding == message.founding {
-            // Its founding seat was given to others while it was away. A seat
-            // that is given up is a voter that never comes back: always safe.
-            running.seated.raft_id != message.to && !self.is_member(&running)
+        let seat_obsolete = if running.seated.bootstrap_id == message.bootstrap_id {
+            // This node's bootstrap seat was replaced while it was down. Giving up a seat is always
+            // safe: it is equivalent to a voter that never comes back.
+            running.seated.raft_id != message.to && !self.is_active(&running)
         } else {
             self.predates_recovery(&running)
         };
-        let running = if deserted
+        let running = if seat_obsolete
             && message.to == seat_of_node(self.net.me())
-            && self.is_of_this_cluster(from)
+            && self.is_or_was_member(from)
         {
-            let new = Seated { raft_id: message.to, founding: message.founding };
+            let new = SeatAssignment { raft_id: message.to, bootstrap_id: message.bootstrap_id };
             self.reseat(running.seated, new).await.map_err(internal)?
         } else {
             running
         };
         let seated = running.seated;
-        if seated.founding != message.founding {
+        if seated.bootstrap_id != message.bootstrap_id {
             return Err(failure(
                 Failure::CLUSTER,
                 format!(
                     "founding members differ: this node takes part in founding {}, the message is of {}; set the same KUBE_PEERS on every node",
-                    seated.founding.short(),
-                    message.founding.short()
+                    seated.bootstrap_id.short(),
+                    message.bootstrap_id.short()
                 ),
             ));
         }
@@ -109,30 +109,34 @@ impl Core {
             .await
             .map_err(|e| failure(Failure::CLUSTER, e.to_string()))?;
         let reply = deliver(&running, message).await;
-        // Who calls for a vote, or is about to, leads nobody, even if it did before.
-        if ![ASK, VOTE].contains(&message.kind) {
-            running.note_heard(message.from);
+        // A seat that requests a vote or a pre-vote is not the leader, even if it was before.
+        if ![PRE_VOTE, VOTE].contains(&message.kind) {
+            running.record_contact(message.from);
         }
         reply
     }
 
-    /// True of members, and of who was one: a leader that was removed leads on until another has
-    /// taken its vote.
-    fn is_of_this_cluster(&self, node: NodeId) -> bool {
-        self.following.replica.ledger().session_of(node).is_some()
+    /// Returns true for current and former members. An evicted leader keeps leading until another
+    /// voter replaces it.
+    fn is_or_was_member(&self, node: NodeId) -> bool {
+        self.replication.replica.ledger().session_of(node).is_some()
     }
 
-    /// A node without a seat takes its own (never a founding one) when a node
-    /// of its cluster sends it the log.
-    async fn invited(&self, from: NodeId, message: &Raft) -> Result<Arc<Running>, Failure> {
+    /// Starts the engine on a node without a seat when a node of its cluster sends it the log. The
+    /// node takes the seat derived from its own ID, never a bootstrap seat.
+    async fn accept_invitation(
+        &self,
+        from: NodeId,
+        message: &Raft,
+    ) -> Result<Arc<RunningEngine>, Failure> {
         let not_yet = |why: &str| Err(failure(Failure::NO_LEADER, why));
         if message.to != seat_of_node(self.net.me()) {
             return not_yet("this node has not taken part in the founding (yet)");
         }
-        if !self.is_of_this_cluster(from) {
+        if !self.is_or_was_member(from) {
             return not_yet("this node does not know the cluster of the sender yet");
         }
-        let seated = Seated { raft_id: message.to, founding: message.founding };
+        let seated = SeatAssignment { raft_id: message.to, bootstrap_id: message.bootstrap_id };
         self.start_engine(seated).await.map_err(internal)
     }
 }

@@ -1,4 +1,4 @@
-//! Following the ledger: heads arrive, entries are pulled, new heads go on.
+//! Ledger replication by gossip: receives heads, pulls missing entries and announces new heads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,30 +11,34 @@ use weft_proto::wire::v1::{Failure, LedgerDelta, LedgerHead, LedgerPull, LedgerS
 
 use super::core::Core;
 use super::error::{failure, internal};
-use super::recover::is_jump;
-use super::replica::Pulled;
+use super::recover::is_recovery_jump;
+use super::replica::PullResponse;
 use weft_host::lock;
 
-/// Patience for one pull.
-const PULL: Duration = Duration::from_secs(5);
-/// Whoever hears nothing asks somebody this often.
-const IDLE: Duration = Duration::from_secs(5);
-/// New heads go to so many neighbours at once. Whom that misses hears of it when it compares.
-const FANOUT: usize = 8;
-/// Position of who may have more, or not.
-pub(crate) const UNKNOWN: u64 = u64::MAX;
-/// Heads waiting to be looked at.
-pub(crate) const QUEUE: usize = 256;
+/// Timeout for one pull.
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between pulls from a random peer, so that a node catches up even if it receives no
+/// heads.
+const IDLE_PULL_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of neighbors that get a new ledger head directly. Anti-entropy reaches the rest.
+const HEAD_FANOUT: usize = 8;
+/// Placeholder position for a peer that may or may not be ahead.
+pub(crate) const UNKNOWN_POSITION: u64 = u64::MAX;
+/// Capacity of the queue of received heads.
+pub(crate) const HEAD_QUEUE_CAPACITY: usize = 256;
 
-/// Pulls from who is further, until the agent stops.
-pub(crate) async fn follow(core: Arc<Core>, mut heads: mpsc::Receiver<(NodeId, LedgerHead)>) {
-    let mut idle = tokio::time::interval(IDLE);
+/// Pulls from peers that are ahead, until the agent stops.
+pub(crate) async fn follow_ledger(
+    core: Arc<Core>,
+    mut heads: mpsc::Receiver<(NodeId, LedgerHead)>,
+) {
+    let mut idle = tokio::time::interval(IDLE_PULL_INTERVAL);
     loop {
         let next = tokio::select! {
             () = core.stopped() => return,
             next = heads.recv() => next,
-            _ = idle.tick() => core.somebody().map(|node| {
-                (node, LedgerHead { cluster: core.following.replica.head().cluster, index: UNKNOWN })
+            _ = idle.tick() => core.random_peer().map(|node| {
+                (node, LedgerHead { cluster: core.replication.replica.head().cluster, index: UNKNOWN_POSITION })
             }),
         };
         if let Some((from, head)) = next {
@@ -43,16 +47,16 @@ pub(crate) async fn follow(core: Arc<Core>, mut heads: mpsc::Receiver<(NodeId, L
     }
 }
 
-/// Tells the hook and a few neighbours of every new head, until the agent stops.
-pub(crate) async fn spread(core: Arc<Core>) {
-    let mut ledger = core.following.replica.subscribe();
+/// Announces every new head to the hook and to a few neighbors, until the agent stops.
+pub(crate) async fn announce_heads(core: Arc<Core>) {
+    let mut ledger = core.replication.replica.subscribe();
     loop {
         let head = ledger.borrow_and_update().head();
         core.notify_head();
         if head.cluster.is_some()
             && let Ok(frame) = Frame::new(&head)
         {
-            for node in core.some_members(FANOUT) {
+            for node in core.random_peers(HEAD_FANOUT) {
                 core.net.notify(node, frame.clone());
             }
         }
@@ -64,11 +68,12 @@ pub(crate) async fn spread(core: Arc<Core>) {
 }
 
 impl Core {
-    /// Neighbours, if there are any: every other member costs a handshake, which is forty
-    /// times what is said, and in a large cluster nearly all are others.
-    fn some_members(&self, count: usize) -> Vec<NodeId> {
+    /// Returns up to `count` random neighbors, or other live members if there are no neighbors.
+    /// Contacting any other member requires a handshake, which is 40 times the size of the message,
+    /// and in a large cluster almost no member is a neighbor.
+    fn random_peers(&self, count: usize) -> Vec<NodeId> {
         let rng = &mut weft_host::machine::rng();
-        let neighbours = self.net.neighbours();
+        let neighbours = self.net.neighbors();
         if !neighbours.is_empty() {
             return neighbours.into_iter().choose_multiple(rng, count);
         }
@@ -78,29 +83,30 @@ impl Core {
         others.copied().choose_multiple(rng, count)
     }
 
-    fn somebody(&self) -> Option<NodeId> {
-        self.some_members(1).pop()
+    fn random_peer(&self) -> Option<NodeId> {
+        self.random_peers(1).pop()
     }
 
-    /// True while the engine brings the entries by itself, up to `told`.
-    fn engine_feeds(&self, told: u64) -> bool {
+    /// Returns true if the engine will deliver the entries up to `position` itself.
+    fn is_fed_by_engine(&self, position: u64) -> bool {
         self.running().is_some_and(|running| {
-            // Before the first entries of its own cluster a seated node takes
-            // nothing from outside: it would not know whose they are.
-            (self.following.replica.head().cluster.is_none() && !self.founded_without_us())
-                || (self.is_member(&running)
-                    && running.is_led()
-                    && (told == UNKNOWN || !is_jump(running.metrics().last_log_index, told)))
+            // A node with a seat pulls nothing until it has the first entries of its own cluster,
+            // because it could not tell which cluster the pulled entries belong to.
+            (self.replication.replica.head().cluster.is_none() && !self.is_bootstrapped_by_peers())
+                || (self.is_active(&running)
+                    && running.has_live_leader()
+                    && (position == UNKNOWN_POSITION
+                        || !is_recovery_jump(running.metrics().last_log_index, position)))
         })
     }
 
-    /// Pulls from `from` until this replica has reached `head`, or it has no more.
+    /// Pulls from `from` until this replica has reached `head` or the peer has no more entries.
     async fn pull_towards(&self, from: NodeId, head: LedgerHead) {
         loop {
-            let ours = self.following.replica.head();
+            let ours = self.replication.replica.head();
             let other =
                 ours.cluster.is_some() && head.cluster.is_some() && ours.cluster != head.cluster;
-            if head.index <= ours.index || other || self.engine_feeds(head.index) {
+            if head.index <= ours.index || other || self.is_fed_by_engine(head.index) {
                 return;
             }
             match self.pull(from, ours).await {
@@ -116,35 +122,40 @@ impl Core {
 
     pub(crate) async fn pull(&self, from: NodeId, after: LedgerHead) -> Result<LedgerHead, String> {
         let text = |e: &dyn std::fmt::Display| e.to_string();
-        let ask = Frame::new(&LedgerPull { after }).map_err(|e| text(&e))?;
-        let answer = self.net.call(from, ask, PULL).await.map_err(|e| text(&e))?;
-        if answer.kind == LedgerSnapshot::KIND {
-            let snapshot = answer.decode().map_err(|e| text(&e))?;
-            return self.following.replica.take_peer_snapshot(snapshot).await.map_err(|e| text(&e));
+        let request = Frame::new(&LedgerPull { after }).map_err(|e| text(&e))?;
+        let response = self.net.call(from, request, PULL_TIMEOUT).await.map_err(|e| text(&e))?;
+        if response.kind == LedgerSnapshot::KIND {
+            let snapshot = response.decode().map_err(|e| text(&e))?;
+            return self
+                .replication
+                .replica
+                .apply_peer_snapshot(snapshot)
+                .await
+                .map_err(|e| text(&e));
         }
-        let delta: LedgerDelta = answer.decode().map_err(|e| text(&e))?;
+        let delta: LedgerDelta = response.decode().map_err(|e| text(&e))?;
         if !delta.entries.is_empty() && delta.first != after.index + 1 {
             return Err(format!("asked for {}, got {}", after.index + 1, delta.first));
         }
-        self.following.replica.take_delta(delta).await.map_err(|e| text(&e))
+        self.replication.replica.apply_delta(delta).await.map_err(|e| text(&e))
     }
 
     /// Serves a pull.
     pub(crate) async fn on_pull(&self, pull: LedgerPull) -> Result<Frame, Failure> {
-        match self.following.replica.serve(pull).await {
-            Pulled::Delta(mut delta) => loop {
+        match self.replication.replica.serve(pull).await {
+            PullResponse::Delta(mut delta) => loop {
                 match Frame::new(&delta) {
                     Ok(frame) => return Ok(frame),
-                    // Very long entries: fewer of them.
+                    // The entries are too large for one frame, so send fewer.
                     Err(_) if delta.entries.len() > 1 => {
                         delta.entries.truncate(delta.entries.len() / 2);
                     }
                     Err(e) => return Err(internal(e)),
                 }
             },
-            Pulled::Snapshot(snapshot) => Frame::new(&snapshot).map_err(internal),
-            Pulled::OtherCluster => {
-                let ours = self.following.replica.head().cluster;
+            PullResponse::Snapshot(snapshot) => Frame::new(&snapshot).map_err(internal),
+            PullResponse::OtherCluster => {
+                let ours = self.replication.replica.head().cluster;
                 Err(failure(
                     Failure::CLUSTER,
                     format!(
@@ -156,23 +167,23 @@ impl Core {
         }
     }
 
-    /// A head somebody told.
+    /// Handles a ledger head announced by a peer.
     pub(crate) fn on_head(&self, from: NodeId, head: LedgerHead) {
-        let ours = self.following.replica.head();
+        let ours = self.replication.replica.head();
         if head.cluster.is_none() {
             return;
         }
         if ours.cluster.is_some() && ours.cluster != head.cluster {
-            self.following.replica.note_foreign(from, head);
+            self.replication.replica.reject_foreign_head(from, head);
             return;
         }
         {
-            let mut told = lock(&self.following.told);
-            *told = (*told).max(Some(head.index));
+            let mut reported = lock(&self.replication.peer_position);
+            *reported = (*reported).max(Some(head.index));
         }
         if head.index > ours.index {
-            // A full queue drops the hint; the next comparison repeats it.
-            let _full = self.following.heads.try_send((from, head));
+            // A full queue drops the head. The next anti-entropy round repeats it.
+            let _full = self.replication.heads.try_send((from, head));
         }
     }
 }

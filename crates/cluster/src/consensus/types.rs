@@ -1,4 +1,4 @@
-//! Types openraft is instantiated with, and how they become bytes.
+//! The types that openraft is instantiated with, and their serialization.
 
 use std::fmt;
 use std::io::Cursor;
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_proto::id::{NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Command, Outcome};
 
-/// What the membership says of a seat. It is part of the log: frozen.
+/// A seat's metadata in the Raft membership. It is stored in the log, so its format is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Seat {
-    /// Founding address, or the node's name when it was made a voter.
+    /// The address in the bootstrap list, or the node's name when it was added.
     pub label: String,
-    /// Who sits there. Founding seats do not say: they were named before the
-    /// nodes were known, and are bound when a node is first heard in them.
+    /// The node that holds the seat. `None` for bootstrap seats, which are defined before the nodes
+    /// are known and are bound to the first node that uses them.
     pub node: Option<NodeId>,
 }
 
@@ -24,11 +24,11 @@ impl fmt::Display for Seat {
     }
 }
 
-/// What applying an entry gave; `None` for entries that carry no command.
+/// The result of applying an entry. `None` for entries that carry no command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied(pub Option<Outcome>);
 
-/// The command as it goes into the log.
+/// A command as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(pub Command);
 
@@ -40,7 +40,7 @@ impl fmt::Display for Proposal {
 }
 
 openraft::declare_raft_types!(
-    /// How weft instantiates openraft.
+    /// weft's type configuration for openraft.
     pub TypeConfig:
         D = Proposal,
         R = Applied,
@@ -54,29 +54,29 @@ openraft::declare_raft_types!(
 pub(crate) type Engine = openraft::Raft<TypeConfig>;
 /// An entry of the log.
 pub type Entry = openraft::Entry<TypeConfig>;
-/// Identity of an entry.
+/// ID of a log entry.
 pub type LogId = openraft::LogId<RaftId>;
 /// A vote of this node.
 pub type Vote = openraft::Vote<RaftId>;
 /// Membership as stored.
 pub type StoredMembership = openraft::StoredMembership<RaftId, Seat>;
-/// What describes a snapshot.
+/// Snapshot metadata.
 pub type SnapshotMeta = openraft::SnapshotMeta<RaftId, Seat>;
-/// Storage failure in openraft's words.
+/// openraft's storage error.
 pub(crate) type StorageError = openraft::StorageError<RaftId>;
-/// What the engine tells of itself.
+/// The engine's metrics.
 pub(crate) type Metrics = openraft::RaftMetrics<RaftId, Seat>;
 
-/// Position in the ledger of a log entry: the number of entries up to and with it.
+/// Returns the ledger position of a log entry: the number of entries up to and including it.
 pub fn position(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-/// Longest value ever decoded, on disk or in a consensus message.
-const LIMIT: u64 = weft_proto::frame::MAX_PAYLOAD as u64;
+/// Maximum size of a decoded value, on disk or in a consensus message.
+const MAX_DECODED_BYTES: u64 = weft_proto::frame::MAX_PAYLOAD as u64;
 
 fn codec() -> impl Options {
-    bincode::DefaultOptions::new().with_limit(LIMIT).reject_trailing_bytes()
+    bincode::DefaultOptions::new().with_limit(MAX_DECODED_BYTES).reject_trailing_bytes()
 }
 
 /// Encodes a value for the log or for a consensus message.
@@ -84,12 +84,12 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, bincode::Error> {
     codec().serialize(value)
 }
 
-/// Decodes what [`encode`] made.
+/// Decodes the output of [`encode`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, bincode::Error> {
     codec().deserialize(bytes)
 }
 
-/// Seat of a node that was not a founder: its own id.
+/// Returns the seat of a node that has no bootstrap seat, which is its own ID.
 pub(crate) fn seat_of_node(node: NodeId) -> RaftId {
     RaftId(node.0)
 }

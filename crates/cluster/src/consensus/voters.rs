@@ -1,14 +1,14 @@
-//! Who should vote: pure.
+//! Pure logic that selects the voters.
 //!
-//! The leader compares the present voters with every set that can be made of them and two others,
-//! and changes to the best in one step. What counts, in this order:
+//! The leader compares the current voters with every set that can be formed from them and two other
+//! members, and switches to the best set in one step. The criteria, in order of priority:
 //!
-//! 1. Members that answer and are not about to go are a majority.
-//! 2. The number is odd, and as large as the members allow.
-//! 3. As few as possible are lost, then as few as possible are about to go.
-//! 4. With all voters well, one vote at a time moves to a node that will last longer.
+//! 1. The members that respond and are not about to leave form a majority.
+//! 2. The number of voters is odd, and as large as the number of members allows.
+//! 3. As few voters as possible are lost, then as few as possible are about to leave.
+//! 4. While all voters are healthy, one vote at a time moves to a longer-lived node.
 //!
-//! A new voter receives the log as a learner first.
+//! A new voter first receives the log as a learner.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,124 +20,131 @@ use weft_proto::id::{NodeId, RaftId};
 
 use super::types::seat_of_node;
 
-/// A seat of the present membership, as the leader sees it.
+/// A seat of the current membership, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SeatView {
     /// True for a voter, false for a learner.
     pub voter: bool,
-    /// Who sits there, if ever somebody was heard in it.
+    /// The node that holds the seat, if any node has ever used it.
     pub node: Option<NodeId>,
-    /// How long the node has not been alive, or the seat has not answered. `None` while it does.
+    /// How long the node has been down or the seat unresponsive. `None` while it responds.
     pub dead_for: Option<Duration>,
-    /// It has (nearly) all of the log.
+    /// True if the seat has all or nearly all of the log.
     pub caught_up: bool,
 }
 
-/// How long the machine of a member will be there, as far as anybody says. Votes prefer the
-/// greatest.
+/// How long a member's machine is expected to stay in the cluster. Greater values are preferred as
+/// voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stay {
-    /// It is about to go, alive or not: its Node was deleted, or is marked to be removed.
-    Leaves,
-    /// It may go soon: its Node is cordoned, or a candidate for removal.
+pub enum NodeLifetime {
+    /// The node is about to leave, whether or not it is alive: its Node was deleted or is marked
+    /// for removal.
+    Leaving,
+    /// The node may leave soon: its Node is cordoned or is a candidate for removal.
     MayLeave,
-    /// Nothing is known of it.
+    /// Nothing is known about the node.
     #[default]
-    Stays,
-    /// It stays when others come and go: a node of the control plane.
-    Lasts,
+    Normal,
+    /// The node outlives ordinary node churn: a control plane node.
+    LongLived,
 }
 
 /// A member of the ledger, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Joined {
-    /// It could take a seat now: it is alive, in none, and was not given up too often.
-    pub free: bool,
-    /// How long it will be there.
-    pub stay: Stay,
-    /// Position in the ledger of its joining.
+pub(crate) struct MemberView {
+    /// True if the member could take a seat now: it is alive, has no seat, and is not in backoff
+    /// after failing as a learner.
+    pub available: bool,
+    /// Expected lifetime of the member.
+    pub lifetime: NodeLifetime,
+    /// Ledger position at which the member joined.
     pub since: u64,
 }
 
-/// Everything the decision depends on.
+/// All inputs of the voter selection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Situation {
-    /// The leader's own seat; it is given up only if the leader is leaving, or was evicted.
+pub(crate) struct MembershipView {
+    /// The leader's own seat. The leader gives it up only if it is leaving or was evicted.
     pub me: RaftId,
     /// Members of the ledger.
-    pub joined: BTreeMap<NodeId, Joined>,
-    /// Present membership.
+    pub members: BTreeMap<NodeId, MemberView>,
+    /// The current Raft membership.
     pub seats: BTreeMap<RaftId, SeatView>,
-    /// A membership change is under way.
+    /// True while a membership change is in progress.
     pub changing: bool,
-    /// Nodes that did not take the log in time, and when they were given up.
-    pub given_up: BTreeMap<NodeId, Instant>,
-    /// For how long no change has been due.
-    pub at_rest: Duration,
+    /// Nodes that did not catch up as learners in time, and when they were removed.
+    pub failed_learners: BTreeMap<NodeId, Instant>,
+    /// How long no membership change has been needed.
+    pub stable_for: Duration,
 }
 
-/// A learner that is not needed any more stays for so long: it may be wanted again in a moment, and
-/// each change is written to the disks of all voters.
-const SPARE: Duration = Duration::from_secs(600);
-/// All must have been well for so long before a vote goes to a node only because that lasts longer.
-const CALM: Duration = Duration::from_secs(30);
+/// How long a learner is kept after it is no longer needed. It may be needed again soon, and every
+/// change is written to the disks of all voters.
+const SPARE_LEARNER_TTL: Duration = Duration::from_secs(600);
+/// How long the membership must be stable before a vote moves only because another node is
+/// longer-lived.
+const REBALANCE_DELAY: Duration = Duration::from_secs(30);
 
-/// One change of the membership.
+/// One change of the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// Starts to send the log to a node.
+pub(crate) enum MembershipChange {
+    /// Starts replicating the log to a node.
     AddLearner(NodeId),
-    /// Stops it, before it became a voter.
+    /// Removes a learner that has not become a voter.
     RemoveLearner(RaftId),
-    /// Replaces the set of voters by any other of voters and learners.
+    /// Replaces the voters with any set of current voters and learners.
     SetVoters(BTreeSet<RaftId>),
 }
 
-/// When a seat counts as lost.
+/// Timeouts after which a seat counts as lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Patience {
-    /// A voter that was there.
+pub(crate) struct LossTimeouts {
+    /// Timeout for a seat that has had a holder.
     pub dead: Duration,
-    /// A founding seat nobody ever came to.
+    /// Timeout for a bootstrap seat that no node has ever claimed.
     pub vacant: Duration,
 }
 
-/// A seat that a node says to have, in the mesh.
+/// A seat that a node advertises in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Claim {
-    /// Who.
+pub(crate) struct SeatClaim {
+    /// The advertising node.
     pub node: NodeId,
-    /// Which.
+    /// The advertised seat.
     pub seat: RaftId,
-    /// How long the node has been dead; `None` while it is not.
+    /// How long the node has been dead, or `None` if it is alive.
     pub dead_for: Option<Duration>,
 }
 
-/// Voters for so many joined nodes, and founding seats for so many members of a list.
-pub(crate) fn desired(joined: usize) -> usize {
-    match joined {
+/// Returns the number of voters for this many members, which is also the number of bootstrap seats
+/// for a list of this length.
+pub(crate) fn desired_voters(members: usize) -> usize {
+    match members {
         0..=2 => 1,
         3..=4 => 3,
         _ => 5,
     }
 }
 
-fn lost(seat: &SeatView, patience: Patience) -> bool {
-    let limit = if seat.node.is_some() { patience.dead } else { patience.vacant };
+fn is_lost(seat: &SeatView, timeouts: LossTimeouts) -> bool {
+    let limit = if seat.node.is_some() { timeouts.dead } else { timeouts.vacant };
     seat.dead_for.is_some_and(|for_| for_ >= limit)
 }
 
-/// The claims that a node without a seat believes. Dead nodes may have lost their seats since they
-/// made theirs: so it believes none that are no `members` any more, and if there are more claims
-/// than voters for so many members, those of the longest dead are dropped. `members` is empty as
-/// long as the ledger is not known.
-pub(crate) fn believed(mut claims: Vec<Claim>, members: &BTreeSet<NodeId>) -> Vec<Claim> {
+/// Filters the claims for a node that has no seat. A dead node may have lost its seat since it
+/// advertised it, so the claims of dead nodes that are no longer `members` are dropped. If more
+/// claims remain than the desired number of voters, those of the longest-dead nodes are dropped
+/// too. `members` is empty while the ledger is unknown.
+pub(crate) fn plausible_claims(
+    mut claims: Vec<SeatClaim>,
+    members: &BTreeSet<NodeId>,
+) -> Vec<SeatClaim> {
     if members.is_empty() {
         return claims;
     }
     claims.retain(|claim| claim.dead_for.is_none() || members.contains(&claim.node));
     claims.sort_by_key(|claim| (claim.dead_for, claim.node));
-    while claims.len() > desired(members.len())
+    while claims.len() > desired_voters(members.len())
         && claims.last().is_some_and(|claim| claim.dead_for.is_some())
     {
         claims.pop();
@@ -145,189 +152,201 @@ pub(crate) fn believed(mut claims: Vec<Claim>, members: &BTreeSet<NodeId>) -> Ve
     claims
 }
 
-/// Members that could get a seat, the best first.
-pub(crate) fn candidates(s: &Situation, patience: Patience) -> Vec<NodeId> {
-    // A node that is alive, but never came to its founding seat, may have a seat of its own.
-    let sitting: BTreeSet<NodeId> =
-        s.seats.values().filter(|v| !lost(v, patience)).filter_map(|v| v.node).collect_tree();
-    let mut free: Vec<_> = s.joined.iter().collect();
+/// Returns the members that could get a seat, best first.
+pub(crate) fn candidates(s: &MembershipView, timeouts: LossTimeouts) -> Vec<NodeId> {
+    // A live node that never took its bootstrap seat may get a seat of its own.
+    let holders: BTreeSet<NodeId> =
+        s.seats.values().filter(|v| !is_lost(v, timeouts)).filter_map(|v| v.node).collect_tree();
+    let mut free: Vec<_> = s.members.iter().collect();
     free.retain(|(node, member)| {
-        let seated = sitting.contains(*node) || s.seats.contains_key(&seat_of_node(**node));
-        member.free && member.stay != Stay::Leaves && !seated
+        let seated = holders.contains(*node) || s.seats.contains_key(&seat_of_node(**node));
+        member.available && member.lifetime != NodeLifetime::Leaving && !seated
     });
-    // Nodes that did not take the log in time come last, the latest at the very end: they may never
-    // be able to. Among equals, the oldest member is the most likely to stay.
-    free.sort_by_key(|(node, member)| (s.given_up.get(*node), Reverse(member.stay), member.since));
+    // Nodes that failed as learners come last, the most recent failure at the very end: they may
+    // never be able to catch up. Among equals, the oldest member is the most likely to stay.
+    free.sort_by_key(|(node, member)| {
+        (s.failed_learners.get(*node), Reverse(member.lifetime), member.since)
+    });
     free.into_iter().map(|(node, _)| *node).collect()
 }
 
-/// Some of those who may vote, one bit for each.
-type Set = u32;
+/// A set of potential voters, as a bit mask.
+type SeatMask = u32;
 
-fn count(set: Set) -> usize {
+fn count(set: SeatMask) -> usize {
     set.count_ones() as usize
 }
 
-/// True if a majority of `all` is among `some`.
-fn most(all: Set, some: Set) -> bool {
-    count(all & some) * 2 > count(all)
+/// Returns true if `subset` contains a majority of `all`.
+fn has_majority(all: SeatMask, subset: SeatMask) -> bool {
+    count(all & subset) * 2 > count(all)
 }
 
-/// Those who may vote, and what is known of them.
+/// The potential voters and their state, as bit masks.
 #[derive(Default)]
-struct Choice {
-    /// Their seats, in the order of the bits.
+struct VoterPool {
+    /// The seats, in bit order.
     seats: Vec<RaftId>,
-    /// How many members the ledger has, or will have soon.
-    joined: usize,
-    voters: Set,
-    leader: Set,
-    /// Who votes, or could at once.
-    ready: Set,
-    /// Who answers, or must before it is ready.
-    there: Set,
-    lost: Set,
-    leaving: Set,
-    /// Who is leaving, was evicted, or has not joined yet: others should vote instead.
-    go: Set,
+    /// Number of members that the ledger has or will soon have.
+    members: usize,
+    voters: SeatMask,
+    leader: SeatMask,
+    /// Voters, and learners that could be promoted immediately.
+    ready: SeatMask,
+    /// Voters that respond, and all learners, which must respond before they become ready.
+    responsive: SeatMask,
+    lost: SeatMask,
+    leaving: SeatMask,
+    /// Seats whose node is leaving, was evicted or has not joined yet, and should be replaced.
+    to_replace: SeatMask,
 }
 
-impl Choice {
-    fn add(&mut self, s: &Situation, patience: Patience, id: RaftId, seat: &SeatView) {
+impl VoterPool {
+    fn add(&mut self, s: &MembershipView, timeouts: LossTimeouts, id: RaftId, seat: &SeatView) {
         let at = self.seats.len();
-        let bit = |yes: bool| Set::from(yes) << at;
-        let (voter, there) = (seat.voter, seat.dead_for.is_none());
-        let member = seat.node.map(|node| s.joined.get(&node));
+        let bit = |yes: bool| SeatMask::from(yes) << at;
+        let (voter, responsive) = (seat.voter, seat.dead_for.is_none());
+        let member = seat.node.map(|node| s.members.get(&node));
         let outside = member == Some(None);
-        let leaving = member.flatten().is_some_and(|member| member.stay == Stay::Leaves);
+        let leaving =
+            member.flatten().is_some_and(|member| member.lifetime == NodeLifetime::Leaving);
         self.seats.push(id);
-        // It will join, as all do after the founding, or join again.
-        self.joined += usize::from(voter && there && outside);
+        // The node will join, as all do after the bootstrap, or rejoin.
+        self.members += usize::from(voter && responsive && outside);
         self.voters |= bit(voter);
         self.leader |= bit(id == s.me);
-        self.ready |= bit(voter || (there && seat.caught_up));
-        self.there |= bit(there || !voter);
-        self.lost |= bit(lost(seat, patience));
+        self.ready |= bit(voter || (responsive && seat.caught_up));
+        self.responsive |= bit(responsive || !voter);
+        self.lost |= bit(is_lost(seat, timeouts));
         self.leaving |= bit(leaving);
-        self.go |= bit(leaving || outside);
+        self.to_replace |= bit(leaving || outside);
     }
 
-    fn seats_of(&self, set: Set) -> impl Iterator<Item = RaftId> {
+    fn seats_of(&self, set: SeatMask) -> impl Iterator<Item = RaftId> {
         let all = self.seats.iter().enumerate();
         all.filter(move |(at, _)| (set >> at) & 1 == 1).map(|(_, id)| *id)
     }
 
-    /// What speaks against a set of voters, the worst first.
-    fn flaws(&self, set: Set) -> [usize; 5] {
+    /// Returns the penalties of a voter set, the most severe first.
+    fn penalties(&self, set: SeatMask) -> [usize; 5] {
         [
-            // Those who answer and stay are no majority.
-            usize::from(!most(set, self.there & !self.leaving)),
-            // An even number survives no more deaths than one less.
+            // The voters that respond and are not leaving are not a majority.
+            usize::from(!has_majority(set, self.responsive & !self.leaving)),
+            // An even number of voters tolerates no more failures than one voter fewer.
             usize::from(count(set).is_multiple_of(2)),
-            count(set).abs_diff(desired(self.joined)),
+            count(set).abs_diff(desired_voters(self.members)),
             count(set & self.lost),
-            count(set & self.go),
+            count(set & self.to_replace),
         ]
     }
 
-    /// The best set of voters `among` some, if it is better than the present one. `risky`: of the
-    /// new ones a majority answers, and no more is asked. That is right only where too few of the
-    /// present voters stay, or one votes alone.
-    fn best(&self, among: Set, risky: bool) -> Option<Set> {
-        let end: Set = 1 << self.seats.len();
-        // A change that the new voters cannot agree on never ends, and nothing after it does. So
-        // wherever the present ones could go on, the new ones must be able to: one that answered a
-        // moment ago may be lost for good, the silent may come back or not, and those who are to go
-        // may be gone.
-        let goes_on = |there: &Set| {
-            let missing = self.there & !there;
-            let without = there & self.go == 0 && count(missing & !self.go) <= 1;
-            let may_be = there & self.lost == 0 && (count(missing) <= 1 || without);
-            may_be && most(self.voters, *there)
+    /// Returns the best voter set within `among`, if it is better than the current one. With
+    /// `risky`, the only requirement is that a majority of the new set responds. That is allowed
+    /// only if too few current voters stay, or if there is a single voter.
+    fn best(&self, among: SeatMask, risky: bool) -> Option<SeatMask> {
+        let end: SeatMask = 1 << self.seats.len();
+        // A change that the new voters cannot commit never completes, and blocks all later ones. So
+        // the new voters must have a quorum in every scenario in which the current ones would: one
+        // responsive voter may be lost permanently, unresponsive ones may or may not return, and
+        // those to be replaced may be gone.
+        let keeps_quorum = |responsive: &SeatMask| {
+            let missing = self.responsive & !responsive;
+            let without =
+                responsive & self.to_replace == 0 && count(missing & !self.to_replace) <= 1;
+            let plausible = responsive & self.lost == 0 && (count(missing) <= 1 || without);
+            plausible && has_majority(self.voters, *responsive)
         };
-        let futures: Vec<Set> = (0..end).filter(goes_on).collect();
-        let few = !most(self.voters, !self.leaving & !self.lost) || count(self.voters) == 1;
-        let may = |set: Set| match risky {
-            false => futures.iter().all(|there| most(set, *there)),
-            true => few && most(set, self.there & !self.leaving),
+        let scenarios: Vec<SeatMask> = (0..end).filter(keeps_quorum).collect();
+        let too_few_stay =
+            !has_majority(self.voters, !self.leaving & !self.lost) || count(self.voters) == 1;
+        let is_safe = |set: SeatMask| match risky {
+            false => scenarios.iter().all(|responsive| has_majority(set, *responsive)),
+            true => too_few_stay && has_majority(set, self.responsive & !self.leaving),
         };
-        let (now, keep) = (self.flaws(self.voters), self.leader & !self.go);
-        let better = |set: &Set| {
-            let could = set & !among == 0 && set & keep == keep && !count(*set).is_multiple_of(2);
-            could && self.flaws(*set) < now && may(*set)
+        let (now, keep) = (self.penalties(self.voters), self.leader & !self.to_replace);
+        let better = |set: &SeatMask| {
+            let eligible =
+                set & !among == 0 && set & keep == keep && !count(*set).is_multiple_of(2);
+            eligible && self.penalties(*set) < now && is_safe(*set)
         };
-        // Among equals the leader stays, few votes move, and they go to those who answer.
+        // On a tie, prefer to keep the leader, then to move few votes, then responsive nodes.
         (0..end).filter(better).min_by_key(|set| {
             let moved = count(set ^ self.voters);
-            (self.flaws(*set), set & self.leader == 0, moved, count(set & !self.there))
+            (self.penalties(*set), set & self.leader == 0, moved, count(set & !self.responsive))
         })
     }
 }
 
-/// The next change, if one is due: to the best set that can be made of the present voters and two
-/// others. With two at a time, no even number is ever needed.
-pub(crate) fn next_change(s: &Situation, patience: Patience) -> Option<Change> {
+/// Returns the next membership change, if one is needed, toward the best set that can be formed
+/// from the current voters and two other members. Adding two at a time avoids ever having an even
+/// number of voters.
+pub(crate) fn next_change(s: &MembershipView, timeouts: LossTimeouts) -> Option<MembershipChange> {
     if s.changing || !s.seats.contains_key(&s.me) {
         return None;
     }
-    let mut choice = Choice { joined: s.joined.len(), ..Choice::default() };
-    s.seats.iter().for_each(|(id, seat)| choice.add(s, patience, *id, seat));
-    let learners = s.seats.len() - count(choice.voters);
-    if let Some(id) = choice.seats_of((choice.lost | choice.go) & !choice.voters).next() {
-        return Some(Change::RemoveLearner(id));
+    let mut pool = VoterPool { members: s.members.len(), ..VoterPool::default() };
+    s.seats.iter().for_each(|(id, seat)| pool.add(s, timeouts, *id, seat));
+    let learners = s.seats.len() - count(pool.voters);
+    if let Some(id) = pool.seats_of((pool.lost | pool.to_replace) & !pool.voters).next() {
+        return Some(MembershipChange::RemoveLearner(id));
     }
-    if choice.flaws(choice.voters) == [0; 5] {
-        let spare = choice.seats_of(!choice.voters).next();
-        let spare = spare.filter(|_| s.at_rest >= SPARE).map(Change::RemoveLearner);
-        return prefer_lasting(s, patience).or(spare);
+    if pool.penalties(pool.voters) == [0; 5] {
+        let spare = pool.seats_of(!pool.voters).next();
+        let spare = spare
+            .filter(|_| s.stable_for >= SPARE_LEARNER_TTL)
+            .map(MembershipChange::RemoveLearner);
+        return prefer_long_lived(s, timeouts).or(spare);
     }
-    if !most(choice.voters, choice.there) {
+    if !has_majority(pool.voters, pool.responsive) {
         return None;
     }
-    let mut new = candidates(s, patience);
+    let mut new = candidates(s, timeouts);
     new.truncate(2_usize.saturating_sub(learners));
     for node in &new {
         let seat = SeatView { voter: false, node: Some(*node), dead_for: None, caught_up: false };
-        choice.add(s, patience, seat_of_node(*node), &seat);
+        pool.add(s, timeouts, seat_of_node(*node), &seat);
     }
     for risky in [false, true] {
-        if let Some(set) = choice.best(choice.ready, risky) {
-            return Some(Change::SetVoters(choice.seats_of(set).collect_tree()));
+        if let Some(set) = pool.best(pool.ready, risky) {
+            return Some(MembershipChange::SetVoters(pool.seats_of(set).collect_tree()));
         }
-        // It needs others, which must have the log first.
-        if let Some(set) = choice.best(Set::MAX, risky) {
+        // The best set includes new nodes, which must receive the log first.
+        if let Some(set) = pool.best(SeatMask::MAX, risky) {
             let next = (set >> s.seats.len()).trailing_zeros() as usize;
-            return new.get(next).copied().map(Change::AddLearner);
+            return new.get(next).copied().map(MembershipChange::AddLearner);
         }
     }
     None
 }
 
-/// With every voter there, one vote may go to a node that will be there for longer. The leader
-/// keeps its own: an election costs more than that is worth.
-fn prefer_lasting(s: &Situation, patience: Patience) -> Option<Change> {
-    let member = |seat: &SeatView| s.joined.get(&seat.node?);
-    let stay = |seat: &SeatView| member(seat).map(|member| member.stay).unwrap_or_default();
+/// While all voters respond, moves one vote to a longer-lived node. The leader keeps its own vote,
+/// because an election would cost more than the move gains.
+fn prefer_long_lived(s: &MembershipView, timeouts: LossTimeouts) -> Option<MembershipChange> {
+    let member = |seat: &SeatView| s.members.get(&seat.node?);
+    let lifetime = |seat: &SeatView| member(seat).map(|member| member.lifetime).unwrap_or_default();
     let (voters, learners): (Vec<_>, Vec<_>) = s.seats.iter().partition(|(_, seat)| seat.voter);
     if voters.iter().any(|(_, seat)| seat.dead_for.is_some()) {
         return None;
     }
-    // Of those that are no better than others, the youngest.
+    // Replace the voter with the shortest lifetime, and among equals the newest member.
     let others = voters.iter().filter(|(id, _)| **id != s.me);
     let joined = |seat: &SeatView| member(seat).map(|member| member.since);
-    let (last, worst) = others.min_by_key(|(_, seat)| (stay(seat), Reverse(joined(seat))))?;
-    let worst = stay(worst);
-    let is_due = |by: Stay| by > worst && (worst == Stay::MayLeave || s.at_rest >= CALM);
+    let (last, worst) = others.min_by_key(|(_, seat)| (lifetime(seat), Reverse(joined(seat))))?;
+    let worst = lifetime(worst);
+    let is_due = |by: NodeLifetime| {
+        by > worst && (worst == NodeLifetime::MayLeave || s.stable_for >= REBALANCE_DELAY)
+    };
 
-    let ready = learners.iter().filter(|(_, seat)| seat.dead_for.is_none() && stay(seat) > worst);
-    if let Some((id, seat)) = ready.max_by_key(|(_, seat)| stay(seat)) {
+    let ready =
+        learners.iter().filter(|(_, seat)| seat.dead_for.is_none() && lifetime(seat) > worst);
+    if let Some((id, seat)) = ready.max_by_key(|(_, seat)| lifetime(seat)) {
         let set = voters.iter().map(|(id, _)| **id).filter(|id| id != *last).chain([**id]);
-        return (seat.caught_up && is_due(stay(seat)))
-            .then(|| Change::SetVoters(set.collect_tree()));
+        return (seat.caught_up && is_due(lifetime(seat)))
+            .then(|| MembershipChange::SetVoters(set.collect_tree()));
     }
-    let next = candidates(s, patience).into_iter().next().filter(|_| learners.len() < 2)?;
-    let by = s.joined.get(&next)?.stay;
-    is_due(by).then_some(Change::AddLearner(next))
+    let next = candidates(s, timeouts).into_iter().next().filter(|_| learners.len() < 2)?;
+    let by = s.members.get(&next)?.lifetime;
+    is_due(by).then_some(MembershipChange::AddLearner(next))
 }
 
 #[cfg(test)]

@@ -1,199 +1,219 @@
-//! What a node may do before, and after, others have said what they think of it. Pure.
+//! Pure state machine for what a node may do before and after its peers have verified its identity.
 
 use std::time::Duration;
 
 use weft_ipam::ledger::Ledger;
 
-/// After a start, a node with peers waits to hear from one of them before it gives out addresses,
-/// and from all voters before it votes. But not for longer than this: perhaps nobody is there.
-const ASK: Duration = Duration::from_secs(3);
-/// The same before it gives out addresses that others may have by now: a switch port or a VPN may
-/// come up later than this node.
-pub(super) const ASK_LONGER: Duration = Duration::from_secs(60);
-/// How long a node that was let in may take to learn from the others' ledger what it still owns.
-const CATCH_UP: Duration = Duration::from_secs(10);
-/// Between two looks whether somebody was heard.
-const LOOK: Duration = Duration::from_millis(10);
-/// The same once nobody waits for it any more.
-const LOOK_ALONE: Duration = Duration::from_secs(1);
+/// After startup, a node with peers waits for a verdict from one of them before it allocates
+/// addresses, and from all voters before it votes. It waits at most this long, because all peers
+/// may be down.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longer timeout for allocating addresses that may have been reassigned in the meantime. A
+/// switch port or a VPN may come up later than this node.
+pub(super) const EXTENDED_VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an admitted node waits for its ledger to catch up, which tells it what it still owns.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks for a verdict from a peer.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The poll interval once nothing is blocked on a verdict.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait for a word of others before addresses are given out. `was_off`: see
-/// [`Guard`](super::duplicate::Guard). Else the machine's network is up, and who can be heard is heard soon.
-pub(super) fn patience(was_off: bool, ledger: &Ledger, now_ms: u64) -> Duration {
-    // If it was removed after the last entry that it has, its blocks still rest. A clock that is
-    // far behind proves nothing. (Who is the majority alone soon has a new entry.)
-    let still_rest = ledger.clock_ms().abs_diff(now_ms) <= ledger.quarantine_ms();
-    if was_off && !still_rest { ASK_LONGER } else { ASK }
+/// Returns how long to wait for a peer's verdict before allocating addresses. For `was_down`, see
+/// [`IdentityGuard`](super::duplicate::IdentityGuard). If it is false, the machine's network is up
+/// and reachable peers respond quickly.
+pub(super) fn verdict_timeout(was_down: bool, ledger: &Ledger, now_ms: u64) -> Duration {
+    // If the node was evicted after its last known entry and that entry is recent, its blocks are
+    // still quarantined. A clock that is far behind proves nothing. (A node that is a majority on
+    // its own soon has a new entry.)
+    let still_quarantined = ledger.clock_ms().abs_diff(now_ms) <= ledger.quarantine_ms();
+    if was_down && !still_quarantined { EXTENDED_VERDICT_TIMEOUT } else { VERDICT_TIMEOUT }
 }
 
-/// What is known at one moment.
+/// The inputs of the state machine at one moment.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Facts {
-    /// The time since the start.
-    pub(super) age: Duration,
-    /// See [`patience`].
-    pub(super) patience: Duration,
-    /// Another machine runs as this node, and this one has to give way.
+pub(super) struct AdmissionInputs {
+    /// Time since startup.
+    pub(super) uptime: Duration,
+    /// See [`verdict_timeout`].
+    pub(super) timeout: Duration,
+    /// True if another machine runs as this node and this one must yield.
     pub(super) duplicate: bool,
-    /// Some peer has let this node in for sure.
-    pub(super) let_in: bool,
-    /// Every other voter has said what it thinks of this node.
-    pub(super) voters_heard: bool,
-    /// Somebody has said how far the ledger is, and this node's is there.
+    /// True if a peer has definitely admitted this node.
+    pub(super) admitted: bool,
+    /// True if every other voter has given its verdict on this node.
+    pub(super) voters_responded: bool,
+    /// True if a peer has reported its ledger position and this replica has reached it.
     pub(super) caught_up: bool,
 }
 
-/// Whether addresses may be given out.
+/// The admission stage, which determines whether addresses may be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Not yet: nobody has said anything of this node since its start.
-    Asking,
-    /// Not yet: nobody answers, and what it owns may be others' by now.
+    /// Not yet: no peer has given a verdict on this node since startup.
+    Verifying,
+    /// Not yet: no peer responds, and this node's blocks may have been reassigned.
     Waiting,
-    /// Not yet: another node has let it in, and it learns from the others' ledger what it still
-    /// owns.
-    Learning,
-    /// They may.
+    /// Not yet: a peer has admitted this node, which is syncing the ledger to find out what it
+    /// still owns.
+    CatchingUp,
+    /// Addresses may be allocated.
     Open,
-    /// They may not: another machine runs as this node.
-    KeptOut,
+    /// Allocation is blocked, because another machine runs as this node.
+    Duplicate,
 }
 
-/// What became of this node so far.
+/// The admission progress of this node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AdmissionState {
     pub(super) stage: Stage,
-    /// There are others, and none has let it in yet.
-    alone: bool,
-    /// There are others, and some voter has not said yet what it thinks of this node.
-    unheard: bool,
-    /// Since when somebody can say how far the ledger is, as time after the start.
-    met: Duration,
+    /// True if the node has peers and none has admitted it yet.
+    awaits_admission: bool,
+    /// True if the node has peers and some voter has not given its verdict yet.
+    awaits_voters: bool,
+    /// Uptime from which a peer has been available to report its ledger position.
+    admitted_at: Duration,
 }
 
 impl AdmissionState {
-    /// At the start. `asks`: there are others to ask.
-    pub(super) fn new(asks: bool) -> Self {
-        let stage = if asks { Stage::Asking } else { Stage::Open };
-        Self { stage, alone: asks, unheard: asks, met: Duration::ZERO }
+    /// Returns the state at startup. `has_peers` is true if there are peers to wait for.
+    pub(super) fn new(has_peers: bool) -> Self {
+        let stage = if has_peers { Stage::Verifying } else { Stage::Open };
+        Self {
+            stage,
+            awaits_admission: has_peers,
+            awaits_voters: has_peers,
+            admitted_at: Duration::ZERO,
+        }
     }
 
-    /// How it goes on.
-    pub(super) fn after(self, facts: &Facts) -> Self {
-        let is_back = self.stage == Stage::KeptOut && !facts.duplicate;
-        // Meanwhile its blocks may have been taken from it.
-        let doubts = is_back || (self.alone && facts.let_in);
-        let met = if doubts { facts.age } else { self.met };
-        // What was said before it was kept out is old.
-        let knows = facts.caught_up && !is_back;
-        let learns = !knows && facts.age.saturating_sub(met) < CATCH_UP;
+    /// Returns the next state.
+    pub(super) fn advance(self, inputs: &AdmissionInputs) -> Self {
+        let readmitted = self.stage == Stage::Duplicate && !inputs.duplicate;
+        // The node may have lost its blocks in the meantime.
+        let must_resync = readmitted || (self.awaits_admission && inputs.admitted);
+        let admitted_at = if must_resync { inputs.uptime } else { self.admitted_at };
+        // A position that was reported before the node was blocked as a duplicate is stale.
+        let up_to_date = inputs.caught_up && !readmitted;
+        let catching_up =
+            !up_to_date && inputs.uptime.saturating_sub(admitted_at) < CATCH_UP_TIMEOUT;
         let stage = match self.stage {
-            _ if facts.duplicate => Stage::KeptOut,
-            Stage::Open if !doubts => Stage::Open,
-            _ if facts.let_in && learns => Stage::Learning,
-            _ if facts.let_in => Stage::Open,
-            Stage::Asking if facts.age < ASK => Stage::Asking,
-            _ if facts.age < facts.patience => Stage::Waiting,
+            _ if inputs.duplicate => Stage::Duplicate,
+            Stage::Open if !must_resync => Stage::Open,
+            _ if inputs.admitted && catching_up => Stage::CatchingUp,
+            _ if inputs.admitted => Stage::Open,
+            Stage::Verifying if inputs.uptime < VERDICT_TIMEOUT => Stage::Verifying,
+            _ if inputs.uptime < inputs.timeout => Stage::Waiting,
             _ => Stage::Open,
         };
         Self {
             stage,
-            alone: self.alone && !facts.let_in,
-            unheard: self.unheard && !facts.voters_heard && facts.age < ASK,
-            met,
+            awaits_admission: self.awaits_admission && !inputs.admitted,
+            awaits_voters: self.awaits_voters
+                && !inputs.voters_responded
+                && inputs.uptime < VERDICT_TIMEOUT,
+            admitted_at,
         }
     }
 
-    /// It must take no part in decisions.
-    pub(super) fn is_silent(&self) -> bool {
-        self.unheard || matches!(self.stage, Stage::Asking | Stage::KeptOut)
+    /// Returns true if the node must not take part in consensus.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.awaits_voters || matches!(self.stage, Stage::Verifying | Stage::Duplicate)
     }
 
-    /// When to look again, although nothing tells of news.
-    pub(super) fn pause(&self) -> Option<Duration> {
-        let waits = matches!(self.stage, Stage::Asking | Stage::Waiting | Stage::Learning);
-        if waits || self.unheard { Some(LOOK) } else { self.alone.then_some(LOOK_ALONE) }
+    /// Returns the delay until the next poll, if polling is needed in addition to notifications.
+    pub(super) fn poll_interval(&self) -> Option<Duration> {
+        let waits = matches!(self.stage, Stage::Verifying | Stage::Waiting | Stage::CatchingUp);
+        if waits || self.awaits_voters {
+            Some(POLL_INTERVAL)
+        } else {
+            self.awaits_admission.then_some(IDLE_POLL_INTERVAL)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Stage::{Asking, KeptOut, Learning, Open, Waiting};
+    use super::Stage::{CatchingUp, Duplicate, Open, Verifying, Waiting};
     use super::*;
 
-    /// Seconds after the start, what holds then, and what follows: the stage, and whether the node
-    /// keeps out of decisions.
-    type Look = (u64, &'static str, Stage, bool);
+    /// One test step: seconds since startup, the inputs that hold, the expected stage, and whether
+    /// the node is expected to be suspended.
+    type Step = (u64, &'static str, Stage, bool);
 
-    /// Takes these looks one after the other.
-    fn check(what: &str, asks: bool, patience: Duration, looks: &[Look]) -> AdmissionState {
-        let mut course = AdmissionState::new(asks);
-        for (seconds, facts, stage, silent) in looks {
-            course = course.after(&Facts {
-                age: Duration::from_secs(*seconds),
-                patience,
-                duplicate: facts.contains("copied"),
-                let_in: facts.contains("let in"),
-                voters_heard: facts.contains("voters"),
-                caught_up: facts.contains("ledger"),
+    /// Runs the steps in order and checks each result.
+    fn check(what: &str, has_peers: bool, timeout: Duration, steps: &[Step]) -> AdmissionState {
+        let mut state = AdmissionState::new(has_peers);
+        for (seconds, inputs, stage, suspended) in steps {
+            state = state.advance(&AdmissionInputs {
+                uptime: Duration::from_secs(*seconds),
+                timeout,
+                duplicate: inputs.contains("copied"),
+                admitted: inputs.contains("let in"),
+                voters_responded: inputs.contains("voters"),
+                caught_up: inputs.contains("ledger"),
             });
-            let found = (course.stage, course.is_silent());
-            assert_eq!(found, (*stage, *silent), "{what}, after {seconds} s");
+            let actual = (state.stage, state.is_suspended());
+            assert_eq!(actual, (*stage, *suspended), "{what}, after {seconds} s");
         }
-        course
+        state
     }
 
     #[test]
-    fn others_are_asked_first_but_not_for_ever() {
-        let nobody = [(0, "", Asking, true), (2, "", Asking, true), (3, "", Open, false)];
-        let course = check("nobody is there", true, ASK, &nobody);
-        assert_eq!(course.pause(), Some(LOOK_ALONE));
+    fn waits_for_peers_until_the_timeout() {
+        let nobody = [(0, "", Verifying, true), (2, "", Verifying, true), (3, "", Open, false)];
+        let state = check("nobody is there", true, VERDICT_TIMEOUT, &nobody);
+        assert_eq!(state.poll_interval(), Some(IDLE_POLL_INTERVAL));
         let late = [
-            (2, "", Asking, true),
+            (2, "", Verifying, true),
             (3, "", Waiting, false),
             (59, "", Waiting, false),
             (60, "", Open, false),
-            (100, "let in", Learning, false),
+            (100, "let in", CatchingUp, false),
             (101, "let in, ledger", Open, false),
             (102, "", Open, false),
         ];
-        let course = check("its blocks may be others'", true, ASK_LONGER, &late);
-        assert_eq!(course.pause(), None);
-        let heard = [
-            (0, "", Asking, true),
-            (1, "let in", Learning, true),
-            (2, "let in, voters", Learning, false),
+        let state = check("its blocks may be others'", true, EXTENDED_VERDICT_TIMEOUT, &late);
+        assert_eq!(state.poll_interval(), None);
+        let responsive = [
+            (0, "", Verifying, true),
+            (1, "let in", CatchingUp, true),
+            (2, "let in, voters", CatchingUp, false),
             (4, "let in, voters, ledger", Open, false),
         ];
-        check("others answer", true, ASK, &heard);
-        let untold = [
-            (1, "let in, voters", Learning, false),
-            (10, "let in", Learning, false),
+        check("others answer", true, VERDICT_TIMEOUT, &responsive);
+        let no_position = [
+            (1, "let in, voters", CatchingUp, false),
+            (10, "let in", CatchingUp, false),
             (11, "let in", Open, false),
         ];
-        check("nobody tells how far the ledger is", true, ASK, &untold);
+        check("nobody tells how far the ledger is", true, VERDICT_TIMEOUT, &no_position);
         let cut_off = [
-            (1, "let in, voters", Learning, false),
+            (1, "let in, voters", CatchingUp, false),
             (2, "", Waiting, false),
-            (5, "let in", Learning, false),
+            (5, "let in", CatchingUp, false),
             (6, "let in, ledger", Open, false),
         ];
-        check("it is cut off while it learns", true, ASK, &cut_off);
-        check("it is the only node", false, ASK, &[(0, "", Open, false), (1, "", Open, false)]);
+        check("it is cut off while it learns", true, VERDICT_TIMEOUT, &cut_off);
+        check(
+            "it is the only node",
+            false,
+            VERDICT_TIMEOUT,
+            &[(0, "", Open, false), (1, "", Open, false)],
+        );
     }
 
     #[test]
-    fn who_was_kept_out_learns_first_whatever_it_has_heard() {
-        let looks = [
-            (0, "copied, voters, ledger", KeptOut, true),
-            (700, "copied", KeptOut, true),
-            (701, "let in, ledger", Learning, false),
+    fn readmitted_duplicate_always_catches_up_first() {
+        let steps = [
+            (0, "copied, voters, ledger", Duplicate, true),
+            (700, "copied", Duplicate, true),
+            (701, "let in, ledger", CatchingUp, false),
             (702, "let in, ledger", Open, false),
-            (800, "copied, let in", KeptOut, true),
+            (800, "copied, let in", Duplicate, true),
             (801, "", Open, false),
         ];
-        for asks in [true, false] {
-            check("another machine runs as this node", asks, ASK, &looks);
+        for has_peers in [true, false] {
+            check("another machine runs as this node", has_peers, VERDICT_TIMEOUT, &steps);
         }
     }
 }

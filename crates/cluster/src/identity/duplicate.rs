@@ -1,13 +1,14 @@
-//! Another machine runs as this node, from a copy of its state directory.
+//! Protection against another machine that runs as this node, from a copy of its state directory.
 //!
-//! Both have the key, the blocks and the seat among the voters. So each would give out addresses
-//! that the other has given out already, and with two that vote from one seat there could be two
-//! majorities. The mesh finds out which of them is let in by the others (``weft_mesh``); the
-//! other one gives out nothing and does not vote. That outlives the agent, as a file.
+//! Both machines have the same key, blocks and voter seat. Each would allocate addresses that the
+//! other has already allocated, and two machines that vote from one seat could create two
+//! majorities. The mesh (`weft_mesh`) determines which of the two the peers admit. The other one
+//! allocates nothing and does not vote. This state is persisted in a file, so it survives agent
+//! restarts.
 //!
-//! Nor does a node give out addresses before it knows what it still owns: it may have been removed
-//! while it was off, and its blocks may be others' by now. What follows from what others say is
-//! decided in [`admission`](super::admission).
+//! A node also allocates no addresses until it knows what it still owns: it may have been evicted
+//! while it was down, and its blocks may have been reassigned. [`admission`](super::admission)
+//! decides what follows from the peers' verdicts.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -19,29 +20,29 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_proto::id::NodeId;
 
-use super::admission::{AdmissionState, Facts, Stage, patience};
+use super::admission::{AdmissionInputs, AdmissionState, Stage, verdict_timeout};
 use crate::consensus::ConsensusHandle;
-use crate::leases::{ASKING, Gate, IpamService};
+use crate::leases::{AllocationGate, IpamService, VERIFYING_MESSAGE};
 use weft_host::rate_limit::LogDedup;
 use weft_host::{files, machine};
 use weft_mesh::{DuplicateIdentity, MeshHandle};
 
-/// Name of the file in STATE_DIR.
+/// Name of the marker file in `STATE_DIR`.
 const FILE: &str = "copied.json";
-/// Between two tries to write the file.
-const AGAIN: Duration = Duration::from_secs(1);
-/// What an operator can do, whichever of the two is the right one.
-pub const HINT: &str = "decide which machine is to be this node, and stop the other, or give that one \
+/// Delay between attempts to write the marker file.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The remedy for the operator, whichever of the two machines is the right one.
+pub const DUPLICATE_HINT: &str = "decide which machine is to be this node, and stop the other, or give that one \
      its own NODE_NAME and an empty STATE_DIR. This one goes on by itself once the others let it \
      in: they do when the other has been silent for QUARANTINE";
 
-/// What an earlier life was told.
-pub fn recall(state_dir: &Path) -> Option<DuplicateIdentity> {
+/// Loads the duplicate-identity verdict that an earlier run persisted.
+pub fn load_marker(state_dir: &Path) -> Option<DuplicateIdentity> {
     let path = state_dir.join(FILE);
     files::read_json_or_none(&path, "it counts as absent")
 }
 
-fn keep(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::io::Result<()> {
+fn save_marker(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::io::Result<()> {
     let path = state_dir.join(FILE);
     match duplicate {
         Some(duplicate) => files::replace_json(&path, duplicate),
@@ -52,25 +53,26 @@ fn keep(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::io::Res
     }
 }
 
-/// What the file says, as far as it could be written.
+/// Tracks the contents of the marker file and failed attempts to write it.
 #[derive(Debug, Default)]
-struct Kept {
-    /// By whose word it is what it is.
+struct MarkerState {
+    /// The peer whose verdict the file records. `Some(None)` if the file was removed, and `None`
+    /// before the first successful write.
     by: Option<Option<NodeId>>,
-    /// When writing failed last.
+    /// When the last write failed.
     failed: Option<Instant>,
-    said: LogDedup,
+    log_dedup: LogDedup,
 }
 
-impl Kept {
-    /// When to write what this word makes of it; `None` if that is there.
-    fn due(&self, by: Option<NodeId>, now: Instant) -> Option<Instant> {
-        let at = self.failed.map_or(now, |failed| now.max(failed + AGAIN));
+impl MarkerState {
+    /// Returns when to write the verdict of peer `by`, or `None` if the file is up to date.
+    fn next_write(&self, by: Option<NodeId>, now: Instant) -> Option<Instant> {
+        let at = self.failed.map_or(now, |failed| now.max(failed + WRITE_RETRY_DELAY));
         (self.by != Some(by)).then_some(at)
     }
 
-    /// How writing it went; what is to be said of that.
-    fn outcome(
+    /// Records the result of a write. Returns the error if it should be logged.
+    fn record_write(
         &mut self,
         by: Option<NodeId>,
         result: Result<(), String>,
@@ -83,28 +85,29 @@ impl Kept {
             }
             Err(why) => {
                 self.failed = Some(now);
-                self.said.is_news(FILE, &why, now.into_std()).then_some(why)
+                self.log_dedup.should_log(FILE, &why, now.into_std()).then_some(why)
             }
         }
     }
 }
 
-/// The sentence of everything that is refused for it.
-fn refusal(node: &str, duplicate: &DuplicateIdentity) -> String {
+/// Returns the error message for requests that are rejected because of a duplicate identity.
+fn rejection_message(node: &str, duplicate: &DuplicateIdentity) -> String {
     format!(
         "node `{node}` gives out no addresses here: another machine runs with a copy of its state \
-         directory, and the pods of both would get the same ones. LogDedup by {}; {HINT}",
+         directory, and the pods of both would get the same ones. LogDedup by {}; {DUPLICATE_HINT}",
         duplicate.message
     )
 }
 
-/// What others think of this node.
+/// Source of the peers' verdicts on this node's identity.
 pub trait IdentitySource: Send + Sync {
-    /// Told whenever this node has to give way to another machine, or need not any more.
+    /// Returns a receiver that is notified whenever this node must yield to another machine, or no
+    /// longer has to.
     fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>>;
-    /// Some peer has let this node in for sure.
+    /// Returns true if a peer has definitely admitted this node.
     fn is_admitted(&self) -> bool;
-    /// Who has let it in for sure, or refused it as a copy.
+    /// Returns the peers that have definitely admitted this node or rejected it as a duplicate.
     fn peers_with_verdict(&self) -> BTreeSet<NodeId>;
 }
 
@@ -122,107 +125,113 @@ impl IdentitySource for MeshHandle {
     }
 }
 
-/// Keeps this node from what only one of two machines may do.
-pub struct Guard {
+/// Blocks voting and address allocation while another machine may be running as this node.
+pub struct IdentityGuard {
     /// Name of this node.
     pub node_name: String,
     /// `STATE_DIR`.
     pub state_dir: PathBuf,
-    /// What the others say.
+    /// Source of the peers' verdicts.
     pub mesh: Arc<dyn IdentitySource>,
-    /// The votes of this node.
+    /// Used to suspend voting.
     pub consensus: ConsensusHandle,
-    /// The addresses of this node.
+    /// Used to block address allocation.
     pub ipam: Arc<IpamService>,
-    /// Between the agent's last life and this one, its blocks may have been given to others: it was
-    /// off for long enough, or nobody knows for how long, as after a reboot.
-    pub was_off: bool,
+    /// True if the node's blocks may have been reassigned since the agent's last run: it was down
+    /// long enough, or for an unknown time, as after a reboot.
+    pub was_down: bool,
 }
 
-impl Guard {
-    /// Before anything is given out, and before anybody can ask for a vote. A node that has
-    /// others to ask does so first.
+impl IdentityGuard {
+    /// Suspends voting and allocation if the node has peers to check with, or is marked as a
+    /// duplicate. Must be called before any address is allocated and before any vote request can
+    /// arrive.
     pub fn close(&self, me: NodeId) {
-        let others = self.consensus.ledger().members().any(|(node, _)| node != me);
-        if others || self.mesh.duplicate_identity().borrow().is_some() {
-            self.consensus.set_silent(true);
-            self.ipam.set_gate(Gate::Asking);
+        let has_peers = self.consensus.ledger().members().any(|(node, _)| node != me);
+        if has_peers || self.mesh.duplicate_identity().borrow().is_some() {
+            self.consensus.set_suspended(true);
+            self.ipam.set_gate(AllocationGate::Verifying);
         }
     }
 
-    /// True once every other voter has said what it thinks of this node.
-    fn all_voters_heard(&self) -> bool {
-        let words = self.mesh.peers_with_verdict();
-        let others = self.consensus.fellow_voters();
-        others.is_some_and(|others| others.iter().all(|node| words.contains(node)))
+    /// Returns true once every other voter has given its verdict on this node.
+    fn all_voters_responded(&self) -> bool {
+        let responded = self.mesh.peers_with_verdict();
+        let others = self.consensus.other_voters();
+        others.is_some_and(|others| others.iter().all(|node| responded.contains(node)))
     }
 
-    fn facts(&self, age: Duration, duplicate: bool) -> Facts {
-        Facts {
-            age,
-            patience: patience(self.was_off, &self.consensus.ledger(), machine::now_ms()),
+    fn admission_inputs(&self, uptime: Duration, duplicate: bool) -> AdmissionInputs {
+        AdmissionInputs {
+            uptime,
+            timeout: verdict_timeout(self.was_down, &self.consensus.ledger(), machine::now_ms()),
             duplicate,
-            let_in: self.mesh.is_admitted(),
-            voters_heard: self.all_voters_heard(),
+            admitted: self.mesh.is_admitted(),
+            voters_responded: self.all_voters_responded(),
             caught_up: self.consensus.has_caught_up(),
         }
     }
 
-    /// Runs as long as the agent. `show` is told of every change.
-    pub async fn run(self, show: impl Fn(Option<&DuplicateIdentity>)) {
+    /// Runs for the lifetime of the agent, and calls `report` on every change of the verdict.
+    pub async fn run(self, report: impl Fn(Option<&DuplicateIdentity>)) {
         let start = Instant::now();
         let mut duplicate = self.mesh.duplicate_identity();
-        let mut admission = AdmissionState::new(self.ipam.gate() == Gate::Asking);
-        let mut shown = None;
-        let mut kept = Kept::default();
+        let mut admission = AdmissionState::new(self.ipam.gate() == AllocationGate::Verifying);
+        let mut reported = None;
+        let mut marker = MarkerState::default();
         loop {
             let now = duplicate.borrow_and_update().clone();
-            let facts = self.facts(start.elapsed(), now.is_some());
+            let inputs = self.admission_inputs(start.elapsed(), now.is_some());
             let before = admission.stage;
-            admission = admission.after(&facts);
-            if before == Stage::KeptOut && admission.stage != before {
-                self.consensus.forget_told();
+            admission = admission.advance(&inputs);
+            if before == Stage::Duplicate && admission.stage != before {
+                self.consensus.reset_peer_position();
             }
             match (before, admission.stage) {
-                (Stage::Asking, Stage::Waiting) => {
-                    tracing::warn!("no other node answers yet: {ASKING}");
+                (Stage::Verifying, Stage::Waiting) => {
+                    tracing::warn!("no other node answers yet: {VERIFYING_MESSAGE}");
                 }
-                (_, Stage::Open) if before != Stage::Open && !facts.let_in => {
+                (_, Stage::Open) if before != Stage::Open && !inputs.admitted => {
                     tracing::info!("no other node answers; going on from what this node owns");
                 }
                 _ => {}
             }
-            self.consensus.set_silent(admission.is_silent());
+            self.consensus.set_suspended(admission.is_suspended());
             let gate = match (&now, admission.stage) {
-                (Some(duplicate), _) => Gate::Closed(refusal(&self.node_name, duplicate)),
-                (None, Stage::Open) => Gate::Open,
-                (None, _) => Gate::Asking,
+                (Some(duplicate), _) => {
+                    AllocationGate::Closed(rejection_message(&self.node_name, duplicate))
+                }
+                (None, Stage::Open) => AllocationGate::Open,
+                (None, _) => AllocationGate::Verifying,
             };
             if self.ipam.gate() != gate {
                 self.ipam.set_gate(gate);
             }
-            if shown.as_ref() != Some(&now) {
-                show(now.as_ref());
-                shown = Some(now.clone());
+            if reported.as_ref() != Some(&now) {
+                report(now.as_ref());
+                reported = Some(now.clone());
             }
             let by = now.as_ref().map(|duplicate| duplicate.by);
-            let mut due = kept.due(by, Instant::now()).filter(|_| admission.stage != Stage::Asking);
+            let mut due = marker
+                .next_write(by, Instant::now())
+                .filter(|_| admission.stage != Stage::Verifying);
             if due.is_some_and(|at| at <= Instant::now()) {
                 let (dir, what) = (self.state_dir.clone(), now);
-                let result = match machine::blocking(move || keep(&dir, what.as_ref())).await {
+                let result = match machine::blocking(move || save_marker(&dir, what.as_ref())).await
+                {
                     Ok(result) => result.map_err(|e| e.to_string()),
                     Err(e) => Err(e.to_string()),
                 };
-                if let Some(why) = kept.outcome(by, result, Instant::now()) {
+                if let Some(why) = marker.record_write(by, result, Instant::now()) {
                     let path = self.state_dir.join(FILE);
                     tracing::warn!("{}: {why}; a restart will not know of it", path.display());
                 }
-                due = kept.due(by, Instant::now());
+                due = marker.next_write(by, Instant::now());
             }
-            let pause = admission.pause();
+            let poll_interval = admission.poll_interval();
             tokio::select! {
                 changed = duplicate.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                () = tokio::time::sleep(poll_interval.unwrap_or_default()), if poll_interval.is_some() => {}
                 () = tokio::time::sleep_until(due.unwrap_or(start)), if due.is_some() => {}
             }
         }
@@ -237,16 +246,16 @@ mod tests {
     use weft_proto::ledger::Op;
     use weft_proto::wire::v1::LedgerHead;
 
-    use super::super::admission::ASK_LONGER;
+    use super::super::admission::EXTENDED_VERDICT_TIMEOUT;
     use super::*;
-    use crate::consensus::inspect::leave_ledger;
+    use crate::consensus::inspect::seed_ledger;
     use crate::consensus::tests::{Node, World, until};
-    use crate::consensus::{Founding, RecoverError};
+    use crate::consensus::{BootstrapMode, RecoverError};
     use crate::leases::journal::Journal;
     use weft_testkit::TempDir;
     use weft_testkit::ledger::{join, ledger_of};
 
-    /// What peers say of this node, and whether one lets it in.
+    /// Fake identity source: the duplicate verdict, and whether a peer has admitted this node.
     struct Peers(watch::Sender<Option<DuplicateIdentity>>, AtomicBool);
 
     impl IdentitySource for Peers {
@@ -263,23 +272,23 @@ mod tests {
         }
     }
 
-    fn guard(node: &Node, mesh: Arc<Peers>, was_off: bool) -> Guard {
+    fn guard(node: &Node, mesh: Arc<Peers>, was_down: bool) -> IdentityGuard {
         let state_dir = node.dir.to_path_buf();
         let (journal, found) = Journal::open(&state_dir.join("leases.json")).unwrap();
-        Guard {
+        IdentityGuard {
             node_name: node.name.clone(),
             state_dir,
             mesh,
             consensus: node.h().clone(),
             ipam: IpamService::new(node.id, Duration::ZERO, journal, &found),
-            was_off,
+            was_down,
         }
     }
 
     #[tokio::test]
-    async fn who_was_kept_out_learns_first_what_it_still_owns() {
+    async fn readmitted_node_catches_up_before_allocating() {
         let world = World::default();
-        let mut node = world.node(1, Founding::Observer);
+        let mut node = world.node(1, BootstrapMode::Observer);
         world.start(&mut node).await.unwrap();
         let peer = NodeId([3; 16]);
         let duplicate = DuplicateIdentity { by: peer, message: "`n3` at 192.0.2.3: no".into() };
@@ -287,58 +296,65 @@ mod tests {
         let guard = guard(&node, Arc::clone(&mesh), true);
         let (consensus, ipam) = (guard.consensus.clone(), Arc::clone(&guard.ipam));
         let cluster = Some(ClusterId([7; 16]));
-        let tell = || consensus.on_head(peer, LedgerHead { cluster, index: 0 });
-        tell();
+        let report_head = || consensus.on_head(peer, LedgerHead { cluster, index: 0 });
+        report_head();
         assert!(consensus.has_caught_up());
         guard.close(node.id);
         tokio::spawn(guard.run(|_| {}));
-        let closed = || matches!(ipam.gate(), Gate::Closed(_));
+        let closed = || matches!(ipam.gate(), AllocationGate::Closed(_));
         until("the gate is closed", closed).await;
         mesh.0.send_replace(None);
         until("it is let in", || !closed()).await;
-        assert_eq!(ipam.gate(), Gate::Asking, "what was said before it was kept out is old");
-        tell();
-        until("the gate is open", || ipam.gate() == Gate::Open).await;
+        assert_eq!(
+            ipam.gate(),
+            AllocationGate::Verifying,
+            "what was said before it was kept out is old"
+        );
+        report_head();
+        until("the gate is open", || ipam.gate() == AllocationGate::Open).await;
     }
 
-    /// Its blocks may be others' by now if it was off for longer than they rest. Where it was not,
-    /// the ledger is mostly as old, and nothing has to wait for that.
+    /// A node's blocks may have been reassigned if it was down for longer than the quarantine. If
+    /// it was not down, its last ledger entry is often just as old, but that is no reason to wait.
     #[tokio::test(start_paused = true)]
-    async fn who_was_off_for_long_gives_out_nothing_before_it_is_heard() {
-        // The ledger's entries are of 1970.
+    async fn node_down_for_long_waits_for_peers_before_allocating() {
+        // The ledger's entries have timestamps from 1970.
         let cases = [(u64::MAX, true, false), (60_000, true, true), (60_000, false, false)];
-        for (quarantine_ms, was_off, waits) in cases {
+        for (quarantine_ms, was_down, waits) in cases {
             let world = World::default();
-            let mut node = world.node(1, Founding::Observer);
+            let mut node = world.node(1, BootstrapMode::Observer);
             let (peer, cluster) = (NodeId([3; 16]), ClusterId([7; 16]));
             let ranges = vec![node.ranges.parse().unwrap()];
             let members = [join(node.id, "n1", &ranges), join(peer, "n3", &ranges)];
-            let found = Op::Found { cluster, ranges, quarantine_ms };
+            let found = Op::Bootstrap { cluster, ranges, quarantine_ms };
             let ledger = ledger_of([found].into_iter().chain(members));
-            leave_ledger(&node.dir, node.id, &ledger).unwrap();
+            seed_ledger(&node.dir, node.id, &ledger).unwrap();
             world.start(&mut node).await.unwrap();
             let mesh = Arc::new(Peers(watch::Sender::new(None), false.into()));
-            let guard = guard(&node, Arc::clone(&mesh), was_off);
+            let guard = guard(&node, Arc::clone(&mesh), was_down);
             let (consensus, ipam) = (guard.consensus.clone(), Arc::clone(&guard.ipam));
             guard.close(node.id);
             tokio::spawn(guard.run(|_| {}));
             tokio::time::sleep(Duration::from_secs(5)).await;
-            assert_eq!(ipam.gate(), if waits { Gate::Asking } else { Gate::Open });
-            tokio::time::sleep(ASK_LONGER).await;
-            assert_eq!(ipam.gate(), Gate::Open, "perhaps nobody is there");
+            assert_eq!(
+                ipam.gate(),
+                if waits { AllocationGate::Verifying } else { AllocationGate::Open }
+            );
+            tokio::time::sleep(EXTENDED_VERDICT_TIMEOUT).await;
+            assert_eq!(ipam.gate(), AllocationGate::Open, "perhaps nobody is there");
             mesh.1.store(true, Ordering::Relaxed);
-            until("it learns what it owns", || ipam.gate() == Gate::Asking).await;
+            until("it learns what it owns", || ipam.gate() == AllocationGate::Verifying).await;
             consensus.on_head(peer, ledger.head());
-            until("the gate is open", || ipam.gate() == Gate::Open).await;
+            until("the gate is open", || ipam.gate() == AllocationGate::Open).await;
         }
     }
 
-    /// The first peer lets it in before its log is read.
+    /// The first peer admits the node before its log has been loaded.
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_know_the_other_voters_yet_takes_no_part() {
+    async fn node_stays_suspended_until_it_knows_the_other_voters() {
         let world = World::default();
         let mut nodes = world.cluster(&["a", "b", "c"]).await;
-        until("all joined", || nodes.iter().all(|node| node.h().joined())).await;
+        until("all joined", || nodes.iter().all(|node| node.h().has_joined())).await;
         let mut node = nodes.remove(0);
         world.stop(&mut node).await;
         world.start(&mut node).await.unwrap();
@@ -346,45 +362,45 @@ mod tests {
         let consensus = guard.consensus.clone();
         guard.close(node.id);
         tokio::spawn(guard.run(|_| {}));
-        let others = || consensus.fellow_voters().is_some_and(|others| !others.is_empty());
+        let others = || consensus.other_voters().is_some_and(|others| !others.is_empty());
         until("it knows them", others).await;
         assert!(matches!(consensus.recover().await, Err(RecoverError::DuplicateIdentity)));
     }
 
     #[test]
-    fn a_full_disk_is_tried_now_and_then_and_said_once() {
+    fn failed_marker_write_is_retried_periodically_and_logged_once() {
         let (start, by) = (Instant::now(), Some(NodeId([3; 16])));
-        let mut kept = Kept::default();
+        let mut marker = MarkerState::default();
         let (mut tries, mut lines) = (0, 0);
-        // As often as somebody may look.
+        // Poll at the highest rate that the guard uses.
         for ms in (0..60_000).step_by(10) {
             let now = start + Duration::from_millis(ms);
-            if kept.due(by, now) == Some(now) {
+            if marker.next_write(by, now) == Some(now) {
                 tries += 1;
-                lines += u32::from(kept.outcome(by, Err("no space".into()), now).is_some());
+                lines += u32::from(marker.record_write(by, Err("no space".into()), now).is_some());
             }
         }
         assert_eq!((tries, lines), (60, 1));
         let later = start + Duration::from_secs(60);
-        assert_eq!(kept.outcome(by, Ok(()), later), None);
-        assert_eq!(kept.due(by, later), None);
-        assert_eq!(kept.due(None, later), Some(later), "it is over: the file has to go");
+        assert_eq!(marker.record_write(by, Ok(()), later), None);
+        assert_eq!(marker.next_write(by, later), None);
+        assert_eq!(marker.next_write(None, later), Some(later), "it is over: the file has to go");
     }
 
     #[test]
-    fn it_is_remembered_until_it_is_over() {
+    fn marker_persists_until_it_is_cleared() {
         let dir = TempDir::new();
-        assert_eq!(recall(&dir), None);
+        assert_eq!(load_marker(&dir), None);
         let duplicate =
             DuplicateIdentity { by: NodeId([3; 16]), message: "`n2` at 192.0.2.2: no".into() };
-        keep(&dir, Some(&duplicate)).unwrap();
-        assert_eq!(recall(&dir).as_ref(), Some(&duplicate));
-        keep(&dir, None).unwrap();
-        keep(&dir, None).unwrap();
-        assert_eq!(recall(&dir), None);
+        save_marker(&dir, Some(&duplicate)).unwrap();
+        assert_eq!(load_marker(&dir).as_ref(), Some(&duplicate));
+        save_marker(&dir, None).unwrap();
+        save_marker(&dir, None).unwrap();
+        assert_eq!(load_marker(&dir), None);
         std::fs::write(dir.join(FILE), "{").unwrap();
-        assert_eq!(recall(&dir), None, "spoilt: as if it had not been");
-        let text = refusal("n1", &duplicate);
+        assert_eq!(load_marker(&dir), None, "spoilt: as if it had not been");
+        let text = rejection_message("n1", &duplicate);
         for part in ["`n1`", "192.0.2.2", "NODE_NAME", "STATE_DIR"] {
             assert!(text.contains(part), "{text}");
         }

@@ -1,10 +1,10 @@
-//! Who a node is, over all its sessions: its key and its seat in the consensus ([`seat`]), the number
-//! of a session ([`session`]), and what it may do while another machine may run as this node
-//! ([`duplicate`], [`admission`]).
+//! A node's identity across its sessions: its key and consensus log ([`node_key`]), the session
+//! number ([`session`]), and what the node may do while another machine may be running with the
+//! same identity ([`duplicate`], [`admission`]).
 
 pub(crate) mod admission;
 pub mod duplicate;
-pub mod seat;
+pub mod node_key;
 mod session;
 
 pub use session::session;

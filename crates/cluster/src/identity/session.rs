@@ -1,4 +1,4 @@
-//! The number of a life of the agent.
+//! The session number, which identifies one run of the agent.
 
 use std::path::Path;
 
@@ -8,13 +8,14 @@ use rand::Rng;
 use weft_host::files;
 use weft_host::machine::{self, now_ms};
 
-/// A number for this life of the agent that is greater than that of every
-/// earlier one, also after the clock was set back.
+/// Returns and persists a session number for this run. It is greater than that of every earlier
+/// run, even if the clock was set back.
 pub fn session(state_dir: &Path) -> Result<u64> {
     let path = state_dir.join("session");
     let last = files::read_json_or_none(&path, "this life is numbered by clock and ledger");
     let last: u64 = last.unwrap_or(0);
-    // Of two machines with one state directory and no clock, neither shall pass for the other.
+    // The random increment keeps two machines with the same state directory and no clock from
+    // getting the same number.
     let next = last.saturating_add(machine::rng().random_range(1..=1024));
     let session = now_ms().max(next);
     files::replace_json(&path, &session)

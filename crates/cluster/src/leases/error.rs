@@ -1,27 +1,28 @@
-//! Errors that go to whoever asked.
+//! Errors returned to API callers.
 
-/// Why the agent did not do what was asked.
+/// Why the agent could not fulfill a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
     /// No address is free anywhere in the range.
     #[error("{0}")]
     Exhausted(String),
-    /// Cannot be answered yet (no quorum, not founded, owner unreachable); why, and what to do.
+    /// The request cannot be served yet (no quorum, cluster not bootstrapped, or owner
+    /// unreachable). The message gives the reason and the remedy.
     #[error("{0}")]
     NotReady(String),
-    /// No such lease, peer, route.
+    /// The lease, peer or route does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The address or peer is in use by somebody else.
+    /// The address or peer is already in use.
     #[error("{0}")]
     Conflict(String),
-    /// The address is leased to somebody else on this node.
+    /// The address is leased to another attachment on this node.
     #[error("{0}")]
     Held(String),
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
-    Bad(String),
-    /// Something broke here.
+    BadRequest(String),
+    /// An internal error occurred.
     #[error("{0}")]
     Internal(String),
 }

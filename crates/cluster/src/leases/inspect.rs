@@ -1,38 +1,38 @@
-//! What a simulation looks at.
+//! Hooks that let the simulator inspect the IPAM state.
 
 use weft_proto::Family;
 
 use super::{IpamService, now_ms};
 
-/// Where all usable addresses of a node are.
+/// Breakdown of a node's usable addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sum {
+pub struct AddressCounts {
     pub owned: u64,
     pub free: u64,
-    /// Leased, in own blocks.
+    /// Leased addresses in this node's blocks.
     pub leased: u64,
-    /// Prefixes withheld.
+    /// Number of withheld prefixes.
     pub withheld: usize,
-    /// Position of the ledger it follows.
-    pub followed: u64,
+    /// The ledger position that the lease table reflects.
+    pub synced_position: u64,
 }
 
 impl IpamService {
-    /// IPv4 only.
-    pub fn sum(&self) -> Sum {
+    /// Returns the breakdown of this node's IPv4 addresses.
+    pub fn address_counts(&self) -> AddressCounts {
         let state = self.lock();
         let held: usize = state.table.iter().map(|(_, addresses)| addresses.len()).sum();
-        Sum {
-            owned: state.table.owned(Family::V4),
-            free: state.table.free(Family::V4),
-            leased: (held - state.table.foreign().len()) as u64,
+        AddressCounts {
+            owned: state.table.owned_count(Family::V4),
+            free: state.table.free_count(Family::V4),
+            leased: (held - state.table.foreign_leases().len()) as u64,
             withheld: state.table.withheld().count(),
-            followed: state.followed,
+            synced_position: state.synced_position,
         }
     }
 
-    /// Addresses that were never used or have rested for the cool-down.
-    pub fn ready(&self) -> u64 {
-        self.lock().table.ready(Family::V4, now_ms())
+    /// Returns the number of IPv4 addresses that were never used or whose cooldown has expired.
+    pub fn ready_count(&self) -> u64 {
+        self.lock().table.cooled_count(Family::V4, now_ms())
     }
 }

@@ -1,11 +1,11 @@
-//! The lease store: a journal of leases taken and given back, in the run directory.
+//! The lease store: a journal of created and released leases, in the run directory.
 //!
-//! The run directory is memory-backed and vanishes with a reboot, exactly like
-//! the namespaces the leases belong to, so there is no fsync: a written line
-//! survives every death of the agent. One JSON object a line, with its checksum;
-//! the journal is rewritten in short form at start and whenever it has grown long.
-//! Addresses given back stay in it with their time: an agent that starts anew must
-//! not take them for never used, and hand out at once what others may still send to.
+//! The run directory is memory-backed and is lost on reboot, like the network namespaces that the
+//! leases belong to. No fsync is therefore needed: a written line survives any agent crash. Each
+//! line is one JSON object with a checksum. The journal is compacted at startup and whenever it
+//! grows long. Released addresses stay in it with their release time, so that a restarted agent
+//! does not treat them as never used and immediately reallocate an address that peers may still
+//! send to.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
@@ -16,44 +16,45 @@ use serde::{Deserialize, Serialize};
 use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
 
-use weft_host::files::{seal, unseal};
+use weft_host::files::{add_checksum, strip_checksum};
 use weft_host::fs::{self, File, OpenOptions};
 
-/// Lines beyond the live leases after which the journal is rewritten.
-const SLACK: usize = 4096;
-/// Ends of leases that outlive a rewriting: as many as interfaces can be waiting to be deleted.
-const GONE: usize = 512;
+/// Number of lines beyond the live leases after which the journal is compacted.
+const MAX_STALE_LINES: usize = 4096;
+/// Number of released leases that survive compaction. It matches the number of interfaces that can
+/// be awaiting deletion.
+const MAX_RELEASED_KEYS: usize = 512;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Entry {
-    /// A lease as it now is (replaces an earlier line of the same key).
+    /// The current state of a lease. It replaces any earlier line with the same key.
     Put(LeaseInfo),
-    /// Given back.
-    Del(Gone),
-    /// What follows is not everything: leases are being rebuilt from the
-    /// kernel. Without it, an agent that died half way through would take its
-    /// own fresh store for a whole one, and give addresses in use away.
+    /// A released lease or address.
+    Del(Tombstone),
+    /// Marks the journal as incomplete while leases are being rebuilt from the kernel. Without it,
+    /// an agent that crashed halfway would treat its new journal as complete and allocate addresses
+    /// that are in use.
     Rebuilding,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Gone {
+struct Tombstone {
     #[serde(flatten)]
     key: AttachmentKey,
     #[serde(default)]
     at_ms: u64,
-    /// A free address that was used before; then the key is empty.
+    /// A free address that was used before. The key is empty in that case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     freed: Option<IpAddr>,
 }
 
-impl Gone {
-    fn of(key: &AttachmentKey, at_ms: u64) -> Self {
+impl Tombstone {
+    fn for_lease(key: &AttachmentKey, at_ms: u64) -> Self {
         Self { key: key.clone(), at_ms, freed: None }
     }
 
-    fn address(address: IpAddr, at_ms: u64) -> Self {
+    fn for_address(address: IpAddr, at_ms: u64) -> Self {
         let key = AttachmentKey { container_id: String::new(), ifname: String::new() };
         Self { key, at_ms, freed: Some(address) }
     }
@@ -68,18 +69,19 @@ pub struct JournalError {
     source: io::Error,
 }
 
-/// What was found at start.
+/// The contents of the journal at startup.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct JournalContents {
     /// Live leases.
     pub leases: BTreeMap<AttachmentKey, LeaseInfo>,
-    /// Leases that have ended, the last ones: their interfaces may still be there.
-    pub gone: VecDeque<AttachmentKey>,
-    /// False if there was no store, or a damaged one: then the kernel is asked.
+    /// The most recently released leases. Their interfaces may still exist.
+    pub released: VecDeque<AttachmentKey>,
+    /// False if the journal was missing, corrupt or incomplete. The leases are then rebuilt from
+    /// the kernel.
     pub intact: bool,
-    /// Lines that did not parse.
+    /// Number of lines that failed to parse.
     pub damaged: usize,
-    /// Addresses given back and not used since, with the time, longest ago first.
+    /// Released addresses that have not been reused, with their release times, oldest first.
     pub freed: Vec<(IpAddr, u64)>,
 }
 
@@ -88,30 +90,30 @@ pub struct Found {
 pub struct Journal {
     path: PathBuf,
     file: File,
-    gone: VecDeque<AttachmentKey>,
-    /// Lines since it was last rewritten.
+    released: VecDeque<AttachmentKey>,
+    /// Number of lines appended since the last compaction.
     lines: usize,
-    /// Bytes of whole lines in the file.
+    /// Length of the complete lines in the file, in bytes.
     length: u64,
-    /// Leases are still being rebuilt.
+    /// True while leases are still being rebuilt.
     rebuilding: bool,
 }
 
 impl Journal {
-    /// Reads what is there and opens the journal for writing, in short form.
-    /// Unless what was found is intact, it counts as incomplete until
-    /// [`Self::rebuilt`].
-    pub fn open(path: &Path) -> Result<(Self, Found), JournalError> {
-        let found = read(path)?;
-        let rebuilding = !found.intact;
-        let gone = found.gone.clone();
-        let text = text(&gone, found.leases.values(), &found.freed, rebuilding);
+    /// Reads the journal, compacts it and opens it for writing. Unless it was intact, it counts as
+    /// incomplete until [`Self::finish_rebuild`].
+    pub fn open(path: &Path) -> Result<(Self, JournalContents), JournalError> {
+        let contents = read(path)?;
+        let rebuilding = !contents.intact;
+        let released = contents.released.clone();
+        let text =
+            encode_compacted(&released, contents.leases.values(), &contents.freed, rebuilding);
         let (file, length) = rewrite(path, text)?;
-        Ok((Self { path: path.to_owned(), file, gone, lines: 0, length, rebuilding }, found))
+        Ok((Self { path: path.to_owned(), file, released, lines: 0, length, rebuilding }, contents))
     }
 
-    /// Every lease is known again.
-    pub fn rebuilt<'a>(
+    /// Marks the journal as complete, once all leases have been recovered.
+    pub fn finish_rebuild<'a>(
         &mut self,
         leases: impl Iterator<Item = &'a LeaseInfo>,
         freed: &[(IpAddr, u64)],
@@ -120,47 +122,47 @@ impl Journal {
         self.compact(leases, freed).inspect_err(|_| self.rebuilding = before)
     }
 
-    /// True if the file is no longer the one at its path: what is written into
-    /// it now, nobody will ever read.
-    pub fn is_lost(&self) -> bool {
+    /// Returns true if the open file was deleted or replaced, so that further writes would never be
+    /// read.
+    pub fn is_unlinked(&self) -> bool {
         !self.file.metadata().is_ok_and(|m| m.nlink() > 0)
     }
 
-    /// Writes down a lease. When this returns `Ok`, it outlives the agent.
+    /// Records a lease. Once this returns `Ok`, the lease survives an agent restart.
     pub fn put(&mut self, lease: &LeaseInfo) -> Result<(), JournalError> {
         self.append(&Entry::Put(lease.clone()))?;
-        self.gone.retain(|gone| *gone != lease.key);
+        self.released.retain(|gone| *gone != lease.key);
         Ok(())
     }
 
-    /// Writes down the end of a lease.
+    /// Records the release of a lease.
     pub fn del(&mut self, key: &AttachmentKey, at_ms: u64) -> Result<(), JournalError> {
-        self.append(&Entry::Del(Gone::of(key, at_ms)))?;
-        note_gone(&mut self.gone, key.clone());
+        self.append(&Entry::Del(Tombstone::for_lease(key, at_ms)))?;
+        push_released(&mut self.released, key.clone());
         Ok(())
     }
 
-    /// True if the journal is worth rewriting with `live` leases.
-    pub(crate) fn is_long(&self, live: usize) -> bool {
-        self.lines > live + GONE + SLACK
+    /// Returns true if the journal should be compacted, given `live` leases.
+    pub(crate) fn needs_compaction(&self, live: usize) -> bool {
+        self.lines > live + MAX_RELEASED_KEYS + MAX_STALE_LINES
     }
 
-    /// Rewrites the journal in short form.
+    /// Rewrites the journal with only the current state.
     pub fn compact<'a>(
         &mut self,
         leases: impl Iterator<Item = &'a LeaseInfo>,
         freed: &[(IpAddr, u64)],
     ) -> Result<(), JournalError> {
-        let text = text(&self.gone, leases, freed, self.rebuilding);
+        let text = encode_compacted(&self.released, leases, freed, self.rebuilding);
         (self.file, self.length) = rewrite(&self.path, text)?;
         self.lines = 0;
         Ok(())
     }
 
     fn append(&mut self, entry: &Entry) -> Result<(), JournalError> {
-        let line = line(entry).map_err(|e| self.error("encode", e))?;
-        // At the end of the last whole line: what a failed write has left
-        // behind there is written over, and cannot spoil the next line.
+        let line = encode_line(entry).map_err(|e| self.error("encode", e))?;
+        // Write at the end of the last complete line. That overwrites any remains of a failed
+        // write, so they cannot corrupt this line.
         if let Err(e) = self.file.write_all_at(&line, self.length) {
             let _ = self.file.set_len(self.length);
             return Err(self.error("write", e));
@@ -170,15 +172,15 @@ impl Journal {
         Ok(())
     }
 
-    /// From now on every write fails, as on a full disk.
+    /// Makes all further writes fail, as on a full disk.
     #[cfg(test)]
     pub(super) fn break_writes(&mut self) {
         self.file = File::open(&self.path).unwrap();
     }
 
-    /// Writes work again.
+    /// Makes writes work again.
     #[cfg(test)]
-    pub(super) fn mend_writes(&mut self) {
+    pub(super) fn restore_writes(&mut self) {
         self.file = OpenOptions::new().write(true).open(&self.path).unwrap();
     }
 
@@ -187,89 +189,89 @@ impl Journal {
     }
 }
 
-fn line(entry: &Entry) -> io::Result<Vec<u8>> {
-    Ok(seal(&serde_json::to_vec(entry)?))
+fn encode_line(entry: &Entry) -> io::Result<Vec<u8>> {
+    Ok(add_checksum(&serde_json::to_vec(entry)?))
 }
 
-fn note_gone(gone: &mut VecDeque<AttachmentKey>, key: AttachmentKey) {
-    gone.retain(|old| *old != key);
-    gone.push_back(key);
-    if gone.len() > GONE {
-        gone.pop_front();
+fn push_released(released: &mut VecDeque<AttachmentKey>, key: AttachmentKey) {
+    released.retain(|old| *old != key);
+    released.push_back(key);
+    if released.len() > MAX_RELEASED_KEYS {
+        released.pop_front();
     }
 }
 
-fn read(path: &Path) -> Result<Found, JournalError> {
+fn read(path: &Path) -> Result<JournalContents, JournalError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Found::default()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(JournalContents::default()),
         Err(source) => {
             return Err(JournalError { path: path.to_owned(), what: "read", source });
         }
     };
-    Ok(Found::parse(&bytes))
+    Ok(JournalContents::parse(&bytes))
 }
 
-impl Found {
-    /// Reads the text of a store. A line that does not parse spoils no other.
+impl JournalContents {
+    /// Parses the contents of a journal. A line that fails to parse does not affect the others.
     pub fn parse(bytes: &[u8]) -> Self {
-        let mut found = Self { intact: true, ..Self::default() };
+        let mut contents = Self { intact: true, ..Self::default() };
         let mut freed = Freed::default();
         for line in bytes.split(|b| *b == b'\n').filter(|l| !l.is_empty()) {
-            match unseal(line).and_then(|json| Ok(serde_json::from_slice(json)?)) {
+            match strip_checksum(line).and_then(|json| Ok(serde_json::from_slice(json)?)) {
                 Ok(Entry::Put(lease)) => {
-                    found.gone.retain(|gone| *gone != lease.key);
+                    contents.released.retain(|gone| *gone != lease.key);
                     let now = lease.addresses.clone();
-                    let before = found.leases.insert(lease.key.clone(), lease);
+                    let before = contents.leases.insert(lease.key.clone(), lease);
                     for address in before.into_iter().flat_map(|lease| lease.addresses) {
                         freed.add(address, 0);
                     }
-                    now.iter().for_each(|address| freed.used(address));
+                    now.iter().for_each(|address| freed.remove(address));
                 }
-                Ok(Entry::Del(Gone { freed: Some(address), at_ms, .. })) => {
+                Ok(Entry::Del(Tombstone { freed: Some(address), at_ms, .. })) => {
                     freed.add(address, at_ms);
                 }
-                Ok(Entry::Del(Gone { key, at_ms, freed: None })) => {
-                    let lease = found.leases.remove(&key);
+                Ok(Entry::Del(Tombstone { key, at_ms, freed: None })) => {
+                    let lease = contents.leases.remove(&key);
                     for address in lease.into_iter().flat_map(|lease| lease.addresses) {
                         freed.add(address, at_ms);
                     }
-                    note_gone(&mut found.gone, key);
+                    push_released(&mut contents.released, key);
                 }
-                Ok(Entry::Rebuilding) => found.intact = false,
+                Ok(Entry::Rebuilding) => contents.intact = false,
                 Err(_) => {
-                    found.damaged += 1;
-                    found.intact = false;
+                    contents.damaged += 1;
+                    contents.intact = false;
                 }
             }
         }
-        found.freed = freed.in_order();
-        found
+        contents.freed = freed.in_order();
+        contents
     }
 }
 
-/// The text of a store in short form.
-pub fn text<'a>(
-    gone: &VecDeque<AttachmentKey>,
+/// Serializes a compacted journal.
+pub fn encode_compacted<'a>(
+    released: &VecDeque<AttachmentKey>,
     leases: impl Iterator<Item = &'a LeaseInfo>,
     freed: &[(IpAddr, u64)],
     rebuilding: bool,
 ) -> io::Result<Vec<u8>> {
-    let mut text = if rebuilding { line(&Entry::Rebuilding)? } else { Vec::new() };
-    for key in gone {
-        // What it had is among the freed ones, or in use again.
-        text.extend(line(&Entry::Del(Gone::of(key, 0)))?);
+    let mut text = if rebuilding { encode_line(&Entry::Rebuilding)? } else { Vec::new() };
+    for key in released {
+        // The lease's addresses are either in `freed` or in use again.
+        text.extend(encode_line(&Entry::Del(Tombstone::for_lease(key, 0)))?);
     }
     for lease in leases {
-        text.extend(line(&Entry::Put(lease.clone()))?);
+        text.extend(encode_line(&Entry::Put(lease.clone()))?);
     }
     for (address, at_ms) in freed {
-        text.extend(line(&Entry::Del(Gone::address(*address, *at_ms)))?);
+        text.extend(encode_line(&Entry::Del(Tombstone::for_address(*address, *at_ms)))?);
     }
     Ok(text)
 }
 
-/// What of the addresses in a journal is free, in the order of freeing.
+/// The free addresses in a journal, in the order in which they were released.
 #[derive(Default)]
 struct Freed {
     at: BTreeMap<IpAddr, (usize, u64)>,
@@ -278,14 +280,15 @@ struct Freed {
 }
 
 impl Freed {
-    /// No earlier than what was freed before it, whatever the clock said.
+    /// Adds an address. Its release time is never earlier than the previous one, even if the clock
+    /// was set back.
     fn add(&mut self, address: IpAddr, at_ms: u64) {
         self.latest_ms = self.latest_ms.max(at_ms);
         self.order += 1;
         self.at.insert(address, (self.order, self.latest_ms));
     }
 
-    fn used(&mut self, address: &IpAddr) {
+    fn remove(&mut self, address: &IpAddr) {
         self.at.remove(address);
     }
 
@@ -310,7 +313,7 @@ fn rewrite(path: &Path, text: io::Result<Vec<u8>>) -> Result<(File, u64), Journa
     let written = file.write_all(&text).map_err(fail("write"));
     let written = written.and_then(|()| fs::rename(&fresh, path).map_err(fail("rename")));
     if written.is_err() {
-        // On a full disk it would keep the room that somebody has made.
+        // On a full disk, the temporary file would occupy space that has just been freed.
         let _ = fs::remove_file(&fresh);
     }
     written.map(|()| (file, text.len() as u64))
@@ -340,7 +343,7 @@ mod tests {
         let path = dir.join("leases.json");
         let (mut journal, found) = Journal::open(&path).unwrap();
         assert!(!found.intact && found.leases.is_empty());
-        journal.rebuilt([].iter(), &[]).unwrap();
+        journal.finish_rebuild([].iter(), &[]).unwrap();
         journal.put(&lease("a")).unwrap();
         journal.put(&lease("b")).unwrap();
         journal.del(&lease("a").key, 5).unwrap();
@@ -363,31 +366,31 @@ mod tests {
         let (mut journal, _) = Journal::open(&path).unwrap();
         journal.put(&lease("a")).unwrap();
         drop(journal);
-        // A crash before the kernel was asked: the store must not look whole.
+        // Crash before the rebuild from the kernel: the journal must not look complete.
         let (mut journal, found) = Journal::open(&path).unwrap();
         assert_eq!((found.intact, found.damaged, found.leases.len()), (false, 0, 1));
         journal.compact([&lease("a")].into_iter(), &[]).unwrap();
         drop(journal);
         let (mut journal, found) = Journal::open(&path).unwrap();
         assert!(!found.intact);
-        journal.rebuilt([&lease("a")].into_iter(), &[]).unwrap();
+        journal.finish_rebuild([&lease("a")].into_iter(), &[]).unwrap();
         drop(journal);
         let (_, found) = Journal::open(&path).unwrap();
         assert_eq!((found.intact, found.leases.len()), (true, 1));
     }
 
     #[test]
-    fn a_torn_write_does_not_spoil_the_next() {
+    fn torn_write_does_not_corrupt_the_next_line() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (mut journal, _) = Journal::open(&path).unwrap();
-        journal.rebuilt([].iter(), &[]).unwrap();
+        journal.finish_rebuild([].iter(), &[]).unwrap();
         journal.put(&lease("a")).unwrap();
-        // Half a line got out before the disk was full, and could not be cut off.
+        // Half a line was written before the disk filled up, and could not be truncated.
         journal.file.write_all_at(b"{\"put\":{\"contai", journal.length).unwrap();
         journal.break_writes();
         assert!(journal.put(&lease("b")).is_err());
-        journal.mend_writes();
+        journal.restore_writes();
         journal.put(&lease("c")).unwrap();
         drop(journal);
         let (_, found) = Journal::open(&path).unwrap();
@@ -396,17 +399,17 @@ mod tests {
     }
 
     #[test]
-    fn knows_when_its_file_is_gone() {
+    fn detects_that_its_file_was_deleted() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (journal, _) = Journal::open(&path).unwrap();
-        assert!(!journal.is_lost());
+        assert!(!journal.is_unlinked());
         fs::remove_file(&path).unwrap();
-        assert!(journal.is_lost());
+        assert!(journal.is_unlinked());
     }
 
     #[test]
-    fn a_rewriting_that_fails_leaves_nothing_behind() {
+    fn failed_compaction_leaves_no_temporary_file() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (mut journal, _) = Journal::open(&path).unwrap();
@@ -426,12 +429,12 @@ mod tests {
         };
         let (a, b, c) = (with("a", "10.32.0.2"), with("b", "10.32.0.3"), with("c", "10.32.0.2"));
         let (mut journal, _) = Journal::open(&path).unwrap();
-        journal.rebuilt([].iter(), &[]).unwrap();
+        journal.finish_rebuild([].iter(), &[]).unwrap();
         for lease in [&a, &b] {
             journal.put(lease).unwrap();
         }
         journal.del(&b.key, 100).unwrap();
-        // The clock was set back; the order stays.
+        // The clock was set back, but the order is preserved.
         journal.del(&a.key, 70).unwrap();
         drop(journal);
         let freed = vec![(b.addresses[0], 100), (a.addresses[0], 100)];
@@ -444,7 +447,7 @@ mod tests {
         drop(journal);
         let (_, found) = Journal::open(&path).unwrap();
         assert_eq!(found.freed, [(b.addresses[0], 100)]);
-        // As written by an agent that did not note the time.
+        // A line from an older agent, which did not record the time.
         let old = b"{\"del\":{\"container_id\":\"c\",\"ifname\":\"eth0\"}}\n";
         let mut text = fs::read(&path).unwrap();
         text.extend_from_slice(old);
@@ -454,15 +457,15 @@ mod tests {
     }
 
     #[test]
-    fn a_long_journal_is_rewritten_in_short_form() {
+    fn long_journal_is_compacted() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (mut journal, _) = Journal::open(&path).unwrap();
-        for _ in 0..(SLACK + GONE) {
+        for _ in 0..(MAX_STALE_LINES + MAX_RELEASED_KEYS) {
             journal.put(&lease("a")).unwrap();
             journal.del(&lease("a").key, 5).unwrap();
         }
-        assert!(journal.is_long(1));
+        assert!(journal.needs_compaction(1));
         journal.compact([&lease("b")].into_iter(), &[]).unwrap();
         journal.put(&lease("c")).unwrap();
         drop(journal);
@@ -471,11 +474,11 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ends_outlive_a_rewriting() {
+    fn recent_releases_survive_compaction() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (mut journal, _) = Journal::open(&path).unwrap();
-        journal.rebuilt([].iter(), &[]).unwrap();
+        journal.finish_rebuild([].iter(), &[]).unwrap();
         for id in ["a", "b"] {
             journal.put(&lease(id)).unwrap();
             journal.del(&lease(id).key, 5).unwrap();
@@ -484,18 +487,18 @@ mod tests {
         for _ in 0..2 {
             let (_, found) = Journal::open(&path).unwrap();
             assert!(found.intact);
-            assert_eq!(found.gone, [lease("b").key]);
+            assert_eq!(found.released, [lease("b").key]);
             assert_eq!(found.leases.keys().collect::<Vec<_>>(), [&lease("a").key]);
         }
     }
 
-    /// With one digit changed, another address would be somebody's.
+    /// A single changed digit would lease a different address.
     #[test]
-    fn a_spoilt_byte_is_damage_or_nothing() {
+    fn corrupt_byte_is_detected_or_harmless() {
         let dir = TempDir::new();
         let path = dir.join("leases.json");
         let (mut journal, _) = Journal::open(&path).unwrap();
-        journal.rebuilt([].iter(), &[]).unwrap();
+        journal.finish_rebuild([].iter(), &[]).unwrap();
         journal.put(&lease("a")).unwrap();
         journal.put(&lease("b")).unwrap();
         let good = fs::read(&path).unwrap();

@@ -1,8 +1,8 @@
-//! Addresses of this node: leases from own blocks, blocks from the ledger.
+//! Local IPAM: leases addresses from this node's blocks, and acquires blocks from the ledger.
 //!
-//! [`IpamService`] answers from memory; [`Supplier`] runs beside it and keeps
-//! the stock filled. A request that finds the stock empty waits, says so in
-//! status, and is forgotten the moment its caller goes away.
+//! [`IpamService`] serves requests from memory, and [`Supplier`] runs alongside it to refill the
+//! pool of free addresses. A request that finds the pool empty waits, shows up in the status, and
+//! is dropped as soon as its caller goes away.
 
 mod error;
 #[doc(hidden)]
@@ -33,7 +33,7 @@ use weft_proto::ledger::{Op, Outcome};
 
 pub use error::BackendError;
 use futures_util::future::BoxFuture;
-use journal::{Found, Journal, JournalError};
+use journal::{Journal, JournalContents, JournalError};
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 
@@ -41,33 +41,34 @@ pub use requests::ClaimFailed;
 pub use supplier::Supplier;
 pub use weft_host::machine::now_ms;
 
-/// For how long a verdict says something about requests still to come: what
-/// other nodes have to spare changes without this one hearing of it.
-const VERDICT_LASTS: Duration = Duration::from_secs(30);
+/// How long an exhaustion result stays valid for future requests. The free addresses of other nodes
+/// change without this node being notified.
+const EXHAUSTION_TTL: Duration = Duration::from_secs(30);
 
-/// Longer than an ADD takes here, if nothing holds it up.
-const ANSWERED: Duration = Duration::from_millis(10);
+/// Delay before observers react to a lease change. It is longer than an ADD normally takes in the
+/// agent.
+const CHANGE_NOTIFY_DELAY: Duration = Duration::from_millis(10);
 
-/// The ledger as the IPAM service needs it.
-pub trait Registry: Send + Sync + 'static {
-    /// Newest applied state.
+/// The IPAM service's interface to the ledger.
+pub trait LedgerClient: Send + Sync + 'static {
+    /// Returns the latest applied ledger.
     fn ledger(&self) -> Arc<Ledger>;
-    /// Puts a command into the log; returns once this node's replica has applied it.
-    /// The error text says why it could not be committed, and what to do.
+    /// Commits a command and returns once this node's replica has applied it. The error explains
+    /// why it could not be committed and what to do.
     fn propose(
         &self,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<(u64, Outcome), String>>;
-    /// A fresh request id. The same id again is the same request again.
+    /// Returns a new request ID. Reusing an ID repeats the same request.
     fn next_request(&self) -> RequestId;
 }
 
-/// Waits until the own replica has applied position `index`.
-pub async fn catch_up(registry: &dyn Registry, index: u64) -> Result<(), String> {
+/// Waits up to 3 s until the local replica has applied position `index`.
+pub async fn catch_up(client: &dyn LedgerClient, index: u64) -> Result<(), String> {
     for _ in 0..100 {
-        if registry.ledger().head().index >= index {
+        if client.ledger().head().index >= index {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
@@ -75,98 +76,101 @@ pub async fn catch_up(registry: &dyn Registry, index: u64) -> Result<(), String>
     Err(format!("the ledger of this node has not reached position {index} within 3 s"))
 }
 
-/// What is known of who holds a lease.
+/// Metadata about the holder of a lease.
 #[derive(Debug, Clone, Default)]
-pub struct LeaseFacts {
-    /// `namespace/name`.
+pub struct LeaseMetadata {
+    /// The pod, as `namespace/name`.
     pub pod: Option<String>,
-    /// Uid of the pod.
+    /// UID of the pod.
     pub uid: Option<String>,
-    /// Host end of the veth, if there is to be one.
+    /// Name of the host-side veth. Empty if the lease has no interface.
     pub host_ifname: String,
     /// Host ports.
     pub port_mappings: Vec<weft_proto::api::PortMapping>,
-    /// Name of the CNI network, if a plugin told it.
+    /// Name of the CNI network, if the plugin reported it.
     pub network: Option<String>,
 }
 
-/// Key of a lease made over Weave's HTTP routes: an id without an interface.
+/// Returns the key for a lease made through Weave's HTTP API: an ID without an interface name.
 pub fn http_key(id: &str) -> AttachmentKey {
     AttachmentKey { container_id: id.to_owned(), ifname: String::new() }
 }
 
-/// Why requests of a family cannot be served right now.
+/// The result of a failed refill: why requests for an address family cannot be served right now.
 #[derive(Debug, Clone)]
-struct Verdict {
-    /// Number of the round of asking that found it out.
+struct RefillFailure {
+    /// Number of the refill round that failed.
     round: u64,
     at: Instant,
     error: BackendError,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    /// Rounds of asking that had begun before it.
+struct WaitingRequest {
+    /// Number of refill rounds that had started before this request.
     since: u64,
-    /// Who, for status.
-    who: String,
+    /// The requester, for the status output.
+    requester: String,
 }
 
 #[derive(Debug, Default)]
 struct FamilyState {
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, WaitingRequest>,
     rounds: u64,
-    verdict: Option<Verdict>,
-    /// Why the last try did not get further, while somebody still waits.
+    failure: Option<RefillFailure>,
+    /// Why the last refill attempt made no progress. Set only while requests are waiting.
     blocked: Option<String>,
-    /// What the log has said of verdicts: a pod that cannot start is tried again and again.
-    told: TokenBucket,
+    /// Rate-limits the logging of failures, because a pod that cannot start is retried repeatedly.
+    log_limiter: TokenBucket,
 }
 
 impl FamilyState {
-    /// Requests that wait and are not about to be told a verdict.
-    fn unanswered(&self) -> usize {
-        let round = self.verdict.as_ref().map_or(0, |v| v.round);
+    /// Returns the number of waiting requests that are not about to fail with the last refill
+    /// failure.
+    fn pending_count(&self) -> usize {
+        let round = self.failure.as_ref().map_or(0, |v| v.round);
         self.waiting.values().filter(|w| w.since >= round).count()
     }
 }
 
-/// Why requests wait at [`Gate::Asking`].
-pub const ASKING: &str = "the other nodes are being asked whether this node still owns its \
+/// Explains why requests wait at [`AllocationGate::Verifying`].
+pub const VERIFYING_MESSAGE: &str = "the other nodes are being asked whether this node still owns its \
      addresses, and whether another machine runs as this one; if none answers, pods wait for a \
      minute at most";
 
-/// Whether addresses may be given out at all. Not if another machine runs as this node: it would
-/// give out the same ones.
+/// Whether addresses may be allocated at all. They may not if another machine runs as this node,
+/// because it would allocate the same ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Gate {
-    /// They may.
+pub enum AllocationGate {
+    /// Addresses may be allocated.
     #[default]
     Open,
-    /// The other nodes are being asked; requests wait.
-    Asking,
-    /// They may not: why, and what to do. Requests are refused.
+    /// The node is verifying its identity and its blocks with its peers. Requests wait.
+    Verifying,
+    /// Requests are rejected with this message, which gives the reason and the remedy.
     Closed(String),
 }
 
-/// Whether this node hands back what it owns (`DELETE /peer`). Until it stays, nothing is leased.
+/// Whether this node is returning all its blocks (`DELETE /peer`). Addresses are leased only in the
+/// state `No`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Leaving {
-    /// It stays.
+    /// The node is not leaving.
     #[default]
     No,
-    /// It does.
+    /// The node is leaving.
     Yes,
-    /// It did in an earlier life, and what it asked for may take effect at any moment.
+    /// The node was leaving in an earlier run, and that proposal may still be committed at any
+    /// moment.
     Unsettled,
 }
 
 impl Leaving {
-    /// Why nothing is leased.
+    /// Returns why no addresses are leased, or `None` if the node is not leaving.
     pub fn why(self) -> Option<&'static str> {
         match self {
             Self::No => None,
-            // Asked for by DELETE /peer, or on the way to another cluster.
+            // Caused by `DELETE /peer`, or by a move to another cluster.
             Self::Yes => Some(
                 "this node has left its cluster, and gives out no addresses; `agent status` says \
                  how it joins again",
@@ -185,65 +189,65 @@ struct State {
     leases: BTreeMap<AttachmentKey, LeaseInfo>,
     journal: Journal,
     busy: BTreeSet<AttachmentKey>,
-    /// When an attachment was last asked for in this life of the agent.
-    asked: BTreeMap<AttachmentKey, Instant>,
-    /// Position of the ledger the table follows; it never goes back.
-    followed: u64,
+    /// When each attachment was last requested during this run.
+    last_request: BTreeMap<AttachmentKey, Instant>,
+    /// The ledger position that the table reflects. It never decreases.
+    synced_position: u64,
     families: [FamilyState; 2],
     next_waiter: u64,
     leaving: Leaving,
-    gate: Gate,
-    /// Kept for the node itself, by family; no pod gets them.
-    own: [Option<IpAddr>; 2],
-    /// Counts changes of leases: observers compare it to see whether to look.
+    gate: AllocationGate,
+    /// The address of each family that is reserved for the node itself. No pod gets it.
+    node_addresses: [Option<IpAddr>; 2],
+    /// Incremented on every lease change. Observers compare it to detect changes.
     generation: u64,
-    /// Leases that came, went or changed since somebody last took the changes.
+    /// Leases that were added, removed or modified since the last `take_changes`.
     changed: BTreeSet<AttachmentKey>,
-    /// Why the last change could not be written down.
-    unwritten: Option<String>,
+    /// The error of the last journal write, if it failed.
+    write_error: Option<String>,
 }
 
 impl State {
-    /// Before every write: a store that was removed is written anew, so that
-    /// no lease goes into a file nobody will read.
-    fn secure(&mut self) -> Result<&mut Journal, JournalError> {
-        if self.journal.is_lost() {
+    /// Returns the journal, after recreating it if its file was deleted. Called before every write,
+    /// so that no lease is written to an unlinked file.
+    fn ensure_journal(&mut self) -> Result<&mut Journal, JournalError> {
+        if self.journal.is_unlinked() {
             self.journal.compact(self.leases.values(), &self.table.freed())?;
         }
         Ok(&mut self.journal)
     }
 
-    /// Writes a change down before it is made, and keeps for status why it could not be.
+    /// Journals a change before it is applied, and keeps any error for the status.
     fn write(
         &mut self,
         change: impl FnOnce(&mut Journal) -> Result<(), JournalError>,
     ) -> Result<(), BackendError> {
-        let written = self.secure().and_then(change).map_err(|e| e.to_string());
-        self.unwritten = written.as_ref().err().cloned();
+        let written = self.ensure_journal().and_then(change).map_err(|e| e.to_string());
+        self.write_error = written.as_ref().err().cloned();
         written.map_err(BackendError::Internal)
     }
 
-    /// What kept requests waiting is over for families with free addresses.
-    fn clear_verdicts(&mut self) {
+    /// Clears the failure and the wait reason of each family that has free addresses.
+    fn clear_failures(&mut self) {
         for (family, queue) in Family::ALL.into_iter().zip(&mut self.families) {
-            if self.table.free(family) > 0 {
-                queue.verdict = None;
+            if self.table.free_count(family) > 0 {
+                queue.failure = None;
                 queue.blocked = None;
             }
         }
     }
 }
 
-/// See the module.
+/// Leases addresses from this node's blocks. See the module documentation.
 pub struct IpamService {
     me: NodeId,
     started: Instant,
     state: Mutex<State>,
-    /// An address became free, a block arrived, or a verdict fell.
+    /// Notified when an address is freed, a block arrives or a refill fails.
     changed: Notify,
-    /// Somebody waits, or the stock runs low, by family.
-    need: [Notify; 2],
-    /// Leases changed (a watch, so that nobody misses the last change).
+    /// Notified, per family, when a request is waiting or the pool runs low.
+    refill_needed: [Notify; 2],
+    /// Signals lease changes. It is a watch channel so that no observer misses the last change.
     leases_changed: tokio::sync::watch::Sender<u64>,
 }
 
@@ -253,42 +257,47 @@ impl std::fmt::Debug for IpamService {
     }
 }
 
-/// What status shows of the leases and the stock.
+/// Statistics about the leases and the address pool, for the status.
 #[derive(Debug, Clone, Default)]
 pub struct LeaseStats {
-    /// Leases.
+    /// Number of leases.
     pub leases: usize,
-    /// Usable addresses in own blocks, IPv4.
+    /// Number of usable IPv4 addresses in this node's blocks.
     pub owned4: u64,
-    /// Usable addresses in own blocks, IPv6.
+    /// Number of usable IPv6 addresses in this node's blocks.
     pub owned6: u64,
-    /// Free addresses, IPv4.
+    /// Number of free IPv4 addresses.
     pub free4: u64,
-    /// Free addresses, IPv6.
+    /// Number of free IPv6 addresses.
     pub free6: u64,
-    /// Requests that wait.
+    /// The requests that are waiting for an address.
     pub waiting: Vec<String>,
-    /// Why they wait.
+    /// Why those requests are waiting.
     pub blocked: Option<String>,
-    /// The last request of a family failed because its range is used up, and
-    /// nothing of it has become free since. A pod needs an address of each.
+    /// Set if the last request for a family failed because its range is exhausted, and no address
+    /// of that family has been freed since. A pod needs an address of each family.
     pub exhausted: Option<String>,
-    /// Leases outside own blocks.
+    /// Leases outside this node's blocks.
     pub foreign: Vec<(AttachmentKey, IpAddr)>,
-    /// Why leases cannot be written down: then none begins or ends.
-    pub unwritten: Option<String>,
-    /// Whether this node hands everything back.
+    /// Why the journal cannot be written. No lease can be created or released in that state.
+    pub write_error: Option<String>,
+    /// Whether this node is leaving the cluster.
     pub leaving: Leaving,
 }
 
 impl IpamService {
-    /// Takes over the journal and what it said.
-    pub fn new(me: NodeId, cooldown: Duration, journal: Journal, found: &Found) -> Arc<Self> {
+    /// Creates the service from the journal and its contents.
+    pub fn new(
+        me: NodeId,
+        cooldown: Duration,
+        journal: Journal,
+        contents: &JournalContents,
+    ) -> Arc<Self> {
         let mut table = LeaseTable::new(u64::try_from(cooldown.as_millis()).unwrap_or(u64::MAX));
-        for (address, at_ms) in &found.freed {
-            table.remember_freed(*address, *at_ms);
+        for (address, at_ms) in &contents.freed {
+            table.restore_freed(*address, *at_ms);
         }
-        let mut leases = found.leases.clone();
+        let mut leases = contents.leases.clone();
         leases.retain(|key, lease| {
             lease.addresses.retain(|address| match table.adopt(key, *address) {
                 Ok(()) => true,
@@ -308,19 +317,19 @@ impl IpamService {
                 leases,
                 journal,
                 busy: BTreeSet::new(),
-                asked: BTreeMap::new(),
-                followed: 0,
+                last_request: BTreeMap::new(),
+                synced_position: 0,
                 families: Default::default(),
                 next_waiter: 0,
                 leaving: Leaving::No,
-                gate: Gate::Open,
-                own: [None; 2],
+                gate: AllocationGate::Open,
+                node_addresses: [None; 2],
                 generation: 0,
                 changed: BTreeSet::new(),
-                unwritten: None,
+                write_error: None,
             }),
             changed: Notify::new(),
-            need: Default::default(),
+            refill_needed: Default::default(),
             leases_changed: tokio::sync::watch::Sender::new(0),
         })
     }
@@ -329,7 +338,7 @@ impl IpamService {
         lock(&self.state)
     }
 
-    /// Told whenever a lease comes or goes.
+    /// Returns a receiver that is notified whenever a lease changes.
     pub fn watch(&self) -> tokio::sync::watch::Receiver<u64> {
         self.leases_changed.subscribe()
     }
@@ -342,13 +351,13 @@ impl IpamService {
         self.leases_changed.send_replace(state.generation);
     }
 
-    /// Counts changes of leases.
+    /// Returns the number of lease changes so far.
     pub fn generation(&self) -> u64 {
         self.lock().generation
     }
 
-    /// The generation, and every lease that changed since the last call, as it now
-    /// is; `None` if it has ended.
+    /// Returns the generation and the current state of every lease that changed since the last
+    /// call. A released lease is `None`.
     pub fn take_changes(&self) -> (u64, Vec<(AttachmentKey, Option<LeaseInfo>)>) {
         let mut state = self.lock();
         let changed = std::mem::take(&mut state.changed);
@@ -359,81 +368,81 @@ impl IpamService {
         (state.generation, changed.into_iter().map(now).collect())
     }
 
-    /// Brings the lease table up to the ledger. An older state than one already
-    /// followed changes nothing: it would bring back what was given away since.
-    pub fn follow(&self, ledger: &Ledger) {
+    /// Updates the lease table from the ledger. A ledger older than the last one is ignored,
+    /// because it would restore blocks that have been given away since.
+    pub fn sync_with_ledger(&self, ledger: &Ledger) {
         {
             let mut state = self.lock();
             let index = ledger.head().index;
-            if index < state.followed {
+            if index < state.synced_position {
                 return;
             }
-            state.followed = index;
+            state.synced_position = index;
             let blocks: Vec<IpNet> = ledger.blocks_of(self.me).map(|b| b.prefix).collect();
             let same = state.table.ranges() == ledger.ranges()
                 && state.table.blocks().eq(blocks.iter().copied());
             if !same {
                 state.table.set_blocks(ledger.ranges(), &blocks);
             }
-            state.clear_verdicts();
+            state.clear_failures();
         }
-        self.woken();
+        self.wake_all();
     }
 
-    /// Position of the ledger it follows.
-    pub fn followed(&self) -> u64 {
-        self.lock().followed
+    /// Returns the ledger position that the lease table reflects.
+    pub fn synced_position(&self) -> u64 {
+        self.lock().synced_position
     }
 
-    /// Something may be free now; or the supplier may get further.
-    fn woken(&self) {
+    /// Wakes the waiting requests and the supplier, which may now be able to proceed.
+    fn wake_all(&self) {
         self.changed.notify_waiters();
-        self.need.iter().for_each(Notify::notify_one);
+        self.refill_needed.iter().for_each(Notify::notify_one);
     }
 
-    /// Ends the withholding of a prefix: what of it is still own is free.
+    /// Stops withholding a prefix. The part that this node still owns becomes free.
     fn unwithhold(&self, prefix: IpNet) {
         {
             let mut state = self.lock();
             state.table.unwithhold(prefix);
-            state.clear_verdicts();
+            state.clear_failures();
         }
-        self.woken();
+        self.wake_all();
     }
 
-    /// Writes the lease store anew if somebody has removed it.
-    pub fn keep_store(&self) -> Result<(), JournalError> {
-        self.lock().secure().map(drop)
+    /// Recreates the lease journal if its file was deleted.
+    pub fn ensure_journal(&self) -> Result<(), JournalError> {
+        self.lock().ensure_journal().map(drop)
     }
 
-    /// Every lease of an earlier life is known again.
-    pub fn rebuilt(&self) -> Result<(), JournalError> {
+    /// Marks the journal as complete, once all leases of earlier runs have been recovered.
+    pub fn finish_rebuild(&self) -> Result<(), JournalError> {
         let mut state = self.lock();
         let State { journal, leases, table, .. } = &mut *state;
-        journal.rebuilt(leases.values(), &table.freed())
+        journal.finish_rebuild(leases.values(), &table.freed())
     }
 
-    /// Tries again to write, if that has failed: a node that is not ready gets no pods, and
-    /// would never find out. One of the leases is written once more: that takes as much room
-    /// as a new one, and all of them together may find none for long.
+    /// Retries a journal write if the last one failed. A node that is not ready gets no pods, so it
+    /// would otherwise never notice that writes work again. It rewrites one lease, which needs as
+    /// much space as a new one. Space for rewriting all leases may be unavailable for a long time.
     pub fn retry_writing(&self) {
         let mut state = self.lock();
-        if state.unwritten.is_none() {
+        if state.write_error.is_none() {
             return;
         }
         let lease = state.leases.values().next().cloned();
         let written = match lease {
-            Some(lease) => state.secure().and_then(|journal| journal.put(&lease)),
+            Some(lease) => state.ensure_journal().and_then(|journal| journal.put(&lease)),
             None => {
                 let State { journal, leases, table, .. } = &mut *state;
                 journal.compact(leases.values(), &table.freed())
             }
         };
-        state.unwritten = written.err().map(|e| e.to_string());
+        state.write_error = written.err().map(|e| e.to_string());
     }
 
-    /// This node hands everything back: from now on nothing is allocated.
-    /// Refused, with their number, while leases other than `own` are there.
+    /// Stops all allocation because this node is leaving the cluster. Fails with the number of
+    /// remaining leases if there are any besides `own`.
     pub fn stop_allocating(&self, own: &AttachmentKey) -> Result<(), usize> {
         {
             let mut state = self.lock();
@@ -447,94 +456,100 @@ impl IpamService {
         Ok(())
     }
 
-    /// The same for a node whose pods another network takes back: their addresses stay in use.
-    pub fn leave_pods(&self) {
+    /// Like [`Self::stop_allocating`], for a node whose pods return to the previous CNI plugin.
+    /// Their addresses stay in use.
+    pub fn leave_with_leases(&self) {
         self.lock().leaving = Leaving::Yes;
         self.changed.notify_waiters();
     }
 
-    /// An earlier life was handing everything back: nothing is allocated before
-    /// [`IpamService::stay`].
-    pub fn wait_to_stay(&self) {
+    /// Blocks allocation until [`IpamService::resolve_leave`], because an earlier run was leaving
+    /// the cluster.
+    pub fn set_leave_unsettled(&self) {
         self.lock().leaving = Leaving::Unsettled;
     }
 
-    /// What an earlier life asked for cannot take effect any more.
-    pub fn stay(&self) {
+    /// Resumes allocation once the earlier run's proposal to leave can no longer be committed.
+    pub fn resolve_leave(&self) {
         {
             let mut state = self.lock();
             if state.leaving == Leaving::Unsettled {
                 state.leaving = Leaving::No;
             }
         }
-        self.woken();
+        self.wake_all();
     }
 
-    /// Whether it hands everything back.
+    /// Returns whether this node is leaving the cluster.
     pub fn leaving(&self) -> Leaving {
         self.lock().leaving
     }
 
-    /// True unless it stays.
+    /// Returns true if this node is leaving, or was leaving in an earlier run and the outcome is
+    /// unknown.
     pub fn is_leaving(&self) -> bool {
         self.leaving() != Leaving::No
     }
 
-    /// From now on new addresses are given out, or are not. Leases stay as they are, and
-    /// can be asked for again and given back.
-    pub(crate) fn set_gate(&self, gate: Gate) {
+    /// Sets whether new addresses are allocated. Existing leases are unaffected, and can still be
+    /// requested again and released.
+    pub(crate) fn set_gate(&self, gate: AllocationGate) {
         self.lock().gate = gate;
-        self.woken();
+        self.wake_all();
     }
 
-    /// The node itself is to have this address, and no pod.
-    pub fn keep_for_node(&self, address: IpAddr) {
-        self.lock().own[Family::of(address) as usize] = Some(address);
+    /// Reserves `address` for the node itself, so that no pod gets it.
+    pub fn reserve_for_node(&self, address: IpAddr) {
+        self.lock().node_addresses[Family::of(address) as usize] = Some(address);
     }
 
-    /// Whether new addresses are given out.
-    pub fn gate(&self) -> Gate {
+    /// Returns whether new addresses are allocated.
+    pub fn gate(&self) -> AllocationGate {
         self.lock().gate.clone()
     }
 
-    /// All leases.
+    /// Returns all leases.
     pub fn leases(&self) -> Vec<LeaseInfo> {
         self.lock().leases.values().cloned().collect()
     }
 
-    /// Looks at all leases without copying them; must not call back.
-    pub fn with_leases<T>(&self, look: impl FnOnce(&BTreeMap<AttachmentKey, LeaseInfo>) -> T) -> T {
-        look(&self.lock().leases)
+    /// Calls `inspect` with all leases, without copying them. The state is locked, so `inspect`
+    /// must not call back into the service.
+    pub fn with_leases<T>(
+        &self,
+        inspect: impl FnOnce(&BTreeMap<AttachmentKey, LeaseInfo>) -> T,
+    ) -> T {
+        inspect(&self.lock().leases)
     }
 
-    /// One lease.
+    /// Returns the lease for `key`.
     pub fn lease(&self, key: &AttachmentKey) -> Option<LeaseInfo> {
         self.lock().leases.get(key).cloned()
     }
 
-    /// Addresses of a lease.
+    /// Returns the addresses leased to `key`.
     pub fn addresses(&self, key: &AttachmentKey) -> Vec<IpAddr> {
         self.lock().table.addresses(key).to_vec()
     }
 
-    /// Who has an address.
+    /// Returns the attachment that holds `address`.
     pub fn holder(&self, address: IpAddr) -> Option<AttachmentKey> {
         self.lock().table.holder(address).cloned()
     }
 
-    /// Own blocks no lease lies in.
+    /// Returns this node's blocks that contain no lease.
     pub fn idle_blocks(&self) -> Vec<IpNet> {
         self.lock().table.idle_blocks()
     }
 
-    /// For status and readiness.
+    /// Returns statistics for the status and the readiness check.
     pub fn stats(&self) -> LeaseStats {
         let state = self.lock();
         let families = Family::ALL.into_iter().zip(&state.families);
-        let mut used_up = families.filter(|(family, _)| state.table.free(*family) == 0);
-        let exhausted = used_up.find_map(|(_, queue)| match &queue.verdict {
-            Some(Verdict { error: BackendError::Exhausted(why), at, .. })
-                if at.elapsed() < VERDICT_LASTS =>
+        let mut used_up = families.filter(|(family, _)| state.table.free_count(*family) == 0);
+        let exhausted = used_up.find_map(|(_, queue)| match &queue.failure {
+            Some(RefillFailure { error: BackendError::Exhausted(why), at, .. })
+                if at.elapsed() < EXHAUSTION_TTL =>
             {
                 Some(why.clone())
             }
@@ -542,31 +557,32 @@ impl IpamService {
         });
         LeaseStats {
             leases: state.leases.len(),
-            owned4: state.table.owned(Family::V4),
-            owned6: state.table.owned(Family::V6),
-            free4: state.table.free(Family::V4),
-            free6: state.table.free(Family::V6),
+            owned4: state.table.owned_count(Family::V4),
+            owned6: state.table.owned_count(Family::V6),
+            free4: state.table.free_count(Family::V4),
+            free6: state.table.free_count(Family::V6),
             waiting: state
                 .families
                 .iter()
-                .flat_map(|f| f.waiting.values().map(|w| w.who.clone()))
+                .flat_map(|f| f.waiting.values().map(|w| w.requester.clone()))
                 .collect(),
             blocked: state.families.iter().find_map(|f| f.blocked.clone()),
             exhausted,
-            foreign: state.table.foreign(),
-            unwritten: state.unwritten.clone(),
+            foreign: state.table.foreign_leases(),
+            write_error: state.write_error.clone(),
             leaving: state.leaving,
         }
     }
 }
 
-/// Waits for a change of leases, and a moment more: who made it mostly has to answer an ADD, in
-/// the thread that this wakes. Who waits for something else as well looks at the leases then, too.
+/// Waits for a lease change, and then for a short delay. The task that made the change usually
+/// still has to respond to an ADD, on the same thread that this wakes. A caller that also waits for
+/// other events must check the leases after those too.
 pub async fn next_change(
     leases: &mut tokio::sync::watch::Receiver<u64>,
 ) -> Result<(), tokio::sync::watch::error::RecvError> {
     leases.changed().await?;
-    tokio::time::sleep(ANSWERED).await;
+    tokio::time::sleep(CHANGE_NOTIFY_DELAY).await;
     Ok(())
 }
 

@@ -1,9 +1,9 @@
-//! Parts of our blocks that are promised to another node, or go back to the ledger.
+//! Persists the parts of this node's blocks that are being transferred to another node or returned
+//! to the ledger.
 //!
-//! Between "withheld here" and "transferred in the ledger" lies a commit whose
-//! outcome may stay unknown for a while. A promise is on disk before it is
-//! proposed, so that no life of the agent allocates from it before the ledger
-//! has said whose it is.
+//! A prefix is first withheld locally and then transferred by a ledger commit, whose outcome may
+//! stay unknown for a while. A transfer is persisted before it is proposed, so that no later run
+//! allocates from the prefix until the ledger has decided who owns it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,35 +15,36 @@ use weft_proto::id::NodeId;
 
 use weft_host::{files, lock};
 
-/// One promise.
+/// A transfer whose outcome is not known yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promise {
-    /// What.
+pub struct PendingTransfer {
+    /// The prefix being transferred.
     pub prefix: IpNet,
-    /// To whom; this node itself, if it goes back to the ledger. (An older agent that reads this
-    /// asks for a transfer to itself. The ledger refuses that, and the prefix stays.)
+    /// The recipient, or this node if the prefix returns to the ledger. (An older agent that reads
+    /// such an entry proposes a transfer to itself. The ledger rejects that, and the node keeps the
+    /// prefix.)
     pub to: NodeId,
 }
 
-/// The file of promises.
+/// The pending transfers and the file that stores them.
 #[derive(Debug)]
 pub struct PendingTransfers {
     path: PathBuf,
-    open: Mutex<Vec<Promise>>,
-    /// Held while the file is written: one state after the other, and nobody who reads waits.
-    writing: Mutex<()>,
+    pending: Mutex<Vec<PendingTransfer>>,
+    /// Serializes writes to the file without blocking readers.
+    write_lock: Mutex<()>,
 }
 
-/// The file of promises cannot be read or written.
+/// The file of pending transfers cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {source}; addresses promised to other nodes are kept there: {}", .path.display(), self.advice())]
-pub struct PromiseError {
+#[error("{}: {source}; addresses promised to other nodes are kept there: {}", .path.display(), self.hint())]
+pub struct TransferFileError {
     path: PathBuf,
     source: io::Error,
 }
 
-impl PromiseError {
-    fn advice(&self) -> &'static str {
+impl TransferFileError {
+    fn hint(&self) -> &'static str {
         if self.source.kind() == io::ErrorKind::InvalidData {
             "if it cannot be restored, move it away and start the agent while the other nodes \
              run: by then every promise is in the ledger or void"
@@ -54,36 +55,39 @@ impl PromiseError {
 }
 
 impl PendingTransfers {
-    /// Reads the promises of an earlier life.
-    pub fn open(path: &Path) -> Result<Self, PromiseError> {
-        let fail = |source| PromiseError { path: path.to_owned(), source };
-        let open: Option<_> = files::read_json(path).map_err(fail)?;
-        let open = Mutex::new(open.unwrap_or_default());
-        Ok(Self { path: path.to_owned(), open, writing: Mutex::default() })
+    /// Loads the pending transfers of an earlier run.
+    pub fn open(path: &Path) -> Result<Self, TransferFileError> {
+        let fail = |source| TransferFileError { path: path.to_owned(), source };
+        let pending: Option<_> = files::read_json(path).map_err(fail)?;
+        let pending = Mutex::new(pending.unwrap_or_default());
+        Ok(Self { path: path.to_owned(), pending, write_lock: Mutex::default() })
     }
 
-    /// Promises not yet settled.
-    pub(crate) fn open_promises(&self) -> Vec<Promise> {
-        lock(&self.open).clone()
+    /// Returns the transfers that are still pending.
+    pub(crate) fn list(&self) -> Vec<PendingTransfer> {
+        lock(&self.pending).clone()
     }
 
-    /// Writes a promise down; on disk when this returns. Waits for the disk.
-    pub fn add(&self, promise: Promise) -> Result<(), PromiseError> {
-        self.change(|open| open.push(promise))
+    /// Persists a transfer. Blocks until it is on disk.
+    pub fn add(&self, transfer: PendingTransfer) -> Result<(), TransferFileError> {
+        self.change(|pending| pending.push(transfer))
     }
 
-    /// Strikes a promise whose outcome is known. Waits for the disk.
-    pub fn settle(&self, promise: Promise) -> Result<(), PromiseError> {
-        self.change(|open| open.retain(|p| *p != promise))
+    /// Removes a transfer whose outcome is known. Blocks until the change is on disk.
+    pub fn remove(&self, transfer: PendingTransfer) -> Result<(), TransferFileError> {
+        self.change(|pending| pending.retain(|p| *p != transfer))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Vec<Promise>)) -> Result<(), PromiseError> {
-        let _turn = lock(&self.writing);
-        let mut next = self.open_promises();
+    fn change(
+        &self,
+        change: impl FnOnce(&mut Vec<PendingTransfer>),
+    ) -> Result<(), TransferFileError> {
+        let _guard = lock(&self.write_lock);
+        let mut next = self.list();
         change(&mut next);
         files::replace_json(&self.path, &next)
-            .map_err(|source| PromiseError { path: self.path.clone(), source })?;
-        *lock(&self.open) = next;
+            .map_err(|source| TransferFileError { path: self.path.clone(), source })?;
+        *lock(&self.pending) = next;
         Ok(())
     }
 }
@@ -96,46 +100,44 @@ mod tests {
     use weft_testkit::TempDir;
 
     #[test]
-    fn promises_survive() {
+    fn pending_transfers_survive_a_reopen() {
         let dir = TempDir::new();
         let path = dir.join("promises.json");
-        let promise = Promise { prefix: "10.0.0.4/30".parse().unwrap(), to: NodeId([7; 16]) };
-        let promises = PendingTransfers::open(&path).unwrap();
-        promises.add(promise).unwrap();
+        let transfer =
+            PendingTransfer { prefix: "10.0.0.4/30".parse().unwrap(), to: NodeId([7; 16]) };
+        let transfers = PendingTransfers::open(&path).unwrap();
+        transfers.add(transfer).unwrap();
         let again = PendingTransfers::open(&path).unwrap();
-        assert_eq!(again.open_promises(), [promise]);
-        again.settle(promise).unwrap();
-        assert!(PendingTransfers::open(&path).unwrap().open_promises().is_empty());
-        for spoilt in ["", "{", "[] \t\n"] {
-            fs::write(&path, spoilt).unwrap();
+        assert_eq!(again.list(), [transfer]);
+        again.remove(transfer).unwrap();
+        assert!(PendingTransfers::open(&path).unwrap().list().is_empty());
+        for corrupt in ["", "{", "[] \t\n"] {
+            fs::write(&path, corrupt).unwrap();
             let error = PendingTransfers::open(&path).unwrap_err().to_string();
             assert!(error.contains("promises.json") && error.contains("move it away"), "{error}");
         }
     }
 
     #[test]
-    fn promises_are_read_while_one_is_written() {
+    fn reads_do_not_block_during_a_write() {
         let dir = TempDir::new();
         let path = dir.join("promises.json");
-        let promises = PendingTransfers::open(&path).unwrap();
-        let promise = |n: u8| Promise {
+        let transfers = PendingTransfers::open(&path).unwrap();
+        let transfer = |n: u8| PendingTransfer {
             prefix: format!("10.0.0.{n}/32").parse().unwrap(),
             to: NodeId([n; 16]),
         };
         std::thread::scope(|threads| {
-            // The disk is slow.
-            let turn = lock(&promises.writing);
+            // Simulate a slow disk.
+            let guard = lock(&transfers.write_lock);
             for n in 0..8 {
-                let promises = &promises;
-                threads.spawn(move || promises.add(promise(n)).unwrap());
+                let transfers = &transfers;
+                threads.spawn(move || transfers.add(transfer(n)).unwrap());
             }
-            assert!(promises.open_promises().is_empty());
-            drop(turn);
+            assert!(transfers.list().is_empty());
+            drop(guard);
         });
-        assert_eq!(promises.open_promises().len(), 8);
-        assert_eq!(
-            PendingTransfers::open(&path).unwrap().open_promises(),
-            promises.open_promises()
-        );
+        assert_eq!(transfers.list().len(), 8);
+        assert_eq!(PendingTransfers::open(&path).unwrap().list(), transfers.list());
     }
 }

@@ -1,4 +1,4 @@
-//! Host ports: two attachments of a node cannot share one.
+//! Host port conflicts: two attachments on a node cannot share a host port.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,36 +6,37 @@ use std::collections::BTreeMap;
 use weft_proto::api::{LeaseInfo, PortMapping};
 use weft_proto::attachment::AttachmentKey;
 
-use super::LeaseFacts;
+use super::LeaseMetadata;
 use crate::leases::BackendError;
 
-fn clash(a: &PortMapping, b: &PortMapping) -> bool {
+fn ports_conflict(a: &PortMapping, b: &PortMapping) -> bool {
     a.host_port == b.host_port
         && a.protocol.eq_ignore_ascii_case(&b.protocol)
         && (a.host_ip.is_none() || b.host_ip.is_none() || a.host_ip == b.host_ip)
 }
 
-fn has(lease: &LeaseInfo, want: &PortMapping) -> bool {
-    lease.port_mappings.iter().any(|have| clash(want, have))
+fn holds_port(lease: &LeaseInfo, requested: &PortMapping) -> bool {
+    lease.port_mappings.iter().any(|held| ports_conflict(requested, held))
 }
 
-/// The facts with the host ports that the attachment gets. A runtime names those of a container
-/// for each of its interfaces: they stay with the first. Those of another container are refused.
-pub(super) fn admit<'f>(
+/// Returns `metadata` with the host ports that the attachment gets. A runtime passes a container's
+/// host ports for each of its interfaces, and they stay with the first. Fails if another container
+/// holds one of the ports.
+pub(super) fn assign_host_ports<'f>(
     leases: &BTreeMap<AttachmentKey, LeaseInfo>,
     key: &AttachmentKey,
-    facts: &'f LeaseFacts,
-) -> Result<Cow<'f, LeaseFacts>, BackendError> {
-    if facts.port_mappings.is_empty() {
-        return Ok(Cow::Borrowed(facts));
+    metadata: &'f LeaseMetadata,
+) -> Result<Cow<'f, LeaseMetadata>, BackendError> {
+    if metadata.port_mappings.is_empty() {
+        return Ok(Cow::Borrowed(metadata));
     }
-    let mut ports = facts.port_mappings.clone();
+    let mut ports = metadata.port_mappings.clone();
     let others = leases.values().filter(|lease| lease.key != *key);
     let (own, others): (Vec<_>, Vec<_>) =
         others.partition(|lease| lease.key.container_id == key.container_id);
-    ports.retain(|port| !own.iter().any(|lease| has(lease, port)));
+    ports.retain(|port| !own.iter().any(|lease| holds_port(lease, port)));
     for lease in others {
-        if let Some(port) = ports.iter().find(|port| has(lease, port)) {
+        if let Some(port) = ports.iter().find(|port| holds_port(lease, port)) {
             return Err(BackendError::Conflict(format!(
                 "host port {}/{} is taken by {}",
                 port.host_port,
@@ -44,5 +45,5 @@ pub(super) fn admit<'f>(
             )));
         }
     }
-    Ok(Cow::Owned(LeaseFacts { port_mappings: ports, ..facts.clone() }))
+    Ok(Cow::Owned(LeaseMetadata { port_mappings: ports, ..metadata.clone() }))
 }

@@ -1,4 +1,4 @@
-//! Taking and giving back: every path on which a lease changes.
+//! Allocation and release: every code path that changes a lease.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,17 +12,21 @@ use weft_proto::api::{GcRequest, LeaseInfo};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::{Family, names};
 
-use super::{ASKING, Gate, IpamService, LeaseFacts, State, Waiting, http_key, now_ms, ports};
+use super::{
+    AllocationGate, IpamService, LeaseMetadata, State, VERIFYING_MESSAGE, WaitingRequest, http_key,
+    now_ms, ports,
+};
 use crate::leases::BackendError;
 
-/// Plugins that have waited for an agent to start ask it in any order; the last may be that of a
-/// sandbox which its runtime has given up. For so long no other is taken for an earlier one.
-const UNORDERED: Duration = Duration::from_secs(5);
+/// For this long after startup, no sandbox is treated as superseded by another. Plugins that waited
+/// for the agent to start send their requests in any order, and the last may belong to a sandbox
+/// that the runtime has abandoned.
+const STARTUP_REORDER_WINDOW: Duration = Duration::from_secs(5);
 
-/// A given address was not leased.
+/// Why a specific address could not be leased.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimFailed {
-    /// It cannot be.
+    /// The address is not available.
     #[error(transparent)]
     Claim(#[from] ClaimError),
     /// This node cannot lease anything.
@@ -30,28 +34,28 @@ pub enum ClaimFailed {
     Service(#[from] BackendError),
 }
 
-/// For whom an address is wanted.
+/// The recipient of an address.
 #[derive(Debug, Clone, Copy)]
-enum Who<'a> {
+enum Requester<'a> {
     Key(&'a AttachmentKey),
-    /// Nobody in particular: filed under the address itself.
-    Anyone,
+    /// No specific attachment. The lease is keyed by the address itself.
+    Anonymous,
 }
 
-impl Who<'_> {
+impl Requester<'_> {
     fn label(self) -> String {
         match self {
             Self::Key(key) => key.to_string(),
-            Self::Anyone => "_".to_owned(),
+            Self::Anonymous => "_".to_owned(),
         }
     }
 }
 
-fn asking() -> BackendError {
-    BackendError::NotReady(ASKING.to_owned())
+fn verifying_error() -> BackendError {
+    BackendError::NotReady(VERIFYING_MESSAGE.to_owned())
 }
 
-/// A request on the list of those that wait. However it ends, it is taken off the list.
+/// Guard for an entry in the wait queue. It removes the entry however the request ends.
 struct Waiter<'a> {
     service: &'a IpamService,
     family: Family,
@@ -69,27 +73,27 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// The right to work on an attachment, for one request at a time: a retry must not free the address
-/// that the first try is about to answer with.
-pub(super) struct Busy {
+/// Gives one request exclusive access to an attachment, so that a retry cannot free the address
+/// that the first attempt is about to return.
+pub(super) struct AttachmentGuard {
     service: Arc<IpamService>,
     key: AttachmentKey,
 }
 
-impl Drop for Busy {
+impl Drop for AttachmentGuard {
     fn drop(&mut self) {
         let mut state = self.service.lock();
         state.busy.remove(&self.key);
         if !state.leases.contains_key(&self.key) {
-            state.asked.remove(&self.key);
+            state.last_request.remove(&self.key);
         }
     }
 }
 
 impl IpamService {
-    /// Claims an attachment for one request, until the returned guard is dropped. Fails with
-    /// `Conflict` while another request has it.
-    pub fn begin(
+    /// Locks an attachment for one request, until the returned guard is dropped. Fails with
+    /// `Conflict` while another request holds it.
+    pub fn lock_attachment(
         self: &Arc<Self>,
         key: &AttachmentKey,
     ) -> Result<impl Drop + Send + use<>, BackendError> {
@@ -99,245 +103,249 @@ impl IpamService {
                 "another request for {key} is still being served; try again"
             )));
         }
-        state.asked.insert(key.clone(), tokio::time::Instant::now());
+        state.last_request.insert(key.clone(), tokio::time::Instant::now());
         drop(state);
-        Ok(Busy { service: Arc::clone(self), key: key.clone() })
+        Ok(AttachmentGuard { service: Arc::clone(self), key: key.clone() })
     }
 
-    /// One address of a family for `key`, waiting at most `patience` for one.
-    /// Idempotent per (key, family, subnet). The flag says whether it was there before.
+    /// Allocates one address of `family` for `key`, waiting at most `timeout` for one. Idempotent
+    /// per key, family and subnet. The returned flag is true if the address was already leased to
+    /// `key`.
     pub async fn allocate(
         &self,
         key: &AttachmentKey,
         family: Family,
         within: Option<IpNet>,
-        facts: &LeaseFacts,
-        patience: Duration,
+        metadata: &LeaseMetadata,
+        timeout: Duration,
     ) -> Result<(IpAddr, bool), BackendError> {
-        self.allocate_for(Who::Key(key), family, within, facts, patience).await
+        self.allocate_for(Requester::Key(key), family, within, metadata, timeout).await
     }
 
-    /// An address for nobody in particular; a new one with every call.
-    pub async fn allocate_anyone(
+    /// Allocates an address that belongs to no specific attachment. Every call returns a new one.
+    pub async fn allocate_anonymous(
         &self,
         family: Family,
         within: Option<IpNet>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
-        let facts = LeaseFacts::default();
-        let answer = self.allocate_for(Who::Anyone, family, within, &facts, patience).await;
-        answer.map(|(address, _)| address)
+        let metadata = LeaseMetadata::default();
+        let result =
+            self.allocate_for(Requester::Anonymous, family, within, &metadata, timeout).await;
+        result.map(|(address, _)| address)
     }
 
     async fn allocate_for(
         &self,
-        who: Who<'_>,
+        requester: Requester<'_>,
         family: Family,
         within: Option<IpNet>,
-        facts: &LeaseFacts,
-        patience: Duration,
+        metadata: &LeaseMetadata,
+        timeout: Duration,
     ) -> Result<(IpAddr, bool), BackendError> {
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + timeout;
         let mut waiter: Option<(Waiter<'_>, u64)> = None;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(answer) = self.try_allocate(who, family, within, facts) {
-                return answer;
+            if let Some(result) = self.try_allocate(requester, family, within, metadata) {
+                return result;
             }
-            let start = waiter.get_or_insert_with(|| self.wait(who, family)).1;
-            if let Some(error) = self.verdict_after(family, start) {
+            let start = waiter.get_or_insert_with(|| self.enqueue_waiter(requester, family)).1;
+            if let Some(error) = self.failure_since(family, start) {
                 return Err(error);
             }
-            self.need[family as usize].notify_one();
+            self.refill_needed[family as usize].notify_one();
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
-                if self.gate() == Gate::Asking {
-                    return Err(asking());
+                if self.gate() == AllocationGate::Verifying {
+                    return Err(verifying_error());
                 }
                 let blocked = self.lock().families[family as usize].blocked.clone();
                 let why = blocked.unwrap_or_else(|| match within {
                     Some(subnet) => format!("none is free in {subnet} on this node"),
                     None => "no block has arrived from the ledger yet; see `agent status`".into(),
                 });
-                let who = who.label();
-                return Err(BackendError::NotReady(format!("no address for {who}: {why}")));
+                let requester = requester.label();
+                return Err(BackendError::NotReady(format!("no address for {requester}: {why}")));
             }
         }
     }
 
-    fn wait(&self, who: Who<'_>, family: Family) -> (Waiter<'_>, u64) {
+    fn enqueue_waiter(&self, requester: Requester<'_>, family: Family) -> (Waiter<'_>, u64) {
         let mut state = self.lock();
         state.next_waiter += 1;
         let number = state.next_waiter;
         let queue = &mut state.families[family as usize];
         let since = queue.rounds;
-        queue.waiting.insert(number, Waiting { since, who: who.label() });
+        queue.waiting.insert(number, WaitingRequest { since, requester: requester.label() });
         (Waiter { service: self, family, number }, since)
     }
 
-    /// A verdict of a round of asking that began after the request did.
-    fn verdict_after(&self, family: Family, start: u64) -> Option<BackendError> {
+    /// Returns the error of a refill round that started after the request did.
+    fn failure_since(&self, family: Family, start: u64) -> Option<BackendError> {
         let state = self.lock();
-        let verdict = state.families[family as usize].verdict.as_ref()?;
-        (verdict.round > start).then(|| verdict.error.clone())
+        let failure = state.families[family as usize].failure.as_ref()?;
+        (failure.round > start).then(|| failure.error.clone())
     }
 
-    /// `None`: nothing free now.
+    /// Tries to allocate without waiting. Returns `None` if no address is available right now.
     fn try_allocate(
         &self,
-        who: Who<'_>,
+        requester: Requester<'_>,
         family: Family,
         within: Option<IpNet>,
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Option<Result<(IpAddr, bool), BackendError>> {
         let mut state = self.lock();
         if let Some(why) = state.leaving.why() {
             return Some(Err(BackendError::NotReady(why.to_owned())));
         }
-        // An interface name that nobody else can have.
-        let nobody = AttachmentKey { container_id: "_".to_owned(), ifname: "\0".to_owned() };
-        let asking = match who {
-            Who::Key(key) => key,
-            Who::Anyone => &nobody,
+        // A placeholder key with an interface name that no real attachment can have.
+        let placeholder = AttachmentKey { container_id: "_".to_owned(), ifname: "\0".to_owned() };
+        let lease_key = match requester {
+            Requester::Key(key) => key,
+            Requester::Anonymous => &placeholder,
         };
-        let facts = match ports::admit(&state.leases, asking, facts) {
-            Ok(facts) => facts,
+        let metadata = match ports::assign_host_ports(&state.leases, lease_key, metadata) {
+            Ok(metadata) => metadata,
             Err(taken) => return Some(Err(taken)),
         };
-        let before = state.table.addresses(asking).to_vec();
-        let wanted = |address: &IpAddr| {
+        let before = state.table.addresses(lease_key).to_vec();
+        let is_match = |address: &IpAddr| {
             Family::of(*address) == family && within.is_none_or(|net| net.contains(address))
         };
-        let known = before.iter().any(wanted);
+        let already_leased = before.iter().any(is_match);
         match &state.gate {
-            Gate::Closed(why) if !known => {
+            AllocationGate::Closed(why) if !already_leased => {
                 return Some(Err(BackendError::NotReady(why.clone())));
             }
-            Gate::Asking if !known => return None,
+            AllocationGate::Verifying if !already_leased => return None,
             _ => {}
         }
-        if !known {
-            self.take_own(&mut state);
+        if !already_leased {
+            self.lease_node_addresses(&mut state);
         }
-        let address = match state.table.allocate(asking, family, within, now_ms()) {
+        let address = match state.table.allocate(lease_key, family, within, now_ms()) {
             Ok(address) => address,
             Err(AllocError::Full) => return None,
-            Err(e) => return Some(Err(BackendError::Bad(e.to_string()))),
+            Err(e) => return Some(Err(BackendError::BadRequest(e.to_string()))),
         };
         if before.contains(&address) {
             return Some(Ok((address, true)));
         }
-        let named = match who {
-            Who::Key(key) => key.clone(),
-            Who::Anyone => {
-                // Under the one lock: nobody sees it free in between.
+        let named = match requester {
+            Requester::Key(key) => key.clone(),
+            Requester::Anonymous => {
+                // Re-key the address under the same lock, so that it is never visible as free.
                 let named = http_key(&address.to_string());
-                state.table.release_one(&nobody, address, now_ms());
+                state.table.release_one(&placeholder, address, now_ms());
                 if let Err(e) = state.table.claim(&named, address, now_ms()) {
                     return Some(Err(BackendError::Internal(format!("{address}: {e}"))));
                 }
                 named
             }
         };
-        let answer = self.record(&mut state, &named, &facts).map(|()| (address, false));
-        if answer.is_err() {
+        let result = self.record(&mut state, &named, &metadata).map(|()| (address, false));
+        if result.is_err() {
             state.table.release_one(&named, address, now_ms());
-        } else if state.table.free(family) < 32 {
-            self.need[family as usize].notify_one();
+        } else if state.table.free_count(family) < 32 {
+            self.refill_needed[family as usize].notify_one();
         }
-        Some(answer)
+        Some(result)
     }
 
-    /// The node's own addresses, before a pod gets one: after a reboot pods are the first to ask.
-    fn take_own(&self, state: &mut State) {
-        for address in state.own.into_iter().flatten() {
+    /// Leases the node's reserved addresses before a pod can get them. After a reboot, pods request
+    /// addresses first.
+    fn lease_node_addresses(&self, state: &mut State) {
+        for address in state.node_addresses.into_iter().flatten() {
             let key = http_key(names::EXPOSE_ID);
             let has = state.table.addresses(&key).iter().any(|a| a.is_ipv6() == address.is_ipv6());
             if !has {
-                // What is in the way, the node finds out when it asks itself.
-                let _ = self.take(state, &key, address, &LeaseFacts::default());
+                // Ignore errors: the node sees them when it requests the address itself.
+                let _ = self.lease_address(state, &key, address, &LeaseMetadata::default());
             }
         }
     }
 
-    /// Leases one given address that is free.
-    fn take(
+    /// Leases a specific free address.
+    fn lease_address(
         &self,
         state: &mut State,
         key: &AttachmentKey,
         address: IpAddr,
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Result<(), ClaimFailed> {
         state.table.claim(key, address, now_ms())?;
-        if let Err(e) = self.record(state, key, facts) {
+        if let Err(e) = self.record(state, key, metadata) {
             state.table.release_one(key, address, now_ms());
             return Err(e.into());
         }
         Ok(())
     }
 
-    /// Journals the lease as the table now has it.
+    /// Journals the lease with the addresses that the table now has for it.
     fn record(
         &self,
         state: &mut State,
         key: &AttachmentKey,
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Result<(), BackendError> {
         let lease = LeaseInfo {
             key: key.clone(),
             addresses: state.table.addresses(key).to_vec(),
-            pod: facts.pod.clone(),
-            uid: facts.uid.clone(),
+            pod: metadata.pod.clone(),
+            uid: metadata.uid.clone(),
             since_ms: state.leases.get(key).map_or_else(now_ms, |l| l.since_ms),
-            host_ifname: facts.host_ifname.clone(),
-            port_mappings: facts.port_mappings.clone(),
-            network: facts.network.clone(),
+            host_ifname: metadata.host_ifname.clone(),
+            port_mappings: metadata.port_mappings.clone(),
+            network: metadata.network.clone(),
         };
         state.write(|journal| journal.put(&lease))?;
         state.leases.insert(key.clone(), lease);
-        self.tidy(state);
+        self.compact_if_needed(state);
         self.leases_changed(state, key);
         Ok(())
     }
 
-    fn tidy(&self, state: &mut State) {
-        if state.journal.is_long(state.leases.len())
+    fn compact_if_needed(&self, state: &mut State) {
+        if state.journal.needs_compaction(state.leases.len())
             && let Err(e) = state.journal.compact(state.leases.values(), &state.table.freed())
         {
             tracing::warn!("{e}");
         }
     }
 
-    /// Replaces the facts of an existing lease (an ADD repeated with other host ports).
-    pub fn update_facts(
+    /// Replaces the metadata of an existing lease, as when an ADD is repeated with different host
+    /// ports.
+    pub fn update_metadata(
         &self,
         key: &AttachmentKey,
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Result<(), BackendError> {
         let mut state = self.lock();
         let Some(lease) = state.leases.get(key) else {
             return Err(BackendError::Conflict(format!("{key} was released meanwhile; try again")));
         };
-        let facts = ports::admit(&state.leases, key, facts)?;
-        let same = lease.pod == facts.pod
-            && lease.uid == facts.uid
-            && lease.host_ifname == facts.host_ifname
-            && lease.port_mappings == facts.port_mappings
-            && lease.network == facts.network;
+        let metadata = ports::assign_host_ports(&state.leases, key, metadata)?;
+        let same = lease.pod == metadata.pod
+            && lease.uid == metadata.uid
+            && lease.host_ifname == metadata.host_ifname
+            && lease.port_mappings == metadata.port_mappings
+            && lease.network == metadata.network;
         if same {
             return Ok(());
         }
-        self.record(&mut state, key, &facts)
+        self.record(&mut state, key, &metadata)
     }
 
-    /// Records addresses found on a living interface, whoever owns their
-    /// blocks: all of them that nobody else has.
+    /// Records the addresses found on a live interface, regardless of which node owns their blocks.
+    /// Addresses that another attachment holds are skipped and reported as a conflict.
     pub fn adopt(
         &self,
         key: &AttachmentKey,
         addresses: &[IpAddr],
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Result<(), BackendError> {
         let mut state = self.lock();
         let mut conflict = None;
@@ -348,17 +356,17 @@ impl IpamService {
             }
         }
         if !state.table.addresses(key).is_empty() {
-            self.record(&mut state, key, facts)?;
+            self.record(&mut state, key, metadata)?;
         }
         conflict.map_or(Ok(()), Err)
     }
 
-    /// Leases one given address of an own block.
+    /// Leases a specific address from one of this node's blocks.
     pub fn claim(
         &self,
         key: &AttachmentKey,
         address: IpAddr,
-        facts: &LeaseFacts,
+        metadata: &LeaseMetadata,
     ) -> Result<(), ClaimFailed> {
         let mut state = self.lock();
         if let Some(why) = state.leaving.why() {
@@ -366,22 +374,29 @@ impl IpamService {
         }
         let had = state.table.addresses(key).contains(&address);
         match &state.gate {
-            Gate::Closed(why) if !had => return Err(BackendError::NotReady(why.clone()).into()),
-            Gate::Asking if !had => return Err(asking().into()),
+            AllocationGate::Closed(why) if !had => {
+                return Err(BackendError::NotReady(why.clone()).into());
+            }
+            AllocationGate::Verifying if !had => return Err(verifying_error().into()),
             _ => {}
         }
-        if had { Ok(()) } else { self.take(&mut state, key, address, facts) }
+        if had { Ok(()) } else { self.lease_address(&mut state, key, address, metadata) }
     }
 
-    /// Frees everything a key holds; the addresses it held.
+    /// Releases all addresses of `key` and returns them.
     pub fn release(&self, key: &AttachmentKey) -> Result<Vec<IpAddr>, BackendError> {
-        let freed = self.end(&mut self.lock(), key)?;
+        let freed = self.remove_lease(&mut self.lock(), key)?;
         self.changed.notify_waiters();
         Ok(freed)
     }
 
-    /// On disk first: an address must not be free here and leased there.
-    fn end(&self, state: &mut State, key: &AttachmentKey) -> Result<Vec<IpAddr>, BackendError> {
+    /// Releases a lease. The journal is written first, so that an address is never free in memory
+    /// but leased on disk.
+    fn remove_lease(
+        &self,
+        state: &mut State,
+        key: &AttachmentKey,
+    ) -> Result<Vec<IpAddr>, BackendError> {
         if state.table.addresses(key).is_empty() && !state.leases.contains_key(key) {
             return Ok(Vec::new());
         }
@@ -389,14 +404,14 @@ impl IpamService {
         state.write(|journal| journal.del(key, now))?;
         let freed = state.table.release(key, now);
         state.leases.remove(key);
-        state.asked.remove(key);
-        self.tidy(state);
+        state.last_request.remove(key);
+        self.compact_if_needed(state);
         self.leases_changed(state, key);
-        state.clear_verdicts();
+        state.clear_failures();
         Ok(freed)
     }
 
-    /// Frees one address of a key; false if it did not hold it.
+    /// Releases one address of `key`. Returns false if `key` did not hold it.
     pub fn release_one(&self, key: &AttachmentKey, address: IpAddr) -> Result<bool, BackendError> {
         {
             let mut state = self.lock();
@@ -405,26 +420,26 @@ impl IpamService {
                 return Ok(false);
             }
             if lease.addresses.len() == 1 {
-                self.end(&mut state, key)?;
+                self.remove_lease(&mut state, key)?;
             } else {
                 let mut lease = lease.clone();
                 lease.addresses.retain(|a| *a != address);
                 state.write(|journal| journal.put(&lease))?;
                 state.table.release_one(key, address, now_ms());
                 state.leases.insert(key.clone(), lease);
-                self.tidy(&mut state);
+                self.compact_if_needed(&mut state);
                 self.leases_changed(&mut state, key);
-                state.clear_verdicts();
+                state.clear_failures();
             }
         }
         self.changed.notify_waiters();
         Ok(true)
     }
 
-    /// Attachments of a network that its runtime no longer lists. Others on the node have
-    /// networks and lists of their own, so a lease whose network is not known (an older plugin
-    /// made it, or it was rebuilt from its interface) waits for its DEL or the sweep.
-    pub fn unlisted(&self, request: &GcRequest) -> Vec<AttachmentKey> {
+    /// Returns the attachments of a network that its runtime no longer lists. Other runtimes on the
+    /// node have their own networks and lists. So a lease with an unknown network (created by an
+    /// older plugin, or rebuilt from its interface) is left to its DEL or to the sweep.
+    pub fn gc_candidates(&self, request: &GcRequest) -> Vec<AttachmentKey> {
         let keep: BTreeSet<&AttachmentKey> = request.keep.iter().collect_tree();
         let state = self.lock();
         let same = |l: &&LeaseInfo| l.network.is_some() && l.network == request.network;
@@ -432,77 +447,83 @@ impl IpamService {
         listed.filter(|key| !keep.contains(key)).cloned().collect()
     }
 
-    /// Attachments nobody has asked for lately. After a start that is all of
-    /// them only when the agent has run that long: an ADD it has answered in
-    /// its earlier life may still be under way.
-    pub fn unattended(&self, grace: Duration) -> Vec<AttachmentKey> {
+    /// Returns the attachments with an interface that have had no request for `grace`. After
+    /// startup, none qualifies until the agent has run that long, because an ADD that the previous
+    /// run served may still be in progress.
+    pub fn idle_attachments(&self, grace: Duration) -> Vec<AttachmentKey> {
         let state = self.lock();
         let wired = state.leases.values().filter(|lease| !lease.host_ifname.is_empty());
         wired
             .map(|lease| &lease.key)
-            .filter(|key| self.is_unattended(&state, key, grace))
+            .filter(|key| self.is_idle(&state, key, grace))
             .cloned()
             .collect()
     }
 
-    fn is_unattended(&self, state: &State, key: &AttachmentKey, grace: Duration) -> bool {
-        let asked = state.asked.get(key).copied().unwrap_or(self.started);
-        !state.busy.contains(key) && asked.elapsed() >= grace
+    fn is_idle(&self, state: &State, key: &AttachmentKey, grace: Duration) -> bool {
+        let last_request = state.last_request.get(key).copied().unwrap_or(self.started);
+        !state.busy.contains(key) && last_request.elapsed() >= grace
     }
 
-    /// Frees an attachment unless somebody has asked for it since; true if it is free.
-    pub fn release_unattended(
+    /// Releases an attachment unless it has had a request within `grace`. Returns true if it is now
+    /// free.
+    pub fn release_if_idle(
         &self,
         key: &AttachmentKey,
         grace: Duration,
     ) -> Result<bool, BackendError> {
         {
             let mut state = self.lock();
-            if !self.is_unattended(&state, key, grace) {
+            if !self.is_idle(&state, key, grace) {
                 return Ok(false);
             }
-            self.end(&mut state, key)?;
+            self.remove_lease(&mut state, key)?;
         }
         self.changed.notify_waiters();
         Ok(true)
     }
 
-    /// Leases of other sandboxes of the same pod, for the same interface. A runtime makes a new one
-    /// only when it has done with those before.
-    pub fn earlier(&self, key: &AttachmentKey, facts: &LeaseFacts) -> Vec<LeaseInfo> {
-        if facts.uid.is_none() || self.started.elapsed() < UNORDERED {
+    /// Returns the leases of other sandboxes of the same pod for the same interface. A runtime
+    /// creates a new sandbox only when it is done with the previous ones.
+    pub fn superseded_leases(
+        &self,
+        key: &AttachmentKey,
+        metadata: &LeaseMetadata,
+    ) -> Vec<LeaseInfo> {
+        if metadata.uid.is_none() || self.started.elapsed() < STARTUP_REORDER_WINDOW {
             return Vec::new();
         }
         let state = self.lock();
         let same = |lease: &&LeaseInfo| {
-            lease.uid == facts.uid
-                && lease.pod == facts.pod
+            lease.uid == metadata.uid
+                && lease.pod == metadata.pod
                 && lease.key.ifname == key.ifname
                 && lease.key.container_id != key.container_id
         };
         state.leases.values().filter(same).cloned().collect()
     }
 
-    /// Frees those of them that have no interface any more. The others are about to lose it, or
-    /// were forgotten with it: they give up their host ports, which the new sandbox needs.
-    pub fn end_earlier(
+    /// Releases the superseded leases that no longer have an interface. The others are about to
+    /// lose their interface or were leaked with it, so they only give up their host ports, which
+    /// the new sandbox needs.
+    pub fn release_superseded(
         &self,
-        earlier: Vec<LeaseInfo>,
+        superseded: Vec<LeaseInfo>,
         wired: &BTreeSet<AttachmentKey>,
     ) -> Result<(), BackendError> {
-        for lease in earlier {
+        for lease in superseded {
             if !wired.contains(&lease.key) {
-                self.release_unattended(&lease.key, Duration::ZERO)?;
+                self.release_if_idle(&lease.key, Duration::ZERO)?;
             } else if !lease.port_mappings.is_empty() {
-                let facts = LeaseFacts {
+                let metadata = LeaseMetadata {
                     pod: lease.pod,
                     uid: lease.uid,
                     host_ifname: lease.host_ifname,
                     port_mappings: Vec::new(),
                     network: lease.network,
                 };
-                match self.update_facts(&lease.key, &facts) {
-                    // Its DEL has come meanwhile.
+                match self.update_metadata(&lease.key, &metadata) {
+                    // Its DEL arrived in the meantime.
                     Err(BackendError::Conflict(_)) => {}
                     other => other?,
                 }
@@ -511,7 +532,7 @@ impl IpamService {
         Ok(())
     }
 
-    /// Every key of a container (its attachments, and the id itself).
+    /// Returns all keys of a container: its attachments and its bare ID.
     pub fn keys_of(&self, container_id: &str) -> Vec<AttachmentKey> {
         let state = self.lock();
         state.leases.keys().filter(|k| k.container_id == container_id).cloned().collect()

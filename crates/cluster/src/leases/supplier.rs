@@ -1,4 +1,4 @@
-//! Keeps the stock of addresses filled: from the ledger, else from other nodes.
+//! Refills the address pool from the ledger or, failing that, from other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,47 +10,49 @@ use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{NodeId, RequestId};
-use weft_proto::ledger::{Op, Outcome, Refusal};
+use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::wire::v1;
 
-use super::supply::{Donor, Order, Stock, donors, order};
-use super::{ASKING, Gate, IpamService, Registry, Verdict};
+use super::supply::{Donor, PoolState, Refill, plan_refill, rank_donors};
+use super::{AllocationGate, IpamService, LedgerClient, RefillFailure, VERIFYING_MESSAGE};
 use crate::leases::BackendError;
-use crate::leases::transfers::WAITING_HERE;
+use crate::leases::transfers::PODS_WAITING_REASON;
 use weft_host::lock;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 use weft_mesh::net::{MeshView, PeerNet};
 
-/// Between two lines of the log that say so.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
-/// How many nodes are asked before a request is told that nothing is left.
-const ASK_AT_MOST: usize = 32;
-/// Longer than it takes to replace a silent leader.
-const PROPOSE_PATIENCE: Duration = Duration::from_secs(8);
-const DONATE_PATIENCE: Duration = Duration::from_secs(6);
-/// All asking of one round together: a request should hear of it in time.
-const ROUND_PATIENCE: Duration = Duration::from_secs(12);
-/// Pause after a try ahead of need that failed; doubled from try to try.
-const AHEAD_PAUSE: Duration = Duration::from_secs(5);
-const AHEAD_PAUSE_MOST: Duration = Duration::from_secs(60);
-/// Pause after a try that could not be committed, while somebody waits.
-const RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// So often is everybody asked while addresses are on the move, with this pause
-/// at first, doubled from time to time.
-const ASK_AGAIN: u32 = 4;
-const ASK_PAUSE: Duration = Duration::from_millis(50);
-/// Nodes named in an error; the rest is a number. What helps comes last, and Events are cut.
-const NAMED: usize = 5;
-/// Without news the stock is looked at this often.
-const LOOK: Duration = Duration::from_secs(2);
+/// Minimum interval between log lines about address exhaustion.
+const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of nodes asked for addresses before a request fails as exhausted.
+const MAX_DONORS: usize = 32;
+/// Timeout for a proposal. It is longer than it takes to replace an unresponsive leader.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
+const DONATE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout for all donation requests of one refill round, so that a waiting request gets the result
+/// in time.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(12);
+/// Initial backoff after a failed prefetch. It doubles with each attempt.
+const MIN_PREFETCH_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_PREFETCH_BACKOFF: Duration = Duration::from_secs(60);
+/// Delay after a proposal that could not be committed, while requests are waiting.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Maximum number of passes over the donors while addresses are moving between nodes.
+const MAX_DONOR_PASSES: u32 = 4;
+/// Initial backoff between those passes. It doubles with each pass.
+const DONOR_PASS_BACKOFF: Duration = Duration::from_millis(50);
+/// Maximum number of nodes listed in an error. The rest are only counted, because the remedy comes
+/// last and Events are truncated.
+const MAX_LISTED_NODES: usize = 5;
+/// Interval between checks of the pool when there is no notification.
+const POOL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The task that refills the address pool of an [`IpamService`].
 pub struct Supplier {
     service: Arc<IpamService>,
-    registry: Arc<dyn Registry>,
+    client: Arc<dyn LedgerClient>,
     net: Arc<dyn PeerNet>,
-    /// Who failed to answer when it was last asked.
-    silent: Mutex<BTreeSet<NodeId>>,
+    /// Nodes that did not respond to the last donation request.
+    unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
 impl std::fmt::Debug for Supplier {
@@ -60,78 +62,80 @@ impl std::fmt::Debug for Supplier {
 }
 
 impl Supplier {
-    /// A supplier for `service`.
+    /// Creates a supplier for `service`.
     pub fn new(
         service: Arc<IpamService>,
-        registry: Arc<dyn Registry>,
+        client: Arc<dyn LedgerClient>,
         net: Arc<dyn PeerNet>,
     ) -> Self {
-        Self { service, registry, net, silent: Mutex::default() }
+        Self { service, client, net, unresponsive: Mutex::default() }
     }
 
-    /// Runs for as long as the agent. Families do not wait for each other.
+    /// Runs for the lifetime of the agent. The address families are refilled independently.
     pub async fn run(self) {
         tokio::join!(self.supply(Family::V4), self.supply(Family::V6));
     }
 
     async fn supply(&self, family: Family) {
         let mut pending = None;
-        let mut ahead_after = Instant::now();
-        let mut pause = AHEAD_PAUSE;
+        let mut next_prefetch = Instant::now();
+        let mut backoff = MIN_PREFETCH_BACKOFF;
         loop {
-            match self.order(family) {
-                Order::Now => self.fetch(family, &mut pending).await,
-                Order::Ahead if Instant::now() >= ahead_after => {
+            match self.next_action(family) {
+                Refill::Now => self.refill_now(family, &mut pending).await,
+                Refill::Prefetch if Instant::now() >= next_prefetch => {
                     match self.acquire(family, &mut pending).await {
-                        Ok(true) => pause = AHEAD_PAUSE,
+                        Ok(true) => backoff = MIN_PREFETCH_BACKOFF,
                         failed => {
                             tracing::debug!(?failed, "no spare block");
-                            ahead_after = Instant::now() + pause;
-                            pause = (pause * 2).min(AHEAD_PAUSE_MOST);
+                            next_prefetch = Instant::now() + backoff;
+                            backoff = (backoff * 2).min(MAX_PREFETCH_BACKOFF);
                         }
                     }
                 }
-                Order::Ahead | Order::Nothing => {
-                    let need = self.service.need[family as usize].notified();
-                    let _ = tokio::time::timeout(LOOK, need).await;
+                Refill::Prefetch | Refill::Nothing => {
+                    let need = self.service.refill_needed[family as usize].notified();
+                    let _ = tokio::time::timeout(POOL_POLL_INTERVAL, need).await;
                 }
             }
         }
     }
 
-    fn order(&self, family: Family) -> Order {
-        let ledger = self.registry.ledger();
+    fn next_action(&self, family: Family) -> Refill {
+        let ledger = self.client.ledger();
         if self.service.is_leaving() || ledger.member(self.net.me()).is_none() {
-            // Not (yet) a member: say so to whoever waits, and wait with them.
-            self.block(
+            // This node is not (yet) a member. Report that to the waiting requests, and wait.
+            self.set_blocked(
                 family,
                 "this node is not a member of the cluster yet; `agent status` says why",
             );
-            return Order::Nothing;
+            return Refill::Nothing;
         }
-        if self.service.gate() != Gate::Open {
-            self.block(family, ASKING);
-            return Order::Nothing;
+        if self.service.gate() != AllocationGate::Open {
+            self.set_blocked(family, VERIFYING_MESSAGE);
+            return Refill::Nothing;
         }
         let mut ranges = ledger.ranges().iter();
         let Some(range) = ranges.find(|range| Family::of_net(range) == family) else {
-            return Order::Nothing;
+            return Refill::Nothing;
         };
-        // Right after a start the lease table may not know yet what is owned already.
-        if self.service.followed() < ledger.head().index {
-            self.service.follow(&ledger);
+        // Right after startup, the lease table may not reflect the owned blocks yet.
+        if self.service.synced_position() < ledger.head().index {
+            self.service.sync_with_ledger(&ledger);
         }
-        let host_bits = range.max_prefix_len() - weft_ipam::block_len(range);
+        let host_bits = range.max_prefix_len() - weft_ipam::block_prefix_len(range);
         let (waiting, free) = {
             let state = self.service.lock();
-            (state.families[family as usize].unanswered(), state.table.free(family))
+            (state.families[family as usize].pending_count(), state.table.free_count(family))
         };
         let block = 1u64.checked_shl(u32::from(host_bits)).unwrap_or(u64::MAX);
-        // Looked for only when it matters: that may walk through all blocks there are.
-        order(Stock { waiting, free, block }, || ledger.has_some_for(self.net.me(), family))
+        // Evaluated lazily, because it may scan all blocks.
+        plan_refill(PoolState { waiting, free, block_size: block }, || {
+            ledger.can_acquire(self.net.me(), family)
+        })
     }
 
-    fn block(&self, family: Family, why: &str) {
+    fn set_blocked(&self, family: Family, why: &str) {
         let mut state = self.service.lock();
         let queue = &mut state.families[family as usize];
         if !queue.waiting.is_empty() {
@@ -139,11 +143,11 @@ impl Supplier {
         }
     }
 
-    /// One block from the ledger. `Ok(false)`: it has none.
+    /// Acquires one block from the ledger. Returns `Ok(false)` if the ledger has none.
     ///
-    /// A request without an answer may have been granted, or may be yet: it is
-    /// asked again as the same request, lest a long loss of quorum end with a
-    /// block for every try. What an old request was refused says nothing of now.
+    /// A request without a response may have been granted, or may still be. It is retried with the
+    /// same ID, so that a long quorum outage does not yield one block per attempt. The rejection of
+    /// such an old request says nothing about the present.
     async fn acquire(
         &self,
         family: Family,
@@ -151,116 +155,122 @@ impl Supplier {
     ) -> Result<bool, String> {
         loop {
             let op = Op::Acquire { node: self.net.me(), ipv6: family.is_ipv6(), count: 1 };
-            let old = pending.is_some();
-            let request = *pending.get_or_insert_with(|| self.registry.next_request());
-            let (_, outcome) = self.registry.propose(request, op, PROPOSE_PATIENCE).await?;
+            let is_retry = pending.is_some();
+            let request = *pending.get_or_insert_with(|| self.client.next_request());
+            let (_, outcome) = self.client.propose(request, op, PROPOSE_TIMEOUT).await?;
             *pending = None;
             return match outcome {
                 Outcome::Granted(blocks) => {
                     for block in &blocks {
                         tracing::info!(block = %block.prefix, epoch = block.epoch, "block acquired");
                     }
-                    self.service.follow(&self.registry.ledger());
+                    self.service.sync_with_ledger(&self.client.ledger());
                     Ok(true)
                 }
-                Outcome::Refused(_) if old => continue,
-                Outcome::Refused(Refusal::Exhausted { .. }) => Ok(false),
-                Outcome::Refused(refusal) => Err(refusal.to_string()),
+                Outcome::Rejected(_) if is_retry => continue,
+                Outcome::Rejected(Rejection::Exhausted { .. }) => Ok(false),
+                Outcome::Rejected(refusal) => Err(refusal.to_string()),
                 other => Err(format!("unexpected answer of the ledger: {other:?}")),
             };
         }
     }
 
-    /// Somebody waits: the ledger first, then the others.
-    async fn fetch(&self, family: Family, pending: &mut Option<RequestId>) {
+    /// Refills the pool for waiting requests: first from the ledger, then from other nodes.
+    async fn refill_now(&self, family: Family, pending: &mut Option<RequestId>) {
         let round = {
             let mut state = self.service.lock();
             let queue = &mut state.families[family as usize];
             queue.rounds += 1;
             queue.rounds
         };
-        let verdict = match self.acquire(family, pending).await {
+        let error = match self.acquire(family, pending).await {
             Ok(true) => return,
-            Ok(false) => match self.ask_until_sure(family, pending).await {
+            Ok(false) => match self.request_until_conclusive(family, pending).await {
                 Ok(()) => return,
                 Err(why) => BackendError::Exhausted(why),
             },
             Err(why) => {
-                // Could not be committed: keep trying while somebody waits.
-                self.block(family, &why);
-                tokio::time::sleep(RETRY_PAUSE).await;
+                // The proposal was not committed. Keep retrying while requests are waiting.
+                self.set_blocked(family, &why);
+                tokio::time::sleep(RETRY_DELAY).await;
                 return;
             }
         };
         {
             let mut state = self.service.lock();
-            if state.table.free(family) > 0 {
+            if state.table.free_count(family) > 0 {
                 return;
             }
             let queue = &mut state.families[family as usize];
-            // One pod that waits gets several verdicts a second.
-            if queue.told.take(TELL_AGAIN, 1, Instant::now().into_std()).is_ok() {
-                tracing::warn!("{verdict}");
+            // A single waiting pod causes several failures per second.
+            if queue.log_limiter.take(EXHAUSTION_LOG_INTERVAL, 1, Instant::now().into_std()).is_ok()
+            {
+                tracing::warn!("{error}");
             }
-            queue.verdict = Some(Verdict { round, at: Instant::now(), error: verdict });
+            queue.failure = Some(RefillFailure { round, at: Instant::now(), error });
         }
         self.service.changed.notify_waiters();
     }
 
-    /// Asks around until somebody gives or it is plain that nobody can.
+    /// Requests addresses from other nodes until one donates or it is certain that none can.
     ///
-    /// One by one, nodes may each truly say that they have nothing while the
-    /// last addresses are on their way between them. So nothing is concluded
-    /// from a round in which the ledger changed or somebody was waiting.
-    async fn ask_until_sure(
+    /// Each node in turn may truthfully report that it has nothing while the last addresses are
+    /// moving between them. So a pass is inconclusive if the ledger changed during it, or if
+    /// requests were waiting on a donor.
+    async fn request_until_conclusive(
         &self,
         family: Family,
         pending: &mut Option<RequestId>,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + ROUND_PATIENCE;
-        let mut pause = ASK_PAUSE;
-        for _ in 1..ASK_AGAIN {
-            let before = self.registry.ledger().head().index;
-            match self.ask_around(family, deadline).await {
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        let mut backoff = DONOR_PASS_BACKOFF;
+        for _ in 1..MAX_DONOR_PASSES {
+            let before = self.client.ledger().head().index;
+            match self.request_from_donors(family, deadline).await {
                 Ok(()) => return Ok(()),
                 Err((why, waiting)) => {
-                    let moved = self.registry.ledger().head().index != before;
+                    let moved = self.client.ledger().head().index != before;
                     if !moved && !waiting {
                         return Err(why);
                     }
                 }
             }
-            if self.service.lock().table.free(family) > 0 {
+            if self.service.lock().table.free_count(family) > 0 {
                 return Ok(());
             }
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + backoff >= deadline {
                 break;
             }
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
         }
-        // Blocks may have come back to the ledger meanwhile.
+        // Blocks may have been returned to the ledger in the meantime.
         if self.acquire(family, pending).await == Ok(true) {
             return Ok(());
         }
-        self.ask_around(family, deadline).await.map_err(|(why, _)| why)
+        self.request_from_donors(family, deadline).await.map_err(|(why, _)| why)
     }
 
-    /// Asks other nodes for some of theirs. If there is none: why, and whether pods wait elsewhere.
-    async fn ask_around(&self, family: Family, deadline: Instant) -> Result<(), (String, bool)> {
+    /// Makes one pass over the donors. On failure, returns the reason and whether pods are waiting
+    /// on any donor.
+    async fn request_from_donors(
+        &self,
+        family: Family,
+        deadline: Instant,
+    ) -> Result<(), (String, bool)> {
         let view = self.net.view();
         let me = self.net.me();
-        let ledger = self.registry.ledger();
+        let ledger = self.client.ledger();
         let owners = ledger
             .blocks()
             .filter(|b| Family::of_net(&b.prefix) == family && b.owner != me)
             .map(|b| b.owner)
             .collect_tree::<BTreeSet<_>>();
-        let silent = {
-            let mut silent = lock(&self.silent);
-            // Whoever was dead may answer in its next life.
-            silent.retain(|n| view.is_alive(*n));
-            silent.clone()
+        let unresponsive = {
+            let mut unresponsive = lock(&self.unresponsive);
+            // A node that was dead may respond once it restarts.
+            unresponsive.retain(|n| view.is_alive(*n));
+            unresponsive.clone()
         };
         let mut candidates: Vec<Donor> = owners
             .iter()
@@ -271,59 +281,59 @@ impl Supplier {
                     Family::V4 => record.free4,
                     Family::V6 => record.free6,
                 };
-                Some(Donor { node: *n, free, silent: silent.contains(n) })
+                Some(Donor { node: *n, free, unresponsive: unresponsive.contains(n) })
             })
             .collect();
-        if candidates.len() > ASK_AT_MOST {
-            // Where nobody has any, not every node is to ask the same few.
+        if candidates.len() > MAX_DONORS {
+            // Shuffle, so that not all nodes query the same few when no node has free addresses.
             candidates.shuffle(&mut weft_host::machine::rng());
         }
-        let mut answers = Vec::new();
-        for donor in donors(candidates, ASK_AT_MOST) {
+        let mut reasons = Vec::new();
+        for donor in rank_donors(candidates, MAX_DONORS) {
             if Instant::now() >= deadline {
-                answers.push("the others were not asked for want of time".to_owned());
+                reasons.push("the others were not asked for want of time".to_owned());
                 break;
             }
-            match self.ask(donor.node, family).await {
+            match self.request_donation(donor.node, family).await {
                 Ok(prefix) => {
                     tracing::info!(%prefix, from = %view.name_of(donor.node), "addresses handed over");
-                    self.service.follow(&self.registry.ledger());
+                    self.service.sync_with_ledger(&self.client.ledger());
                     return Ok(());
                 }
-                Err(why) => answers.push(format!("{}: {why}", view.name_of(donor.node))),
+                Err(why) => reasons.push(format!("{}: {why}", view.name_of(donor.node))),
             }
         }
-        let waiting = answers.iter().any(|why| why.contains(WAITING_HERE));
-        Err((self.nothing_left(family, &view, &owners, &answers), waiting))
+        let waiting = reasons.iter().any(|why| why.contains(PODS_WAITING_REASON));
+        Err((self.exhaustion_message(family, &view, &owners, &reasons), waiting))
     }
 
-    async fn ask(&self, node: NodeId, family: Family) -> Result<ipnet::IpNet, String> {
+    async fn request_donation(&self, node: NodeId, family: Family) -> Result<ipnet::IpNet, String> {
         let request = Frame::new(&v1::Donate { ipv6: family.is_ipv6(), address: None })
             .map_err(|e| e.to_string())?;
-        let answer = self.net.call(node, request, DONATE_PATIENCE).await;
-        if answer.is_err() {
-            lock(&self.silent).insert(node);
+        let response = self.net.call(node, request, DONATE_TIMEOUT).await;
+        if response.is_err() {
+            lock(&self.unresponsive).insert(node);
         } else {
-            lock(&self.silent).remove(&node);
+            lock(&self.unresponsive).remove(&node);
         }
-        let answer = answer.map_err(|e| e.to_string())?;
-        match answer.decode::<v1::DonateReply>().map_err(|e| e.to_string())? {
+        let response = response.map_err(|e| e.to_string())?;
+        match response.decode::<v1::DonateReply>().map_err(|e| e.to_string())? {
             v1::DonateReply::Given { prefix, index } => {
-                super::catch_up(self.registry.as_ref(), index).await?;
+                super::catch_up(self.client.as_ref(), index).await?;
                 Ok(prefix)
             }
             v1::DonateReply::Nothing { why } => Err(why),
         }
     }
 
-    fn nothing_left(
+    fn exhaustion_message(
         &self,
         family: Family,
         view: &MeshView,
         owners: &BTreeSet<NodeId>,
-        answers: &[String],
+        reasons: &[String],
     ) -> String {
-        let ledger = self.registry.ledger();
+        let ledger = self.client.ledger();
         let ranges: Vec<String> = ledger
             .ranges()
             .iter()
@@ -331,21 +341,23 @@ impl Supplier {
             .map(ToString::to_string)
             .collect();
         let mut text = format!("no address is left in {}: every block is owned", ranges.join(","));
-        if !answers.is_empty() {
-            let told = first_of(answers.iter(), NAMED);
-            text.push_str(&format!(", and nobody can spare any ({told})"));
+        if !reasons.is_empty() {
+            let listed = join_first(reasons.iter(), MAX_LISTED_NODES);
+            text.push_str(&format!(", and nobody can spare any ({listed})"));
         }
         let dead: Vec<String> =
             owners.iter().filter(|n| !view.is_alive(**n)).map(|n| view.name_of(*n)).collect();
         if !dead.is_empty() {
             text.push_str(&format!(
                 "; unreachable owners: {} (gone for good? `agent rmpeer NAME` gives their addresses back)",
-                first_of(dead.iter(), NAMED)
+                join_first(dead.iter(), MAX_LISTED_NODES)
             ));
         }
-        let resting = ledger.quarantined(family);
-        if resting > 0 {
-            text.push_str(&format!("; {resting} addresses of removed nodes rest in quarantine"));
+        let quarantined = ledger.quarantined(family);
+        if quarantined > 0 {
+            text.push_str(&format!(
+                "; {quarantined} addresses of removed nodes rest in quarantine"
+            ));
         }
         text.push_str("; delete pods, or widen the range with `agent grow`");
         text

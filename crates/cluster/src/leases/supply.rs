@@ -1,63 +1,63 @@
-//! When to ask for more addresses, and whom: decisions without effects.
+//! Pure logic that decides when to request more addresses, and from which nodes.
 
 use weft_proto::id::NodeId;
 
-/// What one family of this node's addresses looks like.
+/// State of this node's address pool for one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Stock {
-    /// Requests waiting for an address of this family.
+pub(crate) struct PoolState {
+    /// Number of requests waiting for an address of this family.
     pub waiting: usize,
-    /// Addresses owned and free.
+    /// Number of owned addresses that are free.
     pub free: u64,
-    /// Addresses of a standard block.
-    pub block: u64,
+    /// Number of addresses in a standard block.
+    pub block_size: u64,
 }
 
-/// What to do about it.
+/// How to refill the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
-    /// Enough in stock.
+pub(crate) enum Refill {
+    /// The pool has enough addresses.
     Nothing,
-    /// Somebody waits: a block from the ledger, or, if it has none, from other nodes.
+    /// Requests are waiting: get a block from the ledger or, if it has none, from other nodes.
     Now,
-    /// Running low: a block from the ledger ahead of need, if it has one.
-    Ahead,
+    /// The pool is running low: prefetch a block from the ledger, if it has one.
+    Prefetch,
 }
 
-/// Keeps half a block free ahead of need, so that pods start without asking
-/// anybody, also while there is no quorum. Only a waiting request may take
-/// addresses from other nodes: spares taken from each other would wander for ever.
+/// Decides how to refill the pool. Half a block is kept free, so that pods start without contacting
+/// another node, even without a quorum. Only a waiting request may take addresses from other nodes,
+/// or spare addresses would move between nodes forever.
 ///
-/// `more`: the ledger has addresses to give.
-pub(crate) fn order(stock: Stock, more: impl FnOnce() -> bool) -> Order {
-    if stock.waiting > 0 && stock.free == 0 {
-        Order::Now
-    } else if stock.free < (stock.block / 2).max(1) && more() {
-        Order::Ahead
+/// `has_more` returns true if the ledger has addresses to grant.
+pub(crate) fn plan_refill(pool: PoolState, has_more: impl FnOnce() -> bool) -> Refill {
+    if pool.waiting > 0 && pool.free == 0 {
+        Refill::Now
+    } else if pool.free < (pool.block_size / 2).max(1) && has_more() {
+        Refill::Prefetch
     } else {
-        Order::Nothing
+        Refill::Nothing
     }
 }
 
 /// A node that may have addresses to spare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Donor {
-    /// Who.
+    /// ID of the node.
     pub node: NodeId,
-    /// What it last told of its free addresses; may be out of date.
+    /// Number of free addresses that the node last advertised. It may be stale.
     pub free: u32,
-    /// It failed to answer when it was last asked.
-    pub silent: bool,
+    /// True if the node did not respond to the last request.
+    pub unresponsive: bool,
 }
 
-/// In which order to ask: the richest first; of those that told of none, a few
-/// all the same, since the hint lags (all of them in a small cluster). Who told of
-/// as much as another stays in its place. Of those chosen, the silent ones come last:
-/// each takes seconds, and time is up after a few of them.
-pub(crate) fn donors(mut all: Vec<Donor>, patience: usize) -> Vec<Donor> {
+/// Returns up to `limit` donors in the order in which to try them: most free addresses first, and
+/// ties in their input order. Nodes that advertise none still fill the list (all of them in a small
+/// cluster), because the advertised count lags. Among the selected nodes the unresponsive ones come
+/// last, because each costs seconds and the round times out after a few of them.
+pub(crate) fn rank_donors(mut all: Vec<Donor>, limit: usize) -> Vec<Donor> {
     all.sort_by_key(|d| std::cmp::Reverse(d.free));
-    all.truncate(patience);
-    all.sort_by_key(|d| d.silent);
+    all.truncate(limit);
+    all.sort_by_key(|d| d.unresponsive);
     all
 }
 
@@ -67,27 +67,36 @@ mod tests {
 
     #[test]
     fn half_a_block_is_kept_free() {
-        let stock = Stock { waiting: 0, free: 62, block: 64 };
+        let pool = PoolState { waiting: 0, free: 62, block_size: 64 };
         let some = || true;
-        assert_eq!(order(stock, some), Order::Nothing);
-        assert_eq!(order(Stock { free: 31, ..stock }, some), Order::Ahead);
-        assert_eq!(order(Stock { free: 31, ..stock }, || false), Order::Nothing);
-        assert_eq!(order(Stock { free: 0, waiting: 1, ..stock }, || false), Order::Now);
-        assert_eq!(order(Stock { free: 0, block: 1, ..stock }, some), Order::Ahead);
-        assert_eq!(order(Stock { free: 1, block: 2, ..stock }, some), Order::Nothing);
+        assert_eq!(plan_refill(pool, some), Refill::Nothing);
+        assert_eq!(plan_refill(PoolState { free: 31, ..pool }, some), Refill::Prefetch);
+        assert_eq!(plan_refill(PoolState { free: 31, ..pool }, || false), Refill::Nothing);
+        assert_eq!(plan_refill(PoolState { free: 0, waiting: 1, ..pool }, || false), Refill::Now);
+        assert_eq!(
+            plan_refill(PoolState { free: 0, block_size: 1, ..pool }, some),
+            Refill::Prefetch
+        );
+        assert_eq!(
+            plan_refill(PoolState { free: 1, block_size: 2, ..pool }, some),
+            Refill::Nothing
+        );
     }
 
     #[test]
-    fn the_richest_donors_are_asked_first() {
-        let donor = |n: u8, free| Donor { node: NodeId([n; 16]), free, silent: false };
+    fn donors_with_the_most_free_addresses_come_first() {
+        let donor = |n: u8, free| Donor { node: NodeId([n; 16]), free, unresponsive: false };
         assert_eq!(
-            donors(vec![donor(1, 0), donor(2, 9), donor(3, 5)], 2),
+            rank_donors(vec![donor(1, 0), donor(2, 9), donor(3, 5)], 2),
             [donor(2, 9), donor(3, 5)]
         );
-        // Were it always the same, all nodes of a large cluster would ask it.
-        assert_eq!(donors(vec![donor(3, 0), donor(1, 0), donor(2, 0)], 1), [donor(3, 0)]);
-        // It may have most, and is not left out.
-        let silent = Donor { silent: true, ..donor(1, 9) };
-        assert_eq!(donors(vec![donor(2, 0), silent, donor(3, 5)], 2), [donor(3, 5), silent]);
+        // If ties always went to the same node, all nodes of a large cluster would query it.
+        assert_eq!(rank_donors(vec![donor(3, 0), donor(1, 0), donor(2, 0)], 1), [donor(3, 0)]);
+        // An unresponsive node is still included, because it may have the most addresses.
+        let unresponsive = Donor { unresponsive: true, ..donor(1, 9) };
+        assert_eq!(
+            rank_donors(vec![donor(2, 0), unresponsive, donor(3, 5)], 2),
+            [donor(3, 5), unresponsive]
+        );
     }
 }

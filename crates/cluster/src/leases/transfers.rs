@@ -1,4 +1,4 @@
-//! Handing addresses to a node that has none left, and idle fragments back to the ledger.
+//! Donates addresses to nodes that have none left, and returns idle fragments to the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,48 +12,49 @@ use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
 use weft_proto::wire::v1::{Donate, DonateReply, Failure};
 
-use super::{Gate, IpamService, Leaving, Registry, now_ms};
-use crate::leases::pending_transfers::{PendingTransfers, Promise};
+use super::{AllocationGate, IpamService, Leaving, LedgerClient, now_ms};
+use crate::leases::pending_transfers::{PendingTransfer, PendingTransfers};
 use futures_util::future::BoxFuture;
 use weft_host::lock;
 use weft_mesh::net::Service;
 
-const PATIENCE: Duration = Duration::from_secs(4);
-/// Pause between two tries to settle what is open.
-const AGAIN: Duration = Duration::from_secs(2);
-/// Pause between two fragments that go back: every node of the cluster hears of each, and nobody
-/// waits for it.
-const GIVE_BACK: Duration = Duration::from_secs(300);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval between attempts to complete the pending transfers.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between returns of idle fragments. Each return is replicated to every node, and none is
+/// urgent.
+const FRAGMENT_RETURN_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Why a donor gives nothing that it may have to give in a moment.
-pub(super) const WAITING_HERE: &str = "pods wait for addresses here";
+/// The reason that a donor gives if it has nothing to spare now but may have soon. Requesters match
+/// this text.
+pub(super) const PODS_WAITING_REASON: &str = "pods wait for addresses here";
 
-/// What is known of the promises beyond the file.
+/// In-memory state of the pending transfers, in addition to the file.
 #[derive(Debug, Default)]
-struct Desk {
-    /// Request ids of open promises: a repeated proposal must be the same
-    /// request, so that a late commit of the first can never follow a refusal
-    /// of the second. (Ids of an earlier life are refused by the ledger once
-    /// this life has asked anything.)
+struct TransferState {
+    /// Request IDs of the pending transfers. A retry must reuse the ID, so that a late commit of
+    /// the first attempt can never follow a rejection of the second. (The ledger rejects the IDs of
+    /// an earlier run once this run has made any request.)
     requests: BTreeMap<IpNet, RequestId>,
-    /// Being settled now. Whoever comes second must stay away: by the time it
-    /// acts, the promise may be history and the prefix in use.
+    /// Transfers that a task is working on now. A second task must skip them: by the time it acted,
+    /// the transfer could be complete and the prefix in use.
     active: BTreeSet<IpNet>,
-    /// Never proposed, since they may not be on disk. Withheld all the same
-    /// until they are certainly not: a next life would propose what it reads.
-    void: Vec<Promise>,
-    /// Promises of an earlier life that hold leases: never proposed.
+    /// Transfers that are never proposed, because they may not have been persisted. Their prefixes
+    /// stay withheld until they are certainly not on disk, because the next run would propose
+    /// whatever it reads.
+    aborted: Vec<PendingTransfer>,
+    /// Transfers from an earlier run whose prefixes contain leases. They are never proposed.
     stuck: BTreeSet<IpNet>,
-    /// Proposed, and the ledger gave no answer in time.
-    unanswered: BTreeSet<IpNet>,
+    /// Transfers whose proposal timed out.
+    timed_out: BTreeSet<IpNet>,
 }
 
-/// Serves [`Donate`], and sees every promise through.
+/// Serves [`Donate`] requests and drives every pending transfer to completion.
 pub struct Donations {
     service: Arc<IpamService>,
-    registry: Arc<dyn Registry>,
-    promises: Arc<PendingTransfers>,
-    desk: Arc<Mutex<Desk>>,
+    client: Arc<dyn LedgerClient>,
+    pending: Arc<PendingTransfers>,
+    transfers: Arc<Mutex<TransferState>>,
 }
 
 impl std::fmt::Debug for Donations {
@@ -62,235 +63,258 @@ impl std::fmt::Debug for Donations {
     }
 }
 
-/// The right to settle one promise, for as long as it is held.
-struct Turn {
-    desk: Arc<Mutex<Desk>>,
+/// Gives a task exclusive access to one transfer while it is held.
+struct TransferGuard {
+    transfers: Arc<Mutex<TransferState>>,
     prefix: IpNet,
 }
 
-impl Drop for Turn {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
-        lock(&self.desk).active.remove(&self.prefix);
+        lock(&self.transfers).active.remove(&self.prefix);
     }
 }
 
 impl Donations {
-    /// Kinds it serves.
+    /// Frame kinds that this service handles.
     pub const KINDS: &[u16] = &[60];
 
-    /// Withholds what an earlier life has promised.
+    /// Creates the service, and withholds the prefixes of the transfers that an earlier run left
+    /// pending.
     pub fn new(
         service: Arc<IpamService>,
-        registry: Arc<dyn Registry>,
-        promises: PendingTransfers,
+        client: Arc<dyn LedgerClient>,
+        pending: PendingTransfers,
     ) -> Arc<Self> {
-        let mut desk = Desk::default();
-        for promise in promises.open_promises() {
-            let withheld = service.lock().table.withhold(promise.prefix);
+        let mut transfers = TransferState::default();
+        for transfer in pending.list() {
+            let withheld = service.lock().table.withhold(transfer.prefix);
             if let Err(e) = withheld {
-                tracing::error!("{e}: it is promised to node {}; not handed over", promise.to);
-                desk.stuck.insert(promise.prefix);
+                tracing::error!("{e}: it is promised to node {}; not handed over", transfer.to);
+                transfers.stuck.insert(transfer.prefix);
             }
         }
-        let promises = Arc::new(promises);
-        Arc::new(Self { service, registry, promises, desk: Arc::new(Mutex::new(desk)) })
+        let pending = Arc::new(pending);
+        Arc::new(Self { service, client, pending, transfers: Arc::new(Mutex::new(transfers)) })
     }
 
-    /// Settles promises whose outcome an earlier life, or a lost quorum, left open. Gives idle
-    /// fragments back, not at the same moment as all others.
+    /// Completes the transfers that an earlier run or a lost quorum left pending. Also returns idle
+    /// fragments, at a per-node offset so that not all nodes do it at once.
     pub async fn run(self: Arc<Self>) {
-        let [chance, ..] = self.service.me.0;
-        let mut next = Instant::now() + GIVE_BACK + GIVE_BACK * u32::from(chance) / 256;
+        let [jitter, ..] = self.service.me.0;
+        let mut next = Instant::now()
+            + FRAGMENT_RETURN_INTERVAL
+            + FRAGMENT_RETURN_INTERVAL * u32::from(jitter) / 256;
         loop {
-            tokio::time::sleep(AGAIN).await;
-            self.settle_open().await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            self.retry_pending().await;
             if Instant::now() >= next {
-                next = Instant::now() + GIVE_BACK;
-                self.give_back().await;
+                next = Instant::now() + FRAGMENT_RETURN_INTERVAL;
+                self.return_idle_fragments().await;
             }
         }
     }
 
-    /// Gives an idle fragment of each family back to the ledger, if there is one to spare.
-    pub async fn give_back(&self) {
+    /// Returns one idle fragment of each family to the ledger, if there is one to spare.
+    pub async fn return_idle_fragments(&self) {
         for family in Family::ALL {
-            let Some((promise, turn)) = self.spare(family) else { continue };
-            if let Ok(DonateReply::Given { prefix, .. }) = self.see_through(promise, turn).await {
+            let Some((transfer, guard)) = self.withhold_surplus(family) else { continue };
+            if let Ok(DonateReply::Given { prefix, .. }) =
+                self.persist_and_commit(transfer, guard).await
+            {
                 tracing::info!(%prefix, "idle fragment given back");
             }
         }
     }
 
-    /// Withholds a fragment that can go back to the ledger.
-    fn spare(&self, family: Family) -> Option<(Promise, Turn)> {
-        // Without a majority, or room on the disk, one after the other would be withheld.
-        if !self.promises.open_promises().is_empty() || !lock(&self.desk).void.is_empty() {
+    /// Withholds a fragment that can be returned to the ledger.
+    fn withhold_surplus(&self, family: Family) -> Option<(PendingTransfer, TransferGuard)> {
+        // Return one at a time. Without a quorum or disk space, more and more fragments would be
+        // withheld.
+        if !self.pending.list().is_empty() || !lock(&self.transfers).aborted.is_empty() {
             return None;
         }
         let mut state = self.service.lock();
-        if state.gate != Gate::Open || state.leaving != Leaving::No {
+        if state.gate != AllocationGate::Open || state.leaving != Leaving::No {
             return None;
         }
-        let prefix = state.table.surplus(family, now_ms())?;
-        let turn = self.turn(prefix)?;
+        let prefix = state.table.pick_surplus(family, now_ms())?;
+        let guard = self.try_lock(prefix)?;
         state.table.withhold(prefix).ok()?;
-        Some((Promise { prefix, to: self.service.me }, turn))
+        Some((PendingTransfer { prefix, to: self.service.me }, guard))
     }
 
-    /// One try for everything open.
-    pub(crate) async fn settle_open(&self) {
-        self.strike_void().await;
-        for promise in self.promises.open_promises() {
-            let Some(turn) = self.turn(promise.prefix) else { continue };
-            if let Err(e) = self.settle(promise, turn).await {
-                tracing::debug!(prefix = %promise.prefix, "promise still open: {e}");
+    /// Makes one attempt to complete each pending transfer.
+    pub(crate) async fn retry_pending(&self) {
+        self.roll_back_aborted().await;
+        for transfer in self.pending.list() {
+            let Some(guard) = self.try_lock(transfer.prefix) else { continue };
+            if let Err(e) = self.commit_transfer(transfer, guard).await {
+                tracing::debug!(prefix = %transfer.prefix, "promise still open: {e}");
             }
         }
     }
 
-    fn turn(&self, prefix: IpNet) -> Option<Turn> {
-        let mut desk = lock(&self.desk);
-        let free = !desk.stuck.contains(&prefix) && desk.active.insert(prefix);
-        free.then(|| Turn { desk: Arc::clone(&self.desk), prefix })
+    fn try_lock(&self, prefix: IpNet) -> Option<TransferGuard> {
+        let mut transfers = lock(&self.transfers);
+        let free = !transfers.stuck.contains(&prefix) && transfers.active.insert(prefix);
+        free.then(|| TransferGuard { transfers: Arc::clone(&self.transfers), prefix })
     }
 
-    async fn give(&self, to: NodeId, request: Donate) -> Result<DonateReply, String> {
-        if self.lags_behind() {
-            // Not "nothing": who wants a certain address asks again after an error.
+    async fn donate(&self, to: NodeId, request: Donate) -> Result<DonateReply, String> {
+        if self.has_stalled_transfer() {
+            // Return an error instead of `Nothing`, because a node that wants a specific address
+            // retries after an error.
             let why = "what it promised before waits for room on its disk, or for a majority";
             return Err(why.into());
         }
-        let (promise, turn) = {
+        let (transfer, guard) = {
             let mut state = self.service.lock();
-            if state.gate != Gate::Open {
+            if state.gate != AllocationGate::Open {
                 return Err("another machine may run as this node, and use them".into());
             }
-            // What has just come may be more than is waited for here.
+            // Addresses that have just arrived may exceed what the local requests are waiting for.
             let family = Family::from_flag(request.ipv6);
-            let waiting = state.families[family as usize].unanswered();
-            if waiting > 0 && state.table.free(family) <= waiting as u64 {
-                return Ok(DonateReply::Nothing { why: WAITING_HERE.into() });
+            let waiting = state.families[family as usize].pending_count();
+            if waiting > 0 && state.table.free_count(family) <= waiting as u64 {
+                return Ok(DonateReply::Nothing { why: PODS_WAITING_REASON.into() });
             }
-            let Some(prefix) = state.table.donation(family, request.address) else {
+            let Some(prefix) = state.table.pick_donation(family, request.address) else {
                 return Ok(DonateReply::Nothing { why: "none free".into() });
             };
-            let turn = self.turn(prefix).ok_or("it is just changing hands: try again")?;
+            let guard = self.try_lock(prefix).ok_or("it is just changing hands: try again")?;
             state.table.withhold(prefix).map_err(|e| e.to_string())?;
-            (Promise { prefix, to }, turn)
+            (PendingTransfer { prefix, to }, guard)
         };
-        self.see_through(promise, turn).await
+        self.persist_and_commit(transfer, guard).await
     }
 
-    /// An earlier promise can be neither kept nor taken back. So it would be with the next ones,
-    /// and each withholds half of what is left for the pods here.
-    fn lags_behind(&self) -> bool {
-        let desk = lock(&self.desk);
-        !desk.void.is_empty() || !desk.unanswered.is_empty()
+    /// Returns true if an earlier transfer can be neither completed nor rolled back. The same would
+    /// happen to new ones, and each would withhold half of the addresses left for local pods.
+    fn has_stalled_transfer(&self) -> bool {
+        let transfers = lock(&self.transfers);
+        !transfers.aborted.is_empty() || !transfers.timed_out.is_empty()
     }
 
-    /// Writes down a promise of what is withheld, and settles it.
-    async fn see_through(&self, promise: Promise, turn: Turn) -> Result<DonateReply, String> {
-        // The disk may be slow. If the asker hangs up meanwhile, the promise
-        // is still either written, and settled later, or taken back.
-        let (promises, desk) = (Arc::clone(&self.promises), Arc::clone(&self.desk));
+    /// Persists the transfer of a withheld prefix, and then commits it.
+    async fn persist_and_commit(
+        &self,
+        transfer: PendingTransfer,
+        guard: TransferGuard,
+    ) -> Result<DonateReply, String> {
+        // The disk may be slow. If the requester disconnects in the meantime, the transfer is still
+        // either persisted and completed later, or rolled back.
+        let (pending, transfers) = (Arc::clone(&self.pending), Arc::clone(&self.transfers));
         let written = weft_host::machine::blocking(move || {
-            let written = promises.add(promise).map_err(|e| e.to_string());
+            let written = pending.add(transfer).map_err(|e| e.to_string());
             if written.is_err() {
-                lock(&desk).void.push(promise);
+                lock(&transfers).aborted.push(transfer);
             }
-            (written, turn)
+            (written, guard)
         });
-        let (written, turn) = written.await.map_err(|e| e.to_string())?;
+        let (written, guard) = written.await.map_err(|e| e.to_string())?;
         if let Err(e) = written {
-            drop(turn);
-            self.strike_void().await;
+            drop(guard);
+            self.roll_back_aborted().await;
             return Err(e);
         }
-        self.settle(promise, turn).await
+        self.commit_transfer(transfer, guard).await
     }
 
-    /// Takes promises back that were never proposed.
-    async fn strike_void(&self) {
-        // They stay listed until they are struck: another may hold the turn of one, and whoever
-        // asked for this may hang up.
-        let void = lock(&self.desk).void.clone();
-        for promise in void {
-            let Some(turn) = self.turn(promise.prefix) else { continue };
-            // Struck by another meanwhile: the prefix may be promised anew.
-            if !lock(&self.desk).void.contains(&promise) {
+    /// Rolls back the transfers that were never proposed.
+    async fn roll_back_aborted(&self) {
+        // They stay listed until they are removed from disk, because another task may hold the
+        // guard of one, and this task may be canceled.
+        let aborted = lock(&self.transfers).aborted.clone();
+        for transfer in aborted {
+            let Some(guard) = self.try_lock(transfer.prefix) else { continue };
+            // Another task has removed it in the meantime, and the prefix may be part of a new
+            // transfer.
+            if !lock(&self.transfers).aborted.contains(&transfer) {
                 continue;
             }
-            if let Err(e) = self.strike(promise, turn).await {
+            if let Err(e) = self.remove_transfer(transfer, guard).await {
                 tracing::warn!("{e}");
             }
         }
     }
 
-    /// Off the disk, then no longer withheld: as one, whoever hangs up meanwhile.
-    async fn strike(&self, promise: Promise, turn: Turn) -> Result<(), String> {
-        let (promises, service) = (Arc::clone(&self.promises), Arc::clone(&self.service));
-        let strike = move || {
-            promises.settle(promise).map_err(|e| e.to_string())?;
+    /// Removes a transfer from disk and then stops withholding its prefix. Both steps run even if
+    /// the caller is canceled.
+    async fn remove_transfer(
+        &self,
+        transfer: PendingTransfer,
+        guard: TransferGuard,
+    ) -> Result<(), String> {
+        let (pending, service) = (Arc::clone(&self.pending), Arc::clone(&self.service));
+        let remove = move || {
+            pending.remove(transfer).map_err(|e| e.to_string())?;
             {
-                let mut desk = lock(&turn.desk);
-                desk.requests.remove(&promise.prefix);
-                desk.unanswered.remove(&promise.prefix);
-                desk.void.retain(|void| *void != promise);
+                let mut transfers = lock(&guard.transfers);
+                transfers.requests.remove(&transfer.prefix);
+                transfers.timed_out.remove(&transfer.prefix);
+                transfers.aborted.retain(|aborted| *aborted != transfer);
             }
-            service.unwithhold(promise.prefix);
-            drop(turn);
+            service.unwithhold(transfer.prefix);
+            drop(guard);
             Ok(())
         };
-        weft_host::machine::blocking(strike).await.map_err(|e| e.to_string())?
+        weft_host::machine::blocking(remove).await.map_err(|e| e.to_string())?
     }
 
-    /// Proposes the transfer or release, as often as it takes, and strikes the promise
-    /// once the ledger has answered. A repeated one that had gone through is refused
-    /// by the ledger, since the prefix is not this node's any more.
-    async fn settle(&self, promise: Promise, turn: Turn) -> Result<DonateReply, String> {
-        if !self.promises.open_promises().contains(&promise) {
+    /// Proposes the transfer or release, and removes it from the pending list once the ledger has
+    /// responded. It may be retried any number of times: the ledger rejects a repeat of a committed
+    /// transfer, because this node no longer owns the prefix.
+    async fn commit_transfer(
+        &self,
+        transfer: PendingTransfer,
+        guard: TransferGuard,
+    ) -> Result<DonateReply, String> {
+        if !self.pending.list().contains(&transfer) {
             return Err("already settled".to_owned());
         }
-        let (from, prefix) = (self.service.me, promise.prefix);
-        let back = promise.to == from;
-        let op = if back {
+        let (from, prefix) = (self.service.me, transfer.prefix);
+        let is_release = transfer.to == from;
+        let op = if is_release {
             Op::Release { node: from, prefixes: vec![prefix] }
         } else {
-            Op::Transfer { from, to: promise.to, prefix }
+            Op::Transfer { from, to: transfer.to, prefix }
         };
-        let request = *lock(&self.desk)
+        let request = *lock(&self.transfers)
             .requests
             .entry(prefix)
-            .or_insert_with(|| self.registry.next_request());
-        let answer = self.registry.propose(request, op, PATIENCE).await;
-        if answer.is_err() {
-            lock(&self.desk).unanswered.insert(prefix);
+            .or_insert_with(|| self.client.next_request());
+        let response = self.client.propose(request, op, PROPOSE_TIMEOUT).await;
+        if response.is_err() {
+            lock(&self.transfers).timed_out.insert(prefix);
         }
-        let (index, outcome) = answer?;
-        let ledger = self.registry.ledger();
-        self.service.follow(&ledger);
+        let (index, outcome) = response?;
+        let ledger = self.client.ledger();
+        self.service.sync_with_ledger(&ledger);
         if ledger.head().index < index {
             return Err("the ledger of this node lags behind".to_owned());
         }
-        self.strike(promise, turn).await?;
+        self.remove_transfer(transfer, guard).await?;
         let owner = ledger.owner_of(prefix.addr()).map(|b| b.owner);
         match outcome {
             Outcome::Granted(_) | Outcome::Done => Ok(DonateReply::Given { prefix, index }),
-            _ if !back && owner == Some(promise.to) => Ok(DonateReply::Given { prefix, index }),
-            Outcome::Refused(refusal) => Ok(DonateReply::Nothing { why: refusal.to_string() }),
+            _ if !is_release && owner == Some(transfer.to) => {
+                Ok(DonateReply::Given { prefix, index })
+            }
+            Outcome::Rejected(refusal) => Ok(DonateReply::Nothing { why: refusal.to_string() }),
             other => Err(format!("unexpected answer of the ledger: {other:?}")),
         }
     }
 
-    /// Nobody writes, settles or strikes a promise now.
+    /// Returns true if no task is persisting, committing or removing a transfer.
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        lock(&self.desk).active.is_empty()
+        lock(&self.transfers).active.is_empty()
     }
 
-    /// Prefixes promised and not yet settled.
-    pub fn open(&self) -> Vec<IpNet> {
-        self.promises.open_promises().iter().map(|p| p.prefix).collect()
+    /// Returns the prefixes of the pending transfers.
+    pub fn pending_prefixes(&self) -> Vec<IpNet> {
+        self.pending.list().iter().map(|p| p.prefix).collect()
     }
 }
 
@@ -298,7 +322,7 @@ impl Service for Donations {
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
             let internal = |message| Failure { code: Failure::INTERNAL, message };
-            let reply = self.give(from, frame.decode()?).await.map_err(internal)?;
+            let reply = self.donate(from, frame.decode()?).await.map_err(internal)?;
             Frame::new(&reply).map(Some).map_err(|e| internal(e.to_string()))
         })
     }

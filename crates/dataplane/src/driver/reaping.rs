@@ -1,11 +1,12 @@
-//! When devices of released pods are removed, and that nobody finds one that is going.
+//! Schedules the deletion of released pods' veths, and prevents the reuse of a veth that is being
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{ADD_OVER, is_host_ifname};
+use weft_proto::names::{MAX_ADD_DURATION, is_host_ifname};
 
 use super::super::intent::Intent;
 use super::super::model::Link;
@@ -13,93 +14,97 @@ use super::super::reaper;
 use super::Driver;
 use weft_host::active_since::ActiveSince;
 
-/// Released veths are gathered this long.
-pub(crate) const REAP: Duration = Duration::from_millis(80);
+/// How long released veths are collected before they are deleted together.
+pub(crate) const REAP_DELAY: Duration = Duration::from_millis(80);
 
-/// Host ends that an ADD has begun, by index. A plugin that is killed before it has the agent's
-/// answer leaves one, if its container lives on.
+/// Tracks unfinished host-side veths by index. The plugin leaves one behind if it is killed during
+/// an ADD before the agent replies, and the container keeps running.
 #[derive(Debug, Default)]
-pub(crate) struct Unfinished(ActiveSince<u32>);
+pub(crate) struct UnfinishedVeths(ActiveSince<u32>);
 
-impl Unfinished {
-    /// All that a look has found.
-    pub(crate) fn note(&mut self, links: &BTreeMap<String, Link>, now: Instant) {
+impl UnfinishedVeths {
+    /// Updates the tracked veths from the complete list of links.
+    pub(crate) fn update(&mut self, links: &BTreeMap<String, Link>, now: Instant) {
         let found =
             links.iter().filter(|(name, link)| is_host_ifname(name) && link.is_unfinished());
-        self.0.note(found.map(|(_, link)| link.index), now);
+        self.0.update(found.map(|(_, link)| link.index), now);
     }
 
-    fn is_given_up(&self, index: u32, now: Instant) -> bool {
-        self.0.lasts(index, ADD_OVER, now)
+    fn is_abandoned(&self, index: u32, now: Instant) -> bool {
+        self.0.has_lasted(index, MAX_ADD_DURATION, now)
     }
 }
 
-/// A removal of devices under way, and whose they were.
-pub(crate) struct Reaping {
+/// A running deletion, and the attachments whose veths it deletes.
+pub(crate) struct ReapJob {
     worker: JoinHandle<()>,
     keys: BTreeSet<AttachmentKey>,
 }
 
-impl Reaping {
-    /// One of those whose devices go is wanted again.
-    fn is_back(&self, intent: &Intent) -> bool {
+impl ReapJob {
+    /// Returns true if one of the attachments is in the intent again.
+    fn is_reattached(&self, intent: &Intent) -> bool {
         self.keys.iter().any(|key| intent.pods.contains_key(key))
     }
 }
 
 impl Driver {
-    /// Who asked for a device again must not find, and reuse, the one that is going.
+    /// Waits for the running deletion if one of its attachments was added again. Otherwise the
+    /// plugin could find and reuse the veth that is being deleted.
     pub(crate) fn wait_for_reaper(&mut self) {
-        let Some(intent) = &self.goal.intent else { return };
-        if let Some(reaping) = self.removal.reaping.take_if(|reaping| reaping.is_back(intent)) {
+        let Some(intent) = &self.target.intent else { return };
+        if let Some(reaping) = self.removal.running.take_if(|reaping| reaping.is_reattached(intent))
+        {
             let _ = reaping.worker.join();
         }
     }
 
-    fn doomed(&self) -> Vec<u32> {
-        let Some(intent) = self.goal.intent.as_ref().filter(|intent| !intent.settling) else {
+    fn reapable_ifindexes(&self) -> Vec<u32> {
+        let Some(intent) = self.target.intent.as_ref().filter(|intent| !intent.defer_removals)
+        else {
             return Vec::new();
         };
         let now = Instant::now();
         let released = |link: &&Link| match &link.alias {
             Some(alias) => !intent.pods.contains_key(&alias.key),
-            None => self.removal.unfinished.is_given_up(link.index, now),
+            None => self.removal.unfinished.is_abandoned(link.index, now),
         };
-        self.seen.observed.links.values().filter(released).map(|link| link.index).collect()
+        self.cache.observed.links.values().filter(released).map(|link| link.index).collect()
     }
 
     pub(crate) fn schedule_reap(&mut self) {
-        if self.removal.reap_at.is_none() && !self.doomed().is_empty() {
-            self.removal.reap_at = Some(Instant::now() + REAP);
+        if self.removal.reap_at.is_none() && !self.reapable_ifindexes().is_empty() {
+            self.removal.reap_at = Some(Instant::now() + REAP_DELAY);
         }
     }
 
-    /// On a thread of its own: a removal holds its caller for many milliseconds.
+    /// Deletes released veths on a separate thread, because a deletion blocks for many
+    /// milliseconds.
     pub(crate) fn reap(&mut self) {
         self.removal.reap_at = None;
-        if self.doomed().is_empty() {
+        if self.reapable_ifindexes().is_empty() {
             return;
         }
-        if self.removal.reaping.as_ref().is_some_and(|reaping| !reaping.worker.is_finished()) {
-            self.removal.reap_at = Some(Instant::now() + REAP);
+        if self.removal.running.as_ref().is_some_and(|reaping| !reaping.worker.is_finished()) {
+            self.removal.reap_at = Some(Instant::now() + REAP_DELAY);
             return;
         }
-        let indexes = self.doomed();
+        let indexes = self.reapable_ifindexes();
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
-        for (name, link) in &self.seen.observed.links {
+        for (name, link) in &self.cache.observed.links {
             if indexes.contains(&link.index) {
                 names.insert(name.clone());
                 keys.extend(link.alias.iter().map(|alias| alias.key.clone()));
             }
         }
-        self.seen.observed.drop_host_ends(&names);
+        self.cache.observed.drop_host_veths(&names);
         let spawned = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || {
             if let Err(error) = reaper::reap(&indexes) {
                 tracing::warn!(%error, count = indexes.len(), "released interfaces not deleted");
             }
         });
         match spawned {
-            Ok(worker) => self.removal.reaping = Some(Reaping { worker, keys }),
+            Ok(worker) => self.removal.running = Some(ReapJob { worker, keys }),
             Err(error) => tracing::warn!(%error, "released interfaces not deleted yet"),
         }
     }
@@ -107,35 +112,35 @@ impl Driver {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::names::{ADD_PATIENCE, host_ifname};
+    use weft_proto::names::{ADD_TIMEOUT, host_ifname};
 
-    use super::super::super::model::Kind;
+    use super::super::super::model::LinkKind;
     use super::*;
     use crate::tests::pure::link;
 
     #[test]
-    fn what_no_add_finishes_is_given_up() {
-        let link = |index, up| Link { index, up, ..link(Kind::Other("veth".to_owned())) };
-        let begun = host_ifname("a", "eth0");
+    fn veth_of_an_unfinished_add_is_abandoned() {
+        let link = |index, up| Link { index, up, ..link(LinkKind::Other("veth".to_owned())) };
+        let name = host_ifname("a", "eth0");
         let mut links: BTreeMap<String, Link> = [
-            (begun.clone(), link(7, false)),
+            (name.clone(), link(7, false)),
             (host_ifname("b", "eth0"), link(8, true)),
             ("veth0".to_owned(), link(9, false)),
         ]
         .into();
         let start = Instant::now();
-        let late = start + ADD_OVER + Duration::from_secs(1);
-        let mut unfinished = Unfinished::default();
-        unfinished.note(&links, start);
-        assert!(!unfinished.is_given_up(7, start + ADD_PATIENCE));
-        unfinished.note(&links, late);
-        let given_up = |unfinished: &Unfinished| {
-            [7, 8, 9, 10].map(|index| unfinished.is_given_up(index, late))
+        let late = start + MAX_ADD_DURATION + Duration::from_secs(1);
+        let mut unfinished = UnfinishedVeths::default();
+        unfinished.update(&links, start);
+        assert!(!unfinished.is_abandoned(7, start + ADD_TIMEOUT));
+        unfinished.update(&links, late);
+        let abandoned = |unfinished: &UnfinishedVeths| {
+            [7, 8, 9, 10].map(|index| unfinished.is_abandoned(index, late))
         };
-        assert_eq!(given_up(&unfinished), [true, false, false, false]);
-        // The next ADD of the same pod has begun anew.
-        links.insert(begun, link(10, false));
-        unfinished.note(&links, late);
-        assert_eq!(given_up(&unfinished), [false; 4]);
+        assert_eq!(abandoned(&unfinished), [true, false, false, false]);
+        // Another ADD for the same pod has created a new veth.
+        links.insert(name, link(10, false));
+        unfinished.update(&links, late);
+        assert_eq!(abandoned(&unfinished), [false; 4]);
     }
 }

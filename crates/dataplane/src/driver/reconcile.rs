@@ -1,4 +1,4 @@
-//! Full reconciliation: the whole kernel is read, and brought to what should be there.
+//! Full reconciliation: reads the complete kernel state and brings it to the desired state.
 
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -7,173 +7,190 @@ use std::time::Instant;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::super::DataplaneError;
-use super::super::cleanup::failed;
-use super::super::facts::{accept_ra, forwarding, routers, rp_filter, underlay};
+use super::super::cleanup::netlink_error;
+use super::super::facts::{
+    accept_ra_path, ipv6_forwarding_path, ra_dependent_devices, rp_filter_path, underlay,
+};
 use super::super::model::Op;
 use super::super::{observe, takeover};
-use super::{Driver, Sockets, rules_failed};
+use super::{Driver, Sockets, nftables_error};
 use crate::firewall::transaction;
-use crate::foreign::{conntrack_usage, forward_chains, iptables_legacy, policy_routing, tables};
-use crate::repair_conflicts::repair;
+use crate::foreign::{
+    cni_chains, conntrack_usage, forward_chains, iptables_legacy, policy_routing,
+};
+use crate::repair_conflicts::as_repair;
 use crate::rp_filter_check;
 use weft_host::machine::now_ms;
-use weft_host::text::moment;
-use weft_netlink::socket::Refused;
+use weft_host::text::format_utc;
+use weft_netlink::socket::NetlinkError;
 use weft_netlink::sysctl;
 use weft_proto::names::bridge_mac;
 
-/// An intent or command that comes in breaks a look off. After so many in a row it has to wait.
-const BREAK_OFF: u32 = 3;
+/// An incoming intent or command aborts a reconcile. After this many consecutive aborts, the input
+/// has to wait instead.
+const MAX_CONSECUTIVE_ABORTS: u32 = 3;
 
 impl Driver {
-    /// Full reconciliation: what is there, what should be, the difference. False if it was broken off
-    /// because an intent or a command came in.
+    /// Reads the kernel state, computes the desired state and applies the difference. Returns false
+    /// if an incoming intent or command aborted the reconcile.
     pub(crate) fn reconcile_full(&mut self) -> Result<bool, DataplaneError> {
-        let patient = self.schedule.broken_off >= BREAK_OFF;
-        if !self.observe(patient)? {
-            self.schedule.broken_off += 1;
+        let must_finish = self.schedule.abort_streak >= MAX_CONSECUTIVE_ABORTS;
+        if !self.observe(must_finish)? {
+            self.schedule.abort_streak += 1;
             return Ok(false);
         }
-        self.schedule.broken_off = 0;
-        let churn = std::mem::replace(&mut self.schedule.looked_for, self.goal.generation)
-            != self.goal.generation;
+        self.schedule.abort_streak = 0;
+        let churn =
+            std::mem::replace(&mut self.schedule.reconciled_generation, self.target.generation)
+                != self.target.generation;
         let plan = self.plan_all();
         let repaired = self.apply_rules();
         let done = self.execute(&plan);
-        self.seen.clean = self.took(&plan);
+        self.cache.peers_in_sync = self.is_fully_applied(&plan);
         if plan.ops.is_empty() && repaired.is_ok() {
-            // What was refused before is done, or not wanted any more.
-            self.findings.errors.clear();
-            self.findings.conditions.remove("apply");
-            if self.findings.said.all_over() {
+            // Previously rejected changes have been applied or are no longer desired.
+            self.diagnostics.errors.clear();
+            self.diagnostics.conditions.remove("apply");
+            if self.diagnostics.failure_log.resolve_all() {
                 tracing::info!("the kernel refuses nothing any more");
             }
         }
-        self.keep_adopted();
-        self.fast.devices_changed(&self.seen.observed);
+        self.reconcile_adopted_pods();
+        self.fast_path.devices_changed(&self.cache.observed);
         self.schedule_reap();
         if let Ok(Some(what)) = &repaired {
-            self.note_repair(1, what);
-            self.findings.conflicts.note(Instant::now(), [((*what).to_owned(), 0)]);
+            self.record_repair(1, what);
+            self.diagnostics.conflicts.record(Instant::now(), [((*what).to_owned(), 0)]);
         }
-        let mended: Vec<&Op> = done.iter().filter(|op| !op.is_last_touch()).collect();
-        if let Some(last) = mended.last() {
-            self.note_repair(mended.len(), &last.to_string());
-            let links = &self.seen.observed.links;
-            let repairs = mended.iter().filter_map(|op| repair(op, links, churn));
-            self.findings.conflicts.note(Instant::now(), repairs);
+        let repair_ops: Vec<&Op> = done.iter().filter(|op| !op.is_veth_sysctl()).collect();
+        if let Some(last) = repair_ops.last() {
+            self.record_repair(repair_ops.len(), &last.to_string());
+            let links = &self.cache.observed.links;
+            let repairs = repair_ops.iter().filter_map(|op| as_repair(op, links, churn));
+            self.diagnostics.conflicts.record(Instant::now(), repairs);
         }
-        let quiet = plan.ops.iter().all(Op::is_last_touch) && matches!(repaired, Ok(None));
-        self.schedule.busy = if quiet { 0 } else { self.schedule.busy + 1 };
-        self.watch_forward();
-        self.watch_others();
-        self.see_to_policy_routing();
-        self.findings
+        let no_changes = plan.ops.iter().all(Op::is_veth_sysctl) && matches!(repaired, Ok(None));
+        self.schedule.repair_streak = if no_changes { 0 } else { self.schedule.repair_streak + 1 };
+        self.check_forward_chains();
+        self.check_other_cni_rules();
+        self.reconcile_policy_routing();
+        self.diagnostics
             .conditions
             .insert("tracked", conntrack_usage::condition().into_iter().collect());
-        let fight = self.findings.conflicts.condition(Instant::now());
-        self.findings.conditions.insert("fight", fight.into_iter().collect());
-        self.report(quiet);
+        let conflict = self.diagnostics.conflicts.condition(Instant::now());
+        self.diagnostics.conditions.insert("fight", conflict.into_iter().collect());
+        self.publish_report(no_changes);
         repaired.map(|_| true)
     }
 
-    /// A parameter is not as it was seen, or set, last. k3s sets some whenever it starts, and
-    /// `sysctl --system` all that a file of the host names.
-    pub(crate) fn parameters_changed(&self) -> bool {
-        let watched = rp_filter_check::sysctls(&self.config, &self.seen.observed);
-        let found = sysctl::read(self.goal.desired.sysctls.keys().cloned().chain(watched));
-        found.iter().any(|(path, value)| self.seen.observed.sysctls.get(path) != Some(value))
+    /// Returns true if a sysctl differs from its last read or written value. k3s sets some sysctls
+    /// on every start, and `sysctl --system` sets all that the host's configuration files list.
+    pub(crate) fn has_sysctl_drift(&self) -> bool {
+        let watched = rp_filter_check::sysctls(&self.config, &self.cache.observed);
+        let found = sysctl::read(self.target.desired.sysctls.keys().cloned().chain(watched));
+        found.iter().any(|(path, value)| self.cache.observed.sysctls.get(path) != Some(value))
     }
 
-    /// Does what is due for the fast path.
-    pub(crate) fn tend_fast_path(&mut self) -> Result<(), DataplaneError> {
+    /// Runs the periodic maintenance of the fast path.
+    pub(crate) fn tick_fast_path(&mut self) -> Result<(), DataplaneError> {
         let Sockets { kernel, nft, .. } = &mut self.sockets;
-        // The network before may get its pods back, as it has wired them.
-        let no_places = self.config.before.is_some();
-        if !self.fast.tick(&mut kernel.raw, nft, &self.seen.observed, no_places) {
+        // Add no qdiscs during a migration, because the previous CNI plugin may get its pods back
+        // as it wired them.
+        let no_qdiscs = self.config.previous_cni.is_some();
+        if !self.fast_path.tick(&mut kernel.raw, nft, &self.cache.observed, no_qdiscs) {
             return Ok(());
         }
         // The plugin has failed to load the programs. Removing their rules does not count as a repair.
-        if self.config.fast_path != self.fast.needs_rules() && self.goal.intent.is_some() {
+        if self.config.fast_path != self.fast_path.needs_rules() && self.target.intent.is_some() {
             self.wait_for_reaper();
-            self.renew_all()?;
+            self.sync_all()?;
         }
-        self.report(false);
+        self.publish_report(false);
         Ok(())
     }
 
-    /// Others' routing rules must not lead packets for pods elsewhere.
-    fn see_to_policy_routing(&mut self) {
+    /// Ensures that foreign routing rules do not divert pod traffic.
+    fn reconcile_policy_routing(&mut self) {
         let found = policy_routing::reconcile(
             &mut self.sockets.kernel.raw,
-            &self.goal.desired,
-            &self.seen.observed,
+            &self.target.desired,
+            &self.cache.observed,
         );
-        self.findings.conditions.insert("policy routing", found.conditions);
+        self.diagnostics.conditions.insert("policy routing", found.conditions);
         for what in found.repaired {
-            self.note_repair(1, &what);
-            self.findings.conflicts.note(Instant::now(), [(what, 0)]);
+            self.record_repair(1, &what);
+            self.diagnostics.conflicts.record(Instant::now(), [(what, 0)]);
         }
     }
 
-    /// Pods that another network has wired send to MACs that no device here has.
-    fn keep_adopted(&mut self) {
-        let links = &self.seen.observed.links;
-        let mut devices = takeover::adopted(links, bridge_mac(&self.config.node_name));
-        let before = self.config.before.as_ref();
-        // On a bridge of all nodes, pods elsewhere ask for those here.
-        if devices.is_empty() && !before.is_some_and(takeover::Predecessor::is_shared) {
+    /// Maintains the rules for adopted pods. Another CNI plugin wired them, so they send to MACs
+    /// that no local device has.
+    fn reconcile_adopted_pods(&mut self) {
+        let links = &self.cache.observed.links;
+        let mut devices = takeover::adopted_devices(links, bridge_mac(&self.config.node_name));
+        let previous_cni = self.config.previous_cni.as_ref();
+        // If the previous plugin's bridge spans all nodes, pods on other nodes resolve the MACs of
+        // local pods through it.
+        if devices.is_empty() && !previous_cni.is_some_and(takeover::Predecessor::is_shared) {
             return;
         }
-        // As long as it is there, it may have pods that the next sweep adopts.
-        devices.extend(before.into_iter().flat_map(|before| before.bridge_among(links)));
-        match takeover::keep(&mut self.sockets.nft, &devices) {
-            Ok(true) => self.note_repair(1, "frames for the MACs of another network"),
+        // While that bridge exists, it may have pods that the next sweep adopts.
+        devices.extend(
+            previous_cni.into_iter().flat_map(|previous_cni| previous_cni.bridge_device(links)),
+        );
+        match takeover::sync_ingress_chains(&mut self.sockets.nft, &devices) {
+            Ok(true) => self.record_repair(1, "frames for the MACs of another network"),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "pods of the network before may not reach all"),
         }
     }
 
-    /// What drops pod traffic behind our back.
-    fn watch_forward(&mut self) {
-        match self.open_forward() {
+    /// Reports foreign forward chains that drop pod traffic.
+    fn check_forward_chains(&mut self) {
+        match self.sync_forward_accepts() {
             Ok(found) => {
-                let ranges = &self.goal.desired.ranges;
+                let ranges = &self.target.desired.ranges;
                 let mut all =
                     forward_chains::conditions(forward_chains::blockers(&found.forward, ranges));
                 all.extend(iptables_legacy::conditions(ranges));
-                self.findings.conditions.insert("forward", all);
-                self.findings.firewall = found.closed;
+                self.diagnostics.conditions.insert("forward", all);
+                self.diagnostics.firewall = found.default_deny;
             }
             Err(error) => tracing::debug!(%error, "others' forward chains not read"),
         }
     }
 
-    /// What else of another network concerns pods.
-    fn watch_others(&mut self) {
-        let ranges = &self.goal.desired.ranges;
+    /// Reports rules of other CNI plugins that affect pods.
+    fn check_other_cni_rules(&mut self) {
+        let ranges = &self.target.desired.ranges;
         if ranges.is_empty() {
             return;
         }
-        // What an earlier network has left is there from the start, and then goes.
-        let thorough = self.findings.conditions.get("others").is_none_or(|found| !found.is_empty());
-        let chains = tables::chains(self.config.enforces_policy, self.config.before.is_some());
-        match tables::conditions(&mut self.sockets.nft, ranges, &chains, thorough) {
-            Ok(found) => drop(self.findings.conditions.insert("others", found)),
+        // Leftovers of a previous CNI plugin exist from startup and can only disappear, so the slow
+        // iptables-legacy check stops once nothing is found.
+        let thorough =
+            self.diagnostics.conditions.get("others").is_none_or(|found| !found.is_empty());
+        let chains = cni_chains::relevant_chains(
+            self.config.enforces_policy,
+            self.config.previous_cni.is_some(),
+        );
+        match cni_chains::conditions(&mut self.sockets.nft, ranges, &chains, thorough) {
+            Ok(found) => drop(self.diagnostics.conditions.insert("others", found)),
             Err(error) => tracing::debug!(%error, "another network's rules not read"),
         }
     }
 
-    /// Keeps our accepts in iptables' FORWARD chain; what is there afterwards.
-    fn open_forward(&mut self) -> Result<forward_chains::Found, Refused> {
-        let found = forward_chains::observe(&mut self.sockets.nft, &self.goal.desired.ranges)?;
-        if self.goal.desired.ranges.is_empty() {
-            // Nothing is known yet of what should be there.
+    /// Maintains weft's accept rules in iptables' FORWARD chain. Returns the resulting state of the
+    /// chains.
+    fn sync_forward_accepts(&mut self) -> Result<forward_chains::ForeignChains, NetlinkError> {
+        let found = forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)?;
+        if self.target.desired.ranges.is_empty() {
+            // The desired state is not known yet.
             return Ok(found);
         }
-        let edits = forward_chains::edits(
+        let edits = forward_chains::plan_edits(
             &found.forward,
-            &self.goal.desired.ranges,
+            &self.target.desired.ranges,
             self.config.forward_accept,
         );
         if edits.is_empty() {
@@ -181,73 +198,75 @@ impl Driver {
         }
         forward_chains::apply(&mut self.sockets.nft, &edits)?;
         let what = "accepts in iptables' FORWARD chain";
-        self.note_repair(edits.len(), what);
-        self.findings.conflicts.note(Instant::now(), [(what.to_owned(), 0)]);
-        forward_chains::observe(&mut self.sockets.nft, &self.goal.desired.ranges)
+        self.record_repair(edits.len(), what);
+        self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
+        forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)
     }
 
-    fn note_repair(&mut self, count: usize, what: &str) {
-        if let Some(count) = self.findings.told_repairs.add(count, Instant::now()) {
+    fn record_repair(&mut self, count: usize, what: &str) {
+        if let Some(count) = self.diagnostics.repair_log.add(count, Instant::now()) {
             tracing::info!(count, %what, "repaired");
         }
-        self.findings.repairs += count as u64;
-        self.findings.last_repair = Some(format!("{what} at {}", moment(now_ms())));
+        self.diagnostics.repairs += count as u64;
+        self.diagnostics.last_repair = Some(format!("{what} at {}", format_utc(now_ms())));
     }
 
-    /// Writes a note before the plan turns forwarding of IPv6 on. Devices that come later inherit
-    /// the setting, and would look as if the host had always forwarded.
-    pub(crate) fn note_forwarding(&mut self, ops: &[Op]) {
-        let turns_on = |op: &Op| matches!(op, Op::SetSysctl(path, _) if *path == forwarding("all"));
-        let Some(note) = self.config.forwarding_note() else { return };
+    /// Writes the marker file before the plan enables IPv6 forwarding. New devices inherit the
+    /// setting, so without the marker it would look as if the host had always forwarded.
+    pub(crate) fn write_forwarding_marker(&mut self, ops: &[Op]) {
+        let turns_on =
+            |op: &Op| matches!(op, Op::SetSysctl(path, _) if *path == ipv6_forwarding_path("all"));
+        let Some(marker) = self.config.forwarding_marker() else { return };
         if !ops.iter().any(turns_on) {
             return;
         }
-        self.seen.observed.host.forwards_by_us = true;
-        if let Err(error) = std::fs::write(&note, "") {
+        self.cache.observed.host.weft_enabled_forwarding = true;
+        if let Err(error) = std::fs::write(&marker, "") {
             tracing::warn!(
                 "cannot write {}: {error}; devices that come later may miss their IPv6 router: \
                  make RUN_DIR writable, and set their accept_ra to 2",
-                note.display()
+                marker.display()
             );
         }
     }
 
-    /// Reads the whole state of the kernel. Unless `patient`, it gives up when something comes in:
-    /// then it returns false, and the last picture stays.
-    pub(crate) fn observe(&mut self, patient: bool) -> Result<bool, DataplaneError> {
-        let Sockets { kernel, woken, .. } = &mut self.sockets;
-        let give_up = || !patient && is_woken(woken);
-        let observed =
-            observe::observe(kernel, give_up).map_err(|e| failed("read the kernel's state", &e))?;
+    /// Reads the complete kernel state into the cache. Unless `must_finish` is set, incoming input
+    /// aborts the read, in which case it returns false and leaves the cache unchanged.
+    pub(crate) fn observe(&mut self, must_finish: bool) -> Result<bool, DataplaneError> {
+        let Sockets { kernel, wakeup, .. } = &mut self.sockets;
+        let should_abort = || !must_finish && has_pending_input(wakeup);
+        let observed = observe::observe(kernel, should_abort)
+            .map_err(|e| netlink_error("read the kernel's state", &e))?;
         let Some(mut observed) = observed else { return Ok(false) };
         let rules = transaction::observe(&mut self.sockets.nft)
-            .map_err(|e| rules_failed("read the rule set", e))?;
-        if let Some(before) = &self.config.before {
-            before.forget(&mut observed.host);
+            .map_err(|e| nftables_error("read the rule set", e))?;
+        if let Some(before) = &self.config.previous_cni {
+            before.exclude_from(&mut observed.host);
         }
-        let mut paths = vec![rp_filter("all")];
+        let mut paths = vec![rp_filter_path("all")];
         let own = underlay(&observed, &self.config.underlay);
-        let routers = routers(&observed.host, own.first().map(|(dev, _)| &**dev));
-        paths.extend(routers.flat_map(|dev| [accept_ra(dev), forwarding(dev)]));
+        let routers = ra_dependent_devices(&observed.host, own.first().map(|(dev, _)| &**dev));
+        paths.extend(routers.flat_map(|dev| [accept_ra_path(dev), ipv6_forwarding_path(dev)]));
         paths.extend(rp_filter_check::sysctls(&self.config, &observed));
         observed.sysctls = sysctl::read(paths);
-        if let Some(note) = self.config.forwarding_note() {
-            let (known, noted) = (self.seen.observed.host.forwards_by_us, note.exists());
-            observed.host.forwards_by_us = known || noted;
-            if known && !noted {
-                // RUN_DIR was emptied. Where this fails, the next look tries again.
-                let _ = std::fs::write(note, "");
+        if let Some(marker) = self.config.forwarding_marker() {
+            let (known, has_marker) =
+                (self.cache.observed.host.weft_enabled_forwarding, marker.exists());
+            observed.host.weft_enabled_forwarding = known || has_marker;
+            if known && !has_marker {
+                // `RUN_DIR` was emptied. If this write fails, the next reconcile retries it.
+                let _ = std::fs::write(marker, "");
             }
         }
-        self.removal.unfinished.note(&observed.links, Instant::now());
-        (self.seen.observed, self.seen.rules) = (observed, rules);
-        self.seen.clean = false;
+        self.removal.unfinished.update(&observed.links, Instant::now());
+        (self.cache.observed, self.cache.rules) = (observed, rules);
+        self.cache.peers_in_sync = false;
         Ok(true)
     }
 }
 
-/// Something has come in that is not taken yet.
-fn is_woken(woken: &UnixStream) -> bool {
-    let mut fds = [PollFd::new(woken.as_fd(), PollFlags::POLLIN)];
+/// Returns true if there is unprocessed input.
+fn has_pending_input(wakeup: &UnixStream) -> bool {
+    let mut fds = [PollFd::new(wakeup.as_fd(), PollFlags::POLLIN)];
     poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }

@@ -1,39 +1,41 @@
-//! What others may know of the data plane.
+//! Publishes the data plane's status to the rest of the agent.
 
 use ipnet::IpNet;
 use weft_host::lock;
 
 use super::Driver;
-use crate::facts::{self, steady, underlay};
+use crate::facts::{self, stable_underlay, underlay};
 use crate::tunnels;
 
 impl Driver {
-    pub(super) fn report(&mut self, quiet: bool) {
+    pub(super) fn publish_report(&mut self, no_changes: bool) {
         let mut report = lock(&self.shared.report);
         let status = &mut report.status;
-        status.in_sync = self.findings.errors.is_empty() && (quiet || self.goal.generation > 0);
-        status.mtu = self.goal.mtu.value;
-        status.mtu_source.clone_from(&self.goal.mtu.source);
+        status.in_sync =
+            self.diagnostics.errors.is_empty() && (no_changes || self.target.generation > 0);
+        status.mtu = self.target.mtu.value;
+        status.mtu_source.clone_from(&self.target.mtu.source);
         status.routes =
-            self.goal.desired.routes.values().filter(|route| route.is_to_peer()).count();
-        let wired = |name: &&String| self.seen.observed.links.contains_key(*name);
-        status.pods = self.goal.pods.keys().filter(wired).count();
-        status.repairs = self.findings.repairs;
-        status.last_repair.clone_from(&self.findings.last_repair);
-        status.errors.clone_from(&self.findings.errors);
-        status.fast_path = self.fast.describe();
-        if self.fast.is_on() && !self.config.lightweight {
-            status.fast_path = format!("{}; {}", status.fast_path, tunnels::NO_FAST_PATH);
+            self.target.desired.routes.values().filter(|route| route.is_to_peer()).count();
+        let wired = |name: &&String| self.cache.observed.links.contains_key(*name);
+        status.pods = self.target.pods.keys().filter(wired).count();
+        status.repairs = self.diagnostics.repairs;
+        status.last_repair.clone_from(&self.diagnostics.last_repair);
+        status.errors.clone_from(&self.diagnostics.errors);
+        status.fast_path = self.fast_path.describe();
+        if self.fast_path.is_on() && !self.config.lightweight {
+            status.fast_path = format!("{}; {}", status.fast_path, tunnels::NO_FAST_PATH_NOTE);
         }
-        report.conditions = self.findings.conditions.values().flatten().cloned().collect();
+        report.conditions = self.diagnostics.conditions.values().flatten().cloned().collect();
         let addresses = |found: Vec<(String, IpNet)>| found.iter().map(|(_, n)| n.addr()).collect();
-        report.underlay = addresses(underlay(&self.seen.observed, &self.config.underlay));
-        report.steady = addresses(steady(&self.seen.observed, &self.config.underlay));
-        report.routed = addresses(steady(&self.seen.observed, &[]));
-        report.addresses = facts::addresses(&self.seen.observed.host).collect();
-        report.lasting = facts::lasting(&self.seen.observed.host);
-        report.cut_off = facts::cut_off(&self.seen.observed);
+        report.underlay = addresses(underlay(&self.cache.observed, &self.config.underlay));
+        report.stable_underlay =
+            addresses(stable_underlay(&self.cache.observed, &self.config.underlay));
+        report.default_route_addresses = addresses(stable_underlay(&self.cache.observed, &[]));
+        report.addresses = facts::addresses(&self.cache.observed.host).collect();
+        report.usable_addresses = facts::usable_addresses(&self.cache.observed.host);
+        report.uplink_failures = facts::uplink_failures(&self.cache.observed);
         report.lightweight = self.config.lightweight;
-        report.firewall.clone_from(&self.findings.firewall);
+        report.firewall.clone_from(&self.diagnostics.firewall);
     }
 }

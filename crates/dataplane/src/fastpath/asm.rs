@@ -1,9 +1,9 @@
-//! eBPF instructions, a few dozen kinds of them, with labels.
+//! A minimal eBPF assembler with labels.
 
 use std::collections::BTreeMap;
 
-/// A register. `R10` is the end of the stack, `R6` to `R9` outlive calls, `R1` to
-/// `R5` are arguments, `R0` is what comes back.
+/// An eBPF register. `R0` holds return values, `R1` to `R5` hold arguments, `R6` to `R9` are
+/// preserved across calls, and `R10` is the frame pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reg(u8);
 
@@ -19,26 +19,26 @@ pub(crate) const R8: Reg = Reg(8);
 pub(crate) const R9: Reg = Reg(9);
 pub(crate) const R10: Reg = Reg(10);
 
-/// A register or a number.
+/// A register or an immediate value.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Value {
+pub(crate) enum Operand {
     Reg(Reg),
-    Number(i32),
+    Imm(i32),
 }
 
-impl From<Reg> for Value {
+impl From<Reg> for Operand {
     fn from(reg: Reg) -> Self {
         Self::Reg(reg)
     }
 }
 
-impl From<i32> for Value {
-    fn from(number: i32) -> Self {
-        Self::Number(number)
+impl From<i32> for Operand {
+    fn from(imm: i32) -> Self {
+        Self::Imm(imm)
     }
 }
 
-/// Bytes that are read or written at once.
+/// The width of a load or store, in bytes.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
 pub(crate) enum Size {
@@ -48,7 +48,7 @@ pub(crate) enum Size {
     B8 = 0x18,
 }
 
-/// What a register is changed by.
+/// An ALU operation.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
 pub(crate) enum Alu {
@@ -62,33 +62,33 @@ pub(crate) enum Alu {
     Mov = 0xb0,
 }
 
-/// When to jump; numbers are without a sign.
+/// The condition of a jump. Comparisons are unsigned.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
 pub(crate) enum If {
     Equal = 0x10,
     Greater = 0x20,
     AtLeast = 0x30,
-    /// Some of these bits are set.
-    Any = 0x40,
-    Not = 0x50,
+    /// Any of the given bits is set (`BPF_JSET`).
+    AnyBit = 0x40,
+    NotEqual = 0x50,
     Less = 0xa0,
 }
 
-const LOAD: u8 = 0x61;
-const STORE: u8 = 0x63;
-const STORE_NUMBER: u8 = 0x62;
-const ATOMIC: u8 = 0xc3;
-const ALU64: u8 = 0x07;
-const TO_BIG_ENDIAN: u8 = 0xdc;
-const JUMP: u8 = 0x05;
-const BY_REG: u8 = 0x08;
-const NUMBER64: u8 = 0x18;
-const CALL: u8 = 0x85;
-const EXIT: u8 = 0x95;
-/// A 64-bit number that stands for a map, or for the first value in one.
-const MAP: u8 = 1;
-const MAP_VALUE: u8 = 2;
+const BPF_LDX_MEM: u8 = 0x61;
+const BPF_STX_MEM: u8 = 0x63;
+const BPF_ST_MEM: u8 = 0x62;
+const BPF_STX_ATOMIC: u8 = 0xc3;
+const BPF_ALU64: u8 = 0x07;
+const BPF_END_TO_BE: u8 = 0xdc;
+const BPF_JMP: u8 = 0x05;
+const BPF_X: u8 = 0x08;
+const BPF_LD_IMM64: u8 = 0x18;
+const BPF_JMP_CALL: u8 = 0x85;
+const BPF_JMP_EXIT: u8 = 0x95;
+/// Source registers that make a 64-bit immediate refer to a map, or to its first value.
+const BPF_PSEUDO_MAP_FD: u8 = 1;
+const BPF_PSEUDO_MAP_VALUE: u8 = 2;
 
 /// A program under construction.
 #[derive(Default)]
@@ -99,96 +99,90 @@ pub(crate) struct Asm {
 }
 
 impl Asm {
-    fn push(&mut self, code: u8, to: Reg, from: u8, offset: i16, number: i32) -> &mut Self {
+    fn push(&mut self, code: u8, to: Reg, from: u8, offset: i16, imm: i32) -> &mut Self {
         let [o0, o1] = offset.to_ne_bytes();
-        let [n0, n1, n2, n3] = number.to_ne_bytes();
+        let [n0, n1, n2, n3] = imm.to_ne_bytes();
         let regs = if cfg!(target_endian = "little") { from << 4 | to.0 } else { to.0 << 4 | from };
         self.code.push([code, regs, o0, o1, n0, n1, n2, n3]);
         self
     }
 
-    fn with(&mut self, code: u8, to: Reg, value: Value, offset: i16) -> &mut Self {
+    fn push_operand(&mut self, code: u8, to: Reg, value: Operand, offset: i16) -> &mut Self {
         match value {
-            Value::Reg(reg) => self.push(code | BY_REG, to, reg.0, offset, 0),
-            Value::Number(number) => self.push(code, to, 0, offset, number),
+            Operand::Reg(reg) => self.push(code | BPF_X, to, reg.0, offset, 0),
+            Operand::Imm(imm) => self.push(code, to, 0, offset, imm),
         }
     }
 
-    pub(crate) fn alu(&mut self, how: Alu, to: Reg, value: impl Into<Value>) -> &mut Self {
-        self.with(ALU64 | how as u8, to, value.into(), 0)
+    pub(crate) fn alu(&mut self, op: Alu, to: Reg, value: impl Into<Operand>) -> &mut Self {
+        self.push_operand(BPF_ALU64 | op as u8, to, value.into(), 0)
     }
 
-    /// Keeps so many low bits, in the order of a packet's bytes.
+    /// Truncates a register to its low `bits` bits, and converts it to network byte order.
     pub(crate) fn network_order(&mut self, reg: Reg, bits: i32) -> &mut Self {
-        self.push(TO_BIG_ENDIAN, reg, 0, 0, bits)
+        self.push(BPF_END_TO_BE, reg, 0, 0, bits)
     }
 
-    pub(crate) fn mov(&mut self, to: Reg, value: impl Into<Value>) -> &mut Self {
+    pub(crate) fn mov(&mut self, to: Reg, value: impl Into<Operand>) -> &mut Self {
         self.alu(Alu::Mov, to, value)
     }
 
-    /// The address `offset` bytes from what `base` points to.
+    /// Sets `to` to the address `base + offset`.
     pub(crate) fn address(&mut self, to: Reg, base: Reg, offset: i16) -> &mut Self {
         self.mov(to, base).alu(Alu::Add, to, i32::from(offset))
     }
 
     pub(crate) fn load(&mut self, size: Size, to: Reg, base: Reg, offset: i16) -> &mut Self {
-        self.push(LOAD | size as u8, to, base.0, offset, 0)
+        self.push(BPF_LDX_MEM | size as u8, to, base.0, offset, 0)
     }
 
     pub(crate) fn store(&mut self, size: Size, base: Reg, offset: i16, from: Reg) -> &mut Self {
-        self.push(STORE | size as u8, base, from.0, offset, 0)
+        self.push(BPF_STX_MEM | size as u8, base, from.0, offset, 0)
     }
 
-    pub(crate) fn store_number(
-        &mut self,
-        size: Size,
-        base: Reg,
-        offset: i16,
-        number: i32,
-    ) -> &mut Self {
-        self.push(STORE_NUMBER | size as u8, base, 0, offset, number)
+    pub(crate) fn store_imm(&mut self, size: Size, base: Reg, offset: i16, imm: i32) -> &mut Self {
+        self.push(BPF_ST_MEM | size as u8, base, 0, offset, imm)
     }
 
-    /// Adds to eight bytes that other processors add to as well.
+    /// Atomically adds `from` to the 64-bit value at `base + offset`.
     pub(crate) fn atomic_add(&mut self, base: Reg, offset: i16, from: Reg) -> &mut Self {
-        self.push(ATOMIC | Size::B8 as u8, base, from.0, offset, 0)
+        self.push(BPF_STX_ATOMIC | Size::B8 as u8, base, from.0, offset, 0)
     }
 
-    fn number64(&mut self, to: Reg, kind: u8, [low, high]: [i32; 2]) -> &mut Self {
-        self.push(NUMBER64, to, kind, 0, low).push(0, Reg(0), 0, 0, high)
+    fn push_imm64(&mut self, to: Reg, kind: u8, [low, high]: [i32; 2]) -> &mut Self {
+        self.push(BPF_LD_IMM64, to, kind, 0, low).push(0, Reg(0), 0, 0, high)
     }
 
-    pub(crate) fn number(&mut self, to: Reg, value: u64) -> &mut Self {
+    pub(crate) fn load_imm64(&mut self, to: Reg, value: u64) -> &mut Self {
         let half = |shift: u32| ((value >> shift) as u32).cast_signed();
-        self.number64(to, 0, [half(0), half(32)])
+        self.push_imm64(to, 0, [half(0), half(32)])
     }
 
-    /// The map with that number in its bundle, for a call.
+    /// Loads a reference to the map with this bundle index, as an argument for a helper call.
     pub(crate) fn map(&mut self, to: Reg, map: i32) -> &mut Self {
-        self.number64(to, MAP, [map, 0])
+        self.push_imm64(to, BPF_PSEUDO_MAP_FD, [map, 0])
     }
 
-    /// Where the first value of an array lies.
+    /// Loads the address of the first value of an array map.
     pub(crate) fn map_value(&mut self, to: Reg, map: i32) -> &mut Self {
-        self.number64(to, MAP_VALUE, [map, 0])
+        self.push_imm64(to, BPF_PSEUDO_MAP_VALUE, [map, 0])
     }
 
     pub(crate) fn jump(
         &mut self,
         when: If,
         left: Reg,
-        right: impl Into<Value>,
+        right: impl Into<Operand>,
         label: &'static str,
     ) -> &mut Self {
         self.jumps.push((self.code.len(), label));
-        self.with(JUMP | when as u8, left, right.into(), 0)
+        self.push_operand(BPF_JMP | when as u8, left, right.into(), 0)
     }
 
-    /// Jumps in any case.
-    pub(crate) fn go(&mut self, label: &'static str) -> &mut Self {
+    /// Jumps unconditionally.
+    pub(crate) fn goto(&mut self, label: &'static str) -> &mut Self {
         self.jumps.push((self.code.len(), label));
-        self.push(JUMP, Reg(0), 0, 0, 0)
+        self.push(BPF_JMP, Reg(0), 0, 0, 0)
     }
 
     pub(crate) fn label(&mut self, name: &'static str) -> &mut Self {
@@ -196,23 +190,23 @@ impl Asm {
         self
     }
 
-    /// Calls a function of the kernel by its number.
-    pub(crate) fn call(&mut self, function: i32) -> &mut Self {
-        self.push(CALL, Reg(0), 0, 0, function)
+    /// Calls a BPF helper by its number.
+    pub(crate) fn call(&mut self, helper: i32) -> &mut Self {
+        self.push(BPF_JMP_CALL, Reg(0), 0, 0, helper)
     }
 
-    /// Ends with a verdict.
+    /// Exits with the given verdict.
     pub(crate) fn exit(&mut self, verdict: i32) -> &mut Self {
-        self.mov(R0, verdict).end()
+        self.mov(R0, verdict).exit_with_r0()
     }
 
-    /// Ends with what is in `R0`.
-    pub(crate) fn end(&mut self) -> &mut Self {
-        self.push(EXIT, Reg(0), 0, 0, 0)
+    /// Exits with the value in `R0`.
+    pub(crate) fn exit_with_r0(&mut self) -> &mut Self {
+        self.push(BPF_JMP_EXIT, Reg(0), 0, 0, 0)
     }
 
-    /// The finished program. A label that is missing leads nowhere: the kernel's
-    /// verifier refuses such a program.
+    /// Resolves the labels and returns the program. A missing label becomes an out-of-range jump,
+    /// which the kernel's verifier rejects.
     pub(crate) fn build(&mut self) -> Vec<[u8; 8]> {
         for (at, label) in std::mem::take(&mut self.jumps) {
             let to = self.labels.get(label).copied().unwrap_or(usize::MAX);
@@ -227,15 +221,15 @@ impl Asm {
 mod tests {
     use super::*;
 
-    /// Bytes as the kernel documents them, and as LLVM writes them.
+    /// The expected bytes follow the kernel's documentation and LLVM's output.
     #[test]
     #[cfg(target_endian = "little")]
     fn instructions_are_encoded_as_the_kernel_reads_them() {
         let mut asm = Asm::default();
         asm.mov(R6, R1)
             .load(Size::B4, R7, R6, 76)
-            .jump(If::Not, R7, 8, "out")
-            .number(R1, 0x1122_3344_5566_7788)
+            .jump(If::NotEqual, R7, 8, "out")
+            .load_imm64(R1, 0x1122_3344_5566_7788)
             .store(Size::B2, R10, -2, R1)
             .call(1)
             .label("out")

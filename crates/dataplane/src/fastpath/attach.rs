@@ -1,4 +1,4 @@
-//! Programs on devices: where they belong, where they are, and the difference.
+//! Attaches the programs as tc filters: reads the current filters, and plans and applies changes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,84 +11,87 @@ use weft_proto::settings::EncryptionMode;
 
 use super::layout::ethertype;
 use super::program::Side;
-use super::watchers::{Watched, Watcher};
-use crate::apply::{hold_neighbour, set_neighbour};
-use crate::model::{Kind, Link, Mac, Observed};
+use super::slow_path::{SlowPathDevices, SlowPathReason};
+use crate::apply::{hold_neighbor, set_neighbor};
+use crate::model::{Link, LinkKind, Mac, Observed};
 use crate::{DataplaneConfig, facts};
-use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, text, u32_at};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, Writer, attr, text, u32_at};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// Where a queue hangs: at the device itself, or beside it, for programs.
-const ROOT: u32 = 0xffff_ffff;
-const BESIDE: u32 = 0xffff_fff1;
-const INCOMING: u32 = 0xffff_fff2;
-const OUTGOING: u32 = 0xffff_fff3;
-const HANDLE: u32 = 0xffff_0000;
-/// Ours among the filters of a device. That for IPv6 has the next.
-const PRIORITY: u32 = 6784;
-/// Our places at a device.
+/// The tc parents of the root qdisc, of the `clsact` qdisc, and of its two filter lists.
+const TC_H_ROOT: u32 = 0xffff_ffff;
+const TC_H_CLSACT: u32 = 0xffff_fff1;
+const CLSACT_INGRESS: u32 = 0xffff_fff2;
+const CLSACT_EGRESS: u32 = 0xffff_fff3;
+const CLSACT_HANDLE: u32 = 0xffff_0000;
+/// The tc priority of weft's IPv4 filters. The IPv6 filters use the next one.
+const FILTER_PRIORITY: u32 = 6784;
+/// The family and tc parent of each of weft's four filters on a device.
 const SLOTS: [(Family, u32); 4] = [
-    (Family::V4, INCOMING),
-    (Family::V4, OUTGOING),
-    (Family::V6, INCOMING),
-    (Family::V6, OUTGOING),
+    (Family::V4, CLSACT_INGRESS),
+    (Family::V4, CLSACT_EGRESS),
+    (Family::V6, CLSACT_INGRESS),
+    (Family::V6, CLSACT_EGRESS),
 ];
-/// What has room for programs, and nothing else.
-const PLACE: &str = "clsact";
+/// The kind of qdisc that only holds filters, and queues nothing.
+const CLSACT_KIND: &str = "clsact";
 
-/// Something for what comes in and for what leaves: of IPv4, then of IPv6.
+/// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
 pub(super) type Slots<T> = [Option<T>; 4];
 
-/// What hangs on a device.
+/// The qdiscs and filters of a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Queues {
-    /// Something shapes what leaves by it, and so what a pod receives.
+pub(super) struct TcState {
+    /// Whether a root qdisc shapes the device's egress, which is the traffic that the pod receives.
     pub shaped: bool,
-    /// Kind of what stands beside the queue, if there is something.
-    pub beside: Option<String>,
-    /// Another program has a filter there.
+    /// The kind of the qdisc at `TC_H_CLSACT` (`clsact` or `ingress`), if there is one.
+    pub ingress_qdisc: Option<String>,
+    /// Whether other software has a filter on the `clsact` qdisc.
     pub filtered: bool,
-    /// Programs in our places, by number.
+    /// The IDs of the programs in weft's filter slots.
     pub programs: Slots<u32>,
 }
 
-impl Queues {
-    fn has_place(&self) -> bool {
-        self.beside.as_deref() == Some(PLACE)
+impl TcState {
+    fn has_clsact(&self) -> bool {
+        self.ingress_qdisc.as_deref() == Some(CLSACT_KIND)
     }
 
-    /// What the fast path would evade here.
-    pub(super) fn watcher(&self) -> Option<Watcher> {
-        self.shaped.then_some(Watcher::Limit).or(self.has_filters().then_some(Watcher::Filter))
+    /// Returns the tc configuration that the fast path would bypass on this device, if any.
+    pub(super) fn slow_path_reason(&self) -> Option<SlowPathReason> {
+        self.shaped
+            .then_some(SlowPathReason::BandwidthLimit)
+            .or(self.has_foreign_filters().then_some(SlowPathReason::TcFilter))
     }
 
-    /// Those of others.
-    pub(super) fn has_filters(&self) -> bool {
-        self.filtered || self.beside.is_some() && !self.has_place()
+    /// Returns whether the device has a filter or an `ingress` qdisc of other software.
+    pub(super) fn has_foreign_filters(&self) -> bool {
+        self.filtered || self.ingress_qdisc.is_some() && !self.has_clsact()
     }
 }
 
-/// By index of the device.
-pub(super) type Devices = BTreeMap<u32, Queues>;
+/// The tc state of each device, by ifindex.
+pub(super) type TcStates = BTreeMap<u32, TcState>;
 
-/// What is to be done at a device.
+/// A change to the filters of one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Programs in the place of whatever is there.
+    /// Attach the programs, replacing the current ones.
     Attach(Side),
-    /// The same, after a place for them is made.
-    MakePlace(Side),
+    /// Add the `clsact` qdisc, then attach the programs.
+    AddQdisc(Side),
     Detach,
 }
 
-/// The devices that can have programs: host ends of pods, and the tunnel if it is lightweight.
+/// Returns the devices that can have programs: the pods' host-side veths, and the VXLAN device if
+/// it is in external (lightweight tunnel) mode.
 pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> {
     let side = |(name, link): (&String, &Link)| {
-        // An ADD is still at work at a host end without an alias.
-        let wired = is_host_ifname(name) && link.alias.is_some();
+        // A host-side veth has no alias while its CNI ADD is still in progress.
+        let is_ready_pod = is_host_ifname(name) && link.alias.is_some();
         let side = if name == VXLAN { Side::Tunnel } else { Side::Pod };
-        let plain = matches!(link.kind, Kind::Vxlan { external: false, .. });
-        (wired || name == VXLAN && !plain).then_some((link.index, side))
+        let plain = matches!(link.kind, LinkKind::Vxlan { external: false, .. });
+        (is_ready_pod || name == VXLAN && !plain).then_some((link.index, side))
     };
     links.iter().filter_map(side).collect_tree()
 }
@@ -100,61 +103,62 @@ pub(super) fn smallest_pod_mtu(links: &BTreeMap<String, Link>) -> u32 {
     pods.map(|(_, link)| link.mtu).min().unwrap_or(0)
 }
 
-/// The device between the nodes, if it can have programs.
-pub(super) fn underlay(config: &DataplaneConfig, observed: &Observed) -> Option<u32> {
-    // Those that pass on a frame as it came. From a bridge it may come with the verdict of the host's
-    // connection tracking, which a pod's own would take over.
-    const PLAIN: [&str; 4] = ["", "bond", "vlan", "veth"];
+/// Returns the ifindex of the uplink, if programs can be attached to it.
+pub(super) fn eligible_uplink(config: &DataplaneConfig, observed: &Observed) -> Option<u32> {
+    // Link kinds that pass a frame on unchanged. A frame from a bridge may carry the host's
+    // conntrack state, which the conntrack in the pod's namespace would inherit.
+    const PLAIN_KINDS: [&str; 4] = ["", "bond", "vlan", "veth"];
     let (name, address) = facts::underlay(observed, &config.underlay).into_iter().next()?;
     let link = observed.links.get(&name)?;
-    let is_plain = matches!(&link.kind, Kind::Other(kind) if PLAIN.contains(&kind.as_str()));
+    let is_plain =
+        matches!(&link.kind, LinkKind::Other(kind) if PLAIN_KINDS.contains(&kind.as_str()));
     let tunnels = config.lightweight && config.encryption == EncryptionMode::Off;
     let is_ethernet = link.mac != Mac::default();
     (tunnels && address.addr().is_ipv4() && is_plain && is_ethernet).then_some(link.index)
 }
 
-/// What to change so that exactly the `candidates` that are not `watched` have the programs `wanted`
-/// of their side.
-pub(super) fn changes(
+/// Plans the changes after which exactly the `candidates` that are not `excluded` have the
+/// `desired` programs for their side.
+pub(super) fn plan_changes(
     candidates: &BTreeMap<u32, Side>,
-    watched: &Watched,
-    devices: &Devices,
-    wanted: impl Fn(Side) -> Slots<u32>,
+    excluded: &SlowPathDevices,
+    devices: &TcStates,
+    desired: impl Fn(Side) -> Slots<u32>,
 ) -> BTreeMap<u32, Change> {
     let mut out = BTreeMap::new();
-    let belongs = |index: &u32| candidates.contains_key(index) && !watched.contains_key(index);
-    for (index, side) in candidates.iter().filter(|(index, _)| belongs(index)) {
-        match devices.get(index).filter(|queues| queues.has_place()) {
-            Some(queues) if queues.programs == wanted(*side) => {}
+    let is_eligible = |index: &u32| candidates.contains_key(index) && !excluded.contains_key(index);
+    for (index, side) in candidates.iter().filter(|(index, _)| is_eligible(index)) {
+        match devices.get(index).filter(|tc| tc.has_clsact()) {
+            Some(tc) if tc.programs == desired(*side) => {}
             Some(_) => drop(out.insert(*index, Change::Attach(*side))),
-            None => drop(out.insert(*index, Change::MakePlace(*side))),
+            None => drop(out.insert(*index, Change::AddQdisc(*side))),
         }
     }
-    for (index, queues) in devices {
-        if !belongs(index) && queues.programs != [None; 4] {
+    for (index, tc) in devices {
+        if !is_eligible(index) && tc.programs != [None; 4] {
             out.insert(*index, Change::Detach);
         }
     }
     out
 }
 
-/// The queues of all devices, and the filters of those that have a place for programs.
-pub(super) fn devices(route: &mut Requests) -> Result<Devices, Refused> {
-    let mut out = Devices::new();
+/// Reads the qdiscs of all devices, and the filters of those that have a `clsact` qdisc.
+pub(super) fn read_tc_states(route: &mut NetlinkSocket) -> Result<TcStates, NetlinkError> {
+    let mut out = TcStates::new();
     route.dump(
         RTM_GETQDISC,
         |w| w.raw(&[0; 20]),
         |_, payload| {
-            let _ = read(payload, &mut out);
+            let _ = parse_qdisc(payload, &mut out);
         },
     )?;
-    for (device, queues) in out.iter_mut().filter(|(_, queues)| queues.has_place()) {
-        for parent in [INCOMING, OUTGOING] {
+    for (device, tc) in out.iter_mut().filter(|(_, tc)| tc.has_clsact()) {
+        for parent in [CLSACT_INGRESS, CLSACT_EGRESS] {
             route.dump(
                 RTM_GETTFILTER,
-                |w| header(w, *device, 0, parent, 0),
+                |w| tc_header(w, *device, 0, parent, 0),
                 |_, payload| {
-                    let _ = read_filter(payload, parent, queues);
+                    let _ = parse_filter(payload, parent, tc);
                 },
             )?;
         }
@@ -162,107 +166,109 @@ pub(super) fn devices(route: &mut Requests) -> Result<Devices, Refused> {
     Ok(out)
 }
 
-fn read(payload: &[u8], out: &mut Devices) -> Option<()> {
+fn parse_qdisc(payload: &[u8], out: &mut TcStates) -> Option<()> {
     let kind = attr(payload.get(20..)?, 1).map(text)?;
-    let queues = out.entry(u32_at(payload, 4)?).or_default();
+    let tc = out.entry(u32_at(payload, 4)?).or_default();
     match u32_at(payload, 12)? {
-        ROOT => queues.shaped = kind != "noqueue",
-        BESIDE => queues.beside = Some(kind),
+        TC_H_ROOT => tc.shaped = kind != "noqueue",
+        TC_H_CLSACT => tc.ingress_qdisc = Some(kind),
         _ => {}
     }
     Some(())
 }
 
-fn read_filter(payload: &[u8], parent: u32, queues: &mut Queues) -> Option<()> {
-    const OPTIONS: u16 = 2;
-    const ID: u16 = 11;
+fn parse_filter(payload: &[u8], parent: u32, tc: &mut TcState) -> Option<()> {
+    const TCA_OPTIONS: u16 = 2;
+    const TCA_BPF_ID: u16 = 11;
     let found = (u32_at(payload, 16)?, parent);
-    let Some(at) = SLOTS.iter().position(|(family, parent)| (info(*family), *parent) == found)
+    let Some(at) =
+        SLOTS.iter().position(|(family, parent)| (filter_info(*family), *parent) == found)
     else {
-        queues.filtered = true;
+        tc.filtered = true;
         return None;
     };
-    // The first message for a priority is a heading, without options.
-    let options = attr(payload.get(20..)?, OPTIONS)?;
-    // One without a number is not one of ours either.
-    queues.programs[at] = Some(attr(options, ID).and_then(|id| u32_at(id, 0)).unwrap_or(0));
+    // The first message for each priority is only a header, without options.
+    let options = attr(payload.get(20..)?, TCA_OPTIONS)?;
+    // A filter without a program ID is not weft's. ID 0 matches no desired program.
+    tc.programs[at] = Some(attr(options, TCA_BPF_ID).and_then(|id| u32_at(id, 0)).unwrap_or(0));
     Some(())
 }
 
-/// `struct tcmsg`.
-fn header(w: &mut Writer, device: u32, handle: u32, parent: u32, info: u32) {
+/// Writes `struct tcmsg`.
+fn tc_header(w: &mut Writer, device: u32, handle: u32, parent: u32, info: u32) {
     w.raw(&[0; 4]);
     [device, handle, parent, info].iter().for_each(|field| w.raw(&field.to_ne_bytes()));
 }
 
-/// Priority and protocol of a filter.
-fn info(family: Family) -> u32 {
-    (PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
+/// Returns `tcm_info`: the priority and protocol of a filter.
+fn filter_info(family: Family) -> u32 {
+    (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
 }
 
-fn filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
-    header(w, device, 1, parent, info(family));
+fn write_filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
+    tc_header(w, device, 1, parent, filter_info(family));
     w.attr_str(1, "bpf");
 }
 
-/// Makes the place for programs on a device. If it is up, the kernel stops it for that long, up to
-/// some milliseconds, and drops what would leave by it. So its `neighbours` are unresolved meanwhile:
-/// packets for them wait, up to `unres_qlen_bytes`. All is one system call, which ends also if the
-/// agent is killed.
-pub(crate) fn make_place(
-    route: &mut Requests,
+/// Adds the `clsact` qdisc to a device. If the device is up, the kernel stops it for up to a few
+/// milliseconds and drops its egress packets. To avoid that loss, its `neighbors` are marked
+/// unresolved in the meantime, so that packets for them are queued, up to `unres_qlen_bytes`.
+/// Everything is one system call, which completes even if the agent is killed.
+pub(crate) fn add_clsact_qdisc(
+    route: &mut NetlinkSocket,
     device: u32,
-    neighbours: &[(IpAddr, Mac)],
-) -> Result<(), Refused> {
+    neighbors: &[(IpAddr, Mac)],
+) -> Result<(), NetlinkError> {
     let mut batch = Writer::default();
-    for (address, _) in neighbours {
-        hold_neighbour(&mut batch, route.next_seq(), device, *address);
+    for (address, _) in neighbors {
+        hold_neighbor(&mut batch, route.next_seq(), device, *address);
     }
-    batch.message(RTM_NEWQDISC, F_CREATE | F_ACK, route.next_seq(), |w| {
-        header(w, device, HANDLE, BESIDE, 0);
-        w.attr_str(1, PLACE);
+    batch.message(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_ACK, route.next_seq(), |w| {
+        tc_header(w, device, CLSACT_HANDLE, TC_H_CLSACT, 0);
+        w.attr_str(1, CLSACT_KIND);
     });
-    for (address, mac) in neighbours {
-        set_neighbour(&mut batch, route.next_seq(), device, *address, mac);
+    for (address, mac) in neighbors {
+        set_neighbor(&mut batch, route.next_seq(), device, *address, mac);
     }
     route.send(&batch)?.into_iter().next().map_or(Ok(()), Err)
 }
 
-/// Puts programs on a device, or new ones in the place of those of an earlier life,
-/// without a packet that finds none. Those for which there is no new one are taken away.
+/// Attaches programs to a device, atomically replacing those of a previous agent run so that no
+/// packet finds a slot empty. Removes the filter of each slot whose program is `None`.
 pub(super) fn attach(
-    route: &mut Requests,
+    route: &mut NetlinkSocket,
     device: u32,
     programs: Slots<i32>,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let (mut batch, mut removals) = (Writer::default(), Vec::new());
     let mut all: Vec<_> = SLOTS.into_iter().zip(programs).collect();
     if programs == [None; 4] {
-        // The kernel waits for all processors when the first filter of a list changes twice.
+        // The kernel waits for all CPUs if the first filter of a list changes twice.
         all.reverse();
     }
     for (slot, program) in all {
         let seq = route.next_seq();
         let Some(program) = program else {
             removals.push(seq);
-            batch.message(RTM_DELTFILTER, F_ACK, seq, |w| filter(w, device, slot));
+            batch.message(RTM_DELTFILTER, NLM_F_ACK, seq, |w| write_filter(w, device, slot));
             continue;
         };
-        batch.message(RTM_NEWTFILTER, F_CREATE | F_ACK, seq, |w| {
-            filter(w, device, slot);
+        batch.message(RTM_NEWTFILTER, NLM_F_CREATE | NLM_F_ACK, seq, |w| {
+            write_filter(w, device, slot);
             w.nest(2, |w| {
                 w.attr_u32(6, program.cast_unsigned());
                 w.attr_str(7, "weft");
-                w.attr_u32(8, 1); // its verdict counts
+                w.attr_u32(8, 1); // TCA_BPF_FLAG_ACT_DIRECT
             });
         });
     }
     let gone = [nix::libc::ENOENT, nix::libc::ENODEV, nix::libc::EINVAL];
-    let was_gone = |why: &Refused| removals.contains(&why.seq) && gone.contains(&why.errno);
-    route.send(&batch)?.into_iter().find(|why| !was_gone(why)).map_or(Ok(()), Err)
+    let was_gone =
+        |error: &NetlinkError| removals.contains(&error.seq) && gone.contains(&error.errno);
+    route.send(&batch)?.into_iter().find(|error| !was_gone(error)).map_or(Ok(()), Err)
 }
 
-/// Takes them away, if they are there.
-pub(super) fn detach(route: &mut Requests, device: u32) -> Result<(), Refused> {
+/// Removes weft's filters from a device, if it has any.
+pub(super) fn detach(route: &mut NetlinkSocket, device: u32) -> Result<(), NetlinkError> {
     attach(route, device, [None; 4])
 }

@@ -1,4 +1,4 @@
-//! The flows that the programs have learned: which of them count, and their bytes.
+//! Controls which of the learned flows are valid, and reads their byte counters.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -11,90 +11,93 @@ use weft_host::lock;
 use weft_netlink::codec::{ip, u32_at};
 use weft_netlink::{UDP, bypass};
 
-use super::kernel::{self, Mapped};
-use super::layout::{Layout, State, TABLE_BITS, UDP_BIT, nanoseconds};
+use super::kernel::{self, MappedArray};
+use super::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
 
-/// How long nothing is learned after a change: what is on its way in the kernel then was judged
-/// before.
-const SETTLES: Duration = Duration::from_millis(20);
-/// Without an agent nothing is learned after so long: nobody would notice who must see the packets, or
-/// keep connection tracking right.
-const LEASE: Duration = Duration::from_secs(10);
+/// Time after a change during which nothing is learned, because packets that are in flight in the
+/// kernel were handled under the old configuration.
+const LEARN_HOLDOFF: Duration = Duration::from_millis(20);
+/// The programs stop learning this long after the agent's last heartbeat. Without an agent, nothing
+/// would detect packet observers or correct the conntrack entries.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Only what was learned since the last change counts.
+/// A handle to the maps of the fast path. Only flows learned since the last change are valid.
 #[derive(Debug, Default)]
 pub struct Flows {
     inner: Mutex<Inner>,
 }
 
-/// The table of one family.
-pub(super) type Table = (Layout, OwnedFd);
+/// The flow table of one IP family.
+pub(super) type FlowTable = (Layout, OwnedFd);
 
 #[derive(Debug, Default)]
 struct Inner {
-    state: Option<Mapped>,
-    tables: Arc<[Table]>,
+    state: Option<MappedArray>,
+    tables: Arc<[FlowTable]>,
     pauses: usize,
-    /// Of the tunnel; before it is known, nothing fits.
+    /// The MTU of the tunnel. It is 0 until known, so no packet fits.
     mtu: u32,
-    /// What the programs should read there.
-    since: u64,
+    /// The desired value of `StateField::ValidFrom`.
+    valid_from: u64,
 }
 
 impl Inner {
-    fn field(&self, field: State) -> Option<&AtomicU64> {
+    fn field(&self, field: StateField) -> Option<&AtomicU64> {
         self.state.as_ref()?.words().get(field as usize / 8)
     }
 
-    /// What was there.
-    fn set(&self, field: State, value: u64) -> u64 {
+    /// Sets a field of the shared state, and returns its previous value.
+    fn set(&self, field: StateField, value: u64) -> u64 {
         self.field(field).map_or(value, |field| field.swap(value, Ordering::SeqCst))
     }
 
-    fn void(&mut self) {
-        self.since = if self.pauses > 0 { u64::MAX } else { nanoseconds(kernel::now() + SETTLES) };
-        self.set(State::Since, self.since);
+    fn invalidate(&mut self) {
+        self.valid_from =
+            if self.pauses > 0 { u64::MAX } else { nanoseconds(kernel::now() + LEARN_HOLDOFF) };
+        self.set(StateField::ValidFrom, self.valid_from);
     }
 }
 
-/// Bytes by protocol, source and destination, as packets have them when they come in.
+/// Byte counts by protocol, source and destination, as the packets have them at ingress.
 pub type FlowBytes = HashMap<(u8, SocketAddr, SocketAddr), u64>;
 
 impl Flows {
-    /// From now on it is about the programs with these maps. Those before do nothing any more.
-    pub(super) fn replace(&self, state: Option<Mapped>, tables: Vec<Table>) {
+    /// Switches to the maps of newly loaded programs, and disables the previous programs.
+    pub(super) fn replace(&self, state: Option<MappedArray>, tables: Vec<FlowTable>) {
         let mut inner = lock(&self.inner);
-        inner.set(State::Until, 0);
+        inner.set(StateField::ValidUntil, 0);
         (inner.state, inner.tables) = (state, tables.into());
-        inner.void();
+        inner.invalidate();
     }
 
-    /// Every flow takes the ordinary way again.
-    pub fn forget(&self) {
-        lock(&self.inner).void();
+    /// Invalidates all learned flows, so that they take the slow path again.
+    pub fn invalidate(&self) {
+        lock(&self.inner).invalidate();
     }
 
-    /// Tells the programs that the agent is there, the MTUs of the tunnel and the pods, and again what
-    /// others have overwritten.
-    pub(super) fn renew(&self, mtu: u32, pod_mtu: u32) {
+    /// Sends the programs a heartbeat with the MTUs of the tunnel and the pods. Also restores state
+    /// that another process has overwritten.
+    pub(super) fn heartbeat(&self, mtu: u32, pod_mtu: u32) {
         let mut inner = lock(&self.inner);
-        inner.set(State::Since, inner.since);
-        inner.set(State::Mtu, mtu.into());
-        inner.set(State::PodMtu, pod_mtu.into());
+        inner.set(StateField::ValidFrom, inner.valid_from);
+        inner.set(StateField::TunnelMtu, mtu.into());
+        inner.set(StateField::PodMtu, pod_mtu.into());
         if std::mem::replace(&mut inner.mtu, mtu) != mtu {
-            inner.void();
+            inner.invalidate();
         }
-        inner.set(State::Until, nanoseconds(kernel::now() + LEASE));
+        inner.set(StateField::ValidUntil, nanoseconds(kernel::now() + HEARTBEAT_TIMEOUT));
     }
 
-    /// The tunnel's device, if small packets may skip it.
-    pub(super) fn let_skip(&self, tunnel: Option<u32>) {
-        lock(&self.inner).set(State::Tunnel, tunnel.unwrap_or(0).into());
+    /// Sets the ifindex of the VXLAN device that small packets may bypass. `None` disables the
+    /// bypass.
+    pub(super) fn set_tunnel_bypass(&self, tunnel: Option<u32>) {
+        lock(&self.inner).set(StateField::TunnelIfindex, tunnel.unwrap_or(0).into());
     }
 
-    /// A flow was learned within this time.
+    /// Returns whether a flow was learned within the last `time`.
     pub(super) fn learned_within(&self, time: Duration) -> bool {
-        let last = lock(&self.inner).field(State::Learned).map(|at| at.load(Ordering::Relaxed));
+        let last =
+            lock(&self.inner).field(StateField::LastLearned).map(|at| at.load(Ordering::Relaxed));
         last.is_some_and(|at| at > 0 && Duration::from_nanos(at) + time >= kernel::now())
     }
 
@@ -103,16 +106,16 @@ impl Flows {
         self.learned_within(kernel::now())
     }
 
-    /// No packet takes the fast path, and no flow is learned, until this is dropped.
-    pub fn pause(&self) -> Pause<'_> {
+    /// Disables fast forwarding and learning until the returned guard is dropped.
+    pub fn pause(&self) -> PauseGuard<'_> {
         let mut inner = lock(&self.inner);
         inner.pauses += 1;
-        inner.void();
-        Pause(self)
+        inner.invalidate();
+        PauseGuard(self)
     }
 
-    /// What connection tracking has not counted. The bytes of a flow are lost once it has been idle,
-    /// and another has taken its place in the table.
+    /// Returns the bytes that conntrack has not counted. The count of a flow is lost once it has
+    /// been idle and another flow has taken its slot in the table.
     pub fn bytes(&self) -> std::io::Result<FlowBytes> {
         let mut found = FlowBytes::new();
         if !self.has_learned() {
@@ -120,22 +123,25 @@ impl Flows {
         }
         let tables = Arc::clone(&lock(&self.inner).tables);
         for (layout, table) in tables.iter() {
-            let size = layout.entry() as usize;
-            // Only for now: it would count as the agent's memory.
-            let table = Mapped::new(table, size << TABLE_BITS)?;
+            let size = layout.entry_len() as usize;
+            // Map the table only briefly, because it counts toward the agent's memory usage.
+            let table = MappedArray::new(table, size << TABLE_BITS)?;
             let entries = table.words().chunks_exact(size / 8);
-            found.extend(entries.filter_map(|entry| counted(entry, *layout)));
+            found.extend(entries.filter_map(|entry| parse_byte_count(entry, *layout)));
         }
         Ok(found)
     }
 }
 
-fn counted(entry: &[AtomicU64], layout: Layout) -> Option<((u8, SocketAddr, SocketAddr), u64)> {
+fn parse_byte_count(
+    entry: &[AtomicU64],
+    layout: Layout,
+) -> Option<((u8, SocketAddr, SocketAddr), u64)> {
     let word = |at: i16| entry[at as usize / 8].load(Ordering::Relaxed);
     let bytes = Some(word(layout.bytes())).filter(|bytes| *bytes > 0)?;
     let key: Vec<u8> =
-        (0..layout.tuple()).step_by(8).flat_map(|at| word(at).to_ne_bytes()).collect();
-    let (addresses, rest) = key.split_at(layout.addresses as usize);
+        (0..layout.tuple_len()).step_by(8).flat_map(|at| word(at).to_ne_bytes()).collect();
+    let (addresses, rest) = key.split_at(layout.addrs_len as usize);
     let (from, to) = addresses.split_at(addresses.len() / 2);
     let port = |at: usize| u16::from_be_bytes([rest[at], rest[at + 1]]);
     let protocol = if u32_at(rest, 4)?.cast_signed() & UDP_BIT == 0 { 6 } else { UDP };
@@ -148,13 +154,13 @@ impl bypass::Bypass for Flows {
     }
 }
 
-/// See [`Flows::pause`].
-pub struct Pause<'a>(&'a Flows);
+/// The guard that [`Flows::pause`] returns.
+pub struct PauseGuard<'a>(&'a Flows);
 
-impl Drop for Pause<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         let mut inner = lock(&self.0.inner);
         inner.pauses -= 1;
-        inner.void();
+        inner.invalidate();
     }
 }

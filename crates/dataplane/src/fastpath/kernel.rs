@@ -1,4 +1,4 @@
-//! What an agent can do with loaded maps and programs without bpf(2); and the programs' clock.
+//! Access to loaded maps and programs without bpf(2), and the clock that the programs use.
 #![allow(unsafe_code, reason = "mmap(2) and that clock have no safe way")]
 
 use std::io::{Error, Result};
@@ -9,39 +9,40 @@ use std::time::Duration;
 
 use nix::libc;
 
-/// The values of an array, which programs read and write meanwhile.
+/// A memory-mapped eBPF array, which the programs read and write concurrently.
 #[derive(Debug)]
-pub(super) struct Mapped(NonNull<[AtomicU64]>);
+pub(super) struct MappedArray(NonNull<[AtomicU64]>);
 
-// SAFETY: the memory is not bound to a thread, and is used as atomics only.
-unsafe impl Send for Mapped {}
+// SAFETY: the memory is not tied to a thread, and is only accessed through atomics.
+unsafe impl Send for MappedArray {}
 
-impl Mapped {
-    /// `bytes`: of all its values. The kernel refuses more than there are.
+impl MappedArray {
+    /// Maps an array whose values total `bytes`. The kernel rejects a length beyond the array's
+    /// size.
     pub(super) fn new(array: &OwnedFd, bytes: usize) -> Result<Self> {
-        let (rights, fd) = (libc::PROT_READ | libc::PROT_WRITE, array.as_raw_fd());
-        // SAFETY: the kernel chooses a place that is free.
+        let (protection, fd) = (libc::PROT_READ | libc::PROT_WRITE, array.as_raw_fd());
+        // SAFETY: with a null address, the kernel chooses an unused range.
         let at =
-            unsafe { libc::mmap(std::ptr::null_mut(), bytes, rights, libc::MAP_SHARED, fd, 0) };
+            unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, fd, 0) };
         let at = NonNull::new(at).filter(|at| at.as_ptr() != libc::MAP_FAILED);
         let at = at.ok_or_else(Error::last_os_error)?;
         Ok(Self(NonNull::slice_from_raw_parts(at.cast(), bytes / 8)))
     }
 
     pub(super) fn words(&self) -> &[AtomicU64] {
-        // SAFETY: it begins at a page, and is there until `self` is dropped.
+        // SAFETY: the mapping is page-aligned, and stays valid until `self` is dropped.
         unsafe { self.0.as_ref() }
     }
 }
 
-impl Drop for Mapped {
+impl Drop for MappedArray {
     fn drop(&mut self) {
-        // SAFETY: it is what `new` has mapped, and nothing borrows it any more.
+        // SAFETY: this is the range that `new` mapped, and nothing borrows it anymore.
         unsafe { libc::munmap(self.0.as_ptr().cast(), self.0.len() * 8) };
     }
 }
 
-/// A program in the kernel, and the number by which it is listed there.
+/// A loaded eBPF program and its kernel ID.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) fd: OwnedFd,
@@ -49,15 +50,15 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub(super) fn of(fd: OwnedFd) -> Result<Self> {
-        let about = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))?;
-        let id = about.lines().find_map(|line| line.strip_prefix("prog_id:")?.trim().parse().ok());
+    pub(super) fn from_fd(fd: OwnedFd) -> Result<Self> {
+        let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))?;
+        let id = fdinfo.lines().find_map(|line| line.strip_prefix("prog_id:")?.trim().parse().ok());
         let id = id.ok_or_else(|| Error::other("the kernel does not tell a program's number"))?;
         Ok(Self { fd, id })
     }
 }
 
-/// The programs' clock.
+/// Returns the time on the clock that the programs use (`bpf_ktime_get_coarse_ns`).
 pub(super) fn now() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for writing.

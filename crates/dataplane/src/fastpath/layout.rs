@@ -1,97 +1,98 @@
-//! Where things are: in a frame, in an entry of the table of flows, in the programs' state.
+//! Memory layouts: offsets in a frame, in a flow table entry, and in the programs' shared state.
 
 use std::time::Duration;
 
 use weft_proto::Family;
 
-/// An entry counts for so long. Then its flow takes the ordinary way once: connection tracking must
-/// not forget it, and rules that others have made take effect.
-pub(super) const FRESH: Duration = Duration::from_secs(10);
+/// Lifetime of a flow entry. After it, one packet of the flow takes the slow path, so that the
+/// conntrack entry does not expire and rules of other software take effect.
+pub(super) const FLOW_TTL: Duration = Duration::from_secs(10);
 
-/// Packets skip the tunnel's device for so long after one of their flow has passed it. So routes,
-/// neighbours and the host's firewall hold for the outer packets as good as at once, and the rules that
-/// note which tunnels are in use see enough of them.
-pub(super) const OUTER_FRESH: Duration = Duration::from_millis(50);
+/// Time for which a flow bypasses the VXLAN device after one of its packets has passed through it.
+/// It is short so that routes, neighbors and the host firewall apply to the outer packets almost
+/// immediately, and so that the rules that track which tunnels are in use see enough packets.
+pub(super) const TUNNEL_BYPASS_TTL: Duration = Duration::from_millis(50);
 
-/// The longest frame that skips the tunnel's device. Longer ones gain more from it than it costs: it
-/// joins those that arrive in a row (GRO).
-pub(super) const SMALL: i32 = 1024;
+/// The longest frame that bypasses the VXLAN device. For longer frames, the device's GRO gains more
+/// than the device costs.
+pub(super) const MAX_BYPASS_LEN: i32 = 1024;
 
-/// The table has 2 to the power of this entries, one for each direction of a connection: 4 MB of the
-/// kernel's memory for IPv4, 5.5 MB for IPv6. A flow has one place in it, by a hash of its key. Where
-/// that is in use, the flow keeps to the ordinary way.
+/// Log2 of the number of flow table entries. Each direction of a connection needs one. The table
+/// takes 4 MB of kernel memory for IPv4, and 5.5 MB for IPv6. The hash of a flow's key selects a
+/// single slot; if that slot is in use, the flow stays on the slow path.
 pub(super) const TABLE_BITS: i32 = 15;
 
-/// The programs' state: numbers of eight bytes, times in nanoseconds.
+/// Offsets of the 64-bit fields in the programs' shared state. Times are in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 #[repr(i16)]
-pub(super) enum State {
-    /// Only what is learned after this counts,
-    Since = 0,
-    /// and up to this.
-    Until = 8,
-    /// The largest packet, without the frame's header, for the tunnel.
-    Mtu = 16,
-    /// When a flow was learned last.
-    Learned = 24,
-    /// The index of the tunnel's device while packets may skip it, else 0.
-    Tunnel = 32,
+pub(super) enum StateField {
+    /// Only flows learned after this time are valid.
+    ValidFrom = 0,
+    /// Only flows learned up to this time are valid.
+    ValidUntil = 8,
+    /// The MTU of the tunnel, which excludes the Ethernet header.
+    TunnelMtu = 16,
+    /// When a flow was last learned.
+    LastLearned = 24,
+    /// The ifindex of the VXLAN device while packets may bypass it, otherwise 0.
+    TunnelIfindex = 32,
     /// The smallest MTU of the pods on this node.
     PodMtu = 40,
 }
 pub(super) const STATE_SIZE: u32 = 48;
 
-/// Bytes of a frame without VLAN tag and IP options.
-pub(super) const ETHERTYPE: i16 = 12;
-pub(super) const IP: i16 = 14;
-/// Of IPv4.
-pub(super) const FRAGMENT: i16 = 20;
-pub(super) const CHECKSUM: i16 = 24;
+/// Offsets in a frame without a VLAN tag or IP options.
+pub(super) const ETHERTYPE_OFFSET: i16 = 12;
+pub(super) const IP_OFFSET: i16 = 14;
+/// Offsets of the IPv4 header's fragment field and checksum.
+pub(super) const IP_FRAG_OFFSET: i16 = 20;
+pub(super) const IP_CSUM_OFFSET: i16 = 24;
 
-/// Bytes that a tunnel over IPv4 adds to a frame: Ethernet, IP, UDP and VXLAN.
-pub(super) const OUTER: i16 = 50;
+/// Length of the outer headers of an IPv4 tunnel: Ethernet, IP, UDP and VXLAN.
+pub(super) const OUTER_LEN: i16 = 50;
 
-/// In the device of a key: the flow is of UDP. No index has this bit.
+/// Flag in the ifindex field of a key that marks a UDP flow. No real ifindex has this bit.
 pub(super) const UDP_BIT: i32 = i32::MIN;
 
-/// How a flow goes on.
+/// Where the packets of a flow are sent.
 #[derive(Debug, Clone, Copy)]
 #[repr(i32)]
-pub(super) enum Way {
+pub(super) enum NextHop {
     Pod = 0,
-    /// Into the tunnel that the routes name.
+    /// Into the tunnel, to the endpoint that a route lookup yields.
     Routed = 1,
-    /// Into the tunnel that the entry names, by the IP version of its ends.
+    /// Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
     Tunnel4 = 4,
     Tunnel6 = 6,
 }
 
-/// The places that depend on the IP family.
+/// The offsets and sizes that depend on the IP family.
 ///
-/// An entry begins with two *tuples*: source, destination, their ports, and a device. The first is the
-/// key, as packets come in; the second is how they leave, and differs only in the device.
+/// A flow entry starts with two *tuples*, each with source address, destination address, ports and
+/// ifindex. The first is the key, and describes packets at ingress. The second describes them at
+/// egress, and differs only in the ifindex.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     pub(super) family: Family,
     pub(super) hop_limit: i16,
     pub(super) protocol: i16,
-    /// The destination follows it, and then the ports.
+    /// Frame offset of the source address. The destination address and then the ports follow it.
     pub(super) source: i16,
-    /// Bytes of both addresses.
-    pub(super) addresses: i16,
+    /// Combined length of both addresses.
+    pub(super) addrs_len: i16,
 }
 
 impl Layout {
     pub(super) const fn of(family: Family) -> Self {
         match family {
-            Family::V4 => Self { family, hop_limit: 22, protocol: 23, source: 26, addresses: 8 },
-            Family::V6 => Self { family, hop_limit: 21, protocol: 20, source: 22, addresses: 32 },
+            Family::V4 => Self { family, hop_limit: 22, protocol: 23, source: 26, addrs_len: 8 },
+            Family::V6 => Self { family, hop_limit: 21, protocol: 20, source: 22, addrs_len: 32 },
         }
     }
 
-    /// In a frame.
+    /// Frame offset of the ports.
     pub(super) const fn ports(self) -> i16 {
-        self.source + self.addresses
+        self.source + self.addrs_len
     }
 
     pub(super) const fn tcp_flags(self) -> i16 {
@@ -106,66 +107,68 @@ impl Layout {
         self.ports() + 6
     }
 
-    /// In a tuple.
-    pub(super) const fn device(self) -> i16 {
-        self.addresses + 4
+    /// Offset of the ifindex within a tuple.
+    pub(super) const fn ifindex(self) -> i16 {
+        self.addrs_len + 4
     }
 
-    /// Bytes of a tuple, and so the place of the second one.
-    pub(super) const fn tuple(self) -> i16 {
-        self.addresses + 8
+    /// Length of a tuple, which is also the entry offset of the second tuple.
+    pub(super) const fn tuple_len(self) -> i16 {
+        self.addrs_len + 8
     }
 
-    /// Destination and source MAC.
+    /// Entry offset of the destination and source MACs.
     pub(super) const fn macs(self) -> i16 {
-        2 * self.tuple()
+        2 * self.tuple_len()
     }
 
-    /// Four bytes: a [`Way`].
-    pub(super) const fn way(self) -> i16 {
+    /// Entry offset of the [`NextHop`], which takes four bytes.
+    pub(super) const fn next_hop(self) -> i16 {
         self.macs() + 12
     }
 
-    /// The other end of the tunnel, as in `struct bpf_tunnel_key`.
+    /// Entry offset of the remote tunnel endpoint, in the format of `struct bpf_tunnel_key`.
     pub(super) const fn remote(self) -> i16 {
         self.macs() + 16
     }
 
-    /// When the flow was learned.
-    pub(super) const fn learned(self) -> i16 {
+    /// Entry offset of the time at which the flow was learned.
+    pub(super) const fn learned_at(self) -> i16 {
         self.remote() + 16
     }
 
-    /// A hash of all before it. Processors write entries without a lock: one that is half written
-    /// has another hash, and does not count.
-    pub(super) const fn check(self) -> i16 {
-        self.learned() + 8
+    /// Entry offset of a hash of all preceding fields. CPUs write entries without a lock; a
+    /// partially written entry does not match its hash, and is ignored.
+    pub(super) const fn entry_hash(self) -> i16 {
+        self.learned_at() + 8
     }
 
-    /// Of a flow into the tunnel, 24 bytes: what its outer headers had, and the device they left by.
-    /// Of one out of it: when it last had a packet that only the tunnel's device may unpack.
+    /// Entry offset of 24 bytes of tunnel state. For a flow into the tunnel, they hold the learned
+    /// outer header fields and the egress ifindex. For a flow out of the tunnel, they hold the time
+    /// of the last packet that only the VXLAN device may decapsulate.
     pub(super) const fn outer(self) -> i16 {
-        self.check() + 8
+        self.entry_hash() + 8
     }
 
-    /// When a packet last passed the tunnel's device. Of a flow into the tunnel it is XORed with a hash
-    /// of `check` and `outer`: if those are half written, or another flow's, it is no recent time.
-    pub(super) const fn passed(self) -> i16 {
+    /// Entry offset of the time at which a packet last passed through the VXLAN device. For a flow
+    /// into the tunnel, it is XORed with a hash of `entry_hash` and `outer`, so it does not decode
+    /// to a recent time if those are partially written or belong to another flow.
+    pub(super) const fn vxlan_seen_at(self) -> i16 {
         self.outer() + 24
     }
 
-    /// Bytes that have taken the fast path, counted as connection tracking does.
+    /// Entry offset of the count of bytes that took the fast path, counted as conntrack would.
     pub(super) const fn bytes(self) -> i16 {
-        self.passed() + 8
+        self.vxlan_seen_at() + 8
     }
 
-    /// Bytes of an entry.
-    pub(super) const fn entry(self) -> i16 {
+    /// Length of an entry.
+    pub(super) const fn entry_len(self) -> i16 {
         self.bytes() + 8
     }
 }
 
-/// The type of frames with packets of a family.
+/// Returns the EtherType of an IP family.
 pub(super) const fn ethertype(family: Family) -> u16 {
     match family {
         Family::V4 => 0x0800,
@@ -173,7 +176,7 @@ pub(super) const fn ethertype(family: Family) -> u16 {
     }
 }
 
-/// A time as the programs count it.
+/// Converts a duration to nanoseconds, the programs' unit of time.
 pub(super) fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

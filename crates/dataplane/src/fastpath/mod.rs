@@ -1,21 +1,21 @@
-//! The fast path: packets of busy connections between pods skip the host's network stack.
+//! The eBPF fast path: packets of busy pod-to-pod connections bypass the host's network stack.
 //!
-//! The ordinary way of a packet is routing, rules and connection tracking. A program learns what comes
-//! of that where the packet leaves; another one does the same to the next packets of the flow where
-//! they come in, and sends them straight to the other pod or into the tunnel ([`program`]). Missing,
-//! full or void, the table of flows makes packets slower, never wrong.
+//! The slow path consists of routing, nftables rules and conntrack. An egress program learns their
+//! outcome for a flow. An ingress program applies that outcome to the flow's next packets, and
+//! redirects them to the destination pod or into the tunnel (see [`program`]). A flow table that is
+//! missing, full or invalidated slows packets down, but never misroutes them.
 
 mod asm;
 mod attach;
+mod conntrack_timeouts;
 mod flows;
 mod kernel;
 mod layout;
 mod loading;
 mod program;
+mod slow_path;
 #[cfg(test)]
 mod tests;
-mod tracking;
-mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd;
@@ -25,232 +25,249 @@ use std::time::{Duration, Instant};
 
 use weft_host::collections::CollectTree;
 use weft_host::rate_limit::LogDedup;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::VXLAN;
 
-pub(crate) use self::attach::make_place;
-use self::attach::{Change, Queues};
+pub(crate) use self::attach::add_clsact_qdisc;
+use self::attach::{Change, TcState};
+use self::conntrack_timeouts::TimeoutCorrector;
 pub use self::flows::{FlowBytes, Flows};
-use self::loading::{Loading, Programs, Variant};
+use self::loading::{LoadState, ProgramConfig, Programs};
 use self::program::Side;
-use self::tracking::Upkeep;
-use self::watchers::{Watched, Watchers};
+use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
 use crate::firewall::fast_path::is_supported;
 use crate::model::Observed;
 
-/// A pod without a place for programs gets one at this age. Before, the plugins that follow ours may be
-/// at work, and `bandwidth` fails where there is one.
-const RUNNING: Duration = Duration::from_secs(10);
-/// Most places that are made at once: pods wait for this thread meanwhile.
-const PLACES_AT_ONCE: usize = 8;
+/// Minimum age of a pod's veth before the agent adds a missing `clsact` qdisc. Until then, chained
+/// CNI plugins may still be running, and `bandwidth` fails if the qdisc exists.
+const CLSACT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Maximum number of qdiscs added to pods in one pass, because starting pods wait for this thread.
+const MAX_QDISCS_PER_PASS: usize = 8;
 
-/// The programs, and the devices they are on.
+/// Loads the fast path programs and keeps them attached to the right devices.
 pub(crate) struct FastPath {
     flows: Arc<Flows>,
-    loading: Loading,
-    /// There are to be programs,
-    possible: bool,
-    /// and what `loading` is for.
-    variant: Option<Variant>,
+    load_state: LoadState,
+    /// Whether the fast path is enabled and the kernel supports its nftables rules.
+    enabled: bool,
+    /// The configuration of the programs in `load_state`.
+    program_config: Option<ProgramConfig>,
     run_dir: Option<PathBuf>,
-    watchers: Watchers,
-    /// What `watchers` has found last.
-    watched: Watched,
-    upkeep: Upkeep,
-    placement: Placement,
+    observers: ObserverDetector,
+    /// The latest result of `observers`.
+    observed_devices: SlowPathDevices,
+    corrector: TimeoutCorrector,
+    filters: FilterStatus,
 }
 
-/// What is known of the programs on the devices.
+/// The status of the tc filters that attach the programs to devices.
 #[derive(Default)]
-struct Placement {
-    /// Nothing has changed since they were put in order.
-    settled: bool,
-    /// When each device that can have them was first seen.
-    seen: BTreeMap<u32, Instant>,
-    /// Pods that have none, and why, where that lasts.
-    without: usize,
+struct FilterStatus {
+    /// Whether nothing has changed since the filters were last reconciled.
+    in_sync: bool,
+    /// When each candidate device was first seen, by ifindex.
+    first_seen: BTreeMap<u32, Instant>,
+    /// Number of pods without the fast path. `reasons` has the causes that are not temporary.
+    slow_pods: usize,
     reasons: BTreeSet<&'static str>,
-    /// The device between the nodes has filters of others.
-    underlay_filtered: bool,
-    trouble: Option<String>,
-    said: LogDedup,
+    /// Whether the uplink has tc filters of other software.
+    uplink_filtered: bool,
+    error: Option<String>,
+    log_dedup: LogDedup,
 }
 
-impl Placement {
-    /// How it went; what the log is to say of it. What the kernel refuses lasts.
-    fn note(&mut self, trouble: Option<String>, now: Instant) -> Option<&str> {
-        self.trouble = trouble;
-        let Some(error) = &self.trouble else {
-            self.said.all_over();
+impl FilterStatus {
+    /// Records the outcome of a pass, and returns the error if it should be logged. Errors are
+    /// deduplicated, because the kernel keeps rejecting the same request.
+    fn record_outcome(&mut self, failure: Option<String>, now: Instant) -> Option<&str> {
+        self.error = failure;
+        let Some(error) = &self.error else {
+            self.log_dedup.resolve_all();
             return None;
         };
-        self.said.is_news("fast path", error, now).then_some(error.as_str())
+        self.log_dedup.should_log("fast path", error, now).then_some(error.as_str())
     }
 }
 
 impl FastPath {
-    /// Off until [`Self::load`]. `run_dir`: where the plugin can be asked to load the programs.
+    /// Creates a fast path that is off until [`Self::load`]. `run_dir` is where the agent can ask
+    /// the CNI plugin to load the programs.
     pub(crate) fn new(
-        wanted: bool,
+        requested: bool,
         run_dir: Option<PathBuf>,
         flows: Arc<Flows>,
-        nft: &mut Requests,
+        nft: &mut NetlinkSocket,
     ) -> Self {
-        let possible = wanted && is_supported(nft);
-        let why =
-            if wanted { "this kernel has no conntrack marks or labels" } else { "by FAST_PATH" };
+        let enabled = requested && is_supported(nft);
+        let reason =
+            if requested { "this kernel has no conntrack marks or labels" } else { "by FAST_PATH" };
         Self {
             flows,
-            loading: Loading::Off(why.to_owned()),
-            possible,
-            variant: None,
+            load_state: LoadState::Off(reason.to_owned()),
+            enabled,
+            program_config: None,
             run_dir,
-            watchers: Watchers::default(),
-            watched: Watched::new(),
-            upkeep: Upkeep::default(),
-            placement: Placement::default(),
+            observers: ObserverDetector::default(),
+            observed_devices: SlowPathDevices::new(),
+            corrector: TimeoutCorrector::default(),
+            filters: FilterStatus::default(),
         }
     }
 
     pub(crate) fn is_on(&self) -> bool {
-        matches!(self.loading, Loading::Done(_))
+        matches!(self.load_state, LoadState::Loaded(_))
     }
 
-    /// Returns whether the nftables rules are needed. They are while the plugin has yet to load the
-    /// programs, because a connection that begins without them can never take a conntrack label.
+    /// Returns whether the nftables rules are needed. They are already needed while the plugin has
+    /// yet to load the programs, because a connection that starts without them can never get a
+    /// conntrack label.
     pub(crate) fn needs_rules(&self) -> bool {
-        !matches!(self.loading, Loading::Off(_))
+        !matches!(self.load_state, LoadState::Off(_))
     }
 
-    /// Loads the programs, unless those that are there will do. `ipv6`: pods have it.
+    /// Loads the programs, unless the current ones suffice. `ipv6` says whether pods have IPv6.
     pub(crate) fn load(&mut self, config: &DataplaneConfig, observed: &Observed, ipv6: bool) {
-        // Nothing is given up: new programs may have to wait for the plugin.
-        let wanted = Variant {
-            ipv6: ipv6 || self.variant.is_some_and(|variant| variant.ipv6),
+        // Keep IPv6 and the last known uplink, because a reload may have to wait for the plugin.
+        let desired = ProgramConfig {
+            ipv6: ipv6 || self.program_config.is_some_and(|current| current.ipv6),
             vxlan_port: config.vxlan_port,
-            underlay: attach::underlay(config, observed).or_else(|| self.variant?.underlay),
+            uplink: attach::eligible_uplink(config, observed)
+                .or_else(|| self.program_config?.uplink),
         };
-        if self.possible && self.variant.replace(wanted) != Some(wanted) {
+        if self.enabled && self.program_config.replace(desired) != Some(desired) {
             self.flows.replace(None, Vec::new());
-            self.loading = Loading::start(wanted, self.run_dir.as_deref(), &self.flows);
-            self.placement.settled = false;
+            self.load_state = LoadState::start(desired, self.run_dir.as_deref(), &self.flows);
+            self.filters.in_sync = false;
         }
     }
 
-    /// Something has changed that packets go by.
-    pub(crate) fn forget(&self) {
-        self.flows.forget();
+    /// Invalidates all learned flows. Call this after any change that affects forwarding.
+    pub(crate) fn invalidate_flows(&self) {
+        self.flows.invalidate();
     }
 
-    /// Somebody has changed a table of nftables.
+    /// Handles a change to any nftables table.
     pub(crate) fn rules_changed(&mut self) {
-        self.forget();
-        self.watchers.rules_changed = true;
+        self.invalidate_flows();
+        self.observers.rules_changed = true;
     }
 
-    /// The kernel's state was read anew. The programs follow at the next [`Self::tick`]: most readings
-    /// are for a pod that starts, and others wait behind it.
+    /// Handles a new read of the kernel's state. The filters are only updated at the next
+    /// [`Self::tick`], because most reads are for a starting pod, and other pods are queued behind
+    /// it.
     pub(crate) fn devices_changed(&mut self, observed: &Observed) {
-        self.placement.settled &= !self.is_on();
-        self.renew(observed);
+        self.filters.in_sync &= !self.is_on();
+        self.refresh_shared_state(observed);
     }
 
-    fn renew(&self, observed: &Observed) {
+    fn refresh_shared_state(&self, observed: &Observed) {
         let pod_mtu = attach::smallest_pod_mtu(&observed.links);
-        self.flows.renew(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
+        self.flows.heartbeat(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
         // The program that decapsulates small packets does not check the MTU.
-        let small_fits = pod_mtu >= layout::SMALL.cast_unsigned();
-        let is_ready = matches!(&self.loading, Loading::Done(all) if all.are_on_underlay());
-        let is_watched = self.watchers.at_tunnel || self.placement.underlay_filtered;
-        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && small_fits && !is_watched);
-        self.flows.let_skip(tunnel.map(|tunnel| tunnel.index));
+        let small_fits = pod_mtu >= layout::MAX_BYPASS_LEN.cast_unsigned();
+        let is_ready = matches!(&self.load_state, LoadState::Loaded(all) if all.are_on_uplink());
+        let is_observed = self.observers.tunnel_captured || self.filters.uplink_filtered;
+        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && small_fits && !is_observed);
+        self.flows.set_tunnel_bypass(tunnel.map(|tunnel| tunnel.index));
     }
 
-    /// All that is due, every few seconds. True if what [`Self::describe`] says may have changed.
-    /// `no_places`: pods without a place for programs get none now.
+    /// Does the periodic work; call it every few seconds. Returns whether the result of
+    /// [`Self::describe`] may have changed. With `skip_qdiscs`, pods that lack a `clsact` qdisc do
+    /// not get one.
     pub(crate) fn tick(
         &mut self,
-        route: &mut Requests,
-        nft: &mut Requests,
+        route: &mut NetlinkSocket,
+        nft: &mut NetlinkSocket,
         observed: &Observed,
-        no_places: bool,
+        skip_qdiscs: bool,
     ) -> bool {
         let now = Instant::now();
-        if self.loading.poll(&self.flows) {
-            self.placement.settled = false;
+        if self.load_state.poll(&self.flows) {
+            self.filters.in_sync = false;
         }
-        self.upkeep.tick(&self.flows, now);
-        // While no connection is busy, nobody misses a packet.
-        let is_watched = !self.watched.is_empty() || self.watchers.at_tunnel;
-        if is_watched || self.flows.learned_within(2 * layout::FRESH) {
-            let watched = self.watchers.read(nft, &observed.links, now);
-            self.placement.settled &= watched == self.watched;
-            self.watched = watched;
+        self.corrector.tick(&self.flows, now);
+        // While no flow uses the fast path, no observer can miss a packet.
+        let is_observed = !self.observed_devices.is_empty() || self.observers.tunnel_captured;
+        if is_observed || self.flows.learned_within(2 * layout::FLOW_TTL) {
+            let devices = self.observers.detect(nft, &observed.links, now);
+            self.filters.in_sync &= devices == self.observed_devices;
+            self.observed_devices = devices;
         }
-        let due = !self.placement.settled;
+        let due = !self.filters.in_sync;
         if due {
-            self.reconcile(route, observed, no_places);
+            self.reconcile(route, observed, skip_qdiscs);
         }
-        self.renew(observed);
+        self.refresh_shared_state(observed);
         due
     }
 
-    /// Brings the programs to where they belong, whoever took them away, and removes all others of ours.
-    pub(crate) fn reconcile(&mut self, route: &mut Requests, observed: &Observed, no_places: bool) {
-        let done = self.settle(route, observed, no_places);
-        // With programs of our own, the next reading of the kernel is soon enough to try again.
-        self.placement.settled = *done.as_ref().unwrap_or(&self.is_on());
-        let trouble = done.err().map(|error| error.to_string());
-        if let Some(error) = self.placement.note(trouble, Instant::now()) {
+    /// Attaches the programs wherever they are missing, and removes all stale filters of weft's.
+    pub(crate) fn reconcile(
+        &mut self,
+        route: &mut NetlinkSocket,
+        observed: &Observed,
+        skip_qdiscs: bool,
+    ) {
+        let result = self.sync_tc_filters(route, observed, skip_qdiscs);
+        // After an error with programs loaded, wait for the next read of the kernel before
+        // retrying.
+        self.filters.in_sync = *result.as_ref().unwrap_or(&self.is_on());
+        let failure = result.err().map(|error| error.to_string());
+        if let Some(error) = self.filters.record_outcome(failure, Instant::now()) {
             tracing::warn!(%error, "fast path");
         }
     }
 
-    /// False if something is left for later.
-    fn settle(
+    /// Attaches and detaches tc filters. Returns false if some were deferred.
+    fn sync_tc_filters(
         &mut self,
-        route: &mut Requests,
+        route: &mut NetlinkSocket,
         observed: &Observed,
-        no_places: bool,
-    ) -> Result<bool, Refused> {
-        let (now, devices) = (Instant::now(), attach::devices(route)?);
+        skip_qdiscs: bool,
+    ) -> Result<bool, NetlinkError> {
+        let (now, devices) = (Instant::now(), attach::read_tc_states(route)?);
         let programs =
-            if let Loading::Done(programs) = &self.loading { Some(programs) } else { None };
+            if let LoadState::Loaded(programs) = &self.load_state { Some(programs) } else { None };
         let candidates = programs.map(|_| attach::candidates(&observed.links)).unwrap_or_default();
-        let mut watched = self.watched.clone();
-        watched
-            .extend(devices.iter().filter_map(|(index, queues)| Some((*index, queues.watcher()?))));
-        watched.retain(|index, _| candidates.contains_key(index));
-        let placement = &mut self.placement;
-        let underlay = self.variant.and_then(|variant| devices.get(&variant.underlay?));
-        placement.underlay_filtered = underlay.is_some_and(Queues::has_filters);
-        placement.seen.retain(|index, _| candidates.contains_key(index));
+        let mut excluded = self.observed_devices.clone();
+        excluded.extend(
+            devices.iter().filter_map(|(index, tc)| Some((*index, tc.slow_path_reason()?))),
+        );
+        excluded.retain(|index, _| candidates.contains_key(index));
+        let status = &mut self.filters;
+        let uplink = self.program_config.and_then(|config| devices.get(&config.uplink?));
+        status.uplink_filtered = uplink.is_some_and(TcState::has_foreign_filters);
+        status.first_seen.retain(|index, _| candidates.contains_key(index));
         for index in candidates.keys() {
-            placement.seen.entry(*index).or_insert(now);
+            status.first_seen.entry(*index).or_insert(now);
         }
-        placement.reasons = watched.values().map(|watcher| watcher.text()).collect_tree();
+        status.reasons = excluded.values().map(|reason| reason.text()).collect_tree();
         let is_pod = |index: &u32| candidates.get(index) == Some(&Side::Pod);
-        placement.without = watched.keys().filter(|index| is_pod(index)).count();
-        let wanted = |side| programs.map_or([None; 4], |all| all.of(side).map(|one| Some(one?.id)));
-        let (mut result, mut made) = (Ok(true), 0);
-        for (index, change) in attach::changes(&candidates, &watched, &devices, wanted) {
-            if change == Change::MakePlace(Side::Pod) {
-                if no_places || made == PLACES_AT_ONCE || now - placement.seen[&index] < RUNNING {
-                    placement.without += 1;
-                    result = result.map(|_| no_places);
+        status.slow_pods = excluded.keys().filter(|index| is_pod(index)).count();
+        let desired =
+            |side| programs.map_or([None; 4], |all| all.for_side(side).map(|one| Some(one?.id)));
+        let (mut result, mut added) = (Ok(true), 0);
+        for (index, change) in attach::plan_changes(&candidates, &excluded, &devices, desired) {
+            if change == Change::AddQdisc(Side::Pod) {
+                if skip_qdiscs
+                    || added == MAX_QDISCS_PER_PASS
+                    || now - status.first_seen[&index] < CLSACT_GRACE_PERIOD
+                {
+                    status.slow_pods += 1;
+                    result = result.map(|_| skip_qdiscs);
                     continue;
                 }
-                made += 1;
+                added += 1;
             }
-            match apply(route, programs, observed, index, change) {
-                // What was learned may lead to this device.
-                Ok(()) if change == Change::Detach => self.flows.forget(),
+            match apply_change(route, programs, observed, index, change) {
+                // Learned flows may still redirect to this device.
+                Ok(()) if change == Change::Detach => self.flows.invalidate(),
                 Ok(()) => {}
-                // A pod that has gone meanwhile.
+                // The pod was deleted in the meantime.
                 Err(error) if error.errno == nix::libc::ENODEV => {}
                 Err(error) => {
-                    // An earlier agent's would go by entries that nobody voids.
+                    // A previous agent's programs would keep using flows that nothing invalidates.
                     let _ = attach::detach(route, index);
                     result = result.and(Err(error));
                 }
@@ -259,41 +276,46 @@ impl FastPath {
         result
     }
 
-    /// For `agent status`.
+    /// Returns the state of the fast path as `agent status` shows it.
     pub(crate) fn describe(&self) -> String {
-        let Placement { without, reasons, trouble, .. } = &self.placement;
+        let FilterStatus { slow_pods, reasons, error, .. } = &self.filters;
         let reasons = reasons.iter().flat_map(|reason| [", for ", reason]).collect::<String>();
-        match (&self.loading, trouble) {
-            (Loading::Off(why), _) => format!("off: {why}"),
-            (Loading::Asked(_), _) => "off until the runtime next calls the plugin".to_owned(),
-            (_, Some(trouble)) => format!("on, but {trouble}"),
-            _ if *without > 0 => format!("on (pods without it: {without}{reasons})"),
+        match (&self.load_state, error) {
+            (LoadState::Off(why), _) => format!("off: {why}"),
+            (LoadState::Requested(_), _) => {
+                "off until the runtime next calls the plugin".to_owned()
+            }
+            (_, Some(error)) => format!("on, but {error}"),
+            _ if *slow_pods > 0 => format!("on (pods without it: {slow_pods}{reasons})"),
             _ if !reasons.is_empty() => format!("on (not between nodes{reasons})"),
             _ => "on".to_owned(),
         }
     }
 }
 
-fn apply(
-    route: &mut Requests,
+fn apply_change(
+    route: &mut NetlinkSocket,
     programs: Option<&Programs>,
     observed: &Observed,
     index: u32,
     change: Change,
-) -> Result<(), Refused> {
-    let (Some(programs), Change::Attach(side) | Change::MakePlace(side)) = (programs, change)
-    else {
+) -> Result<(), NetlinkError> {
+    let (Some(programs), Change::Attach(side) | Change::AddQdisc(side)) = (programs, change) else {
         return attach::detach(route, index);
     };
-    if matches!(change, Change::MakePlace(_)) {
-        let is_here =
+    if matches!(change, Change::AddQdisc(_)) {
+        let is_on_device =
             |device: &String| observed.links.get(device).is_some_and(|link| link.index == index);
-        let here = observed.neighs.iter().filter(|((device, _), _)| is_here(device));
-        make_place(
+        let neighbors = observed.neighs.iter().filter(|((device, _), _)| is_on_device(device));
+        add_clsact_qdisc(
             route,
             index,
-            &here.map(|((_, address), mac)| (*address, *mac)).collect::<Vec<_>>(),
+            &neighbors.map(|((_, address), mac)| (*address, *mac)).collect::<Vec<_>>(),
         )?;
     }
-    attach::attach(route, index, programs.of(side).map(|program| Some(program?.fd.as_raw_fd())))
+    attach::attach(
+        route,
+        index,
+        programs.for_side(side).map(|program| Some(program?.fd.as_raw_fd())),
+    )
 }

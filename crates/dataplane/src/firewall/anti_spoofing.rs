@@ -1,31 +1,32 @@
-//! From a pod comes only what it may send: what has its own address.
+//! Drops packets from a pod whose source address is not the pod's own.
 //!
-//! Its packets come in by a device of its own, and sets say which address belongs to which device.
+//! Each pod's packets arrive on its own veth, and sets hold the valid pairs of veth and address.
 
 use weft_proto::Family;
 use weft_proto::names::POD_GROUP;
 
-use super::ruleset::{Add, ElementKey};
+use super::ruleset::{AddRule, ElementKey};
 use crate::intent::PodIntent;
 use weft_netlink::nft::expr::{DROP, REG, Rule, ifname, octets};
 
-/// Adds the rules. No rule before them in `guard` may accept what comes from a pod.
-pub(crate) fn rules(add: &mut Add<'_>) {
-    // Nothing is accepted here: what has the right address is judged by the rest of `guard`. No
-    // chain of their own either: to jump there takes longer than the few rules that are left.
+/// Adds the anti-spoofing rules. No earlier rule in `guard` may accept packets from pods.
+pub(crate) fn add_rules(add: &mut AddRule<'_>) {
+    // These rules never accept, so the rest of `guard` still applies to packets with a valid
+    // source. They have no chain of their own, because the jump would cost more than the few
+    // remaining rules.
     for (set, family) in [("senders4", Family::V4), ("senders6", Family::V6)] {
-        let stranger = Rule::default()
-            .version(family)
+        let spoofed = Rule::default()
+            .ip_version(family)
             .iif_group(POD_GROUP)
             .family(family)
             .load_iif(REG)
             .load_address(true, family, REG + 4)
             .not_in(set, REG);
-        add("guard", stranger.verdict(DROP, None));
+        add("guard", spoofed.verdict(DROP, None));
     }
 }
 
-/// What a pod may send.
+/// Returns the set elements that allow the pod's source addresses.
 pub(crate) fn elements(pod: &PodIntent) -> impl Iterator<Item = ElementKey> + '_ {
     pod.addresses.iter().map(|address| {
         let set = if address.is_ipv6() { "senders6" } else { "senders4" };
@@ -56,7 +57,7 @@ mod tests {
         assert_eq!(sets, ["senders4", "senders6"]);
         for (name, key) in &all {
             let set = SETS.iter().find(|set| set.name == *name).unwrap();
-            assert_eq!(set.key() as usize, key.len(), "{name}");
+            assert_eq!(set.key_len() as usize, key.len(), "{name}");
             assert!(key.starts_with(&ifname(&pod.host_ifname)));
         }
         assert!(all[0].1.ends_with(&[10, 32, 0, 2]));

@@ -7,29 +7,30 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
-use super::ruleset::{Add, net};
+use super::ruleset::{AddRule, net};
 use crate::DataplaneConfig;
 use weft_netlink::UDP;
 use weft_netlink::nft::expr::{DROP, JUMP, RETURN, Rule};
-use weft_netlink::nft::nat::Ports;
+use weft_netlink::nft::nat::PortSelection;
 
 /// Chain that drops invalid egress packets. It exists only if some destinations are exempt.
 pub(super) const INVALID_CHAIN: &str = "invalid";
-/// Ports that anybody may have begin here.
-const FIRST: u16 = 1024;
-/// Rows of free ports that are shorter than this are not kept to: where two pods have the same port
-/// and the same server, one of them needs another port of its row.
-const SHORT: u16 = 1024;
+/// The lowest unprivileged port.
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+/// Source ports are not preserved in free port ranges shorter than this. If two pods use the same
+/// source port toward the same server, one of them needs another port from that range.
+const MIN_PORT_RANGE_LEN: u16 = 1024;
 
-/// Packets that tracking takes for part of no connection leave nothing behind that could translate
-/// them: a late FIN, say, after a connection was silent for so long that it is forgotten. With a
-/// pod's address nobody outside can answer, and providers of networks take them for forged.
+/// Adds rules that drop egress packets in conntrack state invalid, such as a late FIN after the
+/// entry of an idle connection has expired. These packets have no entry and so cannot be
+/// masqueraded. External hosts cannot reply to a pod address, and network providers treat it as
+/// spoofed.
 ///
-/// Between pods they pass, by whatever way: a node may see only one direction of a connection. So
-/// does what somebody keeps from being tracked on purpose.
+/// Invalid packets between pods pass on any path, because a node may see only one direction of a
+/// connection. Deliberately untracked packets pass too.
 ///
 /// Packets to destinations that are not masqueraded pass too, because they need no translation.
-pub(crate) fn astray(ranges: &[IpNet], config: &DataplaneConfig, add: &mut Add<'_>) {
+pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut AddRule<'_>) {
     if !config.masquerade {
         return;
     }
@@ -42,31 +43,36 @@ pub(crate) fn astray(ranges: &[IpNet], config: &DataplaneConfig, add: &mut Add<'
     for range in ranges {
         let family = Family::of_net(range);
         let inside = ranges.iter().filter(|range| Family::of_net(range) == family);
-        let pods = Rule::default().version(family).invalid().source(*range);
+        let pods = Rule::default().ip_version(family).invalid().source(*range);
         let leaving = inside.fold(pods, |rule, range| rule.not_destination(*range));
         add("forward", leaving.not_oif_prefix(BRIDGE).verdict(verdict, target));
     }
 }
 
 /// Adds rules to `chain` that return for packets to these destinations.
-fn return_for(destinations: impl Iterator<Item = IpNet>, chain: &'static str, add: &mut Add<'_>) {
+fn return_for(
+    destinations: impl Iterator<Item = IpNet>,
+    chain: &'static str,
+    add: &mut AddRule<'_>,
+) {
     for cidr in destinations {
         let rule = Rule::default().family(Family::of_net(&cidr)).destination(cidr);
         add(chain, rule.verdict(RETURN, None));
     }
 }
 
-/// Masquerading. `taken` are ports that the kernel listens at: what is answered to them, it gets.
+/// Adds the masquerading rules. `reserved` lists the UDP ports on which the kernel listens. They
+/// must not be used as source ports, because the kernel would receive the replies.
 pub(crate) fn masquerade(
     ranges: &[IpNet],
-    mut taken: Vec<u16>,
+    mut reserved: Vec<u16>,
     config: &DataplaneConfig,
-    add: &mut Add<'_>,
+    add: &mut AddRule<'_>,
 ) {
     if !config.masquerade {
         return;
     }
-    let ports = if config.keeps_ports { Ports::Kept } else { Ports::Random };
+    let ports = if config.preserve_ports { PortSelection::Preserve } else { PortSelection::Random };
     for range in ranges {
         let pod = Rule::default().family(Family::of_net(range)).source(*range);
         let rule = pod.not_oif_prefix(BRIDGE);
@@ -76,48 +82,59 @@ pub(crate) fn masquerade(
         IpNet::new(IpAddr::from([0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), 8);
     let inside = ranges.iter().copied().chain([net([224, 0, 0, 0], 4)]).chain(multicast6.ok());
     return_for(inside.chain(config.no_masquerade_cidrs.iter().copied()), "outside", add);
-    taken.sort_unstable();
+    reserved.sort_unstable();
     let udp = || Rule::default().l4proto(UDP);
-    let longest = longest(&taken);
-    if ports == Ports::Kept {
-        // The longest row gets, by the next rule, also what cannot keep its port.
-        let others = rows(&taken).filter(|row| *row != longest && row.1 - row.0 >= SHORT);
-        for (first, last) in others {
-            let own = udp().sport_from(first).sport_to(last);
-            add("outside", own.masquerade_to(first, last, ports));
+    let longest = longest_free_range(&reserved);
+    if ports == PortSelection::Preserve {
+        // The next rule covers the longest range, which also takes the connections that cannot keep
+        // their port.
+        let other_ranges = free_port_ranges(&reserved)
+            .filter(|span| *span != longest && span.1 - span.0 >= MIN_PORT_RANGE_LEN);
+        for (first, last) in other_ranges {
+            let in_span = udp().min_sport(first).max_sport(last);
+            add("outside", in_span.masquerade_to(first, last, ports));
         }
     }
-    // Ports below 1024 stay below by the rule after this one, as servers of NFS insist on; it could
-    // only hit a port that is taken if that were one of them.
-    let rest = if taken.iter().any(|port| *port < FIRST) { udp() } else { udp().sport_from(FIRST) };
+    // Source ports below 1024 fall through to the last rule, which keeps them privileged, as NFS
+    // servers require. That rule could only pick a reserved port if one were below 1024.
+    let rest = if reserved.iter().any(|port| *port < FIRST_UNPRIVILEGED_PORT) {
+        udp()
+    } else {
+        udp().min_sport(FIRST_UNPRIVILEGED_PORT)
+    };
     add("outside", rest.masquerade_to(longest.0, longest.1, ports));
     add("outside", Rule::default().masquerade(ports));
 }
 
-/// What this node sends to pods of others from another address than its own in the pod network. So
-/// does whoever asks a service, if kube-proxy has no `clusterCIDR` and therefore masquerades
-/// nothing. The answer would come past the tunnel, where firewalls of clouds and `rp_filter` drop
-/// what comes from a pod's address.
-pub(crate) fn tunnelled(ranges: &[IpNet], add: &mut Add<'_>) {
+/// Adds rules that masquerade traffic from this node to remote pods if its source is not the node's
+/// overlay address. That happens for connections to a service if kube-proxy has no `clusterCIDR`
+/// and so masquerades nothing. The reply would bypass the tunnel, where cloud firewalls and
+/// `rp_filter` drop packets with a pod's source address.
+pub(crate) fn masquerade_into_tunnel(ranges: &[IpNet], add: &mut AddRule<'_>) {
     for family in Family::ALL {
         let own = ranges.iter().filter(|range| Family::of_net(range) == family);
         let other =
-            own.fold(Rule::default().version(family), |rule, range| rule.not_source(*range));
-        add("postrouting", other.oif_prefix(VXLAN).source_local().masquerade(Ports::Random));
+            own.fold(Rule::default().ip_version(family), |rule, range| rule.not_source(*range));
+        add(
+            "postrouting",
+            other.oif_prefix(VXLAN).source_local().masquerade(PortSelection::Random),
+        );
     }
 }
 
-/// First and last port of each row without a port that is taken (`taken` is sorted), of those that
-/// anybody may have.
-fn rows(taken: &[u16]) -> impl Iterator<Item = (u16, u16)> + '_ {
-    let after = taken.iter().map(|port| port.saturating_add(1).max(FIRST));
-    let before = taken.iter().map(|port| port.saturating_sub(1));
-    let rows = iter::once(FIRST).chain(after).zip(before.chain([u16::MAX]));
-    rows.filter(|(first, last)| first <= last && !taken.contains(first))
+/// Returns the first and last port of each range of unprivileged ports that contains no reserved
+/// port. `reserved` must be sorted.
+fn free_port_ranges(reserved: &[u16]) -> impl Iterator<Item = (u16, u16)> + '_ {
+    let after = reserved.iter().map(|port| port.saturating_add(1).max(FIRST_UNPRIVILEGED_PORT));
+    let before = reserved.iter().map(|port| port.saturating_sub(1));
+    let rows = iter::once(FIRST_UNPRIVILEGED_PORT).chain(after).zip(before.chain([u16::MAX]));
+    rows.filter(|(first, last)| first <= last && !reserved.contains(first))
 }
 
-fn longest(taken: &[u16]) -> (u16, u16) {
-    rows(taken).max_by_key(|(first, last)| last - first).unwrap_or((FIRST, u16::MAX))
+fn longest_free_range(reserved: &[u16]) -> (u16, u16) {
+    free_port_ranges(reserved)
+        .max_by_key(|(first, last)| last - first)
+        .unwrap_or((FIRST_UNPRIVILEGED_PORT, u16::MAX))
 }
 
 #[cfg(test)]
@@ -125,21 +142,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masquerading_leaves_the_tunnels_port_alone() {
-        for (taken, row) in [
+    fn masquerading_avoids_the_tunnel_port() {
+        for (reserved, expected) in [
             (&[6784][..], (6785, 65_535)),
             (&[80], (1024, 65_535)),
             (&[65_535], (1024, 65_534)),
             (&[6784, 6786], (6787, 65_535)),
             (&[1024, 60_000], (1025, 59_999)),
         ] {
-            assert_eq!(longest(taken), row);
+            assert_eq!(longest_free_range(reserved), expected);
         }
     }
 
     #[test]
-    fn all_free_ports_are_in_one_row() {
-        let found = |taken: &[u16]| rows(taken).collect::<Vec<_>>();
+    fn every_free_port_is_in_exactly_one_range() {
+        let found = |reserved: &[u16]| free_port_ranges(reserved).collect::<Vec<_>>();
         assert_eq!(found(&[]), [(1024, 65_535)]);
         assert_eq!(found(&[80, 6784]), [(1024, 6783), (6785, 65_535)]);
         assert_eq!(found(&[6784, 6785]), [(1024, 6783), (6786, 65_535)]);

@@ -8,20 +8,21 @@
 //! Connections with NAT stay on the slow path. Conntrack does not accept a RST after packets that it
 //! has not seen, so the next connection from the same port would inherit the old service endpoint.
 
-use weft_netlink::nft::batch::INET;
+use weft_netlink::nft::batch::NFPROTO_INET;
 use weft_netlink::nft::expr::{JUMP, RETURN, Rule};
 use weft_netlink::nft::fib;
-use weft_netlink::socket::Requests;
+use weft_netlink::socket::NetlinkSocket;
 use weft_proto::names::BRIDGE;
 
-use super::ruleset::Add;
+use super::ruleset::AddRule;
 
-/// The chain of these rules.
+/// Name of the chain that holds these rules.
 pub(super) const CHAIN: &str = "busy";
 
-/// Packets that make a connection busy. Short ones gain nothing, and are many: they would crowd the
-/// table of flows, and connection tracking would keep those that end by a reset for minutes.
-const PACKETS: u64 = 32;
+/// Number of packets after which a connection counts as busy. Short connections gain nothing and
+/// are numerous: they would crowd the flow table, and conntrack would keep those that end with a
+/// RST for minutes.
+const BUSY_PACKET_THRESHOLD: u64 = 32;
 
 /// The tc priority of a packet whose flow may be learned. The `learn` program resets it. On an
 /// interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority 0.
@@ -30,7 +31,7 @@ pub(crate) const LEARN_PRIORITY: u32 = 6784 << 16;
 /// Conntrack label: packets may have bypassed conntrack. The agent clears this label and the
 /// following ones when it corrects the entry.
 pub(crate) const LABEL_BYPASSED: u128 = 1 << 120;
-/// Conntrack labels: the client has sent a RST; the server has.
+/// Conntrack labels: the client or the server, respectively, has sent a RST.
 const LABEL_CLIENT_RESET: u128 = 1 << 121;
 const LABEL_SERVER_RESET: u128 = 1 << 122;
 pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
@@ -38,9 +39,9 @@ pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
 /// or a new connection reuses the entry.
 pub(crate) const LABEL_REVIVED: u128 = 1 << 123;
 
-/// Adds the rules.
-pub(super) fn rules(add: &mut Add<'_>) {
-    let busy = Rule::default().connection_packets(PACKETS).plain_connection();
+/// Adds the rules that select connections for the fast path.
+pub(super) fn add_rules(add: &mut AddRule<'_>) {
+    let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD).plain_connection();
     add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).verdict(JUMP, Some(CHAIN)));
     for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
         let sent = || Rule::default().in_direction(reply);
@@ -53,14 +54,16 @@ pub(super) fn rules(add: &mut Add<'_>) {
     add(CHAIN, learn_rule());
 }
 
-/// A connection that cannot take the label is not learned: the agent could not find it.
+/// Builds the rule that marks a packet for learning. It skips connections that cannot be labeled,
+/// because the agent could not find their entries.
 fn learn_rule() -> Rule {
     let eligible = Rule::default().unmarked_connection();
     let labeled = eligible.default_priority().add_label(LABEL_BYPASSED);
     labeled.has_label(LABEL_BYPASSED).set_priority(LEARN_PRIORITY)
 }
 
-/// Checks that the kernel takes these rules: some are built without conntrack marks or labels.
-pub(crate) fn is_supported(nft: &mut Requests) -> bool {
-    fib::knows(nft, INET, learn_rule())
+/// Returns true if the kernel accepts these rules. Some kernels are built without conntrack marks
+/// or labels.
+pub(crate) fn is_supported(nft: &mut NetlinkSocket) -> bool {
+    fib::supports_rule(nft, NFPROTO_INET, learn_rule())
 }

@@ -1,8 +1,8 @@
-//! The nftables rule set: what it should be, and how it gets into the kernel.
+//! Builds the nftables ruleset and installs it in the kernel.
 //!
-//! One table named `weft`. Rules are fixed by the configuration and the
-//! ranges; everything that changes with a pod is an element of a set or map,
-//! so that an attach or a release is a few elements in one transaction.
+//! There is one table, named `weft`. Its rules depend only on the configuration and the ranges. All
+//! per-pod state is stored as set or map elements, so an attach or a release changes a few elements
+//! in one transaction.
 
 mod anti_spoofing;
 mod egress;

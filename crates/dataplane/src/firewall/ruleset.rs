@@ -1,4 +1,4 @@
-//! The rule set as a value, from configuration and intent: a pure function.
+//! Builds the ruleset from the configuration and the intent. Everything here is pure.
 
 pub(crate) mod host_ports_only;
 
@@ -19,21 +19,21 @@ use weft_netlink::UDP;
 use weft_netlink::codec::ip;
 use weft_netlink::nft::batch;
 use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, JUMP, REG, RETURN, Rule, octets};
-use weft_netlink::nft::nat::Ports;
+use weft_netlink::nft::nat::PortSelection;
 use weft_netlink::nft::types::{Chain, Hook, IPV4, IPV6, PORT, PROTO, SetType, concat};
 use weft_proto::settings::EncryptionMode;
 
-/// A rule: its expressions, and the mark by which it is known again.
+/// An nftables rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RuleSpec {
-    /// Chain.
+    /// Name of the rule's chain.
     pub chain: &'static str,
     /// Encoded expressions.
     pub expressions: Vec<u8>,
 }
 
-/// What the kernel holds of our table, or should hold. Rules are compared by
-/// mark, everything else by value.
+/// The observed or desired structure of weft's table. Rules are compared by fingerprint, everything
+/// else by value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Table {
     /// Chains by name.
@@ -42,13 +42,13 @@ pub(crate) struct Table {
     pub sets: BTreeMap<String, SetType>,
 }
 
-/// Where an element belongs: set, key.
+/// Identifies a set element by set name and key.
 pub(crate) type ElementKey = (&'static str, Vec<u8>);
 
-/// Elements of all sets; the value is empty for sets that are no maps.
+/// The elements of all sets and maps. The value is empty for plain sets.
 pub(crate) type Elements = BTreeMap<ElementKey, Vec<u8>>;
 
-/// The part that does not change with pods.
+/// The part of the table that does not depend on individual pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Ruleset {
     /// Chains and sets.
@@ -57,28 +57,28 @@ pub(crate) struct Ruleset {
     pub rules: Vec<RuleSpec>,
 }
 
-/// A set that we use: (name, key type as userspace numbers it, key lengths,
-/// value type, value length).
+/// The definition of a set or map. `key_type` and `data_type` are type numbers as `nft` uses them.
+/// `fields` holds the length of each key field, and `data_len` the length of the value.
 pub(crate) struct SetSpec {
     pub name: &'static str,
     pub key_type: u32,
     pub fields: &'static [u32],
     pub data_type: u32,
-    pub data: u32,
+    pub data_len: u32,
 }
 
 impl SetSpec {
-    pub(crate) fn key(&self) -> u32 {
+    pub(crate) fn key_len(&self) -> u32 {
         self.fields.iter().sum()
     }
 }
 
-const IFNAME: u32 = 41;
+const TYPE_IFNAME: u32 = 41;
 
-/// All our sets and maps. Keys are padded to four bytes per field.
+/// The sets and maps that the agent fills. Each key field is padded to four bytes.
 pub(crate) const SETS: &[SetSpec] = &[
-    set("senders4", concat(&[IFNAME, IPV4]), &[16, 4]),
-    set("senders6", concat(&[IFNAME, IPV6]), &[16, 16]),
+    set("senders4", concat(&[TYPE_IFNAME, IPV4]), &[16, 4]),
+    set("senders6", concat(&[TYPE_IFNAME, IPV6]), &[16, 16]),
     set("hairpin4", concat(&[IPV4, IPV4]), &[4, 4]),
     set("hairpin6", concat(&[IPV6, IPV6]), &[16, 16]),
     map("ports4", concat(&[PROTO, PORT]), &[4, 4], concat(&[IPV4, PORT]), 8),
@@ -88,7 +88,7 @@ pub(crate) const SETS: &[SetSpec] = &[
 ];
 
 pub(super) const fn set(name: &'static str, key_type: u32, fields: &'static [u32]) -> SetSpec {
-    SetSpec { name, key_type, fields, data_type: 0, data: 0 }
+    SetSpec { name, key_type, fields, data_type: 0, data_len: 0 }
 }
 
 const fn map(
@@ -98,84 +98,86 @@ const fn map(
     data_type: u32,
     data: u32,
 ) -> SetSpec {
-    SetSpec { name, key_type, fields, data_type, data }
+    SetSpec { name, key_type, fields, data_type, data_len: data }
 }
 
 impl RuleSpec {
-    /// A mark made of the expressions: an edited or foreign rule has another or none.
-    pub(crate) fn mark(&self) -> String {
-        batch::mark(&self.expressions)
+    /// Returns a fingerprint of the expressions. An edited or foreign rule has a different
+    /// fingerprint or none.
+    pub(crate) fn fingerprint(&self) -> String {
+        batch::rule_fingerprint(&self.expressions)
     }
 }
 
-/// Chains: name, (type, hook, priority) of base chains.
+/// A chain's name and, for a base chain, its (type, hook, priority).
 type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
-/// Before connections are tracked.
-const RAW: i32 = -300;
-/// Before fragments are put together (at -400): a pod that sends some with others' addresses would
-/// else spoil their packets, or add to them.
-const IN_PIECES: i32 = -450;
-/// Where addresses are translated, whoever comes first decides. That is for others: a service may
-/// have an address of this node, as with the load balancer of k3s, and pods may be given one to
-/// leave by. Of equal priority, the chain that was made last comes first.
-const AFTER_OTHERS: i32 = 1;
+/// Priority that runs before conntrack.
+const PRIORITY_RAW: i32 = -300;
+/// Priority that runs before defragmentation (-400). Otherwise a pod could send fragments with
+/// another pod's address to corrupt or extend that pod's packets.
+const PRIORITY_BEFORE_DEFRAG: i32 = -450;
+/// Priority offset that runs weft's NAT chains after those of other software, because the first NAT
+/// decision wins. A service may use an address of this node, as with the k3s load balancer, and
+/// pods may be assigned an egress address. At equal priority, the most recently created chain would
+/// run first.
+const NAT_PRIORITY_OFFSET: i32 = 1;
 const CHAINS: &[ChainSpec] = &[
-    ("guard", Some(("filter", 0, IN_PIECES))),
-    ("local", Some(("filter", 3, RAW))),
-    ("arriving", Some(("filter", 1, RAW))),
+    ("guard", Some(("filter", 0, PRIORITY_BEFORE_DEFRAG))),
+    ("local", Some(("filter", 3, PRIORITY_RAW))),
+    ("arriving", Some(("filter", 1, PRIORITY_RAW))),
     ("forward", Some(("filter", 2, 0))),
     ("clamp", None),
     ("relayed", None),
-    // Where addresses are translated, chains see new connections only, and cost other packets
-    // nothing.
+    // NAT chains only see the first packet of a connection and cost other packets nothing.
     ("marked", Some(("nat", 4, 100 - 1))),
-    ("postrouting", Some(("nat", 4, 100 + AFTER_OTHERS))),
+    ("postrouting", Some(("nat", 4, 100 + NAT_PRIORITY_OFFSET))),
     ("outside", None),
 ];
-/// Only where there is something for them: every packet passes all base chains
-/// of its hook.
-const HOST_PORTS: &[ChainSpec] = &[
-    ("prerouting", Some(("nat", 0, -100 + AFTER_OTHERS))),
-    ("output", Some(("nat", 3, -100 + AFTER_OTHERS))),
+/// Chains that exist only while host ports are in use, because every packet traverses all base
+/// chains of its hook.
+const HOST_PORT_CHAINS: &[ChainSpec] = &[
+    ("prerouting", Some(("nat", 0, -100 + NAT_PRIORITY_OFFSET))),
+    ("output", Some(("nat", 3, -100 + NAT_PRIORITY_OFFSET))),
     ("hostports", None),
 ];
 
-/// What the rule set follows from, apart from the pods.
+/// The inputs of the ruleset, excluding pods.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wanted<'a> {
-    /// Ranges of the pod network.
+pub(crate) struct RulesetParams<'a> {
+    /// The pod CIDRs.
     pub ranges: &'a [IpNet],
-    /// Some pod has a host port.
+    /// Whether any pod has a host port.
     pub host_ports: bool,
-    /// Own addresses, where others are local as well. Without: all that are local.
-    pub own: Option<&'a [IpNet]>,
-    /// Own address in the pod network, of IPv4.
+    /// The node's addresses, if not every local address is one of them. `None` means all local
+    /// addresses.
+    pub node_addresses: Option<&'a [IpNet]>,
+    /// The node's IPv4 overlay address.
     pub overlay: Option<Ipv4Addr>,
-    /// Own underlay addresses: where the packets of tunnels go.
+    /// The node's underlay addresses, which are the destinations of incoming tunnel packets.
     pub underlay: &'a [IpAddr],
-    /// Ports, and what else the node was told.
+    /// Ports and other node settings.
     pub config: &'a DataplaneConfig,
 }
 
-impl Wanted<'_> {
-    /// UDP ports between the nodes that nobody but the kernel uses.
-    fn kernels_ports(&self) -> impl Iterator<Item = u16> {
+impl RulesetParams<'_> {
+    /// Returns the UDP ports of VXLAN and WireGuard, which only the kernel uses.
+    fn tunnel_ports(&self) -> impl Iterator<Item = u16> {
         let config = self.config;
         let encrypted = config.encryption != EncryptionMode::Off;
         [config.vxlan_port].into_iter().chain(encrypted.then_some(config.encryption_port))
     }
 }
 
-/// The rule set for all this.
+/// Builds the ruleset.
 ///
-/// Rules begin with what most packets fail and what costs least: bytes of a
-/// header, then numbers, then names of devices (`expr.rs` says why).
-pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
-    let Wanted { ranges, host_ports, .. } = wanted;
+/// Each rule starts with the cheapest match that rejects most packets: header bytes first, then
+/// numbers, then interface names (see `expr.rs` for why).
+pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
+    let RulesetParams { ranges, host_ports, .. } = params;
     let mut out = Ruleset::default();
-    let more: &[ChainSpec] = if host_ports { HOST_PORTS } else { &[] };
-    let busy = wanted.config.fast_path.then_some(&(fast_path::CHAIN, None));
-    let has_exemptions = !wanted.config.no_masquerade_cidrs.is_empty();
+    let more: &[ChainSpec] = if host_ports { HOST_PORT_CHAINS } else { &[] };
+    let busy = params.config.fast_path.then_some(&(fast_path::CHAIN, None));
+    let has_exemptions = !params.config.no_masquerade_cidrs.is_empty();
     let invalid = has_exemptions.then_some(&(egress::INVALID_CHAIN, None));
     for (name, hook) in CHAINS.iter().chain(more).chain(busy).chain(invalid) {
         let hook =
@@ -184,190 +186,203 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
         out.table.chains.insert((*name).to_owned(), chain);
     }
     for spec in SETS.iter().chain(traffic::SETS) {
-        let kind = SetType { key: spec.key(), data: spec.data };
+        let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
     let mut add = |chain, rule: Rule| {
         let spec = RuleSpec { chain, expressions: rule.build() };
         if let Some(chain) = out.table.chains.get_mut(chain) {
-            chain.rules.push(spec.mark());
+            chain.rules.push(spec.fingerprint());
         }
         out.rules.push(spec);
     };
-    untracked(wanted, &mut add);
-    anti_spoofing::rules(&mut add);
-    forged(wanted, &mut add);
-    if wanted.config.encryption == EncryptionMode::Require {
-        // Pods of nodes that have not changed over yet come by the devices of their network.
-        let guarded = if wanted.config.before.is_some() { &[] } else { ranges };
-        in_the_clear(wanted.config.vxlan_port, guarded, &mut add);
+    notrack_tunnels(params, &mut add);
+    anti_spoofing::add_rules(&mut add);
+    drop_forged(params, &mut add);
+    if params.config.encryption == EncryptionMode::Require {
+        // Pods on nodes that have not migrated yet arrive through the previous CNI plugin's
+        // devices.
+        let guarded = if params.config.previous_cni.is_some() { &[] } else { ranges };
+        drop_unencrypted(params.config.vxlan_port, guarded, &mut add);
     }
-    if wanted.config.encryption != EncryptionMode::Off {
-        encrypted_again(wanted.config.vxlan_port, &mut add);
+    if params.config.encryption != EncryptionMode::Off {
+        drop_wireguard_loop(params.config.vxlan_port, &mut add);
     }
-    if wanted.config.detours {
-        relay::rules(wanted.config.vxlan_port, &mut add);
-        traffic::rules(wanted.config.vxlan_port, wanted.underlay, &mut add);
+    if params.config.detours {
+        relay::add_rules(params.config.vxlan_port, &mut add);
+        traffic::add_rules(params.config.vxlan_port, params.underlay, &mut add);
     }
-    filters(wanted, &mut add);
+    add_filter_rules(params, &mut add);
     if host_ports {
-        dnat(wanted.own, wanted.overlay, &mut add);
+        add_host_port_rules(params.node_addresses, params.overlay, &mut add);
     }
-    marked(wanted.overlay, &mut add);
-    egress::masquerade(ranges, wanted.kernels_ports().collect(), wanted.config, &mut add);
-    egress::tunnelled(ranges, &mut add);
+    snat_kube_proxy_marked(params.overlay, &mut add);
+    egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, &mut add);
+    egress::masquerade_into_tunnel(ranges, &mut add);
     out
 }
 
-/// Takes a rule for the end of a chain.
-pub(crate) type Add<'a> = dyn FnMut(&'static str, Rule) + 'a;
+/// Callback that appends a rule to a chain.
+pub(crate) type AddRule<'a> = dyn FnMut(&'static str, Rule) + 'a;
 
-/// Packets for the tunnels' port that a pod or a process of this node has made: what is in them
-/// would be taken for another node's. The kernel's own never arrive by these devices. And packets
-/// of pods for the mesh, where who comes from a node's address is taken for the node.
+/// Drops packets to the VXLAN port that a pod or a local process created, because their payload
+/// would be trusted as coming from another node. The kernel's own tunnel packets never arrive on
+/// these devices. Also drops packets from pods to the mesh port, because the mesh treats traffic
+/// from a node's address as coming from that node.
 ///
-/// All that arrives is judged, not only new connections: a receiver also takes datagrams that the
-/// kernel finds too odd to track, with bytes behind their end or without a length. Every packet of
-/// a tunnel passes here, too: only the device sets it apart, so that is asked for before exact port
-/// and protocol.
-fn forged(wanted: Wanted<'_>, add: &mut Add<'_>) {
-    let tunnel = Rule::default().dport(wanted.config.vxlan_port, wanted.config.vxlan_port);
+/// All incoming packets are checked, not only new connections, because sockets also accept
+/// datagrams that are too malformed for conntrack (trailing bytes or a zero length). Every genuine
+/// tunnel packet passes these rules too and differs only in its input device, so the device is
+/// matched before the exact port and protocol.
+fn drop_forged(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
+    let tunnel = Rule::default().dport(params.config.vxlan_port, params.config.vxlan_port);
     add("arriving", tunnel.iif("lo").l4proto(UDP).verdict(DROP, None));
-    for (first, last) in closed(wanted.config.mesh_port, wanted.config.vxlan_port) {
-        // By a device of a pod or by the tunnel: all their names begin so. A service may lead there,
-        // too: here its address is translated already.
-        let arriving = Rule::default().dport_like(first, last).iif_prefix(BRIDGE);
+    for (first, last) in protected_port_ranges(params.config.mesh_port, params.config.vxlan_port) {
+        // The names of pod veths and of the tunnel devices all start with this prefix. This also
+        // covers services that point to these ports, because DNAT has already happened here.
+        let arriving = Rule::default().dport_prefilter(first, last).iif_prefix(BRIDGE);
         let arriving = arriving.dport(first, last).l4proto(UDP);
         add("arriving", arriving.verdict(DROP, None));
-        // To another node it would come from this one's address, by masquerading.
-        let leaving = Rule::default().dport_like(first, last).dport(first, last).l4proto(UDP);
+        // Masquerading would make a packet to another node appear to come from this node.
+        let leaving = Rule::default().dport_prefilter(first, last).dport(first, last).l4proto(UDP);
         let leaving = leaving.iif_prefix(BRIDGE).not_oif_prefix(BRIDGE);
-        // Clients may have the port as well, and want their answers. With plain routes to pods a
-        // "client" may be a node, by kube-proxy's masquerading, and the answer go into its tunnel.
-        let forged = if wanted.config.direct_routing { leaving } else { leaving.unanswered() };
+        // Allow replies, because a client may happen to use this source port. Do not allow them
+        // with direct routing: kube-proxy's masquerading can make a node the apparent client, and
+        // the reply would enter that node's tunnel.
+        let forged = if params.config.direct_routing { leaving } else { leaving.not_established() };
         add("forward", forged.verdict(DROP, None));
     }
 }
 
-/// The ports of mesh and tunnels, first and last, in as few ranges as it takes: every packet that
-/// is forwarded passes a rule for each.
-fn closed(mesh: u16, tunnels: u16) -> Vec<(u16, u16)> {
+/// Returns the mesh and tunnel ports as the fewest possible inclusive ranges, because every
+/// forwarded packet traverses one rule per range.
+fn protected_port_ranges(mesh: u16, tunnels: u16) -> Vec<(u16, u16)> {
     let (first, last) = (mesh.min(tunnels), mesh.max(tunnels));
     if last - first <= 1 { vec![(first, last)] } else { vec![(first, first), (last, last)] }
 }
 
-/// Packets of tunnels that have come past WireGuard, or would leave so: whoever is between the nodes
-/// can read them, or has made them up. They are dropped also while somebody has deleted the routes
-/// that lead there.
-fn in_the_clear(vxlan_port: u16, ranges: &[IpNet], add: &mut Add<'_>) {
+/// Drops incoming and outgoing VXLAN packets that bypass WireGuard, because anyone on the underlay
+/// could read or forge them. This also protects traffic while the routes into WireGuard are
+/// missing.
+fn drop_unencrypted(vxlan_port: u16, ranges: &[IpNet], add: &mut AddRule<'_>) {
     let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).l4proto(UDP);
     add("arriving", tunnel().not_iif(WIREGUARD).verdict(DROP, None));
-    // A pod may have a server at this port.
+    // A pod may run a server on this port.
     let leaving = tunnel().not_oif(WIREGUARD).not_oif_prefix(BRIDGE);
     add("local", leaving.verdict(DROP, None));
-    // A node forwards to its pods, like any router, also what comes without a tunnel. Nothing true
-    // comes so from a pod's address: outside the tunnels pods have that of their node.
+    // Like any router, a node also forwards untunneled packets to its pods. Such packets never
+    // legitimately have a pod's source address, because outside the tunnels pods use their node's
+    // address.
     for range in ranges {
-        let pod = Rule::default().version(Family::of_net(range)).source(*range);
+        let pod = Rule::default().ip_version(Family::of_net(range)).source(*range);
         add("forward", pod.not_iif_prefix(BRIDGE).verdict(DROP, None));
     }
 }
 
-/// WireGuard sends to the port that a peer sends from. If that is the tunnels' port, the routes lead
-/// its packets back into it, for ever. The kernel's own packets of tunnels begin with these flags.
-fn encrypted_again(vxlan_port: u16, add: &mut Add<'_>) {
-    const FLAGS: u8 = 8;
+/// Prevents an encryption loop. WireGuard sends to the peer's source port. If that is the VXLAN
+/// port, the routes send WireGuard's packets back into WireGuard forever. Genuine VXLAN packets are
+/// recognized by their first byte, the VXLAN flags.
+fn drop_wireguard_loop(vxlan_port: u16, add: &mut AddRule<'_>) {
+    const VXLAN_FLAGS: u8 = 8;
     let tunnel = Rule::default().dport(vxlan_port, vxlan_port).l4proto(UDP);
-    add("local", tunnel.oif(WIREGUARD).not_content(FLAGS).verdict(DROP, None));
+    add("local", tunnel.oif(WIREGUARD).not_first_udp_byte(VXLAN_FLAGS).verdict(DROP, None));
 }
 
-/// Packets of tunnels are not tracked: nothing asks for their connections, and
-/// each connection within a tunnel would be one outside as well.
-fn untracked(wanted: Wanted<'_>, add: &mut Add<'_>) {
-    for port in wanted.kernels_ports() {
+/// Exempts tunnel packets from conntrack. Nothing needs their entries, and each inner connection
+/// would otherwise create an outer one too.
+fn notrack_tunnels(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
+    for port in params.tunnel_ports() {
         let tunnel = || Rule::default().dport(port, port);
-        for own in wanted.underlay {
-            let to = tunnel().version(Family::of(*own)).destination(IpNet::from(*own));
-            // What pods and processes of this node send here is of no tunnel.
-            // Fragments are tracked: only the first has the port, and without it the kernel could
-            // not put the others together.
-            let whole = to.not_iif_prefix_nor(BRIDGE, "lo").whole(Family::of(*own));
-            let arrived = whole.l4proto(UDP).notrack();
+        for own in params.underlay {
+            let to = tunnel().ip_version(Family::of(*own)).destination(IpNet::from(*own));
+            // Packets from pods and local processes are not tunnel packets. Fragments stay tracked:
+            // only the first one has the port, and without it the kernel could not reassemble the
+            // others.
+            let unfragmented = to.not_iif_prefix_nor(BRIDGE, "lo").unfragmented(Family::of(*own));
+            let arrived = unfragmented.l4proto(UDP).notrack();
             add("guard", arrived.verdict(ACCEPT, None));
         }
-        // Not accepted: to pass the other rules costs less, and some of them drop such packets.
+        // No accept verdict: traversing the remaining rules is cheaper, and some of them must drop
+        // such packets.
         add("local", tunnel().l4proto(UDP).notrack());
     }
-    if wanted.config.encryption != EncryptionMode::Off {
-        // Behind NAT they come to the node's virtual address.
-        let port = wanted.config.vxlan_port;
-        let decrypted = Rule::default().dport(port, port).version(Family::V4).iif(WIREGUARD);
-        add("guard", decrypted.whole(Family::V4).l4proto(UDP).notrack().verdict(ACCEPT, None));
+    if params.config.encryption != EncryptionMode::Off {
+        // Behind NAT, these packets are addressed to the node's virtual address.
+        let port = params.config.vxlan_port;
+        let decrypted = Rule::default().dport(port, port).ip_version(Family::V4).iif(WIREGUARD);
+        add(
+            "guard",
+            decrypted.unfragmented(Family::V4).l4proto(UDP).notrack().verdict(ACCEPT, None),
+        );
     }
 }
 
-fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
-    // route_localnet is on for host ports on 127.0.0.1; that must not open
-    // the node's own loopback services to pods or peers.
+fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
+    // `route_localnet` is enabled for host ports on 127.0.0.1. That must not expose the node's
+    // loopback services to pods or peers.
     let loopback = Rule::default().destination(net([127, 0, 0, 0], 8)).family(Family::V4);
     add("guard", loopback.iif_prefix(BRIDGE).verdict(DROP, None));
-    // What came through a tunnel ends here, unless it is on a detour: while two nodes disagree about
-    // a block, packets must not circle.
-    let circle = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAYED);
-    add("forward", circle.verdict(DROP, None));
-    // Before the rule that ends the chain for SYNs and answers to them.
-    egress::astray(wanted.ranges, wanted.config, add);
-    if wanted.config.fast_path {
-        fast_path::rules(add);
+    // Packets from a tunnel must not re-enter it, unless they are on a detour. Otherwise they would
+    // loop while two nodes disagree about the owner of a block.
+    let looping = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAY_MARK);
+    add("forward", looping.verdict(DROP, None));
+    // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
+    egress::drop_invalid(params.ranges, params.config, add);
+    if params.config.fast_path {
+        fast_path::add_rules(add);
     }
-    // Whether it is one of TCP matters only to what passes a tunnel.
+    // The protocol is checked only in `clamp`, because it matters only for tunneled packets.
     add("forward", Rule::default().syn().verdict(GOTO, Some("clamp")));
     for rule in [Rule::default().oif_prefix(VXLAN), Rule::default().iif_prefix(VXLAN)] {
         add("clamp", rule.l4proto(6).clamp_mss());
     }
-    // What a pod sends itself by a service goes out where it came in, on purpose: so no redirects.
+    // Hairpin traffic from a pod to itself through a service deliberately leaves by its input
+    // device, so suppress ICMP redirects.
     let redirect = Rule::default().icmp_type(5).l4proto(1).family(Family::V4).oif_prefix(BRIDGE);
     add("local", redirect.verdict(DROP, None));
     let redirect = Rule::default().icmp_type(137).l4proto(58).family(Family::V6).oif_prefix(BRIDGE);
     add("local", redirect.verdict(DROP, None));
 }
 
-/// Packets to this node.
-fn to_node(own: Option<&[IpNet]>) -> Vec<Rule> {
+/// Returns rules that match packets addressed to this node.
+fn match_node_addresses(own: Option<&[IpNet]>) -> Vec<Rule> {
     let Some(own) = own else { return vec![Rule::default().destination_local()] };
     let all = own.iter().copied().chain([net([127, 0, 0, 0], 8)]);
     all.map(|net| Rule::default().family(Family::of_net(&net)).destination(net)).collect()
 }
 
-/// Hides who sends to a pod of this node behind the node's own address in the pod network. To
-/// masquerade would not do that: a host end has no address, so the kernel would take one of any
-/// device. A pod that has an interface in that one's network, as with Multus and macvlan, would
-/// answer by it, and not reach its node. (For IPv6 the kernel looks for the address that fits best.)
-fn as_node(rule: Rule, family: Family, overlay: Option<Ipv4Addr>) -> Rule {
+/// Extends `rule` to SNAT traffic to a local pod to the node's overlay address. Masquerading does
+/// not work for IPv4: a host-side veth has no address, so the kernel would pick one from any
+/// device. A pod with a second interface in that device's network (Multus with macvlan) would reply
+/// through that interface and not reach its node. For IPv6, the kernel picks the best matching
+/// address.
+fn snat_to_overlay(rule: Rule, family: Family, overlay: Option<Ipv4Addr>) -> Rule {
     match overlay.filter(|_| family == Family::V4) {
         Some(own) => rule.snat(own),
-        None => rule.masquerade(Ports::Random),
+        None => rule.masquerade(PortSelection::Random),
     }
 }
 
-/// The same for what kube-proxy is about to masquerade.
-fn marked(overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
-    /// Its `iptablesMasqueradeBit`, which hardly anybody changes.
-    const MASQUERADE: u32 = 1 << 14;
+/// Applies the same SNAT as `snat_to_overlay` to packets that kube-proxy has marked for
+/// masquerading.
+fn snat_kube_proxy_marked(overlay: Option<Ipv4Addr>, add: &mut AddRule<'_>) {
+    /// kube-proxy's default `iptablesMasqueradeBit`, which is rarely changed.
+    const KUBE_MARK_MASQ: u32 = 1 << 14;
     if let Some(own) = overlay {
-        let rule = Rule::default().oif_group(POD_GROUP).marked(MASQUERADE).family(Family::V4);
+        let rule =
+            Rule::default().oif_group(POD_GROUP).has_mark_bits(KUBE_MARK_MASQ).family(Family::V4);
         add("marked", rule.snat(own));
     }
 }
 
-fn dnat(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
+fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut AddRule<'_>) {
     for chain in ["prerouting", "output"] {
-        for rule in to_node(own) {
+        for rule in match_node_addresses(own) {
             add(chain, rule.verdict(JUMP, Some("hostports")));
         }
     }
-    // The kernel lets no packet from ::1 leave the node: refused at once is better than never
-    // answered, for clients that try it before 127.0.0.1.
+    // The kernel does not route packets from ::1 off the node. An immediate rejection is better
+    // than a timeout for clients that try ::1 before 127.0.0.1.
     let loopback =
         Rule::default().family(Family::V6).destination(IpAddr::from(Ipv6Addr::LOCALHOST).into());
     add("hostports", loopback.verdict(RETURN, None));
@@ -384,7 +399,8 @@ fn dnat(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
             .dnat(family, REG, REG + words);
         add("hostports", on_address);
         if family == Family::V4 {
-            // There may be the node's own resolver, as systemd's at 127.0.0.53.
+            // The node's own resolver may listen on another loopback address, such as
+            // systemd-resolved on 127.0.0.53.
             let others = Rule::default().family(Family::V4).destination(net([127, 0, 0, 0], 8));
             let others = others.not_destination(net([127, 0, 0, 1], 32));
             add("hostports", others.verdict(RETURN, None));
@@ -396,20 +412,20 @@ fn dnat(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
             .lookup(any, REG, Some(REG))
             .dnat(family, REG, REG + words);
         add("hostports", on_any);
-        // A pod that reaches itself through its host port, and a host port
-        // reached over loopback, need an answer that comes back through us.
-        let itself = Rule::default()
+        // Hairpin connections from a pod to its own host port, and connections over loopback, need
+        // SNAT so that the reply returns through the node.
+        let hairpin_rule = Rule::default()
             .oif_prefix(BRIDGE)
             .was_dnat()
             .family(family)
             .load_address(true, family, REG)
             .load_address(false, family, REG + words)
             .lookup(hairpin, REG, None);
-        add("postrouting", as_node(itself, family, overlay));
+        add("postrouting", snat_to_overlay(hairpin_rule, family, overlay));
     }
     let loopback = Rule::default().oif_prefix(BRIDGE).was_dnat().family(Family::V4);
     let loopback = loopback.source(net([127, 0, 0, 0], 8));
-    add("postrouting", as_node(loopback, Family::V4, overlay));
+    add("postrouting", snat_to_overlay(loopback, Family::V4, overlay));
 }
 
 pub(crate) fn net(octets: [u8; 4], prefix: u8) -> IpNet {
@@ -417,7 +433,7 @@ pub(crate) fn net(octets: [u8; 4], prefix: u8) -> IpNet {
     IpNet::new(ip, prefix).unwrap_or_else(|_| IpNet::from(ip))
 }
 
-/// The elements for these pods, and the host ports that two pods want.
+/// Returns the set elements for all pods, and a condition for each host port conflict.
 pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
     let mut out = Elements::new();
     let mut conditions = Vec::new();
@@ -425,8 +441,9 @@ pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
         for (element, value) in pod_elements(pod) {
             match out.get(&element) {
                 Some(other) if *other != value => {
-                    conditions
-                        .extend(host_port(&element, other).map(|it| conflict(intent, key, it)));
+                    conditions.extend(
+                        parse_host_port(&element, other).map(|it| port_conflict(intent, key, it)),
+                    );
                 }
                 _ => {
                     out.insert(element, value);
@@ -437,8 +454,8 @@ pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
     (out, conditions)
 }
 
-/// Describes a host port that `loser` wants and another attachment holds.
-fn conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Condition {
+/// Describes a host port that `loser` requests and another attachment holds.
+fn port_conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Condition {
     let holder = intent.pods.iter().find(|(_, pod)| pod.addresses.contains(&held.pod));
     let holder = holder.map_or_else(|| held.pod.to_string(), |(key, _)| key.to_string());
     condition(
@@ -448,7 +465,7 @@ fn conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Condition
     )
 }
 
-/// The elements of one pod, those of its host ports last.
+/// Returns the set elements of one pod, with those of its host ports last.
 pub(crate) fn pod_elements(pod: &PodIntent) -> impl Iterator<Item = (ElementKey, Vec<u8>)> + '_ {
     let with_ports = pod.addresses.iter().filter(|_| !pod.port_mappings.is_empty());
     let hairpins = with_ports.map(|address| {
@@ -471,45 +488,45 @@ fn port_elements(pod: &PodIntent) -> Vec<(ElementKey, Vec<u8>)> {
     out
 }
 
-/// A host port, and who has it.
+/// A host port and the pod that owns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HostPort {
     /// IP protocol.
     pub protocol: u8,
-    /// On this address of the node only.
-    pub on: Option<IpAddr>,
-    /// On the node.
+    /// The node address to which the port is restricted, if any.
+    pub host_ip: Option<IpAddr>,
+    /// Port number on the node.
     pub port: u16,
-    /// Where it leads.
+    /// Address of the target pod.
     pub pod: IpAddr,
 }
 
-/// Host ports that lead elsewhere by `after` than by `before`, or are new.
+/// Returns the host ports in `after` that are new or have a different target than in `before`.
 pub(crate) fn moved_ports(before: &Elements, after: &Elements) -> Vec<HostPort> {
     let moved = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
-    moved.filter_map(|(key, value)| host_port(key, value)).collect()
+    moved.filter_map(|(key, value)| parse_host_port(key, value)).collect()
 }
 
-/// There is a host port among these.
+/// Returns true if `elements` includes a host port.
 pub(crate) fn has_host_port(elements: &Elements) -> bool {
-    elements.iter().any(|(key, value)| host_port(key, value).is_some())
+    elements.iter().any(|(key, value)| parse_host_port(key, value).is_some())
 }
 
-/// The reverse of [`port_element`].
-fn host_port((set, key): &ElementKey, value: &[u8]) -> Option<HostPort> {
-    let (length, on) = match *set {
+/// Decodes a host port element. This is the inverse of [`port_element`].
+fn parse_host_port((set, key): &ElementKey, value: &[u8]) -> Option<HostPort> {
+    let (pod_ip_len, host_ip_len) = match *set {
         "ports4" => (4, 0),
         "ports6" => (16, 0),
         "ports4_on" => (4, 4),
         "ports6_on" => (16, 16),
         _ => return None,
     };
-    let (address, rest) = key.split_at_checked(on)?;
+    let (address, rest) = key.split_at_checked(host_ip_len)?;
     Some(HostPort {
         protocol: *rest.first()?,
-        on: ip(address),
+        host_ip: ip(address),
         port: u16::from_be_bytes(rest.get(4..6)?.try_into().ok()?),
-        pod: ip(value.get(..length)?)?,
+        pod: ip(value.get(..pod_ip_len)?)?,
     })
 }
 
@@ -521,17 +538,17 @@ fn port_element(mapping: &PortMapping, address: IpAddr) -> Option<(ElementKey, V
         _ => return None,
     };
     let family = Family::of(address);
-    let on = mapping.host_ip.filter(|ip| !ip.is_unspecified());
+    let host_ip = mapping.host_ip.filter(|ip| !ip.is_unspecified());
     if mapping.host_ip.is_some_and(|ip| Family::of(ip) != family) {
         return None;
     }
-    let set = match (family, on) {
+    let set = match (family, host_ip) {
         (Family::V4, None) => "ports4",
         (Family::V6, None) => "ports6",
         (Family::V4, Some(_)) => "ports4_on",
         (Family::V6, Some(_)) => "ports6_on",
     };
-    let mut key = on.map(octets).unwrap_or_default();
+    let mut key = host_ip.map(octets).unwrap_or_default();
     key.extend([proto, 0, 0, 0]);
     key.extend(mapping.host_port.to_be_bytes());
     key.extend([0; 2]);

@@ -1,5 +1,5 @@
-//! Which tunnels carry packets, in each direction. The kernel notes their other ends in sets, where
-//! they expire.
+//! Tracks which tunnels carry packets in each direction. The kernel records the remote VTEP
+//! addresses in sets with a timeout.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,22 +9,22 @@ use std::time::Duration;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::UDP;
 use weft_netlink::codec::{attr, ip};
-use weft_netlink::nft::batch::each_element;
+use weft_netlink::nft::batch::for_each_element;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::types::{IPV4, IPV6};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
 
-use super::relay::RELAYED;
-use super::ruleset::{Add, SetSpec, set};
+use super::relay::RELAY_MARK;
+use super::ruleset::{AddRule, SetSpec, set};
 
 /// How long an address stays in a set.
-pub(super) const EXPIRY: Duration = Duration::from_secs(1);
-/// Most addresses in a set: anybody on the underlay can send from made-up ones.
-pub(super) const CAPACITY: u32 = 16_384;
+pub(super) const ELEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of addresses per set. Any host on the underlay can send from spoofed addresses.
+pub(super) const MAX_SET_SIZE: u32 = 16_384;
 
-/// The sets, which only the kernel fills.
+/// The traffic sets, which only the kernel fills.
 pub(super) const SETS: &[SetSpec] = &[
     set("sent4", IPV4, &[4]),
     set("sent6", IPV6, &[16]),
@@ -32,7 +32,7 @@ pub(super) const SETS: &[SetSpec] = &[
     set("received6", IPV6, &[16]),
 ];
 
-fn sets(family: Family) -> (&'static str, &'static str) {
+fn set_names(family: Family) -> (&'static str, &'static str) {
     match family {
         Family::V4 => ("sent4", "received4"),
         Family::V6 => ("sent6", "received6"),
@@ -43,51 +43,52 @@ fn families(underlay: &[IpAddr]) -> impl Iterator<Item = Family> {
     Family::ALL.into_iter().filter(|family| underlay.iter().any(|own| Family::of(*own) == *family))
 }
 
-/// Adds the rules, after those that drop packets of tunnels.
-pub(super) fn rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut Add<'_>) {
+/// Adds the tracking rules. They must follow the rules that drop tunnel packets.
+pub(super) fn add_rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut AddRule<'_>) {
     for family in families(underlay) {
-        let (sent, received) = sets(family);
+        let (sent, received) = set_names(family);
         let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).family(family).l4proto(UDP);
-        // Probes would keep each other going, also those of others that this node relays.
-        let leaving = tunnel().not_priority(PROBE_PRIORITY).lacks_mark(RELAYED);
+        // Exclude probes, including relayed ones of other nodes. Otherwise probes would keep
+        // triggering each other.
+        let leaving = tunnel().not_priority(PROBE_PRIORITY).lacks_mark(RELAY_MARK);
         let leaving = leaving.load_address(false, family, REG);
-        add("local", leaving.add_to(sent, REG));
-        add("arriving", tunnel().load_address(true, family, REG).add_to(received, REG));
+        add("local", leaving.add_to_set(sent, REG));
+        add("arriving", tunnel().load_address(true, family, REG).add_to_set(received, REG));
     }
 }
 
-/// The other ends of the tunnels that were used within the last second.
+/// The remote VTEPs of the tunnels that were used within the last second.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Packets other than probes and relayed ones went there.
+    /// VTEPs to which packets were sent, excluding probes and relayed packets.
     pub sent: BTreeSet<IpAddr>,
-    /// Any packet came from there. Not read while nothing is sent.
+    /// VTEPs from which any packet was received. Not read while `sent` is empty.
     pub received: BTreeSet<IpAddr>,
 }
 
-/// Reads [`Traffic`], without waiting for transactions of nftables.
-pub struct TrafficReader(Requests);
+/// Reads [`Traffic`] without waiting for nftables transactions.
+pub struct TrafficReader(NetlinkSocket);
 
 impl TrafficReader {
-    /// In the network namespace of the calling thread.
+    /// Opens a reader in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        Requests::open(NETLINK_NETFILTER).map(Self)
+        NetlinkSocket::open(NETLINK_NETFILTER).map(Self)
     }
 
-    /// `underlay`: this node's addresses.
-    pub fn read(&mut self, underlay: &[IpAddr]) -> Result<Traffic, Refused> {
+    /// Reads the sets for the address families in `underlay`, which holds this node's addresses.
+    pub fn read(&mut self, underlay: &[IpAddr]) -> Result<Traffic, NetlinkError> {
         let mut traffic = Traffic::default();
-        for (sent, received) in families(underlay).map(sets) {
-            self.addresses(sent, &mut traffic.sent)?;
+        for (sent, received) in families(underlay).map(set_names) {
+            self.read_set(sent, &mut traffic.sent)?;
             if !traffic.sent.is_empty() {
-                self.addresses(received, &mut traffic.received)?;
+                self.read_set(received, &mut traffic.received)?;
             }
         }
         Ok(traffic)
     }
 
-    fn addresses(&mut self, set: &str, found: &mut BTreeSet<IpAddr>) -> Result<(), Refused> {
-        each_element(&mut self.0, NFT_TABLE, set, |element| {
+    fn read_set(&mut self, set: &str, found: &mut BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
+        for_each_element(&mut self.0, NFT_TABLE, set, |element| {
             found.extend(attr(element, 1).and_then(|key| attr(key, 1)).and_then(ip));
         })
     }

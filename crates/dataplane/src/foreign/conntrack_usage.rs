@@ -1,26 +1,26 @@
-//! The kernel's table of tracked connections: what no longer fits is dropped, and only the
-//! kernel's log says so.
+//! Monitors the size of the conntrack table. When the table is full, the kernel drops new
+//! connections and reports that only in its own log.
 
 use weft_proto::api::{Condition, Reason};
 
 use crate::desired;
 use weft_netlink::sysctl;
 
-const COUNT: &str = "net/netfilter/nf_conntrack_count";
-const MAX: &str = "net/netfilter/nf_conntrack_max";
-/// In percent: an operator should know before it is full.
-const NEARLY: u64 = 95;
+const COUNT_SYSCTL: &str = "net/netfilter/nf_conntrack_count";
+const MAX_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
+/// Usage at which the condition is raised, so that an operator knows before the table is full.
+const WARN_THRESHOLD_PERCENT: u64 = 95;
 
-/// That it is nearly full, in the thread's network namespace.
+/// Returns a condition if the table is nearly full in the calling thread's network namespace.
 pub(crate) fn condition() -> Option<Condition> {
-    let found = sysctl::read([COUNT, MAX].map(str::to_owned));
+    let found = sysctl::read([COUNT_SYSCTL, MAX_SYSCTL].map(str::to_owned));
     let number = |path| found.get(path)?.parse().ok();
-    full(number(COUNT)?, number(MAX)?)
+    usage_condition(number(COUNT_SYSCTL)?, number(MAX_SYSCTL)?)
 }
 
-fn full(count: u64, max: u64) -> Option<Condition> {
-    // Zero is no limit.
-    if max == 0 || count.saturating_mul(100) < max.saturating_mul(NEARLY) {
+fn usage_condition(count: u64, max: u64) -> Option<Condition> {
+    // Zero means no limit.
+    if max == 0 || count.saturating_mul(100) < max.saturating_mul(WARN_THRESHOLD_PERCENT) {
         return None;
     }
     let when = if count < max { " soon" } else { "" };
@@ -38,14 +38,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_that_fills_up_is_told_before_it_is_full() {
-        assert_eq!(full(94_999, 100_000), None);
-        assert_eq!(full(7, 0), None);
-        let told = full(95_000, 100_000).unwrap();
-        assert_eq!(told.reason, Reason::ConntrackFull);
-        assert!(told.message.contains("95000 of 100000"), "{}", told.message);
-        assert!(told.hint.contains("nf_conntrack_max=200000"), "{}", told.hint);
-        assert!(told.message.ends_with("dropped soon"), "{}", told.message);
-        assert!(full(100_000, 100_000).is_some_and(|told| told.message.ends_with("are dropped")));
+    fn a_nearly_full_table_is_reported() {
+        assert_eq!(usage_condition(94_999, 100_000), None);
+        assert_eq!(usage_condition(7, 0), None);
+        let condition = usage_condition(95_000, 100_000).unwrap();
+        assert_eq!(condition.reason, Reason::ConntrackFull);
+        assert!(condition.message.contains("95000 of 100000"), "{}", condition.message);
+        assert!(condition.hint.contains("nf_conntrack_max=200000"), "{}", condition.hint);
+        assert!(condition.message.ends_with("dropped soon"), "{}", condition.message);
+        assert!(
+            usage_condition(100_000, 100_000)
+                .is_some_and(|condition| condition.message.ends_with("are dropped"))
+        );
     }
 }

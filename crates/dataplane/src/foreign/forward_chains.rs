@@ -1,14 +1,13 @@
-//! Chains of others that would drop pod traffic on its way through this node.
+//! Detects nftables chains of other software that would drop forwarded pod traffic.
 //!
-//! What our own rules accept, another table's chain on the same hook may still
-//! drop: Docker's `ip filter FORWARD` with policy drop, firewalld's chain that
-//! ends in a reject. In iptables' own chain two accepts of ours are kept, as any
-//! program that uses iptables would have them; other chains are only told of.
-//! Network policy is enforced in our own table on the same hook, so that these
-//! accepts never let pass what it drops.
+//! A chain in another table on the same hook can still drop what weft's rules accept. Examples are
+//! Docker's `ip filter FORWARD` with policy drop, and firewalld's chain that ends in a reject. In
+//! iptables' FORWARD chain, weft maintains two accept rules, like any program that uses iptables.
+//! Other chains are only reported. The accept rules cannot override network policy, which is
+//! enforced in weft's own table on the same hook.
 //!
-//! Chains on the hooks for input and output are only noted: a closed one may be why nothing comes
-//! in from other nodes, or gets there.
+//! Chains on the input and output hooks are only recorded: a default-deny chain may explain why
+//! traffic from or to other nodes is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,267 +18,288 @@ use weft_proto::names::{BRIDGE, NFT_TABLE};
 
 use crate::desired::condition;
 use crate::firewall::ruleset::RuleSpec;
-use weft_netlink::codec::{F_CREATE, Writer, attr, attrs, be32, be64, text};
+use weft_netlink::codec::{NLM_F_CREATE, Writer, attr, attrs, be32, be64, text};
 use weft_netlink::nft::batch::{
-    Batch, DELRULE, GETCHAIN, GETRULE, INET, NEWRULE, comment, gone_is_empty, header, parse_comment,
+    Batch, DELRULE, GETCHAIN, GETRULE, NEWRULE, NFPROTO_INET, encode_comment, ignore_enoent,
+    nfgen_header, parse_comment,
 };
 use weft_netlink::nft::expr::{ACCEPT, Rule};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-pub(crate) const IPV4: u8 = 2;
-pub(crate) const IPV6: u8 = 10;
-const HOOK_INPUT: u32 = 1;
-const HOOK_FORWARD: u32 = 2;
-const HOOK_OUTPUT: u32 = 3;
-const DROP: u32 = 0;
-/// Where iptables-nft keeps what `iptables -A FORWARD` says.
+pub(crate) const NFPROTO_IPV4: u8 = 2;
+pub(crate) const NFPROTO_IPV6: u8 = 10;
+const NF_INET_LOCAL_IN: u32 = 1;
+const NF_INET_FORWARD: u32 = 2;
+const NF_INET_LOCAL_OUT: u32 = 3;
+const NF_DROP: u32 = 0;
+/// The table and chain in which iptables-nft stores the rules of `iptables -A FORWARD`.
 const IPTABLES_TABLE: &str = "filter";
 const IPTABLES_CHAIN: &str = "FORWARD";
 
-/// Where others decide what passes.
+/// The base chains of other software that filter traffic.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    /// On its way through this node.
+pub(crate) struct ForeignChains {
+    /// The chains on the forward hook.
     pub forward: Vec<Chain>,
-    /// To this node itself, or from it: the chains that refuse it unless a rule lets it pass.
-    pub closed: BTreeSet<String>,
+    /// Names of the input and output chains that drop everything that no rule accepts.
+    pub default_deny: BTreeSet<String>,
 }
 
-/// A base chain of others.
+/// A base chain of other software.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Chain {
     family: u8,
     table: String,
     chain: String,
-    /// Its policy is to drop.
-    policy: bool,
-    rules: Vec<Seen>,
-    /// Ranges whose traffic a rule, not of ours, means to pass: here, or in a chain that this one
-    /// leads to.
-    passes: BTreeSet<IpNet>,
+    /// Whether the chain's policy is drop.
+    policy_drop: bool,
+    rules: Vec<RuleSummary>,
+    /// The ranges whose traffic a foreign rule allows, in this chain or in one that it jumps to.
+    allowed: BTreeSet<IpNet>,
 }
 
-/// What counts of a rule.
+/// The relevant properties of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Seen {
+struct RuleSummary {
     handle: u64,
-    /// The mark of a rule of ours.
-    mark: Option<String>,
+    /// The fingerprint, if the rule is weft's.
+    fingerprint: Option<String>,
     drops_all: bool,
 }
 
-/// What the rules of one chain, base chain or not, do with pod traffic.
+/// The effect of a base or regular chain's rules on pod traffic.
 #[derive(Debug, Default)]
 struct ChainEffect {
-    /// Ranges whose traffic they mean to pass.
-    passes: BTreeSet<IpNet>,
-    /// The chains they lead to.
-    to: BTreeSet<String>,
-    /// They lead to chains that only a map names.
-    by_map: bool,
+    /// The ranges whose traffic the rules allow.
+    allowed: BTreeSet<IpNet>,
+    /// The chains that the rules jump to.
+    jump_targets: BTreeSet<String>,
+    /// Whether a rule uses a verdict map, whose target chains are unknown.
+    has_verdict_map: bool,
 }
 
-/// A change to a chain of others: rules of ours come and go, nothing else.
+/// A change to a foreign chain. Only weft's own rules are ever added or deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// At the head of iptables' chain of a family, this accept of ours.
+    /// Inserts the accept rule with this index at the top of iptables' FORWARD chain of a family.
     Insert(u8, usize),
-    /// A rule of ours, by handle.
+    /// Deletes one of weft's rules, by family and handle.
     Delete(u8, u64),
 }
 
-/// All base chains of others on the forward hook, and those for input and output that are closed.
-pub(crate) fn observe(socket: &mut Requests, ranges: &[IpNet]) -> Result<Found, Refused> {
-    let (mut found, mut hooked) = (Found::default(), BTreeSet::new());
-    let all = |w: &mut Writer| header(w, 0, 0);
+/// Reads all foreign base chains on the forward hook, and the default-deny input and output chains.
+pub(crate) fn observe(
+    socket: &mut NetlinkSocket,
+    ranges: &[IpNet],
+) -> Result<ForeignChains, NetlinkError> {
+    let (mut found, mut base_chains) = (ForeignChains::default(), BTreeSet::new());
+    let all = |w: &mut Writer| nfgen_header(w, 0, 0);
     socket.dump(GETCHAIN, all, |_, payload| {
-        let Some((hook, chain)) = base_chain(payload) else { return };
-        hooked.insert(chain.title());
+        let Some((hook, chain)) = parse_base_chain(payload) else { return };
+        base_chains.insert(chain.full_name());
         match hook {
-            HOOK_FORWARD => found.forward.push(chain),
-            HOOK_INPUT if chain.is_closed() => found.closed.extend([chain.title()]),
-            // That of firewalld lets out whatever no rule names.
-            HOOK_OUTPUT if chain.policy => found.closed.extend([chain.title()]),
+            NF_INET_FORWARD => found.forward.push(chain),
+            NF_INET_LOCAL_IN if chain.is_default_deny() => {
+                found.default_deny.extend([chain.full_name()])
+            }
+            // firewalld's output chain accepts by default, so only the policy counts here.
+            NF_INET_LOCAL_OUT if chain.policy_drop => {
+                found.default_deny.extend([chain.full_name()])
+            }
             _ => {}
         }
     })?;
     for chain in &mut found.forward {
         let mut rules = Vec::new();
-        chain.read(socket, false, |body, rule| {
+        chain.for_each_rule(socket, false, |body, rule| {
             let handle = attr(body, 3).and_then(be64).unwrap_or_default();
-            rules.push(Seen { handle, mark: mark(body), drops_all: drops_everything(rule) });
+            rules.push(RuleSummary {
+                handle,
+                fingerprint: weft_fingerprint(body),
+                drops_all: drops_everything(rule),
+            });
         })?;
         chain.rules = rules;
-        // What lets pods pass matters only where the rest is dropped. kube-proxy's chain accepts, and
-        // there may be thousands of others in its table.
-        if !chain.drops_rest() {
+        // Rules that allow pods matter only if the chain drops by default. kube-proxy's chain does
+        // not, and its table may have thousands of other chains.
+        if !chain.drops_by_default() {
             continue;
         }
-        let mut ways = BTreeMap::<String, ChainEffect>::new();
-        chain.read(socket, true, |body, rule| {
-            let way = ways.entry(attr(body, 2).map(text).unwrap_or_default()).or_default();
-            way.follow(rule);
-            if mark(body).is_none() {
-                way.passes.extend(lets_pass(rule, ranges));
+        let mut effects = BTreeMap::<String, ChainEffect>::new();
+        chain.for_each_rule(socket, true, |body, rule| {
+            let effect = effects.entry(attr(body, 2).map(text).unwrap_or_default()).or_default();
+            effect.record_jumps(rule);
+            if weft_fingerprint(body).is_none() {
+                effect.allowed.extend(allowed_ranges(rule, ranges));
             }
         })?;
-        // No rule leads to a chain with a hook of its own, whatever a map may hold.
-        ways.retain(|name, _| *name == chain.chain || !hooked.contains(&chain.beside(name)));
-        chain.passes = passed(&ways, &chain.chain);
+        // No rule can jump to a base chain, not even through a verdict map.
+        effects.retain(|name, _| {
+            *name == chain.chain || !base_chains.contains(&chain.sibling_name(name))
+        });
+        chain.allowed = reachable_allowed(&effects, &chain.chain);
     }
     Ok(found)
 }
 
 impl ChainEffect {
-    /// Notes where else a rule leads.
-    fn follow(&mut self, rule: &[u8]) {
+    /// Records the chains that a rule may jump to.
+    fn record_jumps(&mut self, rule: &[u8]) {
         for (name, data) in expressions(rule) {
             match name.as_str() {
                 "immediate" => {
                     let chain = attr(data, 2).and_then(|data| attr(attr(data, 2)?, 2));
-                    self.to.extend(chain.map(text));
+                    self.jump_targets.extend(chain.map(text));
                 }
-                // What is found goes to the register of verdicts.
-                "lookup" => self.by_map |= attr(data, 3).and_then(be32) == Some(0),
+                // A lookup into register 0, the verdict register, is a verdict map.
+                "lookup" => self.has_verdict_map |= attr(data, 3).and_then(be32) == Some(0),
                 _ => {}
             }
         }
     }
 }
 
-/// The ranges that some rule means to pass which packets in chain `first` can come to. A rule that
-/// lets pods reach the node itself, on the input hook, does not let them through it.
-fn passed(ways: &BTreeMap<String, ChainEffect>, first: &str) -> BTreeSet<IpNet> {
-    let mut passes = BTreeSet::new();
-    let (mut known, mut left) = (BTreeSet::from([first]), vec![first]);
-    while let Some(name) = left.pop() {
-        let Some(way) = ways.get(name) else { continue };
-        if way.by_map {
-            // It may lead to any of them.
-            return ways.values().flat_map(|way| &way.passes).copied().collect_tree();
+/// Returns the ranges that are allowed by a rule reachable from the chain `first`. Other rules do
+/// not count: one on the input hook lets pods reach the node itself, but does not forward their
+/// traffic.
+fn reachable_allowed(effects: &BTreeMap<String, ChainEffect>, first: &str) -> BTreeSet<IpNet> {
+    let mut allowed = BTreeSet::new();
+    let (mut visited, mut pending) = (BTreeSet::from([first]), vec![first]);
+    while let Some(name) = pending.pop() {
+        let Some(effect) = effects.get(name) else { continue };
+        if effect.has_verdict_map {
+            // The map may jump to any chain.
+            return effects.values().flat_map(|effect| &effect.allowed).copied().collect_tree();
         }
-        passes.extend(&way.passes);
-        left.extend(way.to.iter().map(String::as_str).filter(|&to| known.insert(to)));
+        allowed.extend(&effect.allowed);
+        pending.extend(
+            effect.jump_targets.iter().map(String::as_str).filter(|&to| visited.insert(to)),
+        );
     }
-    passes
+    allowed
 }
 
-/// The accepts we keep in iptables' chain, in their order.
-fn accepts() -> [RuleSpec; 2] {
-    // As iptables writes `-i weft+`: pods' devices, bridge and tunnel, either way.
+/// Returns the accept rules that weft keeps in iptables' FORWARD chain, in order.
+fn accept_rules() -> [RuleSpec; 2] {
+    // iptables' encoding of `-i weft+` and `-o weft+`, which cover the pods' veths, the bridge and
+    // the tunnel.
     [Rule::default().iif_prefix(BRIDGE), Rule::default().oif_prefix(BRIDGE)].map(|rule| RuleSpec {
         chain: IPTABLES_CHAIN,
         expressions: rule.counter().verdict(ACCEPT, None).build(),
     })
 }
 
-/// The mark of a rule, if it is ours.
-fn mark(body: &[u8]) -> Option<String> {
+/// Returns the fingerprint of a rule, if the rule is weft's.
+fn weft_fingerprint(body: &[u8]) -> Option<String> {
     attr(body, 7).and_then(parse_comment).filter(|mark| mark.starts_with("weft:"))
 }
 
 impl Chain {
-    /// Reads its rules, or `all` of its table: `each` gets the attributes of one, and the
-    /// expressions among them.
-    fn read(
+    /// Calls `each` with the attributes and the expressions of every rule in this chain or, if
+    /// `whole_table` is set, in its table.
+    fn for_each_rule(
         &self,
-        socket: &mut Requests,
-        all: bool,
+        socket: &mut NetlinkSocket,
+        whole_table: bool,
         mut each: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), Refused> {
-        let ask = |w: &mut Writer| {
-            header(w, self.family, 0);
+    ) -> Result<(), NetlinkError> {
+        let request = |w: &mut Writer| {
+            nfgen_header(w, self.family, 0);
             w.attr_str(1, &self.table);
-            if !all {
+            if !whole_table {
                 w.attr_str(2, &self.chain);
             }
         };
-        gone_is_empty(socket.dump(GETRULE, ask, |_, payload| {
+        ignore_enoent(socket.dump(GETRULE, request, |_, payload| {
             let body = payload.get(4..).unwrap_or_default();
             each(body, attr(body, 4).unwrap_or_default());
         }))
     }
 
-    /// As `nft` names it.
-    fn title(&self) -> String {
-        self.beside(&self.chain)
+    /// Returns family, table and chain name, as `nft` prints them.
+    fn full_name(&self) -> String {
+        self.sibling_name(&self.chain)
     }
 
-    /// The same of another chain in its table.
-    fn beside(&self, chain: &str) -> String {
+    /// Returns the full name of another chain in the same table.
+    fn sibling_name(&self, chain: &str) -> String {
         format!("{} {} {chain}", family_name(self.family), self.table)
     }
 
-    /// A firewall: what none of its rules accepts is refused. That of firewalld accepts by its
-    /// policy, and ends in a reject.
-    fn is_closed(&self) -> bool {
-        self.policy || self.table == "firewalld"
+    /// Returns whether the chain drops everything that none of its rules accepts. firewalld's chain
+    /// has policy accept, but ends in a reject.
+    fn is_default_deny(&self) -> bool {
+        self.policy_drop || self.table == "firewalld"
     }
 
-    fn is_of_iptables(&self) -> bool {
-        [IPV4, IPV6].contains(&self.family)
+    fn is_iptables_forward(&self) -> bool {
+        [NFPROTO_IPV4, NFPROTO_IPV6].contains(&self.family)
             && self.table == IPTABLES_TABLE
             && self.chain == IPTABLES_CHAIN
     }
 
-    /// Drops what no rule of it names.
-    fn drops_rest(&self) -> bool {
-        self.policy || self.rules.last().is_some_and(|rule| rule.drops_all)
+    /// Returns whether the chain's policy or its last rule drops all remaining packets.
+    fn drops_by_default(&self) -> bool {
+        self.policy_drop || self.rules.last().is_some_and(|rule| rule.drops_all)
     }
 
-    /// The same, packets of one of these ranges among it.
-    fn drops(&self, ranges: &[IpNet]) -> bool {
-        let comes_by =
-            |range: &&IpNet| self.family == INET || range.addr().is_ipv6() == (self.family == IPV6);
-        self.drops_rest()
-            && ranges.iter().filter(comes_by).any(|range| !self.passes.contains(range))
+    /// Returns whether the chain drops by default, and fails to allow one of `ranges` in its
+    /// family.
+    fn drops_pod_traffic(&self, ranges: &[IpNet]) -> bool {
+        let in_family = |range: &&IpNet| {
+            self.family == NFPROTO_INET || range.addr().is_ipv6() == (self.family == NFPROTO_IPV6)
+        };
+        self.drops_by_default()
+            && ranges.iter().filter(in_family).any(|range| !self.allowed.contains(range))
     }
 
-    /// Our accepts are there, each in its present form, before anything that
-    /// drops all. What others put before them that drops some of it is their say.
-    fn has_accepts(&self, wanted: &[RuleSpec]) -> bool {
-        let open = self.rules.iter().take_while(|rule| !rule.drops_all);
-        let marks: BTreeSet<&str> = open.filter_map(|rule| rule.mark.as_deref()).collect_tree();
-        wanted.iter().all(|rule| marks.contains(rule.mark().as_str()))
+    /// Returns whether the current version of each accept rule comes before any unconditional drop.
+    /// Earlier foreign rules that drop only some traffic are deliberate, and are left in effect.
+    fn has_accepts(&self, desired: &[RuleSpec]) -> bool {
+        let reachable = self.rules.iter().take_while(|rule| !rule.drops_all);
+        let fingerprints: BTreeSet<&str> =
+            reachable.filter_map(|rule| rule.fingerprint.as_deref()).collect_tree();
+        desired.iter().all(|rule| fingerprints.contains(rule.fingerprint().as_str()))
     }
 }
 
-/// What is to be done so that our accepts are where they are needed, and
-/// nowhere else. Applied, there is nothing more to do.
-pub fn edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit> {
+/// Plans the edits that put weft's accept rules where they are needed, and remove them elsewhere.
+/// Once they are applied, a second call returns no edits.
+pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit> {
     let mut out = Vec::new();
-    let wanted = accepts();
-    for chain in chains.iter().filter(|chain| chain.is_of_iptables()) {
-        let needed = enabled && chain.drops(ranges);
-        let ours: Vec<&Seen> = chain.rules.iter().filter(|rule| rule.mark.is_some()).collect();
-        if needed && ours.len() == wanted.len() && chain.has_accepts(&wanted) {
+    let desired = accept_rules();
+    for chain in chains.iter().filter(|chain| chain.is_iptables_forward()) {
+        let needed = enabled && chain.drops_pod_traffic(ranges);
+        let ours: Vec<&RuleSummary> =
+            chain.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
+        if needed && ours.len() == desired.len() && chain.has_accepts(&desired) {
             continue;
         }
         out.extend(ours.iter().map(|rule| Edit::Delete(chain.family, rule.handle)));
         if needed {
-            // Each goes to the head: the last first.
-            out.extend((0..wanted.len()).rev().map(|at| Edit::Insert(chain.family, at)));
+            // Each rule is inserted at the top, so the last one goes first.
+            out.extend((0..desired.len()).rev().map(|at| Edit::Insert(chain.family, at)));
         }
     }
     out
 }
 
-/// Makes all the changes, or none.
-pub(crate) fn apply(socket: &mut Requests, edits: &[Edit]) -> Result<(), Refused> {
-    let wanted = accepts();
+/// Applies the edits in one transaction.
+pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), NetlinkError> {
+    let desired = accept_rules();
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
     for edit in edits {
         match edit {
             Edit::Insert(family, at) => {
-                let Some(rule) = wanted.get(*at) else { continue };
-                batch.add_to(NEWRULE, F_CREATE, *family, |w| {
+                let Some(rule) = desired.get(*at) else { continue };
+                batch.add_in_family(NEWRULE, NLM_F_CREATE, *family, |w| {
                     w.attr_str(2, IPTABLES_CHAIN);
                     w.nest(4, |w| w.raw(&rule.expressions));
-                    w.attr(7, &comment(&rule.mark()));
+                    w.attr(7, &encode_comment(&rule.fingerprint()));
                 });
             }
             Edit::Delete(family, handle) => {
-                batch.add_to(DELRULE, 0, *family, |w| {
+                batch.add_in_family(DELRULE, 0, *family, |w| {
                     w.attr_str(2, IPTABLES_CHAIN);
                     w.attr(3, &handle.to_be_bytes());
                 });
@@ -289,50 +309,52 @@ pub(crate) fn apply(socket: &mut Requests, edits: &[Edit]) -> Result<(), Refused
     batch.commit()
 }
 
-/// Those that let nothing of ours pass.
+/// Returns the chains that drop pod traffic.
 pub fn blockers<'a>(chains: &'a [Chain], ranges: &'a [IpNet]) -> impl Iterator<Item = &'a Chain> {
-    let wanted = accepts();
-    chains.iter().filter(move |chain| chain.drops(ranges) && !chain.has_accepts(&wanted))
+    let desired = accept_rules();
+    chains
+        .iter()
+        .filter(move |chain| chain.drops_pod_traffic(ranges) && !chain.has_accepts(&desired))
 }
 
-/// A notification about a chain on the forward hook, or iptables' rules there.
-/// `kind` is the message type without the subsystem.
-pub fn matters(kind: u16, payload: &[u8]) -> bool {
-    const NEWCHAIN: u16 = 3;
-    const DELRULE: u16 = 8;
+/// Returns whether a notification concerns a chain on the forward hook, or a rule in iptables'
+/// FORWARD chain. `kind` is the message type without the subsystem.
+pub fn is_relevant_event(kind: u16, payload: &[u8]) -> bool {
+    const NFT_MSG_NEWCHAIN: u16 = 3;
+    const NFT_MSG_DELRULE: u16 = 8;
     let body = payload.get(4..).unwrap_or_default();
     let is = |kind, name: &str| attr(body, kind).map(text).as_deref() == Some(name);
     let hooked = || attr(body, 4).and_then(|hook| attr(hook, 1)).and_then(be32);
     match kind {
-        NEWCHAIN..=5 => is(3, IPTABLES_CHAIN) || hooked() == Some(HOOK_FORWARD),
-        6..=DELRULE => is(1, IPTABLES_TABLE) && is(2, IPTABLES_CHAIN),
+        NFT_MSG_NEWCHAIN..=5 => is(3, IPTABLES_CHAIN) || hooked() == Some(NF_INET_FORWARD),
+        6..=NFT_MSG_DELRULE => is(1, IPTABLES_TABLE) && is(2, IPTABLES_CHAIN),
         _ => false,
     }
 }
 
-/// A base chain of others and its hook, the rules still to be read.
-pub fn base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
+/// Parses a foreign base chain and its hook number. The rules are read separately.
+pub fn parse_base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
     let family = *payload.first()?;
     let body = payload.get(4..)?;
     let hook = attr(attr(body, 4)?, 1).and_then(be32)?;
     let table = attr(body, 1).map(text)?;
     let chain = attr(body, 3).map(text)?;
-    let ours = family == INET && table == NFT_TABLE;
-    if ours || ![INET, IPV4, IPV6].contains(&family) {
+    let ours = family == NFPROTO_INET && table == NFT_TABLE;
+    if ours || ![NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&family) {
         return None;
     }
-    let policy = attr(body, 5).and_then(be32) == Some(DROP);
-    let (rules, passes) = (Vec::new(), BTreeSet::new());
-    Some((hook, Chain { family, table, chain, policy, rules, passes }))
+    let policy_drop = attr(body, 5).and_then(be32) == Some(NF_DROP);
+    let (rules, allowed) = (Vec::new(), BTreeSet::new());
+    Some((hook, Chain { family, table, chain, policy_drop, rules, allowed }))
 }
 
-/// The expressions of a rule: name and data.
+/// Iterates over the expressions of a rule, as pairs of name and data.
 pub(crate) fn expressions(rule: &[u8]) -> impl Iterator<Item = (String, &[u8])> {
     attrs(rule).filter_map(|(_, e)| Some((attr(e, 1).map(text)?, attr(e, 2).unwrap_or_default())))
 }
 
-/// What an expression `cmp` compares with.
-pub(crate) fn compared(data: &[u8]) -> &[u8] {
+/// Returns the value that a `cmp` expression compares with.
+pub(crate) fn cmp_value(data: &[u8]) -> &[u8] {
     attr(data, 3).and_then(|d| attr(d, 1)).unwrap_or_default()
 }
 
@@ -340,79 +362,84 @@ fn verdict(data: &[u8]) -> Option<u32> {
     attr(attr(attr(data, 2)?, 2)?, 1).and_then(be32)
 }
 
-/// A match or target in the form of iptables' own modules, by name.
-fn is_module(data: &[u8], name: &str) -> bool {
+/// Returns whether the data of an xtables `match` or `target` expression has this name.
+fn is_xt_extension(data: &[u8], name: &str) -> bool {
     attr(data, 1).map(text).as_deref() == Some(name)
 }
 
-/// A rule without a match that drops or rejects.
+/// Returns whether a rule drops or rejects unconditionally.
 pub fn drops_everything(rule: &[u8]) -> bool {
     let mut drops = false;
     for (name, data) in expressions(rule) {
         match name.as_str() {
             "counter" | "log" => {}
-            "match" if is_module(data, "comment") => {}
+            "match" if is_xt_extension(data, "comment") => {}
             "reject" => drops = true,
-            "target" if is_module(data, "REJECT") => drops = true,
-            "immediate" => drops |= verdict(data) == Some(DROP),
+            "target" if is_xt_extension(data, "REJECT") => drops = true,
+            "immediate" => drops |= verdict(data) == Some(NF_DROP),
             _ => return false,
         }
     }
     drops
 }
 
-/// The ranges that a rule names, or all if it names all our devices, and does not drop: whoever
-/// wrote it means us.
-pub fn lets_pass(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
-    let mut named = BTreeSet::new();
+/// Returns the ranges that a rule mentions, or all ranges if it matches all of weft's interfaces.
+/// Unless the rule drops or rejects, it is assumed to be meant to allow them.
+pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
+    let mut allowed = BTreeSet::new();
     for (name, data) in expressions(rule) {
         match name.as_str() {
-            "cmp" => named.extend(ranges.iter().filter(|range| names(compared(data), range))),
+            "cmp" => allowed
+                .extend(ranges.iter().filter(|range| refers_to_range(cmp_value(data), range))),
             "reject" => return BTreeSet::new(),
-            "target" if is_module(data, "REJECT") => return BTreeSet::new(),
-            "immediate" if verdict(data) == Some(DROP) => return BTreeSet::new(),
+            "target" if is_xt_extension(data, "REJECT") => return BTreeSet::new(),
+            "immediate" if verdict(data) == Some(NF_DROP) => return BTreeSet::new(),
             _ => {}
         }
     }
-    named
+    allowed
 }
 
-fn names(value: &[u8], range: &IpNet) -> bool {
+fn refers_to_range(value: &[u8], range: &IpNet) -> bool {
     let octets = weft_netlink::nft::expr::octets(range.network());
-    let least = usize::from(range.prefix_len()).div_ceil(8).max(1);
-    // A rule for `weft*` compares just these letters. One for a single device compares the end of
-    // its name, too: it may be the bridge, where no pod is.
-    value == BRIDGE.as_bytes() || value.len() >= least && octets.starts_with(value)
+    let min_len = usize::from(range.prefix_len()).div_ceil(8).max(1);
+    // A rule for `weft*` compares only the prefix. A rule for a single interface also compares the
+    // terminator; that interface may be the bridge, which has no pods.
+    value == BRIDGE.as_bytes() || value.len() >= min_len && octets.starts_with(value)
 }
 
 fn family_name(family: u8) -> &'static str {
     match family {
-        INET => "inet",
-        IPV6 => "ip6",
+        NFPROTO_INET => "inet",
+        NFPROTO_IPV6 => "ip6",
         _ => "ip",
     }
 }
 
-/// What an operator should know about them.
+/// Returns a condition for each chain that drops pod traffic.
 pub fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> Vec<Condition> {
     blockers
         .into_iter()
         .map(|b| {
             let (family, table, chain) = (family_name(b.family), &b.table, &b.chain);
-            let how = if b.policy { "has policy drop" } else { "ends with a drop" };
+            let how = if b.policy_drop { "has policy drop" } else { "ends with a drop" };
             let message = format!(
                 "chain {family} {table} {chain} on the forward hook {how}, and no rule there lets \
                  pod traffic pass; an accept of weft's cannot overrule it"
             );
-            condition(Reason::ForwardDrop, message, &format!("`{}`", fix(family, table, chain)))
+            condition(
+                Reason::ForwardDrop,
+                message,
+                &format!("`{}`", fix_commands(family, table, chain)),
+            )
         })
         .collect()
 }
 
-/// The commands that let pod traffic pass.
-fn fix(family: &str, table: &str, chain: &str) -> String {
+/// Returns the shell commands that allow pod traffic in a chain.
+fn fix_commands(family: &str, table: &str, chain: &str) -> String {
     match (family, table, chain) {
-        // As in iptables, `+` stands for the rest of a name.
+        // As in iptables, `+` is a wildcard for the rest of the name.
         ("inet", "firewalld", _) => format!(
             "firewall-cmd --permanent --zone=trusted --add-interface={BRIDGE}+ && \
              firewall-cmd --reload"
@@ -436,38 +463,46 @@ mod tests {
 
     use super::*;
 
-    /// As kube-proxy's, where every service has a chain with a map of its endpoints.
+    /// Models kube-proxy's table, in which every service has a chain with a map of its endpoints.
     #[test]
-    fn a_map_in_each_of_many_chains_takes_no_time() {
+    fn many_chains_with_verdict_maps_are_analyzed_quickly() {
         let range: IpNet = "10.32.0.0/12".parse().unwrap();
         let by_map = |n: u32| {
-            (format!("service-{n}"), ChainEffect { by_map: true, ..ChainEffect::default() })
+            (
+                format!("service-{n}"),
+                ChainEffect { has_verdict_map: true, ..ChainEffect::default() },
+            )
         };
-        let mut ways: BTreeMap<String, ChainEffect> = (0..20_000).map(by_map).collect();
-        let accept = ChainEffect { passes: BTreeSet::from([range]), ..ChainEffect::default() };
-        ways.insert("accept".to_owned(), accept);
+        let mut effects: BTreeMap<String, ChainEffect> = (0..20_000).map(by_map).collect();
+        let accept = ChainEffect { allowed: BTreeSet::from([range]), ..ChainEffect::default() };
+        effects.insert("accept".to_owned(), accept);
         let jump = |to: &str| ChainEffect {
-            to: BTreeSet::from([to.to_owned()]),
+            jump_targets: BTreeSet::from([to.to_owned()]),
             ..ChainEffect::default()
         };
-        ways.insert("strict".to_owned(), jump("gone"));
-        ways.insert("open".to_owned(), jump("service-7"));
-        let begun = Instant::now();
-        assert_eq!(passed(&ways, "strict"), BTreeSet::new());
-        assert_eq!(passed(&ways, "open"), BTreeSet::from([range]), "a map may lead there");
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+        effects.insert("strict".to_owned(), jump("gone"));
+        effects.insert("open".to_owned(), jump("service-7"));
+        let start = Instant::now();
+        assert_eq!(reachable_allowed(&effects, "strict"), BTreeSet::new());
+        assert_eq!(
+            reachable_allowed(&effects, "open"),
+            BTreeSet::from([range]),
+            "a map may lead there"
+        );
+        assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     }
 
     #[test]
-    fn who_lets_the_bridge_pass_does_not_mean_all_pods() {
+    fn a_rule_for_a_single_interface_does_not_allow_all_pods() {
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00:32::/64".parse().unwrap()];
-        let passes = |rule: Rule| lets_pass(&rule.verdict(ACCEPT, None).build(), &ranges).len();
+        let passes =
+            |rule: Rule| allowed_ranges(&rule.verdict(ACCEPT, None).build(), &ranges).len();
         for all in [Rule::default().iif_prefix("weft"), Rule::default().oif_prefix("weft")] {
             assert_eq!(passes(all), 2);
         }
         for one in ["weft", "weft-vx"] {
             assert_eq!(passes(Rule::default().iif(one)), 0, "{one}");
-            // As iptables writes it: the name, and the zero at its end.
+            // iptables encodes an exact name with its terminating NUL.
             assert_eq!(passes(Rule::default().iif_prefix(&format!("{one}\0"))), 0, "{one}");
         }
         assert_eq!(passes(Rule::default().source(ranges[0])), 1);

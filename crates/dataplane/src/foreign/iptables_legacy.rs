@@ -1,7 +1,8 @@
-//! iptables-legacy: whether its FORWARD chain drops pod traffic, and whom its rules name.
+//! Reads iptables-legacy tables: whether the FORWARD chain drops pod traffic, and which addresses
+//! and interfaces the rules mention.
 //!
-//! Its tables are no part of nftables; they are read the way its own program
-//! does, without that program. The thread's network namespace counts.
+//! These tables are not part of nftables. They are read with `getsockopt`, as the `iptables-legacy`
+//! binary does, in the network namespace of the calling thread.
 #![allow(unsafe_code, reason = "getsockopt with structures that no crate has")]
 
 use std::collections::BTreeSet;
@@ -18,28 +19,29 @@ use weft_proto::names::BRIDGE;
 use crate::desired::condition;
 use weft_netlink::codec::{ip, text, u16_at, u32_at};
 
-const GET_INFO: libc::c_int = 64;
-const GET_ENTRIES: libc::c_int = 65;
-/// `struct ipt_getinfo`: name, hooks, offsets per hook, number, size.
-const INFO: usize = 84;
-/// `struct ipt_get_entries` before its entries.
-const HEAD: usize = 40;
-const HOOK_FORWARD: usize = 2;
-/// `-NF_DROP - 1`.
-const DROP: i32 = -1;
-/// `struct xt_entry_target`, before what it is about.
-const TARGET: usize = 32;
-/// A table larger than this is not somebody's few rules.
-const LARGEST: usize = 64 << 20;
+const IPT_SO_GET_INFO: libc::c_int = 64;
+const IPT_SO_GET_ENTRIES: libc::c_int = 65;
+/// Size of `struct ipt_getinfo`: name, valid hooks, offsets per hook, entry count and table size.
+const GETINFO_LEN: usize = 84;
+/// Size of `struct ipt_get_entries` before the entries.
+const GET_ENTRIES_HEADER_LEN: usize = 40;
+const NF_INET_FORWARD: usize = 2;
+/// The verdict of the standard target for DROP: `-NF_DROP - 1`.
+const XT_DROP: i32 = -1;
+/// Size of `struct xt_entry_target` before its data.
+const TARGET_HEADER_LEN: usize = 32;
+/// Larger tables are not read: they are not a few hand-written rules.
+const MAX_TABLE_BYTES: usize = 64 << 20;
 
-/// What an operator should know about it.
+/// Returns a condition for each family whose FORWARD chain drops pod traffic.
 pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
-    let is_closed = |family: &Family| {
+    let is_blocked = |family: &Family| {
         ranges.iter().any(|range| Family::of_net(range) == *family)
-            && table(*family, "filter").is_some_and(|(forward, all)| drops(&all, forward, *family))
+            && read_table(*family, "filter")
+                .is_some_and(|(forward, all)| drops_pod_traffic(&all, forward, *family))
     };
-    let told = |family| {
-        let tool = tool(family);
+    let to_condition = |family| {
+        let tool = binary_name(family);
         let message = format!(
             "{tool}'s FORWARD chain has policy DROP, and no rule there lets pod traffic pass; an \
              accept of weft's cannot overrule it"
@@ -49,28 +51,32 @@ pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
         );
         condition(Reason::ForwardDrop, message, &hint)
     };
-    Family::ALL.into_iter().filter(is_closed).map(told).collect()
+    Family::ALL.into_iter().filter(is_blocked).map(to_condition).collect()
 }
 
-/// The program of a family.
-pub(crate) fn tool(family: Family) -> &'static str {
+/// Returns the name of the iptables-legacy binary for a family.
+pub(crate) fn binary_name(family: Family) -> &'static str {
     match family {
         Family::V4 => "iptables-legacy",
         Family::V6 => "ip6tables-legacy",
     }
 }
 
-/// Where FORWARD begins among the entries of a table, and where its policy is.
-type Forward = (usize, usize);
+/// The offsets in a table of a built-in chain's first entry, and of its policy entry.
+type ChainOffsets = (usize, usize);
 
-/// The entries of a table, if it is in use.
-pub(crate) fn table(family: Family, name: &str) -> Option<(Forward, Vec<u8>)> {
-    table_at(family, name, HOOK_FORWARD)
+/// Returns the offsets of the FORWARD chain and the entries of a table, if the table is in use.
+pub(crate) fn read_table(family: Family, name: &str) -> Option<(ChainOffsets, Vec<u8>)> {
+    read_table_for_hook(family, name, NF_INET_FORWARD)
 }
 
-/// Like [`table`], but returns the offsets of the built-in chain on `hook`.
-pub(crate) fn table_at(family: Family, name: &str, hook: usize) -> Option<(Forward, Vec<u8>)> {
-    // Asking for a table that is not in use would load it.
+/// Like [`read_table`], but returns the offsets of the built-in chain on `hook`.
+pub(crate) fn read_table_for_hook(
+    family: Family,
+    name: &str,
+    hook: usize,
+) -> Option<(ChainOffsets, Vec<u8>)> {
+    // Querying a table that is not in use would load it.
     let file = match family {
         Family::V4 => "ip_tables_names",
         Family::V6 => "ip6_tables_names",
@@ -79,53 +85,63 @@ pub(crate) fn table_at(family: Family, name: &str, hook: usize) -> Option<(Forwa
     if !names.lines().any(|known| known == name) {
         return None;
     }
-    read(family, name, hook).unwrap_or_else(|error| {
-        tracing::debug!(%error, "table {name} of {} not read", tool(family));
+    query_table(family, name, hook).unwrap_or_else(|error| {
+        tracing::debug!(%error, "table {name} of {} not read", binary_name(family));
         None
     })
 }
 
-fn read(family: Family, name: &str, hook: usize) -> std::io::Result<Option<(Forward, Vec<u8>)>> {
-    // A raw socket, as its own program has it, would need CAP_NET_RAW.
+fn query_table(
+    family: Family,
+    name: &str,
+    hook: usize,
+) -> std::io::Result<Option<(ChainOffsets, Vec<u8>)>> {
+    // A raw socket, which `iptables-legacy` uses, would need `CAP_NET_RAW`.
     let (domain, level) = match family {
         Family::V4 => (AddressFamily::Inet, libc::IPPROTO_IP),
         Family::V6 => (AddressFamily::Inet6, libc::IPPROTO_IPV6),
     };
     let socket = socket(domain, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
-    let mut info = vec![0_u8; INFO];
+    let mut info = vec![0_u8; GETINFO_LEN];
     info[..name.len()].copy_from_slice(name.as_bytes());
-    get(&socket, level, GET_INFO, &mut info)?;
+    get_option(&socket, level, IPT_SO_GET_INFO, &mut info)?;
     let at = |at| u32_at(&info, at).map(|value| value as usize);
     let hook = |from: usize| at(from + 4 * hook);
     let (Some(first), Some(policy), Some(size)) = (hook(32 + 4), hook(32 + 4 + 20), at(80)) else {
         return Ok(None);
     };
-    if size > LARGEST {
+    if size > MAX_TABLE_BYTES {
         return Ok(None);
     }
-    let mut entries = vec![0_u8; HEAD + size];
+    let mut entries = vec![0_u8; GET_ENTRIES_HEADER_LEN + size];
     entries[..name.len()].copy_from_slice(name.as_bytes());
     entries[32..36].copy_from_slice(&info[80..84]);
-    get(&socket, level, GET_ENTRIES, &mut entries)?;
-    Ok(Some(((first, policy), entries.split_off(HEAD))))
+    get_option(&socket, level, IPT_SO_GET_ENTRIES, &mut entries)?;
+    Ok(Some(((first, policy), entries.split_off(GET_ENTRIES_HEADER_LEN))))
 }
 
-fn get(
+fn get_option(
     socket: &OwnedFd,
     level: libc::c_int,
-    what: libc::c_int,
-    into: &mut [u8],
+    option: libc::c_int,
+    buffer: &mut [u8],
 ) -> std::io::Result<()> {
-    let mut len = libc::socklen_t::try_from(into.len()).unwrap_or(0);
-    // SAFETY: the kernel writes at most `len` bytes into the buffer of that length.
-    let done = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), level, what, into.as_mut_ptr().cast(), &raw mut len)
+    let mut len = libc::socklen_t::try_from(buffer.len()).unwrap_or(0);
+    // SAFETY: the kernel writes at most `len` bytes, which is the length of the buffer.
+    let ret = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            buffer.as_mut_ptr().cast(),
+            &raw mut len,
+        )
     };
-    if done == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    if ret == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
-/// Where an entry (`struct ipt_entry`, `struct ip6t_entry`) says how far its target is. How long
-/// the entry is follows.
+/// Returns the position of the `target_offset` field in `struct ipt_entry` or `struct ip6t_entry`.
+/// The `next_offset` field, which is the length of the entry, follows it.
 pub(crate) fn target_offset(family: Family) -> usize {
     match family {
         Family::V4 => 88,
@@ -133,47 +149,47 @@ pub(crate) fn target_offset(family: Family) -> usize {
     }
 }
 
-pub(crate) fn entries(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn entries(table: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
     let mut at = 0;
     std::iter::from_fn(move || {
-        let rest = all.get(at..)?;
+        let rest = table.get(at..)?;
         let next = u16_at(rest, target_offset(family) + 2).filter(|next| *next > 0)?;
         at += usize::from(next);
         Some(rest.get(..usize::from(next)).unwrap_or(rest))
     })
 }
 
-/// The target of an entry.
+/// Returns the bytes of an entry's target.
 pub(crate) fn target(entry: &[u8], family: Family) -> Option<&[u8]> {
     entry.get(usize::from(u16_at(entry, target_offset(family))?)..)
 }
 
-/// What an entry decides, if it does so without a module: to drop, for example, or to go on at
-/// another entry.
+/// Returns the verdict of an entry with the standard target: a negative code such as DROP, or the
+/// offset to jump to. Returns `None` for a target extension.
 pub(crate) fn verdict(entry: &[u8], family: Family) -> Option<i32> {
     let target = target(entry, family)?;
-    let is_module = target.get(2) != Some(&0);
-    u32_at(target, TARGET).map(u32::cast_signed).filter(|_| !is_module)
+    let is_extension = target.get(2) != Some(&0);
+    u32_at(target, TARGET_HEADER_LEN).map(u32::cast_signed).filter(|_| !is_extension)
 }
 
-/// A chain begins with an entry that is there for its name.
-pub(crate) fn is_name(entry: &[u8], family: Family) -> bool {
+/// Returns whether this is the ERROR entry that starts a user-defined chain and holds its name.
+pub(crate) fn is_chain_header(entry: &[u8], family: Family) -> bool {
     let name = target(entry, family).and_then(|target| target.get(2..));
     name.is_some_and(|name| name.starts_with(b"ERROR\0"))
 }
 
-/// The entries that packets can come to on their way through this node: those of FORWARD, and of
-/// the chains they lead to.
-fn passed(all: &[u8], (first, policy): Forward, family: Family) -> Vec<&[u8]> {
-    let (mut out, mut known, mut left) = (Vec::new(), BTreeSet::new(), vec![first]);
-    while let Some(mut at) = left.pop() {
-        let chain = entries(all.get(at..).unwrap_or_default(), family);
-        for entry in chain.take_while(|entry| !is_name(entry, family)) {
-            if !known.insert(at) {
+/// Returns the entries that forwarded packets can reach: those of FORWARD, and of the chains that
+/// it jumps to.
+fn reachable_entries(table: &[u8], (first, policy): ChainOffsets, family: Family) -> Vec<&[u8]> {
+    let (mut out, mut visited, mut pending) = (Vec::new(), BTreeSet::new(), vec![first]);
+    while let Some(mut at) = pending.pop() {
+        let chain = entries(table.get(at..).unwrap_or_default(), family);
+        for entry in chain.take_while(|entry| !is_chain_header(entry, family)) {
+            if !visited.insert(at) {
                 break;
             }
             out.push(entry);
-            left.extend(verdict(entry, family).and_then(|to| usize::try_from(to).ok()));
+            pending.extend(verdict(entry, family).and_then(|to| usize::try_from(to).ok()));
             if at == policy {
                 break;
             }
@@ -183,41 +199,42 @@ fn passed(all: &[u8], (first, policy): Forward, family: Family) -> Vec<&[u8]> {
     out
 }
 
-/// The policy drops, and no entry that packets can come to before it names all our devices.
-pub fn drops(all: &[u8], forward: Forward, family: Family) -> bool {
-    let places = device_offsets(family);
-    // A mask says what of the name is compared. If that is more than these letters, it is a single
-    // device: perhaps the bridge, where no pod is.
+/// Returns whether the FORWARD policy is DROP, and no reachable entry matches all of weft's
+/// interfaces.
+pub fn drops_pod_traffic(table: &[u8], forward: ChainOffsets, family: Family) -> bool {
+    let offsets = device_offsets(family);
+    // The mask says how much of the name is compared. If that is more than the prefix, the rule is
+    // for a single interface, which may be the bridge, where there are no pods.
     let is_ours = |name: usize, entry: &[u8]| {
-        let rest = entry.get(name + MASKS + OURS.len());
-        rest == Some(&0) && entry.get(name..).is_some_and(|n| n.starts_with(OURS))
+        let rest = entry.get(name + IFACE_MASK_OFFSET + WEFT_PREFIX.len());
+        rest == Some(&0) && entry.get(name..).is_some_and(|n| n.starts_with(WEFT_PREFIX))
     };
-    let is_named = |entry: &[u8]| places.iter().any(|name| is_ours(*name, entry));
-    all.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(DROP)
-        && !passed(all, forward, family).into_iter().any(is_named)
+    let matches_weft = |entry: &[u8]| offsets.iter().any(|name| is_ours(*name, entry));
+    table.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(XT_DROP)
+        && !reachable_entries(table, forward, family).into_iter().any(matches_weft)
 }
 
-const OURS: &[u8] = BRIDGE.as_bytes();
-/// From the name of an interface to its mask.
-const MASKS: usize = 32;
+const WEFT_PREFIX: &[u8] = BRIDGE.as_bytes();
+/// Distance from an interface name to its mask.
+const IFACE_MASK_OFFSET: usize = 32;
 
-/// A rule of this chain names a network that has addresses in common with one of `ranges`.
-pub fn names(all: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool {
+/// Returns whether a rule of `chain` mentions a network that overlaps one of `ranges`.
+pub fn chain_mentions(table: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool {
     let mut inside = false;
-    entries(all, family).any(|entry| {
-        if is_name(entry, family) {
-            let name = target(entry, family).and_then(|target| target.get(TARGET..));
+    entries(table, family).any(|entry| {
+        if is_chain_header(entry, family) {
+            let name = target(entry, family).and_then(|target| target.get(TARGET_HEADER_LEN..));
             inside = name.map(text).as_deref() == Some(chain);
             return false;
         }
-        inside && networks(entry, family).any(|net| meets(&net, ranges))
+        inside && networks(entry, family).any(|net| overlaps_any(&net, ranges))
     })
 }
 
-/// Source and destination of an entry, where it has them.
+/// Returns the source and destination networks of an entry, except for wildcards.
 fn networks(entry: &[u8], family: Family) -> impl Iterator<Item = IpNet> {
     let length = family.address_len();
-    // Their masks follow them.
+    // The two masks follow the two addresses.
     (0..2).filter_map(move |which| {
         let field = |n: usize| entry.get(n * length..(n + 1) * length);
         let bits = field(which + 2)?.iter().map(|byte| byte.count_ones()).sum::<u32>();
@@ -225,13 +242,13 @@ fn networks(entry: &[u8], family: Family) -> impl Iterator<Item = IpNet> {
     })
 }
 
-/// The single addresses that entries name.
-pub(crate) fn hosts(all: &[u8], family: Family) -> impl Iterator<Item = IpAddr> {
-    let named = entries(all, family).flat_map(move |entry| networks(entry, family));
+/// Returns the single-host addresses that the entries mention.
+pub(crate) fn host_addresses(table: &[u8], family: Family) -> impl Iterator<Item = IpAddr> {
+    let named = entries(table, family).flat_map(move |entry| networks(entry, family));
     named.filter(|net| net.prefix_len() == net.max_prefix_len()).map(|net| net.addr())
 }
 
-/// Where an entry has the names of its incoming and outgoing device.
+/// Returns the offsets of the input and output interface names in an entry.
 fn device_offsets(family: Family) -> [usize; 2] {
     match family {
         Family::V4 => [16, 32],
@@ -239,14 +256,14 @@ fn device_offsets(family: Family) -> [usize; 2] {
     }
 }
 
-/// The devices that entries name; empty for any.
-pub(crate) fn devices(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
-    let named = entries(all, family);
+/// Returns the interface names in the entries. An empty name means any interface.
+pub(crate) fn interface_names(table: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
+    let named = entries(table, family);
     named.flat_map(move |entry| device_offsets(family).map(|at| entry.get(at..at + 16))).flatten()
 }
 
-/// The network has addresses in common with one of `ranges`.
-pub(crate) fn meets(net: &IpNet, ranges: &[IpNet]) -> bool {
+/// Returns whether `net` overlaps one of `ranges`.
+pub(crate) fn overlaps_any(net: &IpNet, ranges: &[IpNet]) -> bool {
     ranges.iter().any(|range| range.contains(net) || net.contains(range))
 }
 
@@ -254,36 +271,36 @@ pub(crate) fn meets(net: &IpNet, ranges: &[IpNet]) -> bool {
 mod tests {
     use super::*;
 
-    const LENGTH: usize = 112 + TARGET + 8;
+    const ENTRY_LEN: usize = 112 + TARGET_HEADER_LEN + 8;
 
-    /// An entry of IPv4 for what comes in by a device, or by all whose names begin so (`+`), with a
-    /// target by name or by number.
+    /// Builds an IPv4 entry for the input interface `from`, in which `+` is a wildcard. The target
+    /// is given by `name`, or by the verdict `number`.
     fn entry(from: &str, name: &str, number: i32) -> Vec<u8> {
-        let mut out = vec![0_u8; LENGTH];
+        let mut out = vec![0_u8; ENTRY_LEN];
         let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
         put(16, from.as_bytes());
         let compared = from.strip_suffix('+').map_or(from.len() + 1, str::len);
-        put(16 + MASKS, &vec![0xff; if from.is_empty() { 0 } else { compared }]);
+        put(16 + IFACE_MASK_OFFSET, &vec![0xff; if from.is_empty() { 0 } else { compared }]);
         put(88, &112_u16.to_ne_bytes());
-        put(90, &u16::try_from(LENGTH).unwrap().to_ne_bytes());
+        put(90, &u16::try_from(ENTRY_LEN).unwrap().to_ne_bytes());
         put(112 + 2, name.as_bytes());
-        put(112 + TARGET, &number.to_ne_bytes());
+        put(112 + TARGET_HEADER_LEN, &number.to_ne_bytes());
         out
     }
 
-    /// The first is what `docs/ports.md` asks for.
+    /// The first INPUT rule is the one that `docs/ports.md` recommends.
     #[test]
-    fn who_may_come_in_may_not_yet_pass_through() {
+    fn an_accept_in_input_does_not_count_for_forward() {
         const ACCEPT: i32 = -2;
         const RETURN: i32 = -5;
         let table = |through: &str| {
-            let user_chain = i32::try_from(6 * LENGTH).unwrap();
+            let user_chain = i32::try_from(6 * ENTRY_LEN).unwrap();
             [
-                // INPUT, FORWARD and OUTPUT, each with its policy, then a chain of the user's.
+                // INPUT, FORWARD and OUTPUT, each with its policy, then a user-defined chain.
                 entry("weft+", "", ACCEPT),
                 entry("", "", ACCEPT),
                 entry("", "", user_chain),
-                entry("", "", DROP),
+                entry("", "", XT_DROP),
                 entry("", "", ACCEPT),
                 entry("", "ERROR", 0),
                 entry(through, "", ACCEPT),
@@ -292,12 +309,12 @@ mod tests {
             ]
             .concat()
         };
-        let forward = (2 * LENGTH, 3 * LENGTH);
-        assert!(drops(&table("docker0"), forward, Family::V4));
-        assert!(!drops(&table("weft+"), forward, Family::V4));
-        assert!(drops(&table("weft"), forward, Family::V4), "that is the bridge alone");
+        let forward = (2 * ENTRY_LEN, 3 * ENTRY_LEN);
+        assert!(drops_pod_traffic(&table("docker0"), forward, Family::V4));
+        assert!(!drops_pod_traffic(&table("weft+"), forward, Family::V4));
+        assert!(drops_pod_traffic(&table("weft"), forward, Family::V4), "that is the bridge alone");
         assert!(
-            !drops(&table("docker0"), (2 * LENGTH, 4 * LENGTH), Family::V4),
+            !drops_pod_traffic(&table("docker0"), (2 * ENTRY_LEN, 4 * ENTRY_LEN), Family::V4),
             "its policy accepts"
         );
     }

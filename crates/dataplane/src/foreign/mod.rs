@@ -1,8 +1,9 @@
-//! What others have configured in the kernel that concerns pods: it is told of, and left alone.
+//! Detects kernel configuration of other software that affects pods. weft reports it, and does not
+//! modify that software's rules.
 
+pub(crate) mod cni_chains;
 pub(crate) mod conntrack_usage;
 pub mod forward_chains;
 pub mod iptables_legacy;
 pub(crate) mod observers;
 pub mod policy_routing;
-pub(crate) mod tables;

@@ -1,73 +1,77 @@
-//! Other programs that want to see pods' packets: captures, queues, and rules that name a pod.
+//! Detects other software that needs to see pod packets: packet captures, NFQUEUE readers, and
+//! rules that mention a pod.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_netlink::codec::{Writer, attr, attrs, be32, ip, text};
-use weft_netlink::nft::batch::{GETCHAIN, GETRULE, GETTABLE, gone_is_empty, header};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::nft::batch::{GETCHAIN, GETRULE, GETTABLE, ignore_enoent, nfgen_header};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, is_host_ifname};
 
-use super::forward_chains::{compared, expressions};
+use super::forward_chains::{cmp_value, expressions};
 use super::iptables_legacy;
 
-/// The devices at which all packets are captured. One at "any" is not among them: it sees each packet
-/// where it comes in, before the fast path does.
-pub(crate) fn captures() -> BTreeSet<u32> {
-    captures_in(&std::fs::read_to_string("/proc/thread-self/net/packet").unwrap_or_default())
+/// Returns the ifindexes of the devices with a capture of all protocols. A capture on "any" is not
+/// included, because it sees each packet at ingress, before the fast path does.
+pub(crate) fn captured_devices() -> BTreeSet<u32> {
+    parse_packet_sockets(
+        &std::fs::read_to_string("/proc/thread-self/net/packet").unwrap_or_default(),
+    )
 }
 
-fn captures_in(sockets: &str) -> BTreeSet<u32> {
-    const ALL_PROTOCOLS: &str = "0003";
+fn parse_packet_sockets(sockets: &str) -> BTreeSet<u32> {
+    const ETH_P_ALL_HEX: &str = "0003";
     let device = |line: &str| {
         let mut columns = line.split_whitespace().skip(3);
-        (columns.next()? == ALL_PROTOCOLS).then(|| columns.next()?.parse().ok())?
+        (columns.next()? == ETH_P_ALL_HEX).then(|| columns.next()?.parse().ok())?
     };
     sockets.lines().filter_map(device).filter(|index| *index != 0).collect()
 }
 
-/// A program takes packets from a queue of netfilter, as Suricata does. Which ones is not known.
-pub(crate) fn has_queue() -> bool {
+/// Returns whether a program, such as Suricata, reads from an NFQUEUE. Which packets it gets is
+/// unknown.
+pub(crate) fn has_nfqueue_reader() -> bool {
     std::fs::read("/proc/thread-self/net/netfilter/nfnetlink_queue")
         .is_ok_and(|all| !all.is_empty())
 }
 
-/// Single addresses, and host ends of pods, that rules of others name.
+/// The single addresses and host-side pod veths that rules of other software mention.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Named {
+pub(crate) struct RuleReferences {
     pub addresses: BTreeSet<IpAddr>,
     pub devices: BTreeSet<String>,
 }
 
-impl Named {
-    pub(crate) fn read(nft: &mut Requests) -> Result<Self, Refused> {
-        const NETDEV: u8 = 5;
-        let (mut named, mut tables) = (Self::default(), Vec::new());
+impl RuleReferences {
+    pub(crate) fn read(nft: &mut NetlinkSocket) -> Result<Self, NetlinkError> {
+        const NFPROTO_NETDEV: u8 = 5;
+        let (mut refs, mut tables) = (Self::default(), Vec::new());
         nft.dump(
             GETTABLE,
-            |w| header(w, 0, 0),
+            |w| nfgen_header(w, 0, 0),
             |_, payload| {
-                let table = table_of(payload).filter(|table| may_observe(table));
+                let table = table_name(payload).filter(|table| may_observe(table));
                 tables.extend(payload.first().copied().zip(table));
             },
         )?;
         for (family, table) in &tables {
-            let ask = |w: &mut Writer| {
-                header(w, *family, 0);
+            let request = |w: &mut Writer| {
+                nfgen_header(w, *family, 0);
                 w.attr_str(1, table);
             };
-            gone_is_empty(nft.dump(GETRULE, ask, |_, payload| {
-                named.add_rule(payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default());
+            ignore_enoent(nft.dump(GETRULE, request, |_, payload| {
+                refs.add_rule(payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default());
             }))?;
         }
-        if tables.iter().any(|(family, _)| *family == NETDEV) {
+        if tables.iter().any(|(family, _)| *family == NFPROTO_NETDEV) {
             nft.dump(
                 GETCHAIN,
-                |w| header(w, NETDEV, 0),
+                |w| nfgen_header(w, NFPROTO_NETDEV, 0),
                 |_, payload| {
-                    if table_of(payload).is_some_and(|table| may_observe(&table)) {
-                        named.add_hook(
+                    if table_name(payload).is_some_and(|table| may_observe(&table)) {
+                        refs.add_hook(
                             payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default(),
                         );
                     }
@@ -76,31 +80,34 @@ impl Named {
         }
         for family in Family::ALL {
             for table in ["raw", "mangle", "filter"] {
-                let Some((_, all)) = iptables_legacy::table(family, table) else { continue };
-                named.addresses.extend(iptables_legacy::hosts(&all, family));
-                iptables_legacy::devices(&all, family).for_each(|name| named.add_device(name));
+                let Some((_, entries)) = iptables_legacy::read_table(family, table) else {
+                    continue;
+                };
+                refs.addresses.extend(iptables_legacy::host_addresses(&entries, family));
+                iptables_legacy::interface_names(&entries, family)
+                    .for_each(|name| refs.add_device(name));
             }
         }
-        Ok(named)
+        Ok(refs)
     }
 
     fn add_rule(&mut self, rule: &[u8]) {
-        const NETWORK_HEADER: u32 = 1;
-        // Marks and counters are compared, too.
+        const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
+        // Track what was loaded, because `cmp` is also used for marks and counters.
         let mut is_address = false;
         for (name, data) in expressions(rule) {
             match name.as_str() {
-                "cmp" if is_address => self.addresses.extend(ip(compared(data))),
-                "cmp" => self.add_device(compared(data)),
+                "cmp" if is_address => self.addresses.extend(ip(cmp_value(data))),
+                "cmp" => self.add_device(cmp_value(data)),
                 _ => {
-                    is_address =
-                        name == "payload" && attr(data, 2).and_then(be32) == Some(NETWORK_HEADER);
+                    is_address = name == "payload"
+                        && attr(data, 2).and_then(be32) == Some(NFT_PAYLOAD_NETWORK_HEADER);
                 }
             }
         }
     }
 
-    /// The device of a chain, or its list of them.
+    /// Adds the device, or the list of devices, that a `netdev` chain is attached to.
     fn add_hook(&mut self, hook: &[u8]) {
         let listed = attrs(attr(hook, 4).unwrap_or_default()).map(|(_, name)| name);
         listed.chain(attr(hook, 3)).for_each(|name| self.add_device(name));
@@ -111,11 +118,12 @@ impl Named {
     }
 }
 
-fn table_of(payload: &[u8]) -> Option<String> {
+fn table_name(payload: &[u8]) -> Option<String> {
     attr(payload.get(4..)?, 1).map(text)
 }
 
-/// Not ours; nor those of services, which are long, name every pod, and want only first packets.
+/// Returns whether a table's rules are worth scanning. Excludes weft's own tables and those for
+/// Services, which are large, mention every pod, and only need the first packet of a connection.
 fn may_observe(table: &str) -> bool {
     !table.starts_with(NFT_TABLE) && !["nat", "kube-proxy"].contains(&table)
 }
@@ -134,11 +142,11 @@ mod tests {
             0000000000000000 3      3    0003   7     1 0      0      101
             0000000000000000 3      2    0003   0     1 0      0      102
             0000000000000000 3      3    88cc   9     1 0      0      103";
-        assert_eq!(captures_in(sockets), [7].into());
+        assert_eq!(parse_packet_sockets(sockets), [7].into());
     }
 
     #[test]
-    fn pods_are_found_in_rules_of_every_kind_but_not_in_those_of_services() {
+    fn pods_are_found_in_all_rules_except_those_for_services() {
         let ns = Ns::new("named");
         let [a, b, c] = ["a", "b", "c"].map(|id| host_ifname(id, "eth0"));
         ns.sh(&format!(
@@ -151,9 +159,10 @@ mod tests {
              table ip nat {{ chain c {{ ip saddr 10.32.0.3 counter; }}; }}\nEND
              iptables-legacy -A FORWARD -d 10.32.0.4 -i {b} && iptables-legacy -A FORWARD -s 10.32.0.0/12"
         ));
-        let named =
-            ns.run(|| Named::read(&mut Requests::open(NETLINK_NETFILTER).unwrap()).unwrap());
+        let refs = ns.run(|| {
+            RuleReferences::read(&mut NetlinkSocket::open(NETLINK_NETFILTER).unwrap()).unwrap()
+        });
         let addresses = ["10.32.0.2", "10.32.0.4", "fd00::2"].map(|ip| ip.parse().unwrap());
-        assert_eq!(named, Named { addresses: addresses.into(), devices: [a, b, c].into() });
+        assert_eq!(refs, RuleReferences { addresses: addresses.into(), devices: [a, b, c].into() });
     }
 }

@@ -1,18 +1,17 @@
-//! The kernel through rtnetlink: devices of ours, addresses, routes.
+//! Manages weft's devices, addresses and routes through the rtnetlink crate.
 //!
-//! A connection and a small runtime of its own, driven only while a call
-//! waits: the data plane's thread stays the one that decides when things happen.
-//! A connection that has ended, or has lost an answer, fails one call; the next one has another.
+//! The connection has its own small runtime, which runs only during a call, so the data plane
+//! thread stays in control of timing. If the connection closes or loses a reply, that call fails
+//! and the next call reconnects.
 //!
-//! What stays with the codec next door, and why:
-//! - nexthop objects and the tunnels in them: rtnetlink has no type for them;
-//! - thousands of routes and neighbours: written in batches, one
-//!   system call for 256 of them with an answer to each; read with every look
-//!   at the kernel, where typed messages cost three to four times as much;
-//! - nftables: another protocol;
-//! - the list of devices and of neighbours: a message that the typed decoder
-//!   does not understand is left out, and a device that is left out would be
-//!   taken for one that is gone. The list holds everybody's devices.
+//! The following use the raw codec in `weft_netlink` instead:
+//! - Nexthop objects and their tunnel attributes, for which rtnetlink has no types.
+//! - Routes and neighbors, of which there are thousands. They are written in batches of 256 per
+//!   system call, each with an ACK, and read on every reconcile, where typed messages cost three to
+//!   four times as much.
+//! - nftables, which is a different protocol.
+//! - Link and neighbor dumps, which include foreign devices. The typed decoder skips messages that
+//!   it does not understand, and a skipped device would look deleted.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -41,39 +40,38 @@ use tokio::time::timeout;
 use weft_host::collections::CollectTree;
 use weft_proto::names::VNI;
 
-use crate::apply::HOP_LIMIT;
-use crate::model::{Kind, LinkSpec, Mac};
+use crate::apply::TUNNEL_TTL;
+use crate::model::{LinkKind, LinkSpec, Mac};
 use crate::tunnels::VXLAN6;
-use weft_netlink::socket::Refused;
-use weft_netlink::{codec, lists};
+use weft_netlink::socket::NetlinkError;
+use weft_netlink::{codec, dump_retry};
 
-/// The kernel has done what it was asked for by the time the request is sent. So an answer that is
-/// not there after this long was lost, for want of memory.
-const SILENCE: Duration = Duration::from_secs(10);
-/// But the kernel may have kept the sender waiting for that long. Then the answer is there, and is
-/// read now.
-const MOMENT: Duration = Duration::from_secs(1);
+/// The kernel processes a request while it is being sent. A reply that has not arrived after this
+/// long was dropped for lack of memory.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Extra time after `REPLY_TIMEOUT`. The send itself may have blocked for that long, in which case
+/// the reply is ready and only needs to be read.
+const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// An rtnetlink connection for callers that are not async. Not to be opened
-/// or used on a thread that belongs to a runtime. Always to be used in the
-/// network namespace in which it was opened.
+/// A blocking rtnetlink connection. It must not be opened or used on a thread that belongs to an
+/// async runtime, and must only be used in the network namespace in which it was opened.
 pub(crate) struct Rtnl {
     runtime: Runtime,
     handle: Handle,
     port: u32,
-    /// What sends and receives.
+    /// The task that sends and receives messages.
     connection: JoinHandle<()>,
-    /// No answer will come from it any more.
-    lost: bool,
+    /// Whether the connection is dead and must be reopened.
+    broken: bool,
 }
 
 impl Rtnl {
-    /// In the network namespace of the calling thread.
+    /// Opens a connection in the calling thread's network namespace.
     pub(crate) fn open() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
         let entered = runtime.enter();
         let (mut connection, handle, _) = rtnetlink::new_connection()?;
-        // The end of a list is what tells that the list changed meanwhile.
+        // The `NLMSG_DONE` message carries the flag that marks an interrupted dump.
         connection.set_forward_done(true);
         let socket = connection.socket_mut().socket_mut();
         let port = socket.bind_auto()?.port_number();
@@ -81,32 +79,33 @@ impl Rtnl {
         let _ = socket.set_cap_ack(true);
         let connection = runtime.spawn(connection);
         drop(entered);
-        Ok(Self { runtime, handle, port, connection, lost: false })
+        Ok(Self { runtime, handle, port, connection, broken: false })
     }
 
-    /// Before every request.
-    fn renew(&mut self) -> io::Result<()> {
-        if self.lost {
+    /// Reopens the connection if it is broken. Called before every request.
+    fn reconnect_if_broken(&mut self) -> io::Result<()> {
+        if self.broken {
             *self = Self::open()?;
         }
         Ok(())
     }
 
-    /// After every request: what to make of its answer.
-    fn judge<T>(&mut self, answer: Result<T, Error>) -> Result<T, Refused> {
-        // A change looks as if it were made if the connection ends before the answer comes.
-        let answer = if self.connection.is_finished() { Err(Error::RequestFailed) } else { answer };
-        self.lost = answer.as_ref().is_err_and(|e| !matches!(e, Error::NetlinkError(_)));
-        answer.map_err(|e| refused(&e))
+    /// Converts a reply to a result and detects a broken connection. Called after every request.
+    fn check_reply<T>(&mut self, reply: Result<T, Error>) -> Result<T, NetlinkError> {
+        // If the connection closes before the reply arrives, rtnetlink reports the change as
+        // successful.
+        let reply = if self.connection.is_finished() { Err(Error::RequestFailed) } else { reply };
+        self.broken = reply.as_ref().is_err_and(|e| !matches!(e, Error::NetlinkError(_)));
+        reply.map_err(|e| to_kernel_error(&e))
     }
 
-    /// The port that notifications caused by this connection carry.
+    /// Returns the netlink port ID that appears in notifications caused by this connection.
     pub(crate) fn port(&self) -> u32 {
         self.port
     }
 
-    /// All addresses, those of one device and family in a row.
-    pub(crate) fn addresses(&mut self) -> Result<Vec<AddressMessage>, Refused> {
+    /// Returns all addresses, grouped by device and family.
+    pub(crate) fn addresses(&mut self) -> Result<Vec<AddressMessage>, NetlinkError> {
         let read = |found: &mut Vec<AddressMessage>| {
             let all = RouteNetlinkMessage::GetAddress(AddressMessage::default());
             self.dump(all, found, |found| match found {
@@ -114,13 +113,16 @@ impl Rtnl {
                 _ => None,
             })
         };
-        lists::joined(read, join_addresses)
+        dump_retry::merge_interrupted(read, merge_addresses)
     }
 
-    /// All routes of a family, of every table.
-    pub(crate) fn routes(&mut self, family: AddressFamily) -> Result<Vec<RouteMessage>, Refused> {
-        // Anything more in the header would filter the list: the message
-        // builder's defaults alone leave nothing of it.
+    /// Returns the routes of `family` in all tables.
+    pub(crate) fn routes(
+        &mut self,
+        family: AddressFamily,
+    ) -> Result<Vec<RouteMessage>, NetlinkError> {
+        // Any other header field would filter the dump. With the message builder's defaults, the
+        // result would be empty.
         let mut all = RouteMessage::default();
         all.header.address_family = family;
         let mut out = Vec::new();
@@ -131,58 +133,59 @@ impl Rtnl {
         Ok(out)
     }
 
-    /// `Handle::route().get()` and its like drop the header, and with it the
-    /// word that the list changed while it was read.
+    /// Dumps objects into `out`. Avoids `Handle::route().get()` and similar methods, because they
+    /// discard the header with `NLM_F_DUMP_INTR`.
     fn dump<T>(
         &mut self,
         what: RouteNetlinkMessage,
         out: &mut Vec<T>,
-        wanted: impl Fn(RouteNetlinkMessage) -> Option<T>,
-    ) -> Result<(), Refused> {
+        extract: impl Fn(RouteNetlinkMessage) -> Option<T>,
+    ) -> Result<(), NetlinkError> {
         let mut request = NetlinkMessage::from(what);
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-        self.renew()?;
-        let found = self.runtime.block_on(list(&mut self.handle, request, out, wanted));
-        if self.judge(found)? { Err(Refused::interrupted()) } else { Ok(()) }
+        self.reconnect_if_broken()?;
+        let found = self.runtime.block_on(collect_dump(&mut self.handle, request, out, extract));
+        if self.check_reply(found)? { Err(NetlinkError::interrupted()) } else { Ok(()) }
     }
 
-    /// Makes a device of ours, up.
-    pub(crate) fn add_link(&mut self, name: &str, spec: &LinkSpec) -> Result<(), Refused> {
+    /// Creates a weft device and brings it up.
+    pub(crate) fn add_link(&mut self, name: &str, spec: &LinkSpec) -> Result<(), NetlinkError> {
         self.run(async |handle| match spec.kind {
-            Kind::Bridge => {
+            LinkKind::Bridge => {
                 let bridge = LinkBridge::new(name)
                     .address(spec.mac.to_vec())
                     .stp_state(BridgeStpState::Disabled)
-                    // Nothing is flooded, so there is nothing to snoop.
+                    // The bridge floods nothing, so multicast snooping is not needed.
                     .mcast_snooping(false)
                     .build();
                 handle.link().add(bridge).execute().await?;
-                // Only an MTU set afterwards stays when ports come and go.
+                // The MTU only survives port changes if it is set after creation.
                 let mtu = LinkUnspec::new_with_name(name).mtu(spec.mtu).build();
                 handle.link().change(mtu).execute().await
             }
-            _ => handle.link().add(vxlan(name, spec)).execute().await,
+            _ => handle.link().add(vxlan_link_message(name, spec)).execute().await,
         })
     }
 
-    /// Sets the address. The kernel forgets all neighbours there, even if it is the same.
-    pub(crate) fn set_mac(&mut self, index: u32, mac: Mac) -> Result<(), Refused> {
+    /// Sets a link's MAC. The kernel flushes the link's neighbor entries even if the MAC is
+    /// unchanged.
+    pub(crate) fn set_mac(&mut self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
         let link = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
         self.run(async |handle| handle.link().change(link).execute().await)
     }
 
-    /// Sets the MTU, and brings it up.
-    pub(crate) fn set_link(&mut self, index: u32, spec: &LinkSpec) -> Result<(), Refused> {
+    /// Sets a link's MTU and brings it up.
+    pub(crate) fn set_link(&mut self, index: u32, spec: &LinkSpec) -> Result<(), NetlinkError> {
         let link = LinkUnspec::new_with_index(index).mtu(spec.mtu).up().build();
         self.run(async |handle| handle.link().change(link).execute().await)
     }
 
-    pub(crate) fn del_link(&mut self, index: u32) -> Result<(), Refused> {
+    pub(crate) fn del_link(&mut self, index: u32) -> Result<(), NetlinkError> {
         self.run(async |handle| handle.link().del(index).execute().await)
     }
 
     /// Adds an address without a route to its prefix.
-    pub(crate) fn add_addr(&mut self, index: u32, net: IpNet) -> Result<(), Refused> {
+    pub(crate) fn add_addr(&mut self, index: u32, net: IpNet) -> Result<(), NetlinkError> {
         self.run(async |handle| {
             let mut add = handle.address().add(index, net.addr(), net.prefix_len());
             let message = add.message_mut();
@@ -196,7 +199,7 @@ impl Rtnl {
         })
     }
 
-    pub(crate) fn del_addr(&mut self, index: u32, net: IpNet) -> Result<(), Refused> {
+    pub(crate) fn del_addr(&mut self, index: u32, net: IpNet) -> Result<(), NetlinkError> {
         let mut message = AddressMessage::default();
         message.header = AddressHeader { prefix_len: net.prefix_len(), index, ..message.header };
         message.header.family =
@@ -205,49 +208,56 @@ impl Rtnl {
         self.run(async |handle| handle.address().del(message).execute().await)
     }
 
-    fn run(&mut self, call: impl AsyncFnOnce(&Handle) -> Result<(), Error>) -> Result<(), Refused> {
-        self.renew()?;
-        let done = self.runtime.block_on(in_time(call(&self.handle)));
-        self.judge(done.flatten())
+    fn run(
+        &mut self,
+        call: impl AsyncFnOnce(&Handle) -> Result<(), Error>,
+    ) -> Result<(), NetlinkError> {
+        self.reconnect_if_broken()?;
+        let result = self.runtime.block_on(with_reply_timeout(call(&self.handle)));
+        self.check_reply(result.flatten())
     }
 }
 
-/// Adds what another reading of the list has found, each address once.
-fn join_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
-    let place = |address: &AddressMessage| (address.header.index, u8::from(address.header.family));
+/// Merges the result of a repeated dump into `all`, without duplicates.
+fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
+    let group_key =
+        |address: &AddressMessage| (address.header.index, u8::from(address.header.family));
     let ip = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Address(ip) | AddressAttribute::Local(ip) => Some(*ip),
         _ => None,
     };
-    let which = |address: &AddressMessage| {
+    let identity = |address: &AddressMessage| {
         let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
-        (place(address), address.header.prefix_len, ips)
+        (group_key(address), address.header.prefix_len, ips)
     };
-    let known: BTreeSet<_> = all.iter().map(which).collect_tree();
-    all.extend(found.into_iter().filter(|address| !known.contains(&which(address))));
-    all.sort_by_key(place);
+    let known: BTreeSet<_> = all.iter().map(identity).collect_tree();
+    all.extend(found.into_iter().filter(|address| !known.contains(&identity(address))));
+    all.sort_by_key(group_key);
 }
 
-/// Asks for a list, and adds it to `out`. True if it changed while it was read.
-async fn list<T>(
+/// Runs a dump and appends the results to `out`. Returns true if a concurrent change interrupted
+/// the dump.
+async fn collect_dump<T>(
     handle: &mut Handle,
     request: NetlinkMessage<RouteNetlinkMessage>,
     out: &mut Vec<T>,
-    wanted: impl Fn(RouteNetlinkMessage) -> Option<T>,
+    extract: impl Fn(RouteNetlinkMessage) -> Option<T>,
 ) -> Result<bool, Error> {
-    let mut answers = pin!(handle.request(request)?);
+    let mut replies = pin!(handle.request(request)?);
     let mut interrupted = false;
     loop {
-        // Hundreds come at once: a timer for each would cost more than it is worth.
-        let ready = poll_fn(|cx| Poll::Ready(answers.as_mut().poll_next(cx))).await;
+        // Replies arrive by the hundreds, so only start a timer when none is ready.
+        let ready = poll_fn(|cx| Poll::Ready(replies.as_mut().poll_next(cx))).await;
         let next = match ready {
             Poll::Ready(next) => next,
-            Poll::Pending => in_time(poll_fn(|cx| answers.as_mut().poll_next(cx))).await?,
+            Poll::Pending => {
+                with_reply_timeout(poll_fn(|cx| replies.as_mut().poll_next(cx))).await?
+            }
         };
-        let Some(answer) = next else { return Err(Error::RequestFailed) };
-        interrupted |= answer.header.flags & NLM_F_DUMP_INTR != 0;
-        match answer.payload {
-            NetlinkPayload::InnerMessage(message) => out.extend(wanted(message)),
+        let Some(reply) = next else { return Err(Error::RequestFailed) };
+        interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
+        match reply.payload {
+            NetlinkPayload::InnerMessage(message) => out.extend(extract(message)),
             NetlinkPayload::Done(_) => return Ok(interrupted),
             NetlinkPayload::Error(e) => return Err(Error::NetlinkError(e)),
             _ => {}
@@ -255,17 +265,17 @@ async fn list<T>(
     }
 }
 
-async fn in_time<T>(answer: impl Future<Output = T>) -> Result<T, Error> {
-    let mut answer = pin!(answer);
-    if let Ok(answer) = timeout(SILENCE, answer.as_mut()).await {
-        return Ok(answer);
+async fn with_reply_timeout<T>(reply: impl Future<Output = T>) -> Result<T, Error> {
+    let mut reply = pin!(reply);
+    if let Ok(reply) = timeout(REPLY_TIMEOUT, reply.as_mut()).await {
+        return Ok(reply);
     }
-    timeout(MOMENT, answer).await.map_err(|_| Error::RequestFailed)
+    timeout(REPLY_GRACE_PERIOD, reply).await.map_err(|_| Error::RequestFailed)
 }
 
-fn vxlan(name: &str, spec: &LinkSpec) -> LinkMessage {
+fn vxlan_link_message(name: &str, spec: &LinkSpec) -> LinkMessage {
     let (port, external) = match spec.kind {
-        Kind::Vxlan { port, external } => (port, external),
+        LinkKind::Vxlan { port, external } => (port, external),
         _ => (0, false),
     };
     let device = LinkMessageBuilder::<LinkVxlan>::new(name)
@@ -274,30 +284,32 @@ fn vxlan(name: &str, spec: &LinkSpec) -> LinkMessage {
         .mtu(spec.mtu)
         .learning(false)
         .port(port)
-        // Peers of earlier versions send without checksums over IPv6.
+        // Peers that run older releases send without UDP checksums over IPv6.
         .udp_zero_csum6_rx(true);
     if external {
         return device.collect_metadata(true).build();
     }
-    // What lightweight tunnels say with each packet.
-    let device = device.id(VNI).ttl(HOP_LIMIT);
+    // Lightweight tunnels would supply these settings per packet.
+    let device = device.id(VNI).ttl(TUNNEL_TTL);
     if name == VXLAN6 {
-        // Tunnels that lead nowhere in particular are over IPv4, unless that is an address of IPv6.
+        // A VXLAN device without a default remote uses IPv4, unless the remote is the unspecified
+        // IPv6 address.
         device.remote6(Ipv6Addr::UNSPECIFIED).build()
     } else {
         device.udp_csum(false).build()
     }
 }
 
-fn lost() -> Refused {
-    Refused { seq: 0, errno: nix::libc::EIO, text: "the kernel has not answered".to_owned() }
+fn no_reply_error() -> NetlinkError {
+    NetlinkError { seq: 0, errno: nix::libc::EIO, text: "the kernel has not answered".to_owned() }
 }
 
-fn refused(error: &Error) -> Refused {
-    let Error::NetlinkError(message) = error else { return lost() };
-    // Capped answers: the request's header, then what the kernel has to say.
-    let text = message.header.get(codec::HEADER..).and_then(|tlvs| codec::attr(tlvs, 1));
-    Refused {
+fn to_kernel_error(error: &Error) -> NetlinkError {
+    let Error::NetlinkError(message) = error else { return no_reply_error() };
+    // With capped ACKs, the payload is the request's header followed by the extended ACK
+    // attributes.
+    let text = message.header.get(codec::NLMSG_HDRLEN..).and_then(|tlvs| codec::attr(tlvs, 1));
+    NetlinkError {
         seq: 0,
         errno: message.raw_code().saturating_neg(),
         text: text.map(codec::text).unwrap_or_default(),
@@ -312,29 +324,29 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
-    fn a_connection_that_gives_no_answer_is_replaced() {
+    fn unresponsive_connection_is_replaced() {
         Ns::new("silence").run(|| {
             let mut rtnl = Rtnl::open().unwrap();
             let count = |rtnl: &mut Rtnl| rtnl.addresses().unwrap().len();
-            let there = count(&mut rtnl);
+            let initial = count(&mut rtnl);
             rtnl.connection.abort();
-            assert_eq!(rtnl.addresses().unwrap_err(), lost());
-            assert_eq!(count(&mut rtnl), there);
-            // Nobody knows whether a change was made. (No device has this number.)
+            assert_eq!(rtnl.addresses().unwrap_err(), no_reply_error());
+            assert_eq!(count(&mut rtnl), initial);
+            // The outcome of the change is unknown. No device has this index.
             rtnl.connection.abort();
-            assert_eq!(rtnl.del_link(u32::MAX), Err(lost()));
-            assert_eq!(count(&mut rtnl), there);
-            // The request was sent late. A clock that stands still goes on when nothing else does.
+            assert_eq!(rtnl.del_link(u32::MAX), Err(no_reply_error()));
+            assert_eq!(count(&mut rtnl), initial);
+            // Simulate a slow send. The paused clock advances whenever the runtime is idle.
             rtnl.runtime.block_on(async { tokio::time::pause() });
             let late = rtnl.run(async |_| {
-                tokio::time::sleep(SILENCE + MOMENT / 2).await;
+                tokio::time::sleep(REPLY_TIMEOUT + REPLY_GRACE_PERIOD / 2).await;
                 Ok::<(), Error>(())
             });
             assert_eq!(late, Ok(()));
-            // An answer does not come.
-            let silence = rtnl.run(async |_| pending::<Result<(), Error>>().await);
-            assert_eq!(silence, Err(lost()));
-            assert_eq!(count(&mut rtnl), there);
+            // The reply never arrives.
+            let no_reply = rtnl.run(async |_| pending::<Result<(), Error>>().await);
+            assert_eq!(no_reply, Err(no_reply_error()));
+            assert_eq!(count(&mut rtnl), initial);
         });
     }
 }

@@ -1,16 +1,16 @@
-//! Bridge port settings, such as hairpin mode. The kernel discards them when a port leaves its
-//! bridge, so they are read before a takeover and written back by an undo.
+//! Saves and restores bridge port settings, such as hairpin mode. The kernel discards them when a
+//! port leaves its bridge, so they are read before a migration and written back by an undo.
 
 use std::collections::BTreeMap;
 
 use nix::libc::{RTM_GETLINK, RTM_NEWLINK};
-use weft_netlink::codec::{F_ACK, Writer, attr, attrs, text};
+use weft_netlink::codec::{NLM_F_ACK, Writer, attr, attrs, text};
 use weft_netlink::devconf::link_header;
 use weft_proto::attachment::Alias;
 
-use super::{Change, IFLA_IFNAME, name};
+use super::{Change, IFLA_IFNAME, veth_name};
 use crate::DataplaneError;
-use crate::cleanup::{aside, failed, open};
+use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
 
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_SLAVE_KIND: u16 = 4;
@@ -47,19 +47,19 @@ pub type BridgePorts = BTreeMap<String, PortSettings>;
 
 /// Reads the settings of those `pods` whose veth is a bridge port.
 pub fn read_bridge_ports(pods: &[Alias]) -> Result<BridgePorts, DataplaneError> {
-    let mut ports = aside(|| {
+    let mut ports = run_off_runtime(|| {
         let mut ports = BTreeMap::new();
         let all = |w: &mut Writer| link_header(w, 0, 0, 0);
-        let listed = open()?.raw.dump(RTM_GETLINK, all, |_, payload| {
+        let listed = open_kernel()?.raw.dump(RTM_GETLINK, all, |_, payload| {
             ports.extend(payload.get(16..).and_then(parse_port));
         });
-        listed.map(|()| ports).map_err(|e| failed("read bridge ports", &e))
+        listed.map(|()| ports).map_err(|e| netlink_error("read bridge ports", &e))
     })??;
     let settings_of = |pod: &Alias| {
         // An interrupted run may have renamed the veth already.
-        let renamed = ports.remove(&name(pod));
+        let renamed = ports.remove(&veth_name(pod));
         let settings = renamed.or_else(|| ports.remove(&pod.origin.as_ref()?.host_ifname))?;
-        Some((name(pod), settings))
+        Some((veth_name(pod), settings))
     };
     Ok(pods.iter().filter_map(settings_of).collect())
 }
@@ -78,7 +78,7 @@ fn parse_port(link: &[u8]) -> Option<(String, PortSettings)> {
 pub(super) fn restore(dev: &str, index: u32, saved: Option<&PortSettings>) -> Change<'static> {
     let settings = saved.cloned().unwrap_or_else(|| [(IFLA_BRPORT_MODE, vec![1])].into());
     let change = move |w: &mut Writer, seq: u32| {
-        w.message(RTM_NEWLINK, F_ACK, seq, |w| {
+        w.message(RTM_NEWLINK, NLM_F_ACK, seq, |w| {
             link_header(w, index, 0, 0);
             w.nest(IFLA_LINKINFO, |w| {
                 w.attr_str(IFLA_INFO_SLAVE_KIND, "bridge");

@@ -5,17 +5,18 @@
 //! the original rule again. This also works where flanneld has no pod, as in k3s.
 
 use weft_netlink::nft::batch::Batch;
-use weft_netlink::socket::Refused;
+use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
 
-use super::netfilter;
+use super::open_netfilter;
 use super::stored_rule::list_rules;
 use crate::DataplaneError;
-use crate::cleanup::failed;
+use crate::cleanup::netlink_error;
 
-const ORIGINAL: &str = "flanneld forward";
-/// Has the length of [`ORIGINAL`], and the prefix by which a finish recognizes flannel's rules.
-const CANARY: &str = "flanneld (weft?)";
+const ORIGINAL_COMMENT: &str = "flanneld forward";
+/// Has the same length as [`ORIGINAL_COMMENT`], and the prefix by which the final cleanup of a
+/// migration recognizes flannel's rules.
+const CANARY_COMMENT: &str = "flanneld (weft?)";
 
 /// What [`plant_canary`] found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,11 +47,12 @@ pub fn remove_canary() -> Result<(), DataplaneError> {
 }
 
 fn rewrite(family: Family, plant: bool) -> Result<Canary, DataplaneError> {
-    let failed = |error: Refused| failed("change the comment of flannel's FORWARD rule", &error);
-    let mut socket = netfilter()?;
-    let rules = list_rules(&mut socket, family.number(), "filter", "FORWARD").map_err(failed)?;
+    let failed =
+        |error: NetlinkError| netlink_error("change the comment of flannel's FORWARD rule", &error);
+    let mut socket = open_netfilter()?;
+    let rules = list_rules(&mut socket, family.af_number(), "filter", "FORWARD").map_err(failed)?;
     let with = |comment| rules.iter().filter(|rule| rule.mentions(comment)).collect::<Vec<_>>();
-    let (originals, canaries) = (with(ORIGINAL), with(CANARY));
+    let (originals, canaries) = (with(ORIGINAL_COMMENT), with(CANARY_COMMENT));
     let found = match (originals.is_empty(), canaries.is_empty()) {
         (true, true) => Canary::Unavailable,
         (false, true) => Canary::Planted,
@@ -63,13 +65,17 @@ fn rewrite(family: Family, plant: bool) -> Result<Canary, DataplaneError> {
     }
     let mut batch = Batch::new(&mut socket, "filter");
     if found == Canary::Repaired {
-        // The canary has the rule's first position in the chain, so the newer copy is deleted.
+        // The canary is at the rule's original position in the chain, so delete the newer copy.
         originals.iter().for_each(|rule| rule.delete(&mut batch));
     } else {
-        originals.iter().for_each(|rule| rule.replace_comment(&mut batch, ORIGINAL, CANARY));
+        originals
+            .iter()
+            .for_each(|rule| rule.replace_comment(&mut batch, ORIGINAL_COMMENT, CANARY_COMMENT));
     }
     if !plant {
-        canaries.iter().for_each(|rule| rule.replace_comment(&mut batch, CANARY, ORIGINAL));
+        canaries
+            .iter()
+            .for_each(|rule| rule.replace_comment(&mut batch, CANARY_COMMENT, ORIGINAL_COMMENT));
     }
     batch.commit().map_err(failed)?;
     Ok(found)

@@ -1,4 +1,4 @@
-//! Reads which interfaces the old network uses on this node, and which one weft would use.
+//! Reads which interfaces the previous CNI plugin uses on this node, and which one weft would use.
 
 use std::net::IpAddr;
 
@@ -7,8 +7,8 @@ use nix::libc::RTM_GETLINK;
 use weft_netlink::codec::{Writer, attr, text, u32_at};
 use weft_netlink::devconf::link_header;
 
-use super::{IFLA_IFNAME, Predecessor, links};
-use crate::cleanup::{aside, failed, open};
+use super::{IFLA_IFNAME, Predecessor, read_links};
+use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
 use crate::model::{HostRoute, Observed};
 use crate::{DataplaneError, facts, observe};
 
@@ -17,14 +17,14 @@ const IFLA_INFO_KIND: u16 = 1;
 const IFLA_INFO_DATA: u16 = 2;
 const IFLA_VXLAN_LINK: u16 = 3;
 
-/// The addresses and routes of a node, divided between the old network and the host.
+/// The addresses and routes of a node, divided between the previous CNI plugin and the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Interfaces {
-    /// Addresses of the old network's bridge.
+    /// Addresses of the previous plugin's bridge.
     pub bridge_addresses: Vec<IpNet>,
-    /// Addresses of the old network's tunnels, by interface.
+    /// Addresses of the previous plugin's tunnels, by interface.
     pub tunnel_addresses: Vec<(String, IpNet)>,
-    /// Interfaces to which the old network's VXLAN tunnels are bound.
+    /// Interfaces to which the previous plugin's VXLAN tunnels are bound.
     pub tunnel_uplinks: Vec<String>,
     /// Addresses of all other interfaces.
     pub host_addresses: Vec<(String, IpNet)>,
@@ -37,10 +37,11 @@ pub struct Interfaces {
 impl Predecessor {
     /// Reads the node's interfaces. `underlay` holds the addresses that weft is configured to use.
     pub fn interfaces(&self, underlay: &[IpAddr]) -> Result<Interfaces, DataplaneError> {
-        aside(|| {
-            let mut kernel = open()?;
-            let links = links(&mut kernel)?;
-            let mut host = observe::host(&mut kernel).map_err(|e| failed("read routes", &e))?;
+        run_off_runtime(|| {
+            let mut kernel = open_kernel()?;
+            let links = read_links(&mut kernel)?;
+            let mut host =
+                observe::host_facts(&mut kernel).map_err(|e| netlink_error("read routes", &e))?;
             let mut found = Interfaces::default();
             let all = |w: &mut Writer| link_header(w, 0, 0, 0);
             let dumped = kernel.raw.dump(RTM_GETLINK, all, |_, payload| {
@@ -48,13 +49,13 @@ impl Predecessor {
                 let parent = links.iter().find(|(_, link)| Some(link.index) == index);
                 found.tunnel_uplinks.extend(parent.map(|(name, _)| name.clone()));
             });
-            dumped.map_err(|e| failed("read links", &e))?;
+            dumped.map_err(|e| netlink_error("read links", &e))?;
             for (name, address, _) in host.addrs.iter().filter(|(_, _, global)| *global) {
                 if self.bridge() == Some(name.as_str()) {
                     found.bridge_addresses.push(*address);
-                } else if name.starts_with(&self.tunnels) {
+                } else if name.starts_with(&self.tunnel_prefix) {
                     found.tunnel_addresses.push((name.clone(), *address));
-                } else if name != facts::SERVICES {
+                } else if name != facts::IPVS_DEVICE {
                     found.host_addresses.push((name.clone(), *address));
                 }
             }
@@ -69,10 +70,11 @@ impl Predecessor {
         })?
     }
 
-    /// Returns the index of the interface below a link, if the link is a tunnel of this network.
+    /// Returns the ifindex of a link's parent interface, if the link is a VXLAN tunnel of this
+    /// plugin.
     fn tunnel_parent(&self, link: &[u8]) -> Option<u32> {
         let info = attr(link, IFLA_LINKINFO)?;
-        let is_tunnel = text(attr(link, IFLA_IFNAME)?).starts_with(&self.tunnels)
+        let is_tunnel = text(attr(link, IFLA_IFNAME)?).starts_with(&self.tunnel_prefix)
             && text(attr(info, IFLA_INFO_KIND)?) == "vxlan";
         u32_at(attr(attr(info, IFLA_INFO_DATA)?, IFLA_VXLAN_LINK)?, 0).filter(|_| is_tunnel)
     }

@@ -1,26 +1,26 @@
-//! Pods of another network, taken over while they run.
+//! Migrates the running pods of a previous CNI plugin to weft.
 //!
-//! They are behind ports of that network's bridge. Each becomes one of weft's: a device of its own, a
-//! route, a neighbour. Nothing changes inside the pod, so it keeps address, MAC, MTU and routes, and
-//! goes on asking for its old gateway. Hardly a packet is lost on the way, since there is always
-//! another until the bridge has no port any more. Only for some hundred microseconds, while a port
-//! leaves, the kernel drops what comes from its pod.
+//! Their veths are ports of that plugin's bridge. Each one becomes a weft veth, with its own route
+//! and neighbor entry. Nothing changes inside the pod: it keeps its address, MAC, MTU and routes,
+//! and keeps resolving its old gateway. Almost no packets are lost, because each step leaves a
+//! working path. Only while a port leaves the bridge, for a few hundred microseconds, does the
+//! kernel drop that pod's packets. The steps are:
 //!
-//! 1. the node sends straight to the pods' devices, which are still ports;
-//! 2. what pods send to each other's MACs the bridge hands to the node, which routes it;
-//! 3. the ports leave the bridge, one after another.
+//! 1. The node routes directly to the pods' veths, which are still bridge ports.
+//! 2. The bridge passes frames addressed to the pods' MACs up to the node, which routes them.
+//! 3. The ports leave the bridge, one at a time.
 //!
-//! Pods that are routed already, as those of Canal, need the first step alone.
+//! Pods that are already routed, such as Canal's, only need the first step.
 
-mod before;
 mod bridge_ports;
-mod direct;
+mod cached_macs;
 mod flannel_canary;
-mod frames;
-mod hidden;
-mod inside;
+mod foreign_routes;
 mod interfaces;
+mod masqueraded;
+mod pod_macs;
 mod portmap;
+mod predecessor;
 mod rules;
 mod snat;
 mod stored_rule;
@@ -37,159 +37,171 @@ use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
 
 use super::DataplaneError;
-use super::apply::{Indexes, apply, forwarding};
-use super::cleanup::{aside, cleanup_but_pods, failed, open};
+use super::apply::{Indexes, apply, write_fdb_entry};
+use super::cleanup::{cleanup_except_pods, netlink_error, open_kernel, run_off_runtime};
 use super::desired::host_net;
-use super::facts::disable_ipv6;
+use super::facts::disable_ipv6_path;
 use super::firewall::ruleset::host_ports_only;
 use super::model::{Link, Mac, Op, PodRoute};
 use super::netlink::Kernel;
 use super::observe::{all_links, observe};
-use weft_netlink::codec::{F_ACK, F_CREATE, F_REPLACE, Writer};
+use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, Writer};
 use weft_netlink::devconf::{self, link_header};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-pub use before::{Layout, Predecessor, Wiring, device_names, has_ipsec_for};
 pub use bridge_ports::{BridgePorts, PortSettings, read_bridge_ports};
+pub use cached_macs::missing_kernel_option;
+use cached_macs::{Devices, advertisement_for};
+pub(crate) use cached_macs::{remove_ingress_chains, sync_ingress_chains};
 pub use flannel_canary::{Canary, plant_canary, remove_canary};
-pub use frames::missing_kernel_option;
-use frames::{Devices, answer};
-pub(crate) use frames::{keep, remove};
-pub use inside::macs_behind;
 pub use interfaces::Interfaces;
+pub use pod_macs::read_pod_macs;
 pub use portmap::Containers;
+pub use predecessor::{Layout, Predecessor, Wiring, device_names, has_ipsec_for};
 pub use snat::EgressNat;
 
-/// The kernel looks at changes of carriers once a second.
-const CARRIER: Duration = Duration::from_millis(1200);
-/// What Calico's plugin gives to the devices of all its pods.
+/// Time to wait for a carrier change to take effect. The kernel processes them once per second.
+const CARRIER_DELAY: Duration = Duration::from_millis(1200);
+/// The MAC that Calico's plugin gives to every host-side veth.
 const CALICO_MAC: Mac = [0xee; 6];
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
 const IFLA_GROUP: u16 = 27;
 
-/// Takes these pods over; the alias of each says where it is now, in its origin. The
-/// first thing the kernel refuses ends it; what was done until then stays, and can be done again.
-pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<(), DataplaneError> {
-    aside(|| Mover::open()?.adopt(node_name, pods, before))?
+/// Migrates these pods to weft. The `origin` in each pod's alias describes its current veth. Stops
+/// at the first kernel error; the completed steps stay in effect, and the call can be repeated.
+pub fn adopt(
+    node_name: &str,
+    pods: &[Alias],
+    previous: &Predecessor,
+) -> Result<(), DataplaneError> {
+    run_off_runtime(|| Migrator::open()?.adopt(node_name, pods, previous))?
 }
 
-/// Leaves the host ports of `containers`, and of the CNI network `network`, to weft's own rules.
+/// Suspends the `portmap` rules of `containers` and of the CNI network `network`, so that weft's
+/// own rules serve their host ports.
 pub fn suspend_portmap(network: &str, containers: &Containers) -> Result<(), DataplaneError> {
-    portmap::suspend(&mut netfilter()?, network, containers)
-        .map_err(|e| failed("suspend portmap's rules", &e))
+    portmap::suspend(&mut open_netfilter()?, network, containers)
+        .map_err(|e| netlink_error("suspend portmap's rules", &e))
 }
 
 /// Removes the chains of kube-router's NetworkPolicy controller, which k3s leaves behind.
 pub fn remove_kube_router_chains() -> Result<(), DataplaneError> {
-    rules::remove_kube_router_chains(&mut netfilter()?)
-        .map_err(|e| failed("remove kube-router's chains", &e))
+    rules::remove_kube_router_chains(&mut open_netfilter()?)
+        .map_err(|e| netlink_error("remove kube-router's chains", &e))
 }
 
 /// Returns the host ports of the `running` containers to the `portmap` plugin, and deletes its
 /// suspended rules for other containers. Returns the containers that the plugin has rules for.
 pub fn resume_portmap(running: &Containers) -> Result<Containers, DataplaneError> {
-    portmap::resume(&mut netfilter()?, running).map_err(|e| failed("resume portmap's rules", &e))
+    portmap::resume(&mut open_netfilter()?, running)
+        .map_err(|e| netlink_error("resume portmap's rules", &e))
 }
 
-/// Returns the addresses of the pods whose host ports [`leave`] kept.
+/// Returns the addresses of the pods whose host ports [`cleanup_after_undo`] kept.
 pub fn kept_host_ports() -> Result<BTreeSet<IpAddr>, DataplaneError> {
-    host_ports_only::targets(&mut netfilter()?).map_err(|e| failed("read host ports", &e))
+    host_ports_only::targets(&mut open_netfilter()?)
+        .map_err(|e| netlink_error("read host ports", &e))
 }
 
-/// Removes the host ports that [`leave`] kept, except those of the pods at `addresses`.
+/// Removes the host ports that [`cleanup_after_undo`] kept, except those of the pods at
+/// `addresses`.
 pub fn retain_host_ports(addresses: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
-    host_ports_only::reduce(&mut netfilter()?, addresses)
-        .map_err(|e| failed("remove host ports", &e))
+    host_ports_only::reduce(&mut open_netfilter()?, addresses)
+        .map_err(|e| netlink_error("remove host ports", &e))
 }
 
 /// Returns the host's addresses, each with the MTU of its interface.
 pub fn interface_mtus() -> Result<BTreeMap<IpAddr, u32>, DataplaneError> {
-    aside(|| {
-        let mut kernel = open()?;
-        let links = links(&mut kernel)?;
-        let host = super::observe::host(&mut kernel).map_err(|e| failed("read addresses", &e))?;
+    run_off_runtime(|| {
+        let mut kernel = open_kernel()?;
+        let links = read_links(&mut kernel)?;
+        let host = super::observe::host_facts(&mut kernel)
+            .map_err(|e| netlink_error("read addresses", &e))?;
         let addresses = host.addrs.iter();
         Ok(addresses.filter_map(|(dev, net, _)| Some((net.addr(), links.get(dev)?.mtu))).collect())
     })?
 }
 
-/// Wires pods as they were before, with the bridge port settings in `ports`.
-pub fn give_back(
+/// Undoes [`adopt`]: restores the pods' previous wiring, with the bridge port settings in `ports`.
+pub fn restore_pods(
     node_name: &str,
     pods: &[Alias],
-    before: &Predecessor,
+    previous: &Predecessor,
     ports: &BridgePorts,
 ) -> Result<(), DataplaneError> {
-    aside(|| {
-        let mut mover = Mover::open()?;
-        let there = |pod: &&Alias| mover.indexes.contains_key(&name(pod));
-        let pods: Vec<&Alias> = pods.iter().filter(there).collect();
-        match before.bridge() {
+    run_off_runtime(|| {
+        let mut migrator = Migrator::open()?;
+        let exists = |pod: &&Alias| migrator.indexes.contains_key(&veth_name(pod));
+        let pods: Vec<&Alias> = pods.iter().filter(exists).collect();
+        match previous.bridge() {
             Some(bridge) => {
-                mover.back_to_bridge(bridge_mac(node_name), &pods, bridge, before, ports)
+                migrator.restore_to_bridge(bridge_mac(node_name), &pods, bridge, previous, ports)
             }
-            None => mover.back_to_routes(&pods),
+            None => migrator.restore_routed(&pods),
         }
     })?
 }
 
-/// Removes all of weft's from a node whose pods are wired as before again. Pods that weft has made
-/// keep what they need to be reached by that network, and the pods at the addresses `host_ports`
-/// keep their host ports.
-pub fn leave(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
-    aside(|| Mover::open()?.detach_routes())??;
-    cleanup_but_pods(host_ports)
+/// Removes weft's kernel state from a node whose migrated pods have been restored. Pods that weft
+/// created keep what they need to be reachable through the previous CNI plugin, and the pods at the
+/// addresses `host_ports` keep their host ports.
+pub fn cleanup_after_undo(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
+    run_off_runtime(|| Migrator::open()?.clear_route_sources())??;
+    cleanup_except_pods(host_ports)
         .map_err(|all| all.into_iter().next().unwrap_or(DataplaneError::Stopped))
 }
 
-/// Before routes to other nodes' pods change: connections to these go on.
-pub(crate) fn before_routes_change(nft: &mut Requests, ops: &[Op]) {
+/// Keeps masqueraded connections to remote pods alive. Call this before `ops` change their routes.
+pub(crate) fn prepare_route_changes(nft: &mut NetlinkSocket, ops: &[Op]) {
     let net = |op: &Op| match op {
         Op::SetRoute((net, _), route) if route.is_to_peer() => Some(*net),
         Op::DelRoute((net, _)) => Some(*net),
         _ => None,
     };
-    free(nft, &ops.iter().filter_map(net).collect::<Vec<_>>());
+    unbind_connections(nft, &ops.iter().filter_map(net).collect::<Vec<_>>());
 }
 
-/// Lets connections to these addresses go on by other devices. Where that cannot be, they end.
-fn free(nft: &mut Requests, to: &[IpNet]) {
-    match hidden::free(nft, to) {
+/// Lets masqueraded connections to these addresses continue through another interface. If that
+/// fails, the kernel ends them when their route changes.
+fn unbind_connections(nft: &mut NetlinkSocket, to: &[IpNet]) {
+    match masqueraded::unbind(nft, to) {
         Ok(0) => {}
         Ok(count) => tracing::debug!(count, "connections go on by other devices"),
         Err(error) => tracing::warn!(%error, "connections by node ports may break"),
     }
 }
 
-/// The pods' addresses.
-fn addresses<'a>(pods: impl IntoIterator<Item = &'a Alias>) -> Vec<IpNet> {
+/// Returns the pods' addresses as host prefixes.
+fn pod_prefixes<'a>(pods: impl IntoIterator<Item = &'a Alias>) -> Vec<IpNet> {
     pods.into_iter().flat_map(|pod| &pod.addresses).map(|ip| host_net(*ip)).collect()
 }
 
-fn netfilter() -> Result<Requests, DataplaneError> {
-    Requests::open(NETLINK_NETFILTER).map_err(|e| failed("open a netfilter socket", &e.into()))
+fn open_netfilter() -> Result<NetlinkSocket, DataplaneError> {
+    NetlinkSocket::open(NETLINK_NETFILTER)
+        .map_err(|e| netlink_error("open a netfilter socket", &e.into()))
 }
 
-fn links(kernel: &mut Kernel) -> Result<BTreeMap<String, Link>, DataplaneError> {
-    all_links(&mut kernel.raw).map_err(|e| failed("read links", &e))
+fn read_links(kernel: &mut Kernel) -> Result<BTreeMap<String, Link>, DataplaneError> {
+    all_links(&mut kernel.raw).map_err(|e| netlink_error("read links", &e))
 }
 
-/// One message about a device, with what it does.
+/// A description for error messages, and a function that writes the netlink request.
 type Change<'a> = (String, Box<dyn Fn(&mut Writer, u32) + 'a>);
 
-struct Mover {
+/// Holds the sockets and the known links while pods are migrated or restored.
+struct Migrator {
     kernel: Kernel,
-    nft: Requests,
+    nft: NetlinkSocket,
     links: BTreeMap<String, Link>,
     indexes: Indexes,
 }
 
-impl Mover {
+impl Migrator {
     fn open() -> Result<Self, DataplaneError> {
-        let mut kernel = open()?;
-        let nft = netfilter()?;
-        let links = links(&mut kernel)?;
+        let mut kernel = open_kernel()?;
+        let nft = open_netfilter()?;
+        let links = read_links(&mut kernel)?;
         let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
         Ok(Self { links, indexes, kernel, nft })
     }
@@ -202,127 +214,136 @@ impl Mover {
         &mut self,
         node_name: &str,
         pods: &[Alias],
-        before: &Predecessor,
+        previous: &Predecessor,
     ) -> Result<(), DataplaneError> {
-        let (bridge, mac) = (before.bridge(), bridge_mac(node_name));
-        self.send(bridge.map(|bridge| self.same_mac(bridge)).as_slice())?;
+        let (bridge, mac) = (previous.bridge(), bridge_mac(node_name));
+        self.send(bridge.map(|bridge| self.pin_bridge_mac(bridge)).as_slice())?;
         for pod in pods {
-            self.rename(pod)?;
+            self.rename_pod_veth(pod)?;
         }
-        let names: Vec<String> = pods.iter().map(name).collect();
-        let mut devices = adopted(&self.links, mac);
-        devices.extend(names.iter().zip(pods).map(|(dev, pod)| (dev.as_str(), answer(pod, mac))));
-        devices.append(&mut before.bridge_among(&self.links));
-        take_frames(&mut self.nft, &devices)?;
-        // With a device's MAC its neighbours go, so it changes before there are any.
+        let names: Vec<String> = pods.iter().map(veth_name).collect();
+        let mut devices = adopted_devices(&self.links, mac);
+        devices.extend(
+            names.iter().zip(pods).map(|(dev, pod)| (dev.as_str(), advertisement_for(pod, mac))),
+        );
+        devices.append(&mut previous.bridge_device(&self.links));
+        accept_any_mac(&mut self.nft, &devices)?;
+        // Changing a device's MAC flushes its neighbor entries, so do it before adding any.
         let prepared = names.iter().map(|dev| self.prepare(dev, mac));
         self.send(&prepared.collect::<Vec<_>>())?;
-        self.send(bridge.map(|bridge| self.answers(bridge, before.is_shared())).as_slice())?;
-        // The node's way to each pod, past the bridge.
-        let mut ways: Vec<Op> = Vec::new();
+        self.send(
+            bridge.map(|bridge| self.enable_proxy_arp(bridge, previous.is_shared())).as_slice(),
+        )?;
+        // Route directly to each pod, bypassing the bridge.
+        let mut ops: Vec<Op> = Vec::new();
         for (pod, dev) in pods.iter().zip(&names) {
             if pod.addresses.iter().any(IpAddr::is_ipv6) {
-                // A port of a bridge needs none.
-                ways.push(Op::SetSysctl(disable_ipv6(dev), "0".to_owned()));
+                // IPv6 may be disabled on the veth, because a bridge port does not need it.
+                ops.push(Op::SetSysctl(disable_ipv6_path(dev), "0".to_owned()));
             }
-            ways.extend(neighbours(pod, dev));
-            ways.extend(pod.addresses.iter().map(|ip| {
+            ops.extend(neighbor_ops(pod, dev));
+            ops.extend(pod.addresses.iter().map(|ip| {
                 Op::SetPodRoute(host_net(*ip), PodRoute { dev: dev.clone(), src: None })
             }));
         }
         if bridge.is_some() {
-            free(&mut self.nft, &addresses(pods));
+            unbind_connections(&mut self.nft, &pod_prefixes(pods));
         }
-        self.apply(&ways)?;
-        let macs: Vec<Change<'_>> = pods.iter().filter_map(|pod| self.own_mac(pod, true)).collect();
+        self.apply(&ops)?;
+        let macs: Vec<Change<'_>> =
+            pods.iter().filter_map(|pod| self.set_pod_mac_local(pod, true)).collect();
         self.send(&macs)?;
-        let left: Vec<Change<'_>> = names.iter().map(|dev| self.leave(dev)).collect();
-        self.send(&left)
+        let detach: Vec<Change<'_>> =
+            names.iter().map(|dev| self.detach_from_bridge(dev)).collect();
+        self.send(&detach)
     }
 
-    /// `mac` is what the node has had for these pods.
-    fn back_to_bridge(
+    /// Reattaches pods to `bridge`. `mac` is the MAC that the node used for these pods under weft.
+    fn restore_to_bridge(
         &mut self,
         mac: Mac,
         pods: &[&Alias],
         bridge: &str,
-        before: &Predecessor,
+        previous: &Predecessor,
         saved: &BridgePorts,
     ) -> Result<(), DataplaneError> {
         let master = self.index(bridge);
         let ports = pods.iter().flat_map(|pod| {
-            let dev = name(pod);
+            let dev = veth_name(pod);
             let attach = self.set_link_up(&dev, "put on its bridge", move |w| {
                 w.attr_u32(IFLA_MASTER, master);
                 w.attr_u32(IFLA_GROUP, 0);
-                devconf::write_answers(w, false);
+                devconf::write_proxy_arp(w, false);
             });
             [attach, bridge_ports::restore(&dev, self.index(&dev), saved.get(&dev))]
         });
         self.send(&ports.collect::<Vec<_>>())?;
-        // With its first port a bridge gets a carrier, and sends nothing until the kernel has noticed
-        // that. Until then the node goes on sending past it.
-        std::thread::sleep(CARRIER);
-        free(&mut self.nft, &addresses(pods.iter().copied()));
+        // A bridge gets a carrier with its first port, but sends nothing until the kernel has
+        // processed that. Until then, the node keeps using the direct routes.
+        std::thread::sleep(CARRIER_DELAY);
+        unbind_connections(&mut self.nft, &pod_prefixes(pods.iter().copied()));
         for pod in pods {
-            let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
-            // Somebody may have removed it.
-            let _ = self.send(self.own_mac(pod, false).as_slice());
-            let gone = pod.addresses.iter().flat_map(|ip| {
+            let (Some(origin), dev) = (&pod.origin, veth_name(pod)) else { continue };
+            // The FDB entry may already have been removed.
+            let _ = self.send(self.set_pod_mac_local(pod, false).as_slice());
+            let removals = pod.addresses.iter().flat_map(|ip| {
                 [Op::DelPodRoute(host_net(*ip), dev.clone()), Op::DelNeigh(dev.clone(), *ip)]
             });
-            self.apply(&gone.collect::<Vec<_>>())?;
-            self.name(&dev, &origin.host_ifname, "")?;
+            self.apply(&removals.collect::<Vec<_>>())?;
+            self.rename_link(&dev, &origin.host_ifname, "")?;
         }
-        // Pods know the node, and each other, by the MAC that their devices had meanwhile.
-        self.send(&[self.own(bridge, mac, true)])?;
-        take_frames(&mut self.nft, &before.bridge_among(&self.links))
+        // The pods have cached weft's MAC for the node and for each other, so the bridge must
+        // accept it.
+        self.send(&[self.set_mac_local(bridge, mac, true)])?;
+        accept_any_mac(&mut self.nft, &previous.bridge_device(&self.links))
     }
 
-    fn back_to_routes(&mut self, pods: &[&Alias]) -> Result<(), DataplaneError> {
+    fn restore_routed(&mut self, pods: &[&Alias]) -> Result<(), DataplaneError> {
         let mut devices = Devices::new();
         for pod in pods {
-            let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
+            let (Some(origin), dev) = (&pod.origin, veth_name(pod)) else { continue };
             self.send(&[self.set_link_up(&dev, "restore", |w| {
                 w.attr(1, &CALICO_MAC);
                 w.attr_u32(IFLA_GROUP, 0);
             })])?;
-            self.name(&dev, &origin.host_ifname, "")?;
+            self.rename_link(&dev, &origin.host_ifname, "")?;
             let index = self.index(&origin.host_ifname);
-            let routes = pod.addresses.iter().map(|ip| direct::route_to_pod(*ip, index));
+            let routes = pod.addresses.iter().map(|ip| foreign_routes::route_to_pod(*ip, index));
             self.send(&routes.collect::<Vec<_>>())?;
-            devices.insert(&origin.host_ifname, answer(pod, CALICO_MAC));
+            devices.insert(&origin.host_ifname, advertisement_for(pod, CALICO_MAC));
         }
-        // Pods may know the MAC that their devices had meanwhile.
-        take_frames(&mut self.nft, &devices)
+        // The pods may have cached the MAC that their veths had under weft.
+        accept_any_mac(&mut self.nft, &devices)
     }
 
-    /// The kernel deletes a route with the source address that it names, and the node's is about to go.
-    fn detach_routes(&mut self) -> Result<(), DataplaneError> {
-        let seen = observe(&mut self.kernel, || false).map_err(|e| failed("read routes", &e))?;
-        let routes = seen.unwrap_or_default().pod_routes.into_iter();
+    /// Removes the preferred source from the pod routes. The node's overlay address is about to be
+    /// removed, and the kernel would delete all routes that use it as their source.
+    fn clear_route_sources(&mut self) -> Result<(), DataplaneError> {
+        let observed =
+            observe(&mut self.kernel, || false).map_err(|e| netlink_error("read routes", &e))?;
+        let routes = observed.unwrap_or_default().pod_routes.into_iter();
         let plain =
             routes.map(|(net, route)| Op::SetPodRoute(net, PodRoute { src: None, ..route }));
-        // A pod may end at this moment.
+        // Errors are ignored, because a pod may be deleted at any moment.
         apply(&mut self.kernel, &mut self.indexes, &plain.collect::<Vec<_>>(), |_, _| {});
         Ok(())
     }
 
-    /// Gives a pod's device the name and the alias of one of weft's.
-    fn rename(&mut self, pod: &Alias) -> Result<(), DataplaneError> {
+    /// Gives a pod's host-side veth the name and alias that weft uses.
+    fn rename_pod_veth(&mut self, pod: &Alias) -> Result<(), DataplaneError> {
         let Some(origin) = &pod.origin else { return Ok(()) };
-        let new = name(pod);
+        let new = veth_name(pod);
         if self.indexes.contains_key(&new) {
             return Ok(());
         }
-        self.name(&origin.host_ifname, &new, &pod.to_text().unwrap_or_default())
+        self.rename_link(&origin.host_ifname, &new, &pod.to_text().unwrap_or_default())
     }
 
-    fn name(&mut self, old: &str, new: &str, alias: &str) -> Result<(), DataplaneError> {
+    fn rename_link(&mut self, old: &str, new: &str, alias: &str) -> Result<(), DataplaneError> {
         let index = self.index(old);
         let set = |up: Option<u32>, named: bool| -> Change<'_> {
             let change = move |w: &mut Writer, seq: u32| {
-                w.message(RTM_SETLINK, F_ACK, seq, |w| {
+                w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
                     link_header(w, index, up.unwrap_or(0), u32::from(up.is_some()));
                     if named {
                         w.attr_str(IFLA_IFNAME, new);
@@ -333,12 +354,12 @@ impl Mover {
             (format!("rename {old} to {new}"), Box::new(change))
         };
         let renamed = match self.try_send(&[set(None, true)]) {
-            // Before Linux 6.2 a device that is up keeps its name. Down for a moment, it loses what is
-            // on its way.
-            Err((_, why)) if why.errno == EBUSY => {
+            // Before Linux 6.2, a device cannot be renamed while it is up. Taking it down briefly
+            // drops the packets in flight.
+            Err((_, error)) if error.errno == EBUSY => {
                 self.send(&[set(Some(0), false), set(None, true), set(Some(1), false)])
             }
-            other => other.map_err(|(what, why)| failed(&what, &why)),
+            other => other.map_err(|(what, error)| netlink_error(&what, &error)),
         };
         renamed?;
         self.indexes.remove(old);
@@ -346,7 +367,7 @@ impl Mover {
         Ok(())
     }
 
-    /// A change of a device's attributes; `what` comes before its name in an error.
+    /// Builds a change to a device's attributes. In an error, `what` precedes the device's name.
     fn set_link(
         &self,
         dev: &str,
@@ -356,8 +377,8 @@ impl Mover {
         self.set_link_flags(dev, what, 0, attributes)
     }
 
-    /// The same, and it is up afterwards: a life that was cut off while it renamed the device has left
-    /// it down.
+    /// Like [`Self::set_link`], but also brings the device up: an agent that was killed while
+    /// renaming the device may have left it down.
     fn set_link_up(
         &self,
         dev: &str,
@@ -376,7 +397,7 @@ impl Mover {
     ) -> Change<'static> {
         let index = self.index(dev);
         let change = move |w: &mut Writer, seq: u32| {
-            w.message(RTM_SETLINK, F_ACK, seq, |w| {
+            w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
                 link_header(w, index, flags, flags);
                 attributes(w);
             });
@@ -384,74 +405,74 @@ impl Mover {
         (format!("{what}: {dev}"), Box::new(change))
     }
 
-    /// Gives a device all that one of a pod has, but its independence of a bridge.
+    /// Configures a device like a weft veth, but leaves it on its bridge.
     fn prepare(&self, dev: &str, mac: Mac) -> Change<'static> {
         self.set_link_up(dev, "prepare", move |w| {
             w.attr(1, &mac);
-            devconf::write_answering(w, false);
+            devconf::write_with_proxy_arp(w, false);
         })
     }
 
-    fn leave(&self, dev: &str) -> Change<'static> {
+    fn detach_from_bridge(&self, dev: &str) -> Change<'static> {
         self.set_link(dev, "take off its bridge", |w| {
             w.attr_u32(IFLA_MASTER, 0);
             w.attr_u32(IFLA_GROUP, POD_GROUP);
         })
     }
 
-    /// Without an address that somebody has set, a bridge has that of one of its ports. Its pods know
-    /// the one it has now.
-    fn same_mac(&self, bridge: &str) -> Change<'static> {
+    /// Pins the bridge's current MAC, which its pods have cached. Unless it is set explicitly, a
+    /// bridge takes the MAC of one of its ports.
+    fn pin_bridge_mac(&self, bridge: &str) -> Change<'static> {
         let mac = self.links.get(bridge).map(|link| link.mac).unwrap_or_default();
         self.set_link(bridge, "keep the address", move |w| w.attr(1, &mac))
     }
 
-    /// A bridge answers who asks for the MACs of pods that have left it.
-    fn answers(&self, bridge: &str, shared: bool) -> Change<'static> {
+    /// Makes a bridge answer ARP requests for the pods that have left it.
+    fn enable_proxy_arp(&self, bridge: &str, shared: bool) -> Change<'static> {
         self.set_link(bridge, "answer for pods", move |w| {
             if shared {
-                devconf::write_answers_for_here(w);
+                devconf::write_local_proxy_arp(w);
             } else {
-                devconf::write_answers(w, true);
+                devconf::write_proxy_arp(w, true);
             }
         })
     }
 
-    /// Makes a pod's bridge take its MAC for the node's own, or ends that.
-    fn own_mac(&self, pod: &Alias, on: bool) -> Option<Change<'static>> {
+    /// Adds or removes the FDB entry that makes a pod's bridge treat the pod's MAC as local.
+    fn set_pod_mac_local(&self, pod: &Alias, on: bool) -> Option<Change<'static>> {
         let origin = pod.origin.as_ref().filter(|origin| !origin.bridge.is_empty())?;
-        Some(self.own(&origin.bridge, origin.mac, on))
+        Some(self.set_mac_local(&origin.bridge, origin.mac, on))
     }
 
-    fn own(&self, bridge: &str, mac: Mac, on: bool) -> Change<'static> {
+    fn set_mac_local(&self, bridge: &str, mac: Mac, on: bool) -> Change<'static> {
         let index = self.index(bridge);
         let change = move |w: &mut Writer, seq: u32| {
             let (kind, flags) =
-                if on { (RTM_NEWNEIGH, F_CREATE | F_REPLACE) } else { (RTM_DELNEIGH, 0) };
-            w.message(kind, flags | F_ACK, seq, |w| forwarding(w, index, &mac));
+                if on { (RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE) } else { (RTM_DELNEIGH, 0) };
+            w.message(kind, flags | NLM_F_ACK, seq, |w| write_fdb_entry(w, index, &mac));
         };
         (format!("hand frames of {bridge} to the node"), Box::new(change))
     }
 
     fn apply(&mut self, ops: &[Op]) -> Result<(), DataplaneError> {
         let errors = apply(&mut self.kernel, &mut self.indexes, ops, |_, _| {});
-        errors.first().map_or(Ok(()), |e| Err(failed(&e.op.to_string(), &e.why)))
+        errors.first().map_or(Ok(()), |e| Err(netlink_error(&e.op.to_string(), &e.why)))
     }
 
     fn send(&mut self, changes: &[Change<'_>]) -> Result<(), DataplaneError> {
-        self.try_send(changes).map_err(|(what, why)| failed(&what, &why))
+        self.try_send(changes).map_err(|(what, error)| netlink_error(&what, &error))
     }
 
-    /// One after another, up to the first that is refused.
-    fn try_send(&mut self, changes: &[Change<'_>]) -> Result<(), (String, Refused)> {
+    /// Sends the changes one at a time, and stops at the first error.
+    fn try_send(&mut self, changes: &[Change<'_>]) -> Result<(), (String, NetlinkError)> {
         for (what, write) in changes {
             let mut message = Writer::default();
             write(&mut message, self.kernel.raw.next_seq());
-            let refused = match self.kernel.raw.send(&message) {
-                Ok(refused) => refused.into_iter().next(),
+            let failure = match self.kernel.raw.send(&message) {
+                Ok(failure) => failure.into_iter().next(),
                 Err(error) => Some(error.into()),
             };
-            if let Some(why) = refused {
+            if let Some(why) = failure {
                 return Err((what.clone(), why));
             }
         }
@@ -459,24 +480,26 @@ impl Mover {
     }
 }
 
-/// What weft calls a pod's device.
-fn name(pod: &Alias) -> String {
+/// Returns weft's name for a pod's host-side veth.
+fn veth_name(pod: &Alias) -> String {
     host_ifname(&pod.key.container_id, &pod.key.ifname)
 }
 
-/// The devices of pods that were taken over. `mac` is the node's.
-pub(crate) fn adopted(links: &BTreeMap<String, Link>, mac: Mac) -> Devices<'_> {
+/// Returns the veths of the migrated pods. `mac` is the node's MAC.
+pub(crate) fn adopted_devices(links: &BTreeMap<String, Link>, mac: Mac) -> Devices<'_> {
     let pods = links.iter().filter_map(|(dev, link)| Some((dev.as_str(), link.alias.as_ref()?)));
     pods.filter(|(_, pod)| pod.origin.is_some())
-        .map(|(dev, pod)| (dev, answer(pod, mac)))
+        .map(|(dev, pod)| (dev, advertisement_for(pod, mac)))
         .collect_tree()
 }
 
-fn take_frames(nft: &mut Requests, devices: &Devices<'_>) -> Result<(), DataplaneError> {
-    keep(nft, devices).map(drop).map_err(|e| failed("take frames for other MACs", &e))
+fn accept_any_mac(nft: &mut NetlinkSocket, devices: &Devices<'_>) -> Result<(), DataplaneError> {
+    sync_ingress_chains(nft, devices)
+        .map(drop)
+        .map_err(|e| netlink_error("take frames for other MACs", &e))
 }
 
-fn neighbours(pod: &Alias, dev: &str) -> Vec<Op> {
+fn neighbor_ops(pod: &Alias, dev: &str) -> Vec<Op> {
     let Some(origin) = &pod.origin else { return Vec::new() };
     pod.addresses.iter().map(|ip| Op::SetNeigh(dev.to_owned(), *ip, origin.mac)).collect()
 }

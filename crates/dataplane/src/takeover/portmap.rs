@@ -1,15 +1,17 @@
 //! Suspends and resumes the host port rules of the `portmap` plugin.
 //!
-//! These rules come before weft's, and after a takeover nothing would delete them with their pod.
-//! An undo needs them again, so they stay in the kernel where no packet reaches them. Rules in
-//! iptables-legacy cannot be changed from here and stay in effect.
+//! These rules take precedence over weft's, and after a migration nothing would delete them with
+//! their pod. An undo needs them again, so they stay in the kernel where no packet reaches them.
+//! Rules in iptables-legacy cannot be changed from here and stay in effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_netlink::codec::F_CREATE;
-use weft_netlink::nft::batch::{Batch, DELCHAIN, DELRULE, NEWCHAIN, NEWRULE, comment, new_chain};
+use weft_netlink::codec::NLM_F_CREATE;
+use weft_netlink::nft::batch::{
+    Batch, DELCHAIN, DELRULE, NEWCHAIN, NEWRULE, encode_comment, write_chain,
+};
 use weft_netlink::nft::expr::{RETURN, Rule};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 
 use super::stored_rule::{
@@ -35,22 +37,22 @@ pub type Containers = BTreeSet<String>;
 /// Suspends the rules of `containers`, and all rules that name the CNI network `network`. The rules
 /// of other networks, such as podman's, stay in effect.
 pub(super) fn suspend(
-    socket: &mut Requests,
+    socket: &mut NetlinkSocket,
     network: &str,
     containers: &Containers,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let of_network = format!("name: \"{network}\"");
-    for family in Family::ALL.map(Family::number) {
+    for family in Family::ALL.map(Family::af_number) {
         for (chain, jumps) in container_chains(socket, family)? {
             let ours = jumps.iter().any(|jump| jump.mentions(&of_network))
                 || owner(&jumps, containers).is_some();
-            if ours && suspension(socket, family, &chain)?.is_none() {
+            if ours && find_suspension(socket, family, &chain)?.is_none() {
                 let mut batch = Batch::new(socket, IPTABLES_TABLE);
-                batch.add_to(NEWRULE, F_CREATE, family, |w| {
+                batch.add_in_family(NEWRULE, NLM_F_CREATE, family, |w| {
                     let rule = Rule::default().counter().verdict(RETURN, None).build();
                     w.attr_str(NFTA_RULE_CHAIN, &chain);
                     w.nest(NFTA_RULE_EXPRESSIONS, |w| w.raw(&rule));
-                    w.attr(NFTA_RULE_USERDATA, &comment(SUSPENDED));
+                    w.attr(NFTA_RULE_USERDATA, &encode_comment(SUSPENDED));
                 });
                 batch.commit()?;
             }
@@ -60,7 +62,9 @@ pub(super) fn suspend(
             rules.retain(|rule| rule.comment().is_some_and(|id| containers.contains(&id)));
             if !rules.is_empty() {
                 let mut batch = Batch::new(socket, NFTABLES_TABLE);
-                batch.add_to(NEWCHAIN, F_CREATE, family, |w| new_chain(w, suspended, None));
+                batch.add_in_family(NEWCHAIN, NLM_F_CREATE, family, |w| {
+                    write_chain(w, suspended, None)
+                });
                 rules.iter().for_each(|rule| rule.move_to(&mut batch, suspended));
                 batch.commit()?;
             }
@@ -71,13 +75,16 @@ pub(super) fn suspend(
 
 /// Resumes the suspended rules of the `running` containers and deletes the other suspended rules.
 /// Returns the containers whose host ports `portmap` serves afterwards.
-pub(super) fn resume(socket: &mut Requests, running: &Containers) -> Result<Containers, Refused> {
+pub(super) fn resume(
+    socket: &mut NetlinkSocket,
+    running: &Containers,
+) -> Result<Containers, NetlinkError> {
     let mut served = Containers::new();
-    for family in Family::ALL.map(Family::number) {
+    for family in Family::ALL.map(Family::af_number) {
         for (chain, jumps) in container_chains(socket, family)? {
             let container = owner(&jumps, running);
             served.extend(container.cloned());
-            let Some(suspension) = suspension(socket, family, &chain)? else { continue };
+            let Some(suspension) = find_suspension(socket, family, &chain)? else { continue };
             let mut batch = Batch::new(socket, IPTABLES_TABLE);
             if container.is_some() {
                 suspension.delete(&mut batch);
@@ -107,9 +114,9 @@ pub(super) fn resume(socket: &mut Requests, running: &Containers) -> Result<Cont
 
 /// Lists the per-container iptables chains, each with the rules that jump to it.
 fn container_chains(
-    socket: &mut Requests,
+    socket: &mut NetlinkSocket,
     family: u8,
-) -> Result<BTreeMap<String, Vec<StoredRule>>, Refused> {
+) -> Result<BTreeMap<String, Vec<StoredRule>>, NetlinkError> {
     let mut chains = BTreeMap::<String, Vec<StoredRule>>::new();
     for rule in list_rules(socket, family, IPTABLES_TABLE, IPTABLES_CHAIN)? {
         if let Some(chain) = rule.jump_target() {
@@ -125,17 +132,17 @@ fn owner<'a>(jumps: &[StoredRule], containers: &'a Containers) -> Option<&'a Str
 }
 
 /// Finds weft's RETURN rule in a container's chain.
-fn suspension(
-    socket: &mut Requests,
+fn find_suspension(
+    socket: &mut NetlinkSocket,
     family: u8,
     chain: &str,
-) -> Result<Option<StoredRule>, Refused> {
+) -> Result<Option<StoredRule>, NetlinkError> {
     let rules = list_rules(socket, family, IPTABLES_TABLE, chain)?;
     Ok(rules.into_iter().find(|rule| rule.mentions(SUSPENDED)))
 }
 
 fn delete_chain(batch: &mut Batch<'_>, family: u8, chain: &str) {
     const NFTA_CHAIN_NAME: u16 = 3;
-    batch.add_to(DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, chain));
-    batch.add_to(DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, chain));
+    batch.add_in_family(DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, chain));
+    batch.add_in_family(DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, chain));
 }

@@ -12,7 +12,7 @@ use weft_netlink::codec::{ip, u16_at, u32_at};
 use weft_proto::Family;
 
 use crate::DataplaneError;
-use crate::cleanup::{aside, failed};
+use crate::cleanup::{netlink_error, run_off_runtime};
 
 /// The kernel allows no deeper nesting of nftables chains.
 const MAX_JUMP_DEPTH: usize = 16;
@@ -31,11 +31,11 @@ pub struct EgressNat {
 impl EgressNat {
     /// Evaluates the rules of nftables, iptables-nft and iptables-legacy for traffic from `pod`.
     pub fn read(pod: IpAddr) -> Result<Self, DataplaneError> {
-        aside(|| {
+        run_off_runtime(|| {
             let mut found = Self::default();
             legacy::evaluate(pod, &mut found);
-            nftables::evaluate(&mut super::netfilter()?, pod, &mut found)
-                .map_err(|e| failed("read NAT rules", &e))?;
+            nftables::evaluate(&mut super::open_netfilter()?, pod, &mut found)
+                .map_err(|e| netlink_error("read NAT rules", &e))?;
             Ok(found)
         })?
     }
@@ -43,12 +43,12 @@ impl EgressNat {
     /// Returns the destinations of `family` that no rule masquerades, as few CIDRs as possible.
     pub fn exempt(&self, family: Family) -> Vec<IpNet> {
         let remove = |rest: Vec<IpNet>, cidr: &IpNet| partition(rest, cidr).1;
-        IpNet::aggregate(&self.masqueraded.iter().fold(everywhere(family), remove))
+        IpNet::aggregate(&self.masqueraded.iter().fold(all_destinations(family), remove))
     }
 
     /// Evaluates the base chain `start`. `load` returns the rules of a chain.
     fn evaluate<C>(&mut self, pod: IpAddr, start: &C, load: &mut impl FnMut(&C) -> Vec<Rule<C>>) {
-        self.traverse(pod, start, everywhere(Family::of(pod)), 0, load);
+        self.traverse(pod, start, all_destinations(Family::of(pod)), 0, load);
     }
 
     /// Sends the `pending` destinations through a chain, and returns those that come back.
@@ -100,7 +100,7 @@ struct Rule<C> {
     action: Action<C>,
 }
 
-/// The conditions of a rule. The flag beside a CIDR negates it.
+/// The match conditions of a rule. The flag paired with a CIDR negates it.
 #[derive(Debug, Clone, Default)]
 struct Matches {
     source: Vec<(IpNet, bool)>,
@@ -146,7 +146,7 @@ impl<C> Action<C> {
     }
 }
 
-fn everywhere(family: Family) -> Vec<IpNet> {
+fn all_destinations(family: Family) -> Vec<IpNet> {
     IpNet::new(family.unspecified(), 0).into_iter().collect()
 }
 

@@ -1,9 +1,11 @@
 //! Reads another program's nftables rules as raw attributes, so that they can be moved or
 //! rewritten without being understood.
 
-use weft_netlink::codec::{F_APPEND, F_CREATE, F_REPLACE, Writer, attr, text};
-use weft_netlink::nft::batch::{Batch, DELRULE, GETRULE, NEWRULE, gone_is_empty, header, of_table};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, Writer, attr, text};
+use weft_netlink::nft::batch::{
+    Batch, DELRULE, GETRULE, NEWRULE, attrs_for_table, ignore_enoent, nfgen_header,
+};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 use crate::foreign::forward_chains::expressions;
 
@@ -25,20 +27,20 @@ pub(super) struct StoredRule {
 
 /// Lists the rules of a chain. A chain or table that does not exist has none.
 pub(super) fn list_rules(
-    socket: &mut Requests,
+    socket: &mut NetlinkSocket,
     family: u8,
     table: &str,
     chain: &str,
-) -> Result<Vec<StoredRule>, Refused> {
+) -> Result<Vec<StoredRule>, NetlinkError> {
     let request = |w: &mut Writer| {
-        header(w, family, 0);
+        nfgen_header(w, family, 0);
         w.attr_str(NFTA_RULE_TABLE, table);
         w.attr_str(NFTA_RULE_CHAIN, chain);
     };
-    socket.steadily(|socket| {
+    socket.retry_or_accept(|socket| {
         let mut rules = Vec::new();
-        gone_is_empty(socket.dump(GETRULE, request, |_, payload| {
-            let Some(body) = of_table(payload, table) else { return };
+        ignore_enoent(socket.dump(GETRULE, request, |_, payload| {
+            let Some(body) = attrs_for_table(payload, table) else { return };
             let bytes = |kind| attr(body, kind).unwrap_or_default().to_vec();
             rules.push(StoredRule {
                 family,
@@ -77,7 +79,7 @@ impl StoredRule {
     }
 
     pub(super) fn delete(&self, batch: &mut Batch<'_>) {
-        batch.add_to(DELRULE, 0, self.family, |w| {
+        batch.add_in_family(DELRULE, 0, self.family, |w| {
             w.attr_str(NFTA_RULE_CHAIN, &self.chain);
             w.attr(NFTA_RULE_HANDLE, &self.handle);
         });
@@ -86,7 +88,9 @@ impl StoredRule {
     /// Moves the rule to the end of another chain of its table.
     pub(super) fn move_to(&self, batch: &mut Batch<'_>, chain: &str) {
         self.delete(batch);
-        batch.add_to(NEWRULE, F_CREATE | F_APPEND, self.family, |w| self.write(w, chain));
+        batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, |w| {
+            self.write(w, chain)
+        });
     }
 
     /// Replaces `from` with `to` in the rule's comment, in place. Both must have the same length.
@@ -97,7 +101,7 @@ impl StoredRule {
                 bytes.iter_mut().skip(start).zip(to.bytes()).for_each(|(old, new)| *old = new);
             }
         }
-        batch.add_to(NEWRULE, F_REPLACE, self.family, |w| {
+        batch.add_in_family(NEWRULE, NLM_F_REPLACE, self.family, |w| {
             w.attr(NFTA_RULE_HANDLE, &self.handle);
             changed.write(w, &self.chain);
         });

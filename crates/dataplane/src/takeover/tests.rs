@@ -1,4 +1,4 @@
-//! In namespaces: a node with a bridge, and pods on it as flannel wires them.
+//! Migration tests in network namespaces, mostly with a bridge and pods set up as flannel does.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use weft_testkit::Ns;
 
 fn flannel() -> Predecessor {
     let subnets = ["10.244.1.0/24", "fd00:1::/64"].map(|net| net.parse().unwrap()).to_vec();
-    Predecessor { wiring: Wiring::Bridge("cni0".into()), tunnels: "flannel".into(), subnets }
+    Predecessor { wiring: Wiring::Bridge("cni0".into()), tunnel_prefix: "flannel".into(), subnets }
 }
 
 fn canal() -> Predecessor {
@@ -20,14 +20,14 @@ fn canal() -> Predecessor {
 
 fn weave() -> Predecessor {
     let wiring = Wiring::SharedBridge("weave".into());
-    Predecessor { wiring, tunnels: "vethwe-".into(), subnets: Vec::new() }
+    Predecessor { wiring, tunnel_prefix: "vethwe-".into(), subnets: Vec::new() }
 }
 
-fn undo(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<(), DataplaneError> {
-    give_back(node_name, pods, before, &BridgePorts::new())
+fn undo(node_name: &str, pods: &[Alias], previous: &Predecessor) -> Result<(), DataplaneError> {
+    restore_pods(node_name, pods, previous, &BridgePorts::new())
 }
 
-/// A pod behind a port of `cni0`, and what weft is to know of it.
+/// Creates a pod on a port of `cni0`, and returns it with its alias.
 fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
     let pod = Ns::new(name);
     let host = format!("veth{name}");
@@ -56,27 +56,27 @@ fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
 }
 
 #[test]
-fn a_node_without_pods_knows_its_part_by_its_tunnel() {
+fn a_node_without_pods_derives_its_subnet_from_its_tunnel() {
     let node = Ns::new("part");
-    let of = |before: Predecessor| {
-        let found = node.run(|| before.gateways_by_tunnel()).unwrap();
+    let gateways = |previous: Predecessor| {
+        let found = node.run(|| previous.gateways_from_tunnels()).unwrap();
         found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(of(flannel()) + &of(canal()), "");
+    assert_eq!(gateways(flannel()) + &gateways(canal()), "");
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
          ip link add flannel.1 type vxlan id 1 dev eth0 dstport 8472 && ip link set flannel.1 up
          ip addr add 10.244.3.0/32 dev flannel.1");
-    assert_eq!(of(flannel()), "", "nobody says how much it is");
-    assert_eq!(of(canal()), "10.244.3.1/24", "nobody ever will");
+    assert_eq!(gateways(flannel()), "", "nobody says how much it is");
+    assert_eq!(gateways(canal()), "10.244.3.1/24", "nobody ever will");
     node.sh("ip route add blackhole 10.244.3.0/25");
-    assert_eq!(of(canal()), "10.244.3.1/25");
+    assert_eq!(gateways(canal()), "10.244.3.1/25");
     node.sh("ip route del 10.244.3.0/25");
     node.sh("ip route add 10.244.1.0/24 via 10.244.1.0 dev flannel.1 onlink");
-    assert_eq!(of(flannel()), "10.244.3.1/24");
+    assert_eq!(gateways(flannel()), "10.244.3.1/24");
     node.sh("ip link add flannel-v6.1 type bridge && ip link set flannel-v6.1 up
          ip addr add fd00:3:: dev flannel-v6.1 nodad
          ip route add fd00:1::/64 via fd00:1:: dev flannel-v6.1 onlink");
-    assert_eq!(of(flannel()), "10.244.3.1/24 fd00:3::1/64");
+    assert_eq!(gateways(flannel()), "10.244.3.1/24 fd00:3::1/64");
 }
 
 /// Adds a host port as `portmap` does with its iptables backend.
@@ -182,18 +182,18 @@ fn bridge_port_settings_survive_an_undo() {
         node.sh(&format!("cd /sys/class/net/{dev}/brport && cat {files}")).replace('\n', " ")
     };
     let original = [settings("vetha"), settings("vethb")];
-    // The third pod was taken over by a version that saved nothing.
+    // The third pod was migrated by a version that saved nothing.
     let saved = node.run(|| read_bridge_ports(&pods[..2])).unwrap();
     node.run(|| adopt("n1", &pods, &flannel())).unwrap();
-    node.run(|| give_back("n1", &pods, &flannel(), &saved)).unwrap();
+    node.run(|| restore_pods("n1", &pods, &flannel(), &saved)).unwrap();
     assert_eq!([settings("vetha"), settings("vethb")], original);
     assert!(original[1].starts_with("0 1 0 0 7 9"), "{original:?}");
     assert!(settings("vethc").starts_with("1 0 1 1"), "{}", settings("vethc"));
 }
 
-/// As Weave Net's is, by way of its agents.
+/// Weave Net's agents connect the bridges of all nodes in this way.
 #[test]
-fn a_bridge_of_all_nodes_answers_for_pods_of_this_one_alone() {
+fn a_shared_bridge_proxies_arp_only_for_local_pods() {
     let (node, far) = (Ns::new("common"), Ns::new("far"));
     node.sh(&format!(
         "ip link add weave type bridge && ip addr add 10.32.0.1/12 dev weave && ip link set weave up
@@ -207,13 +207,13 @@ fn a_bridge_of_all_nodes_answers_for_pods_of_this_one_alone() {
         far.name
     ));
     far.sh("ip addr add 10.33.0.1/12 dev eth0 && ip link set eth0 up");
-    node.run(|| weave().answer_for_pods()).unwrap();
-    let neighbours = far.sh("for ip in 10.32.0.5 10.32.0.70; do ping -c1 -W1 $ip; done; ip neigh");
-    assert!(neighbours.contains("10.32.0.5 dev eth0 lladdr"), "{neighbours}");
-    assert!(!neighbours.contains("10.32.0.70 dev eth0 lladdr"), "{neighbours}");
+    node.run(|| weave().proxy_arp_for_pods()).unwrap();
+    let neighbors = far.sh("for ip in 10.32.0.5 10.32.0.70; do ping -c1 -W1 $ip; done; ip neigh");
+    assert!(neighbors.contains("10.32.0.5 dev eth0 lladdr"), "{neighbors}");
+    assert!(!neighbors.contains("10.32.0.70 dev eth0 lladdr"), "{neighbors}");
 }
 
-/// From `outside`, 192.0.2.1:30080 leads to 10.244.1.10:80 behind the bridge, masqueraded.
+/// Sets up a masqueraded NodePort from 192.0.2.1:30080 to 10.244.1.10:80 behind the bridge.
 fn node_port(node: &Ns, outside: &Ns) {
     node.sh(&format!(
         "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
@@ -227,7 +227,7 @@ fn node_port(node: &Ns, outside: &Ns) {
 }
 
 #[test]
-fn who_comes_by_a_node_port_stays_connected() {
+fn node_port_connections_survive_migration_and_undo() {
     let (node, outside) = (Ns::new("port"), Ns::new("out"));
     node_port(&node, &outside);
     let (inside, mut pod) = pod(&node, "a", "10.244.1.10");
@@ -265,9 +265,9 @@ fn who_comes_by_a_node_port_stays_connected() {
     }
 }
 
-/// For a moment the kernel does not know it.
+/// The conntrack entry is missing for a moment each time.
 #[test]
-fn a_busy_connection_outlasts_being_made_anew() {
+fn a_busy_connection_survives_recreating_its_conntrack_entry() {
     let (node, outside) = (Ns::new("anew"), Ns::new("busy"));
     node_port(&node, &outside);
     let (inside, _pod) = pod(&node, "a", "10.244.1.10");
@@ -279,16 +279,17 @@ fn a_busy_connection_outlasts_being_made_anew() {
         end.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     }
     std::thread::scope(|scope| {
-        let freeing = scope.spawn(|| {
+        let unbinding = scope.spawn(|| {
             node.run(|| {
-                let (mut socket, to) = (netfilter().unwrap(), "10.244.1.0/24".parse().unwrap());
+                let (mut socket, to) =
+                    (open_netfilter().unwrap(), "10.244.1.0/24".parse().unwrap());
                 for _ in 0..20 {
-                    assert_eq!(hidden::free(&mut socket, &[to]).unwrap(), 1);
+                    assert_eq!(masqueraded::unbind(&mut socket, &[to]).unwrap(), 1);
                     std::thread::sleep(Duration::from_millis(30));
                 }
             });
         });
-        while !freeing.is_finished() {
+        while !unbinding.is_finished() {
             client.write_all(b"there").unwrap();
             server.read_exact(&mut [0; 5]).unwrap();
             server.write_all(b"back").unwrap();
@@ -299,7 +300,7 @@ fn a_busy_connection_outlasts_being_made_anew() {
 }
 
 #[test]
-fn routes_without_a_tunnel_go_too() {
+fn direct_and_blackhole_routes_are_removed() {
     let node = Ns::new("direct");
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
          ip addr add 192.0.2.1/24 dev eth0 && ip route add 10.244.2.0/24 via 192.0.2.2
@@ -315,9 +316,10 @@ fn routes_without_a_tunnel_go_too() {
 #[test]
 fn flannel_leaves_no_rule() {
     let node = Ns::new("rules");
-    let before = flannel();
-    node.run(|| before.remove()).unwrap();
-    // As its agent has them today; the two last are of an old one.
+    let previous = flannel();
+    node.run(|| previous.remove()).unwrap();
+    // The rules of a current flanneld, then rules of an old version, of other software and of
+    // Calico.
     node.sh("iptables-nft -t filter -N FLANNEL-FWD && iptables-nft -t nat -N FLANNEL-POSTRTG
          iptables-nft -A FORWARD -m comment --comment 'flanneld forward' -j FLANNEL-FWD
          iptables-nft -A FLANNEL-FWD -s 10.244.0.0/16 -m comment --comment 'flanneld forward' -j ACCEPT
@@ -330,13 +332,13 @@ fn flannel_leaves_no_rule() {
          iptables-nft -t raw -A PREROUTING -m comment --comment cali:6gwbT8clXdHdC1b1 -j cali-PREROUTING
          iptables-nft -A FORWARD -m comment --comment cali:S93hcgKJrXEqnTfs -j ACCEPT
          nft add table ip flannel-ipv4");
-    node.run(|| before.remove()).unwrap();
+    node.run(|| previous.remove()).unwrap();
     let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; nft list ruleset");
     assert!(!left.contains("cali"), "{left}");
     assert!(!left.to_lowercase().contains("flannel") && left.contains("--comment other"), "{left}");
 }
 
-/// As its agent and its policy controller have them, in a part.
+/// Uses a subset of the rules of Weave Net's agent and policy controller.
 #[test]
 fn weave_net_leaves_no_rule() {
     let node = Ns::new("rules");
@@ -361,7 +363,7 @@ fn weave_net_leaves_no_rule() {
 }
 
 #[test]
-fn pods_change_over_and_back_and_hardly_lose_a_packet() {
+fn migration_and_undo_lose_almost_no_packets() {
     let node = Ns::new("adopt");
     node.sh(
         "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
@@ -370,7 +372,7 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
     let (a, first) = pod(&node, "a", "10.244.1.10");
     let (b, second) = pod(&node, "b", "10.244.1.11");
     let pods = [first, second];
-    // They know each other, and their gateway, by MACs that are about to change their meaning.
+    // The pods cache MACs for each other and for their gateway, which the migration makes stale.
     let reach = || {
         a.sh("ping -c1 -W2 10.244.1.11 && ping -c1 -W2 10.244.1.1");
         b.sh("ping -c1 -W2 10.244.1.10");
@@ -383,14 +385,14 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         command.args(["netns", "exec", &from.name]).args(ping).stdout(Stdio::piped());
         command.spawn().unwrap()
     };
-    // Of 300 that are sent in three seconds.
-    let received = |said: &str| -> u32 {
-        let at = said.find(" received").unwrap();
-        said[..at].rsplit(' ').next().unwrap().parse().unwrap()
+    // Parses how many of the 300 pings, sent over three seconds, got a reply.
+    let received = |output: &str| -> u32 {
+        let at = output.find(" received").unwrap();
+        output[..at].rsplit(' ').next().unwrap().parse().unwrap()
     };
-    let before = flannel();
-    let on_bridge = || node.run(|| before.find()).unwrap().devices;
-    let macs = node.run(|| macs_behind(&on_bridge())).unwrap();
+    let previous = flannel();
+    let on_bridge = || node.run(|| previous.read_layout()).unwrap().devices;
+    let macs = node.run(|| read_pod_macs(&on_bridge())).unwrap();
     let known = |pod: &Alias| pod.origin.as_ref().map(|it| (it.host_ifname.clone(), it.mac));
     assert_eq!(macs, pods.iter().filter_map(known).collect());
     for back in [false, true] {
@@ -398,30 +400,31 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
             [pinger(&a, "10.244.1.11"), pinger(&b, "10.244.1.10"), pinger(&a, "10.244.1.1")];
         std::thread::sleep(Duration::from_millis(500));
         if back {
-            node.run(|| undo("n1", &pods, &before)).unwrap();
+            node.run(|| undo("n1", &pods, &previous)).unwrap();
         } else {
-            node.run(|| adopt("n1", &pods, &before)).unwrap();
-            // Once more finds nothing to do.
-            node.run(|| adopt("n1", &pods, &before)).unwrap();
+            node.run(|| adopt("n1", &pods, &previous)).unwrap();
+            // A second call has nothing to do.
+            node.run(|| adopt("n1", &pods, &previous)).unwrap();
         }
         assert_eq!(on_bridge().len(), if back { 2 } else { 0 });
         for ping in pings {
-            let said = String::from_utf8(ping.wait_with_output().unwrap().stdout).unwrap();
-            assert!(received(&said) >= 297, "{said}");
+            let output = String::from_utf8(ping.wait_with_output().unwrap().stdout).unwrap();
+            assert!(received(&output) >= 297, "{output}");
         }
         reach();
-        // Nothing that they remember is needed.
+        // The pods do not depend on their cached neighbor entries.
         a.sh("ip neigh flush all");
         b.sh("ip neigh flush all");
         reach();
     }
-    let none = Predecessor { wiring: Wiring::Bridge("none".into()), ..before };
-    assert_eq!(node.run(|| none.find()).unwrap(), Layout::default());
+    let none = Predecessor { wiring: Wiring::Bridge("none".into()), ..previous };
+    assert_eq!(node.run(|| none.read_layout()).unwrap(), Layout::default());
 }
 
-/// As Calico's plugin wires it: its gateway of IPv6 is the link-local address of the node's end.
+/// The pod is set up as Calico's plugin does: its IPv6 gateway is the link-local address of the
+/// host-side veth.
 #[test]
-fn a_routed_pod_finds_its_gateways_there_and_back() {
+fn a_routed_pod_reaches_its_gateways_after_migration_and_undo() {
     let (node, inside) = (Ns::new("routed"), Ns::new("pod"));
     node.sh(&format!(
         "ip link add cali1 address ee:ee:ee:ee:ee:ee type veth peer name eth0 \
@@ -448,10 +451,10 @@ fn a_routed_pod_finds_its_gateways_there_and_back() {
     for back in [false, true] {
         let change = if back { undo } else { adopt };
         node.run(|| change("n1", &pods, &canal())).unwrap();
-        assert_eq!(node.run(|| canal().find()).unwrap().devices.len(), usize::from(back));
-        // First by the MACs that it knows.
-        for forget in ["true", "ip neigh flush all"] {
-            inside.sh(&format!("{forget} && ping -c1 -W5 192.0.2.1 && ping -c1 -W5 2001:db8::1"));
+        assert_eq!(node.run(|| canal().read_layout()).unwrap().devices.len(), usize::from(back));
+        // First with the cached MACs, then with a flushed cache.
+        for flush in ["true", "ip neigh flush all"] {
+            inside.sh(&format!("{flush} && ping -c1 -W5 192.0.2.1 && ping -c1 -W5 2001:db8::1"));
         }
     }
 }
@@ -461,7 +464,8 @@ fn this_kernel_has_what_adopted_pods_need() {
     assert_eq!(Ns::new("options").run(|| missing_kernel_option(true)), None);
 }
 
-/// Before Linux 6.2 a device is down while it gets its name, and the agent may be killed then.
+/// Before Linux 6.2, a device is down while it is renamed, and the agent may be killed at that
+/// point.
 #[test]
 fn a_device_that_was_left_down_comes_up() {
     let node = Ns::new("down");
@@ -470,7 +474,7 @@ fn a_device_that_was_left_down_comes_up() {
     );
     let (inside, pod) = pod(&node, "a", "10.244.1.10");
     let pods = std::slice::from_ref(&pod);
-    for (device, back) in [("vetha".to_owned(), false), (name(&pod), true)] {
+    for (device, back) in [("vetha".to_owned(), false), (veth_name(&pod), true)] {
         node.sh(&format!("ip link set {device} down"));
         let change = if back { undo } else { adopt };
         node.run(|| change("n1", pods, &flannel())).unwrap();

@@ -1,20 +1,20 @@
-//! Which notifications are a reason to look.
+//! Tests of which notifications trigger a reconcile.
 
 use std::fmt::Write;
 
-use crate::events::route_matters;
+use crate::events::is_relevant_route_event;
 use weft_netlink::events::{Events, Source};
 use weft_testkit::{Ns, TempDir};
 
-/// Something was told that concerns these devices.
-fn told(events: &mut Events, own: &[u32], devices: &[u32]) -> bool {
-    events.drain(own, |kind, payload| route_matters(kind, payload, devices, &[]))
+/// Drains the events and returns true if any of them is relevant to `devices`.
+fn has_relevant_event(events: &mut Events, own: &[u32], devices: &[u32]) -> bool {
+    events.drain(own, |kind, payload| is_relevant_route_event(kind, payload, devices, &[]))
 }
 
 #[test]
-fn lost_events_lead_to_a_look() {
+fn lost_events_trigger_a_reconcile() {
     let ns = Ns::new("lost");
-    // Routes of another table: none of them concerns us.
+    // Routes in another table are irrelevant.
     let routes = |count: u32| {
         let mut batch = String::new();
         for n in 0..count {
@@ -27,17 +27,20 @@ fn lost_events_lead_to_a_look() {
         ns.sh(&format!("ip -batch {}", path.display()));
     };
     let mut events = ns.run(|| Events::open(Source::Route).unwrap());
-    assert!(!told(&mut events, &[1, 2, 3], &[]));
+    assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]));
     routes(10);
-    assert!(!told(&mut events, &[1, 2, 3], &[]), "what does not concern us is no reason");
+    assert!(
+        !has_relevant_event(&mut events, &[1, 2, 3], &[]),
+        "what does not concern us is no reason"
+    );
     routes(20_000);
-    assert!(told(&mut events, &[1, 2, 3], &[]), "more than the buffer holds");
+    assert!(has_relevant_event(&mut events, &[1, 2, 3], &[]), "more than the buffer holds");
     routes(10);
-    assert!(!told(&mut events, &[1, 2, 3], &[]), "once told, all is as before");
+    assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]), "once told, all is as before");
 }
 
 #[test]
-fn a_parameter_that_harms_pods_leads_to_a_look() {
+fn harmful_sysctl_change_triggers_a_reconcile() {
     let ns = Ns::new("harms");
     let set = |name: &str, value: u8| {
         ns.sh(&format!("echo {value} >/proc/sys/net/ipv4/conf/lo/{name}"));
@@ -46,12 +49,16 @@ fn a_parameter_that_harms_pods_leads_to_a_look() {
     good.iter().for_each(|(name, value)| set(name, *value));
     let mut events = ns.run(|| Events::open(Source::Route).unwrap());
     for (name, value) in good {
-        // The first device is `lo`.
+        // Index 1 is `lo`.
         for (device, matters) in [(1, true), (2, false)] {
             set(name, 1 - value);
-            assert_eq!(told(&mut events, &[], &[device]), matters, "{name} of {device}");
+            assert_eq!(
+                has_relevant_event(&mut events, &[], &[device]),
+                matters,
+                "{name} of {device}"
+            );
             set(name, value);
-            assert!(!told(&mut events, &[], &[device]), "{name} is as it should be");
+            assert!(!has_relevant_event(&mut events, &[], &[device]), "{name} is as it should be");
         }
     }
 }

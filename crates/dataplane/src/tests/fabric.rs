@@ -1,4 +1,4 @@
-//! Three nodes on one underlay, pods that talk.
+//! Connectivity tests with three nodes on one underlay.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 
-use super::ns::{attach, pod, settle, web_port};
+use super::ns::{apply_intent, attach, pod, web_port};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::{DataplaneConfig, DataplaneHandle};
 use weft_testkit::{Ns, eventually};
@@ -20,7 +20,7 @@ pub(crate) struct Node {
     intent: Intent,
 }
 
-/// Three nodes 192.0.2.1 to .3 on a bridge, which is also "the outside" (.254).
+/// Three nodes, 192.0.2.1 to .3, on a bridge that also acts as the external host (.254).
 pub(crate) struct Fabric {
     pub(crate) outside: Ns,
     pub(crate) nodes: Vec<Node>,
@@ -62,16 +62,16 @@ impl Fabric {
         });
         let intent = Intent {
             ranges: vec!["10.32.0.0/12".parse().unwrap()],
-            own: vec![format!("10.32.{n}.1").parse().unwrap()],
+            own_addresses: vec![format!("10.32.{n}.1").parse().unwrap()],
             blocks: vec![format!("10.32.{n}.0/24").parse().unwrap()],
             peers: Arc::new(peers.collect()),
             pods: BTreeMap::new(),
-            settling: false,
+            defer_removals: false,
         };
         let mut config = DataplaneConfig::new(format!("n{n}"), NodeId([n; 16]));
         (config.direct_routing, config.fast_path) = (direct_routing, fast_path);
         let handle = ns.start(config);
-        settle(&handle, &intent);
+        apply_intent(&handle, &intent);
         Node { ns, handle, intent }
     }
 
@@ -94,19 +94,19 @@ impl Fabric {
     }
 }
 
-/// True if somebody on the way says at once that nobody has this address.
-pub(crate) fn is_told_of_nobody(from: &Ns, address: &str) -> bool {
-    let (answered, said) = from.try_sh(&format!("ping -c1 -W9 {address}"));
-    println!("{} to {address}: {said}", from.name);
-    // By the kernel itself, by ICMP, by ICMPv6.
-    let told = ["No route to host", "Destination Host Unreachable", "unreachable: No route"];
-    !answered && told.iter().any(|part| said.contains(part))
+/// Returns true if a ping to `address` fails immediately with an unreachable error.
+pub(crate) fn is_reported_unreachable(from: &Ns, address: &str) -> bool {
+    let (replied, output) = from.try_sh(&format!("ping -c1 -W9 {address}"));
+    println!("{} to {address}: {output}", from.name);
+    // The messages for a local error, ICMP and ICMPv6.
+    let errors = ["No route to host", "Destination Host Unreachable", "unreachable: No route"];
+    !replied && errors.iter().any(|part| output.contains(part))
 }
 
-/// A process that does not outlive its test.
-struct Killed(std::process::Child);
+/// A child process that is killed on drop.
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -128,7 +128,7 @@ fn pods_reach_each_other_and_nothing_else_passes() {
     fabric.nodes[0].ns.sh(&format!("ip link set {} mtu 1450", fabric.pods[0].2.host_ifname));
     a.sh("ping -q -c1 -W9 -M do -s 1422 10.32.2.2");
     assert!(!a.try_sh("ping -q -c1 -W1 -M do -s 1423 10.32.2.2").0);
-    // Connections of pods are tracked, their tunnels are not.
+    // Pod connections have conntrack entries, but the tunnels do not.
     for node in &fabric.nodes {
         let tracked = node.ns.sh("conntrack -L 2>&1");
         assert!(tracked.contains("src=10.32."), "{tracked}");
@@ -137,29 +137,29 @@ fn pods_reach_each_other_and_nothing_else_passes() {
     // From the node itself, with its overlay address, to a remote pod and back.
     fabric.nodes[0].ns.sh("ping -q -c1 -W9 10.32.3.3");
     a.sh("ping -q -c1 -W9 10.32.2.1");
-    // To the outside, as the node.
+    // Egress traffic is masqueraded to the node's address.
     let outside = &fabric.outside;
     outside.sh("printf '%s\\n' 'table ip t {' 'chain c {' 'type filter hook input priority 0;' \
          'icmp type echo-request ip saddr 10.0.0.0/8 counter drop' \
          'icmp type echo-request ip saddr 192.0.2.1 counter' '}' '}' | nft -f -");
     a.sh("ping -q -c1 -W9 192.0.2.254");
     assert!(outside.sh("nft list ruleset").contains("192.0.2.1 counter packets 1"));
-    // An address nobody has: swallowed, not sent along the default route.
+    // Packets to an unassigned address are blackholed instead of following the default route.
     assert!(!a.try_sh("ping -q -c1 -W1 10.40.0.1").0);
     assert!(outside.sh("nft list ruleset").contains("ip saddr 10.0.0.0/8 counter packets 0"));
-    // An address that its node says nobody has.
+    // An unused address in a node's block is reported as unreachable.
     for from in [a, &fabric.nodes[0].ns] {
-        for nobody in ["10.32.1.77", "10.32.2.77"] {
-            assert!(is_told_of_nobody(from, nobody), "{} to {nobody}", from.name);
+        for unused in ["10.32.1.77", "10.32.2.77"] {
+            assert!(is_reported_unreachable(from, unused), "{} to {unused}", from.name);
         }
     }
-    // Not with another's address. With another MAC it hears no answer.
+    // A pod cannot spoof its source address. With a different MAC it receives no replies.
     a.sh("ip addr add 10.32.1.99/32 dev eth0");
     assert!(!a.try_sh("ping -q -c1 -W1 -I 10.32.1.99 10.32.1.3").0);
     assert!(!a.try_sh("ping -q -c1 -W1 -I 10.32.1.99 10.32.2.3").0);
     let gateway = a.sh("ip neigh show 169.254.1.1 | cut -d' ' -f5");
     let with_mac = |mac: &str| {
-        // A new address takes the permanent neighbours along.
+        // Changing the MAC flushes the permanent neighbor entries.
         a.sh(&format!(
             "ip link set eth0 address {mac} &&
             ip neigh replace 169.254.1.1 lladdr {} dev eth0 nud permanent",
@@ -171,12 +171,13 @@ fn pods_reach_each_other_and_nothing_else_passes() {
     eventually("an answer to its own MAC", || with_mac("0a:58:0a:20:01:02"));
 }
 
-/// As to a service, where kube-proxy does not masquerade: the address is chosen before the pod is.
+/// Models a connection to a service that kube-proxy does not masquerade: the source address is
+/// chosen before the endpoint.
 #[test]
-fn a_node_is_answered_through_the_tunnel_whatever_address_it_sends_from() {
+fn replies_to_a_node_use_the_tunnel_for_any_source_address() {
     let fabric = Fabric::new(false, false);
     let node = &fabric.nodes[0].ns;
-    // As clouds do: nobody sends from an address that is not the machine's.
+    // Like a cloud network, drop packets whose source is not the machine's address.
     node.sh("printf '%s\\n' 'table ip t {' 'chain c {' 'type filter hook prerouting priority 0;' \
          'iifname eth0 ip saddr 10.32.0.0/12 drop' '}' '}' | nft -f -");
     node.sh("ping -q -c1 -W9 -I 192.0.2.1 10.32.2.2");
@@ -194,7 +195,7 @@ fn host_ports_work_from_everywhere() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    let _web = Killed(web);
+    let _web = KillOnDrop(web);
     let get = |ns: &Ns, to: &str| {
         ns.try_sh(&format!(
             "python3 -c \"import socket\ns=socket.create_connection(('{to}',8080),20)\nprint(s.recv(99).decode())\""
@@ -202,7 +203,7 @@ fn host_ports_work_from_everywhere() {
     };
     let node = &fabric.nodes[0].ns;
     eventually("listening", || server.try_sh("ss -ltn | grep -q :80").0);
-    for (from, to, seen) in [
+    for (from, to, client_ip) in [
         (&fabric.outside, "192.0.2.1", Some("192.0.2.254")),
         (&fabric.nodes[1].ns, "192.0.2.1", Some("192.0.2.2")),
         (node, "127.0.0.1", None),
@@ -213,18 +214,18 @@ fn host_ports_work_from_everywhere() {
     ] {
         let (ok, text) = get(from, to);
         assert!(ok, "{} to {to}: {text}", from.name);
-        if let Some(seen) = seen {
-            assert_eq!(text.trim(), seen, "as seen by the pod, to {to}");
+        if let Some(client_ip) = client_ip {
+            assert_eq!(text.trim(), client_ip, "as seen by the pod, to {to}");
         }
     }
-    // What a pod sends itself leaves its node where it came in, on purpose.
+    // Hairpin traffic deliberately leaves by its input device and must cause no ICMP redirects.
     let redirects = server.sh("cat /proc/net/snmp | grep Icmp: | tail -1 | cut -d' ' -f9");
     assert_eq!(redirects.trim(), "0");
 }
 
-/// Two nodes take each other for the owner of a block.
+/// Two nodes each believe that the other owns a block.
 #[test]
-fn packets_do_not_circle_between_nodes() {
+fn packets_do_not_loop_between_nodes() {
     let mut fabric = Fabric::new(false, false);
     let disputed = "10.32.9.0/24";
     for (n, other) in [(0, 2), (1, 1)] {
@@ -232,21 +233,21 @@ fn packets_do_not_circle_between_nodes() {
         let mut peers = (*node.intent.peers).clone();
         peers.get_mut(&NodeId([other; 16])).unwrap().blocks.push(disputed.parse().unwrap());
         node.intent.peers = Arc::new(peers);
-        settle(&node.handle, &node.intent);
+        apply_intent(&node.handle, &node.intent);
         node.ns.sh(
             "printf '%s\n' 'table ip t {' 'chain c {' 'type filter hook prerouting priority 0;' \
              'iifname weft-vx ip daddr 10.32.9.0/24 counter' '}' '}' | nft -f -",
         );
     }
     assert!(!fabric.pods[0].0.try_sh("ping -q -c1 -W1 10.32.9.9").0);
-    let came = |n: usize| fabric.nodes[n].ns.sh("nft list table ip t");
-    eventually("one packet at the second node", || came(1).contains("counter packets 1 "));
-    assert!(came(0).contains("counter packets 0 "), "{}", came(0));
+    let counters = |n: usize| fabric.nodes[n].ns.sh("nft list table ip t");
+    eventually("one packet at the second node", || counters(1).contains("counter packets 1 "));
+    assert!(counters(0).contains("counter packets 0 "), "{}", counters(0));
 }
 
-/// As after `MTU` was lowered.
+/// Existing pods keep their larger MTU after `MTU` is lowered.
 #[test]
-fn tcp_between_old_pods_fits_into_the_tunnel() {
+fn mss_is_clamped_for_pods_with_a_larger_mtu() {
     let fabric = Fabric::new(false, false);
     for (node, pod) in [(0, 0), (1, 2)] {
         let (pod_ns, _, pod) = &fabric.pods[pod];
@@ -269,11 +270,11 @@ fn direct_routing_uses_no_tunnel() {
     let routes = fabric.nodes[0].ns.sh("ip nexthop; ip route");
     assert!(routes.contains("via 192.0.2.2 dev eth0") && !routes.contains("encap"), "{routes}");
     fabric.ping_all("");
-    assert!(is_told_of_nobody(&fabric.pods[0].0, "10.32.2.77"));
+    assert!(is_reported_unreachable(&fabric.pods[0].0, "10.32.2.77"));
 }
 
 #[test]
-fn a_restart_loses_nothing() {
+fn restart_loses_no_packets() {
     let mut fabric = Fabric::new(false, false);
     let (a, ..) = &fabric.pods[0];
     let mut ping = std::process::Command::new("ip")
@@ -284,7 +285,7 @@ fn a_restart_loses_nothing() {
     for _ in 0..3 {
         let node = &mut fabric.nodes[0];
         node.handle = node.ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-        settle(&node.handle, &node.intent);
+        apply_intent(&node.handle, &node.intent);
         assert_eq!(node.handle.status().repairs, 0);
     }
     assert!(ping.wait().unwrap().success());

@@ -1,4 +1,4 @@
-//! Every family of pods over every family of underlay: packets.
+//! Connectivity tests for every combination of pod and underlay address family.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -8,26 +8,27 @@ use std::sync::Arc;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 
-use super::fabric::is_told_of_nobody;
-use super::ns::{attach, pod, settle};
+use super::fabric::is_reported_unreachable;
+use super::ns::{apply_intent, attach, pod};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::{DataplaneConfig, DataplaneHandle};
 use weft_testkit::{Ns, eventually};
 
-/// Two nodes and a bridge, which is also "the outside".
+/// Two nodes on a bridge that also acts as the external host.
 struct Pair {
     outside: Ns,
     nodes: Vec<(Ns, DataplaneHandle)>,
     pods: Vec<(Ns, AttachmentKey, PodIntent)>,
 }
 
-/// Pods' addresses on node `n`: both families.
+/// Returns the IPv4 and IPv6 addresses of pod `p` on node `n`.
 fn addresses(n: u8, p: u8) -> Vec<IpAddr> {
     vec![format!("10.32.{n}.{p}").parse().unwrap(), format!("fd00:77::{n}:{p}").parse().unwrap()]
 }
 
 impl Pair {
-    /// The underlay's addresses are `{underlay}1` and so on. `lightweight`: the kernels' tunnels are.
+    /// Creates the nodes with the underlay addresses `{underlay}1` and `{underlay}2`. `lightweight`
+    /// selects for each node whether it uses lightweight tunnels.
     fn new(underlay: &str, len: u8, lightweight: [bool; 2]) -> Self {
         let outside = Ns::new("out");
         outside.sh(&format!(
@@ -47,7 +48,7 @@ impl Pair {
             "ip link add n{n} type veth peer name eth0 netns {} && ip link set n{n} master br0 up",
             ns.name
         ));
-        // New devices are to prefer temporary addresses, as on Ubuntu.
+        // Make new devices prefer temporary addresses, as on Ubuntu.
         ns.sh(&format!(
             "ip addr add {underlay}{n}/{len} dev eth0 nodad && ip link set eth0 up &&
              ip route add default via {underlay}99 &&
@@ -64,7 +65,7 @@ impl Pair {
         };
         let mut intent = Intent {
             ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd00:77::/48".parse().unwrap()],
-            own: addresses(n, 1),
+            own_addresses: addresses(n, 1),
             blocks: vec![
                 format!("10.32.{n}.0/24").parse().unwrap(),
                 format!("fd00:77::{n}:0/112").parse().unwrap(),
@@ -105,8 +106,8 @@ impl Pair {
         for address in addresses(2, 3) {
             self.nodes[0].0.sh(&format!("ping -q -c1 -W9 {address}"));
         }
-        for nobody in addresses(1, 77).into_iter().chain(addresses(2, 77)) {
-            assert!(is_told_of_nobody(a, &nobody.to_string()), "{nobody}");
+        for unused in addresses(1, 77).into_iter().chain(addresses(2, 77)) {
+            assert!(is_reported_unreachable(a, &unused.to_string()), "{unused}");
         }
         // Full-sized packets fit exactly.
         assert_eq!(self.nodes[0].1.mtu(), mtu);
@@ -116,14 +117,15 @@ impl Pair {
         a.sh(&format!("ping -q -c1 -W9 -M do -s {} fd00:77::2:2", mtu - 48));
         assert!(!a.try_sh(&format!("ping -q -c1 -W1 -M do -s {} 10.32.2.2", mtu - 27)).0);
         assert!(!a.try_sh(&format!("ping -q -c1 -W1 -M do -s {} fd00:77::2:2", mtu - 47)).0);
-        // Not with another's address.
-        for (stolen, victim) in [("10.32.1.99", "10.32.1.3"), ("fd00:77::1:99", "fd00:77::1:3")] {
-            a.sh(&format!("ip addr add {stolen} dev eth0"));
-            assert!(!a.try_sh(&format!("ping -q -c1 -W1 -I {stolen} {victim}")).0, "{stolen}");
+        // A pod cannot spoof its source address.
+        for (spoofed, victim) in [("10.32.1.99", "10.32.1.3"), ("fd00:77::1:99", "fd00:77::1:3")] {
+            a.sh(&format!("ip addr add {spoofed} dev eth0"));
+            assert!(!a.try_sh(&format!("ping -q -c1 -W1 -I {spoofed} {victim}")).0, "{spoofed}");
         }
-        // Nothing to repair, and an address nobody has goes nowhere.
+        // Nothing needs repair, and unassigned addresses are unreachable.
         for (ns, handle) in &self.nodes {
-            // While a pod is being wired the agent may be first with a part of it.
+            // While a pod is being wired, the agent may do part of the work first and count it as a
+            // repair.
             eventually("nothing to repair", || {
                 let before = handle.status().repairs;
                 ns.sh("ip addr add 203.0.113.1/32 dev lo; ip addr del 203.0.113.1/32 dev lo");
@@ -131,16 +133,17 @@ impl Pair {
                 handle.status().repairs == before
             });
             assert_eq!(handle.conditions(), Vec::new());
-            for nobody in ["10.40.0.1", "fd00:77::9:1"] {
-                assert!(!ns.try_sh(&format!("ping -q -c1 -W1 {nobody}")).0);
+            for unused in ["10.40.0.1", "fd00:77::9:1"] {
+                assert!(!ns.try_sh(&format!("ping -q -c1 -W1 {unused}")).0);
             }
         }
     }
 }
 
-/// The tunnel needs IPv6 all the same, also where new devices have none.
+/// The tunnel device needs IPv6 even for IPv4-only pods, and even if IPv6 is disabled for new
+/// devices.
 #[test]
-fn ipv4_alone_over_ipv6() {
+fn ipv4_only_pods_over_ipv6() {
     let ns = Ns::new("only4");
     ns.sh(
         "ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up &&
@@ -155,11 +158,11 @@ fn ipv4_alone_over_ipv6() {
     };
     let intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],
-        own: vec!["10.32.0.1".parse().unwrap()],
+        own_addresses: vec!["10.32.0.1".parse().unwrap()],
         peers: Arc::new(BTreeMap::from([(NodeId([2; 16]), peer)])),
         ..Intent::default()
     };
-    settle(&handle, &intent);
+    apply_intent(&handle, &intent);
     assert_eq!(handle.status().errors, Vec::<String>::new());
     assert!(ns.sh("ip route").contains("10.32.2.0/24 nhid"));
 }
@@ -171,9 +174,9 @@ fn both_families_over_ipv4() {
     pair.pods[0].0.sh("ping -q -c1 -W9 192.0.2.99");
 }
 
-/// As with the kernel of WSL2, alone and beside others.
+/// Models the WSL2 kernel, both on all nodes and mixed with other kernels.
 #[test]
-fn kernels_without_lightweight_tunnels_have_the_same_packets() {
+fn kernels_without_lightweight_tunnels_interoperate() {
     for (underlay, len, mtu) in [("192.0.2.", 24, 1450), ("fd00:99::", 64, 1430)] {
         for lightweight in [[false, false], [false, true], [true, false]] {
             let pair = Pair::new(underlay, len, lightweight);
@@ -188,10 +191,10 @@ fn kernels_without_lightweight_tunnels_have_the_same_packets() {
 fn both_families_over_ipv6() {
     let pair = Pair::new("fd00:99::", 64, [true; 2]);
     pair.check(1430);
-    // The outside knows no pod: the answer comes because of masquerading.
+    // The external host has no route to pods, so the reply proves masquerading.
     pair.pods[0].0.sh("ping -q -c1 -W9 fd00:99::99");
-    // What a node sends from its underlay address is answered through the tunnel, too: clouds
-    // drop what comes past it from a pod's address, and some network cards UDP without checksum.
+    // Replies to a node's underlay address also use the tunnel. Clouds drop untunneled packets from
+    // a pod address, and some NICs drop UDP without a checksum.
     pair.nodes[1].0.sh("nft add table ip6 cloud &&
            nft add chain ip6 cloud edge '{ type filter hook postrouting priority 300; }' &&
            nft add rule ip6 cloud edge oifname eth0 ip6 saddr fd00:77::/48 drop &&

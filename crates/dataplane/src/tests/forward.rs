@@ -1,11 +1,11 @@
-//! Others' chains that drop, and lost notifications.
+//! Tests with foreign chains that drop pod traffic, and with leftover rules of other CNI plugins.
 
 use super::ns::Start as _;
 use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 
 use super::node::{intent, node};
-use super::ns::{settle, stop};
+use super::ns::{apply_intent, stop};
 use crate::{DataplaneConfig, DataplaneHandle, cleanup};
 use weft_testkit::{Ns, eventually};
 
@@ -16,12 +16,13 @@ fn start(ns: &Ns) -> DataplaneHandle {
 fn start_with(ns: &Ns, forward_accept: bool) -> DataplaneHandle {
     let config = DataplaneConfig { forward_accept, ..DataplaneConfig::new("n1", NodeId([1; 16])) };
     let handle = ns.start(config);
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     handle
 }
 
-/// Chain FORWARD as its own program prints it; the mark's digits are left out.
-fn listed(ns: &Ns, tool: &str) -> Vec<String> {
+/// Returns the FORWARD chain as `tool` prints it, without the hex digits of weft's rule
+/// fingerprint.
+fn list_forward_chain(ns: &Ns, tool: &str) -> Vec<String> {
     let text = ns.sh(&format!("{tool} -S FORWARD"));
     text.lines()
         .map(|line| {
@@ -44,72 +45,74 @@ fn a_forward_chain_that_drops_gets_two_accepts() {
     ns.sh("iptables-nft -N DOCKER-USER && iptables-nft -A FORWARD -j DOCKER-USER &&
            iptables-nft -A FORWARD -i docker0 -j ACCEPT && iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
-    let with_accepts = || listed(&ns, "iptables-nft").get(1..3).is_some_and(|two| two == ACCEPTS);
+    let with_accepts =
+        || list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|two| two == ACCEPTS);
     eventually("the accepts", with_accepts);
-    let all = listed(&ns, "iptables-nft");
+    let all = list_forward_chain(&ns, "iptables-nft");
     assert_eq!(all[0], "-P FORWARD DROP");
     assert_eq!(all[3..], ["-A FORWARD -j DOCKER-USER", "-A FORWARD -i docker0 -j ACCEPT"]);
-    eventually("no complaint", || told(&handle).is_empty());
-    // What iptables itself saves, it restores.
+    eventually("no complaint", || forward_drops(&handle).is_empty());
+    // iptables can restore its own saved rules.
     ns.sh("iptables-nft-save > /dev/null && iptables-nft-save -c | iptables-nft-restore -c");
     assert!(with_accepts());
     assert!(!ns.sh("iptables-nft -L FORWARD -nv 2>&1").contains("incompatible"));
 
-    // Whoever removes them: they come back. No look is asked for.
-    for harm in [
+    // The accept rules are restored however they are removed, without an explicit reconcile
+    // trigger.
+    for tamper in [
         "iptables-nft -F FORWARD",
         "iptables-nft -D FORWARD 1",
         "nft delete table ip filter; iptables-nft -P FORWARD DROP",
         "nft flush ruleset; iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -i br7 -j ACCEPT",
     ] {
-        ns.sh(harm);
-        eventually(harm, with_accepts);
+        ns.sh(tamper);
+        eventually(tamper, with_accepts);
     }
-    // The other family was never in the way.
-    assert_eq!(listed(&ns, "ip6tables-nft"), ["-P FORWARD ACCEPT"]);
+    // The IPv6 chain has not dropped anything so far.
+    assert_eq!(list_forward_chain(&ns, "ip6tables-nft"), ["-P FORWARD ACCEPT"]);
     ns.sh("ip6tables-nft -P FORWARD DROP");
-    eventually("of IPv6, too", || listed(&ns, "ip6tables-nft").len() == 3);
+    eventually("of IPv6, too", || list_forward_chain(&ns, "ip6tables-nft").len() == 3);
 
-    // Not needed any more: gone, and others' rules are as they were.
+    // The accept rules are removed when they are no longer needed, and foreign rules are unchanged.
     ns.sh("iptables-nft -P FORWARD ACCEPT");
     let left = ["-P FORWARD ACCEPT", "-A FORWARD -i br7 -j ACCEPT"];
-    eventually("withdrawn", || listed(&ns, "iptables-nft") == left);
+    eventually("withdrawn", || list_forward_chain(&ns, "iptables-nft") == left);
     stop(handle);
-    // Stopping leaves them, cleanup does not.
-    assert_eq!(listed(&ns, "ip6tables-nft")[1..], ACCEPTS);
+    // Stopping the agent keeps the accept rules, but cleanup removes them.
+    assert_eq!(list_forward_chain(&ns, "ip6tables-nft")[1..], ACCEPTS);
     ns.run(|| cleanup().unwrap());
-    assert_eq!(listed(&ns, "ip6tables-nft"), ["-P FORWARD DROP"]);
-    assert_eq!(listed(&ns, "iptables-nft"), left);
+    assert_eq!(list_forward_chain(&ns, "ip6tables-nft"), ["-P FORWARD DROP"]);
+    assert_eq!(list_forward_chain(&ns, "iptables-nft"), left);
 }
 
 #[test]
-fn a_closing_reject_is_preceded_and_a_drop_put_first_is_told() {
+fn accepts_precede_catch_all_drops_but_not_selective_ones() {
     let ns = node("fwd");
     ns.sh("iptables-nft -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT &&
            iptables-nft -A FORWARD -j REJECT --reject-with icmp-host-prohibited");
     let handle = start(&ns);
     eventually("the accepts", || {
-        listed(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
+        list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
-    eventually("no complaint", || told(&handle).is_empty());
-    // A rule that drops some packets is its owner's will; it stays where it was put.
+    eventually("no complaint", || forward_drops(&handle).is_empty());
+    // A selective drop rule is intentional, so it keeps its position.
     ns.sh("iptables-nft -I FORWARD -s 203.0.113.9 -j DROP");
-    look(&ns);
+    trigger_reconcile(&ns);
     eventually("in sync", || handle.status().in_sync);
-    let all = listed(&ns, "iptables-nft");
+    let all = list_forward_chain(&ns, "iptables-nft");
     assert_eq!(all[1], "-A FORWARD -s 203.0.113.9/32 -j DROP");
     assert_eq!(all[2..4], ACCEPTS);
-    // One that drops everything is what the accepts are there for.
+    // A catch-all drop is what the accept rules must override.
     ns.sh("iptables-nft -I FORWARD -j DROP");
     eventually("first again", || {
-        listed(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
+        list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
-    assert!(told(&handle).is_empty());
+    assert!(forward_drops(&handle).is_empty());
 }
 
-/// The rules that `docs/ports.md` asks for, by hand and by ufw.
+/// Uses the rules that `docs/ports.md` recommends, added manually and by ufw.
 #[test]
-fn who_may_come_in_may_not_yet_pass_through() {
+fn input_accept_does_not_count_as_forward_accept() {
     let ns = node("fwd");
     ns.sh("for way in input forward; do iptables-nft -N ufw-user-$way; done &&
            iptables-nft -A INPUT -i weft+ -j ACCEPT && iptables-nft -A INPUT -j ufw-user-input &&
@@ -117,30 +120,31 @@ fn who_may_come_in_may_not_yet_pass_through() {
            iptables-nft -A FORWARD -j ufw-user-forward && iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
     eventually("the accepts", || {
-        listed(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
+        list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
-    // As by `ufw route allow`: now nobody needs ours.
+    // This rule, as `ufw route allow` adds it, makes weft's accept rules unnecessary.
     ns.sh("iptables-nft -A ufw-user-forward -s 10.32.0.0/12 -j ACCEPT");
-    look(&ns);
+    trigger_reconcile(&ns);
     let left = ["-P FORWARD DROP", "-A FORWARD -j ufw-user-forward"];
-    eventually("withdrawn", || listed(&ns, "iptables-nft") == left);
-    assert!(told(&handle).is_empty());
+    eventually("withdrawn", || list_forward_chain(&ns, "iptables-nft") == left);
+    assert!(forward_drops(&handle).is_empty());
 }
 
-/// What a map holds is not looked at, but it never leads from one hook to another.
+/// Verdict maps are not inspected, but they never lead to the base chain of another hook.
 #[test]
-fn a_map_does_not_lead_to_the_rules_for_what_comes_in() {
+fn verdict_map_is_not_assumed_to_reach_input_rules() {
     let ns = node("fwd");
     ns.sh("printf '%s\\n' 'table inet strict {' 'chain arrival {' \
            'type filter hook input priority 0; policy accept;' 'iifname \"weft*\" accept' '}' \
            'chain passage {' 'type filter hook forward priority 0; policy drop;' \
            'ct state vmap { established : accept, related : accept }' '}' '}' | nft -f -");
     let handle = start(&ns);
-    eventually("told", || told(&handle).len() == 1);
-    assert!(told(&handle).remove(0).contains("inet strict passage"));
+    eventually("told", || forward_drops(&handle).len() == 1);
+    assert!(forward_drops(&handle).remove(0).contains("inet strict passage"));
 }
 
-/// What kube-proxy's nftables mode makes of a service with an endpoint, and of one without.
+/// The table that kube-proxy in nftables mode creates for one service with an endpoint and one
+/// without.
 const KUBE_PROXY: &str = "table ip kube-proxy {
     set cluster-ips { type ipv4_addr; elements = { 10.96.0.10, 10.96.0.11 }; }
     map no-endpoint-services {
@@ -174,122 +178,123 @@ const KUBE_PROXY: &str = "table ip kube-proxy {
 }";
 
 #[test]
-fn the_table_of_kube_proxy_is_no_firewall() {
+fn kube_proxy_table_is_not_reported_as_a_firewall() {
     let ns = node("proxy");
     ns.sh(&format!("nft '{KUBE_PROXY}'"));
     let table = || ns.sh("nft list table ip kube-proxy");
     let before = table();
     let handle = start(&ns);
-    wait_for_look(&ns, &handle);
+    wait_for_reconcile(&ns, &handle);
     assert_eq!(handle.conditions(), Vec::new());
-    assert_eq!(handle.firewall(), Vec::<String>::new());
+    assert_eq!(handle.default_deny_chains(), Vec::<String>::new());
     assert_eq!(table(), before);
 }
 
-/// As of firewalld, where only bridge and tunnel are trusted: pods have devices of their own.
+/// Models firewalld trusting only the bridge and the tunnel device. That is not enough, because
+/// pods have their own veths.
 #[test]
-fn who_trusts_the_bridge_alone_is_told_of_the_pods() {
+fn firewall_that_trusts_only_the_bridge_is_reported() {
     let ns = node("fwd");
     ns.sh("printf '%s\\n' 'table inet firewalld {' 'chain filter_FORWARD {' \
            'type filter hook forward priority 10; policy accept;' 'jump zones' 'reject' '}' \
            'chain zones {' 'iifname weft accept' 'iifname weft-vx accept' '}' '}' | nft -f -");
     let handle = start(&ns);
-    eventually("told", || told(&handle).len() == 1);
-    let text = told(&handle).remove(0);
+    eventually("told", || forward_drops(&handle).len() == 1);
+    let text = forward_drops(&handle).remove(0);
     assert!(text.contains("--zone=trusted --add-interface=weft+ "), "{text}");
-    // What firewalld makes of that.
+    // Add the rule that firewalld creates for that command.
     ns.sh("nft insert rule inet firewalld zones iifname '\"weft*\"' accept");
-    look(&ns);
-    eventually("remedied", || told(&handle).is_empty());
+    trigger_reconcile(&ns);
+    eventually("remedied", || forward_drops(&handle).is_empty());
 }
 
 #[test]
-fn switched_off_it_takes_its_accepts_back() {
+fn disabling_forward_accept_removes_the_accept_rules() {
     let ns = node("fwd");
     ns.sh("iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
-    eventually("the accepts", || listed(&ns, "iptables-nft").len() == 3);
+    eventually("the accepts", || list_forward_chain(&ns, "iptables-nft").len() == 3);
     stop(handle);
     let handle = start_with(&ns, false);
     eventually("taken back and told", || {
-        listed(&ns, "iptables-nft").len() == 1 && told(&handle).len() == 1
+        list_forward_chain(&ns, "iptables-nft").len() == 1 && forward_drops(&handle).len() == 1
     });
 }
 
-/// An address of the underlay is always a reason to look.
-fn look(ns: &Ns) {
+/// Triggers a reconcile by changing an underlay address.
+fn trigger_reconcile(ns: &Ns) {
     ns.sh("ip addr add 192.0.2.77/24 dev eth0; ip addr del 192.0.2.77/24 dev eth0");
 }
 
-/// Returns when a look has ended that began after this call.
-fn wait_for_look(ns: &Ns, handle: &DataplaneHandle) {
+/// Waits for the end of a reconcile that started after this call.
+fn wait_for_reconcile(ns: &Ns, handle: &DataplaneHandle) {
     ns.sh("ip addr add 192.0.2.78/24 dev eth0");
     let new = "192.0.2.78".parse().unwrap();
     eventually("a look", || handle.addresses().contains(&new));
     ns.sh("ip addr del 192.0.2.78/24 dev eth0");
 }
 
-fn told(handle: &DataplaneHandle) -> Vec<String> {
-    told_as(&Reason::ForwardDrop, handle)
+fn forward_drops(handle: &DataplaneHandle) -> Vec<String> {
+    condition_texts(&Reason::ForwardDrop, handle)
 }
 
-fn told_as(reason: &Reason, handle: &DataplaneHandle) -> Vec<String> {
-    let of = |c: weft_proto::api::Condition| {
+fn condition_texts(reason: &Reason, handle: &DataplaneHandle) -> Vec<String> {
+    let format_matching = |c: weft_proto::api::Condition| {
         (c.reason == *reason).then(|| format!("{}\n{}", c.message, c.hint))
     };
-    handle.conditions().into_iter().filter_map(of).collect()
+    handle.conditions().into_iter().filter_map(format_matching).collect()
 }
 
 #[test]
-fn a_foreign_policy_drop_is_told_with_its_remedy() {
+fn foreign_drop_policy_is_reported_with_a_working_fix() {
     let ns = node("fwd");
     ns.sh("nft add table ip filter &&
            nft add chain ip filter FORWARD '{ type filter hook forward priority 0; policy drop; }' &&
            nft add rule ip filter FORWARD iifname docker0 accept");
     let handle = start_with(&ns, false);
-    eventually("told", || told(&handle).len() == 1);
-    let text = told(&handle).remove(0);
+    eventually("told", || forward_drops(&handle).len() == 1);
+    let text = forward_drops(&handle).remove(0);
     assert!(text.contains("ip filter FORWARD") && text.contains("policy drop"), "{text}");
-    // The hint is what to type; its effect ends the condition.
+    // The hint is a command, and running it clears the condition.
     let command = text.lines().nth(1).unwrap();
     if ns.try_sh("command -v iptables-nft").0 {
         ns.sh(&command.replace("iptables", "iptables-nft"));
     } else {
         ns.sh("nft insert rule ip filter FORWARD iifname '\"weft*\"' accept");
     }
-    look(&ns);
-    eventually("remedied", || told(&handle).is_empty());
+    trigger_reconcile(&ns);
+    eventually("remedied", || forward_drops(&handle).is_empty());
 }
 
 #[test]
-fn a_closing_drop_and_a_rule_for_the_range() {
+fn final_drop_is_reported_until_pod_traffic_is_accepted() {
     let ns = node("fwd");
     let handle = start(&ns);
     ns.sh("printf '%s\\n' 'table inet strict {' 'chain passage {' \
            'type filter hook forward priority 10; policy accept;' 'ct state established accept' \
            'counter drop' '}' '}' | nft -f -");
-    look(&ns);
-    eventually("told", || told(&handle).len() == 1);
-    let text = told(&handle).remove(0);
+    trigger_reconcile(&ns);
+    eventually("told", || forward_drops(&handle).len() == 1);
+    let text = forward_drops(&handle).remove(0);
     assert!(text.contains("inet strict passage") && text.contains("ends with a drop"), "{text}");
     let command = text.lines().nth(1).unwrap().to_owned();
     ns.sh(&command);
-    look(&ns);
-    eventually("remedied", || told(&handle).is_empty());
-    // By address instead of by device: as good.
+    trigger_reconcile(&ns);
+    eventually("remedied", || forward_drops(&handle).is_empty());
+    // Accepting by address works as well as accepting by interface.
     ns.sh("nft flush chain inet strict passage && nft add rule inet strict passage counter drop");
-    look(&ns);
-    eventually("told again", || told(&handle).len() == 1);
+    trigger_reconcile(&ns);
+    eventually("told again", || forward_drops(&handle).len() == 1);
     ns.sh("nft insert rule inet strict passage ip saddr 10.32.0.0/12 accept");
-    wait_for_look(&ns, &handle);
-    assert_eq!(told(&handle).len(), 1, "it says nothing of IPv6");
+    wait_for_reconcile(&ns, &handle);
+    assert_eq!(forward_drops(&handle).len(), 1, "it says nothing of IPv6");
     ns.sh("nft insert rule inet strict passage ip6 saddr fd00:32::/64 accept");
-    look(&ns);
-    eventually("remedied again", || told(&handle).is_empty());
+    trigger_reconcile(&ns);
+    eventually("remedied again", || forward_drops(&handle).is_empty());
 }
 
 #[test]
-fn harmless_chains_are_not_mentioned() {
+fn harmless_chains_are_not_reported() {
     let ns = node("fwd");
     ns.sh("nft add table ip filter &&
            nft add chain ip filter FORWARD '{ type filter hook forward priority 0; policy accept; }' &&
@@ -298,38 +303,40 @@ fn harmless_chains_are_not_mentioned() {
            nft add chain ip filter OUTPUT '{ type filter hook output priority 0; policy drop; }' &&
            nft add chain ip filter other '{ type filter hook output priority 1; policy accept; }'");
     let handle = start(&ns);
-    look(&ns);
+    trigger_reconcile(&ns);
     eventually("quiet", || handle.status().in_sync);
     assert_eq!(handle.conditions(), Vec::new());
-    // To be named where nothing comes in from other nodes, or gets there.
-    eventually("the firewall", || handle.firewall() == ["ip filter INPUT", "ip filter OUTPUT"]);
+    // These chains are named in diagnostics when traffic from or to other nodes fails.
+    eventually("the firewall", || {
+        handle.default_deny_chains() == ["ip filter INPUT", "ip filter OUTPUT"]
+    });
 }
 
 #[test]
-fn a_drop_of_iptables_legacy_is_told() {
+fn iptables_legacy_drop_is_reported() {
     let ns = node("fwd");
-    // All namespaces have one lock for these programs: `-w` waits for it.
+    // These tools share one lock across all namespaces, and `-w` waits for it.
     ns.sh("iptables-legacy -w -S && ip6tables-legacy -w -S");
     let handle = start(&ns);
-    look(&ns);
+    trigger_reconcile(&ns);
     eventually("quiet", || handle.status().in_sync);
-    assert_eq!(told(&handle), Vec::<String>::new(), "its tables are there, and accept");
+    assert_eq!(forward_drops(&handle), Vec::<String>::new(), "its tables are there, and accept");
     for tool in ["iptables-legacy -w", "ip6tables-legacy -w"] {
         ns.sh(&format!(
             "{tool} -A INPUT -i weft+ -j ACCEPT && {tool} -A FORWARD -i docker0 -j ACCEPT &&
              {tool} -P FORWARD DROP"
         ));
-        look(&ns);
-        eventually(tool, || told(&handle).len() == 1);
-        let text = told(&handle).remove(0);
+        trigger_reconcile(&ns);
+        eventually(tool, || forward_drops(&handle).len() == 1);
+        let text = forward_drops(&handle).remove(0);
         ns.sh(&text.lines().nth(1).unwrap().replace("-legacy", "-legacy -w"));
-        look(&ns);
-        eventually("remedied", || told(&handle).is_empty());
+        trigger_reconcile(&ns);
+        eventually("remedied", || forward_drops(&handle).is_empty());
     }
 }
 
 #[test]
-fn rules_that_another_network_has_left_are_told() {
+fn leftover_rules_of_another_cni_are_reported() {
     leftover_rules_are_reported(&["iptables-nft"]);
 }
 
@@ -349,12 +356,12 @@ fn leftover_rules_are_reported(tools: &[&str]) {
         ));
     }
     let handle = start(&ns);
-    let told = || told_as(&Reason::OtherNetwork, &handle);
-    // Nothing of ours is in the other chain.
-    eventually("told", || told().len() == 2 * tools.len());
+    let reported = || condition_texts(&Reason::OtherNetwork, &handle);
+    // The WEAVE chain is not reported, because it matches none of weft's ranges.
+    eventually("told", || reported().len() == 2 * tools.len());
     for tool in tools {
         ns.sh(&format!("{tool} -t nat -F FLANNEL-POSTRTG && {tool} -F KUBE-ROUTER-FORWARD"));
     }
-    look(&ns);
-    eventually("gone", || told().is_empty());
+    trigger_reconcile(&ns);
+    eventually("gone", || reported().is_empty());
 }

@@ -1,4 +1,4 @@
-//! What the host has to do with it: its router, its wires, its host ports.
+//! Tests of the interaction with the host: its router, its uplinks and host ports.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -17,56 +17,63 @@ use weft_proto::id::NodeId;
 use weft_proto::names::OVERHEAD4;
 
 use super::node::{intent, node};
-use super::ns::{pod, settle, stop, web_port, wire};
-use crate::facts::{cut_off, lasting, mtu, overhead, steady, underlay};
-use crate::model::{Kind, Link, Observed};
+use super::ns::{apply_intent, pod, stop, web_port, wire};
+use crate::facts::{
+    overhead, overlay_mtu, stable_underlay, underlay, uplink_failures, usable_addresses,
+};
+use crate::model::{Link, LinkKind, Observed};
 use crate::{DataplaneConfig, DataplaneHandle};
 use weft_proto::settings::EncryptionMode;
 use weft_testkit::{Ns, TempDir, eventually};
 
 #[test]
-fn an_address_on_no_wire_has_the_mtu_of_the_wires() {
-    let link = |kind: &str, mtu| Link { mtu, ..super::pure::link(Kind::Other(kind.to_owned())) };
+fn address_on_loopback_or_dummy_uses_the_uplink_mtu() {
+    let link =
+        |kind: &str, mtu| Link { mtu, ..super::pure::link(LinkKind::Other(kind.to_owned())) };
     let links =
         [("lo", "", 65_536), ("dummy0", "dummy", 1500), ("eth0", "", 9000), ("eth1", "", 1480)];
-    let mut seen = Observed {
+    let mut observed = Observed {
         links: links.iter().map(|(dev, kind, mtu)| ((*dev).to_owned(), link(kind, *mtu))).collect(),
         ..Observed::default()
     };
-    let found = |seen: &Observed, dev: &str| mtu(seen, Some(dev), OVERHEAD4, None).value;
-    assert_eq!(found(&seen, "lo"), 1450, "no way out is known");
+    let found =
+        |observed: &Observed, dev: &str| overlay_mtu(observed, Some(dev), OVERHEAD4, None).value;
+    assert_eq!(found(&observed, "lo"), 1450, "no way out is known");
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
+        observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
-    assert_eq!(["lo", "dummy0", "eth0"].map(|dev| found(&seen, dev)), [1430, 1430, 8950]);
+    assert_eq!(["lo", "dummy0", "eth0"].map(|dev| found(&observed, dev)), [1430, 1430, 8950]);
 }
 
 #[test]
-fn encryption_takes_its_share_of_every_packet() {
-    let mut seen = Observed::default();
-    let link = Link { mtu: 1500, ..super::pure::link(Kind::Other(String::new())) };
-    seen.links.insert("eth0".to_owned(), link);
+fn encryption_overhead_reduces_the_mtu() {
+    let mut observed = Observed::default();
+    let link = Link { mtu: 1500, ..super::pure::link(LinkKind::Other(String::new())) };
+    observed.links.insert("eth0".to_owned(), link);
     for (family, mode, source) in [
         (Family::V4, EncryptionMode::Off, "eth0 (1500) - 50"),
         (Family::V4, EncryptionMode::Prefer, "eth0 (1500) - 110"),
         (Family::V6, EncryptionMode::Require, "eth0 (1500) - 150"),
     ] {
-        assert_eq!(mtu(&seen, Some("eth0"), overhead(family, mode), None).source, source);
+        assert_eq!(
+            overlay_mtu(&observed, Some("eth0"), overhead(family, mode), None).source,
+            source
+        );
     }
 }
 
-/// As when a cable, the port of a switch, or what a VLAN is made on is gone.
+/// Models the loss of a cable, a switch port or a VLAN's parent device.
 #[test]
-fn an_address_is_cut_off_when_no_wire_of_it_can_send() {
-    let mut seen = Observed::default();
+fn address_is_reported_when_all_of_its_uplinks_are_down() {
+    let mut observed = Observed::default();
     for (dev, kind, up, carrier) in [
         ("lo", "", true, true),
         ("eth0", "", true, false),
         ("eth1", "", true, true),
         ("bond0.7", "vlan", false, false),
     ] {
-        let link = Link { up, carrier, ..super::pure::link(Kind::Other(kind.to_owned())) };
-        seen.links.insert(dev.to_owned(), link);
+        let link = Link { up, carrier, ..super::pure::link(LinkKind::Other(kind.to_owned())) };
+        observed.links.insert(dev.to_owned(), link);
     }
     for (dev, net) in [
         ("lo", "192.0.2.1/32"),
@@ -74,29 +81,30 @@ fn an_address_is_cut_off_when_no_wire_of_it_can_send() {
         ("eth1", "10.9.1.1/31"),
         ("bond0.7", "198.51.100.1/24"),
     ] {
-        seen.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
+        observed.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
     }
-    let found = |seen: &Observed| {
-        let all = cut_off(seen).into_iter().map(|(address, why)| format!("{address}: {why}"));
+    let found = |observed: &Observed| {
+        let all =
+            uplink_failures(observed).into_iter().map(|(address, why)| format!("{address}: {why}"));
         all.collect::<Vec<_>>()
     };
-    let alone = ["10.9.0.1: eth0 has no carrier", "198.51.100.1: bond0.7 is down"];
-    assert_eq!(found(&seen), alone, "of the first, no way out is known");
+    let without_lo = ["10.9.0.1: eth0 has no carrier", "198.51.100.1: bond0.7 is down"];
+    assert_eq!(found(&observed), without_lo, "of the first, no way out is known");
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
+        observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
-    assert_eq!(found(&seen), alone, "one wire is enough");
-    seen.links.get_mut("eth1").unwrap().carrier = false;
-    let all = found(&seen);
+    assert_eq!(found(&observed), without_lo, "one wire is enough");
+    observed.links.get_mut("eth1").unwrap().carrier = false;
+    let all = found(&observed);
     assert!(all.contains(&"192.0.2.1: eth0 has no carrier, eth1 has no carrier".into()), "{all:?}");
 }
 
 #[test]
-fn a_wire_that_goes_and_comes_back_is_noticed() {
+fn carrier_loss_and_recovery_are_detected() {
     let ns = node("wire");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
-    let why = || handle.cut_off("192.0.2.1".parse().unwrap());
+    apply_intent(&handle, &intent());
+    let why = || handle.uplink_failure("192.0.2.1".parse().unwrap());
     assert_eq!(why(), None);
     ns.sh("ip link set far down");
     eventually("cut off", || why().as_deref() == Some("eth0 has no carrier"));
@@ -104,50 +112,51 @@ fn a_wire_that_goes_and_comes_back_is_noticed() {
     eventually("back", || why().is_none());
 }
 
-/// Every node has the services' addresses, on a dummy that is down.
+/// Every node has the service addresses, on a dummy device that is down.
 #[test]
-fn the_address_of_a_dummy_that_is_up_is_the_nodes() {
-    let mut seen = Observed::default();
+fn address_on_a_dummy_that_is_up_is_the_underlay_address() {
+    let mut observed = Observed::default();
     for (dev, up, address) in
         [("kube-ipvs0", false, "10.96.0.1/32"), ("dummy0", true, "192.0.2.1/32")]
     {
-        let link = Link { up, ..super::pure::link(Kind::Other("dummy".to_owned())) };
-        seen.links.insert(dev.to_owned(), link);
-        seen.host.addrs.push((dev.to_owned(), address.parse().unwrap(), true));
+        let link = Link { up, ..super::pure::link(LinkKind::Other("dummy".to_owned())) };
+        observed.links.insert(dev.to_owned(), link);
+        observed.host.addrs.push((dev.to_owned(), address.parse().unwrap(), true));
     }
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
+        observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
     let own = ("dummy0".to_owned(), "192.0.2.1/32".parse().unwrap());
-    assert_eq!(steady(&seen, &[]), [own]);
+    assert_eq!(stable_underlay(&observed, &[]), [own]);
 }
 
-/// As a Node of Kubernetes has several.
+/// A Kubernetes Node can have several addresses.
 #[test]
-fn all_configured_addresses_are_the_nodes_in_their_order() {
-    let mut seen = Observed::default();
+fn configured_underlay_addresses_keep_their_order() {
+    let mut observed = Observed::default();
     for net in ["192.0.2.1/24", "2001:db8::1/64"] {
-        seen.host.addrs.push(("eth0".to_owned(), net.parse().unwrap(), true));
+        observed.host.addrs.push(("eth0".to_owned(), net.parse().unwrap(), true));
     }
     let all = ["2001:db8::1", "192.0.2.7", "192.0.2.1"].map(|ip| ip.parse::<IpAddr>().unwrap());
-    let found = steady(&seen, &all).into_iter().map(|(_, net)| net.addr()).collect::<Vec<_>>();
+    let found =
+        stable_underlay(&observed, &all).into_iter().map(|(_, net)| net.addr()).collect::<Vec<_>>();
     assert_eq!(found, [all[0], all[2]]);
 }
 
-/// What all hosts have on `lo` is nobody's own.
+/// An address that all hosts have on `lo` does not identify a node.
 #[test]
-fn an_address_on_no_wire_is_taken_only_if_it_is_the_only_one() {
+fn address_on_loopback_is_used_only_if_it_is_the_only_candidate() {
     let found = |on_lo: &[&str]| {
-        let mut seen = Observed::default();
-        let lo = Link { up: true, ..super::pure::link(Kind::Other(String::new())) };
-        seen.links.insert("lo".to_owned(), lo);
+        let mut observed = Observed::default();
+        let lo = Link { up: true, ..super::pure::link(LinkKind::Other(String::new())) };
+        observed.links.insert("lo".to_owned(), lo);
         let of = |dev: &str, net: &str| (dev.to_owned(), net.parse().unwrap(), true);
-        seen.host.addrs.extend(on_lo.iter().map(|net| of("lo", net)));
+        observed.host.addrs.extend(on_lo.iter().map(|net| of("lo", net)));
         for (dev, net) in [("eth0", "10.9.0.1/31"), ("eth1", "10.9.1.1/31")] {
-            seen.host.addrs.push(of(dev, net));
-            seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
+            observed.host.addrs.push(of(dev, net));
+            observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
         }
-        steady(&seen, &[]).remove(0).1.addr().to_string()
+        stable_underlay(&observed, &[]).remove(0).1.addr().to_string()
     };
     assert_eq!(found(&["169.254.1.1/32"]), "10.9.0.1");
     assert_eq!(found(&["169.254.1.1/32", "192.0.2.1/32"]), "192.0.2.1");
@@ -155,17 +164,17 @@ fn an_address_on_no_wire_is_taken_only_if_it_is_the_only_one() {
 }
 
 #[test]
-fn the_addresses_of_services_are_no_underlay() {
-    let mut seen = Observed::default();
+fn service_addresses_are_not_underlay_addresses() {
+    let mut observed = Observed::default();
     let mut has = |dev: &str, net: &str| {
-        seen.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
-        underlay(&seen, &[]).into_iter().map(|(dev, _)| dev).collect::<Vec<_>>()
+        observed.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
+        underlay(&observed, &[]).into_iter().map(|(dev, _)| dev).collect::<Vec<_>>()
     };
     assert_eq!(has("kube-ipvs0", "10.96.0.1/32"), Vec::<String>::new());
     assert_eq!(has("eth0", "192.0.2.1/24"), ["eth0"]);
 }
 
-/// As with BGP on the host: two wires, with or without addresses, and one on `lo`.
+/// Models BGP on the host: two numbered or unnumbered uplinks, and the node's address on `lo`.
 #[test]
 fn routing_on_the_host() {
     let by6 = "nexthop via inet6 fe80::1 dev eth0 nexthop via inet6 fe80::1 dev eth1";
@@ -183,14 +192,14 @@ fn routing_on_the_host() {
              {more}; ip addr add 192.0.2.1/32 dev lo; ip -4 route add default {route}"
         ));
         let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-        settle(&handle, &intent());
+        apply_intent(&handle, &intent());
         let own = vec!["192.0.2.1".parse::<IpAddr>().unwrap()];
-        assert_eq!((handle.underlay(), handle.steady_underlay()), (own.clone(), own), "{route}");
+        assert_eq!((handle.underlay(), handle.stable_underlay()), (own.clone(), own), "{route}");
         assert_eq!(handle.mtu(), 1430);
     }
 }
 
-/// The kernel lists the newest address of IPv6 first.
+/// The kernel lists the newest IPv6 address first.
 #[test]
 fn the_static_address_is_preferred() {
     let ns = Ns::new("slaac");
@@ -208,9 +217,9 @@ fn the_static_address_is_preferred() {
     eventually("the advertised one, not the virtual one", || handle.underlay() == next);
 }
 
-/// As a provider withdraws it, which the node is to leave for the new one.
+/// Models a provider that withdraws an address, so that the node must move to the new one.
 #[test]
-fn a_deprecated_address_lasts_only_while_there_is_no_other() {
+fn deprecated_address_is_usable_only_without_a_successor() {
     let ns = Ns::new("withdrawn");
     ns.sh(
         "ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up &&
@@ -220,7 +229,7 @@ fn a_deprecated_address_lasts_only_while_there_is_no_other() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let [old, new] = ["2001:db8::1", "2001:db8:1::1"].map(|ip| ip.parse::<IpAddr>().unwrap());
     let global = || {
-        let mut all = handle.lasting_addresses();
+        let mut all = handle.usable_addresses();
         all.retain(|ip| [old, new].contains(ip));
         all
     };
@@ -230,47 +239,49 @@ fn a_deprecated_address_lasts_only_while_there_is_no_other() {
 }
 
 #[test]
-fn what_another_device_has_is_no_successor_of_a_deprecated_address() {
-    let mut seen = Observed::default();
+fn address_on_another_device_does_not_replace_a_deprecated_one() {
+    let mut observed = Observed::default();
     for (dev, net) in [("eth0", "192.0.2.1/24"), ("docker0", "172.17.0.1/16")] {
-        seen.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
+        observed.host.addrs.push((dev.to_owned(), net.parse().unwrap(), true));
     }
     let old: IpAddr = "192.0.2.1".parse().unwrap();
-    seen.host.deprecated.insert(old);
-    assert!(lasting(&seen.host).contains(&old));
+    observed.host.deprecated.insert(old);
+    assert!(usable_addresses(&observed.host).contains(&old));
 }
 
 #[test]
-fn an_address_without_a_default_route_is_not_steady() {
+fn address_without_a_default_route_is_not_stable() {
     let ns = node("early");
     ns.sh("ip addr flush dev eth0 && ip link add docker0 type bridge && ip link set docker0 up &&
            ip addr add 172.17.0.1/16 dev docker0");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     assert_eq!(handle.underlay(), vec!["172.17.0.1".parse::<IpAddr>().unwrap()]);
-    assert_eq!(handle.steady_underlay(), Vec::<IpAddr>::new());
+    assert_eq!(handle.stable_underlay(), Vec::<IpAddr>::new());
     ns.sh("ip addr add 192.0.2.1/24 dev eth0 && ip route add default via 192.0.2.254");
     let own = vec!["192.0.2.1".parse::<IpAddr>().unwrap()];
-    eventually("its own", || handle.steady_underlay() == own && handle.underlay() == own);
+    eventually("its own", || handle.stable_underlay() == own && handle.underlay() == own);
 }
 
-/// Says to everybody on the link that `from` is a router, for half an hour (RFC 4861, 4.2).
+/// Sends a router advertisement with a lifetime of 30 minutes to all nodes on the link (RFC 4861,
+/// 4.2).
 fn advertise(device: u32) {
     let socket =
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::IcmpV6)
             .unwrap();
-    // With fewer hops than can be, it may be from elsewhere.
+    // Receivers require a hop limit of 255, which proves that the sender is on-link.
     setsockopt(&socket, sockopt::Ipv6MulticastHops, &255).unwrap();
     let all = SocketAddrV6::new(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1), 0, 0, device);
     let message = [134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0];
     sendto(socket.as_raw_fd(), &message, &SockaddrIn6::from(all), MsgFlags::empty()).unwrap();
 }
 
-/// Waits until a router, whose end of the wire is `far`, has told the node of itself.
-fn hear(ns: &Ns, router: &Ns, far: &str) {
+/// Sends router advertisements from the router's interface `far` until the node has a default route
+/// from them.
+fn wait_for_ra_route(ns: &Ns, router: &Ns, far: &str) {
     router.sh(&format!("ip link set {far} up"));
     let index = router.sh(&format!("cat /sys/class/net/{far}/ifindex")).trim().parse().unwrap();
     eventually("a default route by advertisement", || {
-        // Its address has to be known as its own first.
+        // The router's link-local address must first pass duplicate address detection.
         if !router.sh(&format!("ip -6 addr show dev {far} -tentative")).contains("fe80") {
             return false;
         }
@@ -280,83 +291,84 @@ fn hear(ns: &Ns, router: &Ns, far: &str) {
 }
 
 #[test]
-fn the_router_that_advertised_itself_stays() {
+fn default_route_from_ra_survives_enabling_forwarding() {
     let (ns, router) = (node("ra"), Ns::new("router"));
     ns.sh(&format!("ip link set far netns {}", router.name));
-    hear(&ns, &router, "far");
+    wait_for_ra_route(&ns, &router, "far");
     let default = || ns.sh("ip -6 route show default");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     let sysctls =
         ns.sh("cat /proc/sys/net/ipv6/conf/all/forwarding /proc/sys/net/ipv6/conf/eth0/accept_ra");
     assert_eq!(sysctls, "1\n2\n");
     assert!(default().contains("proto ra"), "{}", default());
-    // Somebody loads the host's settings anew: its router must not be lost when its time is up.
+    // The host's sysctls are reloaded. The default route must still be renewed before it expires.
     stop(handle);
     ns.sh("echo 1 >/proc/sys/net/ipv6/conf/eth0/accept_ra");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(ns.sh("cat /proc/sys/net/ipv6/conf/eth0/accept_ra"), "2\n");
 }
 
-/// As of a network for storage, whose router is no way out: the kernel would let it run out.
+/// Models a storage network whose router provides no default route. The kernel would let the
+/// address expire.
 #[test]
-fn an_address_by_advertisement_goes_on_being_renewed() {
+fn slaac_address_keeps_being_renewed() {
     let ns = node("lent");
     ns.sh("ip link add eth1 type veth peer name eth2 &&
            ip link set eth1 up && ip link set eth2 up &&
            ip addr add fd00:98::1/64 dev eth1 nodad &&
            ip addr add fd00:99::1/64 dev eth2 nodad valid_lft 3600 preferred_lft 3600");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     let accept_ra = ns.sh("cd /proc/sys/net/ipv6/conf && cat eth1/accept_ra eth2/accept_ra");
     assert_eq!(accept_ra, "1\n2\n", "the first is static");
 }
 
-/// It forwards already, so that 1 means: none.
+/// The host already forwards, so `accept_ra=1` means that it ignores router advertisements.
 #[test]
-fn a_host_that_ignores_advertisements_goes_on_ignoring_them() {
+fn host_that_ignores_ras_keeps_ignoring_them() {
     let ns = node("static");
     ns.sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
            ip addr add fd00:99::1/64 dev eth0 nodad && ip route add default via fd00:99::99");
     let accept_ra = || ns.sh("cd /proc/sys/net/ipv6/conf && cat eth0/accept_ra default/accept_ra");
     assert_eq!(accept_ra(), "1\n1\n");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(accept_ra(), "1\n1\n");
 }
 
-/// As a bond that is made anew: all that it will have of IPv6 is what a router says.
+/// Models a recreated bond, which gets all of its IPv6 configuration from router advertisements.
 #[test]
-fn a_device_that_comes_later_hears_its_router() {
+fn new_device_accepts_router_advertisements() {
     let (ns, router) = (node("bond"), Ns::new("router"));
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     ns.sh(&format!(
         "ip link add eth1 type veth peer name far1 netns {} && ip link set eth1 up",
         router.name
     ));
-    hear(&ns, &router, "far1");
+    wait_for_ra_route(&ns, &router, "far1");
 }
 
-/// It begins with forwarding, which is weft's doing and not the host's.
+/// The new device inherits forwarding, which weft enabled and not the host.
 #[test]
-fn a_device_that_comes_later_has_its_router_too() {
+fn new_device_accepts_ras_after_an_agent_restart() {
     let ns = node("late");
     let dir = TempDir::new();
-    let note = dir.join("forwarding");
+    let marker = dir.join("forwarding");
     let config = DataplaneConfig {
         run_dir: Some(dir.to_path_buf()),
         ..DataplaneConfig::new("n1", NodeId([1; 16]))
     };
     let handle = ns.start(config.clone());
-    settle(&handle, &intent());
-    // Somebody empties RUN_DIR; a new address is a reason to look.
-    std::fs::remove_file(&note).unwrap();
+    apply_intent(&handle, &intent());
+    // `RUN_DIR` is emptied. The new address triggers a reconcile.
+    std::fs::remove_file(&marker).unwrap();
     ns.sh("ip addr add 192.0.2.50/24 dev eth0");
-    eventually("the note to be back", || note.exists());
+    eventually("the note to be back", || marker.exists());
     stop(handle);
-    // Somebody loads the host's settings anew.
+    // The host's sysctls are reloaded.
     ns.sh("echo 1 >/proc/sys/net/ipv6/conf/default/accept_ra
            ip link add eth1 type veth peer name far1 && ip link set eth1 up &&
            ip link set far1 up && ip addr add fd00:99::1/64 dev eth1 nodad &&
@@ -364,18 +376,18 @@ fn a_device_that_comes_later_has_its_router_too() {
     let settings = || ns.sh("cd /proc/sys/net/ipv6/conf/eth1 && cat forwarding accept_ra");
     assert_eq!(settings(), "1\n1\n");
     let handle = ns.start(config);
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(settings(), "1\n2\n");
 }
 
-/// A pod whose port 80 is 8080 of the node, in both families.
-fn web(ns: &Ns, handle: &DataplaneHandle) -> (Ns, TcpListener) {
+/// Starts a dual-stack pod whose port 80 is mapped to host port 8080.
+fn start_web_pod(ns: &Ns, handle: &DataplaneHandle) -> (Ns, TcpListener) {
     let (key, mut pod) = pod("web", "10.32.0.2");
     pod.addresses.push("fd00:32::2".parse().unwrap());
     pod.port_mappings.push(web_port());
-    let mut with = intent();
-    with.pods = BTreeMap::from([(key.clone(), pod.clone())]);
-    settle(handle, &with);
+    let mut with_pod = intent();
+    with_pod.pods = BTreeMap::from([(key.clone(), pod.clone())]);
+    apply_intent(handle, &with_pod);
     let pod_ns = Ns::new("p");
     wire(ns, &pod_ns, &key, &pod);
     let listener = pod_ns.run(|| TcpListener::bind("[::]:80").unwrap());
@@ -387,8 +399,9 @@ fn connect(from: &Ns, to: &str) -> std::io::Result<TcpStream> {
     from.run(|| TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_secs(5)))
 }
 
-/// Who connects to `address`, on the node or in the pod, gets to a process of the node at `own`.
-fn is_served(ns: &Ns, pod: &Ns, address: &str, own: &str) {
+/// Asserts that connections to `address` from the node and from the pod reach a host process that
+/// listens on `own`.
+fn assert_served_by_host(ns: &Ns, pod: &Ns, address: &str, own: &str) {
     let service = ns.run(|| TcpListener::bind(own).unwrap());
     service.set_nonblocking(true).unwrap();
     for from in [ns, pod] {
@@ -397,33 +410,33 @@ fn is_served(ns: &Ns, pod: &Ns, address: &str, own: &str) {
     }
 }
 
-/// A machine beside the node: 192.0.2.254.
-fn beside(ns: &Ns) -> Ns {
+/// Creates an external host, 192.0.2.254, on the node's link.
+fn external_host(ns: &Ns) -> Ns {
     let outside = Ns::new("outside");
     ns.sh(&format!("ip link set far netns {}", outside.name));
     outside.sh("ip link set far up && ip addr add 192.0.2.254/24 dev far");
     outside
 }
 
-/// A socket that waits but a moment for a datagram: then another one is sent.
-fn udp(ns: &Ns, address: &str) -> UdpSocket {
+/// Binds a UDP socket with a short read timeout, so that callers can resend quickly.
+fn bind_udp(ns: &Ns, address: &str) -> UdpSocket {
     let socket = ns.run(|| UdpSocket::bind(address).unwrap());
     socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     socket
 }
 
-/// As kube-proxy does in IPVS mode: services' addresses are on a device of the node.
+/// Models kube-proxy in IPVS mode, which assigns service addresses to a device on the node.
 #[test]
-fn a_host_port_leaves_services_alone() {
+fn host_port_does_not_capture_ipvs_service_traffic() {
     let ns = node("ipvs");
-    // And as agents of clouds do it: an address of the node is on none. As transparent proxies
-    // do it, everything is local, to packets with a mark.
+    // Also model a cloud guest agent, which makes an address local without assigning it to a
+    // device, and a transparent proxy, which makes all addresses local for marked packets.
     ns.sh("ip link add kube-ipvs0 type bridge && ip addr add 10.96.0.10/32 dev kube-ipvs0 &&
            ip route add local 198.51.100.7 dev eth0 proto 66 &&
            ip route add local 0.0.0.0/0 dev lo table 100");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let (pod, web) = web(&ns, &handle);
-    is_served(&ns, &pod, "10.96.0.10:8080", "10.96.0.10:8080");
+    let (pod, web) = start_web_pod(&ns, &handle);
+    assert_served_by_host(&ns, &pod, "10.96.0.10:8080", "10.96.0.10:8080");
     let own = [
         "192.0.2.1:8080",
         "198.51.100.7:8080",
@@ -439,10 +452,10 @@ fn a_host_port_leaves_services_alone() {
     eventually("a new address to have the host port", || connect(&ns, "192.0.2.50:8080").is_ok());
 }
 
-/// As kube-proxy does where a load balancer gives a service the node's own address. Its rules are
-/// there first, and of equal chains the kernel asks the newest first.
+/// Models kube-proxy when a load balancer gives a service the node's own address. kube-proxy's
+/// rules are created first, and at equal priority the kernel runs the newest chain first.
 #[test]
-fn a_service_at_an_address_of_the_node_comes_before_a_host_port() {
+fn service_on_a_node_address_takes_precedence_over_a_host_port() {
     let ns = node("balanced");
     ns.sh("printf '%s\\n' 'table ip t {' \
          'chain a {' 'type nat hook prerouting priority -100;' \
@@ -450,41 +463,42 @@ fn a_service_at_an_address_of_the_node_comes_before_a_host_port() {
          'chain b {' 'type nat hook output priority -100;' \
          'ip daddr 192.0.2.1 tcp dport 8080 dnat to 192.0.2.1:8081' '}' '}' | nft -f -");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let (pod, _web) = web(&ns, &handle);
-    is_served(&ns, &pod, "192.0.2.1:8080", "192.0.2.1:8081");
+    let (pod, _web) = start_web_pod(&ns, &handle);
+    assert_served_by_host(&ns, &pod, "192.0.2.1:8080", "192.0.2.1:8081");
 }
 
-/// As kube-vip does for the pods of a service: they leave by its address, not by the node's.
+/// Models kube-vip, which makes a service's pods use the service address for egress instead of the
+/// node's.
 #[test]
-fn a_pod_leaves_by_the_address_that_others_give_it() {
+fn foreign_snat_takes_precedence_over_masquerading() {
     let ns = node("egress");
-    let outside = beside(&ns);
+    let outside = external_host(&ns);
     ns.sh("printf '%s\\n' 'table ip t {' 'chain c {' 'type nat hook postrouting priority 100;' \
          'ip saddr 10.32.0.2 snat to 192.0.2.9' '}' '}' | nft -f -");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let (pod, _web) = web(&ns, &handle);
-    let server = udp(&outside, "192.0.2.254:4000");
+    let (pod, _web) = start_web_pod(&ns, &handle);
+    let server = bind_udp(&outside, "192.0.2.254:4000");
     let client = pod.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    let mut heard = None;
+    let mut received = None;
     eventually("the pod to be heard outside", || {
         let _refused = client.send_to(b"hello", "192.0.2.254:4000");
-        heard = server.recv_from(&mut [0; 16]).ok();
-        heard.is_some()
+        received = server.recv_from(&mut [0; 16]).ok();
+        received.is_some()
     });
-    assert_eq!(heard.map(|(_, from)| from.ip()), Some(IpAddr::from([192, 0, 2, 9])));
+    assert_eq!(received.map(|(_, from)| from.ip()), Some(IpAddr::from([192, 0, 2, 9])));
 }
 
-/// No answer can come back to it: who tries it first must hear so.
+/// Replies cannot return to ::1, so a client that tries it first must be rejected immediately.
 #[test]
-fn a_host_port_is_refused_on_the_loopback_address_of_ipv6() {
+fn host_port_is_refused_on_ipv6_loopback() {
     let ns = node("loopback");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let (_pod, _web) = web(&ns, &handle);
+    let (_pod, _web) = start_web_pod(&ns, &handle);
     connect(&ns, "127.0.0.1:8080").unwrap();
     assert_eq!(connect(&ns, "[::1]:8080").unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
-/// A DNS server in a pod must not take the node's own resolver away, of which systemd's is at
+/// A DNS server in a pod must not shadow the node's own resolver, such as systemd-resolved on
 /// 127.0.0.53.
 #[test]
 fn a_host_port_leaves_other_loopback_addresses_to_the_node() {
@@ -492,23 +506,23 @@ fn a_host_port_leaves_other_loopback_addresses_to_the_node() {
     let resolver = ns.run(|| TcpListener::bind("127.0.0.53:8080").unwrap());
     resolver.set_nonblocking(true).unwrap();
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let (_pod, _web) = web(&ns, &handle);
+    let (_pod, _web) = start_web_pod(&ns, &handle);
     connect(&ns, "127.0.0.53:8080").unwrap();
     eventually("the resolver to be asked", || resolver.accept().is_ok());
 }
 
-/// A client that sends from one socket, as syslog does, while the pod is replaced.
+/// A client keeps sending from one socket, as syslog does, while the pod is replaced.
 #[test]
-fn a_host_port_takes_its_udp_clients_along() {
+fn udp_clients_follow_a_host_port_to_its_new_owner() {
     let ns = node("udp");
-    let client = beside(&ns);
+    let client = external_host(&ns);
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
-    let socket = udp(&client, "192.0.2.254:4000");
+    apply_intent(&handle, &intent());
+    let socket = bind_udp(&client, "192.0.2.254:4000");
     let node = "192.0.2.1:514";
-    // Nobody has the port: refused, and remembered by the kernel as a connection to the node.
-    let unheard = || drop(socket.send_to(b"lost", node));
-    unheard();
+    // While no pod has the port, the packet is rejected but creates a conntrack entry to the node.
+    let send_to_unused_port = || drop(socket.send_to(b"lost", node));
+    send_to_unused_port();
     for address in ["10.32.0.2", "10.32.0.3"] {
         let (key, mut new) = pod(address, address);
         new.port_mappings.push(PortMapping {
@@ -517,20 +531,20 @@ fn a_host_port_takes_its_udp_clients_along() {
             protocol: "udp".into(),
             host_ip: None,
         });
-        let mut with = intent();
-        with.pods = BTreeMap::from([(key.clone(), new.clone())]);
-        settle(&handle, &with);
+        let mut with_pod = intent();
+        with_pod.pods = BTreeMap::from([(key.clone(), new.clone())]);
+        apply_intent(&handle, &with_pod);
         let pod_ns = Ns::new("p");
         wire(&ns, &pod_ns, &key, &new);
-        let server = udp(&pod_ns, "0.0.0.0:5140");
+        let server = bind_udp(&pod_ns, "0.0.0.0:5140");
         eventually(&format!("{address} is heard from"), || {
             let _refused = socket.send_to(b"hello", node);
             server.recv_from(&mut [0; 16]).is_ok()
         });
-        settle(&handle, &intent());
-        unheard();
+        apply_intent(&handle, &intent());
+        send_to_unused_port();
     }
-    let process = udp(&ns, node);
+    let process = bind_udp(&ns, node);
     eventually("a process of the node, which has the port now, is heard from", || {
         let _refused = socket.send_to(b"hello", node);
         process.recv_from(&mut [0; 16]).is_ok()

@@ -1,16 +1,16 @@
-//! Tests of the data plane: pure ones, and ones against the real kernel in
-//! namespaces of their own (as root).
+//! Data plane tests. Some are pure, and the others run as root against the real kernel in their own
+//! network namespaces.
 
+mod egress;
 mod events;
 mod fabric;
 mod families;
+mod fdb_tunnels;
 mod forged;
 mod forward;
 mod host;
+mod interference;
 pub(crate) mod node;
 pub(crate) mod ns;
-mod outside;
 mod peers;
-mod plain_tunnels;
 pub(crate) mod pure;
-mod surroundings;

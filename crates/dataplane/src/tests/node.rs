@@ -1,4 +1,4 @@
-//! One node against the real kernel: bring up, repair, adopt, refuse.
+//! Single-node tests against the real kernel: setup, repair, adoption and kernel errors.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -9,13 +9,13 @@ use weft_proto::api::{Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::NFT_TABLE;
 
-use super::ns::{attach, pod, settle, stop, web_port, wire};
+use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::intent::{Intent, PeerIntent};
 use crate::{DataplaneConfig, cleanup, overlaps};
-use weft_netlink::codec::F_CREATE;
+use weft_netlink::codec::NLM_F_CREATE;
 use weft_netlink::nft::batch::{Batch, DELTABLE, NEWTABLE};
-use weft_netlink::socket::Requests;
-use weft_testkit::{Ns, block, eventually};
+use weft_netlink::socket::NetlinkSocket;
+use weft_testkit::{Ns, block_on, eventually};
 
 pub(crate) fn intent() -> Intent {
     let peer = |n: u8| {
@@ -31,14 +31,14 @@ pub(crate) fn intent() -> Intent {
     };
     Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd00:32::/64".parse().unwrap()],
-        own: vec!["10.32.0.1".parse().unwrap(), "fd00:32::1".parse().unwrap()],
+        own_addresses: vec!["10.32.0.1".parse().unwrap(), "fd00:32::1".parse().unwrap()],
         blocks: vec!["10.32.0.0/26".parse().unwrap(), "fd00:32::/112".parse().unwrap()],
         peers: Arc::new(BTreeMap::from([peer(2), peer(3)])),
         ..Intent::default()
     }
 }
 
-/// A node with an underlay device of MTU 1500.
+/// Creates a node namespace with an underlay device of MTU 1500.
 pub(crate) fn node(what: &str) -> Ns {
     let ns = Ns::new(what);
     ns.sh("ip link add eth0 type veth peer name far && ip link set eth0 up &&
@@ -47,7 +47,7 @@ pub(crate) fn node(what: &str) -> Ns {
     ns
 }
 
-/// Everything of ours, without what changes by itself.
+/// Lists all of weft's kernel objects, omitting timers and lifetimes.
 fn snapshot(ns: &Ns) -> String {
     ns.sh("ip -d link show weft; ip -d link show weft-vx; ip addr show weft; ip nexthop;
            ip route show proto 117; ip -6 route show proto 117; ip neigh show dev weft-vx;
@@ -63,7 +63,7 @@ fn brings_up_everything_once() {
     let ns = node("up");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     assert_eq!(handle.underlay(), vec!["192.0.2.1".parse::<std::net::IpAddr>().unwrap()]);
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(handle.status().errors, Vec::<String>::new());
     assert_eq!((handle.mtu(), handle.status().routes), (1450, 4));
     let shown = snapshot(&ns);
@@ -88,34 +88,34 @@ fn brings_up_everything_once() {
         assert!(shown.contains(part), "missing `{part}` in\n{shown}");
     }
     assert!(!shown.contains("10.32.0.0/12 dev weft"));
-    // Else late answers of services would end their connections.
+    // Otherwise late replies from services would reset their connections.
     assert_eq!(ns.sh("cat /proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal"), "1\n");
-    // A second look, and a new agent, find nothing to do.
+    // Neither a second reconcile nor a new agent changes anything.
     eventually("quiet", || handle.status().in_sync);
     let repairs = handle.status().repairs;
     stop(handle);
-    let again = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&again, &intent());
+    let restarted = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
+    apply_intent(&restarted, &intent());
     assert_eq!(snapshot(&ns), shown);
-    assert_eq!(again.status().repairs, 0);
+    assert_eq!(restarted.status().repairs, 0);
     assert_eq!(repairs, 0);
-    stop(again);
+    stop(restarted);
     ns.run(|| cleanup().unwrap());
     let left = ns.sh("ip -o link; ip route; ip -6 route; ip nexthop; nft list ruleset");
     assert!(!left.contains("weft") && !left.contains("117"), "{left}");
 }
 
 #[test]
-fn the_first_host_port_is_in_force_when_it_is_settled() {
+fn first_host_port_is_active_once_the_change_is_applied() {
     let ns = node("ports");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     let chains = || ns.sh("nft list ruleset");
     assert!(!chains().contains("dnat"), "{}", chains());
     let (key, mut p) = pod("c1", "10.32.0.2");
     p.port_mappings.push(web_port());
     handle.change_pods(vec![(key, Some(p))]);
-    block(handle.settled()).unwrap();
+    block_on(handle.wait_applied()).unwrap();
     let shown = chains();
     assert!(shown.contains("dnat") && shown.contains("8080"), "{shown}");
 }
@@ -140,7 +140,7 @@ fn restores_whatever_is_deleted() {
         ))
         .1 + &accept_ra()
     };
-    let normal = |text: String| {
+    let normalize = |text: String| {
         text.lines()
             .filter(|l| !l.contains("nft_gen"))
             .map(|l| l.split(" # handle").next().unwrap_or("").to_owned())
@@ -162,12 +162,12 @@ fn restores_whatever_is_deleted() {
             ip neigh show dev weft-vx nud permanent | sort; cat /sys/class/net/weft/mtu;
             cat /sys/class/net/weft/address; cat /sys/class/net/weft-vx/address; nft list ruleset;
             cat /proc/sys/net/ipv4/ip_forward");
-        normal(links) + "\n" + &wired()
+        normalize(links) + "\n" + &wired()
     };
-    // The kernel notices a moment later that the pod's end is up, too.
+    // The kernel detects the carrier of the pod's interface after a short delay.
     eventually("in sync", || handle.status().in_sync && !wired().contains("linkdown"));
     let before = state();
-    for harm in [
+    for tamper in [
         "ip link del weft-vx",
         "ip link del weft",
         "ip link set weft-vx down",
@@ -196,22 +196,22 @@ fn restores_whatever_is_deleted() {
         "ip neigh del 10.32.0.2 dev HOST",
         "echo 0 >/proc/sys/net/ipv4/conf/HOST/forwarding",
         "echo 2 >/proc/sys/net/ipv4/conf/HOST/rp_filter",
-        // Nothing tells of the first of these.
+        // The first of these two changes generates no event.
         "echo 1 >/proc/sys/net/ipv4/conf/HOST/arp_ignore; ip route del 10.32.0.2",
     ] {
-        let script = harm.replace("HOST", host);
-        let (_, said) = ns.try_sh(&script);
+        let script = tamper.replace("HOST", host);
+        let (_, output) = ns.try_sh(&script);
         let mut now = state();
         let end = std::time::Instant::now() + std::time::Duration::from_secs(20);
         while now != before {
             if std::time::Instant::now() > end {
                 let missing: Vec<_> = before.lines().filter(|l| !now.contains(*l)).collect();
                 let extra: Vec<_> = now.lines().filter(|l| !before.contains(*l)).collect();
-                panic!("{harm}: missing {missing:#?} extra {extra:#?} {:?}", handle.status());
+                panic!("{tamper}: missing {missing:#?} extra {extra:#?} {:?}", handle.status());
             }
             now = state();
         }
-        println!("restored: {harm} {said}");
+        println!("restored: {tamper} {output}");
     }
     eventually("quiet", || handle.status().in_sync);
     let status = handle.status();
@@ -219,39 +219,39 @@ fn restores_whatever_is_deleted() {
     assert!(status.last_repair.is_some_and(|last| last.ends_with(" UTC")), "it says when");
 }
 
-/// The version before has it for pods on the bridge, of which there are none any more.
+/// The previous release used this table for pods on the bridge, which no longer exist.
 #[test]
-fn an_agent_removes_the_table_that_it_does_without() {
+fn agent_removes_the_legacy_bridge_table() {
     let ns = node("upgraded");
     ns.sh("nft add table bridge weft && nft add table bridge other");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(ns.sh("nft list tables bridge"), "table bridge other\n");
 }
 
-/// By default the kernel drops all addresses of a subnet with the first one.
+/// By default, deleting the primary address of a subnet also deletes its secondary addresses.
 #[test]
-fn another_own_address_stays_when_the_first_one_goes() {
+fn secondary_address_survives_removal_of_the_primary() {
     let ns = node("own");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let mut intent = intent();
-    intent.own.push("10.32.0.7".parse().unwrap());
-    settle(&handle, &intent);
+    intent.own_addresses.push("10.32.0.7".parse().unwrap());
+    apply_intent(&handle, &intent);
     let shown = || ns.sh("ip -4 addr show weft");
     assert!(shown().contains("10.32.0.1/12") && shown().contains("10.32.0.7/12"), "{}", shown());
-    intent.own.remove(0);
-    settle(&handle, &intent);
+    intent.own_addresses.remove(0);
+    apply_intent(&handle, &intent);
     assert!(!shown().contains("10.32.0.1/12") && shown().contains("10.32.0.7/12"), "{}", shown());
 }
 
 #[test]
-fn foreign_objects_are_conditions() {
+fn conflicting_foreign_objects_raise_conditions() {
     let ns = node("foreign");
     ns.sh("ip link add weft type veth peer name x1; ip link set eth0 mtu 1400;
            ip link add vx9 type vxlan external dstport 6784; ip link set vx9 up;
            ip route add 10.32.2.0/26 via 192.0.2.9");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     let reasons: Vec<_> = handle.conditions().into_iter().map(|c| c.reason).collect();
     println!("{:?}", handle.conditions());
     let bridge = handle.conditions().into_iter().find(|c| c.reason == Reason::ForeignDevice);
@@ -262,7 +262,7 @@ fn foreign_objects_are_conditions() {
     assert_eq!(handle.mtu(), 1350);
     let found = ns.run(|| overlaps(&["10.32.0.0/12".parse().unwrap()], None).unwrap());
     assert_eq!(found.len(), 1, "{found:?}");
-    // Out of the way, and all is well without a restart.
+    // Once the conflicts are removed, the data plane recovers without a restart.
     ns.sh(
         "ip link del weft; ip link del vx9; ip route del 10.32.2.0/26; ip link set eth0 mtu 1500",
     );
@@ -270,57 +270,58 @@ fn foreign_objects_are_conditions() {
     assert!(ns.sh("ip route").contains("10.32.2.0/26 nhid"));
 }
 
-/// As on nodes that Tailscale connects.
+/// Models nodes that are connected by Tailscale.
 #[test]
-fn a_small_mtu_is_in_the_way_of_ipv6_only() {
+fn small_mtu_is_only_a_problem_for_ipv6() {
     let ns = node("small");
     ns.sh("ip link set eth0 mtu 1280");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let both = intent();
     let mut ipv4 = both.clone();
     ipv4.ranges.truncate(1);
-    ipv4.own.truncate(1);
+    ipv4.own_addresses.truncate(1);
     ipv4.blocks.truncate(1);
     Arc::make_mut(&mut ipv4.peers).values_mut().for_each(|peer| peer.blocks.truncate(1));
-    settle(&handle, &ipv4);
+    apply_intent(&handle, &ipv4);
     eventually("in sync", || handle.status().in_sync);
     assert_eq!((handle.mtu(), handle.conditions()), (1230, Vec::new()));
-    settle(&handle, &both);
-    let told = handle.conditions();
-    assert!(told.iter().any(|c| c.reason == Reason::MtuTooSmall), "{told:?}");
+    apply_intent(&handle, &both);
+    let conditions = handle.conditions();
+    assert!(conditions.iter().any(|c| c.reason == Reason::MtuTooSmall), "{conditions:?}");
 }
 
-/// As the CIS benchmark wants it: devices that come later forward nothing.
+/// The CIS benchmark requires forwarding to be off by default on new devices.
 #[test]
 fn the_tunnel_forwards_where_new_devices_do_not() {
     let ns = node("hardened");
     ns.sh("cd /proc/sys/net/ipv4 && echo 1 >ip_forward && echo 0 >conf/default/forwarding");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     assert_eq!(ns.sh("cat /proc/sys/net/ipv4/conf/weft-vx/forwarding"), "1\n");
 }
 
-/// Our table, but empty, and the kernel lets nobody else change it while the socket is open.
-fn seize_rules() -> Requests {
-    const OWNER: u32 = 2;
-    let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
+/// Replaces weft's table with an empty one that only the returned socket can change while it is
+/// open.
+fn lock_table() -> NetlinkSocket {
+    const NFT_TABLE_F_OWNER: u32 = 2;
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
     let mut batch = Batch::new(&mut socket, NFT_TABLE);
     batch.add(DELTABLE, 0, |_| {});
-    batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(2, OWNER));
+    batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
     batch.commit().unwrap();
     socket
 }
 
 #[test]
-fn a_refusal_is_told_until_it_has_passed() {
+fn kernel_error_is_reported_until_it_clears() {
     let ns = node("passing");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    settle(&handle, &intent());
+    apply_intent(&handle, &intent());
     eventually("in sync", || handle.status().in_sync);
-    let owner = ns.run(seize_rules);
+    let owner = ns.run(lock_table);
     eventually("refused", || {
-        let told = handle.conditions();
-        told.iter().any(|c| c.reason == Reason::KernelRefused && c.health == Health::Broken)
+        let conditions = handle.conditions();
+        conditions.iter().any(|c| c.reason == Reason::KernelRefused && c.health == Health::Broken)
     });
     assert!(!handle.status().in_sync);
     drop(owner);
@@ -335,7 +336,7 @@ fn released_pods_are_reaped_and_survivors_adopted() {
     let mut intent = intent();
     let pods: Vec<_> = (2..12).map(|n| pod(&format!("c{n}"), &format!("10.32.0.{n}"))).collect();
     intent.pods.extend(pods.iter().cloned());
-    settle(&handle, &intent);
+    apply_intent(&handle, &intent);
     let namespaces: Vec<_> = pods
         .iter()
         .map(|(key, pod)| {
@@ -344,47 +345,47 @@ fn released_pods_are_reaped_and_survivors_adopted() {
             pod_ns
         })
         .collect();
-    assert_eq!(block(handle.wired()).unwrap().len(), 10);
+    assert_eq!(block_on(handle.wired_pods()).unwrap().len(), 10);
     stop(handle);
-    // A new agent that knows nothing yet removes nothing.
+    // A new agent with an incomplete intent removes nothing.
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
-    let settling = Intent { settling: true, pods: BTreeMap::new(), ..intent.clone() };
-    settle(&handle, &settling);
-    assert_eq!(block(handle.wired()).unwrap().len(), 10);
+    let incomplete = Intent { defer_removals: true, pods: BTreeMap::new(), ..intent.clone() };
+    apply_intent(&handle, &incomplete);
+    assert_eq!(block_on(handle.wired_pods()).unwrap().len(), 10);
     assert!(ns.sh("nft list set inet weft senders4").contains("10.32.0.11"));
-    settle(&handle, &intent);
+    apply_intent(&handle, &intent);
     assert_eq!(handle.status().repairs, 0);
-    let (stay, _) = &pods[0];
-    intent.pods.retain(|key, _| key == stay);
-    settle(&handle, &intent);
-    // At once: routes, neighbours, rules. Soon: the devices.
+    let (kept, _) = &pods[0];
+    intent.pods.retain(|key, _| key == kept);
+    apply_intent(&handle, &intent);
+    // Routes, neighbor entries and rules are removed immediately, and the veths shortly after.
     assert_eq!(ns.sh("ip route show proto 117 scope link").lines().count(), 1);
     assert!(!ns.sh("nft list set inet weft senders4").contains("10.32.0.11"));
-    eventually("reaped", || block(handle.wired()).unwrap().len() == 1);
-    assert_eq!(block(handle.wired()).unwrap()[0].alias.key, *stay);
+    eventually("reaped", || block_on(handle.wired_pods()).unwrap().len() == 1);
+    assert_eq!(block_on(handle.wired_pods()).unwrap()[0].alias.key, *kept);
     drop(namespaces);
 }
 
-/// An agent that starts must know it, and pods of others end meanwhile. Of many links, the kernel
-/// tells in several parts.
+/// A starting agent must list the wired pods while other pods are being deleted. With many links,
+/// the kernel splits the dump into several parts.
 #[test]
-fn who_is_wired_is_known_while_links_come_and_go() {
+fn wired_pods_can_be_listed_during_link_churn() {
     let ns = node("busy");
     ns.sh("seq 50 | sed 's/.*/link add a& type veth peer name b&/' | ip -batch -");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     for _ in 0..30 {
         std::thread::scope(|scope| {
-            // Four changes: fewer than there are tries.
+            // This causes four changes, which is fewer than the number of dump attempts.
             let change = || ns.sh("ip link add x type veth peer name y && ip link del x");
             let changing = scope.spawn(change);
             while !changing.is_finished() {
-                assert!(block(handle.wired()).unwrap().is_empty());
+                assert!(block_on(handle.wired_pods()).unwrap().is_empty());
             }
         });
     }
 }
 
-/// Prints figures; asserts only what must hold on any machine.
+/// Prints timings, and asserts only what must hold on any machine.
 #[test]
 #[ignore = "a measurement: cargo test -- --ignored --nocapture scale"]
 fn scale() {
@@ -392,7 +393,7 @@ fn scale() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let mut intent = intent();
     intent.ranges.truncate(1);
-    intent.own.truncate(1);
+    intent.own_addresses.truncate(1);
     intent.blocks.clear();
     intent.peers = (0..5000_u32)
         .map(|n| {
@@ -412,7 +413,7 @@ fn scale() {
         .collect::<BTreeMap<_, _>>()
         .into();
     let start = std::time::Instant::now();
-    settle(&handle, &intent);
+    apply_intent(&handle, &intent);
     println!("5000 peers: {:?}, errors {:?}", start.elapsed(), handle.status().errors);
     eventually("quiet", || handle.status().in_sync);
     let start = std::time::Instant::now();
@@ -422,10 +423,10 @@ fn scale() {
     for n in 0..250 {
         let (key, pod) = pod(&format!("c{n}"), &format!("10.32.{}.{}", n / 200, 2 + n % 200));
         intent.pods.insert(key, pod);
-        let wanted = intent.clone();
+        let next = intent.clone();
         let start = std::time::Instant::now();
-        handle.set_intent(wanted);
-        block(handle.settled()).unwrap();
+        handle.set_intent(next);
+        block_on(handle.wait_applied()).unwrap();
         times.push(start.elapsed());
     }
     times.sort();

@@ -1,4 +1,4 @@
-//! Nodes and pods in network namespaces.
+//! Helpers that set up nodes and pods in network namespaces.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use weft_proto::names::{BRIDGE, POD_GROUP, format_mac, host_ifname, pod_mac};
 
 use crate::intent::{Intent, PodIntent};
 use crate::{Dataplane, DataplaneConfig, DataplaneHandle};
-use weft_testkit::{Ns, block, eventually};
+use weft_testkit::{Ns, block_on, eventually};
 
 /// Starts a data plane in a namespace.
 pub(crate) trait Start {
@@ -21,20 +21,21 @@ impl Start for Ns {
     }
 }
 
-/// Ends a data plane and its thread, whose last look could mend what a test breaks next.
+/// Stops a data plane and waits for its thread to exit. Otherwise a last reconcile could repair
+/// what the test breaks next.
 pub(crate) fn stop(handle: DataplaneHandle) {
     let flows = handle.flows();
     drop(handle);
-    // Nobody else has them.
+    // The thread holds the only other references.
     eventually("the end of the data plane's thread", || Arc::strong_count(&flows) == 1);
 }
 
-pub(crate) fn settle(handle: &DataplaneHandle, intent: &Intent) {
+pub(crate) fn apply_intent(handle: &DataplaneHandle, intent: &Intent) {
     handle.set_intent(intent.clone());
-    block(handle.settled()).unwrap();
+    block_on(handle.wait_applied()).unwrap();
 }
 
-/// A pod as the IPAM side describes it.
+/// Returns a pod's attachment key and intent, as IPAM would provide them.
 pub(crate) fn pod(id: &str, address: &str) -> (AttachmentKey, PodIntent) {
     let address = address.parse().unwrap();
     let pod = PodIntent {
@@ -46,12 +47,12 @@ pub(crate) fn pod(id: &str, address: &str) -> (AttachmentKey, PodIntent) {
     (AttachmentKey { container_id: id.to_owned(), ifname: "eth0".to_owned() }, pod)
 }
 
-/// Port 80 of a pod is 8080 of its node.
+/// Returns a mapping from host port 8080 to pod port 80.
 pub(crate) fn web_port() -> PortMapping {
     PortMapping { host_port: 8080, container_port: 80, protocol: "tcp".into(), host_ip: None }
 }
 
-/// One more pod of a node: wanted, and wired as the plugin does it.
+/// Adds a pod to the intent and wires it as the plugin would.
 pub(crate) fn attach(
     node: &Ns,
     handle: &DataplaneHandle,
@@ -60,13 +61,13 @@ pub(crate) fn attach(
     pod: &PodIntent,
 ) -> Ns {
     intent.pods.insert(key.clone(), pod.clone());
-    settle(handle, intent);
+    apply_intent(handle, intent);
     let pod_ns = Ns::new("p");
     wire(node, &pod_ns, key, pod);
     pod_ns
 }
 
-/// Wires a pod the way the shim does.
+/// Wires a pod as the CNI plugin does.
 pub(crate) fn wire(node: &Ns, pod_ns: &Ns, key: &AttachmentKey, pod: &PodIntent) {
     let alias = Alias {
         key: key.clone(),

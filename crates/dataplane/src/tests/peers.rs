@@ -1,4 +1,4 @@
-//! A few peers that change: the incremental update does what the full one would.
+//! Tests that an incremental peer update has the same result as a full update.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -11,18 +11,18 @@ use weft_proto::id::NodeId;
 use weft_proto::names::VXLAN;
 
 use super::node::{intent as two_peers, node};
-use super::ns::{pod, settle};
+use super::ns::{apply_intent, pod};
 use super::pure::facts;
 use crate::DataplaneConfig;
 use crate::desired::{NodeFacts, desired, desired_pods};
 use crate::intent::{Intent, PeerIntent};
-use crate::model::{Kind, LinkSpec, Observed, Op};
-use crate::peers::{Peers, change, differing};
+use crate::model::{LinkKind, LinkSpec, Observed, Op};
+use crate::peers::{Peers, apply_changes, diff_peers};
 use crate::plan::plan;
 use weft_testkit::eventually;
 
-/// Names of peers, in no order of note.
-fn name(number: u8) -> NodeId {
+/// Returns a node ID whose sort order is unrelated to `number`.
+fn node_id(number: u8) -> NodeId {
     NodeId([number.wrapping_mul(97); 16])
 }
 
@@ -34,10 +34,10 @@ fn v6_block(number: u8) -> IpNet {
     IpNet::new(Ipv6Addr::new(0xfd00, 0x32, 0, 0, 0, 1, number.into(), 0).into(), 112).unwrap()
 }
 
-/// A peer with an address, and blocks, that no other has.
-fn sound(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
+/// Returns a peer whose address and blocks are unique.
+fn valid_peer(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
     let underlay = match address {
-        // On-link, behind a router, of the other family.
+        // 0 is on-link, 1 is behind a router, and anything else is IPv6.
         0 => Ipv4Addr::new(192, 0, 2, 10 + number).into(),
         1 => Ipv4Addr::new(198, 51, 100, 10 + number).into(),
         _ => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()).into(),
@@ -49,10 +49,10 @@ fn sound(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
     PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
 }
 
-/// A peer that may want what another has, what a pod has, or what is nobody's.
-fn odd(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
+/// Returns a peer that may conflict with another peer or a pod, or claim a block outside the range.
+fn conflicting_peer(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
     let underlay: IpAddr = match address {
-        // One of the last is this node's.
+        // One of these addresses is this node's.
         0 => Ipv4Addr::new(192, 0, 2, 1 + number % 3).into(),
         1 => Ipv4Addr::new(198, 51, 100, number % 2).into(),
         _ => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, (number % 2).into()).into(),
@@ -60,152 +60,153 @@ fn odd(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
     let block = |n: &u8| match n {
         0..3 => v4_block(*n, 26),
         3 => v4_block(1, 25),
-        // A pod's address, and what is outside the range.
+        // A pod's address, and a block outside the range.
         4 => "10.32.0.5/32".parse().unwrap(),
         5 => "10.200.0.0/24".parse().unwrap(),
-        // As it may be written.
+        // A block with host bits set.
         6 => "10.32.1.7/26".parse().unwrap(),
         n => v6_block(*n),
     };
     PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
 }
 
-/// Number, whether it is odd, and address and blocks; none when it goes.
+/// The peer's number, whether it may conflict, and its address and blocks, or `None` to remove it.
 type Edit = (u8, bool, Option<(u8, Vec<u8>)>);
 
-fn edits(most_odd: f64) -> impl Strategy<Value = Vec<Vec<Edit>>> {
+fn edits(conflict_ratio: f64) -> impl Strategy<Value = Vec<Vec<Edit>>> {
     let blocks = prop::collection::btree_set(0_u8..8, 0..4)
         .prop_map(|set| set.into_iter().collect::<Vec<_>>());
     let peer = prop::option::weighted(0.75, (0_u8..3, blocks));
-    let edit = (1_u8..8, prop::bool::weighted(most_odd), peer);
+    let edit = (1_u8..8, prop::bool::weighted(conflict_ratio), peer);
     prop::collection::vec(prop::collection::vec(edit, 0..4), 1..10)
 }
 
 fn apply(peers: &mut Peers, edits: &[Edit]) {
-    for (number, is_odd, peer) in edits {
+    for (number, may_conflict, peer) in edits {
         match peer {
-            None => drop(peers.remove(&name(*number))),
+            None => drop(peers.remove(&node_id(*number))),
             Some((address, blocks)) => {
-                let make = if *is_odd { odd } else { sound };
-                peers.insert(name(*number), make(*number, *address, blocks));
+                let make = if *may_conflict { conflicting_peer } else { valid_peer };
+                peers.insert(node_id(*number), make(*number, *address, blocks));
             }
         }
     }
 }
 
-/// A node with a pod, what an earlier life left of two peers, and an id somebody else has.
-fn world(foreign: bool) -> (Intent, Observed) {
+/// Returns a node with one pod and with leftovers of two peers from a previous run. With `foreign`,
+/// other software uses one of the nexthop IDs.
+fn initial_state(foreign: bool) -> (Intent, Observed) {
     let (key, pod) = pod("c1", "10.32.0.5");
     let intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd00:32::/64".parse().unwrap()],
-        own: vec!["10.32.0.1".parse().unwrap(), "fd00:32::1".parse().unwrap()],
+        own_addresses: vec!["10.32.0.1".parse().unwrap(), "fd00:32::1".parse().unwrap()],
         blocks: vec!["10.32.0.0/26".parse().unwrap()],
         pods: BTreeMap::from([(key, pod.clone())]),
         ..Intent::default()
     };
     let mut kernel = Observed::default();
     let mut earlier = intent.clone();
-    let left = [(1, sound(1, 1, &[0, 4])), (2, odd(2, 1, &[1, 2]))];
-    earlier.peers = Arc::new(left.map(|(n, peer)| (name(n), peer)).into());
+    let left = [(1, valid_peer(1, 1, &[0, 4])), (2, conflicting_peer(2, 1, &[1, 2]))];
+    earlier.peers = Arc::new(left.map(|(n, peer)| (node_id(n), peer)).into());
     let left = desired(&earlier, &facts(false));
     for op in plan(&left, &desired_pods(&Intent::default()), &kernel, false).ops {
         kernel.apply(&op);
     }
-    let veth = LinkSpec { kind: Kind::Other("veth".to_owned()), mac: [2; 6], mtu: 1450 };
+    let veth = LinkSpec { kind: LinkKind::Other("veth".to_owned()), mac: [2; 6], mtu: 1450 };
     kernel.apply(&Op::AddLink(pod.host_ifname, veth));
     if foreign {
         let mut one = intent.clone();
-        one.peers = Arc::new(BTreeMap::from([(name(3), sound(3, 0, &[0]))]));
+        one.peers = Arc::new(BTreeMap::from([(node_id(3), valid_peer(3, 0, &[0]))]));
         kernel.foreign_nexthops.extend(desired(&one, &facts(false)).nexthops.keys());
     }
     (intent, kernel)
 }
 
-/// Walks a world through `steps`; how many of them went the incremental update.
-fn walk(steps: &[Vec<Edit>], facts: &NodeFacts, settling: bool, foreign: bool) -> usize {
-    // Where tunnels are not lightweight, those over IPv6 have a device of their own. With the first
-    // of them all is computed anew.
+/// Applies `steps` and returns how many of them used the incremental update.
+fn run_steps(steps: &[Vec<Edit>], facts: &NodeFacts, defer_removals: bool, foreign: bool) -> usize {
+    // Without lightweight tunnels, IPv6 tunnels need their own device, so the first one forces a
+    // full update.
     let has_ipv6 = |peers: &Peers| peers.values().any(|peer| peer.underlay.is_ipv6());
-    let (mut intent, mut kernel) = world(foreign);
-    intent.settling = settling;
+    let (mut intent, mut kernel) = initial_state(foreign);
+    intent.defer_removals = defer_removals;
     let pods = desired_pods(&intent);
-    let mut wanted = desired(&intent, facts);
-    let first = plan(&wanted, &pods, &kernel, settling);
+    let mut current = desired(&intent, facts);
+    let first = plan(&current, &pods, &kernel, defer_removals);
     first.ops.iter().for_each(|op| kernel.apply(op));
     let mut clean = first.conditions.is_empty();
-    let mut quick = 0;
+    let mut incremental = 0;
     for step in steps {
         let before = Arc::clone(&intent.peers);
         apply(Arc::make_mut(&mut intent.peers), step);
         let all = desired(&intent, facts);
-        let full = plan(&all, &pods, &kernel, settling);
-        let few = differing(&before, &intent.peers).unwrap();
-        let alike = facts.lightweight || has_ipv6(&before) == has_ipv6(&intent.peers);
-        let plan_few = || change(&few, facts, &mut wanted, &kernel, settling);
-        match alike.then(plan_few).flatten().filter(|_| clean) {
+        let full = plan(&all, &pods, &kernel, defer_removals);
+        let changes = diff_peers(&before, &intent.peers).unwrap();
+        let same_devices = facts.lightweight || has_ipv6(&before) == has_ipv6(&intent.peers);
+        let plan_changes = || apply_changes(&changes, facts, &mut current, &kernel, defer_removals);
+        match same_devices.then(plan_changes).flatten().filter(|_| clean) {
             Some(plan) => {
-                quick += 1;
-                assert_eq!(wanted, all);
+                incremental += 1;
+                assert_eq!(current, all);
                 assert_eq!(plan, full);
             }
             None => {
-                wanted = all;
+                current = all;
                 clean = full.conditions.is_empty();
             }
         }
         full.ops.iter().for_each(|op| kernel.apply(op));
-        assert_eq!(plan(&wanted, &pods, &kernel, settling).ops, vec![]);
+        assert_eq!(plan(&current, &pods, &kernel, defer_removals).ops, vec![]);
     }
-    quick
+    incremental
 }
 
 proptest! {
     #[test]
-    fn sound_peers_go_the_quick_way(
-        steps in edits(0.0), direct in any::<bool>(), settling in any::<bool>(),
+    fn valid_peers_use_the_incremental_update(
+        steps in edits(0.0), direct in any::<bool>(), defer_removals in any::<bool>(),
     ) {
-        prop_assert_eq!(walk(&steps, &facts(direct), settling, false), steps.len());
+        prop_assert_eq!(run_steps(&steps, &facts(direct), defer_removals, false), steps.len());
     }
 
     #[test]
-    fn whatever_peers_want_it_is_what_the_full_way_finds(
-        steps in edits(0.4), direct in any::<bool>(), settling in any::<bool>(),
+    fn incremental_update_matches_full_update_for_any_peers(
+        steps in edits(0.4), direct in any::<bool>(), defer_removals in any::<bool>(),
         foreign in any::<bool>(), lightweight in any::<bool>(),
     ) {
-        walk(&steps, &NodeFacts { lightweight, ..facts(direct) }, settling, foreign);
+        run_steps(&steps, &NodeFacts { lightweight, ..facts(direct) }, defer_removals, foreign);
     }
 
     #[test]
-    fn what_differs_is_what_was_changed(steps in edits(0.5)) {
+    fn diff_contains_exactly_the_changed_peers(steps in edits(0.5)) {
         let mut peers = Peers::new();
         for step in &steps {
             let before = peers.clone();
             apply(&mut peers, step);
-            let found = differing(&before, &peers).unwrap();
+            let found = diff_peers(&before, &peers).unwrap();
             prop_assert!(found.iter().all(|(_, old, new)| old != new));
-            let mut made = before.clone();
+            let mut patched = before.clone();
             for (node, old, new) in found {
                 prop_assert_eq!(before.get(node), old);
                 match new {
-                    Some(peer) => drop(made.insert(*node, peer.clone())),
-                    None => drop(made.remove(node)),
+                    Some(peer) => drop(patched.insert(*node, peer.clone())),
+                    None => drop(patched.remove(node)),
                 }
             }
-            prop_assert_eq!(&made, &peers);
+            prop_assert_eq!(&patched, &peers);
         }
     }
 }
 
 #[test]
-fn many_are_not_few() {
-    let peers: Peers = (0..200).map(|n| (NodeId([n; 16]), sound(1, 0, &[]))).collect();
-    assert!(differing(&Peers::new(), &peers).is_none());
-    assert!(differing(&peers, &Peers::new()).is_none());
-    assert_eq!(differing(&peers, &peers), Some(vec![]));
+fn too_many_changes_are_not_incremental() {
+    let peers: Peers = (0..200).map(|n| (NodeId([n; 16]), valid_peer(1, 0, &[]))).collect();
+    assert!(diff_peers(&Peers::new(), &peers).is_none());
+    assert!(diff_peers(&peers, &Peers::new()).is_none());
+    assert_eq!(diff_peers(&peers, &peers), Some(vec![]));
 }
 
 #[test]
-fn the_kernel_holds_what_it_would_after_a_start() {
+fn incremental_updates_match_a_fresh_start_in_the_kernel() {
     let config = || DataplaneConfig::new("n1", NodeId([1; 16]));
     let peer = |underlay: &str, blocks: &[&str]| PeerIntent {
         underlay: underlay.parse().unwrap(),
@@ -215,13 +216,13 @@ fn the_kernel_holds_what_it_would_after_a_start() {
     let ns = node("few");
     let handle = ns.start(config());
     let mut now = two_peers();
-    settle(&handle, &now);
+    apply_intent(&handle, &now);
     type Change = (u8, Option<PeerIntent>);
     let steps: [&[Change]; 6] = [
         &[(4, Some(peer("192.0.2.4", &["10.32.4.0/26", "fd00:32::4:0/112"])))],
         &[(2, Some(peer("192.0.2.22", &["10.32.2.0/26", "fd00:32::2:0/112"])))],
         &[(4, Some(peer("192.0.2.4", &["10.32.4.0/26", "10.32.4.64/26"])))],
-        // A block goes from one to another, and an address to a newcomer.
+        // A block moves to another peer, and a new peer reuses an address.
         &[
             (4, Some(peer("192.0.2.4", &["10.32.4.0/26"]))),
             (5, Some(peer("192.0.2.2", &["10.32.4.64/26"]))),
@@ -237,11 +238,11 @@ fn the_kernel_holds_what_it_would_after_a_start() {
                 None => drop(peers.remove(&NodeId([*number; 16]))),
             }
         }
-        settle(&handle, &now);
+        apply_intent(&handle, &now);
         assert_eq!(handle.status().errors, Vec::<String>::new());
         let fresh = node("fresh");
         let other = fresh.start(config());
-        settle(&other, &now);
+        apply_intent(&other, &now);
         let all = format!(
             "ip nexthop; ip route show proto 117; ip -6 route show proto 117;
              ip neigh show dev {VXLAN} nud permanent | sort"
@@ -249,13 +250,13 @@ fn the_kernel_holds_what_it_would_after_a_start() {
         eventually(&format!("the same as after a start: {step:?}"), || {
             ns.sh(&all) == fresh.sh(&all)
         });
-        // With the first address of IPv6 comes another MTU, and no neighbour is lost for it.
+        // The first IPv6 peer changes the MTU, which must not flush any neighbor entry.
         assert_eq!(handle.status().repairs, 0, "{:?}", handle.status());
     }
     now.blocks.push("10.32.0.64/26".parse().unwrap());
-    settle(&handle, &now);
+    apply_intent(&handle, &now);
     assert!(ns.sh("ip route show proto 117").contains("unreachable 10.32.0.64/26"));
-    // What was made the incremental update is mended like anything else.
+    // Objects from an incremental update are repaired like any others.
     let routes = || ns.sh("ip route show proto 117");
     let before = routes();
     assert!(before.contains("10.32.4.0/26"), "{before}");

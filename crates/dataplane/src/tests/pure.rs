@@ -1,4 +1,4 @@
-//! Properties of the pure part.
+//! Unit and property tests of the pure planning code.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,16 +13,16 @@ use weft_proto::names::{BRIDGE, VXLAN, pod_mac};
 
 use super::ns::pod;
 use crate::desired::{
-    Desired, DesiredPods, NOWHERE_METRIC, NodeFacts, desired, desired_pods, host_net,
+    Desired, DesiredPods, NodeFacts, REJECT_ROUTE_METRIC, desired, desired_pods, host_net,
 };
-use crate::facts::{accept_ra, overlaps, rp_filter};
+use crate::facts::{accept_ra_path, overlaps, rp_filter_path};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::model::{
-    DhcpDefault, HostFacts, HostRoute, Kind, Link, Nexthop, Observed, Op, PodRoute, Route, Target,
-    Via,
+    DhcpDefault, HostFacts, HostRoute, Link, LinkKind, Nexthop, Observed, Op, PodRoute, Route,
+    Target, Via,
 };
 use crate::plan::plan;
-use weft_netlink::devconf::Conf;
+use weft_netlink::devconf::DevConf;
 
 pub(crate) fn facts(direct: bool) -> NodeFacts {
     NodeFacts {
@@ -57,7 +57,7 @@ prop_compose! {
             match overlay(n) { IpAddr::V4(v4) => v4, IpAddr::V6(_) => unreachable!() }, len).trunc());
         Intent {
             ranges: vec!["10.32.0.0/12".parse().unwrap()],
-            own: own.map(overlay).into_iter().collect(),
+            own_addresses: own.map(overlay).into_iter().collect(),
             blocks: blocks.into_iter().map(net).collect(),
             peers: peers.into_iter().map(|(id, (host, blocks))| (NodeId([id; 16]), PeerIntent {
                 underlay: match host {
@@ -73,14 +73,14 @@ prop_compose! {
                     addresses: vec![overlay(n)],
                     port_mappings: Vec::new(),
                 })).collect(),
-            settling: false,
+            defer_removals: false,
         }
     }
 }
 
-/// Links of pods, some missing, some not finished, some on a bridge; any state of the rest that a
-/// kernel may be in.
-fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
+/// Builds an arbitrary kernel state from the bits of `noise`. Pod veths may be missing, unfinished
+/// or attached to a bridge.
+fn arbitrary_kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
     let mut out = Observed::default();
     let bit = |n: u32| noise & (1 << (n % 64)) != 0;
     for (n, pod) in (0_u32..).zip(intent.pods.values()) {
@@ -88,19 +88,23 @@ fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
             let link = Link {
                 up: !bit(8 + n) || bit(14 + n),
                 has_master: bit(32 + n),
-                conf: Conf { rp_filter: bit(48 + n), accepts_ra: bit(40 + n), ..Conf::default() },
+                conf: DevConf {
+                    rp_filter: bit(48 + n),
+                    accepts_ra: bit(40 + n),
+                    ..DevConf::default()
+                },
                 ..veth()
             };
             out.links.insert(pod.host_ifname.clone(), link);
         }
     }
-    // What an earlier life with another intent left behind, perhaps on another kernel.
+    // Add the leftovers of a previous run with a different intent, possibly on a different kernel.
     let old = desired(other, &NodeFacts { lightweight: !bit(21), ..facts(bit(20)) });
     let pods = desired_pods(other);
     for op in plan(&old, &pods, &out.clone(), false).ops {
         out.apply(&op);
     }
-    // And harm done to it.
+    // Then damage that state.
     if bit(22) {
         out.apply(&Op::DelLink(VXLAN.into()));
     }
@@ -108,7 +112,7 @@ fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
         out.apply(&Op::DelLink(BRIDGE.into()));
     }
     if bit(24) {
-        out.links.insert(VXLAN.into(), link(Kind::Vxlan { port: 1, external: bit(25) }));
+        out.links.insert(VXLAN.into(), link(LinkKind::Vxlan { port: 1, external: bit(25) }));
     }
     if bit(26) {
         out.addrs.values_mut().for_each(|without| *without = false);
@@ -132,7 +136,7 @@ fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
     out
 }
 
-pub(crate) fn link(kind: Kind) -> Link {
+pub(crate) fn link(kind: LinkKind) -> Link {
     Link {
         index: 1,
         kind,
@@ -143,16 +147,16 @@ pub(crate) fn link(kind: Kind) -> Link {
         alias: None,
         has_master: false,
         group: 0,
-        conf: Conf::default(),
+        conf: DevConf::default(),
     }
 }
 
-/// The host end of a pod, up, and no more than that.
+/// Returns a host-side veth that is up but otherwise unconfigured.
 fn veth() -> Link {
-    Link { up: true, ..link(Kind::Other("veth".into())) }
+    Link { up: true, ..link(LinkKind::Other("veth".into())) }
 }
 
-fn run(desired: &Desired, pods: &DesiredPods, kernel: &mut Observed) {
+fn plan_and_apply(desired: &Desired, pods: &DesiredPods, kernel: &mut Observed) {
     for op in plan(desired, pods, kernel, false).ops {
         kernel.apply(&op);
     }
@@ -160,24 +164,24 @@ fn run(desired: &Desired, pods: &DesiredPods, kernel: &mut Observed) {
 
 proptest! {
     #[test]
-    fn one_pass_is_enough(now in any_intent(), before in any_intent(), noise in any::<u64>()) {
-        let mut kernel = kernel(&now, &before, noise);
+    fn plan_converges_in_one_pass(now in any_intent(), before in any_intent(), noise in any::<u64>()) {
+        let mut kernel = arbitrary_kernel(&now, &before, noise);
         let facts = NodeFacts { lightweight: noise & (1 << 30) == 0, ..facts(noise & 1 != 0) };
-        let (want, pods) = (desired(&now, &facts), desired_pods(&now));
-        run(&want, &pods, &mut kernel);
-        let left = plan(&want, &pods, &kernel, false);
+        let (target, pods) = (desired(&now, &facts), desired_pods(&now));
+        plan_and_apply(&target, &pods, &mut kernel);
+        let left = plan(&target, &pods, &kernel, false);
         prop_assert_eq!(left.ops, vec![]);
         prop_assert_eq!(kernel.addrs.keys().cloned().collect::<Vec<_>>(),
-                        want.addrs.iter().cloned().collect::<Vec<_>>());
-        prop_assert_eq!(&kernel.nexthops, &want.nexthops);
-        prop_assert_eq!(kernel.forwarding.len(), want.forwarding.len());
+                        target.addrs.iter().cloned().collect::<Vec<_>>());
+        prop_assert_eq!(&kernel.nexthops, &target.nexthops);
+        prop_assert_eq!(kernel.fdb.len(), target.fdb.len());
     }
 
     #[test]
-    fn settling_removes_nothing(now in any_intent(), before in any_intent(), noise in any::<u64>()) {
-        let kernel = kernel(&now, &before, noise & !(0x1f << 21) & !(1 << 26));
-        let (want, pods) = (desired(&now, &facts(false)), desired_pods(&now));
-        for op in plan(&want, &pods, &kernel, true).ops {
+    fn nothing_is_removed_while_removals_are_deferred(now in any_intent(), before in any_intent(), noise in any::<u64>()) {
+        let kernel = arbitrary_kernel(&now, &before, noise & !(0x1f << 21) & !(1 << 26));
+        let (target, pods) = (desired(&now, &facts(false)), desired_pods(&now));
+        for op in plan(&target, &pods, &kernel, true).ops {
             let lost_block =
                 matches!(&op, Op::DelRoute(key) if kernel.routes[key].to == Target::Unreachable);
             prop_assert!(lost_block || !op.to_string().starts_with("delete"), "{}", op);
@@ -185,7 +189,7 @@ proptest! {
     }
 
     #[test]
-    fn nexthop_ids_stay(intent in any_intent(), gone in any::<prop::sample::Index>()) {
+    fn nexthop_ids_are_stable(intent in any_intent(), gone in any::<prop::sample::Index>()) {
         let all = desired(&intent, &facts(false)).nexthops;
         let mut fewer = intent.clone();
         if !fewer.peers.is_empty() {
@@ -199,7 +203,7 @@ proptest! {
 }
 
 #[test]
-fn a_peer_cannot_take_what_is_not_of_the_network() {
+fn peer_cannot_claim_blocks_outside_the_pod_cidr() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
         blocks: vec!["0.0.0.0/0".parse().unwrap(), "192.0.2.0/24".parse().unwrap()],
@@ -210,14 +214,14 @@ fn a_peer_cannot_take_what_is_not_of_the_network() {
         peers: Arc::new(BTreeMap::from([(NodeId([7; 16]), peer)])),
         ..Intent::default()
     };
-    let want = desired(&intent, &facts(true));
-    assert_eq!(want.routes.len(), 1, "only the blackhole: {:?}", want.routes);
-    assert_eq!(want.conditions.len(), 2);
+    let target = desired(&intent, &facts(true));
+    assert_eq!(target.routes.len(), 1, "only the blackhole: {:?}", target.routes);
+    assert_eq!(target.conditions.len(), 2);
 }
 
-/// A block may be one address, and a pod may have it; or it may be the whole range.
+/// A block may be a single address that belongs to a pod, or it may be the whole range.
 #[test]
-fn own_blocks_are_unreachable_where_no_pod_is() {
+fn unused_addresses_of_own_blocks_are_unreachable() {
     let (key, one) = pod("c1", "10.32.0.5");
     let range: IpNet = "10.32.0.0/24".parse().unwrap();
     let mut intent = Intent {
@@ -229,31 +233,31 @@ fn own_blocks_are_unreachable_where_no_pod_is() {
     let mut kernel = Observed::default();
     kernel.links.insert(one.host_ifname, veth());
     let mut unreachable = |intent: &Intent| {
-        run(&desired(intent, &facts(false)), &desired_pods(intent), &mut kernel);
+        plan_and_apply(&desired(intent, &facts(false)), &desired_pods(intent), &mut kernel);
         assert!(kernel.pod_routes.keys().eq([&host_net(one.addresses[0])]));
         let all = kernel.routes.iter().filter(|(_, route)| route.to == Target::Unreachable);
         all.map(|((net, metric), _)| (*net, *metric)).collect::<Vec<_>>()
     };
-    let both: Vec<_> = intent.blocks.iter().map(|block| (*block, NOWHERE_METRIC)).collect();
+    let both: Vec<_> = intent.blocks.iter().map(|block| (*block, REJECT_ROUTE_METRIC)).collect();
     assert_eq!(unreachable(&intent), both);
     intent.blocks = vec![range];
-    assert_eq!(unreachable(&intent), [(range, NOWHERE_METRIC)]);
+    assert_eq!(unreachable(&intent), [(range, REJECT_ROUTE_METRIC)]);
     intent.blocks.clear();
     assert!(unreachable(&intent).is_empty());
 }
 
-/// Its new owner may be one of the peers whose address is not known yet.
+/// The block's new owner may be a peer whose address is not known yet.
 #[test]
-fn a_lost_block_is_unreachable_no_more_while_settling_either() {
+fn unreachable_route_of_a_lost_block_is_removed_despite_deferral() {
     let mut intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],
         blocks: vec!["10.32.0.0/26".parse().unwrap()],
         ..Intent::default()
     };
     let (pods, mut kernel) = (DesiredPods::default(), Observed::default());
-    run(&desired(&intent, &facts(false)), &pods, &mut kernel);
+    plan_and_apply(&desired(&intent, &facts(false)), &pods, &mut kernel);
     assert_eq!(plan(&desired(&intent, &facts(false)), &pods, &kernel, true).ops, vec![]);
-    let lost = (intent.blocks.remove(0), NOWHERE_METRIC);
+    let lost = (intent.blocks.remove(0), REJECT_ROUTE_METRIC);
     let ops = plan(&desired(&intent, &facts(false)), &pods, &kernel, true).ops;
     assert_eq!(ops, [Op::DelRoute(lost)]);
 }
@@ -263,14 +267,14 @@ fn an_address_gets_its_new_prefix_before_it_loses_the_old_one() {
     let range = |range: &str| {
         let intent = Intent {
             ranges: vec![range.parse().unwrap()],
-            own: vec!["10.32.0.1".parse().unwrap()],
+            own_addresses: vec!["10.32.0.1".parse().unwrap()],
             ..Intent::default()
         };
         desired(&intent, &facts(true))
     };
     let (before, after) = (range("10.32.0.0/16"), range("10.32.0.0/12"));
     let mut kernel = Observed::default();
-    run(&before, &DesiredPods::default(), &mut kernel);
+    plan_and_apply(&before, &DesiredPods::default(), &mut kernel);
     let ops: Vec<_> = plan(&after, &DesiredPods::default(), &kernel, false)
         .ops
         .into_iter()
@@ -279,35 +283,35 @@ fn an_address_gets_its_new_prefix_before_it_loses_the_old_one() {
     assert!(matches!(ops[..], [Op::AddAddr(..), Op::DelAddr(..)]), "{ops:?}");
 }
 
-/// A node with an address of its own and a pod, the name of the pod's host end, and the kernel with
-/// all that belongs to them.
+/// Returns the intent of a node with one address and one pod, the name of the pod's host-side veth,
+/// and the matching kernel state.
 fn one_pod() -> (Intent, String, Observed) {
     let (key, pod) = pod("c1", "10.32.0.5");
     let host = pod.host_ifname.clone();
     let intent = Intent {
         ranges: vec!["10.32.0.0/24".parse().unwrap()],
-        own: vec!["10.32.0.1".parse().unwrap()],
+        own_addresses: vec!["10.32.0.1".parse().unwrap()],
         pods: [(key, pod)].into(),
         ..Intent::default()
     };
     let mut kernel = Observed::default();
     kernel.links.insert(host.clone(), veth());
-    run(&desired(&intent, &facts(false)), &desired_pods(&intent), &mut kernel);
+    plan_and_apply(&desired(&intent, &facts(false)), &desired_pods(&intent), &mut kernel);
     (intent, host, kernel)
 }
 
-/// What a look does, in words.
-fn done(intent: &Intent, kernel: &mut Observed) -> Vec<String> {
-    let (want, pods) = (desired(intent, &facts(false)), desired_pods(intent));
-    let ops = plan(&want, &pods, kernel, intent.settling).ops;
+/// Plans and applies one reconcile, and returns its operations as text.
+fn reconcile(intent: &Intent, kernel: &mut Observed) -> Vec<String> {
+    let (target, pods) = (desired(intent, &facts(false)), desired_pods(intent));
+    let ops = plan(&target, &pods, kernel, intent.defer_removals).ops;
     ops.iter().for_each(|op| kernel.apply(op));
     ops.iter().map(ToString::to_string).collect()
 }
 
-/// Somebody gave it a route to the whole range. With an address, the kernel drops the routes that
-/// prefer it.
+/// Other software gave the address a prefix route for the whole range. Deleting the address makes
+/// the kernel drop the routes that use it as preferred source.
 #[test]
-fn an_address_that_is_set_anew_leaves_no_pod_out_of_reach() {
+fn readding_an_address_restores_pod_routes() {
     let (intent, host, mut kernel) = one_pod();
     let own = (BRIDGE.to_owned(), "10.32.0.1/24".parse().unwrap());
     assert_eq!(kernel.addrs.insert(own, false), Some(true));
@@ -316,14 +320,14 @@ fn an_address_that_is_set_anew_leaves_no_pod_out_of_reach() {
         "add address 10.32.0.1/24 to weft".to_owned(),
         format!("set pod route 10.32.0.5/32 on {host}"),
     ];
-    assert_eq!(done(&intent, &mut kernel), expected);
+    assert_eq!(reconcile(&intent, &mut kernel), expected);
 }
 
-/// The kernel drops the routes that prefer the old one.
+/// The kernel drops the routes that use the old address as preferred source.
 #[test]
-fn a_new_own_address_is_in_use_before_the_old_one_goes() {
+fn new_address_is_in_use_before_the_old_one_is_deleted() {
     let (mut intent, host, mut kernel) = one_pod();
-    intent.own = vec!["10.32.0.9".parse().unwrap()];
+    intent.own_addresses = vec!["10.32.0.9".parse().unwrap()];
     let expected = [
         "add address 10.32.0.9/24 to weft".to_owned(),
         "add address 10.32.0.9/32 to weft-vx".to_owned(),
@@ -331,17 +335,17 @@ fn a_new_own_address_is_in_use_before_the_old_one_goes() {
         "delete address 10.32.0.1/24 from weft".to_owned(),
         "delete address 10.32.0.1/32 from weft-vx".to_owned(),
     ];
-    assert_eq!(done(&intent, &mut kernel), expected);
-    // As long as it has none, there is none to prefer.
-    intent.own.clear();
-    intent.settling = true;
-    assert_eq!(done(&intent, &mut kernel), Vec::<String>::new());
+    assert_eq!(reconcile(&intent, &mut kernel), expected);
+    // While the node has no address, routes need no particular source.
+    intent.own_addresses.clear();
+    intent.defer_removals = true;
+    assert_eq!(reconcile(&intent, &mut kernel), Vec::<String>::new());
 }
 
-/// As dhcpcd does it, to which every new device is a network card. Without another address, the kernel
-/// would end IPv4 on the device.
+/// Models dhcpcd, which treats every new device as a NIC. Without the placeholder address, the
+/// kernel would tear down IPv4 on the device.
 #[test]
-fn what_a_client_of_dhcp_does_to_a_pods_device_is_undone() {
+fn dhcp_client_changes_to_a_pod_veth_are_reverted() {
     let (mut intent, host, mut kernel) = one_pod();
     kernel.dhcp_addrs.insert((host.clone(), "169.254.33.3/16".parse().unwrap()));
     let route = DhcpDefault { dev: host.clone(), family: Family::V4, metric: 205 };
@@ -351,22 +355,23 @@ fn what_a_client_of_dhcp_does_to_a_pods_device_is_undone() {
         format!("add address 127.117.0.1 to {host}"),
         format!("delete address 169.254.33.3/16 from {host}"),
     ];
-    // It may cut off the node.
-    intent.settling = true;
-    assert_eq!(done(&intent, &mut kernel), expected);
-    assert_eq!(done(&intent, &mut kernel), Vec::<String>::new());
+    // These removals are not deferred, because the route may disconnect the node.
+    intent.defer_removals = true;
+    assert_eq!(reconcile(&intent, &mut kernel), expected);
+    assert_eq!(reconcile(&intent, &mut kernel), Vec::<String>::new());
 }
 
 #[test]
-fn a_pod_is_taken_off_any_bridge() {
+fn pod_is_detached_from_any_bridge() {
     let (intent, host, mut kernel) = one_pod();
     kernel.links.get_mut(&host).unwrap().has_master = true;
     let expected = [format!("set host end {host}"), format!("set neighbour 10.32.0.5 on {host}")];
-    assert_eq!(done(&intent, &mut kernel), expected);
+    assert_eq!(reconcile(&intent, &mut kernel), expected);
     assert!(!kernel.links[&host].has_master);
 }
 
-/// As the version before has them. In between, a pod is out of reach.
+/// The previous release attached pods to the bridge. Each pod is unreachable while it is being
+/// migrated.
 #[test]
 fn pods_leave_the_bridge_one_after_another() {
     let (mut intent, first, mut kernel) = one_pod();
@@ -374,10 +379,10 @@ fn pods_leave_the_bridge_one_after_another() {
     let second = other.host_ifname.clone();
     intent.pods.insert(key, other);
     kernel.links.insert(second.clone(), veth());
-    let mut ends = [(first, "10.32.0.5"), (second, "10.32.0.6")];
-    ends.sort();
+    let mut veths = [(first, "10.32.0.5"), (second, "10.32.0.6")];
+    veths.sort();
     let mut expected = Vec::new();
-    for (host, address) in &ends {
+    for (host, address) in &veths {
         kernel.links.get_mut(host).unwrap().has_master = true;
         let route = PodRoute { dev: BRIDGE.to_owned(), src: None };
         kernel.pod_routes.insert(host_net(address.parse().unwrap()), route);
@@ -385,49 +390,49 @@ fn pods_leave_the_bridge_one_after_another() {
         expected.push(format!("set neighbour {address} on {host}"));
         expected.push(format!("set pod route {address}/32 on {host}"));
     }
-    assert_eq!(done(&intent, &mut kernel), expected);
+    assert_eq!(reconcile(&intent, &mut kernel), expected);
 }
 
-/// The plugin leaves the one to the agent, since for each pod it takes a file. The other systemd
-/// sets for every new device, a moment after that is there.
+/// The plugin leaves `accept_ra_path` to the agent, because it takes a file write per pod. systemd
+/// enables `rp_filter` shortly after each new device appears.
 #[test]
-fn no_pod_becomes_the_nodes_router_or_has_its_packets_looked_up() {
+fn accept_ra_and_rp_filter_are_disabled_on_pod_veths() {
     let (intent, host, mut kernel) = one_pod();
     kernel
         .links
         .values_mut()
         .for_each(|link| (link.conf.accepts_ra, link.conf.rp_filter) = (true, true));
-    let last = [accept_ra(&host), rp_filter(&host)];
+    let last = [accept_ra_path(&host), rp_filter_path(&host)];
     let last = last.map(|path| Op::SetSysctl(path, "0".to_owned()));
-    assert!(last.iter().all(Op::is_last_touch));
-    assert_eq!(done(&intent, &mut kernel), last.map(|op| op.to_string()));
+    assert!(last.iter().all(Op::is_veth_sysctl));
+    assert_eq!(reconcile(&intent, &mut kernel), last.map(|op| op.to_string()));
     let link = &kernel.links[&host];
     assert_eq!((link.conf.accepts_ra, link.conf.rp_filter), (false, false));
 }
 
-/// The kernel does it for all devices at once.
+/// The kernel propagates `ip_forward` to all devices.
 #[test]
-fn who_stops_forwarding_gives_no_work_for_each_pod() {
+fn restoring_ip_forward_needs_no_per_pod_operations() {
     let (intent, _, mut kernel) = one_pod();
     kernel.apply(&Op::SetSysctl("net/ipv4/ip_forward".to_owned(), "0".to_owned()));
     assert!(kernel.links.values().all(|link| !link.conf.forwards));
-    assert_eq!(done(&intent, &mut kernel), ["write 1 to /proc/sys/net/ipv4/ip_forward"]);
-    assert_eq!(done(&intent, &mut kernel), Vec::<String>::new());
+    assert_eq!(reconcile(&intent, &mut kernel), ["write 1 to /proc/sys/net/ipv4/ip_forward"]);
+    assert_eq!(reconcile(&intent, &mut kernel), Vec::<String>::new());
 }
 
-/// Masquerading takes an address of the device a packet leaves by.
+/// Masquerading picks an address of the output device.
 #[test]
 fn the_tunnel_has_the_nodes_address_of_each_family() {
-    let want = desired(&super::node::intent(), &facts(false));
-    let tunnel = want.addrs.iter().filter(|(dev, _)| dev == VXLAN);
+    let target = desired(&super::node::intent(), &facts(false));
+    let tunnel = target.addrs.iter().filter(|(dev, _)| dev == VXLAN);
     let found: Vec<_> = tunnel.map(|(_, net)| net.to_string()).collect();
     assert_eq!(found, ["10.32.0.1/32", "fd00:32::1/128"]);
 }
 
-/// At another address the kernel forgets the neighbours, and until the next look pods and peers
-/// would be out of reach.
+/// Setting the MAC flushes the neighbor entries, so pods and peers would be unreachable until the
+/// next reconcile.
 #[test]
-fn a_device_keeps_its_neighbours_when_the_mtu_changes() {
+fn device_keeps_its_neighbors_when_the_mtu_changes() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
         blocks: vec!["10.32.2.0/26".parse().unwrap()],
@@ -438,19 +443,19 @@ fn a_device_keeps_its_neighbours_when_the_mtu_changes() {
         peers: Arc::new(BTreeMap::from([(NodeId([7; 16]), peer)])),
         ..Intent::default()
     };
-    let want = |mtu| desired(&intent, &NodeFacts { mtu, ..facts(false) });
+    let target = |mtu| desired(&intent, &NodeFacts { mtu, ..facts(false) });
     let pods = DesiredPods::default();
     let mut kernel = Observed::default();
-    run(&want(1450), &pods, &mut kernel);
-    let ops = plan(&want(1430), &pods, &kernel, false).ops;
+    plan_and_apply(&target(1450), &pods, &mut kernel);
+    let ops = plan(&target(1430), &pods, &kernel, false).ops;
     assert!(matches!(ops[..], [Op::SetLink(..), Op::SetLink(..)]), "{ops:?}");
     kernel.links.get_mut(VXLAN).unwrap().mac = [2; 6];
-    let ops = plan(&want(1450), &pods, &kernel, false).ops;
+    let ops = plan(&target(1450), &pods, &kernel, false).ops;
     assert!(matches!(ops[..], [Op::SetMac(..), Op::SetNeigh(..)]), "{ops:?}");
 }
 
 #[test]
-fn only_what_takes_packets_from_pods_is_in_the_way() {
+fn only_routes_and_addresses_that_divert_pod_traffic_overlap() {
     let ranges = ["10.32.0.0/12".parse().unwrap()];
     let route = |net: &str| HostRoute {
         net: net.parse().unwrap(),
@@ -466,10 +471,10 @@ fn only_what_takes_packets_from_pods_is_in_the_way() {
         };
         overlaps(&host, &ranges).into_iter().map(|(net, _)| net.to_string()).collect::<Vec<_>>()
     };
-    // Of a VPN, of a company, or beside.
+    // Covering routes of a VPN or a corporate network, and an adjacent route.
     let harmless = ["0.0.0.0/1", "10.0.0.0/8", "10.0.0.0/10", "10.48.0.0/12"];
     assert!(found(&harmless, &["192.0.2.1/24"]).is_empty());
     assert_eq!(found(&["10.32.0.0/12", "10.40.0.0/16"], &[]), ["10.32.0.0/12", "10.40.0.0/16"]);
-    // Neighbours on the host's own network cannot be pods at the same time.
+    // Addresses in the host's own subnet cannot also belong to pods.
     assert_eq!(found(&[], &["10.40.0.7/24", "10.0.0.7/8"]), ["10.40.0.0/24", "10.0.0.0/8"]);
 }

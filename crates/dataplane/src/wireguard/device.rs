@@ -1,5 +1,5 @@
-//! WireGuard's own settings, by generic netlink: numbers are those of `linux/genetlink.h` and
-//! `linux/wireguard.h`. Reading is total: garbage yields less, never a panic.
+//! Reads and writes WireGuard's settings through generic netlink, as defined in `linux/genetlink.h`
+//! and `linux/wireguard.h`. Parsing never panics: malformed input only yields less data.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,115 +8,117 @@ use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_GENERIC;
 use weft_proto::names::WIREGUARD;
 
-use super::model::{Device, Key, Op, PeerChange, Seen};
+use super::model::{Device, Key, Op, PeerChange, PeerState};
 use weft_netlink::codec::{self, Writer, attr, attrs, ip, u16_at};
 use weft_netlink::generic;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-const GET_DEVICE: u8 = 0;
-const SET_DEVICE: u8 = 1;
+const WG_CMD_GET_DEVICE: u8 = 0;
+const WG_CMD_SET_DEVICE: u8 = 1;
 
-const DEVICE_NAME: u16 = 2;
-const DEVICE_PRIVATE_KEY: u16 = 3;
-const DEVICE_PUBLIC_KEY: u16 = 4;
-const DEVICE_PORT: u16 = 6;
-const DEVICE_PEERS: u16 = 8;
+const WGDEVICE_A_IFNAME: u16 = 2;
+const WGDEVICE_A_PRIVATE_KEY: u16 = 3;
+const WGDEVICE_A_PUBLIC_KEY: u16 = 4;
+const WGDEVICE_A_LISTEN_PORT: u16 = 6;
+const WGDEVICE_A_PEERS: u16 = 8;
 
-const PEER_KEY: u16 = 1;
-const PEER_FLAGS: u16 = 3;
-const PEER_ENDPOINT: u16 = 4;
-const PEER_KEEPALIVE: u16 = 5;
-const PEER_HANDSHAKE: u16 = 6;
-const PEER_RECEIVED: u16 = 7;
-const PEER_SENT: u16 = 8;
-const PEER_ALLOWED: u16 = 9;
+const WGPEER_A_PUBLIC_KEY: u16 = 1;
+const WGPEER_A_FLAGS: u16 = 3;
+const WGPEER_A_ENDPOINT: u16 = 4;
+const WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL: u16 = 5;
+const WGPEER_A_LAST_HANDSHAKE_TIME: u16 = 6;
+const WGPEER_A_RX_BYTES: u16 = 7;
+const WGPEER_A_TX_BYTES: u16 = 8;
+const WGPEER_A_ALLOWEDIPS: u16 = 9;
 
-const ALLOWED_FAMILY: u16 = 1;
-const ALLOWED_ADDRESS: u16 = 2;
-const ALLOWED_LENGTH: u16 = 3;
+const WGALLOWEDIP_A_FAMILY: u16 = 1;
+const WGALLOWEDIP_A_IPADDR: u16 = 2;
+const WGALLOWEDIP_A_CIDR_MASK: u16 = 3;
 
-const REMOVE: u32 = 1;
-const REPLACE_ALLOWED: u32 = 2;
+const WGPEER_F_REMOVE_ME: u32 = 1;
+const WGPEER_F_REPLACE_ALLOWEDIPS: u32 = 2;
 
-/// WireGuard has them in 16 bits.
+/// WireGuard encodes address families in 16 bits.
 const AF_INET: u16 = codec::AF_INET as u16;
 const AF_INET6: u16 = codec::AF_INET6 as u16;
 
-/// Peers in one message: each is at most 132 bytes, and the list at most 64 kB. The kernel computes
-/// something for each new one, and nobody else changes devices meanwhile.
-pub(crate) const PEERS: usize = 200;
+/// Maximum number of peers in one message. Each takes at most 132 bytes, and the list is limited to
+/// 64 kB. The kernel also does a computation for each new peer, and blocks all other device changes
+/// in the meantime.
+pub(crate) const MAX_PEERS_PER_MESSAGE: usize = 200;
 
-/// The way to WireGuard. It has the private key, so there is no way to print it.
+/// A netlink client for WireGuard. It does not implement `Debug`, because it holds the private key.
 pub(crate) struct WireGuard {
-    socket: Requests,
+    socket: NetlinkSocket,
     secret: [u8; 32],
 }
 
 impl WireGuard {
-    /// In the network namespace of the calling thread. `secret` is this node's private key.
+    /// Opens a socket in the calling thread's network namespace. `secret` is this node's private
+    /// key.
     pub(crate) fn open(secret: [u8; 32]) -> io::Result<Self> {
-        Ok(Self { socket: Requests::open(NETLINK_GENERIC)?, secret })
+        Ok(Self { socket: NetlinkSocket::open(NETLINK_GENERIC)?, secret })
     }
 
-    /// Adds what WireGuard knows of the device.
-    pub(crate) fn read(&mut self, device: &mut Device) -> Result<(), Refused> {
+    /// Adds the device's WireGuard settings and peers to `device`.
+    pub(crate) fn read(&mut self, device: &mut Device) -> Result<(), NetlinkError> {
         let family = self.family()?;
         let Self { socket, secret } = self;
-        let ask = |w: &mut Writer| header(w, GET_DEVICE);
-        socket.dump(family, ask, |_, payload| parse(payload, secret, device))
+        let request = |w: &mut Writer| header(w, WG_CMD_GET_DEVICE);
+        socket.dump(family, request, |_, payload| parse(payload, secret, device))
     }
 
-    /// Gives the device this node's private key, and a port.
-    pub(crate) fn set_identity(&mut self, port: u16) -> Result<(), Refused> {
+    /// Sets the device's private key and listen port.
+    pub(crate) fn set_identity(&mut self, port: u16) -> Result<(), NetlinkError> {
         let secret = self.secret;
         self.set(|w| {
-            w.attr(DEVICE_PRIVATE_KEY, &secret);
-            w.attr_u16(DEVICE_PORT, port);
+            w.attr(WGDEVICE_A_PRIVATE_KEY, &secret);
+            w.attr_u16(WGDEVICE_A_LISTEN_PORT, port);
         })
     }
 
-    /// Removes, makes and changes peers, in this order and at most [`PEERS`] at a time. The kernel
-    /// stops at the first that it refuses.
-    pub(crate) fn set_peers(&mut self, ops: &[Op]) -> Result<(), Refused> {
+    /// Applies the peer changes in `ops` in order, at most [`MAX_PEERS_PER_MESSAGE`] per call. The
+    /// kernel stops at the first one that it rejects.
+    pub(crate) fn set_peers(&mut self, ops: &[Op]) -> Result<(), NetlinkError> {
         self.set(|w| write_peers(w, ops))
     }
 
-    fn set(&mut self, body: impl Fn(&mut Writer)) -> Result<(), Refused> {
+    fn set(&mut self, body: impl Fn(&mut Writer)) -> Result<(), NetlinkError> {
         let family = self.family()?;
         let request = |w: &mut Writer| {
-            header(w, SET_DEVICE);
+            header(w, WG_CMD_SET_DEVICE);
             body(w);
         };
-        self.socket.ask(family, request, |_, _| {})
+        self.socket.request(family, request, |_, _| {})
     }
 
-    /// The number of WireGuard's messages. It may be another once the module was loaded again.
-    fn family(&mut self) -> Result<u16, Refused> {
-        generic::family(&mut self.socket, "wireguard")
+    /// Resolves WireGuard's generic netlink family ID, which may change if the module is reloaded.
+    fn family(&mut self) -> Result<u16, NetlinkError> {
+        generic::resolve_family(&mut self.socket, "wireguard")
     }
 }
 
-/// `struct genlmsghdr`, and whom it is about.
-/// The kernel has WireGuard. To ask loads its module.
+/// Returns whether the kernel has WireGuard. The query loads its module.
 pub fn is_available() -> bool {
     WireGuard::open([0; 32]).is_ok_and(|mut wireguard| wireguard.family().is_ok())
 }
 
+/// Writes `struct genlmsghdr` and the name of the device.
 fn header(w: &mut Writer, command: u8) {
     w.raw(&[command, 1, 0, 0]);
-    w.attr_str(DEVICE_NAME, WIREGUARD);
+    w.attr_str(WGDEVICE_A_IFNAME, WIREGUARD);
 }
 
 fn write_peers(w: &mut Writer, ops: &[Op]) {
-    w.nest(DEVICE_PEERS, |w| {
+    w.nest(WGDEVICE_A_PEERS, |w| {
         for op in ops {
             match op {
                 Op::DelPeer(key) => w.nest(0, |w| {
-                    w.attr(PEER_KEY, key);
-                    w.attr_u32(PEER_FLAGS, REMOVE);
+                    w.attr(WGPEER_A_PUBLIC_KEY, key);
+                    w.attr_u32(WGPEER_A_FLAGS, WGPEER_F_REMOVE_ME);
                 }),
                 Op::SetPeer(key, change) => w.nest(0, |w| write_peer(w, key, change)),
-                // Not about a peer.
+                // Other operations do not concern peers.
                 _ => {}
             }
         }
@@ -124,28 +126,28 @@ fn write_peers(w: &mut Writer, ops: &[Op]) {
 }
 
 fn write_peer(w: &mut Writer, key: &Key, change: &PeerChange) {
-    w.attr(PEER_KEY, key);
-    if change.allow {
-        w.attr_u32(PEER_FLAGS, REPLACE_ALLOWED);
+    w.attr(WGPEER_A_PUBLIC_KEY, key);
+    if change.set_allowed_ips {
+        w.attr_u32(WGPEER_A_FLAGS, WGPEER_F_REPLACE_ALLOWEDIPS);
     }
     if let Some(endpoint) = change.endpoint {
-        w.attr(PEER_ENDPOINT, &socket_address(endpoint));
+        w.attr(WGPEER_A_ENDPOINT, &socket_address(endpoint));
     }
-    w.attr_u16(PEER_KEEPALIVE, change.keepalive);
-    if change.allow {
+    w.attr_u16(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL, change.keepalive);
+    if change.set_allowed_ips {
         let (family, length) =
             if change.underlay.is_ipv6() { (AF_INET6, 128) } else { (AF_INET, 32) };
-        w.nest(PEER_ALLOWED, |w| {
+        w.nest(WGPEER_A_ALLOWEDIPS, |w| {
             w.nest(0, |w| {
-                w.attr_u16(ALLOWED_FAMILY, family);
-                w.attr_ip(ALLOWED_ADDRESS, change.underlay);
-                w.attr_u8(ALLOWED_LENGTH, length);
+                w.attr_u16(WGALLOWEDIP_A_FAMILY, family);
+                w.attr_ip(WGALLOWEDIP_A_IPADDR, change.underlay);
+                w.attr_u8(WGALLOWEDIP_A_CIDR_MASK, length);
             });
         });
     }
 }
 
-/// `struct sockaddr_in` or `struct sockaddr_in6`.
+/// Encodes an address as `struct sockaddr_in` or `struct sockaddr_in6`.
 fn socket_address(address: SocketAddr) -> Vec<u8> {
     let port = address.port().to_be_bytes();
     match address.ip() {
@@ -156,31 +158,36 @@ fn socket_address(address: SocketAddr) -> Vec<u8> {
     }
 }
 
-/// One message of the answer. A long list of peers comes in several, and so may one peer.
+/// Parses one message of a dump. A long peer list, and even a single peer, may span several
+/// messages.
 fn parse(payload: &[u8], secret: &[u8; 32], device: &mut Device) {
     for (kind, value) in attrs(payload.get(4..).unwrap_or_default()) {
         match kind {
-            DEVICE_PRIVATE_KEY => device.keyed = value == secret,
-            DEVICE_PUBLIC_KEY => device.key = Key::try_from(value).ok(),
-            DEVICE_PORT => device.port = u16_at(value, 0).unwrap_or_default(),
-            DEVICE_PEERS => attrs(value).for_each(|(_, peer)| parse_peer(peer, device)),
+            WGDEVICE_A_PRIVATE_KEY => device.has_own_key = value == secret,
+            WGDEVICE_A_PUBLIC_KEY => device.key = Key::try_from(value).ok(),
+            WGDEVICE_A_LISTEN_PORT => device.port = u16_at(value, 0).unwrap_or_default(),
+            WGDEVICE_A_PEERS => attrs(value).for_each(|(_, peer)| parse_peer(peer, device)),
             _ => {}
         }
     }
 }
 
 fn parse_peer(bytes: &[u8], device: &mut Device) {
-    let Some(key) = attr(bytes, PEER_KEY).and_then(|key| Key::try_from(key).ok()) else { return };
-    let peer: &mut Seen = device.peers.entry(key).or_default();
+    let Some(key) = attr(bytes, WGPEER_A_PUBLIC_KEY).and_then(|key| Key::try_from(key).ok()) else {
+        return;
+    };
+    let peer: &mut PeerState = device.peers.entry(key).or_default();
     for (kind, value) in attrs(bytes) {
         match kind {
-            PEER_ENDPOINT => peer.endpoint = parse_endpoint(value),
-            PEER_KEEPALIVE => peer.keepalive = u16_at(value, 0).unwrap_or_default(),
-            // The first half of `struct __kernel_timespec`.
-            PEER_HANDSHAKE => peer.handshake = u64_of(value),
-            PEER_RECEIVED => peer.received = u64_of(value),
-            PEER_SENT => peer.sent = u64_of(value),
-            PEER_ALLOWED => {
+            WGPEER_A_ENDPOINT => peer.endpoint = parse_endpoint(value),
+            WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL => {
+                peer.keepalive = u16_at(value, 0).unwrap_or_default()
+            }
+            // The seconds field of `struct __kernel_timespec`.
+            WGPEER_A_LAST_HANDSHAKE_TIME => peer.handshake = read_u64(value),
+            WGPEER_A_RX_BYTES => peer.received = read_u64(value),
+            WGPEER_A_TX_BYTES => peer.sent = read_u64(value),
+            WGPEER_A_ALLOWEDIPS => {
                 peer.allowed.extend(attrs(value).filter_map(|(_, one)| parse_allowed(one)));
             }
             _ => {}
@@ -198,14 +205,14 @@ fn parse_endpoint(bytes: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip(address)?, port))
 }
 
-/// The number that this begins with, or 0.
-fn u64_of(bytes: &[u8]) -> u64 {
+/// Reads a native-endian `u64` from the start of `bytes`, or returns 0 if they are too short.
+fn read_u64(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |first| u64::from_ne_bytes(*first))
 }
 
 fn parse_allowed(bytes: &[u8]) -> Option<IpNet> {
-    let address = ip(attr(bytes, ALLOWED_ADDRESS)?)?;
-    IpNet::new(address, *attr(bytes, ALLOWED_LENGTH)?.first()?).ok()
+    let address = ip(attr(bytes, WGALLOWEDIP_A_IPADDR)?)?;
+    IpNet::new(address, *attr(bytes, WGALLOWEDIP_A_CIDR_MASK)?.first()?).ok()
 }
 
 #[cfg(test)]
@@ -225,7 +232,7 @@ mod tests {
         messages(w.bytes()).next().unwrap().payload.to_vec()
     }
 
-    /// An attribute as the kernel has it in memory, on a machine with the small end first.
+    /// Encodes a netlink attribute as on a little-endian machine.
     fn tlv(kind: u16, value: &[u8]) -> Vec<u8> {
         let length = u16::try_from(4 + value.len()).unwrap();
         let mut out = [&length.to_le_bytes()[..], &kind.to_le_bytes(), value].concat();
@@ -239,7 +246,7 @@ mod tests {
     fn a_peer_is_written_as_the_kernel_reads_it() {
         let change = PeerChange {
             underlay: "192.0.2.7".parse().unwrap(),
-            allow: true,
+            set_allowed_ips: true,
             endpoint: Some("192.0.2.7:6786".parse().unwrap()),
             keepalive: 25,
         };
@@ -261,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_in_two_parts_is_one_device() {
+    fn a_dump_in_two_messages_is_merged_into_one_device() {
         let address = |last: u8| {
             let all = [tlv(3, &[32]), tlv(1, &[2, 0]), tlv(2, &[192, 0, 2, last])];
             tlv(NESTED, &all.concat())
@@ -291,7 +298,7 @@ mod tests {
         let mut device = Device::default();
         parse(&first.concat(), &SECRET, &mut device);
         parse(&second.concat(), &SECRET, &mut device);
-        assert_eq!((device.port, device.keyed, device.key), (6786, true, Some([8; 32])));
+        assert_eq!((device.port, device.has_own_key, device.key), (6786, true, Some([8; 32])));
         assert_eq!(device.peers.len(), 2);
         let peer = &device.peers[&[1; 32]];
         assert_eq!((peer.keepalive, peer.handshake), (25, 1_700_000_000));
@@ -301,17 +308,20 @@ mod tests {
         let allowed = ["192.0.2.7/32", "192.0.2.8/32"].map(|net| net.parse().unwrap());
         assert_eq!(peer.allowed, BTreeSet::from(allowed));
         parse(&first.concat(), &[6; 32], &mut device);
-        assert!(!device.keyed, "the key is another's");
+        assert!(!device.has_own_key, "the key is another's");
     }
 
     #[test]
-    fn a_message_holds_its_peers() {
+    fn the_maximum_number_of_peers_fits_in_one_message() {
         let change = |n: u16| {
             let address = SocketAddr::new([0xfd; 16].into(), n);
             let (underlay, endpoint) = (address.ip(), Some(address));
-            Op::SetPeer([1; 32], PeerChange { underlay, allow: true, endpoint, keepalive: 25 })
+            Op::SetPeer(
+                [1; 32],
+                PeerChange { underlay, set_allowed_ips: true, endpoint, keepalive: 25 },
+            )
         };
-        let ops: Vec<Op> = (0..u16::try_from(PEERS).unwrap()).map(change).collect();
+        let ops: Vec<Op> = (0..u16::try_from(MAX_PEERS_PER_MESSAGE).unwrap()).map(change).collect();
         let length = payload(|w| write_peers(w, &ops)).len();
         assert!(length < usize::from(u16::MAX), "{length}");
     }
@@ -325,7 +335,7 @@ mod tests {
             let mut device = Device::default();
             parse(&bytes, &SECRET, &mut device);
             parse(&[&[0_u8; 4][..], &tlv(kind, &bytes)].concat(), &SECRET, &mut device);
-            parse_peer(&[tlv(PEER_KEY, &[1; 32]), tlv(kind, &bytes)].concat(), &mut device);
+            parse_peer(&[tlv(WGPEER_A_PUBLIC_KEY, &[1; 32]), tlv(kind, &bytes)].concat(), &mut device);
         }
     }
 }

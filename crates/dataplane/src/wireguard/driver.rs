@@ -1,8 +1,9 @@
-//! The thread that keeps WireGuard as it should be, and how the agent talks to it.
+//! The thread that reconciles WireGuard's kernel state, and the agent's handle to it.
 //!
-//! No event tells of handshakes, nor of changes to peers. So it looks now and then, and at once
-//! when told something new, or when somebody changes routing rules ([`events`](super::events)). The
-//! tunnels need neither it nor the agent.
+//! The kernel sends no notifications about handshakes or peer changes, so the thread polls. It also
+//! reconciles immediately when the desired state changes, or when other software changes routing
+//! rules (see [`events`](super::events)). The tunnels keep working without the thread and the
+//! agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,159 +24,163 @@ use super::events::{Events, Schedule};
 use super::handshakes::Handshakes;
 use super::kernel::{Kernel, OpError};
 use super::model::{Key, Observed, Op};
-use super::plan::{Config, Endpoint, Wanted, live, plan, removal, repairs};
-use super::quiet::Traffic;
-use crate::{AGAIN, DataplaneError, failed};
+use super::plan::{Config, DesiredTunnels, Endpoint, find_repairs, live_nodes, plan, plan_removal};
+use super::unanswered::TrafficMonitor;
+use crate::{DataplaneError, RETRY_HINT, netlink_error};
 use weft_host::active_since::ActiveSince;
 use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_host::rate_limit::{LogDedup, LogSampler};
-use weft_netlink::socket::Refused;
+use weft_netlink::socket::NetlinkError;
 use weft_netlink::thread;
 use weft_proto::settings::EncryptionMode;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// The same where a look takes long, as with thousands of peers.
-const LOOK_MAX: Duration = Duration::from_secs(10);
-/// One part in so many of the time goes into looks.
-const SHARE: u32 = 300;
-/// To ask for a device that the kernel has no module for costs it a search each time.
-const RETRY: Duration = Duration::from_secs(30);
-/// Where encryption was turned off, others may not have heard yet, or have no agent that runs. What
-/// they send encrypted is understood until nothing has come for so long. Tunnels in use are never
-/// silent for that long, unless there are more than a thousand nodes.
-const STAYS: Duration = Duration::from_secs(60);
+/// Minimum time between two periodic reconciliations.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time between two reconciliations when each takes long, as with thousands of peers.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Ratio of the poll interval to the duration of a reconciliation, which limits the CPU usage.
+const POLL_INTERVAL_FACTOR: u32 = 300;
+/// Delay after a failure to create the device. Without the module, every attempt makes the kernel
+/// search for it.
+const ADD_DEVICE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// After encryption is turned off, the device stays until it has received nothing for this long.
+/// Peers may still send encrypted packets, because they have not learned of the change or their
+/// agent is down. Tunnels in use are never silent for this long, unless there are more than 1,000
+/// nodes.
+const DEVICE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the thread has to say.
+/// The status that the thread publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WireGuardReport {
-    /// Public key of this node, once it can encrypt.
+    /// This node's public key, once it can encrypt.
     pub key: Option<Key>,
-    /// Nodes to which packets go through a tunnel that works.
+    /// Nodes whose traffic goes through a working tunnel.
     pub live: BTreeSet<NodeId>,
-    /// Nodes to which they go in the clear, although there is one.
+    /// Nodes that have a working tunnel, but whose traffic is sent unencrypted.
     pub unused: BTreeSet<NodeId>,
-    /// Of those with packets in the tunnel, the ones from whom nothing comes.
-    pub quiet: BTreeSet<NodeId>,
-    /// The tunnels of nodes behind NAT.
+    /// Nodes in `live` to which data is being sent, but from which nothing arrives.
+    pub unanswered: BTreeSet<NodeId>,
+    /// The tunnels to nodes behind NAT.
     pub roaming: BTreeMap<NodeId, Tunnel>,
-    /// Why not all is as it should be.
+    /// Conditions that explain why encryption is not fully working.
     pub conditions: Vec<Condition>,
-    /// How much was put right that somebody had undone.
+    /// Number of changes by other software that the thread has reverted.
     pub repairs: u64,
 }
 
-/// The tunnel of a node behind NAT.
+/// The tunnel to a node behind NAT.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Where its packets go.
+    /// The endpoint to which its packets are sent.
     pub endpoint: Option<SocketAddr>,
-    /// Bytes that have come from it.
+    /// Bytes received from the node.
     pub received: u64,
 }
 
-/// Encryption of what goes to other nodes.
+/// Starts the thread that manages the encryption of traffic to other nodes.
 pub struct WireGuardDriver;
 
-/// Handle of the thread. When the last one is dropped the thread ends, and leaves everything in the
-/// kernel as it is.
+/// A handle to the thread. When the last handle is dropped, the thread exits and leaves the kernel
+/// state unchanged.
 #[derive(Clone)]
 pub struct WireGuardHandle {
-    wanted: mpsc::Sender<Wanted>,
-    /// Goes after the sender: the thread wakes, and finds that nobody wants anything any more.
+    desired_tx: mpsc::Sender<DesiredTunnels>,
+    /// Must be dropped after the sender, so that the thread wakes up and finds the channel closed.
     waker: Arc<UnixStream>,
-    told: watch::Receiver<Arc<WireGuardReport>>,
+    report_rx: watch::Receiver<Arc<WireGuardReport>>,
 }
 
 impl WireGuardDriver {
-    /// Starts the thread, in the network namespace of the caller. Unless encryption is off, nothing
-    /// is changed before it is told what is wanted.
+    /// Starts the thread in the caller's network namespace. Unless encryption is off, the thread
+    /// changes nothing until it receives a desired state.
     pub fn start(config: Config) -> Result<WireGuardHandle, DataplaneError> {
-        let (wanted, inbox) = mpsc::channel();
-        let (tell, told) = watch::channel(Arc::default());
-        let (waker, woken) = thread::pipe()
-            .map_err(|e| failed("make a pipe to the encryption thread", &e.into()))?;
-        let make = move || Driver::new(config, (inbox, woken), tell);
-        let started = thread::start("encryption", make, Driver::run);
-        let started = started.map_err(|e| failed("start the encryption thread", &e.into()))?;
+        let (desired_tx, inbox) = mpsc::channel();
+        let (report_tx, report_rx) = watch::channel(Arc::default());
+        let (waker, wakeup) = thread::wakeup_pipe()
+            .map_err(|e| netlink_error("make a pipe to the encryption thread", &e.into()))?;
+        let make = move || Driver::new(config, (inbox, wakeup), report_tx);
+        let started = thread::spawn_driver("encryption", make, Driver::run);
+        let started =
+            started.map_err(|e| netlink_error("start the encryption thread", &e.into()))?;
         started.ok_or(DataplaneError::Stopped)??;
-        Ok(WireGuardHandle { wanted, waker: Arc::new(waker), told })
+        Ok(WireGuardHandle { desired_tx, waker: Arc::new(waker), report_rx })
     }
 }
 
 impl WireGuardHandle {
-    /// What should be there from now on.
-    pub fn want(&self, wanted: Wanted) {
-        let _ = self.wanted.send(wanted);
+    /// Replaces the desired state.
+    pub fn set_desired(&self, desired: DesiredTunnels) {
+        let _ = self.desired_tx.send(desired);
         thread::wake(&self.waker);
     }
 
-    /// What is.
+    /// Returns the latest status.
     pub fn report(&self) -> Arc<WireGuardReport> {
-        Arc::clone(&self.told.borrow())
+        Arc::clone(&self.report_rx.borrow())
     }
 }
 
-/// Removes everything of ours; true if there was anything.
+/// Removes weft's WireGuard device, routes and rules. Returns true if there were any.
 pub fn remove() -> Result<bool, DataplaneError> {
     let mut kernel = open([0; 32])?;
-    let observed = kernel.observe().map_err(|e| failed(&format!("read {WIREGUARD}"), &e))?;
-    let ops = removal(&observed);
+    let observed = kernel.observe().map_err(|e| netlink_error(&format!("read {WIREGUARD}"), &e))?;
+    let ops = plan_removal(&observed);
     match kernel.apply(&ops).first() {
-        Some(error) => Err(failed(&error.op.to_string(), &error.why)),
+        Some(error) => Err(netlink_error(&error.op.to_string(), &error.why)),
         None => Ok(!ops.is_empty()),
     }
 }
 
 fn open(secret: [u8; 32]) -> Result<Kernel, DataplaneError> {
-    Kernel::open(secret).map_err(|e| failed("open sockets for WireGuard", &e.into()))
+    Kernel::open(secret).map_err(|e| netlink_error("open sockets for WireGuard", &e.into()))
 }
 
 struct Driver {
     config: Config,
     kernel: Kernel,
     events: Events,
-    inbox: mpsc::Receiver<Wanted>,
-    woken: UnixStream,
-    tell: watch::Sender<Arc<WireGuardReport>>,
-    wanted: Option<Wanted>,
-    /// What there was after the last look.
+    inbox: mpsc::Receiver<DesiredTunnels>,
+    wakeup: UnixStream,
+    report_tx: watch::Sender<Arc<WireGuardReport>>,
+    desired: Option<DesiredTunnels>,
+    /// The kernel state after the last reconciliation.
     observed: Option<Observed>,
     handshakes: Handshakes,
-    /// Where encryption is off: how many bytes have come by the tunnels, and since when no more.
+    /// While encryption is off: the total bytes received through the tunnels, and since when that
+    /// total has been unchanged.
     received: ActiveSince<u64>,
     started: Instant,
-    traffic: Traffic,
+    traffic: TrafficMonitor,
     repairs: u64,
-    /// What the log has said of failures, and of repairs.
-    said: LogDedup,
-    told_repairs: LogSampler,
+    /// Limits the logging of failures, and of repairs.
+    failure_log: LogDedup,
+    repair_log: LogSampler,
 }
 
 impl Driver {
     fn new(
         config: Config,
-        (inbox, woken): (mpsc::Receiver<Wanted>, UnixStream),
-        tell: watch::Sender<Arc<WireGuardReport>>,
+        (inbox, wakeup): (mpsc::Receiver<DesiredTunnels>, UnixStream),
+        report_tx: watch::Sender<Arc<WireGuardReport>>,
     ) -> Result<Self, DataplaneError> {
         let events = Events::open();
         Ok(Self {
-            // Before the first look: nothing falls between.
-            events: events.map_err(|e| failed("listen to routing rules", &e.into()))?,
+            // Subscribe before the first reconciliation, so that no change is missed.
+            events: events.map_err(|e| netlink_error("listen to routing rules", &e.into()))?,
             kernel: open(config.secret)?,
             inbox,
-            woken,
-            tell,
-            wanted: (config.mode == EncryptionMode::Off).then(Wanted::default),
+            wakeup,
+            report_tx,
+            desired: (config.mode == EncryptionMode::Off).then(DesiredTunnels::default),
             observed: None,
             handshakes: Handshakes::default(),
             received: ActiveSince::default(),
             started: Instant::now(),
-            traffic: Traffic::default(),
+            traffic: TrafficMonitor::default(),
             repairs: 0,
-            said: LogDedup::default(),
-            told_repairs: LogSampler::default(),
+            failure_log: LogDedup::default(),
+            repair_log: LogSampler::default(),
             config,
         })
     }
@@ -183,76 +188,77 @@ impl Driver {
     fn run(mut self) {
         let mut schedule = Schedule::new(Instant::now());
         loop {
-            let Ok(told) = self.inbox() else { return };
+            let Ok(updated) = self.process_inbox() else { return };
             let start = Instant::now();
-            if told || start >= schedule.due {
-                // What was said before the look, it sees.
+            if updated || start >= schedule.due {
+                // The reconciliation covers all notifications that arrived before it.
                 self.events.drain(self.kernel.port());
                 let (now, repairs) = (machine::now_ms() / 1000, self.repairs);
                 let result = self.reconcile(now);
-                self.report(&result, now);
-                let (took, lacking) = (start.elapsed(), lacks_module(&result));
-                let pause = if lacking { RETRY } else { pause_after(took) };
+                self.publish_report(&result, now);
+                let (elapsed, no_module) = (start.elapsed(), lacks_module(&result));
+                let delay = if no_module { ADD_DEVICE_RETRY_DELAY } else { poll_interval(elapsed) };
                 let repaired = self.repairs > repairs;
-                schedule.finished(Instant::now(), (took, repaired), (pause, lacking));
+                schedule.on_finished(Instant::now(), (elapsed, repaired), (delay, no_module));
             }
             if self.wait(&schedule) && self.events.drain(self.kernel.port()) {
-                schedule.changed(Instant::now());
+                schedule.on_change(Instant::now());
             }
         }
     }
 
-    /// Takes what is wanted last; true if there is something new. An error: nobody is there any more
-    /// who could want something.
-    fn inbox(&mut self) -> Result<bool, ()> {
-        thread::drain(&self.woken);
-        let mut told = false;
+    /// Takes the latest desired state, and returns true if there was a new one. Fails if all
+    /// handles have been dropped.
+    fn process_inbox(&mut self) -> Result<bool, ()> {
+        thread::drain(&self.wakeup);
+        let mut updated = false;
         loop {
             match self.inbox.try_recv() {
-                Ok(wanted) => (self.wanted, told) = (Some(wanted), true),
-                Err(TryRecvError::Empty) => return Ok(told),
+                Ok(desired) => (self.desired, updated) = (Some(desired), true),
+                Err(TryRecvError::Empty) => return Ok(updated),
                 Err(TryRecvError::Disconnected) => return Err(()),
             }
         }
     }
 
-    /// Sleeps until there is something to do; true if that is to read what was changed.
+    /// Sleeps until there is work. Returns true if there are notifications to read.
     fn wait(&self, schedule: &Schedule) -> bool {
-        let fds = [self.woken.as_fd(), self.events.fd()];
+        let fds = [self.wakeup.as_fd(), self.events.fd()];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        let some = if schedule.ignores_events { &mut fds[..1] } else { &mut fds[..] };
-        if thread::poll(some, schedule.due).is_err() {
-            // Whatever that was, it does not go on without a pause.
-            std::thread::sleep(LOOK);
+        let polled = if schedule.ignores_events { &mut fds[..1] } else { &mut fds[..] };
+        if thread::poll(polled, schedule.due).is_err() {
+            // Avoid a busy loop if polling keeps failing.
+            std::thread::sleep(MIN_POLL_INTERVAL);
         }
         !schedule.ignores_events && fds[1].any().unwrap_or(false)
     }
 
-    /// What is there, what should be, the difference; tells what the kernel refused of it.
-    fn reconcile(&mut self, now: u64) -> Result<Vec<OpError>, Refused> {
+    /// Reads the kernel state and applies the difference to the desired state. Returns the
+    /// operations that the kernel rejected.
+    fn reconcile(&mut self, now: u64) -> Result<Vec<OpError>, NetlinkError> {
         let before = self.observed.take();
         let observed = self.observe(now)?;
         let is_off = self.config.mode == EncryptionMode::Off;
-        let ops = match &self.wanted {
+        let ops = match &self.desired {
             None => Vec::new(),
             Some(_) if is_off && is_idle(&mut self.received, &observed, Instant::now()) => {
-                removal(&observed)
+                plan_removal(&observed)
             }
-            Some(wanted) => plan(&self.config, wanted, &observed, now),
+            Some(desired) => plan(&self.config, desired, &observed, now),
         };
         if ops.is_empty() {
             self.observed = Some(observed);
             return Ok(Vec::new());
         }
         if let Some(before) = before {
-            self.note_repairs(before, &observed, &ops, now);
+            self.record_repairs(before, &observed, &ops, now);
         }
         let errors = self.kernel.apply(&ops);
         self.observed = Some(self.observe(now)?);
         Ok(errors)
     }
 
-    fn observe(&mut self, now: u64) -> Result<Observed, Refused> {
+    fn observe(&mut self, now: u64) -> Result<Observed, NetlinkError> {
         let mut observed = self.kernel.observe()?;
         if let Some(device) = &mut observed.device {
             self.handshakes.correct(&mut device.peers, now, Instant::now());
@@ -260,87 +266,89 @@ impl Driver {
         Ok(observed)
     }
 
-    fn note_repairs(&mut self, before: Observed, observed: &Observed, ops: &[Op], now: u64) {
-        let Some(wanted) = self.wanted.as_ref().filter(|_| self.config.mode != EncryptionMode::Off)
+    fn record_repairs(&mut self, before: Observed, observed: &Observed, ops: &[Op], now: u64) {
+        let Some(desired) =
+            self.desired.as_ref().filter(|_| self.config.mode != EncryptionMode::Off)
         else {
             return;
         };
-        let undone = repairs(&self.config, wanted, before, observed, ops, now);
+        let undone = find_repairs(&self.config, desired, before, observed, ops, now);
         let Some(what) = undone.last() else { return };
-        if let Some(count) = self.told_repairs.add(undone.len(), Instant::now()) {
+        if let Some(count) = self.repair_log.add(undone.len(), Instant::now()) {
             tracing::info!(count, %what, "repaired");
         }
         self.repairs += undone.len() as u64;
     }
 
-    fn report(&mut self, result: &Result<Vec<OpError>, Refused>, now: u64) {
+    fn publish_report(&mut self, result: &Result<Vec<OpError>, NetlinkError>, now: u64) {
         let encrypts = self.config.mode != EncryptionMode::Off;
-        let mut told = WireGuardReport::clone(&self.tell.borrow());
+        let mut report = WireGuardReport::clone(&self.report_tx.borrow());
         let observed = self.observed.as_ref().filter(|_| encrypts);
         if let Some(observed) = observed {
-            told.key = observed.key();
-            let none = Wanted::default();
-            let wanted = self.wanted.as_ref().unwrap_or(&none);
-            told.live = live(wanted, observed, now, true);
-            told.unused = live(wanted, observed, now, false);
-            let seen = |node: &NodeId| {
-                let key = &wanted.peers.get(node)?.key;
+            report.key = observed.key();
+            let none = DesiredTunnels::default();
+            let desired = self.desired.as_ref().unwrap_or(&none);
+            report.live = live_nodes(desired, observed, now, true);
+            report.unused = live_nodes(desired, observed, now, false);
+            let peer_state = |node: &NodeId| {
+                let key = &desired.peers.get(node)?.key;
                 Some((*node, observed.device.as_ref()?.peers.get(key)?))
             };
             let behind_nat =
-                wanted.peers.iter().filter(|(_, it)| it.endpoint != Endpoint::Underlay);
-            told.roaming = behind_nat
-                .filter_map(|(node, _)| seen(node))
+                desired.peers.iter().filter(|(_, it)| it.endpoint != Endpoint::Underlay);
+            report.roaming = behind_nat
+                .filter_map(|(node, _)| peer_state(node))
                 .map(|(node, it)| (node, Tunnel { endpoint: it.endpoint, received: it.received }))
                 .collect_tree();
-            let used = told.live.iter().filter_map(seen);
-            told.quiet = self.traffic.unanswered(self.started.elapsed(), used);
+            let used = report.live.iter().filter_map(peer_state);
+            report.unanswered = self.traffic.unanswered(self.started.elapsed(), used);
         }
         let foreign = observed.and_then(|observed| observed.foreign.as_deref());
-        let trouble = trouble(&self.config, foreign, result);
+        let trouble = failure_condition(&self.config, foreign, result);
         if let Some(Condition { message, hint, .. }) = &trouble {
-            if self.said.is_news("encryption", message, Instant::now()) {
+            if self.failure_log.should_log("encryption", message, Instant::now()) {
                 tracing::warn!(%hint, "encryption: {message}");
             }
-        } else if self.said.over("encryption") {
+        } else if self.failure_log.resolve("encryption") {
             tracing::info!("nothing hinders encryption now");
         }
-        told.conditions = trouble.into_iter().filter(|_| encrypts).collect();
-        told.repairs = self.repairs;
-        self.tell.send_if_modified(|last| {
-            let news = **last != told;
-            if news {
-                *last = Arc::new(told);
+        report.conditions = trouble.into_iter().filter(|_| encrypts).collect();
+        report.repairs = self.repairs;
+        self.report_tx.send_if_modified(|last| {
+            let changed = **last != report;
+            if changed {
+                *last = Arc::new(report);
             }
-            news
+            changed
         });
     }
 }
 
-fn pause_after(took: Duration) -> Duration {
-    took.saturating_mul(SHARE).clamp(LOOK, LOOK_MAX)
+fn poll_interval(elapsed: Duration) -> Duration {
+    elapsed.saturating_mul(POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
-/// Nothing comes by the tunnels any more.
+/// Returns whether nothing has arrived through the tunnels for [`DEVICE_IDLE_TIMEOUT`].
 fn is_idle(received: &mut ActiveSince<u64>, observed: &Observed, now: Instant) -> bool {
     let peers = observed.device.iter().flat_map(|device| device.peers.values());
     let sum = peers.map(|peer| peer.received).fold(0, u64::wrapping_add);
-    received.note([sum], now);
-    received.lasts(sum, STAYS, now)
+    received.update([sum], now);
+    received.has_lasted(sum, DEVICE_IDLE_TIMEOUT, now)
 }
 
-fn lacks_module(result: &Result<Vec<OpError>, Refused>) -> bool {
+fn lacks_module(result: &Result<Vec<OpError>, NetlinkError>) -> bool {
     result.as_ref().is_ok_and(|errors| errors.iter().any(|error| error.op == Op::AddDevice))
 }
 
-/// Why packets are not encrypted, or not all. `foreign` is a device that has the name of ours.
-fn trouble(
+/// Returns a condition that explains why some or all traffic is not encrypted. `foreign` is the
+/// kind of another device that has the name of weft's device.
+fn failure_condition(
     config: &Config,
     foreign: Option<&str>,
-    result: &Result<Vec<OpError>, Refused>,
+    result: &Result<Vec<OpError>, NetlinkError>,
 ) -> Option<Condition> {
     let (message, hint) = match (result.as_ref().map(|errors| errors.first()), foreign) {
-        (Err(why), _) => (format!("cannot read {WIREGUARD}: {why}"), AGAIN.to_owned()),
+        (Err(why), _) => (format!("cannot read {WIREGUARD}: {why}"), RETRY_HINT.to_owned()),
         (Ok(Some(first)), _) => (format!("cannot encrypt: {first}"), hint(first, config.port)),
         (Ok(None), Some(kind)) => (
             format!("device {WIREGUARD} exists and is not ours ({kind})"),
@@ -370,7 +378,7 @@ fn hint(error: &OpError, port: u16) -> String {
              CONFIG_IPV6_MULTIPLE_TABLES if nodes reach each other by IPv6"
                 .to_owned()
         }
-        _ => AGAIN.to_owned(),
+        _ => RETRY_HINT.to_owned(),
     }
 }
 
@@ -381,26 +389,26 @@ mod tests {
     use weft_proto::names::{ENCRYPTION_PORT, VXLAN_PORT};
 
     use super::*;
-    use crate::wireguard::model::{Device, Rule, Seen};
-    use weft_testkit::{Ns, block, eventually};
+    use crate::wireguard::model::{Device, PeerState, Rule};
+    use weft_testkit::{Ns, block_on, eventually};
 
     fn config(mode: EncryptionMode) -> Config {
         Config { mode, secret: [64; 32], port: ENCRYPTION_PORT, vxlan_port: VXLAN_PORT }
     }
 
     #[test]
-    fn looks_take_little_of_the_time() {
+    fn the_poll_interval_grows_with_the_reconciliation_time() {
         let millis = Duration::from_millis;
-        assert_eq!(pause_after(millis(1)), LOOK);
-        assert_eq!(pause_after(millis(10)), millis(3000));
-        assert_eq!(pause_after(millis(500)), LOOK_MAX);
+        assert_eq!(poll_interval(millis(1)), MIN_POLL_INTERVAL);
+        assert_eq!(poll_interval(millis(10)), millis(3000));
+        assert_eq!(poll_interval(millis(500)), MAX_POLL_INTERVAL);
     }
 
     #[test]
-    fn where_encryption_is_off_the_device_stays_while_others_use_it() {
+    fn with_encryption_off_the_device_stays_while_peers_use_it() {
         let (mut received, start) = (ActiveSince::default(), Instant::now());
         let mut idle = |after: u64, received_now| {
-            let peer = Seen { received: received_now, ..Seen::default() };
+            let peer = PeerState { received: received_now, ..PeerState::default() };
             let device = Device { peers: [([7; 32], peer)].into(), ..Device::default() };
             let observed = Observed { device: Some(device), ..Observed::default() };
             is_idle(&mut received, &observed, start + Duration::from_secs(after))
@@ -410,42 +418,47 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_do() {
-        let told = |mode, op, errno| {
-            let why = Refused { seq: 0, errno, text: String::new() };
-            trouble(&config(mode), None, &Ok(vec![OpError { op, why }])).unwrap()
+    fn each_kernel_error_has_a_hint() {
+        let condition_for = |mode, op, errno| {
+            let why = NetlinkError { seq: 0, errno, text: String::new() };
+            failure_condition(&config(mode), None, &Ok(vec![OpError { op, why }])).unwrap()
         };
-        let none = told(EncryptionMode::Prefer, Op::AddDevice, EOPNOTSUPP);
+        let none = condition_for(EncryptionMode::Prefer, Op::AddDevice, EOPNOTSUPP);
         assert!(none.hint.contains("modprobe wireguard"), "{}", none.hint);
         assert!(none.hint.contains("after an update of the kernel, reboot"), "{}", none.hint);
         assert_eq!(none.health, Health::Degraded);
-        let taken = told(EncryptionMode::Require, Op::SetLink(1440), EADDRINUSE);
+        let taken = condition_for(EncryptionMode::Require, Op::SetLink(1440), EADDRINUSE);
         assert!(taken.hint.contains("UDP port 6786"), "{}", taken.hint);
         assert_eq!(taken.health, Health::Broken);
         let rule = Rule { family: Family::V4, priority: 117, table: 6784, port: VXLAN_PORT };
-        let unruled = told(EncryptionMode::Require, Op::AddRule(rule), EOPNOTSUPP);
-        assert!(unruled.hint.contains("CONFIG_IP_MULTIPLE_TABLES"), "{}", unruled.hint);
+        let no_rules = condition_for(EncryptionMode::Require, Op::AddRule(rule), EOPNOTSUPP);
+        assert!(no_rules.hint.contains("CONFIG_IP_MULTIPLE_TABLES"), "{}", no_rules.hint);
         let foreign =
-            trouble(&config(EncryptionMode::Prefer), Some("veth"), &Ok(Vec::new())).unwrap();
+            failure_condition(&config(EncryptionMode::Prefer), Some("veth"), &Ok(Vec::new()))
+                .unwrap();
         assert!(foreign.hint.contains("ip link del wg-weft"), "{}", foreign.hint);
-        assert_eq!(trouble(&config(EncryptionMode::Require), None, &Ok(Vec::new())), None);
+        assert_eq!(
+            failure_condition(&config(EncryptionMode::Require), None, &Ok(Vec::new())),
+            None
+        );
     }
 
-    /// With the one kernel it gets a key, with the other a reason.
+    /// The thread reports a key if the kernel has WireGuard, and a condition if it does not.
     #[test]
-    fn the_thread_tells_how_it_went_and_ends_with_its_handle() {
+    fn the_thread_reports_its_result_and_exits_with_its_handle() {
         let node = Ns::new("enc");
         let handle = node.run(|| WireGuardDriver::start(config(EncryptionMode::Prefer)).unwrap());
         assert_eq!(handle.report().key, None);
-        handle.want(Wanted { mtu: 1440, ..Wanted::default() });
+        handle.set_desired(DesiredTunnels { mtu: 1440, ..DesiredTunnels::default() });
         eventually("a key, or a reason", || {
-            let told = handle.report();
-            told.key.is_some() != told.conditions.iter().any(|c| c.reason == Reason::NoEncryption)
+            let report = handle.report();
+            report.key.is_some()
+                != report.conditions.iter().any(|c| c.reason == Reason::NoEncryption)
         });
-        let mut told = handle.told.clone();
+        let mut report = handle.report_rx.clone();
         drop(handle);
-        block(async { while told.changed().await.is_ok() {} });
-        assert_eq!(node.run(|| remove().unwrap()), told.borrow().key.is_some());
+        block_on(async { while report.changed().await.is_ok() {} });
+        assert_eq!(node.run(|| remove().unwrap()), report.borrow().key.is_some());
         assert!(!node.run(|| remove().unwrap()));
     }
 }

@@ -1,5 +1,5 @@
-//! Reading and writing the kernel: the device, its address, routes and routing rules here, what is
-//! WireGuard's own next door.
+//! Reads and writes the WireGuard link, its addresses, routes and routing rules. WireGuard's own
+//! settings are in [`device`](super::device).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,19 +16,19 @@ use nix::libc::{
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};
 
-use super::model::{Device, Observed, Op, Part, RP_FILTER_ALL, Rule, disable_ipv6, rp_filter};
-use crate::model::Kind;
-use crate::wireguard::device::{PEERS, WireGuard};
+use super::model::{Device, Observed, Op, OpGroup, RP_FILTER_ALL, Rule, disable_ipv6, rp_filter};
+use crate::model::LinkKind;
+use crate::wireguard::device::{MAX_PEERS_PER_MESSAGE, WireGuard};
 use weft_netlink::codec::{
-    AF_INET, AF_INET6, F_ACK, F_CREATE, F_EXCL, F_REPLACE, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL,
-    FRA_TABLE, Writer, attr, ip, text, u16_at, u32_at,
+    AF_INET, AF_INET6, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, NLM_F_ACK, NLM_F_CREATE,
+    NLM_F_EXCL, NLM_F_REPLACE, Writer, attr, ip, text, u16_at, u32_at,
 };
 use weft_netlink::devconf::link_header;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::{UDP, sysctl};
 
-use crate::{BATCH, batch, link_named, route_header};
-use weft_netlink::lists::retried;
+use crate::{MAX_BATCH_SIZE, link_named, route_header, send_batch};
+use weft_netlink::dump_retry::retry_interrupted;
 
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
@@ -38,49 +38,50 @@ const IFA_LOCAL: u16 = 2;
 
 const FRA_IP_PROTO: u16 = 22;
 const FRA_DPORT_RANGE: u16 = 24;
-/// A rule that leads to a table.
+/// The rule action that looks up a table.
 const FR_ACT_TO_TBL: u8 = 1;
 
 const IFF_UP: u32 = 1;
 
-/// What the device is called where kinds of devices are asked for.
+/// The link kind (`IFLA_INFO_KIND`) of a WireGuard device.
 const KIND: &str = "wireguard";
-/// With it the device has an address at all. It is one that every machine has anyway, so nothing
-/// can be reached by it that could not be before.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
+/// A placeholder, so that the device has an address at all. Every host already owns 127.0.0.0/8, so
+/// it makes nothing new reachable.
+const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
 
-/// A change that the kernel refused.
+/// An operation that the kernel rejected.
 pub(crate) type OpError = crate::OpError<Op>;
 
-/// The kernel, as far as encryption goes.
+/// The netlink sockets for the kernel state that encryption uses.
 pub(crate) struct Kernel {
-    route: Requests,
+    route: NetlinkSocket,
     wireguard: WireGuard,
 }
 
 impl Kernel {
-    /// In the network namespace of the calling thread. `secret` is this node's private key.
+    /// Opens the sockets in the calling thread's network namespace. `secret` is this node's private
+    /// key.
     pub(crate) fn open(secret: [u8; 32]) -> io::Result<Self> {
-        let route = Requests::open(NETLINK_ROUTE)?.filtered();
+        let route = NetlinkSocket::open(NETLINK_ROUTE)?.with_strict_check();
         Ok(Self { route, wireguard: WireGuard::open(secret)? })
     }
 
-    /// The port that notifications of changes to devices and routing carry that were made here.
+    /// Returns the port ID in the notifications about link and routing changes made through `self`.
     pub(crate) fn port(&self) -> u32 {
         self.route.port()
     }
 
-    /// Everything of interest.
-    pub(crate) fn observe(&mut self) -> Result<Observed, Refused> {
-        retried(|| self.observe_once())
+    /// Reads all kernel state that is relevant to encryption.
+    pub(crate) fn observe(&mut self) -> Result<Observed, NetlinkError> {
+        retry_interrupted(|| self.observe_once())
     }
 
-    fn observe_once(&mut self) -> Result<Observed, Refused> {
+    fn observe_once(&mut self) -> Result<Observed, NetlinkError> {
         let mut out = Observed::default();
         let mut index = 0;
         if let Some(link) = link_named(&mut self.route, WIREGUARD)? {
             index = link.index;
-            if link.kind == Kind::Other(KIND.to_owned()) {
+            if link.kind == LinkKind::Other(KIND.to_owned()) {
                 let addresses = self.addresses(index)?;
                 let (up, mtu) = (link.up, link.mtu);
                 let mut device = Device { up, mtu, addresses, ..Device::default() };
@@ -92,61 +93,67 @@ impl Kernel {
         }
         for family in Family::ALL {
             let routes = |w: &mut Writer| {
-                w.raw(&[family.number(), 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
+                w.raw(&[family.af_number(), 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
                 w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
             };
             self.route.dump(RTM_GETROUTE, routes, |_, payload| {
                 if let Some((net, src)) = parse_route(payload, index) {
-                    // Somebody may have added another one to the same destination.
+                    // Other software may have added a second route to the same destination.
                     let known = out.routes.entry(net).or_default();
                     *known = known.or(src);
                 }
             })?;
-            let rules = |w: &mut Writer| w.raw(&[family.number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+            let rules =
+                |w: &mut Writer| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             let found = self.route.dump(RTM_GETRULE, rules, |_, payload| {
                 if let Some(rule) = parse_rule(payload) {
                     out.rules.insert(rule);
                 } else if let Some(priority) = parse_priority(payload) {
-                    let first = out.others.entry(family).or_insert(priority);
+                    let first = out.first_foreign_priority.entry(family).or_insert(priority);
                     *first = priority.min(*first);
                 }
             });
-            // A kernel without routing rules has none of ours.
-            found.or_else(|why| if why.errno == EOPNOTSUPP { Ok(()) } else { Err(why) })?;
+            // A kernel without policy routing has none of weft's rules.
+            found.or_else(|error| if error.errno == EOPNOTSUPP { Ok(()) } else { Err(error) })?;
         }
         out.sysctls = sysctl::read([RP_FILTER_ALL.to_owned(), rp_filter(), disable_ipv6()]);
         Ok(out)
     }
 
-    fn addresses(&mut self, index: u32) -> Result<Vec<IpAddr>, Refused> {
-        let ask = |w: &mut Writer| {
+    fn addresses(&mut self, index: u32) -> Result<Vec<IpAddr>, NetlinkError> {
+        let request = |w: &mut Writer| {
             w.raw(&[AF_INET, 0, 0, 0]);
             w.raw(&index.to_ne_bytes());
         };
         let mut found = Vec::new();
-        self.route.dump(RTM_GETADDR, ask, |_, payload| {
+        self.route.dump(RTM_GETADDR, request, |_, payload| {
             let body = payload.get(8..).filter(|_| u32_at(payload, 4) == Some(index));
             found.extend(body.and_then(|body| attr(body, IFA_LOCAL)).and_then(ip));
         })?;
         Ok(found)
     }
 
-    /// Carries changes out in order, and tells which were refused. Without the device, or with a
-    /// half-made one, packets would be lost: what comes after such a refusal is left undone.
+    /// Applies `ops` in order, and returns those that failed. Stops after a failed device
+    /// operation, because packets would be lost with a missing or half-configured device.
     pub(crate) fn apply(&mut self, ops: &[Op]) -> Vec<OpError> {
         let mut errors = Vec::new();
-        for some in ops.chunk_by(|one, next| one.part() == next.part()) {
-            match some.first().map(Op::part) {
-                Some(Part::Peers) => {
-                    some.chunks(PEERS).for_each(|some| self.peers(some, &mut errors));
+        for group in ops.chunk_by(|one, next| one.group() == next.group()) {
+            match group.first().map(Op::group) {
+                Some(OpGroup::Peers) => {
+                    group
+                        .chunks(MAX_PEERS_PER_MESSAGE)
+                        .for_each(|group| self.apply_peer_ops(group, &mut errors));
                 }
-                Some(Part::Routing) => {
-                    some.chunks(BATCH).for_each(|some| errors.extend(self.routing(some)));
+                Some(OpGroup::Routing) => {
+                    group
+                        .chunks(MAX_BATCH_SIZE)
+                        .for_each(|group| errors.extend(self.apply_routing_ops(group)));
                 }
                 _ => {
-                    let refused = some.iter().find_map(|op| Some((op, self.device(op).err()?)));
-                    if let Some((op, why)) = refused {
-                        errors.push(OpError { op: op.clone(), why });
+                    let failure =
+                        group.iter().find_map(|op| Some((op, self.apply_device_op(op).err()?)));
+                    if let Some((op, error)) = failure {
+                        errors.push(OpError { op: op.clone(), why: error });
                         break;
                     }
                 }
@@ -155,36 +162,36 @@ impl Kernel {
         errors
     }
 
-    fn device(&mut self, op: &Op) -> Result<(), Refused> {
+    fn apply_device_op(&mut self, op: &Op) -> Result<(), NetlinkError> {
         match op {
             Op::SetIdentity(port) => return self.wireguard.set_identity(*port),
             Op::SetSysctl(path, value) => return sysctl::write(path, value),
             _ => {}
         }
-        self.routing(slice::from_ref(op)).pop().map_or(Ok(()), |error| Err(error.why))
+        self.apply_routing_ops(slice::from_ref(op)).pop().map_or(Ok(()), |error| Err(error.why))
     }
 
-    fn peers(&mut self, ops: &[Op], errors: &mut Vec<OpError>) {
+    fn apply_peer_ops(&mut self, ops: &[Op], errors: &mut Vec<OpError>) {
         if self.wireguard.set_peers(ops).is_ok() {
             return;
         }
-        // One that is refused keeps out those after it, too.
+        // One rejected peer also blocks those after it, so retry them individually.
         for op in ops {
-            if let Err(why) = self.wireguard.set_peers(slice::from_ref(op)) {
-                errors.push(OpError { op: op.clone(), why });
+            if let Err(error) = self.wireguard.set_peers(slice::from_ref(op)) {
+                errors.push(OpError { op: op.clone(), why: error });
             }
         }
     }
 
-    fn routing(&mut self, ops: &[Op]) -> Vec<OpError> {
+    fn apply_routing_ops(&mut self, ops: &[Op]) -> Vec<OpError> {
         let index = nix::net::if_::if_nametoindex(WIREGUARD).unwrap_or(0);
-        let write = |w: &mut Writer, seq: u32, op: &Op| write(w, seq, op, index);
-        batch(&mut self.route, ops, write, is_done_already, |_, _| {})
+        let write = |w: &mut Writer, seq: u32, op: &Op| write_op(w, seq, op, index);
+        send_batch(&mut self.route, ops, write, is_already_applied, |_, _| {})
     }
 }
 
-/// Removing what is gone, or making what is there, is no failure.
-fn is_done_already(op: &Op, errno: i32) -> bool {
+/// Returns whether the error only means that the object was already removed, or already exists.
+fn is_already_applied(op: &Op, errno: i32) -> bool {
     match op {
         Op::DelDevice | Op::DelRoute(_) | Op::DelRule(_) => {
             [ENODEV, ENOENT, ESRCH].contains(&errno)
@@ -194,32 +201,36 @@ fn is_done_already(op: &Op, errno: i32) -> bool {
     }
 }
 
-/// `index` is that of the device.
-fn write(w: &mut Writer, seq: u32, op: &Op, index: u32) {
-    let (make, set) = (F_CREATE | F_EXCL | F_ACK, F_CREATE | F_REPLACE | F_ACK);
+/// Writes the rtnetlink request for `op`. `index` is the ifindex of the WireGuard device.
+fn write_op(w: &mut Writer, seq: u32, op: &Op, index: u32) {
+    let (make, set) =
+        (NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK);
     match op {
         Op::AddDevice => w.message(RTM_NEWLINK, make, seq, |w| {
             link_header(w, 0, 0, 0);
             w.attr_str(IFLA_IFNAME, WIREGUARD);
             w.nest(IFLA_LINKINFO, |w| w.attr_str(IFLA_INFO_KIND, KIND));
         }),
-        Op::DelDevice => w.message(RTM_DELLINK, F_ACK, seq, |w| {
+        Op::DelDevice => w.message(RTM_DELLINK, NLM_F_ACK, seq, |w| {
             link_header(w, 0, 0, 0);
             w.attr_str(IFLA_IFNAME, WIREGUARD);
         }),
-        Op::SetLink(mtu) => w.message(RTM_SETLINK, F_ACK, seq, |w| {
+        Op::SetLink(mtu) => w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
             link_header(w, 0, IFF_UP, IFF_UP);
             w.attr_str(IFLA_IFNAME, WIREGUARD);
             w.attr_u32(IFLA_MTU, *mtu);
         }),
         Op::AddAddress | Op::AddVirtualAddress(_) => w.message(RTM_NEWADDR, make, seq, |w| {
-            let address =
-                if let Op::AddVirtualAddress(address) = op { *address } else { ADDRESS.into() };
+            let address = if let Op::AddVirtualAddress(address) = op {
+                *address
+            } else {
+                PLACEHOLDER_ADDRESS.into()
+            };
             w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
             w.raw(&index.to_ne_bytes());
             w.attr_ip(IFA_LOCAL, address);
         }),
-        Op::DelRoute(net) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
+        Op::DelRoute(net) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
             route_header(w, *net, 0, RT_SCOPE_NOWHERE);
             w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
         }),
@@ -229,29 +240,29 @@ fn write(w: &mut Writer, seq: u32, op: &Op, index: u32) {
             w.attr_ip(RTA_PREFSRC, *src);
             w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
         }),
-        Op::DelRule(rule) => w.message(RTM_DELRULE, F_ACK, seq, |w| write_rule(w, rule)),
+        Op::DelRule(rule) => w.message(RTM_DELRULE, NLM_F_ACK, seq, |w| write_rule(w, rule)),
         Op::AddRule(rule) => w.message(RTM_NEWRULE, make, seq, |w| write_rule(w, rule)),
-        // WireGuard's own, and parameters.
+        // WireGuard settings and sysctls do not use rtnetlink.
         _ => {}
     }
 }
 
-/// `struct fib_rule_hdr`, and what the rule is for.
+/// Writes `struct fib_rule_hdr` and the rule's selectors.
 fn write_rule(w: &mut Writer, rule: &Rule) {
-    w.raw(&[rule.family.number(), 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
+    w.raw(&[rule.family.af_number(), 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
     w.attr_u32(FRA_PRIORITY, rule.priority);
     w.attr_u32(FRA_TABLE, rule.table);
     w.attr_u8(FRA_PROTOCOL, RT_PROTOCOL);
     if rule.port != 0 {
-        // What this node sends itself. If a rule asks for ports of what it forwards, the kernel
-        // looks for them in each packet, which slows down all of them.
+        // Match only locally generated packets. If a rule matches ports of forwarded traffic, the
+        // kernel dissects every forwarded packet, which slows all of them down.
         w.attr_str(FRA_IIFNAME, "lo");
         w.attr_u8(FRA_IP_PROTO, UDP);
         w.attr(FRA_DPORT_RANGE, &[rule.port.to_ne_bytes(), rule.port.to_ne_bytes()].concat());
     }
 }
 
-/// A rule of ours.
+/// Parses a routing rule, if it is one of weft's encryption rules.
 fn parse_rule(payload: &[u8]) -> Option<Rule> {
     let body = payload.get(12..)?;
     if attr(body, FRA_PROTOCOL) != Some(&[RT_PROTOCOL]) {
@@ -259,11 +270,11 @@ fn parse_rule(payload: &[u8]) -> Option<Rule> {
     }
     let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0)).unwrap_or_default();
     if number(FRA_TABLE) == u32::from(RT_TABLE_MAIN) {
-        // The data plane's, for pods (`dataplane/policy_routing`).
+        // This is one of weft's rules for pod traffic (see `foreign::policy_routing`).
         return None;
     }
     let port = |at| attr(body, FRA_DPORT_RANGE).and_then(|range| u16_at(range, at));
-    let usual = payload.get(7) == Some(&FR_ACT_TO_TBL)
+    let is_standard = payload.get(7) == Some(&FR_ACT_TO_TBL)
         && attr(body, FRA_IIFNAME).map(text).as_deref() == Some("lo")
         && attr(body, FRA_IP_PROTO) == Some(&[UDP])
         && port(0) == port(2);
@@ -271,16 +282,17 @@ fn parse_rule(payload: &[u8]) -> Option<Rule> {
         family: Family::from_flag(payload.first() == Some(&AF_INET6)),
         priority: number(FRA_PRIORITY),
         table: number(FRA_TABLE),
-        port: port(0).filter(|_| usual).unwrap_or_default(),
+        port: port(0).filter(|_| is_standard).unwrap_or_default(),
     })
 }
 
-/// Priority of a routing rule. The first, for this machine's own addresses, has none.
+/// Returns the priority of a routing rule. The first rule, for table `local`, has none.
 fn parse_priority(payload: &[u8]) -> Option<u32> {
     attr(payload.get(12..)?, FRA_PRIORITY).and_then(|value| u32_at(value, 0))
 }
 
-/// A route of ours in our table, and the source it prefers if it leads to the device.
+/// Parses a route of weft's in the encryption table. Also returns its preferred source, if the
+/// route leads to the WireGuard device.
 fn parse_route(payload: &[u8], index: u32) -> Option<(IpNet, Option<IpAddr>)> {
     let (length, protocol, kind) = (*payload.get(1)?, *payload.get(5)?, *payload.get(7)?);
     let body = payload.get(12..)?;
@@ -289,32 +301,32 @@ fn parse_route(payload: &[u8], index: u32) -> Option<(IpNet, Option<IpAddr>)> {
         return None;
     }
     let net = IpNet::new(ip(attr(body, RTA_DST)?)?, length).ok()?;
-    let usual =
+    let is_standard =
         kind == RTN_UNICAST && number(RTA_OIF) == Some(index) && attr(body, RTA_GATEWAY).is_none();
-    Some((net, attr(body, RTA_PREFSRC).and_then(ip).filter(|_| usual)))
+    Some((net, attr(body, RTA_PREFSRC).and_then(ip).filter(|_| is_standard)))
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use weft_proto::names::{ENCRYPTION_RULE, VXLAN_PORT};
+    use weft_proto::names::{ENCRYPTION_RULE_PRIORITY, VXLAN_PORT};
 
     use super::*;
-    use crate::wireguard::plan::removal;
+    use crate::wireguard::plan::plan_removal;
     use weft_netlink::codec::messages;
     use weft_testkit::Ns;
 
     fn rule(family: Family) -> Rule {
-        let (priority, table) = (ENCRYPTION_RULE, ENCRYPTION_TABLE);
+        let (priority, table) = (ENCRYPTION_RULE_PRIORITY, ENCRYPTION_TABLE);
         Rule { family, priority, table, port: VXLAN_PORT }
     }
 
     #[test]
-    fn a_rule_is_ours_by_its_number_and_right_by_the_rest() {
+    fn rules_are_owned_by_protocol_and_validated_by_selectors() {
         let found = |rule: Rule, change: fn(&mut Vec<u8>)| {
             let mut w = Writer::default();
-            write(&mut w, 1, &Op::AddRule(rule), 0);
+            write_op(&mut w, 1, &Op::AddRule(rule), 0);
             let mut payload = messages(w.bytes()).next().unwrap().payload.to_vec();
             change(&mut payload);
             parse_rule(&payload)
@@ -330,24 +342,24 @@ mod tests {
         assert_eq!(found(main, |_| {}), None, "the data plane's");
     }
 
-    /// A device of another kind has to do: not every kernel has WireGuard.
+    /// Uses a veth as a stand-in, because not every kernel has WireGuard.
     #[test]
-    fn routes_and_rules_lead_packets_of_tunnels_to_the_device() {
+    fn routes_and_rules_send_vxlan_packets_to_the_device() {
         let node = Ns::new("enc");
         node.sh("ip link add wg-weft type veth peer name eth0 &&
              ip link set wg-weft up && ip link set eth0 up &&
              ip addr add 192.0.2.1/24 dev eth0 && ip addr add 2001:db8::1/64 dev eth0 nodad");
-        let ways = [("192.0.2.7", "192.0.2.1"), ("2001:db8::7", "2001:db8::1")];
+        let paths = [("192.0.2.7", "192.0.2.1"), ("2001:db8::7", "2001:db8::1")];
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let routes: BTreeMap<IpNet, Option<IpAddr>> =
-            ways.iter().map(|(to, from)| (address(to).into(), Some(address(from)))).collect();
+            paths.iter().map(|(to, from)| (address(to).into(), Some(address(from)))).collect();
         let rules = BTreeSet::from([rule(Family::V4), rule(Family::V6)]);
         let mut kernel = node.run(|| {
             let mut kernel = Kernel::open([0; 32]).unwrap();
             let mut ops: Vec<Op> = rules.iter().map(|rule| Op::AddRule(*rule)).collect();
             ops.extend(routes.iter().map(|(net, src)| Op::SetRoute(*net, src.unwrap())));
             ops.push(Op::AddAddress);
-            // The second time it is all there.
+            // The second time, everything already exists.
             for _ in 0..2 {
                 let errors = kernel.apply(&ops);
                 assert!(errors.is_empty(), "{errors:?}");
@@ -356,23 +368,27 @@ mod tests {
             assert!(found.foreign.is_some() && found.device.is_none());
             assert_eq!((&found.rules, &found.routes), (&rules, &routes));
             let index = nix::net::if_::if_nametoindex(WIREGUARD).unwrap();
-            assert_eq!(kernel.addresses(index).unwrap(), [ADDRESS]);
+            assert_eq!(kernel.addresses(index).unwrap(), [PLACEHOLDER_ADDRESS]);
             kernel
         });
-        let way =
+        let route_get =
             |to: &str, port: u16| node.sh(&format!("ip route get {to} ipproto udp dport {port}"));
-        for (to, from) in ways {
-            let encrypted = way(to, VXLAN_PORT);
+        for (to, from) in paths {
+            let encrypted = route_get(to, VXLAN_PORT);
             assert!(encrypted.contains("dev wg-weft") && encrypted.contains(from), "{encrypted}");
-            assert!(way(to, VXLAN_PORT + 1).contains("dev eth0"), "{}", way(to, VXLAN_PORT + 1));
+            assert!(
+                route_get(to, VXLAN_PORT + 1).contains("dev eth0"),
+                "{}",
+                route_get(to, VXLAN_PORT + 1)
+            );
         }
-        // A rule that is made without a number comes before ours.
+        // A rule that is added without a priority comes before weft's.
         node.sh("ip rule add to 192.0.2.0/24 table main");
         node.run(|| {
             let found = kernel.observe().unwrap();
-            let first = [(Family::V4, ENCRYPTION_RULE - 1), (Family::V6, 32_766)];
-            assert_eq!(found.others, BTreeMap::from(first));
-            let errors = kernel.apply(&removal(&found));
+            let first = [(Family::V4, ENCRYPTION_RULE_PRIORITY - 1), (Family::V6, 32_766)];
+            assert_eq!(found.first_foreign_priority, BTreeMap::from(first));
+            let errors = kernel.apply(&plan_removal(&found));
             assert!(errors.is_empty(), "{errors:?}");
             let left = kernel.observe().unwrap();
             assert!(left.rules.is_empty() && left.routes.is_empty(), "{left:?}");

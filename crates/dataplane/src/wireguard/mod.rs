@@ -1,4 +1,4 @@
-//! Encryption of pods' packets between nodes: WireGuard in the kernel, below VXLAN.
+//! Encrypts pod traffic between nodes with in-kernel WireGuard, underneath VXLAN.
 //!
 //! ```text
 //! pod -> route -> weft-vx -> outer packet  OWN -> PEER, UDP 6784
@@ -8,13 +8,13 @@
 //!                              v
 //!              wg-weft -> OWN -> PEER, UDP 6786 -> main table -> wire
 //! ```
-//! What is above does not know of it. A packet that finds no route in the table goes on in the
-//! clear, unless the rule set forbids that.
+//! The VXLAN layer is unaware of this. A packet that has no route in table 6784 continues
+//! unencrypted, unless the nftables rules forbid that.
 //!
-//! What the kernel should hold is a pure function ([`plan`]) of what is wanted and what is there
-//! ([`model`]); [`kernel`] and [`device`] read and write it, from a thread of their own
-//! ([`driver`]). Which node has which key, and which tunnels are left unused for a while, the agent
-//! finds out.
+//! The changes to make are a pure function ([`plan`]) of the desired and the observed state
+//! ([`model`]). [`kernel`] and [`device`] read and write the kernel, on a dedicated thread
+//! ([`driver`]). The agent determines which node has which key, and which tunnels are temporarily
+//! unused.
 
 mod device;
 mod driver;
@@ -23,10 +23,10 @@ mod handshakes;
 mod kernel;
 mod model;
 mod plan;
-mod quiet;
 #[cfg(test)]
 mod tests;
+mod unanswered;
 
 pub use device::is_available;
 pub use driver::{Tunnel, WireGuardDriver, WireGuardHandle, WireGuardReport, remove};
-pub use plan::{Config, Endpoint, Peer, Wanted};
+pub use plan::{Config, DesiredTunnels, Endpoint, Peer};

@@ -1,4 +1,4 @@
-//! What the kernel holds for encryption, as values, and the changes to it.
+//! Value types for the kernel's encryption state, and for the operations that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,170 +7,174 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::names::WIREGUARD;
 
-/// Public key of a node's WireGuard.
+/// A node's WireGuard public key.
 pub(crate) type Key = [u8; 32];
 
-/// A session lasts 180 s. Then the next packet, a keepalive at the latest, makes another one.
-const SESSION_S: u64 = 180;
+/// Lifetime of a WireGuard session. After it, the next packet, or at the latest a keepalive,
+/// triggers a new handshake.
+const SESSION_LIFETIME_SECS: u64 = 180;
 
-/// A peer, as the kernel has it.
+/// The state of a peer in the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
-    /// Where encrypted packets to it go: from where its last one came, or as it was set.
+pub(crate) struct PeerState {
+    /// Where encrypted packets for the peer are sent: the source of its last packet, or the
+    /// configured endpoint.
     pub endpoint: Option<SocketAddr>,
-    /// What may be inside: source of what comes from it, destination of what goes to it.
+    /// The allowed IPs: valid inner sources for packets from the peer, and destinations routed to
+    /// it.
     pub allowed: BTreeSet<IpNet>,
-    /// Seconds of silence after which an empty packet is sent.
+    /// The persistent keepalive interval, in seconds.
     pub keepalive: u16,
-    /// Unix time of the last handshake in seconds, 0 if there was none.
+    /// Unix time of the last handshake in seconds, or 0 if there was none.
     pub handshake: u64,
-    /// Bytes that have come from it, encrypted.
+    /// Encrypted bytes received from the peer.
     pub received: u64,
-    /// Bytes that have gone to it.
+    /// Bytes sent to the peer.
     pub sent: u64,
 }
 
-impl Seen {
-    /// The tunnel to it works, as far as one can tell.
+impl PeerState {
+    /// Returns whether the tunnel appears to work, judging by the age of the last handshake.
     pub(crate) fn is_live(&self, now: u64) -> bool {
-        let patience = SESSION_S + 2 * u64::from(self.keepalive);
-        self.handshake != 0 && now.abs_diff(self.handshake) <= patience
+        let max_age = SESSION_LIFETIME_SECS + 2 * u64::from(self.keepalive);
+        self.handshake != 0 && now.abs_diff(self.handshake) <= max_age
     }
 }
 
 /// The WireGuard device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Device {
-    /// Administratively up.
+    /// Whether the device is administratively up.
     pub up: bool,
-    /// MTU.
     pub mtu: u32,
-    /// Its addresses of IPv4.
+    /// The device's IPv4 addresses.
     pub addresses: Vec<IpAddr>,
-    /// UDP port it listens at.
+    /// The UDP listen port.
     pub port: u16,
-    /// Has this node's private key. The key itself is in no picture of the kernel.
-    pub keyed: bool,
-    /// Its public key.
+    /// Whether the device has this node's private key. The key itself is never copied into this
+    /// state.
+    pub has_own_key: bool,
+    /// The device's public key.
     pub key: Option<Key>,
-    /// By public key.
-    pub peers: BTreeMap<Key, Seen>,
+    /// The peers, by public key.
+    pub peers: BTreeMap<Key, PeerState>,
 }
 
-/// A routing rule: what this node sends to a UDP port goes by a table of its own.
+/// A routing rule that sends locally generated packets for a UDP port to a separate table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rule {
-    /// What it is for.
     pub family: Family,
-    /// The smallest comes first.
+    /// Rules with lower values are evaluated first.
     pub priority: u32,
     /// Routing table.
     pub table: u32,
-    /// UDP port. 0: it is ours by its number, but not as we write it.
+    /// The UDP destination port, or 0 if the rule has weft's protocol number but an unexpected
+    /// form.
     pub port: u16,
 }
 
-/// What is there.
+/// The observed kernel state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Observed {
     /// The device, if there is one.
     pub device: Option<Device>,
-    /// What else has its name.
+    /// The kind of a non-WireGuard device that has the name of weft's device.
     pub foreign: Option<String>,
-    /// Our routes in our table, by destination, and the source they prefer. None: not as we
-    /// write them.
+    /// weft's routes in the encryption table, by destination, with their preferred source. The
+    /// source is `None` if the route has an unexpected form.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
-    /// Our routing rules.
+    /// weft's encryption routing rules.
     pub rules: BTreeSet<Rule>,
-    /// Priority of the first rule of others, by family. The one for this machine's own
-    /// addresses does not count.
-    pub others: BTreeMap<Family, u32>,
-    /// The parameters of interest that exist.
+    /// The priority of the first other rule of each family, not counting the rule for table
+    /// `local`.
+    pub first_foreign_priority: BTreeMap<Family, u32>,
+    /// The values of the relevant sysctls that exist.
     pub sysctls: BTreeMap<String, String>,
 }
 
 impl Observed {
-    /// Public key of this node, once it can encrypt: without a routing rule no packet gets to the
-    /// device.
+    /// Returns this node's public key once it can encrypt. That includes having a routing rule,
+    /// without which no packet reaches the device.
     pub(crate) fn key(&self) -> Option<Key> {
-        let device = self.device.as_ref().filter(|device| device.keyed && device.up)?;
+        let device = self.device.as_ref().filter(|device| device.has_own_key && device.up)?;
         device.key.filter(|_| !self.rules.is_empty())
     }
 }
 
-/// Strict (1) or loose (2) for all devices: what counts is the larger of it and the device's.
+/// The `rp_filter` sysctl for all devices: 1 is strict, 2 is loose. The kernel uses the larger of
+/// this value and the device's own.
 pub(crate) const RP_FILTER_ALL: &str = "net/ipv4/conf/all/rp_filter";
 
-/// The same for our device.
+/// Returns the path of the WireGuard device's `rp_filter` sysctl.
 pub(crate) fn rp_filter() -> String {
     format!("net/ipv4/conf/{WIREGUARD}/rp_filter")
 }
 
-/// Whether our device has no IPv6.
+/// Returns the path of the WireGuard device's `disable_ipv6` sysctl.
 pub(crate) fn disable_ipv6() -> String {
     format!("net/ipv6/conf/{WIREGUARD}/disable_ipv6")
 }
 
-/// What is to be different about a peer.
+/// The changes to make to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PeerChange {
-    /// Its underlay address.
+    /// The peer's underlay address.
     pub underlay: IpAddr,
-    /// That address is to be all that is allowed inside.
-    pub allow: bool,
-    /// Where its packets are to go from now on.
+    /// Whether to replace the allowed IPs with the underlay address.
+    pub set_allowed_ips: bool,
+    /// The new endpoint, if it should change.
     pub endpoint: Option<SocketAddr>,
-    /// See [`Seen::keepalive`].
+    /// See [`PeerState::keepalive`].
     pub keepalive: u16,
 }
 
 /// One change to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Op {
-    /// Makes the device, down.
+    /// Creates the device, which starts out down.
     AddDevice,
-    /// Removes it, and with it its routes.
+    /// Deletes the device, and with it its routes.
     DelDevice,
-    /// Gives it this node's private key, and a port.
+    /// Sets this node's private key and the listen port.
     SetIdentity(u16),
-    /// Gives it an address of IPv4.
+    /// Adds the placeholder IPv4 address.
     AddAddress,
-    /// Gives it the address that stands for this node behind NAT.
+    /// Adds the virtual address that represents this node while it is behind NAT.
     AddVirtualAddress(IpAddr),
-    /// Writes a parameter (path below `/proc/sys/`).
+    /// Writes a sysctl, given by its path under `/proc/sys/`.
     SetSysctl(String, String),
     /// Sets the device's MTU, and brings it up.
     SetLink(u32),
     /// Removes a peer.
     DelPeer(Key),
-    /// Makes or changes a peer.
+    /// Adds or updates a peer.
     SetPeer(Key, PeerChange),
     /// Removes a route.
     DelRoute(IpNet),
-    /// Makes or replaces a route through the device, with the source it prefers.
+    /// Adds or replaces a route through the device, with its preferred source.
     SetRoute(IpNet, IpAddr),
     /// Removes a routing rule.
     DelRule(Rule),
-    /// Makes a routing rule.
+    /// Adds a routing rule.
     AddRule(Rule),
 }
 
-/// What changes are about; those about one thing are written together.
+/// The category of an operation. Consecutive operations of one category are applied together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum OpGroup {
     Device,
     Peers,
     Routing,
 }
 
 impl Op {
-    pub(crate) fn part(&self) -> Part {
+    pub(crate) fn group(&self) -> OpGroup {
         match self {
-            Self::DelPeer(_) | Self::SetPeer(..) => Part::Peers,
+            Self::DelPeer(_) | Self::SetPeer(..) => OpGroup::Peers,
             Self::DelRoute(_) | Self::SetRoute(..) | Self::DelRule(_) | Self::AddRule(_) => {
-                Part::Routing
+                OpGroup::Routing
             }
-            _ => Part::Device,
+            _ => OpGroup::Device,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The plan, against a kernel that is a value.
+//! Tests of the plan against an in-memory model of the kernel.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,17 +8,19 @@ use ipnet::IpNet;
 use proptest::prelude::*;
 use weft_proto::Family;
 use weft_proto::id::NodeId;
-use weft_proto::names::{ENCRYPTION_PORT, ENCRYPTION_RULE, VXLAN_PORT};
+use weft_proto::names::{ENCRYPTION_PORT, ENCRYPTION_RULE_PRIORITY, VXLAN_PORT};
 
 use super::handshakes::Handshakes;
-use super::model::{Device, Observed, Op, RP_FILTER_ALL, Rule, Seen, rp_filter};
-use super::plan::{Config, Endpoint, Peer, Wanted, live, plan, removal, repairs};
+use super::model::{Device, Observed, Op, PeerState, RP_FILTER_ALL, Rule, rp_filter};
+use super::plan::{
+    Config, DesiredTunnels, Endpoint, Peer, find_repairs, live_nodes, plan, plan_removal,
+};
 use weft_proto::settings::EncryptionMode;
 
 const NOW: u64 = 1_700_000_000;
 
 impl Observed {
-    /// The effect of one successful change.
+    /// Simulates the effect of one successful operation.
     fn apply(&mut self, op: &Op) {
         match op {
             Op::AddDevice => self.device = Some(Device::default()),
@@ -27,7 +29,7 @@ impl Observed {
                 self.routes.clear();
                 self.sysctls.retain(|path, _| path == RP_FILTER_ALL);
             }
-            Op::SetIdentity(port) => (self.dev().port, self.dev().keyed) = (*port, true),
+            Op::SetIdentity(port) => (self.dev().port, self.dev().has_own_key) = (*port, true),
             Op::AddAddress => self.dev().addresses.push([127, 117, 0, 1].into()),
             Op::AddVirtualAddress(address) => self.dev().addresses.push(*address),
             Op::SetSysctl(path, value) => {
@@ -39,8 +41,8 @@ impl Observed {
             }
             Op::SetPeer(key, change) => {
                 let peers = &mut self.dev().peers;
-                if change.allow {
-                    // An address has one peer: who gets it, takes it from the other.
+                if change.set_allowed_ips {
+                    // An allowed IP belongs to one peer, so assigning it removes it from any other.
                     let net = IpNet::from(change.underlay);
                     peers.values_mut().for_each(|peer| peer.allowed.retain(|one| *one != net));
                     peers.entry(*key).or_default().allowed = BTreeSet::from([net]);
@@ -68,7 +70,7 @@ impl Observed {
         self.device.as_mut().unwrap()
     }
 
-    fn peer(&mut self, host: u8) -> &mut Seen {
+    fn peer(&mut self, host: u8) -> &mut PeerState {
         self.dev().peers.get_mut(&[host; 32]).unwrap()
     }
 }
@@ -84,8 +86,8 @@ fn underlay(host: u8, family: Family) -> IpAddr {
     }
 }
 
-/// This node is host 1.
-fn wanted(hosts: &[u8]) -> Wanted {
+/// Returns a desired state with these hosts as peers. This node is host 1.
+fn desired_tunnels(hosts: &[u8]) -> DesiredTunnels {
     let peer = |host: &u8| {
         let underlay = underlay(*host, Family::V4);
         let (key, port) = ([*host; 32], ENCRYPTION_PORT);
@@ -94,11 +96,16 @@ fn wanted(hosts: &[u8]) -> Wanted {
             Peer { underlay, key, port, fallback: false, endpoint: Endpoint::Underlay },
         )
     };
-    let own = vec![underlay(1, Family::V6), underlay(1, Family::V4)];
-    Wanted { peers: hosts.iter().map(peer).collect(), own, mtu: 1440, ..Wanted::default() }
+    let local_addresses = vec![underlay(1, Family::V6), underlay(1, Family::V4)];
+    DesiredTunnels {
+        peers: hosts.iter().map(peer).collect(),
+        local_addresses,
+        mtu: 1440,
+        ..DesiredTunnels::default()
+    }
 }
 
-fn run(mode: EncryptionMode, wanted: &Wanted, kernel: &mut Observed, now: u64) -> Vec<Op> {
+fn run(mode: EncryptionMode, wanted: &DesiredTunnels, kernel: &mut Observed, now: u64) -> Vec<Op> {
     let ops = plan(&config(mode), wanted, kernel, now);
     ops.iter().for_each(|op| kernel.apply(op));
     ops
@@ -109,25 +116,25 @@ fn any_mode() -> impl Strategy<Value = EncryptionMode> {
 }
 
 prop_compose! {
-    /// Some have an address or a key that another has, too, or this node.
-    fn any_wanted()(
+    /// Some peers share an address or a key with another peer, or with this node.
+    fn any_desired()(
         peers in prop::collection::btree_map(
             any::<u8>(), (1_u8..12, 1_u8..12, any::<bool>(), any::<bool>()), 0..8),
         ipv6 in any::<bool>(),
         mtu in 1400_u32..1500,
-        settling in any::<bool>(),
-    ) -> Wanted {
+        defer_removals in any::<bool>(),
+    ) -> DesiredTunnels {
         let peer = |(node, (host, key, six, fallback)): (u8, (u8, u8, bool, bool))| {
             let underlay = underlay(host, Family::from_flag(ipv6 && six));
             let (key, port) = ([key; 32], ENCRYPTION_PORT);
             (NodeId([node; 16]), Peer { underlay, key, port, fallback, endpoint: Endpoint::Underlay })
         };
-        Wanted { peers: peers.into_iter().map(peer).collect(), mtu, settling, ..wanted(&[]) }
+        DesiredTunnels { peers: peers.into_iter().map(peer).collect(), mtu, defer_removals, ..desired_tunnels(&[]) }
     }
 }
 
-/// What an earlier life has left, what has become of its tunnels, and harm done to it.
-fn any_kernel(mode: EncryptionMode, before: &Wanted, noise: u64) -> Observed {
+/// Returns the state that a previous agent run left, with random tunnel states and random damage.
+fn any_kernel(mode: EncryptionMode, before: &DesiredTunnels, noise: u64) -> Observed {
     let bit = |n: u32| noise & (1 << n) != 0;
     let mut out = Observed::default();
     if bit(0) {
@@ -147,7 +154,7 @@ fn any_kernel(mode: EncryptionMode, before: &Wanted, noise: u64) -> Observed {
         }
         device.key = bit(40).then_some([3; 32]);
         device.up = bit(41);
-        device.keyed = bit(42);
+        device.has_own_key = bit(42);
     }
     run(mode, before, &mut out, NOW);
     if bit(43) {
@@ -163,7 +170,7 @@ fn any_kernel(mode: EncryptionMode, before: &Wanted, noise: u64) -> Observed {
         out.sysctls.values_mut().for_each(|value| *value = "1".to_owned());
     }
     if bit(47) {
-        out.others.insert(Family::from_flag(bit(48)), ENCRYPTION_RULE - 1);
+        out.first_foreign_priority.insert(Family::from_flag(bit(48)), ENCRYPTION_RULE_PRIORITY - 1);
     }
     out
 }
@@ -172,7 +179,7 @@ proptest! {
     #[test]
     fn one_pass_is_enough(
         (was, mode) in (any_mode(), any_mode()),
-        (before, now) in (any_wanted(), any_wanted()),
+        (before, now) in (any_desired(), any_desired()),
         noise in any::<u64>(),
     ) {
         let mut kernel = any_kernel(was, &before, noise);
@@ -180,21 +187,21 @@ proptest! {
         prop_assert_eq!(plan(&config(mode), &now, &kernel, NOW), vec![]);
         if mode == EncryptionMode::Off {
             prop_assert!(kernel.rules.is_empty() && kernel.routes.is_empty());
-        } else if mode == EncryptionMode::Prefer && !now.settling {
-            let live = live(&now, &kernel, NOW, true);
-            let ways: BTreeSet<_> = live.iter().map(|node| now.peers[node].underlay).collect();
-            prop_assert_eq!(kernel.routes.len(), ways.len());
+        } else if mode == EncryptionMode::Prefer && !now.defer_removals {
+            let live = live_nodes(&now, &kernel, NOW, true);
+            let addresses: BTreeSet<_> = live.iter().map(|node| now.peers[node].underlay).collect();
+            prop_assert_eq!(kernel.routes.len(), addresses.len());
         }
     }
 
     #[test]
-    fn settling_removes_only_what_is_replaced(
+    fn deferring_removals_removes_only_what_is_replaced(
         (was, mode) in (any_mode(), prop::sample::select(vec![EncryptionMode::Prefer, EncryptionMode::Require])),
-        (before, now) in (any_wanted(), any_wanted()),
+        (before, now) in (any_desired(), any_desired()),
         noise in any::<u64>(),
     ) {
         let kernel = any_kernel(was, &before, noise);
-        let now = Wanted { settling: true, ..now };
+        let now = DesiredTunnels { defer_removals: true, ..now };
         for op in plan(&config(mode), &now, &kernel, NOW) {
             let fine = match &op {
                 Op::DelDevice => false,
@@ -213,8 +220,8 @@ proptest! {
 }
 
 #[test]
-fn a_route_waits_for_a_tunnel_that_works_where_packets_may_go_in_the_clear() {
-    let wanted = wanted(&[7]);
+fn prefer_mode_adds_a_route_only_while_the_tunnel_is_live() {
+    let wanted = desired_tunnels(&[7]);
     let to = IpNet::from(underlay(7, Family::V4));
     let mut kernel = Observed::default();
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
@@ -222,19 +229,19 @@ fn a_route_waits_for_a_tunnel_that_works_where_packets_may_go_in_the_clear() {
     kernel.peer(7).handshake = NOW;
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 1);
     assert_eq!(kernel.routes[&to], Some(underlay(1, Family::V4)));
-    assert_eq!(live(&wanted, &kernel, NOW + 230, true), BTreeSet::from([NodeId([7; 16])]));
+    assert_eq!(live_nodes(&wanted, &kernel, NOW + 230, true), BTreeSet::from([NodeId([7; 16])]));
     assert!(run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 230).is_empty());
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 231);
     assert!(kernel.routes.is_empty());
 
     let mut kernel = Observed::default();
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
-    assert!(kernel.routes.contains_key(&to) && live(&wanted, &kernel, NOW, true).is_empty());
+    assert!(kernel.routes.contains_key(&to) && live_nodes(&wanted, &kernel, NOW, true).is_empty());
 }
 
 #[test]
-fn a_tunnel_that_loses_packets_is_used_only_where_nothing_may_go_in_the_clear() {
-    let mut wanted = wanted(&[7]);
+fn a_lossy_tunnel_is_used_only_in_require_mode() {
+    let mut wanted = desired_tunnels(&[7]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     kernel.peer(7).handshake = NOW;
@@ -242,16 +249,18 @@ fn a_tunnel_that_loses_packets_is_used_only_where_nothing_may_go_in_the_clear() 
     wanted.peers.values_mut().for_each(|peer| peer.fallback = true);
     let ops = run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     assert!(matches!(ops[..], [Op::DelRoute(_)]), "the tunnel stays, to be tried again: {ops:?}");
-    let of = |kernel: &Observed| [true, false].map(|used| live(&wanted, kernel, NOW, used).len());
+    let of =
+        |kernel: &Observed| [true, false].map(|used| live_nodes(&wanted, kernel, NOW, used).len());
     assert_eq!(of(&kernel), [0, 1]);
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
     assert_eq!(of(&kernel), [1, 0]);
 }
 
-/// One whose clock was set back is refused until the kernel has forgotten what time it had.
+/// A peer whose clock was set back is rejected until the kernel forgets its last handshake
+/// timestamp.
 #[test]
-fn a_peer_is_made_anew_once_when_its_tunnel_has_died() {
-    let wanted = wanted(&[7]);
+fn a_peer_is_recreated_once_when_its_tunnel_dies() {
+    let wanted = desired_tunnels(&[7]);
     for late in [NOW + 1000, NOW - 1000] {
         let mut kernel = Observed::default();
         run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
@@ -263,9 +272,9 @@ fn a_peer_is_made_anew_once_when_its_tunnel_has_died() {
 }
 
 #[test]
-fn behind_nat_nothing_goes_in_the_clear_and_a_guess_never_overrules_the_peer() {
+fn nat_forces_encryption_and_a_guess_never_overrides_a_learned_endpoint() {
     let (own, address) = (IpAddr::from([244, 0, 0, 1]), ([203, 0, 113, 7], 40_000).into());
-    let mut wanted = Wanted { virtual_address: Some(own), ..wanted(&[7]) };
+    let mut wanted = DesiredTunnels { virtual_address: Some(own), ..desired_tunnels(&[7]) };
     let peer = wanted.peers.values_mut().next().unwrap();
     peer.endpoint = Endpoint::Guess { address, received: 0 };
     let key = peer.key;
@@ -273,53 +282,54 @@ fn behind_nat_nothing_goes_in_the_clear_and_a_guess_never_overrules_the_peer() {
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     assert_eq!(kernel.routes.values().collect::<Vec<_>>(), [&Some(own)]);
     assert!(kernel.dev().addresses.contains(&own));
-    let seen = kernel.dev().peers.get_mut(&key).unwrap();
-    assert_eq!((seen.endpoint, seen.keepalive), (Some(address), 5));
-    (seen.endpoint, seen.received) = (Some(([203, 0, 113, 7], 50_000).into()), 148);
+    let state = kernel.dev().peers.get_mut(&key).unwrap();
+    assert_eq!((state.endpoint, state.keepalive), (Some(address), 5));
+    (state.endpoint, state.received) = (Some(([203, 0, 113, 7], 50_000).into()), 148);
     assert!(run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW).is_empty());
 }
 
-/// Then the stamps of handshakes are in the future.
+/// Setting the clock back puts the handshake timestamps in the future.
 #[test]
-fn a_clock_that_is_set_back_ends_no_tunnel() {
-    let (wanted, config, start) = (wanted(&[7]), config(EncryptionMode::Require), Instant::now());
+fn setting_the_clock_back_does_not_end_a_tunnel() {
+    let (wanted, config, start) =
+        (desired_tunnels(&[7]), config(EncryptionMode::Require), Instant::now());
     let (mut kernel, mut handshakes) = (Observed::default(), Handshakes::default());
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
-    let mut look = |stamp, unix, after| {
-        let mut seen = kernel.clone();
-        seen.peer(7).handshake = stamp;
+    let mut poll = |stamp, unix, after| {
+        let mut observed = kernel.clone();
+        observed.peer(7).handshake = stamp;
         let now = start + Duration::from_secs(after);
-        handshakes.correct(&mut seen.dev().peers, unix, now);
-        let works = !live(&wanted, &seen, unix, true).is_empty();
-        assert_eq!(plan(&config, &wanted, &seen, unix).is_empty(), works);
+        handshakes.correct(&mut observed.dev().peers, unix, now);
+        let works = !live_nodes(&wanted, &observed, unix, true).is_empty();
+        assert_eq!(plan(&config, &wanted, &observed, unix).is_empty(), works);
         works
     };
-    assert!(!look(NOW - 1000, NOW, 0), "from an earlier life: the stamp is all there is");
-    assert!(look(NOW, NOW, 1));
-    assert!(look(NOW, NOW - 1000, 2));
-    assert!(look(NOW, NOW - 821, 181));
-    assert!(!look(NOW, NOW - 820, 182), "the peer may refuse new ones until it is made anew");
-    assert!(look(NOW, NOW + 5000, 231), "this clock is ahead, so it refuses none");
-    assert!(!look(NOW, NOW + 5001, 232));
-    assert!(look(NOW + 5002, NOW, 233), "set back between the handshake and the look");
+    assert!(!poll(NOW - 1000, NOW, 0), "from an earlier life: the stamp is all there is");
+    assert!(poll(NOW, NOW, 1));
+    assert!(poll(NOW, NOW - 1000, 2));
+    assert!(poll(NOW, NOW - 821, 181));
+    assert!(!poll(NOW, NOW - 820, 182), "the peer may refuse new ones until it is made anew");
+    assert!(poll(NOW, NOW + 5000, 231), "this clock is ahead, so it refuses none");
+    assert!(!poll(NOW, NOW + 5001, 232));
+    assert!(poll(NOW + 5002, NOW, 233), "set back between the handshake and the look");
 }
 
 #[test]
 fn a_kernel_without_routing_rules_does_not_encrypt() {
-    let wanted = wanted(&[7]);
+    let wanted = desired_tunnels(&[7]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
     kernel.peer(7).handshake = NOW;
     kernel.dev().key = Some([1; 32]);
-    let works = |kernel: &Observed| (kernel.key(), live(&wanted, kernel, NOW, true).len());
+    let works = |kernel: &Observed| (kernel.key(), live_nodes(&wanted, kernel, NOW, true).len());
     assert_eq!(works(&kernel), (Some([1; 32]), 1));
     kernel.rules.clear();
     assert_eq!(works(&kernel), (None, 0), "no packet gets to the device");
 }
 
 #[test]
-fn a_tunnel_that_works_knows_best_where_its_peer_is() {
-    let wanted = wanted(&[7]);
+fn a_live_tunnel_keeps_its_learned_endpoint() {
+    let wanted = desired_tunnels(&[7]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
     kernel.peer(7).endpoint = Some(SocketAddr::new(underlay(9, Family::V4), 4000));
@@ -332,13 +342,13 @@ fn a_tunnel_that_works_knows_best_where_its_peer_is() {
 }
 
 #[test]
-fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
-    let alone = wanted(&[7]);
+fn claiming_another_nodes_key_or_address_does_not_take_its_tunnel() {
+    let alone = desired_tunnels(&[7]);
     let right = SocketAddr::new(underlay(7, Family::V4), ENCRYPTION_PORT);
     let net = IpNet::from(right.ip());
-    // Its key, its address, and both.
+    // The impostor claims the key, the address, or both.
     for (key, host) in [(7, 9), (9, 7), (7, 7)] {
-        let liar = Peer {
+        let impostor = Peer {
             underlay: underlay(host, Family::V4),
             key: [key; 32],
             port: 1,
@@ -346,7 +356,7 @@ fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
             endpoint: Endpoint::Underlay,
         };
         let mut both = alone.clone();
-        both.peers.insert(NodeId([0; 16]), liar);
+        both.peers.insert(NodeId([0; 16]), impostor);
         let mut kernel = Observed::default();
         run(EncryptionMode::Require, &alone, &mut kernel, NOW);
         kernel.peer(7).handshake = NOW;
@@ -354,11 +364,11 @@ fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
             let ops = run(EncryptionMode::Require, &both, &mut kernel, now);
             assert!(ops.is_empty(), "{ops:?}");
         }
-        // This node has booted, and knows no better.
+        // After a reboot, this node cannot tell which claim is genuine.
         let mut kernel = Observed::default();
         let known = (NOW..NOW + 3600).step_by(10).find(|now| {
             run(EncryptionMode::Require, &both, &mut kernel, *now);
-            // The true one has the key, and speaks from its own address.
+            // The genuine peer has the key, and sends from its own address.
             let Some(peer) = kernel.dev().peers.get_mut(&[7; 32]) else { return false };
             let known = peer.handshake != 0 && peer.allowed.contains(&net);
             (peer.handshake, peer.endpoint) = (*now, Some(right));
@@ -369,12 +379,12 @@ fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
 }
 
 #[test]
-fn who_forges_addresses_does_not_take_a_tunnel_either() {
-    let mut wanted = wanted(&[7, 9]);
+fn spoofing_a_source_address_does_not_take_a_tunnel() {
+    let mut wanted = desired_tunnels(&[7, 9]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
     kernel.peer(7).handshake = NOW;
-    // The other has a tunnel as well. Now it says that it is where the first is, and seems to be.
+    // The second peer has a tunnel too. It now claims and spoofs the address of the first.
     kernel.peer(9).handshake = NOW;
     kernel.peer(9).endpoint = kernel.peer(7).endpoint;
     wanted.peers.get_mut(&NodeId([9; 16])).unwrap().underlay = underlay(7, Family::V4);
@@ -385,15 +395,15 @@ fn who_forges_addresses_does_not_take_a_tunnel_either() {
 }
 
 #[test]
-fn nobody_makes_packets_for_another_go_in_the_clear() {
-    let mut wanted = wanted(&[7]);
+fn an_impostor_cannot_disable_encryption_to_another_node() {
+    let mut wanted = desired_tunnels(&[7]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     kernel.peer(7).handshake = NOW;
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
-    // It claims both the key and the address, and answers no probe.
-    let liar = Peer { fallback: true, ..wanted.peers[&NodeId([7; 16])].clone() };
-    wanted.peers.insert(NodeId([0; 16]), liar);
+    // The impostor claims both the key and the address, and answers no probe.
+    let impostor = Peer { fallback: true, ..wanted.peers[&NodeId([7; 16])].clone() };
+    wanted.peers.insert(NodeId([0; 16]), impostor);
     for now in (NOW..NOW + 200).step_by(10) {
         let ops = run(EncryptionMode::Prefer, &wanted, &mut kernel, now);
         assert!(ops.is_empty(), "{ops:?}");
@@ -401,47 +411,49 @@ fn nobody_makes_packets_for_another_go_in_the_clear() {
 }
 
 #[test]
-fn off_leads_all_packets_past_the_tunnels_at_once() {
+fn off_mode_stops_routing_into_all_tunnels_at_once() {
     let mut kernel = Observed::default();
-    run(EncryptionMode::Require, &wanted(&[7, 8]), &mut kernel, NOW);
-    let all = removal(&kernel);
+    run(EncryptionMode::Require, &desired_tunnels(&[7, 8]), &mut kernel, NOW);
+    let all = plan_removal(&kernel);
     assert!(matches!(all[..], [Op::DelRule(_), .., Op::DelDevice]), "{all:?}");
-    let ops = run(EncryptionMode::Off, &Wanted::default(), &mut kernel, NOW);
+    let ops = run(EncryptionMode::Off, &DesiredTunnels::default(), &mut kernel, NOW);
     assert!(matches!(ops[..3], [Op::DelRule(_), Op::DelRoute(_), Op::DelRoute(_)]), "{ops:?}");
     assert_eq!(kernel.dev().peers.len(), 2, "others may still send encrypted");
     assert!(kernel.dev().peers.values().all(|peer| peer.keepalive == 0), "this node does not");
 }
 
 #[test]
-fn no_rule_of_others_leads_packets_past_the_tunnels() {
-    let wanted = wanted(&[7]);
+fn the_encryption_rule_stays_ahead_of_foreign_rules() {
+    let wanted = desired_tunnels(&[7]);
     let mut kernel = Observed::default();
     let mut priorities = |first| {
-        kernel.others.insert(Family::V4, first);
+        kernel.first_foreign_priority.insert(Family::V4, first);
         run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
         kernel.rules.iter().map(|rule| rule.priority).collect::<Vec<_>>()
     };
-    assert_eq!(priorities(32_766), [ENCRYPTION_RULE]);
-    // `wg-quick up` makes two, each before all that are there.
-    assert_eq!(priorities(ENCRYPTION_RULE - 2), [ENCRYPTION_RULE - 3]);
-    assert_eq!(priorities(32_766), [ENCRYPTION_RULE], "they are gone");
+    assert_eq!(priorities(32_766), [ENCRYPTION_RULE_PRIORITY]);
+    // `wg-quick up` adds two rules, each ahead of all existing ones.
+    assert_eq!(priorities(ENCRYPTION_RULE_PRIORITY - 2), [ENCRYPTION_RULE_PRIORITY - 3]);
+    assert_eq!(priorities(32_766), [ENCRYPTION_RULE_PRIORITY], "they are gone");
     assert_eq!(priorities(1), [1], "0 is for this machine's own addresses");
 }
 
 #[test]
-fn a_device_of_somebody_else_stays_as_it_is() {
+fn a_foreign_device_with_the_same_name_is_not_changed() {
     let kernel = Observed { foreign: Some("veth".to_owned()), ..Observed::default() };
-    assert!(plan(&config(EncryptionMode::Require), &wanted(&[7]), &kernel, NOW).is_empty());
-    assert!(removal(&kernel).is_empty());
+    assert!(
+        plan(&config(EncryptionMode::Require), &desired_tunnels(&[7]), &kernel, NOW).is_empty()
+    );
+    assert!(plan_removal(&kernel).is_empty());
 }
 
-/// The larger of the two settings counts, and strict is 1.
+/// The kernel uses the larger of the two `rp_filter` values; 1 is strict.
 #[test]
-fn what_comes_out_of_the_tunnel_is_let_in_whatever_the_host_has_set() {
+fn decrypted_packets_pass_rp_filter_with_any_host_setting() {
     for (all, own) in [("0", "0"), ("1", "2"), ("2", "0")] {
         let mut kernel = Observed::default();
         kernel.sysctls.insert(RP_FILTER_ALL.to_owned(), all.to_owned());
-        run(EncryptionMode::Prefer, &wanted(&[7]), &mut kernel, NOW);
+        run(EncryptionMode::Prefer, &desired_tunnels(&[7]), &mut kernel, NOW);
         assert_eq!(kernel.sysctls[&rp_filter()], own);
         assert!(
             !kernel.dev().addresses.is_empty(),
@@ -451,7 +463,7 @@ fn what_comes_out_of_the_tunnel_is_let_in_whatever_the_host_has_set() {
 }
 
 #[test]
-fn silent_tunnels_of_a_large_cluster_send_less_often() {
+fn the_keepalive_interval_grows_with_the_cluster() {
     for (peers, seconds) in [(1_u32, 25), (600, 30)] {
         let peer = |n: u32| {
             let id = u128::from(n).to_be_bytes();
@@ -468,7 +480,8 @@ fn silent_tunnels_of_a_large_cluster_send_less_often() {
                 },
             )
         };
-        let wanted = Wanted { peers: (0..peers).map(peer).collect(), ..wanted(&[]) };
+        let wanted =
+            DesiredTunnels { peers: (0..peers).map(peer).collect(), ..desired_tunnels(&[]) };
         let mut kernel = Observed::default();
         run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
         assert!(kernel.dev().peers.values().all(|peer| peer.keepalive == seconds));
@@ -476,21 +489,21 @@ fn silent_tunnels_of_a_large_cluster_send_less_often() {
 }
 
 #[test]
-fn only_what_somebody_has_undone_is_a_repair() {
-    let wanted = wanted(&[7, 8]);
+fn only_reverting_external_changes_counts_as_a_repair() {
+    let wanted = desired_tunnels(&[7, 8]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     kernel.peer(8).handshake = NOW;
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     let before = kernel.clone();
-    // This tunnel has begun to work by itself.
+    // This tunnel has come up by itself.
     kernel.peer(7).handshake = NOW;
     kernel.rules.clear();
     kernel.routes.clear();
     let config = config(EncryptionMode::Prefer);
     let ops = plan(&config, &wanted, &kernel, NOW);
     assert_eq!(ops.len(), 3);
-    let found = repairs(&config, &wanted, before, &kernel, &ops, NOW);
+    let found = find_repairs(&config, &wanted, before, &kernel, &ops, NOW);
     let net = IpNet::from(underlay(8, Family::V4));
     assert!(matches!(found[..], [Op::SetRoute(to, _), Op::AddRule(_)] if *to == net), "{found:?}");
 }

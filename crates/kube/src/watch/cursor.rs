@@ -1,88 +1,89 @@
-//! Where a list-and-watch stands: what to ask next, and when. Pure.
+//! State machine of a list-and-watch: decides which request to send next, and when. Does no I/O.
 
 use std::time::Duration;
 
-use super::super::pace;
+use super::super::timing;
 
-/// First pause after a failure.
-const START: Duration = Duration::from_millis(250);
-/// Between denials at first: a server that has just started denies everything
-/// until it has read its roles, and then nothing.
-const QUICK: Duration = Duration::from_millis(1300);
-/// So long.
-const AT_FIRST: Duration = Duration::from_secs(30);
-/// How often a resource is asked for that is not served, or not to us; what is not served less
-/// often in a large cluster.
-const SELDOM: Duration = Duration::from_secs(60);
-/// Objects in a page of a list, at most and at least.
-const PAGE: u32 = 500;
-const SMALL_PAGE: u32 = 30;
-/// A page that took less time is followed by a larger one.
-const PROMPT: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Retry interval for the first denials. A server that has just started denies all requests until
+/// it has loaded its RBAC roles, and then denies none.
+const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(1300);
+/// How long denials are retried at `FAST_RETRY_INTERVAL`.
+const FAST_RETRY_PERIOD: Duration = Duration::from_secs(30);
+/// Retry interval for a resource that is not served or is forbidden. In a large cluster, a resource
+/// that is not served is retried less often.
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Bounds on the number of objects per page of a list.
+const MAX_PAGE_SIZE: u32 = 500;
+const MIN_PAGE_SIZE: u32 = 30;
+/// If a page arrives faster than this, the page size is increased.
+const FAST_PAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// What to ask the API server.
+/// The next request to send to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Query {
-    /// A page of the list: the first one, or the one after a token. `any`: the
-    /// server may answer from its cache.
+    /// One page of the list: the first, or the one after a continue token. If `any` is true, the
+    /// server may respond from its cache.
     List { page: Option<String>, any: bool },
-    /// What changed since a resource version.
+    /// Watch for changes since a resource version.
     Watch { from: String },
-    /// Whether the server is at least at the version that is known. One that was restored from
-    /// a backup may not be; a watch from its future is accepted, and says nothing.
+    /// Check that the server has reached the last known resource version. A server that was
+    /// restored from a backup may not have. It would accept a watch from that future version, and
+    /// send no events.
     Version,
 }
 
-/// Why a request was not answered.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The version or token is not kept any more (410), or not yet known.
+    /// The resource version or continue token has expired (410), or is ahead of the server.
     Expired(String),
-    /// 403: a rule is missing.
+    /// 403: an RBAC rule is missing.
     Forbidden(String),
     /// 404: the resource is not served.
     Absent,
-    /// 429 and its like: come back later.
+    /// 429 or a similar response: retry after the given delay.
     Busy(String, Duration),
-    /// No answer, or one that makes no sense.
+    /// No response, or an unusable one.
     Unavailable(String),
 }
 
 /// State of one list-and-watch.
 #[derive(Debug, Clone)]
 pub(crate) struct Cursor {
-    /// Longest pause before jitter.
-    longest: Duration,
-    /// Resource version up to which everything is known.
-    at: Option<String>,
-    /// Token of the next page of a list under way.
-    page: Option<String>,
-    /// Objects in it.
-    size: u32,
-    /// Some list was complete once: from then on no cache may answer a list,
-    /// it could be older than what is known.
+    /// Maximum backoff, before jitter.
+    max_backoff: Duration,
+    /// Resource version up to which all changes have been received.
+    resource_version: Option<String>,
+    /// Continue token for the next page of a list in progress.
+    continue_token: Option<String>,
+    /// Number of objects to request per page.
+    page_size: u32,
+    /// Whether a list has ever completed. After that, lists must bypass the server's cache, which
+    /// could be older than the known state.
     complete: bool,
     failures: u32,
-    /// The server was away: it may have been set back.
-    doubted: bool,
-    /// How many of the last failures, in a row, said 403, and the pauses after them.
+    /// Set after an outage, during which the server may have been rolled back.
+    needs_version_check: bool,
+    /// Number of consecutive 403 failures, and the total backoff after them.
     denials: u32,
     denied_for: Duration,
-    /// How many failures said 404 since there was something. An outage does not make it more likely
-    /// that there is.
+    /// Number of 404 failures since the resource last existed. An outage does not reset it, because
+    /// it does not make the resource more likely to exist.
     absences: u32,
 }
 
 impl Cursor {
-    /// Nothing is known; while the server is away, the pauses grow to `longest`.
-    pub(crate) fn new(longest: Duration) -> Self {
+    /// Creates a cursor with no position. While the server is down, the backoff grows to
+    /// `max_backoff`.
+    pub(crate) fn new(max_backoff: Duration) -> Self {
         Self {
-            longest,
-            at: None,
-            page: None,
-            size: PAGE,
+            max_backoff,
+            resource_version: None,
+            continue_token: None,
+            page_size: MAX_PAGE_SIZE,
             complete: false,
-            doubted: false,
+            needs_version_check: false,
             failures: 0,
             denials: 0,
             denied_for: Duration::ZERO,
@@ -90,79 +91,85 @@ impl Cursor {
         }
     }
 
-    /// The next request.
-    pub(crate) fn ask(&self) -> Query {
-        match (&self.at, &self.page) {
-            (Some(_), _) if self.doubted => Query::Version,
+    /// Returns the next request.
+    pub(crate) fn next_query(&self) -> Query {
+        match (&self.resource_version, &self.continue_token) {
+            (Some(_), _) if self.needs_version_check => Query::Version,
             (Some(at), _) => Query::Watch { from: at.clone() },
             (None, page) => Query::List { page: page.clone(), any: !self.complete },
         }
     }
 
-    /// A watch ended before its time, as all do if it was the server that went.
-    pub(crate) fn broke(&mut self) {
-        self.doubted = true;
+    /// Records that a watch ended early, as all watches do when the server goes down.
+    pub(crate) fn record_interruption(&mut self) {
+        self.needs_version_check = true;
     }
 
-    /// The newest version that the server has, if it said one; false if it was set back.
-    pub(crate) fn newest(&mut self, version: Option<&str>) -> bool {
-        self.doubted = false;
+    /// Compares the server's latest resource version, if it reported one, with the known position.
+    /// Returns false if the server was rolled back.
+    pub(crate) fn check_server_version(&mut self, version: Option<&str>) -> bool {
+        self.needs_version_check = false;
         let number = |version: &str| version.parse::<u64>().ok();
-        let known = self.at.as_deref().and_then(number);
+        let known = self.resource_version.as_deref().and_then(number);
         version.and_then(number).zip(known).is_none_or(|(newest, known)| newest >= known)
     }
 
-    /// How many objects to ask for in a page.
-    pub(crate) fn size(&self) -> u32 {
-        self.size
+    /// Returns the number of objects to request per page.
+    pub(crate) fn page_size(&self) -> u32 {
+        self.page_size
     }
 
-    /// A page took so long; `None`: it has not come in time. Over a slow link one of that size
-    /// never would.
-    pub(crate) fn took(&mut self, time: Option<Duration>) {
-        self.size = match time {
-            None => (self.size / 4).max(SMALL_PAGE),
-            Some(time) if time < PROMPT => (self.size * 4).min(PAGE),
-            Some(_) => self.size,
+    /// Adapts the page size to how long the last page took. `None` means that it timed out; over a
+    /// slow link, a page of that size would never arrive in time.
+    pub(crate) fn adapt_page_size(&mut self, time: Option<Duration>) {
+        self.page_size = match time {
+            None => (self.page_size / 4).max(MIN_PAGE_SIZE),
+            Some(time) if time < FAST_PAGE_THRESHOLD => (self.page_size * 4).min(MAX_PAGE_SIZE),
+            Some(_) => self.page_size,
         };
     }
 
-    /// A page has come; true if it was the last.
-    pub(crate) fn page(&mut self, version: &str, next: Option<&str>) -> bool {
-        self.answered();
-        self.page = next.filter(|token| !token.is_empty()).map(str::to_owned);
-        if self.page.is_none() {
-            self.at = Some(version.to_owned());
-            (self.complete, self.doubted) = (true, false);
+    /// Records a received page. Returns true if it was the last one.
+    pub(crate) fn record_page(&mut self, version: &str, next: Option<&str>) -> bool {
+        self.reset_failures();
+        self.continue_token = next.filter(|token| !token.is_empty()).map(str::to_owned);
+        if self.continue_token.is_none() {
+            self.resource_version = Some(version.to_owned());
+            (self.complete, self.needs_version_check) = (true, false);
         }
-        self.page.is_none()
+        self.continue_token.is_none()
     }
 
-    /// The watch speaks: everything up to this version is known.
-    pub(crate) fn seen(&mut self, version: &str) {
-        self.answered();
+    /// Records a watch event: all changes up to `version` have been received.
+    pub(crate) fn record_event(&mut self, version: &str) {
+        self.reset_failures();
         if !version.is_empty() {
-            self.at = Some(version.to_owned());
+            self.resource_version = Some(version.to_owned());
         }
     }
 
-    fn answered(&mut self) {
+    fn reset_failures(&mut self) {
         (self.failures, self.absences) = (0, 0);
         (self.denials, self.denied_for) = (0, Duration::ZERO);
     }
 
-    /// A request failed; how long to wait. `random` in 0..1 spreads many nodes, of which
-    /// there are `crowd`.
-    pub(crate) fn failed(&mut self, failure: &Failure, crowd: usize, random: f64) -> Duration {
-        self.pause_after(failure, crowd, random).max(pace::back(crowd, random))
+    /// Records a failure and returns the backoff. `random`, in 0..1, staggers the retries of the
+    /// `agents` nodes.
+    pub(crate) fn record_failure(
+        &mut self,
+        failure: &Failure,
+        agents: usize,
+        random: f64,
+    ) -> Duration {
+        self.backoff_for(failure, agents, random).max(timing::reconnect_delay(agents, random))
     }
 
-    fn pause_after(&mut self, failure: &Failure, crowd: usize, random: f64) -> Duration {
+    fn backoff_for(&mut self, failure: &Failure, agents: usize, random: f64) -> Duration {
         let jitter = 0.5 + random.clamp(0.0, 1.0);
-        self.doubted |= matches!(failure, Failure::Unavailable(_));
+        self.needs_version_check |= matches!(failure, Failure::Unavailable(_));
         if matches!(failure, Failure::Expired(_) | Failure::Absent) {
-            (self.at, self.page) = (None, None);
-            // No cache twice: it might be what is too old.
+            (self.resource_version, self.continue_token) = (None, None);
+            // Bypass the cache next time, because it may be the source of the stale version.
             self.complete = true;
         }
         self.failures = self.failures.saturating_add(1);
@@ -170,38 +177,46 @@ impl Cursor {
             (self.denials, self.denied_for) = (0, Duration::ZERO);
         }
         match failure {
-            Failure::Forbidden(_) => self.denied().mul_f64(jitter),
-            Failure::Absent => self.absent(crowd).mul_f64(jitter),
-            Failure::Busy(_, pause) => (*pause).max(self.pause()).mul_f64(0.5 + jitter),
+            Failure::Forbidden(_) => self.forbidden_backoff().mul_f64(jitter),
+            Failure::Absent => self.not_found_backoff(agents).mul_f64(jitter),
+            Failure::Busy(_, delay) => (*delay).max(self.outage_backoff()).mul_f64(0.5 + jitter),
             Failure::Expired(_) if self.failures == 1 => Duration::ZERO,
-            Failure::Expired(_) | Failure::Unavailable(_) => self.pause().mul_f64(jitter),
+            Failure::Expired(_) | Failure::Unavailable(_) => self.outage_backoff().mul_f64(jitter),
         }
     }
 
-    /// Seldom is for the server that keeps denying.
-    fn denied(&mut self) -> Duration {
+    /// Returns the backoff after a 403. It gets long only if the server keeps denying the request.
+    fn forbidden_backoff(&mut self) -> Duration {
         self.denials = self.denials.saturating_add(1);
-        let slow = if self.denied_for < AT_FIRST { QUICK } else { self.denied_for / 8 };
-        let pause = doubled(self.denials).min(slow.max(QUICK)).min(SELDOM);
-        self.denied_for = self.denied_for.saturating_add(pause);
-        pause
+        let slow = if self.denied_for < FAST_RETRY_PERIOD {
+            FAST_RETRY_INTERVAL
+        } else {
+            self.denied_for / 8
+        };
+        let delay = exponential_backoff(self.denials)
+            .min(slow.max(FAST_RETRY_INTERVAL))
+            .min(SLOW_RETRY_INTERVAL);
+        self.denied_for = self.denied_for.saturating_add(delay);
+        delay
     }
 
-    /// A proxy may say so while the server starts: it is soon asked again. Most clusters never
-    /// have it: then seldom, and all agents together make no more than some requests a second.
-    fn absent(&mut self, crowd: usize) -> Duration {
+    /// Returns the backoff after a 404. A proxy may return 404 while the server starts, so the
+    /// first retries are quick. But most clusters never have the resource, so retries then slow
+    /// down until all agents together send only a few requests per second.
+    fn not_found_backoff(&mut self, agents: usize) -> Duration {
         self.absences = self.absences.saturating_add(1);
-        doubled(self.absences.saturating_mul(2)).min(SELDOM.max(pace::round(crowd)))
+        exponential_backoff(self.absences.saturating_mul(2))
+            .min(SLOW_RETRY_INTERVAL.max(timing::poll_interval(agents)))
     }
 
-    fn pause(&self) -> Duration {
-        doubled(self.failures).min(self.longest)
+    fn outage_backoff(&self) -> Duration {
+        exponential_backoff(self.failures).min(self.max_backoff)
     }
 }
 
-/// Twice as long with each time in a row.
-fn doubled(times: u32) -> Duration {
-    START.saturating_mul(1 << times.saturating_sub(1).min(16))
+/// Returns a backoff that doubles with each consecutive failure.
+fn exponential_backoff(times: u32) -> Duration {
+    INITIAL_BACKOFF.saturating_mul(1 << times.saturating_sub(1).min(16))
 }
 
 #[cfg(test)]
@@ -211,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    const CAP: Duration = Duration::from_secs(15);
+    const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
     fn list(page: Option<&str>, any: bool) -> Query {
         Query::List { page: page.map(str::to_owned), any }
@@ -223,198 +238,210 @@ mod tests {
 
     #[test]
     fn pages_then_watch() {
-        let mut cursor = Cursor::new(CAP);
-        assert_eq!(cursor.ask(), list(None, true));
-        assert!(!cursor.page("7", Some("t")));
-        assert_eq!(cursor.ask(), list(Some("t"), true));
-        assert!(cursor.page("7", Some("")));
-        assert_eq!(cursor.ask(), watch("7"));
-        cursor.seen("9");
-        cursor.seen("");
-        assert_eq!(cursor.ask(), watch("9"));
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        assert_eq!(cursor.next_query(), list(None, true));
+        assert!(!cursor.record_page("7", Some("t")));
+        assert_eq!(cursor.next_query(), list(Some("t"), true));
+        assert!(cursor.record_page("7", Some("")));
+        assert_eq!(cursor.next_query(), watch("7"));
+        cursor.record_event("9");
+        cursor.record_event("");
+        assert_eq!(cursor.next_query(), watch("9"));
     }
 
     #[test]
-    fn pages_that_do_not_come_in_time_are_followed_by_smaller_ones() {
-        // 40 kB/s, and 8 kB for a pod: so many come within 45 s.
-        let mut cursor = Cursor::new(CAP);
+    fn page_size_shrinks_after_a_timeout() {
+        // Simulates a 40 kB/s link and 8 kB per pod, with a 45 s timeout per page.
+        let mut cursor = Cursor::new(MAX_BACKOFF);
         let (mut tries, mut left) = (0, 2000);
         while left > 0 {
             tries += 1;
             assert!(tries < 30, "{left} pods never come");
-            let time = Duration::from_millis(u64::from(cursor.size()) * 200);
-            let came = time < Duration::from_secs(45);
-            left -= if came { cursor.size().min(left) } else { 0 };
-            cursor.took(came.then_some(time));
+            let time = Duration::from_millis(u64::from(cursor.page_size()) * 200);
+            let arrived = time < Duration::from_secs(45);
+            left -= if arrived { cursor.page_size().min(left) } else { 0 };
+            cursor.adapt_page_size(arrived.then_some(time));
         }
-        (0..9).for_each(|_| cursor.took(None));
-        assert_eq!(cursor.size(), SMALL_PAGE);
-        (0..9).for_each(|_| cursor.took(Some(Duration::ZERO)));
-        assert_eq!(cursor.size(), PAGE, "the server was only busy");
+        (0..9).for_each(|_| cursor.adapt_page_size(None));
+        assert_eq!(cursor.page_size(), MIN_PAGE_SIZE);
+        (0..9).for_each(|_| cursor.adapt_page_size(Some(Duration::ZERO)));
+        assert_eq!(cursor.page_size(), MAX_PAGE_SIZE, "the server was only busy");
     }
 
     #[test]
     fn an_outage_is_resumed_and_only_expiry_lists_again() {
-        let mut cursor = Cursor::new(CAP);
-        cursor.page("7", None);
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        cursor.record_page("7", None);
         for failure in [
             Failure::Unavailable("connection refused".into()),
             Failure::Busy("slow down".into(), Duration::from_secs(1)),
             Failure::Forbidden("no".into()),
         ] {
-            assert!(cursor.failed(&failure, 0, 0.5) > Duration::ZERO);
-            if cursor.ask() == Query::Version {
-                assert!(cursor.newest(Some("7")));
+            assert!(cursor.record_failure(&failure, 0, 0.5) > Duration::ZERO);
+            if cursor.next_query() == Query::Version {
+                assert!(cursor.check_server_version(Some("7")));
             }
-            assert_eq!(cursor.ask(), watch("7"), "{failure:?}");
+            assert_eq!(cursor.next_query(), watch("7"), "{failure:?}");
         }
-        cursor.seen("8");
-        assert_eq!(cursor.failed(&Failure::Expired("gone".into()), 0, 0.5), Duration::ZERO);
-        assert_eq!(cursor.ask(), list(None, false));
-        // A token that expires between pages begins anew, but not in a tight loop.
-        cursor.page("9", Some("t"));
-        cursor.failed(&Failure::Expired("gone".into()), 0, 0.5);
-        assert!(cursor.failed(&Failure::Expired("gone".into()), 0, 0.5) > Duration::ZERO);
-        assert_eq!(cursor.ask(), list(None, false));
+        cursor.record_event("8");
+        assert_eq!(cursor.record_failure(&Failure::Expired("gone".into()), 0, 0.5), Duration::ZERO);
+        assert_eq!(cursor.next_query(), list(None, false));
+        // If a continue token expires between pages, the list restarts, but not in a tight loop.
+        cursor.record_page("9", Some("t"));
+        cursor.record_failure(&Failure::Expired("gone".into()), 0, 0.5);
+        assert!(cursor.record_failure(&Failure::Expired("gone".into()), 0, 0.5) > Duration::ZERO);
+        assert_eq!(cursor.next_query(), list(None, false));
     }
 
     #[test]
-    fn a_server_that_was_set_back_is_noticed() {
-        let mut cursor = Cursor::new(CAP);
-        cursor.page("700", None);
-        cursor.failed(&Failure::Unavailable("connection refused".into()), 0, 0.5);
-        assert_eq!(cursor.ask(), Query::Version);
-        assert!(!cursor.newest(Some("80")));
-        cursor.failed(&Failure::Expired("set back".into()), 0, 0.5);
-        assert_eq!(cursor.ask(), list(None, false));
-        cursor.page("80", None);
-        assert_eq!(cursor.ask(), watch("80"));
-        // A watch that broke may be all that is seen of it. Once asked is enough.
-        cursor.broke();
-        assert_eq!(cursor.ask(), Query::Version);
-        assert!(cursor.newest(Some("80")));
-        assert_eq!(cursor.ask(), watch("80"));
-        // A server that does not say is taken at its word.
-        cursor.broke();
-        assert!(cursor.newest(None));
-        assert_eq!(cursor.ask(), watch("80"));
+    fn a_server_rollback_is_detected() {
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        cursor.record_page("700", None);
+        cursor.record_failure(&Failure::Unavailable("connection refused".into()), 0, 0.5);
+        assert_eq!(cursor.next_query(), Query::Version);
+        assert!(!cursor.check_server_version(Some("80")));
+        cursor.record_failure(&Failure::Expired("set back".into()), 0, 0.5);
+        assert_eq!(cursor.next_query(), list(None, false));
+        cursor.record_page("80", None);
+        assert_eq!(cursor.next_query(), watch("80"));
+        // An interrupted watch may be the only sign of a rollback. One check is enough.
+        cursor.record_interruption();
+        assert_eq!(cursor.next_query(), Query::Version);
+        assert!(cursor.check_server_version(Some("80")));
+        assert_eq!(cursor.next_query(), watch("80"));
+        // If the server reports no version, assume that there was no rollback.
+        cursor.record_interruption();
+        assert!(cursor.check_server_version(None));
+        assert_eq!(cursor.next_query(), watch("80"));
     }
 
     #[test]
-    fn pauses_grow_and_are_bounded() {
-        let mut cursor = Cursor::new(CAP);
-        let away = Failure::Unavailable("x".into());
+    fn backoff_grows_and_is_bounded() {
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let outage = Failure::Unavailable("x".into());
         let mut last = Duration::ZERO;
         for _ in 0..40 {
-            let pause = cursor.failed(&away, 0, 0.5);
-            assert!(pause >= last && pause <= CAP);
-            last = pause;
+            let delay = cursor.record_failure(&outage, 0, 0.5);
+            assert!(delay >= last && delay <= MAX_BACKOFF);
+            last = delay;
         }
-        assert_eq!(last, CAP);
-        cursor.seen("1");
-        assert_eq!(cursor.failed(&away, 0, 0.5), START);
+        assert_eq!(last, MAX_BACKOFF);
+        cursor.record_event("1");
+        assert_eq!(cursor.record_failure(&outage, 0, 0.5), INITIAL_BACKOFF);
     }
 
     #[test]
-    fn what_is_not_served_is_soon_asked_for_again_and_then_seldom() {
-        let mut cursor = Cursor::new(CAP);
-        cursor.page("7", None);
+    fn a_404_is_retried_quickly_at_first_and_then_rarely() {
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        cursor.record_page("7", None);
         for _ in 0..20 {
-            cursor.failed(&Failure::Unavailable("x".into()), 0, 0.5);
+            cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
         }
-        let pauses = [(); 6].map(|()| cursor.failed(&Failure::Absent, 0, 0.5));
-        assert!(pauses[0] < Duration::from_secs(1), "{pauses:?}");
-        assert!(pauses.is_sorted() && pauses[5] == SELDOM, "{pauses:?}");
-        assert_eq!(cursor.ask(), list(None, false));
-        // An outage changes nothing about that.
-        cursor.failed(&Failure::Unavailable("x".into()), 0, 0.5);
-        assert_eq!(cursor.failed(&Failure::Absent, 0, 0.5), SELDOM);
-        // Thousands of agents ask for two versions each.
-        let ask = |_, _| cursor.failed(&Failure::Absent, 5000, 0.5);
-        let pause = (0..9).fold(Duration::ZERO, ask);
-        assert!(2.0 * 5000.0 / pause.as_secs_f64() <= 20.0, "{pause:?}");
-        // Where there was something, it is soon asked for again, also by a server that has just
-        // started and denied everything.
-        cursor.page("8", None);
+        let delays = [(); 6].map(|()| cursor.record_failure(&Failure::Absent, 0, 0.5));
+        assert!(delays[0] < Duration::from_secs(1), "{delays:?}");
+        assert!(delays.is_sorted() && delays[5] == SLOW_RETRY_INTERVAL, "{delays:?}");
+        assert_eq!(cursor.next_query(), list(None, false));
+        // An outage does not reset the backoff.
+        cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
+        assert_eq!(cursor.record_failure(&Failure::Absent, 0, 0.5), SLOW_RETRY_INTERVAL);
+        // Thousands of agents each request two API versions.
+        let retry = |_, _| cursor.record_failure(&Failure::Absent, 5000, 0.5);
+        let delay = (0..9).fold(Duration::ZERO, retry);
+        assert!(2.0 * 5000.0 / delay.as_secs_f64() <= 20.0, "{delay:?}");
+        // A resource that existed before is retried quickly, even after a server that has just
+        // started denied every request.
+        cursor.record_page("8", None);
         for _ in 0..9 {
-            cursor.failed(&Failure::Forbidden("no".into()), 0, 0.5);
+            cursor.record_failure(&Failure::Forbidden("no".into()), 0, 0.5);
         }
-        assert!(cursor.failed(&Failure::Absent, 0, 0.5) < Duration::from_secs(1));
+        assert!(cursor.record_failure(&Failure::Absent, 0, 0.5) < Duration::from_secs(1));
     }
 
     #[test]
-    fn denials_are_asked_about_often_at_first() {
+    fn denials_are_retried_quickly_at_first() {
         let denied = Failure::Forbidden("no".into());
-        let mut cursor = Cursor::new(CAP);
-        // However long it was away: its first denial may be over in a moment.
+        let mut cursor = Cursor::new(MAX_BACKOFF);
+        // However long the outage was, the first denial after it may clear in a moment.
         for _ in 0..20 {
-            cursor.failed(&Failure::Unavailable("x".into()), 0, 0.5);
+            cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
         }
-        assert_eq!(cursor.failed(&denied, 0, 0.5), START);
-        let (mut passed, mut asked) = (START, 1);
-        while passed < Duration::from_secs(30) {
-            let latest = cursor.clone().failed(&denied, 0, 1.0);
-            assert!(latest <= Duration::from_secs(2), "{latest:?} after {passed:?}");
-            passed += cursor.failed(&denied, 0, 0.5);
-            asked += 1;
+        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_BACKOFF);
+        let (mut elapsed, mut requests) = (INITIAL_BACKOFF, 1);
+        while elapsed < Duration::from_secs(30) {
+            let latest = cursor.clone().record_failure(&denied, 0, 1.0);
+            assert!(latest <= Duration::from_secs(2), "{latest:?} after {elapsed:?}");
+            elapsed += cursor.record_failure(&denied, 0, 0.5);
+            requests += 1;
         }
-        assert!(asked < 40, "{asked} requests");
-        // A role that comes late is still noticed soon; one that never does costs little.
-        let mut last = cursor.failed(&denied, 0, 0.5);
+        assert!(requests < 40, "{requests} requests");
+        // A role that is granted late is still noticed soon, and one that is never granted costs
+        // few requests.
+        let mut last = cursor.record_failure(&denied, 0, 0.5);
         assert!(last <= Duration::from_secs(5), "{last:?}");
-        while passed < Duration::from_secs(3600) {
-            last = cursor.failed(&denied, 0, 0.5);
-            (passed, asked) = (passed + last, asked + 1);
+        while elapsed < Duration::from_secs(3600) {
+            last = cursor.record_failure(&denied, 0, 0.5);
+            (elapsed, requests) = (elapsed + last, requests + 1);
         }
-        assert_eq!(last, SELDOM);
-        assert!(asked < 150, "{asked} requests in an hour");
-        cursor.seen("1");
-        assert_eq!(cursor.failed(&denied, 0, 0.5), START);
+        assert_eq!(last, SLOW_RETRY_INTERVAL);
+        assert!(requests < 150, "{requests} requests in an hour");
+        cursor.record_event("1");
+        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_BACKOFF);
     }
 
-    /// Requests in each second after the server is back from an outage of so many seconds,
-    /// by agents that all watched one collection; what they had seen may be forgotten.
-    fn return_of(agents: usize, crowd: usize, outage: f64, forgotten: bool) -> Vec<usize> {
+    /// Returns the number of requests in each second after an outage of `outage` seconds, for
+    /// `agents` that all watched one collection. `known_agents` is the cluster size that they
+    /// assume. If `expired_version` is true, they must list again.
+    fn requests_after_outage(
+        agents: usize,
+        known_agents: usize,
+        outage: f64,
+        expired_version: bool,
+    ) -> Vec<usize> {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut seconds = vec![0; 120];
         for _ in 0..agents {
-            let mut cursor = Cursor::new(CAP);
-            cursor.page("7", None);
-            let mut at = pace::back(crowd, rng.random()).as_secs_f64();
-            let mut ask = |at: f64| seconds[(at - outage) as usize] += 1;
+            let mut cursor = Cursor::new(MAX_BACKOFF);
+            cursor.record_page("7", None);
+            let mut at = timing::reconnect_delay(known_agents, rng.random()).as_secs_f64();
+            let mut send = |at: f64| seconds[(at - outage) as usize] += 1;
             while at < outage {
-                let pause =
-                    cursor.failed(&Failure::Unavailable("refused".into()), crowd, rng.random());
-                at += pause.as_secs_f64();
+                let delay = cursor.record_failure(
+                    &Failure::Unavailable("refused".into()),
+                    known_agents,
+                    rng.random(),
+                );
+                at += delay.as_secs_f64();
             }
-            // The version, and the watch.
-            ask(at);
-            ask(at);
-            if forgotten {
+            // The version check, then the watch.
+            send(at);
+            send(at);
+            if expired_version {
                 let expired = Failure::Expired("too old".into());
-                ask(at + cursor.failed(&expired, crowd, rng.random()).as_secs_f64());
+                send(
+                    at + cursor.record_failure(&expired, known_agents, rng.random()).as_secs_f64(),
+                );
             }
         }
         seconds
     }
 
     #[test]
-    fn five_thousand_agents_do_not_come_back_at_once() {
-        for (outage, forgotten) in [(0.0, false), (0.0, true), (3.0, false), (300.0, true)] {
-            let peak = |crowd| {
-                let seconds = return_of(5000, crowd, outage, forgotten);
+    fn five_thousand_agents_do_not_reconnect_at_once() {
+        for (outage, expired_version) in [(0.0, false), (0.0, true), (3.0, false), (300.0, true)] {
+            let peak = |agents| {
+                let seconds = requests_after_outage(5000, agents, outage, expired_version);
                 let last = seconds.iter().rposition(|count| *count > 0).unwrap_or(0);
                 (seconds.into_iter().max().unwrap_or(0), last)
             };
-            let ((alone, _), (most, last)) = (peak(0), peak(5000));
+            let ((unstaggered, _), (most, last)) = (peak(0), peak(5000));
             println!(
-                "after {outage} s, forgotten: {forgotten}: at most {most} a second for {last} s; \
-                 {alone} if nobody knew of the others"
+                "after {outage} s, forgotten: {expired_version}: at most {most} a second for {last} s; \
+                 {unstaggered} if nobody knew of the others"
             );
             assert!(most <= 900, "{most} in one second");
             assert!(last <= 45, "the last after {last} s");
         }
-        // Few have nothing to wait for.
-        assert!(pace::back(5, 1.0) <= Duration::from_millis(20));
+        // A small cluster has almost no delay.
+        assert!(timing::reconnect_delay(5, 1.0) <= Duration::from_millis(20));
     }
 }

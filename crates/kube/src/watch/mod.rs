@@ -1,7 +1,7 @@
-//! Follows one collection of the API server: list in pages, then watch, and
-//! resume where it stopped. Nothing is kept here but the position.
+//! List-and-watch for one API collection: lists it in pages, then watches it, and resumes after
+//! interruptions. Stores only the position, not the objects.
 
-mod asked;
+mod client;
 mod cursor;
 
 use std::time::{Duration, Instant};
@@ -13,137 +13,138 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-pub use asked::{Asked, Note, Outcome};
+pub use client::{ObservedClient, Outcome, RequestObserver};
 pub use cursor::Failure;
 
 use self::cursor::{Cursor, Query};
-use super::{KubeError, chain, pace};
+use super::{KubeError, format_error_chain, timing};
 
-/// For a page of a list, and for a watch to begin.
-const ANSWER: Duration = Duration::from_secs(45);
-/// A watch is begun anew after this, spread over half of it.
-const WATCH_S: u32 = 280;
-/// A server that sends bookmarks sends one a minute; one that is silent for
-/// longer may be gone without a word.
-const SILENCE: Duration = Duration::from_secs(150);
-/// A watch that ends sooner than this without a word counts as a failure.
-const TOO_SHORT: Duration = Duration::from_secs(1);
+/// Timeout for one page of a list, and for the start of a watch.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A watch is restarted after a random time between half of this and all of it, in seconds.
+const MAX_WATCH_DURATION_S: u32 = 280;
+/// A server that supports bookmarks sends one every minute. If it is silent for longer than this,
+/// it may have died without closing the connection.
+const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(150);
+/// A watch that ends sooner than this without any event counts as a failure.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 
-/// A collection.
+/// Describes an API collection to list and watch.
 #[derive(Debug, Clone)]
 pub struct Collection {
-    /// Path of the collection over all namespaces.
+    /// Path of the collection across all namespaces.
     pub path: &'static str,
-    /// The same in another version of its API, for servers that have only that.
-    pub other: Option<&'static str>,
-    /// Last part of it.
+    /// Path in another API version, for servers that serve only that version.
+    pub alternate_path: Option<&'static str>,
+    /// Resource name: the last segment of the path.
     pub resource: &'static str,
     /// Field selector.
     pub fields: Option<String>,
-    /// Too large for one answer: listed in pages, and not from the cache, which
-    /// does not know pages.
+    /// Whether the collection is too large for one response. It is then listed in pages, bypassing
+    /// the server's cache, which does not support paging.
     pub large: bool,
-    /// Of each object its metadata will do.
+    /// Whether to request only the metadata of each object.
     pub metadata_only: bool,
-    /// Longest pause between tries while the server is away, before jitter.
-    pub longest: Duration,
+    /// Maximum backoff while the server is down, before jitter.
+    pub max_backoff: Duration,
 }
 
 impl Collection {
-    /// From now on the other version is asked for; false if there is none.
-    fn turn(&mut self) -> bool {
-        let Some(other) = &mut self.other else { return false };
+    /// Switches to the other API version. Returns false if there is none.
+    fn switch_version(&mut self) -> bool {
+        let Some(other) = &mut self.alternate_path else { return false };
         std::mem::swap(&mut self.path, other);
         true
     }
 }
 
-/// What was heard of a collection.
+/// An update about a watched collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update<T> {
-    /// A list as of this version begins: what it will not name is gone.
+    /// A list at this resource version starts. Any object that it omits has been deleted.
     Begin(String),
-    /// Part of the list.
+    /// One page of the list.
     Items(Vec<T>),
-    /// The list is complete, as of this version.
+    /// The list is complete at this resource version.
     End(String),
-    /// Made or changed.
+    /// An object was created or modified.
     Put(T),
-    /// Deleted; its last state.
-    Gone(T),
-    /// The answer to a question about one object, past the watch.
-    Answer(T),
-    /// The server was heard; nothing changed up to this version, if it named one.
+    /// An object was deleted. Holds its last state.
+    Deleted(T),
+    /// An object that was fetched directly, outside the watch.
+    Fetched(T),
+    /// The server responded. If it sent a resource version, nothing has changed up to that version.
     Alive(Option<String>),
     /// A request failed.
     Failed(Failure),
 }
 
-/// Objects tell the version up to which a watch has come.
+/// An object whose resource version advances the position of a watch.
 pub trait Versioned {
-    /// `metadata.resourceVersion`.
+    /// Returns `metadata.resourceVersion`.
     fn version(&self) -> &str;
 }
 
-/// Follows `collection` until nobody listens any more.
-pub async fn follow<T, M>(
-    api: Asked,
+/// Lists and watches `collection`, and sends the updates to `sender` until its receiver is dropped.
+pub async fn list_and_watch<T, M>(
+    api: ObservedClient,
     mut collection: Collection,
-    tell: mpsc::Sender<M>,
+    sender: mpsc::Sender<M>,
     wrap: impl Fn(Update<T>) -> M,
 ) where
     T: DeserializeOwned + Clone + Versioned + Send + 'static,
     M: Send,
 {
-    let mut cursor = Cursor::new(collection.longest);
-    // The last answer was that the other version of the API is not served.
-    let mut turned = false;
+    let mut cursor = Cursor::new(collection.max_backoff);
+    // True if the last response said that the other API version is not served.
+    let mut switched = false;
     loop {
-        let result = match cursor.ask() {
+        let result = match cursor.next_query() {
             Query::List { page, any } => {
-                list(&api, &collection, &mut cursor, page, any, &tell, &wrap).await
+                list(&api, &collection, &mut cursor, page, any, &sender, &wrap).await
             }
             Query::Watch { from } => {
-                watch(&api, &collection, &mut cursor, &from, &tell, &wrap).await
+                watch(&api, &collection, &mut cursor, &from, &sender, &wrap).await
             }
-            Query::Version => version(&api, &mut cursor).await,
+            Query::Version => check_version(&api, &mut cursor).await,
         };
-        // The position counts for both: they show the same objects.
+        // The position is valid for both API versions, because they serve the same objects.
         let absent = matches!(result, Err(Stop::Failed(Failure::Absent)));
-        turned = absent && collection.turn() && !turned;
-        if turned {
+        switched = absent && collection.switch_version() && !switched;
+        if switched {
             continue;
         }
         match result {
-            Ok(Rest::Goes) => {}
-            Ok(Rest::Broke) => {
-                cursor.broke();
-                tokio::time::sleep(pace::back(api.crowd(), rand::random())).await;
+            Ok(Completion::Normal) => {}
+            Ok(Completion::Interrupted) => {
+                cursor.record_interruption();
+                tokio::time::sleep(timing::reconnect_delay(api.agent_count(), rand::random()))
+                    .await;
             }
             Err(Stop::Closed) => return,
             Err(Stop::Failed(failure)) => {
-                let pause = cursor.failed(&failure, api.crowd(), rand::random());
+                let pause = cursor.record_failure(&failure, api.agent_count(), rand::random());
                 tracing::debug!(path = collection.path, ?failure, ?pause, "API request failed");
-                if tell.send(wrap(Update::Failed(failure.clone()))).await.is_err() {
+                if sender.send(wrap(Update::Failed(failure.clone()))).await.is_err() {
                     return;
                 }
-                api.pause(&failure, pause).await;
+                api.back_off(&failure, pause).await;
             }
         }
     }
 }
 
-/// How a request's work ended.
-enum Rest {
-    /// As it should: the next follows at once.
-    Goes,
-    /// A watch ended before its time. So did those of all others, if it was the server.
-    Broke,
+/// How a request ended if it did not fail.
+enum Completion {
+    /// It ended as expected, and the next request follows immediately.
+    Normal,
+    /// A watch ended early. If the server was the cause, the watches of all other agents ended too.
+    Interrupted,
 }
 
-/// Why a request's work ended early.
+/// Why a request was aborted.
 enum Stop {
-    /// Nobody listens.
+    /// The receiver was dropped.
     Closed,
     Failed(Failure),
 }
@@ -154,19 +155,19 @@ impl From<Failure> for Stop {
     }
 }
 
-async fn send<M>(tell: &mpsc::Sender<M>, message: M) -> Result<(), Stop> {
-    tell.send(message).await.map_err(|_| Stop::Closed)
+async fn send<M>(sender: &mpsc::Sender<M>, message: M) -> Result<(), Stop> {
+    sender.send(message).await.map_err(|_| Stop::Closed)
 }
 
 async fn list<T, M>(
-    api: &Asked,
+    api: &ObservedClient,
     collection: &Collection,
     cursor: &mut Cursor,
     page: Option<String>,
     any: bool,
-    tell: &mpsc::Sender<M>,
+    sender: &mpsc::Sender<M>,
     wrap: &impl Fn(Update<T>) -> M,
-) -> Result<Rest, Stop>
+) -> Result<Completion, Stop>
 where
     T: DeserializeOwned + Clone + Versioned,
 {
@@ -174,7 +175,7 @@ where
     let mut params = ListParams { continue_token: page, ..ListParams::default() };
     params.field_selector.clone_from(&collection.fields);
     if collection.large {
-        params = params.limit(cursor.size());
+        params = params.limit(cursor.page_size());
     } else if any {
         params = params.match_any();
     }
@@ -183,41 +184,45 @@ where
         true => request.list_metadata(&params),
         false => request.list(&params),
     };
-    let request = request.map_err(|e| build(&e))?;
+    let request = request.map_err(|e| build_failure(&e))?;
     let start = Instant::now();
-    let answer = timeout(ANSWER, api.client.request::<ObjectList<T>>(request)).await;
-    api.note("list", collection.resource, answer.as_ref().ok());
-    if !matches!(answer, Ok(Err(_))) {
-        cursor.took(answer.is_ok().then(|| start.elapsed()));
+    let response = timeout(RESPONSE_TIMEOUT, api.client.request::<ObjectList<T>>(request)).await;
+    api.record("list", collection.resource, response.as_ref().ok());
+    if !matches!(response, Ok(Err(_))) {
+        cursor.adapt_page_size(response.is_ok().then(|| start.elapsed()));
     }
-    let list = answer.map_err(|_| silent("a list"))?.map_err(|e| failure(&e))?;
+    let list = response.map_err(|_| timeout_failure("a list"))?.map_err(|e| classify_error(&e))?;
     let version = list.metadata.resource_version.unwrap_or_default();
     if first {
-        send(tell, wrap(Update::Begin(version.clone()))).await?;
+        send(sender, wrap(Update::Begin(version.clone()))).await?;
     }
-    send(tell, wrap(Update::Items(list.items))).await?;
-    if cursor.page(&version, list.metadata.continue_.as_deref()) {
-        send(tell, wrap(Update::End(version))).await?;
+    send(sender, wrap(Update::Items(list.items))).await?;
+    if cursor.record_page(&version, list.metadata.continue_.as_deref()) {
+        send(sender, wrap(Update::End(version))).await?;
     }
-    Ok(Rest::Goes)
+    Ok(Completion::Normal)
 }
 
-/// Asks for the smallest thing that tells the newest version: a name. Versions are of the whole
-/// server, and no cache may answer this.
-async fn version(api: &Asked, cursor: &mut Cursor) -> Result<Rest, Stop> {
+/// Checks the server's latest resource version with the smallest possible request, the metadata of
+/// one namespace. Resource versions are global to the server, and this request must bypass its
+/// cache.
+async fn check_version(api: &ObservedClient, cursor: &mut Cursor) -> Result<Completion, Stop> {
     let request = Request::new("/api/v1/namespaces").list_metadata(&ListParams::default().limit(1));
-    let request = request.map_err(|e| build(&e))?;
-    let answer = api.client.request::<ObjectList<PartialObjectMeta>>(request);
-    let answer = timeout(ANSWER, answer).await;
-    api.note("list", "namespaces", answer.as_ref().ok());
-    let newest = match answer.map_err(|_| silent("a question"))?.map_err(|e| failure(&e)) {
+    let request = request.map_err(|e| build_failure(&e))?;
+    let response = api.client.request::<ObjectList<PartialObjectMeta>>(request);
+    let response = timeout(RESPONSE_TIMEOUT, response).await;
+    api.record("list", "namespaces", response.as_ref().ok());
+    let newest = match response
+        .map_err(|_| timeout_failure("a question"))?
+        .map_err(|e| classify_error(&e))
+    {
         Ok(list) => list.metadata.resource_version,
-        // Not to us; the watch says what else is wrong.
+        // The agent may not list namespaces. The watch will report any other problem.
         Err(Failure::Forbidden(_) | Failure::Absent) => None,
         Err(failure) => return Err(failure.into()),
     };
-    if cursor.newest(newest.as_deref()) {
-        return Ok(Rest::Goes);
+    if cursor.check_server_version(newest.as_deref()) {
+        return Ok(Completion::Normal);
     }
     let why = "the API server was set back to an earlier state";
     tracing::warn!("{why}: what it has now is listed anew");
@@ -225,17 +230,17 @@ async fn version(api: &Asked, cursor: &mut Cursor) -> Result<Rest, Stop> {
 }
 
 async fn watch<T, M>(
-    api: &Asked,
+    api: &ObservedClient,
     collection: &Collection,
     cursor: &mut Cursor,
     from: &str,
-    tell: &mpsc::Sender<M>,
+    sender: &mpsc::Sender<M>,
     wrap: &impl Fn(Update<T>) -> M,
-) -> Result<Rest, Stop>
+) -> Result<Completion, Stop>
 where
     T: DeserializeOwned + Clone + Versioned + Send + 'static,
 {
-    let seconds = WATCH_S / 2 + rand::random_range(0..WATCH_S / 2);
+    let seconds = MAX_WATCH_DURATION_S / 2 + rand::random_range(0..MAX_WATCH_DURATION_S / 2);
     let mut params = WatchParams::default().timeout(seconds);
     params.field_selector.clone_from(&collection.fields);
     let request = Request::new(collection.path);
@@ -243,64 +248,67 @@ where
         true => request.watch_metadata(&params, from),
         false => request.watch(&params, from),
     };
-    let request = request.map_err(|e| build(&e))?;
-    let (start, mut spoke, mut bookmarks) = (Instant::now(), false, false);
-    let answer = timeout(ANSWER, api.client.request_events::<T>(request)).await;
-    api.note("watch", collection.resource, answer.as_ref().ok());
-    let stream = answer.map_err(|_| silent("a watch"))?.map_err(|e| failure(&e))?;
+    let request = request.map_err(|e| build_failure(&e))?;
+    let (start, mut got_event, mut bookmarks) = (Instant::now(), false, false);
+    let response = timeout(RESPONSE_TIMEOUT, api.client.request_events::<T>(request)).await;
+    api.record("watch", collection.resource, response.as_ref().ok());
+    let stream =
+        response.map_err(|_| timeout_failure("a watch"))?.map_err(|e| classify_error(&e))?;
     let mut stream = std::pin::pin!(stream);
-    send(tell, wrap(Update::Alive(None))).await?;
-    let asked = Duration::from_secs(u64::from(seconds));
-    let whole = asked + Duration::from_secs(10);
-    let ended = || if start.elapsed() < asked { Rest::Broke } else { Rest::Goes };
+    send(sender, wrap(Update::Alive(None))).await?;
+    let requested = Duration::from_secs(u64::from(seconds));
+    let limit = requested + Duration::from_secs(10);
+    let ended =
+        || if start.elapsed() < requested { Completion::Interrupted } else { Completion::Normal };
     loop {
-        let left = whole.saturating_sub(start.elapsed());
-        let patience = if bookmarks { left.min(SILENCE) } else { left };
-        let event: WatchEvent<T> = match timeout(patience, stream.try_next()).await {
-            // Silence: asked again, from where it stopped.
+        let left = limit.saturating_sub(start.elapsed());
+        let idle_timeout = if bookmarks { left.min(BOOKMARK_TIMEOUT) } else { left };
+        let event: WatchEvent<T> = match timeout(idle_timeout, stream.try_next()).await {
+            // Timed out. Restart the watch from the current position.
             Err(_) => return Ok(ended()),
-            Ok(Err(e)) => return Err(failure(&e).into()),
-            Ok(Ok(None)) if spoke || start.elapsed() > TOO_SHORT => return Ok(ended()),
+            Ok(Err(e)) => return Err(classify_error(&e).into()),
+            Ok(Ok(None)) if got_event || start.elapsed() > MIN_WATCH_DURATION => return Ok(ended()),
             Ok(Ok(None)) => {
                 return Err(Failure::Unavailable("a watch ended at once".to_owned()).into());
             }
             Ok(Ok(Some(event))) => event,
         };
-        spoke = true;
-        let (version, heard) = match event {
+        got_event = true;
+        let (version, update) = match event {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                 (object.version().to_owned(), Update::Put(object))
             }
-            WatchEvent::Deleted(object) => (object.version().to_owned(), Update::Gone(object)),
+            WatchEvent::Deleted(object) => (object.version().to_owned(), Update::Deleted(object)),
             WatchEvent::Bookmark(mark) => {
                 bookmarks = true;
                 let version = mark.metadata.resource_version;
                 (version.clone(), Update::Alive(Some(version)))
             }
             WatchEvent::Error(status) => {
-                return Err(failure(&kube::Error::Api(status)).into());
+                return Err(classify_error(&kube::Error::Api(status)).into());
             }
         };
-        send(tell, wrap(heard)).await?;
-        cursor.seen(&version);
+        send(sender, wrap(update)).await?;
+        cursor.record_event(&version);
     }
 }
 
-fn build(error: &kube::core::request::Error) -> Failure {
+fn build_failure(error: &kube::core::request::Error) -> Failure {
     Failure::Unavailable(format!("the request cannot be written: {error}"))
 }
 
-fn silent(what: &str) -> Failure {
-    Failure::Unavailable(format!("no answer to {what} within {} s", ANSWER.as_secs()))
+fn timeout_failure(what: &str) -> Failure {
+    Failure::Unavailable(format!("no answer to {what} within {} s", RESPONSE_TIMEOUT.as_secs()))
 }
 
-/// What an error of the client means for the position.
-pub fn failure(error: &kube::Error) -> Failure {
+/// Classifies a client error by its effect on the watch position.
+pub fn classify_error(error: &kube::Error) -> Failure {
     let kube::Error::Api(status) = error else {
-        return Failure::Unavailable(chain(error));
+        return Failure::Unavailable(format_error_chain(error));
     };
     let message = status.message.clone();
-    // A cluster restored from an older state answers so to versions of its future.
+    // A server that was restored from a backup returns this for resource versions that it has not
+    // reached yet.
     let ahead = message.contains("Too large resource version");
     let retry = status.details.as_ref().map_or(0, |d| d.retry_after_seconds);
     match status.code {

@@ -1,39 +1,42 @@
-//! When to try, and when again: pure functions of a random number, and of how many there are to try or
-//! have failed.
+//! Dial delays, as pure functions of a random number and the number of targets or failures.
 
 use std::time::Duration;
 
-use super::density::{ACTIVE, FULL_MESH};
+use super::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 
-/// First pause.
-const START: Duration = Duration::from_millis(250);
-/// Longest pause before jitter.
-pub(crate) const CAP: Duration = Duration::from_secs(15);
-/// Growth per failure.
-const FACTOR: f64 = 1.6;
-/// Time between the first targets of a list, on average.
-const PACE: Duration = Duration::from_millis(5);
-/// Time between the others of a long list, on average.
-const LATER: Duration = Duration::from_millis(100);
-/// All targets are tried within this time.
-const ALL: Duration = Duration::from_secs(60);
+/// Backoff after the first failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Maximum backoff, before jitter.
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(15);
+/// Multiplier per failure.
+const BACKOFF_FACTOR: f64 = 1.6;
+/// Mean interval between dials of the first targets in a list.
+const FAST_DIAL_INTERVAL: Duration = Duration::from_millis(5);
+/// Mean interval between dials of the remaining targets in a long list.
+const SLOW_DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// All targets are first dialed within this time.
+const MAX_INITIAL_DELAY: Duration = Duration::from_secs(60);
 
-/// Pause before the first attempt at one of `many` targets, of which `random` in 0..1 chooses the place in
-/// the row. A few of a long list are enough to hear of all others, and those that are heard of need no
-/// connection. If a hundred nodes that start together dialled all at once, slow machines would be busy with
-/// handshakes for longer than these may take.
-pub fn first_pause(many: usize, random: f64) -> Duration {
-    let place = many.saturating_sub(1) as f64 * random.clamp(0.0, 1.0);
-    let first = if many > FULL_MESH { place.min(ACTIVE as f64) } else { place };
-    PACE.mul_f64(first) + LATER.mul_f64(place - first).min(ALL)
+/// Returns the delay before the first attempt to dial one of `targets` targets. `random`, in 0..1,
+/// selects its position in the sequence.
+///
+/// A few targets of a long list are enough to learn about all other nodes, which then need no
+/// connection. If 100 nodes started together and dialed all targets at once, slow machines would be
+/// so busy with handshakes that these would time out.
+pub fn initial_delay(targets: usize, random: f64) -> Duration {
+    let position = targets.saturating_sub(1) as f64 * random.clamp(0.0, 1.0);
+    let first =
+        if targets > MAX_FULL_MESH_SIZE { position.min(MIN_NEIGHBORS as f64) } else { position };
+    FAST_DIAL_INTERVAL.mul_f64(first)
+        + SLOW_DIAL_INTERVAL.mul_f64(position - first).min(MAX_INITIAL_DELAY)
 }
 
-/// Pause after `failures` failures in a row (1 = the first). `random` in 0..1
-/// spreads it over half to one and a half times the nominal pause, so that
-/// many nodes do not knock in step.
-pub fn pause(failures: u32, random: f64) -> Duration {
+/// Returns the backoff after `failures` consecutive failures (1 for the first). `random`, in 0..1,
+/// adds ±50% jitter, so that nodes do not retry in lockstep.
+pub fn retry_delay(failures: u32, random: f64) -> Duration {
     let exponent = i32::try_from(failures.saturating_sub(1).min(64)).unwrap_or(64);
-    let nominal = (START.as_secs_f64() * FACTOR.powi(exponent)).min(CAP.as_secs_f64());
+    let nominal = (INITIAL_BACKOFF.as_secs_f64() * BACKOFF_FACTOR.powi(exponent))
+        .min(MAX_BACKOFF.as_secs_f64());
     Duration::from_secs_f64(nominal * (0.5 + random.clamp(0.0, 1.0)))
 }
 
@@ -45,27 +48,27 @@ mod tests {
 
     #[test]
     fn a_long_list_is_dialled_slowly_after_the_first_few() {
-        let last = |many| first_pause(many, 1.0);
-        assert_eq!((last(1), last(FULL_MESH)), (Duration::ZERO, PACE * 15));
-        assert!(first_pause(100, 0.08) < PACE * 8, "the first few");
-        assert_eq!(last(100), PACE * 8 + LATER * 91);
-        assert_eq!(last(5000), PACE * 8 + ALL);
+        let last = |targets| initial_delay(targets, 1.0);
+        assert_eq!((last(1), last(MAX_FULL_MESH_SIZE)), (Duration::ZERO, FAST_DIAL_INTERVAL * 15));
+        assert!(initial_delay(100, 0.08) < FAST_DIAL_INTERVAL * 8, "the first few");
+        assert_eq!(last(100), FAST_DIAL_INTERVAL * 8 + SLOW_DIAL_INTERVAL * 91);
+        assert_eq!(last(5000), FAST_DIAL_INTERVAL * 8 + MAX_INITIAL_DELAY);
     }
 
     #[test]
-    fn grows_from_start_to_cap() {
-        assert_eq!(pause(1, 0.5), START);
-        assert_eq!(pause(2, 0.5), Duration::from_millis(400));
-        assert_eq!(pause(100, 0.5), CAP);
-        assert_eq!(pause(u32::MAX, 0.5), CAP);
+    fn backoff_grows_from_initial_to_max() {
+        assert_eq!(retry_delay(1, 0.5), INITIAL_BACKOFF);
+        assert_eq!(retry_delay(2, 0.5), Duration::from_millis(400));
+        assert_eq!(retry_delay(100, 0.5), MAX_BACKOFF);
+        assert_eq!(retry_delay(u32::MAX, 0.5), MAX_BACKOFF);
     }
 
     proptest! {
         #[test]
         fn is_bounded_and_monotonic(failures in 0..1000u32, random in 0.0..1.0f64) {
-            let now = pause(failures, random);
-            prop_assert!(now >= START / 2 && now <= CAP * 3 / 2);
-            prop_assert!(pause(failures + 1, random) >= now);
+            let now = retry_delay(failures, random);
+            prop_assert!(now >= INITIAL_BACKOFF / 2 && now <= MAX_BACKOFF * 3 / 2);
+            prop_assert!(retry_delay(failures + 1, random) >= now);
         }
     }
 }

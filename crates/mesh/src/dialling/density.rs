@@ -1,4 +1,4 @@
-//! How dense the mesh is kept: which connections are made and which are closed. Pure.
+//! Mesh topology: decides which connections to open and which to close. No I/O.
 
 use std::time::Duration;
 
@@ -6,41 +6,45 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
-/// Up to so many members, everybody is connected to everybody.
-pub const FULL_MESH: usize = 16;
-/// Beyond that, so many random connections are kept.
-pub const ACTIVE: usize = 8;
-/// Only beyond that are connections closed. Were it the same number, what one end closes
-/// as its ninth would be missed at the other as its eighth, and be made again for ever.
-pub(crate) const SPARE: usize = 2 * ACTIVE;
-/// Connections unused for so long may be closed.
-const IDLE_OUT: Duration = Duration::from_secs(20);
-/// Dials of one round of maintenance: paced, so that a restart is no storm.
-pub const PER_ROUND: usize = 4;
+/// Up to this many members, every node connects to every other node.
+pub const MAX_FULL_MESH_SIZE: usize = 16;
+/// Number of connections to random members that a node maintains in a larger cluster.
+pub const MIN_NEIGHBORS: usize = 8;
+/// Idle connections are closed only above this number. If it were equal to [`MIN_NEIGHBORS`], one
+/// end could close its ninth connection, which the other end needs as its eighth and would keep
+/// reopening.
+pub(crate) const MAX_NEIGHBORS: usize = 2 * MIN_NEIGHBORS;
+/// Connections that have been idle for this long may be closed.
+const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of dials per maintenance round, so that a restart does not cause a connection
+/// storm.
+pub const MAX_DIALS_PER_ROUND: usize = 4;
 
-/// Whom to dial now, of `missing`: living members without a connection.
-pub fn dials(
+/// Selects the nodes to dial now from `missing`, the live members that are not connected.
+pub fn select_dials(
     me: NodeId,
     missing: &[NodeId],
-    have: usize,
-    dense: bool,
-    room: usize,
+    connected: usize,
+    full_mesh: bool,
+    capacity: usize,
     rng: &mut impl Rng,
 ) -> Vec<NodeId> {
-    let wanted = if dense { missing.len() } else { ACTIVE.saturating_sub(have) };
-    let count = wanted.min(room).min(PER_ROUND);
+    let needed = if full_mesh { missing.len() } else { MIN_NEIGHBORS.saturating_sub(connected) };
+    let count = needed.min(capacity).min(MAX_DIALS_PER_ROUND);
     let chosen: Vec<_> = missing.choose_multiple(rng, count).copied().collect();
-    // In a full mesh the smaller id dials; the other one helps out now and then, for the
-    // smaller may be unable to (NAT). Chosen among many, hardly anybody is chosen back.
-    chosen.into_iter().filter(|node| !dense || me < *node || rng.random_ratio(1, 4)).collect()
+    // In a full mesh the node with the smaller id dials. The other node also dials occasionally,
+    // because NAT may block the first. In a large cluster two nodes rarely select each other.
+    chosen.into_iter().filter(|node| !full_mesh || me < *node || rng.random_ratio(1, 4)).collect()
 }
 
-/// Which of these connections (with how long they have been idle) to close.
-pub fn closes(conns: &[(NodeId, Duration)], kept: &[NodeId]) -> Vec<NodeId> {
-    let mut idle: Vec<_> =
-        conns.iter().filter(|(node, idle)| *idle >= IDLE_OUT && !kept.contains(node)).collect();
+/// Selects the connections to close, given how long each has been idle.
+pub fn select_closes(conns: &[(NodeId, Duration)], kept: &[NodeId]) -> Vec<NodeId> {
+    let mut idle: Vec<_> = conns
+        .iter()
+        .filter(|(node, idle)| *idle >= IDLE_CLOSE_TIMEOUT && !kept.contains(node))
+        .collect();
     idle.sort_by_key(|(_, idle)| std::cmp::Reverse(*idle));
-    idle.iter().take(conns.len().saturating_sub(SPARE)).map(|(node, _)| *node).collect()
+    idle.iter().take(conns.len().saturating_sub(MAX_NEIGHBORS)).map(|(node, _)| *node).collect()
 }
 
 #[cfg(test)]
@@ -55,23 +59,24 @@ mod tests {
     fn dials_what_is_missing_and_no_more() {
         let mut rng = rand::rng();
         let missing: Vec<_> = (2..100).map(id).collect();
-        let mut count =
-            |have, dense, room| dials(id(1), &missing, have, dense, room, &mut rng).len();
-        assert_eq!(count(0, false, usize::MAX), PER_ROUND);
-        assert_eq!(count(ACTIVE - 1, false, usize::MAX), 1);
-        assert_eq!(count(ACTIVE, false, usize::MAX), 0);
+        let mut count = |connected, full_mesh, capacity| {
+            select_dials(id(1), &missing, connected, full_mesh, capacity, &mut rng).len()
+        };
+        assert_eq!(count(0, false, usize::MAX), MAX_DIALS_PER_ROUND);
+        assert_eq!(count(MIN_NEIGHBORS - 1, false, usize::MAX), 1);
+        assert_eq!(count(MIN_NEIGHBORS, false, usize::MAX), 0);
         assert_eq!(count(0, false, 2), 2);
-        assert_eq!(count(30, true, usize::MAX), PER_ROUND);
+        assert_eq!(count(30, true, usize::MAX), MAX_DIALS_PER_ROUND);
     }
 
     #[test]
-    fn closes_only_idle_ones_beyond_the_spare() {
-        let idle = |n: u8| if n.is_multiple_of(2) { IDLE_OUT } else { Duration::ZERO };
+    fn closes_only_idle_connections_above_the_maximum() {
+        let idle = |n: u8| if n.is_multiple_of(2) { IDLE_CLOSE_TIMEOUT } else { Duration::ZERO };
         let conns = |count: u8| (0..count).map(|n| (id(n), idle(n))).collect::<Vec<_>>();
-        assert!(closes(&conns(16), &[]).is_empty());
-        let closed = closes(&conns(19), &[id(0)]);
+        assert!(select_closes(&conns(16), &[]).is_empty());
+        let closed = select_closes(&conns(19), &[id(0)]);
         assert_eq!(closed.len(), 3);
         assert!(closed.iter().all(|node| node.0[0] % 2 == 0 && node.0[0] != 0));
-        assert_eq!(closes(&conns(60), &[]).len(), 30, "busy ones stay");
+        assert_eq!(select_closes(&conns(60), &[]).len(), 30, "busy ones stay");
     }
 }

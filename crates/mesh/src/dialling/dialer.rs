@@ -1,5 +1,5 @@
-//! Who is dialled, and when: targets until they are connected, members to keep
-//! the mesh as dense as it should be, and anybody on demand.
+//! The dialer. It dials targets until they are connected, members to maintain the mesh topology,
+//! and any node on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,41 +14,43 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
-use super::backoff::{first_pause, pause};
-pub use super::density::{ACTIVE, FULL_MESH};
+use super::backoff::{initial_delay, retry_delay};
+pub use super::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 use super::targets::{Phase, is_address, resolve};
-use super::{density, past_nat};
+use super::{density, nat_traversal};
 use crate::membership::swim::Input;
 use crate::net::Liveness;
 use crate::state::{DialState, State, canonical, lock};
 use crate::transport::conn;
-use crate::transport::handshake::{Rejected, dial};
+use crate::transport::handshake::{DialError, dial};
 use crate::transport::pool::Conn;
 use weft_host::aligned_timer;
 use weft_host::machine::spawn;
 
-const UNKNOWN: &str = "no address is known";
-/// A name that leads to this node itself may lead elsewhere later.
-const OWN_NAME: Duration = Duration::from_secs(60);
-/// Between two rounds of calls.
-pub const ROUND: Duration = Duration::from_secs(1);
+const NO_ADDRESS: &str = "no address is known";
+/// Interval for retrying a host name that resolves to this node itself. It may resolve to another
+/// node later.
+const SELF_TARGET_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between connection maintenance rounds.
+pub const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-fn has_room(state: &State) -> bool {
-    lock(&state.transport.pool).has_room(state.transport.conn_limit)
+fn has_capacity(state: &State) -> bool {
+    lock(&state.transport.pool).has_capacity(state.transport.conn_limit)
 }
 
-/// The connection to a node, made if there is none. Attempts are shared, and
-/// after a failure the next one is only made when its time has come.
-pub(crate) async fn reach(state: &Arc<State>, node: NodeId) -> Result<Arc<Conn>, String> {
+/// Returns the connection to `node`, dialing if necessary. Concurrent callers share one attempt.
+/// After a failure, calls fail immediately until the backoff has expired.
+pub(crate) async fn get_or_dial(state: &Arc<State>, node: NodeId) -> Result<Arc<Conn>, String> {
     if let Some(conn) = lock(&state.transport.pool).get(node) {
         return Ok(conn);
     }
     if state.addresses_of(node).is_empty() {
-        // No attempt, so none to wait after: it may become known at any moment.
-        return Err(UNKNOWN.to_owned());
+        // This is not an attempt, so it starts no backoff: the address may become known at any
+        // moment.
+        return Err(NO_ADDRESS.to_owned());
     }
     let mut done = {
-        let mut dials = lock(&state.calls.dials);
+        let mut dials = lock(&state.dialer.dials);
         let entry = dials.entry(node).or_default();
         match &entry.running {
             Some(running) => running.clone(),
@@ -56,15 +58,15 @@ pub(crate) async fn reach(state: &Arc<State>, node: NodeId) -> Result<Arc<Conn>,
                 if entry.not_before.is_some_and(|t| t > Instant::now()) {
                     return Err(entry.error.clone());
                 }
-                let (tell, hear) = watch::channel(None);
-                entry.running = Some(hear.clone());
+                let (sender, receiver) = watch::channel(None);
+                entry.running = Some(receiver.clone());
                 let state = Arc::clone(state);
                 spawn(async move {
                     let result = dial_node(&state, node).await;
-                    finish(&state, node, &result);
-                    tell.send_replace(Some(result));
+                    record_dial_result(&state, node, &result);
+                    sender.send_replace(Some(result));
                 });
-                hear
+                receiver
             }
         }
     };
@@ -78,8 +80,8 @@ pub(crate) async fn reach(state: &Arc<State>, node: NodeId) -> Result<Arc<Conn>,
         .ok_or_else(|| "the connection was lost at once".to_owned())
 }
 
-fn finish(state: &State, node: NodeId, result: &Result<(), String>) {
-    let mut dials = lock(&state.calls.dials);
+fn record_dial_result(state: &State, node: NodeId, result: &Result<(), String>) {
+    let mut dials = lock(&state.dialer.dials);
     match result {
         Ok(()) => {
             dials.remove(&node);
@@ -88,37 +90,37 @@ fn finish(state: &State, node: NodeId, result: &Result<(), String>) {
             let entry: &mut DialState = dials.entry(node).or_default();
             entry.running = None;
             entry.failures = entry.failures.saturating_add(1);
-            entry.not_before = Some(Instant::now() + pause(entry.failures, rand::random()));
+            entry.not_before = Some(Instant::now() + retry_delay(entry.failures, rand::random()));
             entry.error.clone_from(error);
         }
     }
 }
 
 async fn dial_node(state: &Arc<State>, node: NodeId) -> Result<(), String> {
-    if !has_room(state) {
+    if !has_capacity(state) {
         return Err(format!(
             "this node has reached its CONN_LIMIT of {}",
             state.transport.conn_limit
         ));
     }
     if state.has_nat_towards(node) {
-        return past_nat::dial_node(state, node).await;
+        return nat_traversal::dial_node(state, node).await;
     }
-    let mut last = UNKNOWN.to_owned();
+    let mut last_error = NO_ADDRESS.to_owned();
     for address in state.addresses_of(node) {
         match dial(state, address).await {
             Ok(found) if found == node => return Ok(()),
-            Ok(other) => last = format!("{address} is now node {}", other.short()),
-            Err(e) => last = format!("{address}: {}", e.text()),
+            Ok(other) => last_error = format!("{address} is now node {}", other.short()),
+            Err(e) => last_error = format!("{address}: {}", e.message()),
         }
         if lock(&state.transport.pool).get(node).is_some() {
             return Ok(());
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-/// Keeps one task per target.
+/// Runs one dial task per target.
 pub(crate) async fn targets_loop(state: Arc<State>) {
     struct Tasks(BTreeMap<u64, AbortHandle>);
     impl Drop for Tasks {
@@ -128,79 +130,79 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
     }
     let mut tasks = Tasks(BTreeMap::new());
     loop {
-        let wanted: BTreeMap<u64, String> = lock(&state.calls.targets)
+        let desired: BTreeMap<u64, String> = lock(&state.dialer.targets)
             .iter()
             .map(|(name, t)| (t.epoch, name.clone()))
             .collect_tree();
         tasks.0.retain(|epoch, task| {
-            let keep = wanted.contains_key(epoch);
+            let keep = desired.contains_key(epoch);
             if !keep {
                 task.abort();
             }
             keep
         });
-        for (epoch, name) in wanted {
+        for (epoch, name) in desired {
             let state = Arc::clone(&state);
             tasks
                 .0
                 .entry(epoch)
-                .or_insert_with(|| spawn(pursue(state, name, epoch)).abort_handle());
+                .or_insert_with(|| spawn(maintain_target(state, name, epoch)).abort_handle());
         }
-        state.calls.targets_changed.notified().await;
+        state.dialer.targets_changed.notified().await;
     }
 }
 
-/// Dials one target until connected; again when the connection is lost.
-async fn pursue(state: Arc<State>, target: String, epoch: u64) {
+/// Dials one target until it is connected, and again whenever the connection is lost.
+async fn maintain_target(state: Arc<State>, target: String, epoch: u64) {
     let mut changes = state.transport.pool_changed.subscribe();
-    let (mut failures, mut was_own) = (0, false);
-    let many = lock(&state.calls.targets).names().len();
-    tokio::time::sleep(first_pause(many, rand::random())).await;
+    let (mut failures, mut was_self) = (0, false);
+    let target_count = lock(&state.dialer.targets).names().len();
+    tokio::time::sleep(initial_delay(target_count, rand::random())).await;
     loop {
         let set = |phase: Phase, address: Option<SocketAddr>| {
-            lock(&state.calls.targets).set(&target, epoch, |t| {
+            lock(&state.dialer.targets).set(&target, epoch, |t| {
                 t.phase = phase;
                 t.address = address.or(t.address);
             })
         };
-        let error = match attempt(&state, &target).await {
+        let error = match dial_target(&state, &target).await {
             Ok((node, address)) => {
                 failures = 0;
                 if !set(Phase::Connected(node), Some(address)) {
                     return;
                 }
-                while satisfied(&state, node) {
+                while is_satisfied(&state, node) {
                     if lock(&state.transport.pool).get(node).is_some() {
                         let _ = changes.changed().await;
                     } else {
-                        // Looked at now and then: it may die unconnected.
-                        let _ = tokio::time::timeout(ROUND, changes.changed()).await;
+                        // Poll, because the node may die while it is not connected.
+                        let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, changes.changed()).await;
                     }
                 }
-                Phase::Waiting { error: "connection lost".to_owned(), refused: false, next: None }
+                Phase::Waiting { error: "connection lost".to_owned(), rejected: false, next: None }
             }
-            Err((address, Rejected::Own)) => {
-                if !was_own {
+            Err((address, DialError::SelfConnection)) => {
+                if !was_self {
                     tracing::info!(target, "the target is this node itself");
                 }
-                if !set(Phase::Own, address) || is_address(&target) {
+                if !set(Phase::LocalNode, address) || is_address(&target) {
                     return;
                 }
-                was_own = true;
-                tokio::time::sleep(OWN_NAME).await;
+                was_self = true;
+                tokio::time::sleep(SELF_TARGET_RETRY_INTERVAL).await;
                 continue;
             }
             Err((address, why)) => {
                 set(Phase::Connecting, address);
-                let refused = matches!(&why, Rejected::Refused(f) if f.code != Failure::BUSY);
-                Phase::Waiting { error: why.text(), refused, next: None }
+                let rejected = matches!(&why, DialError::Rejected(f) if f.code != Failure::BUSY);
+                Phase::Waiting { error: why.message(), rejected, next: None }
             }
         };
         failures += 1;
-        let wait = pause(failures, rand::random());
-        if let Phase::Waiting { error, refused, .. } = error {
+        let wait = retry_delay(failures, rand::random());
+        if let Phase::Waiting { error, rejected, .. } = error {
             let next = Some(Instant::now() + wait);
-            if !set(Phase::Waiting { error, refused, next }, None) {
+            if !set(Phase::Waiting { error, rejected, next }, None) {
                 return;
             }
         }
@@ -208,9 +210,10 @@ async fn pursue(state: Arc<State>, target: String, epoch: u64) {
     }
 }
 
-/// A target needs no connection of its own in a big mesh that knows its node
-/// to be alive: a list of all nodes must not make a full mesh of thousands.
-fn satisfied(state: &State, node: NodeId) -> bool {
+/// Returns true if a target that led to `node` need not be dialed. In a large mesh it is enough to
+/// know that the node is alive: a target list of all nodes must not create a full mesh of
+/// thousands.
+fn is_satisfied(state: &State, node: NodeId) -> bool {
     let conns = {
         let pool = lock(&state.transport.pool);
         if pool.get(node).is_some() {
@@ -218,134 +221,141 @@ fn satisfied(state: &State, node: NodeId) -> bool {
         }
         pool.len()
     };
-    let many = state.membership.alive.load(Ordering::Relaxed) > FULL_MESH;
-    conns >= ACTIVE && many && state.membership.view.borrow().is_alive(node)
+    let is_large = state.membership.alive.load(Ordering::Relaxed) > MAX_FULL_MESH_SIZE;
+    conns >= MIN_NEIGHBORS && is_large && state.membership.view.borrow().is_alive(node)
 }
 
-/// The node behind an address, if we are connected to it already.
+/// Returns the node at `address`, if it is already connected.
 fn connected_at(state: &State, address: SocketAddr) -> Option<NodeId> {
     let address = canonical(address);
     if let Some(conn) = lock(&state.transport.pool).all().iter().find(|c| c.remote == address) {
         return Some(conn.node);
     }
-    // It may have dialled us from another port. This node itself shows when it is called.
+    // The peer may have dialed this node from another port. Skip this node's own record: dialing
+    // detects a self-connection.
     let found = lock(&state.gossip.records)
         .iter()
         .filter(|r| r.node != state.own.me)
         .find(|r| r.mesh_port == address.port() && r.underlay.contains(&address.ip()))
         .map(|r| r.node);
-    found.filter(|node| satisfied(state, *node))
+    found.filter(|node| is_satisfied(state, *node))
 }
 
-/// Who was found, and where; or where it failed last, and why.
-type Attempt = Result<(NodeId, SocketAddr), (Option<SocketAddr>, Rejected)>;
+/// The node that was found and its address, or the address and error of the last failure.
+type TargetResult = Result<(NodeId, SocketAddr), (Option<SocketAddr>, DialError)>;
 
-async fn attempt(state: &Arc<State>, target: &str) -> Attempt {
+async fn dial_target(state: &Arc<State>, target: &str) -> TargetResult {
     let addresses =
-        resolve(target, state.own.port).await.map_err(|e| (None, Rejected::Broken(e)))?;
-    first_of(state, addresses).await
+        resolve(target, state.own.port).await.map_err(|e| (None, DialError::Failed(e)))?;
+    dial_first(state, addresses).await
 }
 
-/// The first that answers. A name may stand for several nodes, this one among them: it is
-/// this node's own only if all its addresses are.
-pub(crate) async fn first_of(state: &Arc<State>, addresses: Vec<SocketAddr>) -> Attempt {
+/// Dials `addresses` in order and returns the first node that accepts. A name may resolve to
+/// several nodes including this one, so it only counts as a self-connection if all of its addresses
+/// do.
+pub(crate) async fn dial_first(state: &Arc<State>, addresses: Vec<SocketAddr>) -> TargetResult {
     let mut own = None;
     let mut last = None;
     for address in addresses {
         if let Some(node) = connected_at(state, address) {
             return Ok((node, address));
         }
-        if !has_room(state) {
+        if !has_capacity(state) {
             let why =
                 format!("this node has reached its CONN_LIMIT of {}", state.transport.conn_limit);
-            return Err((Some(address), Rejected::Broken(why)));
+            return Err((Some(address), DialError::Failed(why)));
         }
         match dial(state, address).await {
             Ok(node) => return Ok((node, address)),
-            Err(Rejected::Own) => own = Some((Some(address), Rejected::Own)),
+            Err(DialError::SelfConnection) => {
+                own = Some((Some(address), DialError::SelfConnection))
+            }
             Err(why) => last = Some((Some(address), why)),
         }
     }
-    Err(last.or(own).unwrap_or_else(|| (None, Rejected::Broken("no address".to_owned()))))
+    Err(last.or(own).unwrap_or_else(|| (None, DialError::Failed("no address".to_owned()))))
 }
 
-/// Keeps the mesh as dense as it should be.
+/// Opens and closes connections periodically to maintain the mesh topology.
 pub(crate) async fn maintain_loop(state: Arc<State>) {
-    let mut met = false;
+    let mut has_seen_peers = false;
     loop {
-        aligned_timer::wait(ROUND).await;
+        aligned_timer::wait(MAINTENANCE_INTERVAL).await;
         state.refresh_stale_view();
-        state.judge_copied();
+        state.update_duplicate_status();
         let view = Arc::clone(&state.membership.view.borrow());
         let conns = lock(&state.transport.pool).all();
         let connected: BTreeSet<NodeId> = conns.iter().map(|c| c.node).collect_tree();
-        let living = view
+        let live = view
             .members
             .iter()
             .filter(|(node, m)| **node != state.own.me && m.liveness != Liveness::Dead);
-        let dense = living.clone().take(FULL_MESH).count() < FULL_MESH;
-        let mut missing: Vec<NodeId> = if dense || conns.len() < ACTIVE {
-            living.map(|(node, _)| *node).filter(|node| !connected.contains(node)).collect()
+        let full_mesh = live.clone().take(MAX_FULL_MESH_SIZE).count() < MAX_FULL_MESH_SIZE;
+        let mut missing: Vec<NodeId> = if full_mesh || conns.len() < MIN_NEIGHBORS {
+            live.map(|(node, _)| *node).filter(|node| !connected.contains(node)).collect()
         } else {
             Vec::new()
         };
-        // Nobody is left, and no target may lead to anybody now. After a cut, each side takes the
-        // other for dead, and nobody would ever call: so the dead are called. All may have restarted
-        // at once: then those are called that were there in an earlier life. Not once others were
-        // known in this one: if they are gone, they were removed.
-        met |= view.members.len() > 1;
+        // If no peer is left, the targets may no longer lead to any node either. After a partition
+        // each side considers the other dead and would never dial, so dial the dead members. All
+        // nodes may also have restarted at once, so dial the peers saved by the previous run. Skip
+        // those once this run has seen other members: if they are gone, they were removed.
+        has_seen_peers |= view.members.len() > 1;
         let alone = conns.is_empty() && missing.is_empty();
-        if alone && met {
+        if alone && has_seen_peers {
             missing.extend(view.members.keys().filter(|node| **node != state.own.me));
         } else if alone {
-            missing.extend(state.calls.places.keys().filter(|node| **node != state.own.me));
+            missing
+                .extend(state.dialer.saved_addresses.keys().filter(|node| **node != state.own.me));
         }
         let limit =
             if state.transport.conn_limit == 0 { usize::MAX } else { state.transport.conn_limit };
-        let room = limit.saturating_sub(conns.len());
-        let (have, mutual) = (conns.len(), dense && !alone);
-        let chosen = density::dials(state.own.me, &missing, have, mutual, room, &mut rand::rng());
+        let capacity = limit.saturating_sub(conns.len());
+        let (have, mutual) = (conns.len(), full_mesh && !alone);
+        let chosen =
+            density::select_dials(state.own.me, &missing, have, mutual, capacity, &mut rand::rng());
         for node in chosen {
             let state = Arc::clone(&state);
             spawn(async move {
-                let _ = reach(&state, node).await;
+                let _ = get_or_dial(&state, node).await;
             });
         }
-        close_unproved(&state, &conns);
-        past_nat::maintain(&state, &view, &conns);
-        if !dense {
+        close_revoked(&state, &conns);
+        nat_traversal::maintain(&state, &view, &conns);
+        if !full_mesh {
             close_idle(&state, &conns);
             for conn in conns.iter().filter(|c| c.is_silent()) {
                 conn::send_to_swim(&state, Input::Silent(conn.node));
             }
         }
-        // The pause after a failure counts for those of an earlier life, too.
-        lock(&state.calls.dials)
-            .retain(|node, d| !met || d.running.is_some() || view.members.contains_key(node));
+        // Keep the backoff state of peers saved by the previous run, too.
+        lock(&state.dialer.dials).retain(|node, d| {
+            !has_seen_peers || d.running.is_some() || view.members.contains_key(node)
+        });
     }
 }
 
-/// Ends connections whose key does not count any more; over a minute, for all nodes learn of
-/// that, and those that have the new one connect again.
-fn close_unproved(state: &State, conns: &[Arc<Conn>]) {
+/// Closes connections that were authenticated with a key that is no longer valid. This is spread
+/// over a minute, because all nodes learn of the key change, and those with the new key reconnect.
+fn close_revoked(state: &State, conns: &[Arc<Conn>]) {
     let keys = state.transport.keys.read().unwrap_or_else(PoisonError::into_inner);
-    let most = conns.len().div_ceil(60);
-    for conn in conns.iter().filter(|conn| !conn.is_proved(&keys)).take(most) {
+    let limit = conns.len().div_ceil(60);
+    for conn in conns.iter().filter(|conn| !conn.has_valid_key(&keys)).take(limit) {
         conn.quic.close(VarInt::from_u32(0), b"made with a cluster key that is no longer valid");
     }
 }
 
 fn close_idle(state: &State, conns: &[Arc<Conn>]) {
-    let kept: Vec<NodeId> = lock(&state.calls.targets)
+    let kept: Vec<NodeId> = lock(&state.dialer.targets)
         .iter()
         .filter_map(|(_, t)| match t.phase {
             Phase::Connected(node) => Some(node),
             _ => None,
         })
-        .take(ACTIVE)
+        .take(MIN_NEIGHBORS)
         .collect();
     let idle: Vec<_> = conns.iter().map(|c| (c.node, c.idle())).collect();
-    let closed = density::closes(&idle, &kept);
+    let closed = density::select_closes(&idle, &kept);
     for conn in conns.iter().filter(|c| closed.contains(&c.node)) {
         conn.quic.close(VarInt::from_u32(0), b"idle");
     }

@@ -1,7 +1,7 @@
-//! Whom to call, and when.
+//! Decides which peers to dial, and when.
 
 pub mod backoff;
 pub mod density;
 pub mod dialer;
-mod past_nat;
+mod nat_traversal;
 pub(crate) mod targets;

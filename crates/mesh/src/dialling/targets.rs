@@ -1,4 +1,4 @@
-//! The configured addresses of peers, and how dialling them goes.
+//! Targets (configured peer addresses) and their dial state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -6,32 +6,33 @@ use std::time::Instant;
 
 use weft_proto::id::NodeId;
 
-use weft_host::lookup::Lookups;
+use weft_host::lookup::Resolver;
 
-/// How a target is doing.
+/// Dial state of a target.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) enum Phase {
-    /// Not tried yet, or being tried.
+    /// Not dialed yet, or being dialed.
     #[default]
     Connecting,
-    /// There is a connection to this node.
+    /// The target led to this node.
     Connected(NodeId),
-    /// Failed; tried again later. True if the other side, or we, refused.
-    Waiting { error: String, refused: bool, next: Option<Instant> },
-    /// It is this node itself.
-    Own,
+    /// The last attempt failed and will be retried. `rejected` is true if either side rejected the
+    /// handshake.
+    Waiting { error: String, rejected: bool, next: Option<Instant> },
+    /// The target is this node itself.
+    LocalNode,
 }
 
-/// One target.
+/// The state of one target.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Target {
-    /// Tells one life of an entry from the next.
+    /// Distinguishes this entry from an earlier one with the same name.
     pub(crate) epoch: u64,
     pub(crate) phase: Phase,
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// All targets by their text.
+/// All targets, keyed by their configured text.
 #[derive(Debug, Default)]
 pub(crate) struct Targets {
     list: BTreeMap<String, Target>,
@@ -51,13 +52,13 @@ impl Targets {
         self.list.remove(target);
     }
 
-    /// Takes off this target; if it is not there, what leads to the same place: `h` is `h:6783`.
-    /// One that is there in both forms may be an operator's and Kubernetes', and each takes off its
-    /// own.
-    pub(crate) fn forget(&mut self, target: &str, default: u16) {
+    /// Removes the exact target or, if it is not listed, its equivalents: `h` is equivalent to
+    /// `h:6783`. If both forms are listed, one may come from an operator and one from Kubernetes,
+    /// and each removes only its own.
+    pub(crate) fn remove_matching(&mut self, target: &str, default_port: u16) {
         if self.list.remove(target).is_none() {
-            let place = parse(target, default);
-            self.list.retain(|known, _| parse(known, default) != place);
+            let parsed = parse(target, default_port);
+            self.list.retain(|known, _| parse(known, default_port) != parsed);
         }
     }
 
@@ -73,7 +74,7 @@ impl Targets {
         self.list.iter()
     }
 
-    /// Changes the entry if it is still the one the caller works for.
+    /// Modifies the entry if it still has the given `epoch`. Returns false otherwise.
     pub(crate) fn set(
         &mut self,
         target: &str,
@@ -90,9 +91,9 @@ impl Targets {
     }
 }
 
-/// Host and port of a target: `host`, `host:port`, `[v6]`, `[v6]:port` or a bare IPv6 address;
-/// without a port, `default`.
-pub(crate) fn parse(target: &str, default: u16) -> Result<(String, u16), String> {
+/// Parses a target into host and port. Accepts `host`, `host:port`, `[v6]`, `[v6]:port` or a bare
+/// IPv6 address.
+pub(crate) fn parse(target: &str, default_port: u16) -> Result<(String, u16), String> {
     let bad = |why: &str| {
         Err(format!("target `{}`: {why}; write host or host:port", target.escape_debug()))
     };
@@ -103,7 +104,7 @@ pub(crate) fn parse(target: &str, default: u16) -> Result<(String, u16), String>
         return bad("not a host name or address");
     }
     if target.parse::<std::net::Ipv6Addr>().is_ok() {
-        return Ok((target.to_owned(), default));
+        return Ok((target.to_owned(), default_port));
     }
     let (host, port) = match target.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
@@ -120,26 +121,26 @@ pub(crate) fn parse(target: &str, default: u16) -> Result<(String, u16), String>
         return bad("not a host name or address");
     }
     let port = match port.map(str::parse::<u16>) {
-        None => default,
+        None => default_port,
         Some(Ok(port)) if port != 0 => port,
         Some(_) => return bad("the port is not a number from 1 to 65535"),
     };
     Ok((host.to_owned(), port))
 }
 
-/// True if the target is an address: a name may lead elsewhere later.
+/// Returns true if the target is an IP address. A host name may resolve differently later.
 pub(crate) fn is_address(target: &str) -> bool {
     parse(target, 1).is_ok_and(|(host, _)| host.parse::<IpAddr>().is_ok())
 }
 
-/// Looks a target up; without a port it is at `default`.
-pub(crate) async fn resolve(target: &str, default: u16) -> Result<Vec<SocketAddr>, String> {
-    static LOOKUPS: Lookups = Lookups::new();
-    let (host, port) = parse(target, default)?;
+/// Resolves a target to socket addresses.
+pub(crate) async fn resolve(target: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
+    static LOOKUPS: Resolver = Resolver::new();
+    let (host, port) = parse(target, default_port)?;
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    match LOOKUPS.find(&host, port).await {
+    match LOOKUPS.resolve(&host, port).await {
         Ok(found) if found.is_empty() => Err(format!("`{host}` has no address")),
         Ok(found) => Ok(found.into_iter().take(16).collect()),
         Err(e) => Err(format!("`{host}` does not resolve: {e}")),
@@ -164,17 +165,17 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_forgotten_however_it_is_written() {
+    fn target_is_removed_by_an_equivalent_spelling() {
         let mut targets = Targets::default();
         ["h:7001", "h", "h:7002", "fd00::1"].into_iter().for_each(|t| targets.add(t));
-        ["h", "i", "", "[fd00::1]:7001"].into_iter().for_each(|t| targets.forget(t, 7001));
+        ["h", "i", "", "[fd00::1]:7001"].into_iter().for_each(|t| targets.remove_matching(t, 7001));
         assert_eq!(targets.names(), ["h:7001", "h:7002"], "the other was somebody else's");
-        targets.forget("h", 7001);
+        targets.remove_matching("h", 7001);
         assert_eq!(targets.names(), ["h:7002"]);
     }
 
     #[test]
-    fn names_are_told_from_addresses() {
+    fn host_names_are_distinguished_from_addresses() {
         assert!(
             ["10.0.0.1", "10.0.0.1:7000", "fd00::1", "[fd00::1]:7000"].into_iter().all(is_address)
         );

@@ -1,15 +1,15 @@
-//! Layout of SWIM packets: fixed-size, big-endian, ours, so that it stays the
-//! same whatever the library does.
+//! Wire format of SWIM packets: fixed-size, big-endian fields. It is defined here so that it does
+//! not change with the foca library.
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, State};
 use weft_proto::id::NodeId;
 
-/// A member as SWIM knows it: a node, one of its lives, and how often it had
-/// to come back within that life after being declared dead by mistake.
+/// A SWIM member identity: the node, its session, and how often it had to rejoin in that session
+/// after being wrongly declared dead.
 ///
-/// Without gaps between the fields: the library walks through a list of all members for each thing
-/// it is told, and one of them takes 32 bytes instead of 40.
+/// The struct is packed because foca scans the whole member list for every update. Packing shrinks
+/// a member from 40 to 32 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(C, packed(4))]
 pub struct SwimId {
@@ -34,15 +34,15 @@ impl foca::Identity for SwimId {
     }
 }
 
-const ID: usize = 16 + 8 + 4;
-/// Header of gossip: the sender, its incarnation, to whom, the kind.
-pub(crate) const HEADER: usize = ID + 2 + ID + 1;
-/// After it, how many members follow.
-pub(crate) const COUNT: usize = 2;
-/// A member: who, incarnation, state.
-pub(crate) const MEMBER: usize = ID + 2 + 1;
+const ID_LEN: usize = 16 + 8 + 4;
+/// Length of a gossip header: sender, sender's incarnation, destination and message kind.
+pub(crate) const HEADER_LEN: usize = ID_LEN + 2 + ID_LEN + 1;
+/// Length of the member count that follows the header.
+pub(crate) const COUNT_LEN: usize = 2;
+/// Length of a member: id, incarnation and state.
+pub(crate) const MEMBER_LEN: usize = ID_LEN + 2 + 1;
 
-/// A packet that does not decode, or an id that does not fit.
+/// A packet cannot be decoded, or an id does not fit in the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error("packet full")]
@@ -53,7 +53,7 @@ pub enum CodecError {
     Unknown(u8),
 }
 
-/// See the module.
+/// Encodes and decodes SWIM packets for foca.
 pub struct SwimCodec;
 
 fn put_id(id: &SwimId, buf: &mut impl BufMut) {
@@ -62,30 +62,30 @@ fn put_id(id: &SwimId, buf: &mut impl BufMut) {
     buf.put_u32(id.rejoins);
 }
 
-fn need(buf: &impl Buf, bytes: usize) -> Result<(), CodecError> {
+fn ensure_remaining(buf: &impl Buf, bytes: usize) -> Result<(), CodecError> {
     if buf.remaining() < bytes { Err(CodecError::Short) } else { Ok(()) }
 }
 
 fn get_id(buf: &mut impl Buf) -> Result<SwimId, CodecError> {
-    need(buf, ID)?;
+    ensure_remaining(buf, ID_LEN)?;
     let mut node = [0; 16];
     buf.copy_to_slice(&mut node);
     Ok(SwimId { node: NodeId(node), session: buf.get_u64(), rejoins: buf.get_u32() })
 }
 
 fn get_u16(buf: &mut impl Buf) -> Result<u16, CodecError> {
-    need(buf, 2)?;
+    ensure_remaining(buf, 2)?;
     Ok(buf.get_u16())
 }
 
 fn get_probe(buf: &mut impl Buf) -> Result<u8, CodecError> {
-    need(buf, 1)?;
+    ensure_remaining(buf, 1)?;
     Ok(buf.get_u8())
 }
 
-type Wire = (u8, Option<SwimId>, Option<u8>);
+type MessageFields = (u8, Option<SwimId>, Option<u8>);
 
-fn flatten(message: &Message<SwimId>) -> Wire {
+fn flatten(message: &Message<SwimId>) -> MessageFields {
     match message {
         Message::Ping(n) => (1, None, Some(*n)),
         Message::Ack(n) => (2, None, Some(*n)),
@@ -102,7 +102,7 @@ fn flatten(message: &Message<SwimId>) -> Wire {
 }
 
 fn get_message(buf: &mut impl Buf) -> Result<Message<SwimId>, CodecError> {
-    need(buf, 1)?;
+    ensure_remaining(buf, 1)?;
     Ok(match buf.get_u8() {
         1 => Message::Ping(get_probe(buf)?),
         2 => Message::Ack(get_probe(buf)?),
@@ -127,7 +127,7 @@ impl Codec<SwimId> for SwimCodec {
         header: &Header<SwimId>,
         mut buf: impl BufMut,
     ) -> Result<(), CodecError> {
-        if buf.remaining_mut() < 3 * ID + 2 + 1 + 1 {
+        if buf.remaining_mut() < 3 * ID_LEN + 2 + 1 + 1 {
             return Err(CodecError::Full);
         }
         put_id(&header.src, &mut buf);
@@ -157,7 +157,7 @@ impl Codec<SwimId> for SwimCodec {
         member: &Member<SwimId>,
         mut buf: impl BufMut,
     ) -> Result<(), CodecError> {
-        if buf.remaining_mut() < ID + 2 + 1 {
+        if buf.remaining_mut() < ID_LEN + 2 + 1 {
             return Err(CodecError::Full);
         }
         put_id(member.id(), &mut buf);
@@ -172,7 +172,7 @@ impl Codec<SwimId> for SwimCodec {
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<SwimId>, CodecError> {
         let id = get_id(&mut buf)?;
-        need(&buf, 3)?;
+        ensure_remaining(&buf, 3)?;
         let incarnation = buf.get_u16();
         let state = match buf.get_u8() {
             0 => State::Alive,
@@ -195,12 +195,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_takes_no_more_room_than_it_needs() {
+    fn member_has_no_excess_padding() {
         assert_eq!(size_of::<Member<SwimId>>(), 32);
     }
 
     #[test]
-    fn every_message_survives_the_trip() {
+    fn every_message_round_trips() {
         for kind in 1..=11u8 {
             let mut bytes = vec![kind];
             put_id(&id(7), &mut bytes);
@@ -223,19 +223,19 @@ mod tests {
         }
     }
 
-    /// Every kind by its number, and the layout of what is in it.
+    /// Pins the number and layout of every message kind.
     #[test]
-    fn the_bytes_are_frozen() {
+    fn wire_format_is_frozen() {
         let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let id_hex = |n: u8| {
             let node = hex(&[n; 16]);
             format!("{node}0000{n:02x}0000000000{n:08x}")
         };
-        let ask = Message::PingReq { target: id(7), probe_number: 99 };
+        let ping_req = Message::PingReq { target: id(7), probe_number: 99 };
         for (message, body) in [
             (Message::Ping(42), "012a".to_owned()),
             (Message::Ack(42), "022a".to_owned()),
-            (ask, format!("03{}63", id_hex(7))),
+            (ping_req, format!("03{}63", id_hex(7))),
             (
                 Message::IndirectPing { origin: id(7), probe_number: 1 },
                 format!("04{}01", id_hex(7)),

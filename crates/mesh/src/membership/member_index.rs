@@ -1,8 +1,8 @@
-//! The members that the SWIM library knows, in the order of their nodes. Pure.
+//! A sorted mirror of foca's member list. No I/O.
 //!
-//! The library keeps them in no order, and walks through all of them for each thing it is told. So
-//! what it is told is noted here as well, by its own rules. One member is then found at once, old
-//! news is known as such before the library sees it, and the sum of all follows each change.
+//! foca keeps its members unsorted and scans all of them for every update. This index applies the
+//! same updates by the same rules. That gives fast lookups, lets stale updates be dropped before
+//! foca sees them, and maintains a checksum of all members incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +15,20 @@ use crate::membership::member_table::MemberTable;
 use crate::net::Liveness;
 use crate::records::digest;
 
-/// All members, this node included.
+/// Index of all members, including this node.
 pub struct MemberIndex {
-    /// This life of this node. The library may also list an earlier one, which was declared dead by
-    /// mistake. That entry is left out: other nodes do not have it, so their views would never be
-    /// equal to this one.
+    /// This node's current identity. foca may also list an earlier identity that was wrongly
+    /// declared dead. The index omits it, because other nodes do not have that entry and their
+    /// views would never equal this one.
     me: SwimId,
     member_states: MemberTable,
-    /// Members that did not answer, and may still refute.
+    /// Members that missed a probe but can still refute the suspicion.
     suspects: BTreeSet<NodeId>,
-    /// Exclusive or of the hashes of all members.
-    sum: u64,
+    /// XOR of the hashes of all members.
+    checksum: u64,
 }
 
-/// What other nodes are told of a member.
+/// Converts a member to the form that is sent to other nodes.
 fn member_state(member: &Member<SwimId>) -> MemberState {
     let id = member.id();
     MemberState {
@@ -53,73 +53,73 @@ fn hash(member: &Member<SwimId>) -> u64 {
 }
 
 fn hash_of_own(me: SwimId) -> u64 {
-    digest::of_member_state(&member_state(&Member::alive(me)))
+    digest::hash_member_state(&member_state(&Member::alive(me)))
 }
 
 impl MemberIndex {
-    /// Only this node.
+    /// Creates an index that contains only this node.
     pub(crate) fn new(me: SwimId) -> Self {
         Self {
             me,
             member_states: MemberTable::from_iter([member_state(&Member::alive(me))]),
             suspects: BTreeSet::new(),
-            sum: hash_of_own(me),
+            checksum: hash_of_own(me),
         }
     }
 
-    /// This node appears in this life. True if it is another one than before.
-    pub(crate) fn live_as(&mut self, me: SwimId) -> bool {
+    /// Sets this node's identity. Returns true if it changed.
+    pub(crate) fn set_identity(&mut self, me: SwimId) -> bool {
         let is_new = me != self.me;
         if is_new {
-            self.sum ^= hash_of_own(self.me) ^ hash_of_own(me);
+            self.checksum ^= hash_of_own(self.me) ^ hash_of_own(me);
             self.member_states.set(member_state(&Member::alive(me)));
             self.me = me;
         }
         is_new
     }
 
-    /// Reads the library's list anew.
-    pub(crate) fn renew<'a>(&mut self, members: impl Iterator<Item = &'a Member<SwimId>>) {
+    /// Rebuilds the index from foca's member list.
+    pub(crate) fn rebuild<'a>(&mut self, members: impl Iterator<Item = &'a Member<SwimId>>) {
         let me = self.me;
-        let (mut suspects, mut sum) = (BTreeSet::new(), hash_of_own(me));
+        let (mut suspects, mut checksum) = (BTreeSet::new(), hash_of_own(me));
         let others = members.filter(|member| member.id().node != me.node).map(|member| {
-            sum ^= hash(member);
+            checksum ^= hash(member);
             if member.state() == State::Suspect {
                 suspects.insert(member.id().node);
             }
             member_state(member)
         });
         let member_states: MemberTable = others.chain([member_state(&Member::alive(me))]).collect();
-        // Who shares the list need not get another one that says the same.
+        // Keep the existing table if nothing changed, so that it stays shared with its clones.
         if member_states[..] != self.member_states[..] {
             self.member_states = member_states;
         }
-        (self.suspects, self.sum) = (suspects, sum);
+        (self.suspects, self.checksum) = (suspects, checksum);
     }
 
-    /// Whether it says the same as the library's list.
-    pub(crate) fn is_of<'a>(&self, members: impl Iterator<Item = &'a Member<SwimId>>) -> bool {
-        let mut anew = Self::new(self.me);
-        anew.renew(members);
-        anew.member_states[..] == self.member_states[..]
-            && (&anew.suspects, anew.sum) == (&self.suspects, self.sum)
+    /// Returns true if the index matches foca's member list.
+    pub(crate) fn matches<'a>(&self, members: impl Iterator<Item = &'a Member<SwimId>>) -> bool {
+        let mut rebuilt = Self::new(self.me);
+        rebuilt.rebuild(members);
+        rebuilt.member_states[..] == self.member_states[..]
+            && (&rebuilt.suspects, rebuilt.checksum) == (&self.suspects, self.checksum)
     }
 
-    /// Notes what the library has been told.
-    pub(crate) fn note(&mut self, told: &Member<SwimId>) {
-        if self.is_news(told) {
-            self.put(told.id().node, Some(told));
+    /// Applies an update that was also passed to foca.
+    pub(crate) fn apply(&mut self, update: &Member<SwimId>) {
+        if self.is_new(update) {
+            self.put(update.id().node, Some(update));
         }
     }
 
-    /// Notes how the library has another member now: `None` if it has forgotten it.
-    pub(crate) fn put(&mut self, node: NodeId, now: Option<&Member<SwimId>>) {
+    /// Stores foca's current entry for another member. `None` means that foca has removed it.
+    pub(crate) fn put(&mut self, node: NodeId, current: Option<&Member<SwimId>>) {
         if node == self.me.node {
             return;
         }
-        self.sum ^= self.member(node).as_ref().map_or(0, hash) ^ now.map_or(0, hash);
+        self.checksum ^= self.member(node).as_ref().map_or(0, hash) ^ current.map_or(0, hash);
         self.suspects.remove(&node);
-        match now {
+        match current {
             Some(member) => {
                 if member.state() == State::Suspect {
                     self.suspects.insert(node);
@@ -130,18 +130,18 @@ impl MemberIndex {
         }
     }
 
-    /// Whether the library would change anything if it were told this. What is said of this node
-    /// itself is always news: it has to be refuted.
-    pub(crate) fn is_news(&self, told: &Member<SwimId>) -> bool {
-        let Some(known) = self.member(told.id().node) else { return true };
-        if known.id() != told.id() {
-            return !known.id().win_addr_conflict(told.id());
+    /// Returns true if this update would change foca's state. An update about this node always
+    /// counts as new, because it must be refuted.
+    pub(crate) fn is_new(&self, update: &Member<SwimId>) -> bool {
+        let Some(known) = self.member(update.id().node) else { return true };
+        if known.id() != update.id() {
+            return !known.id().win_addr_conflict(update.id());
         }
-        match (known.state(), told.state()) {
+        match (known.state(), update.state()) {
             (State::Down, _) => false,
             (_, State::Down) => true,
-            (State::Alive, State::Suspect) => told.incarnation() >= known.incarnation(),
-            _ => told.incarnation() > known.incarnation(),
+            (State::Alive, State::Suspect) => update.incarnation() >= known.incarnation(),
+            _ => update.incarnation() > known.incarnation(),
         }
     }
 
@@ -155,25 +155,25 @@ impl MemberIndex {
         }
     }
 
-    /// Another member, as the library has it.
+    /// Returns foca's entry for another member.
     pub(crate) fn member(&self, node: NodeId) -> Option<Member<SwimId>> {
-        let member_state = self.member_states.of(node).filter(|_| node != self.me.node)?;
+        let member_state = self.member_states.state_of(node).filter(|_| node != self.me.node)?;
         let id = SwimId { node, session: member_state.session, rejoins: member_state.rejoins };
         Some(Member::new(id, member_state.incarnation, self.state(member_state)))
     }
 
-    /// Another member, if it is alive or suspect.
-    pub fn living(&self, node: NodeId) -> Option<SwimId> {
+    /// Returns the identity of another member, if it is alive or suspect.
+    pub fn live_id(&self, node: NodeId) -> Option<SwimId> {
         let member = self.member(node).filter(|member| member.state() != State::Down)?;
         Some(*member.id())
     }
 
-    /// True for all nodes that the library knows, dead ones and this node included.
+    /// Returns true if foca knows the node. That includes dead members and this node.
     pub fn contains(&self, node: &NodeId) -> bool {
-        self.member_states.of(*node).is_some()
+        self.member_states.state_of(*node).is_some()
     }
 
-    /// All members but this node, and what is thought of them.
+    /// Returns the liveness of all members except this node.
     pub(crate) fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
         let others =
             self.member_states.iter().filter(|member_state| member_state.node != self.me.node);
@@ -189,14 +189,14 @@ impl MemberIndex {
             .collect()
     }
 
-    /// How all members stand.
+    /// Returns the states of all members.
     pub(crate) fn member_states(&self) -> &MemberTable {
         &self.member_states
     }
 
-    /// Another number whenever a member, or what is thought of it, is another.
-    pub(crate) fn sum(&self) -> u64 {
-        self.sum
+    /// Returns a checksum that changes whenever a member's identity or state changes.
+    pub(crate) fn checksum(&self) -> u64 {
+        self.checksum
     }
 }
 
@@ -213,20 +213,20 @@ mod tests {
 
     const ME: u8 = 1;
 
-    /// A node, a life of it, and what is said of that.
-    type Told = (u8, u64, u32, u16, u8);
+    /// A membership update: node, session, rejoins, incarnation and state.
+    type Update = (u8, u64, u32, u16, u8);
 
-    fn told() -> impl Strategy<Value = Told> {
+    fn any_update() -> impl Strategy<Value = Update> {
         (1..7u8, 5..7u64, 0..3u32, 0..3u16, 0..3u8)
     }
 
-    fn member(told: &Told) -> Member<SwimId> {
-        let (node, session, rejoins, incarnation, state) = *told;
+    fn member(update: &Update) -> Member<SwimId> {
+        let (node, session, rejoins, incarnation, state) = *update;
         let state = [State::Alive, State::Suspect, State::Down][usize::from(state)];
         Member::new(SwimId { node: NodeId([node; 16]), session, rejoins }, incarnation, state)
     }
 
-    fn packet(from: &Member<SwimId>, dst: SwimId, kind: u8, all: &[Told]) -> Vec<u8> {
+    fn packet(from: &Member<SwimId>, dst: SwimId, kind: u8, all: &[Update]) -> Vec<u8> {
         let src = *from.id();
         let (target, probe_number) = (src, kind);
         let message = match kind {
@@ -249,24 +249,24 @@ mod tests {
     }
 
     proptest! {
-        /// Noted change by change, and read anew from the library: the same after whatever a node
-        /// hears, in a small cluster and in a large one.
+        /// After any sequence of inputs, the incrementally updated index equals one rebuilt from
+        /// foca, in both small and large clusters.
         #[test]
-        fn the_roll_is_what_the_library_knows(
+        fn index_matches_focas_member_list(
             many in any::<bool>(),
             steps in prop::collection::vec(
-                (0..14u8, told(), 0..12u8, prop::collection::vec(told(), 0..5)),
+                (0..14u8, any_update(), 0..12u8, prop::collection::vec(any_update(), 0..5)),
                 0..60,
             ),
         ) {
             let mut now = Instant::now();
             let mut swim = Swim::new(NodeId([ME; 16]), 5, 1);
             if many {
-                let others: Vec<Told> = (2..40).map(|node| (node, 5, 0, 0, 0)).collect();
+                let others: Vec<Update> = (2..40).map(|node| (node, 5, 0, 0, 0)).collect();
                 let member_states = others.iter().map(|t| member_state(&member(t))).collect();
                 let input = Input::MemberTable { from: NodeId([2; 16]), alive: 39, member_states };
                 swim.handle(now, input).unwrap();
-                prop_assert!(swim.is_noted());
+                prop_assert!(swim.is_index_consistent());
             }
             for (what, one, kind, all) in steps {
                 let (from, me) = (member(&one), swim.me());
@@ -275,14 +275,14 @@ mod tests {
                     0 => Input::Connected(node, from.id().session),
                     1 => Input::Lost(node),
                     2 => Input::Silent(node),
-                    3 => Input::NewLife(from.id().session),
+                    3 => Input::NewSession(from.id().session),
                     4 | 5 => {
                         let member_states = all.iter().map(|t| member_state(&member(t))).collect();
                         Input::MemberTable { from: node, alive: kind.into(), member_states }
                     }
                     6 => Input::Packet(node, packet(&from, *from.id(), kind, &all)),
                     7 => {
-                        // One byte is missing, or one too many.
+                        // Make the packet one byte too short or too long.
                         let mut packet = packet(&from, me, kind, &all);
                         packet.resize(packet.len() + 1 - usize::from(kind % 2) * 2, 0);
                         Input::Packet(node, packet)
@@ -290,13 +290,13 @@ mod tests {
                     _ => Input::Packet(node, packet(&from, me, kind, &all)),
                 };
                 let _ = swim.handle(now, input);
-                prop_assert!(swim.is_noted(), "after what it heard");
+                prop_assert!(swim.is_index_consistent(), "after what it heard");
                 let day = Duration::from_secs(24 * 3600);
                 now += if kind == 11 { day } else { Duration::from_millis(u64::from(kind) * 400) };
                 swim.tick(now);
-                prop_assert!(swim.is_noted(), "after its timers");
-                swim.greet(now, &[(node, from.id().session)]);
-                prop_assert!(swim.is_noted(), "after it has greeted strangers");
+                prop_assert!(swim.is_index_consistent(), "after its timers");
+                swim.announce(now, &[(node, from.id().session)]);
+                prop_assert!(swim.is_index_consistent(), "after it has greeted strangers");
                 while swim.poll().is_some() {}
             }
         }

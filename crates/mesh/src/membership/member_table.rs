@@ -1,4 +1,4 @@
-//! What membership says of all nodes, in the order of the nodes. Pure.
+//! The membership state of all nodes, sorted by node id. No I/O.
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -7,48 +7,48 @@ use std::sync::Arc;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
-/// One state for each node. A clone shares the list until one of the two changes.
+/// One state per node. Clones share the list (copy-on-write).
 #[derive(Debug, Clone, Default)]
 pub struct MemberTable {
     all: Arc<Vec<MemberState>>,
-    /// The place after the one found last: who asks for all in their order need not search.
-    next: Cell<usize>,
+    /// The index after the last match, so that lookups in sorted order need no search.
+    cursor: Cell<usize>,
 }
 
 impl MemberTable {
-    /// Where the node is, or else where it would be.
-    fn place(&self, node: NodeId) -> Result<usize, usize> {
-        let next = self.next.get();
-        let place = match self.all.get(next) {
+    /// Returns the node's index, or the index at which it would be inserted.
+    fn search(&self, node: NodeId) -> Result<usize, usize> {
+        let next = self.cursor.get();
+        let index = match self.all.get(next) {
             Some(member_state) if member_state.node == node => Ok(next),
             _ => self.all.binary_search_by_key(&node, |member_state| member_state.node),
         };
-        self.next.set(match place {
+        self.cursor.set(match index {
             Ok(found) => found + 1,
             Err(missing) => missing,
         });
-        place
+        index
     }
 
-    /// That of one node.
-    pub(crate) fn of(&self, node: NodeId) -> Option<&MemberState> {
-        self.place(node).ok().and_then(|place| self.all.get(place))
+    /// Returns the state of `node`.
+    pub(crate) fn state_of(&self, node: NodeId) -> Option<&MemberState> {
+        self.search(node).ok().and_then(|index| self.all.get(index))
     }
 
-    /// Puts it in the place of what was said of its node before.
+    /// Inserts or replaces the state of a node.
     pub(crate) fn set(&mut self, member_state: MemberState) {
-        let place = self.place(member_state.node);
+        let index = self.search(member_state.node);
         let all = Arc::make_mut(&mut self.all);
-        match place {
-            Ok(place) => all[place] = member_state,
-            Err(place) => all.insert(place, member_state),
+        match index {
+            Ok(index) => all[index] = member_state,
+            Err(index) => all.insert(index, member_state),
         }
     }
 
-    /// Nothing is said of this node any more.
+    /// Removes the state of `node`.
     pub(crate) fn remove(&mut self, node: NodeId) {
-        if let Ok(place) = self.place(node) {
-            Arc::make_mut(&mut self.all).remove(place);
+        if let Ok(index) = self.search(node) {
+            Arc::make_mut(&mut self.all).remove(index);
         }
     }
 }
@@ -66,7 +66,7 @@ impl FromIterator<MemberState> for MemberTable {
         let mut all: Vec<MemberState> = member_states.into_iter().collect();
         all.sort_by_key(|member_state| member_state.node);
         all.dedup_by_key(|member_state| member_state.node);
-        Self { all: Arc::new(all), next: Cell::default() }
+        Self { all: Arc::new(all), cursor: Cell::default() }
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_is_found_in_whatever_order_they_are_asked_for(
+        fn lookups_work_in_any_order(
             first in prop::collection::vec((0..20u8, 0..9u64), 0..20),
             steps in prop::collection::vec((0..4u8, 0..20u8, 0..9u64), 0..60),
         ) {
@@ -104,7 +104,7 @@ mod tests {
                         expected.remove(&node);
                     }
                     _ => {
-                        let found = all.of(NodeId([node; 16])).map(|s| s.session);
+                        let found = all.state_of(NodeId([node; 16])).map(|s| s.session);
                         prop_assert_eq!(found, expected.get(&node).copied());
                     }
                 }

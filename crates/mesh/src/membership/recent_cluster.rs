@@ -1,35 +1,37 @@
-//! Whether there is a cluster already, from who was met. A node with a new disk may be refused for
-//! some seconds: until its former identity is dead, its name is taken. It must not found a cluster
-//! of its own with others that are refused, too. Pure.
+//! Infers from recent handshakes that a cluster already exists. A node with a new disk may be
+//! rejected for a few seconds, because its name is taken until its former identity is declared
+//! dead. It must not bootstrap a second cluster with other nodes that are rejected too. No I/O.
 
 use std::time::{Duration, Instant};
 
 use weft_proto::wire::v1::Hello;
 
 use crate::transport::auth::printable;
-use crate::transport::handshake::DEADLINE;
+use crate::transport::handshake::HANDSHAKE_TIMEOUT;
 
-/// How long it counts that somebody was met. Who is refused calls again after at most one and a
-/// half times [`crate::dialling::backoff::CAP`], and has an answer within the deadline of a handshake.
-const FRESH: Duration = crate::dialling::backoff::CAP.saturating_mul(2).saturating_add(DEADLINE);
+/// How long a handshake with a member counts as recent. A rejected node retries after at most 1.5
+/// times [`crate::dialling::backoff::MAX_BACKOFF`], and gets a response within the handshake
+/// timeout.
+const RECENT_MEMBER_TTL: Duration =
+    crate::dialling::backoff::MAX_BACKOFF.saturating_mul(2).saturating_add(HANDSHAKE_TIMEOUT);
 
-/// The last member of a cluster that has proved the cluster key, whether or not it was let in or
-/// has let this node in.
+/// The last cluster member that authenticated with the cluster key, even if either side then
+/// rejected the other.
 #[derive(Debug, Default)]
 pub struct RecentClusterMember(Option<(String, Instant)>);
 
 impl RecentClusterMember {
-    /// `peer` has proved the key at `now`.
-    pub fn note(&mut self, peer: &Hello, now: Instant) {
+    /// Records that `peer` authenticated at `now`. Ignores peers that belong to no cluster.
+    pub fn record(&mut self, peer: &Hello, now: Instant) {
         if peer.cluster.is_some() {
             self.0 = Some((printable(&peer.name, 253), now));
         }
     }
 
-    /// The name of a member that was met lately.
+    /// Returns the member's name, if its handshake is recent.
     pub fn member(&self, now: Instant) -> Option<String> {
         let (name, at) = self.0.as_ref()?;
-        (now.saturating_duration_since(*at) < FRESH).then(|| name.clone())
+        (now.saturating_duration_since(*at) < RECENT_MEMBER_TTL).then(|| name.clone())
     }
 }
 
@@ -40,9 +42,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_counts_until_it_could_have_been_met_again() {
+    fn member_stays_recent_until_the_next_retry_has_completed() {
         let start = Instant::now();
-        let mut met = RecentClusterMember::default();
+        let mut recent = RecentClusterMember::default();
         let mut peer = Hello {
             node: NodeId([1; 16]),
             name: "n1".to_owned(),
@@ -53,12 +55,16 @@ mod tests {
             observed: ([192, 0, 2, 1], 1).into(),
             proof: [0; 32],
         };
-        met.note(&peer, start);
-        assert_eq!(met.member(start), None, "it knows of no cluster either");
+        recent.record(&peer, start);
+        assert_eq!(recent.member(start), None, "it knows of no cluster either");
         peer.cluster = Some(ClusterId([1; 16]));
-        met.note(&peer, start);
-        let again = crate::dialling::backoff::pause(100, 1.0) + DEADLINE;
-        assert_eq!(met.member(start + again).as_deref(), Some("n1"));
-        assert_eq!(met.member(start + FRESH), None, "it may have lost its disk since");
+        recent.record(&peer, start);
+        let next_retry = crate::dialling::backoff::retry_delay(100, 1.0) + HANDSHAKE_TIMEOUT;
+        assert_eq!(recent.member(start + next_retry).as_deref(), Some("n1"));
+        assert_eq!(
+            recent.member(start + RECENT_MEMBER_TTL),
+            None,
+            "it may have lost its disk since"
+        );
     }
 }

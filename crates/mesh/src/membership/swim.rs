@@ -1,5 +1,5 @@
-//! Failure detection: the SWIM library wrapped as a state machine that takes
-//! the time and returns what to send. No socket, no clock.
+//! Failure detection. Wraps the SWIM library foca as a state machine that takes the current time
+//! and returns packets to send. It uses no socket and no clock.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -15,131 +15,136 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
-use crate::membership::codec::{COUNT, HEADER, MEMBER, SwimCodec, SwimId};
+use crate::membership::codec::{COUNT_LEN, HEADER_LEN, MEMBER_LEN, SwimCodec, SwimId};
+use crate::membership::gossip_filter::strip_known_updates;
 use crate::membership::member_index::MemberIndex;
-use crate::membership::news::sifted;
-use crate::membership::sparse_swim::FarProbe;
+use crate::membership::sparse_swim::SparseProbe;
 use crate::membership::timer::TimerEntry;
 use crate::net::Liveness;
 use crate::records::table::MAX_RECORDS;
 
-/// Fits a QUIC datagram on the smallest MTU QUIC allows, with our header. No byte more than
-/// so many members need: for one that is left the library looks through all its news.
-const PACKET: usize = HEADER + COUNT + 33 * MEMBER;
-/// A rumor is told at least so often.
-const TELLINGS: u8 = 12;
-/// In a cluster of more than so many, so often.
-const MANY: u32 = 128;
-const TELLINGS_OF_MANY: u8 = 8;
-/// Members beyond so many are not heard of: the library looks through all it has for each. Among
-/// them are those that have died today.
-pub(crate) const MOST: usize = 2 * MAX_RECORDS;
-/// Nodes known by record only that are greeted in one round.
-const STRANGERS: usize = 4;
-/// If the library is told of more than one in so many of its members, its list is read anew.
-const SOME: usize = 8;
+/// Maximum packet size. With the frame header, it fits in a QUIC datagram at QUIC's minimum MTU. It
+/// holds an exact number of members, because even one spare byte makes foca scan all pending
+/// updates.
+const MAX_PACKET_LEN: usize = HEADER_LEN + COUNT_LEN + 33 * MEMBER_LEN;
+/// Minimum number of times that an update is gossiped.
+const MIN_TRANSMISSIONS: u8 = 12;
+/// Above this many members, an update is gossiped [`LARGE_CLUSTER_TRANSMISSIONS`] times.
+const LARGE_CLUSTER_SIZE: u32 = 128;
+const LARGE_CLUSTER_TRANSMISSIONS: u8 = 8;
+/// Maximum number of members, including those that died within the last day. Further members are
+/// ignored, because foca scans the whole list for each update.
+pub(crate) const MAX_MEMBERS: usize = 2 * MAX_RECORDS;
+/// Maximum number of announcements per round to nodes that are known only from their records.
+const MAX_UNKNOWN_ANNOUNCES: usize = 4;
+/// The index is rebuilt if a batch updates more than one out of this many members.
+const REBUILD_DIVISOR: usize = 8;
 
-/// Something happened.
+/// An input event of the state machine.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A packet of an authenticated peer.
+    /// A packet from an authenticated peer.
     Packet(NodeId, Vec<u8>),
-    /// A connection to this life of a node is up.
+    /// A connection to this session of a node was established.
     Connected(NodeId, u64),
     /// The last connection to a node was lost.
     Lost(NodeId),
-    /// The last connection to a node was closed on purpose; that says nothing of the node.
+    /// The last connection to a node was closed deliberately, which implies nothing about its
+    /// health.
     Closed(NodeId),
-    /// Nothing has come over a connection for longer than it should.
+    /// A connection has received nothing for longer than keep-alives allow.
     Silent(NodeId),
-    /// What another node holds of some members.
+    /// A peer's view of some members.
     MemberTable {
-        /// Who says so.
+        /// The peer.
         from: NodeId,
-        /// How many live by its count.
+        /// Number of live members in the peer's view.
         alive: u32,
-        /// What it says of each.
+        /// The state of each member in the peer's view.
         member_states: Vec<MemberState>,
     },
-    /// This node must appear in a newer life (its clock ran backwards).
-    NewLife(u64),
-    /// This node goes away.
+    /// This node must switch to a later session, because its clock went backward.
+    NewSession(u64),
+    /// This node is leaving the cluster.
     Leave,
 }
 
-/// Members who must hear of one another: after a split, both sides take the other for dead.
+/// State for announcing this node to peers that are missing from the membership. After a partition,
+/// each side considers the other dead.
 #[derive(Default)]
-struct Greetings {
-    /// The fingerprint at which everybody connected was a member.
-    greeted: Option<u64>,
-    /// Where the next round of greetings starts.
-    round: usize,
-    /// The dead that the library has forgotten since the last one.
-    forgotten: Vec<SwimId>,
+struct AnnounceState {
+    /// The fingerprint at which every connected peer was a live member.
+    complete_at: Option<u64>,
+    /// Offset at which the next round of announcements starts.
+    offset: usize,
+    /// Dead members that foca has removed since the last round.
+    removed: Vec<SwimId>,
 }
 
-/// What their connections say of members.
+/// What the transport reports about members.
 #[derive(Default)]
 pub(crate) struct Peers {
-    /// Connected peers and the life we talk to.
+    /// Connected peers and their sessions.
     pub(crate) connected: BTreeMap<NodeId, u64>,
-    /// Those of them from whom nothing comes.
+    /// Connected peers from which nothing is being received.
     pub(crate) silent: BTreeSet<NodeId>,
-    /// Members whose connection was lost, and until when they may refute what follows of it.
-    pub(crate) accused: BTreeMap<SwimId, (u16, Instant)>,
+    /// Members suspected because of their connection, with the suspected incarnation and the
+    /// deadline to refute.
+    pub(crate) suspects: BTreeMap<SwimId, (u16, Instant)>,
 }
 
-/// The state machine.
+/// The SWIM state machine.
 pub struct Swim {
     pub(crate) foca: Foca<SwimId, SwimCodec, SmallRng, NoCustomBroadcast>,
     pub(crate) out: AccumulatingRuntime<SwimId>,
-    /// What is to happen, and when.
+    /// Pending timers, earliest first.
     pub timers: BinaryHeap<Reverse<TimerEntry<Instant, Timer<SwimId>>>>,
-    /// The timer of gossip: five times a second, and mostly with nothing to say.
+    /// The gossip timer. It fires five times a second, usually with nothing to send.
     pub(crate) gossip: Option<(Instant, Timer<SwimId>)>,
-    /// The next probe, in a cluster that is no full mesh.
-    pub(crate) probe: Option<FarProbe>,
-    /// There has been one already.
+    /// The next probe, if the mesh is sparse.
+    pub(crate) probe: Option<SparseProbe>,
+    /// True once the first sparse probe has been scheduled.
     pub(crate) probed: bool,
-    /// Number of the probe that has not been answered.
-    pub(crate) asked: Option<u8>,
+    /// Number of the probe that has not been acknowledged yet.
+    pub(crate) unacked_probe: Option<u8>,
     pub(crate) seed: u64,
-    /// What the library knows.
+    /// Mirror of foca's member list.
     pub(crate) index: MemberIndex,
     seq: u64,
     sized_for: u32,
-    left: bool,
-    greetings: Greetings,
+    has_left: bool,
+    announces: AnnounceState,
     pub(crate) peers: Peers,
 }
 
 pub(crate) fn config(size: u32) -> Config {
     let mut config = Config::new_lan(NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN));
-    if let Some(packet) = NonZeroUsize::new(PACKET) {
+    if let Some(packet) = NonZeroUsize::new(MAX_PACKET_LEN) {
         config.max_packet_size = packet;
     }
-    // The library tells a rumor log10(size) * 4 times: three times in a small cluster, and two
-    // lost packets are enough for a suspect never to hear that it is one, or not to be heard.
-    let tellings = NonZeroU8::MIN.saturating_add(TELLINGS - 1);
-    config.max_transmissions = config.max_transmissions.max(tellings);
-    if size > MANY {
-        // What is missed is found by comparing; a thousand restarts at once are talked of
-        // for long enough.
-        config.max_transmissions = NonZeroU8::MIN.saturating_add(TELLINGS_OF_MANY - 1);
+    // By default foca gossips an update log10(size) * 4 times, which is three times in a small
+    // cluster. Two lost packets could then keep a suspect from learning of the suspicion, or its
+    // refutation from arriving.
+    let transmissions = NonZeroU8::MIN.saturating_add(MIN_TRANSMISSIONS - 1);
+    config.max_transmissions = config.max_transmissions.max(transmissions);
+    if size > LARGE_CLUSTER_SIZE {
+        // Anti-entropy repairs missed updates, and even so, gossip about 1,000 simultaneous
+        // restarts lasts long enough.
+        config.max_transmissions = NonZeroU8::MIN.saturating_add(LARGE_CLUSTER_TRANSMISSIONS - 1);
     }
-    // The library waits 4 s (times log10 of the size) before a suspect is
-    // dead; 2.5 s keeps death within about 5 s in a small cluster, and still
-    // leaves a busy node a dozen rounds of gossip to refute.
+    // By default foca declares a suspect dead after 4 s times log10(size). With 2.5 s, a small
+    // cluster detects a failure within about 5 s, and a busy node still has about 12 gossip rounds
+    // to refute.
     config.suspect_to_down_after = config.suspect_to_down_after.mul_f64(0.625);
     config
 }
 
 impl Swim {
-    /// A cluster of one.
+    /// Creates a cluster that contains only this node.
     pub fn new(node: NodeId, session: u64, seed: u64) -> Self {
         let id = SwimId { node, session, rejoins: 0 };
         Self {
-            greetings: Greetings::default(),
+            announces: AnnounceState::default(),
             peers: Peers::default(),
             foca: Foca::new(id, config(8), SmallRng::seed_from_u64(seed), SwimCodec),
             out: AccumulatingRuntime::new(),
@@ -147,12 +152,12 @@ impl Swim {
             gossip: None,
             probe: None,
             probed: false,
-            asked: None,
+            unacked_probe: None,
             seed,
             index: MemberIndex::new(id),
             seq: 0,
             sized_for: 8,
-            left: false,
+            has_left: false,
         }
     }
 
@@ -160,18 +165,18 @@ impl Swim {
         *self.foca.identity()
     }
 
-    /// Takes an input. An error is a bad packet (or one that came too late).
+    /// Processes an input. An error means that a packet was invalid or arrived too late.
     pub fn handle(&mut self, now: Instant, input: Input) -> Result<(), String> {
-        if self.left {
+        if self.has_left {
             return Ok(());
         }
         if matches!(input, Input::Connected(..) | Input::Closed(_) | Input::Lost(_)) {
-            self.greetings.greeted = None;
+            self.announces.complete_at = None;
         }
         let result = match input {
             Input::Packet(from, data) => {
                 self.peers.silent.remove(&from);
-                self.packet(from, &data)
+                self.handle_packet(from, &data)
             }
             Input::Connected(node, session) => {
                 self.peers.silent.remove(&node);
@@ -187,105 +192,108 @@ impl Swim {
             Input::Lost(node) => {
                 self.peers.silent.remove(&node);
                 self.peers.connected.remove(&node);
-                self.accuse(now, node)
+                self.suspect(now, node)
             }
             Input::Silent(node) => {
                 self.peers.silent.insert(node);
-                self.accuse(now, node)
+                self.suspect(now, node)
             }
             Input::MemberTable { from, alive, member_states } => {
-                self.compare(from, alive, &member_states)
+                self.merge_view(from, alive, &member_states)
             }
-            Input::NewLife(session) => {
+            Input::NewSession(session) => {
                 let id = SwimId { session, rejoins: 0, ..self.me() };
                 self.foca.change_identity(id, &mut self.out).map_err(|e| e.to_string())
             }
             Input::Leave => {
-                self.left = true;
+                self.has_left = true;
                 self.foca.leave_cluster(&mut self.out).map_err(|e| e.to_string())
             }
         };
-        self.collect(now);
+        self.drain_output(now);
         result
     }
 
-    fn packet(&mut self, from: NodeId, data: &[u8]) -> Result<(), String> {
-        // The connection tells who sent it; the packet cannot claim otherwise.
+    fn handle_packet(&mut self, from: NodeId, data: &[u8]) -> Result<(), String> {
+        // The connection authenticates the sender, so the packet must not name a different one.
         let mut body = data;
         let header = SwimCodec.decode_header(&mut body).map_err(|e| e.to_string())?;
         if header.src.node != from {
             return Err(format!("packet of {} in the name of {}", from, header.src.node));
         }
-        self.answered(&header.message);
+        self.handle_ack(&header.message);
         let me = self.me();
-        let full = self.foca.iter_membership_state().len() >= MOST;
-        let (packet, news) = sifted(data, body, |told| {
-            self.index.is_news(told) && (!full || self.index.contains(&told.id().node))
+        let full = self.foca.iter_membership_state().len() >= MAX_MEMBERS;
+        let (packet, updates) = strip_known_updates(data, body, |update| {
+            self.index.is_new(update) && (!full || self.index.contains(&update.id().node))
         });
         let sender = Member::new(header.src, header.src_incarnation, State::Alive);
-        let lives = |index: &MemberIndex| index.living(header.src.node) == Some(header.src);
-        // The library would walk through all members, to change nothing and answer nothing.
+        let is_live = |index: &MemberIndex| index.live_id(header.src.node) == Some(header.src);
+        // Skip empty gossip: foca would scan all members, but change nothing and send nothing.
         let is_empty = matches!(header.message, Message::Gossip | Message::Feed)
-            && packet[data.len() - body.len()..] == [0_u8; COUNT];
-        if is_empty && header.dst == me && lives(&self.index) && !self.index.is_news(&sender) {
+            && packet[data.len() - body.len()..] == [0_u8; COUNT_LEN];
+        if is_empty && header.dst == me && is_live(&self.index) && !self.index.is_new(&sender) {
             return Ok(());
         }
         let result = self.foca.handle_data(&packet, &mut self.out).map_err(|e| e.to_string());
-        let is_greeting = header.message == Message::Announce && header.dst.node == me.node;
+        let is_announce = header.message == Message::Announce && header.dst.node == me.node;
         if result.is_err() {
-            self.read_roll();
-        } else if header.dst == me || is_greeting {
-            self.index.note(&sender);
-            // Of a sender that it takes for dead the library has believed nothing.
-            if lives(&self.index) {
-                news.iter().for_each(|told| self.index.note(told));
+            self.rebuild_index();
+        } else if header.dst == me || is_announce {
+            self.index.apply(&sender);
+            // foca ignores the updates from a sender that it considers dead.
+            if is_live(&self.index) {
+                updates.iter().for_each(|update| self.index.apply(update));
             }
         }
         result
     }
 
-    /// Reads anew what the library knows.
-    fn read_roll(&mut self) {
-        self.index.renew(self.foca.iter_membership_state());
+    /// Rebuilds the index from foca's member list.
+    fn rebuild_index(&mut self) {
+        self.index.rebuild(self.foca.iter_membership_state());
     }
 
-    /// True if what is noted of the members is what the library knows.
-    pub fn is_noted(&self) -> bool {
-        self.index.is_of(self.foca.iter_membership_state())
+    /// Returns true if the index matches foca's member list.
+    pub fn is_index_consistent(&self) -> bool {
+        self.index.matches(self.foca.iter_membership_state())
     }
 
-    /// Tells the library of members. `gossip`: it shall tell others.
-    pub(crate) fn learn(&mut self, news: &[Member<SwimId>], gossip: bool) -> Result<(), String> {
-        let result = self.foca.apply_many(news.iter().cloned(), gossip, &mut self.out);
-        if result.is_err() || news.len() > self.index.member_states().len() / SOME {
-            self.read_roll();
+    /// Applies member updates to foca and the index. If `gossip` is set, foca also spreads them.
+    pub(crate) fn apply_updates(
+        &mut self,
+        updates: &[Member<SwimId>],
+        gossip: bool,
+    ) -> Result<(), String> {
+        let result = self.foca.apply_many(updates.iter().cloned(), gossip, &mut self.out);
+        if result.is_err() || updates.len() > self.index.member_states().len() / REBUILD_DIVISOR {
+            self.rebuild_index();
         } else {
-            news.iter().for_each(|told| self.index.note(told));
+            updates.iter().for_each(|update| self.index.apply(update));
         }
         result.map_err(|e| e.to_string())
     }
 
-    /// Runs a timer of the library.
-    fn run(&mut self, now: Instant, timer: Timer<SwimId>) {
-        let of_one = match &timer {
+    /// Runs a foca timer.
+    fn run_timer(&mut self, now: Instant, timer: Timer<SwimId>) {
+        let affected = match &timer {
             Timer::ChangeSuspectToDown { member_id: id, .. } | Timer::RemoveDown(id) => {
                 Some(id.node)
             }
             _ => None,
         };
         let is_probe = matches!(timer, Timer::ProbeRandomMember(_));
-        // An error here is a probe cycle the scheduler was late for;
-        // the library recovers by itself.
+        // An error here means that a probe cycle was scheduled late. foca recovers by itself.
         let _ = self.foca.handle_timer(timer, &mut self.out);
-        if let Some(node) = of_one {
+        if let Some(node) = affected {
             let member = self.foca.iter_membership_state().find(|m| m.id().node == node);
             self.index.put(node, member);
         }
         if is_probe {
-            // Who did not answer the last one is a suspect now.
-            self.read_roll();
+            // A member that did not acknowledge the previous probe is now a suspect.
+            self.rebuild_index();
         }
-        self.collect(now);
+        self.drain_output(now);
     }
 
     /// Runs the timers that are due.
@@ -295,37 +303,38 @@ impl Swim {
                 break;
             }
             if let Some(Reverse(due)) = self.timers.pop() {
-                if let Timer::RemoveDown(dead) = &due.what {
-                    self.greetings.forgotten.push(*dead);
+                if let Timer::RemoveDown(dead) = &due.event {
+                    self.announces.removed.push(*dead);
                 }
-                self.run(now, due.what);
+                self.run_timer(now, due.event);
             }
         }
-        if let Some(probe) = self.probe.take_if(|probe| probe.due(self.asked) <= now) {
-            self.asked = None;
-            self.run(now, probe.timer);
+        if let Some(probe) = self.probe.take_if(|probe| probe.due(self.unacked_probe) <= now) {
+            self.unacked_probe = None;
+            self.run_timer(now, probe.timer);
         }
-        self.judge_accused(now);
+        self.expire_suspects(now);
         if let Some((_, timer)) = self.gossip.take_if(|(at, _)| *at <= now) {
-            self.run(now, timer);
+            self.run_timer(now, timer);
         }
     }
 
-    /// Forgets connections that are not there any more. That one has ended may have been lost among
-    /// too many packets, and a dead node would count as one that speaks to this one.
-    pub fn keep_connected(&mut self, is_there: impl Fn(NodeId) -> bool) {
-        self.peers.connected.retain(|node, _| is_there(*node));
+    /// Drops the peers that are no longer connected. The disconnect event may have been lost in a
+    /// full input queue, and a dead node would then count as a responsive neighbor.
+    pub fn retain_connected(&mut self, is_connected: impl Fn(NodeId) -> bool) {
+        self.peers.connected.retain(|node, _| is_connected(*node));
     }
 
-    /// Once in a while: whoever is connected but not a member (after a healed
-    /// partition, or a lost packet) is greeted again; timeouts follow the size.
-    /// So are, a few at a time, nodes that have a record (`known`, with their
-    /// life) and of which gossip has told nothing: it is only sent so often.
-    pub fn greet(&mut self, now: Instant, known: &[(NodeId, u64)]) {
-        if self.left {
+    /// Periodic maintenance. Announces this node to peers that are connected but are not members
+    /// (after a healed partition or a lost packet), and adapts timeouts to the cluster size.
+    ///
+    /// Also announces, a few at a time, to nodes that have a record (`known`, with their sessions)
+    /// but were never mentioned in gossip, which is only transmitted a limited number of times.
+    pub fn announce(&mut self, now: Instant, known: &[(NodeId, u64)]) {
+        if self.has_left {
             return;
         }
-        self.remember_dead(now, known);
+        self.restore_dead(now, known);
         let size = u32::try_from(self.foca.num_members()).unwrap_or(u32::MAX).saturating_add(1);
         if size > self.sized_for.saturating_mul(2) || size < self.sized_for / 4 {
             let size = size.max(8);
@@ -333,102 +342,109 @@ impl Swim {
                 self.sized_for = size;
             }
         }
-        let print = self.fingerprint();
-        if known.is_empty() && self.greetings.greeted == Some(print) {
+        let fingerprint = self.fingerprint();
+        if known.is_empty() && self.announces.complete_at == Some(fingerprint) {
             return;
         }
         let mut absent = self.peers.connected.clone();
-        absent.retain(|node, _| self.index.living(*node).is_none());
-        self.greetings.greeted = absent.is_empty().then_some(print);
-        let unheard: Vec<_> = known.iter().filter(|(node, _)| !self.index.contains(node)).collect();
-        self.greetings.round = self.greetings.round.wrapping_add(STRANGERS);
-        let start = self.greetings.round % unheard.len().max(1);
-        let strangers = unheard.iter().cycle().skip(start).take(unheard.len().min(STRANGERS));
-        let greeted = absent.into_iter().take(16).chain(strangers.map(|n| **n));
-        for (node, session) in greeted.collect::<Vec<_>>() {
+        absent.retain(|node, _| self.index.live_id(*node).is_none());
+        self.announces.complete_at = absent.is_empty().then_some(fingerprint);
+        let unknown: Vec<_> = known.iter().filter(|(node, _)| !self.index.contains(node)).collect();
+        self.announces.offset = self.announces.offset.wrapping_add(MAX_UNKNOWN_ANNOUNCES);
+        let start = self.announces.offset % unknown.len().max(1);
+        let batch =
+            unknown.iter().cycle().skip(start).take(unknown.len().min(MAX_UNKNOWN_ANNOUNCES));
+        let recipients = absent.into_iter().take(16).chain(batch.map(|n| **n));
+        for (node, session) in recipients.collect::<Vec<_>>() {
             let _ = self.foca.announce(SwimId { node, session, rejoins: 0 }, &mut self.out);
         }
-        self.collect(now);
+        self.drain_output(now);
     }
 
-    /// The library forgets the dead after a day. Who still has a record of the same life is no
-    /// stranger for that, to be greeted every second, but dead for another day.
-    fn remember_dead(&mut self, now: Instant, known: &[(NodeId, u64)]) {
-        if self.greetings.forgotten.is_empty() {
+    /// Re-adds dead members that foca has removed after a day, if a record of the same session
+    /// still exists. They stay dead for another day. Otherwise they would count as unknown and get
+    /// an announcement every second.
+    fn restore_dead(&mut self, now: Instant, known: &[(NodeId, u64)]) {
+        if self.announces.removed.is_empty() {
             return;
         }
         let known: BTreeSet<_> = known.iter().copied().collect_tree();
-        let mut dead = std::mem::take(&mut self.greetings.forgotten);
+        let mut dead = std::mem::take(&mut self.announces.removed);
         dead.retain(|id| known.contains(&(id.node, id.session)));
         let dead: Vec<_> = dead.into_iter().map(Member::down).collect();
-        let _ = self.learn(&dead, false);
-        self.collect(now);
+        let _ = self.apply_updates(&dead, false);
+        self.drain_output(now);
     }
 
-    pub(crate) fn collect(&mut self, now: Instant) {
+    /// Updates the index after an identity change, and schedules the timers that foca has
+    /// requested.
+    pub(crate) fn drain_output(&mut self, now: Instant) {
         let me = self.me();
-        if self.index.live_as(me) {
-            // With another identity, the library neither probes nor gossips until it is told of
-            // members.
+        if self.index.set_identity(me) {
+            // After an identity change, foca neither probes nor gossips until it gets a member
+            // update.
             let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.out);
         }
         while let Some((after, timer)) = self.out.to_schedule() {
             if matches!(timer, Timer::PeriodicGossip(_)) {
-                // A new one replaces that of a former life, which would do nothing.
+                // This replaces the timer of a former identity, which would have no effect.
                 self.gossip = Some((now + after, timer));
                 continue;
             }
-            let Some((after, timer)) = self.stretched(now, after, timer) else { continue };
+            let Some((after, timer)) = self.adjust_timer(now, after, timer) else { continue };
             self.seq += 1;
-            self.timers.push(Reverse(TimerEntry { at: now + after, seq: self.seq, what: timer }));
+            self.timers.push(Reverse(TimerEntry { at: now + after, seq: self.seq, event: timer }));
         }
         // Liveness is read from the members, not from the notifications.
         while self.out.to_notify().is_some() {}
     }
 
-    /// Next packet to send.
+    /// Returns the next packet to send.
     pub fn poll(&mut self) -> Option<(NodeId, Vec<u8>)> {
         loop {
             let (to, data) = self.out.to_send()?;
-            if self.wrongs(to, &data) {
+            if self.is_false_death_notice(to, &data) {
                 continue;
             }
-            let (to, data) = self.directed(to, &data);
-            // A liar names lives of this node that never were, and the library asks them.
+            let (to, data) = self.route_packet(to, &data);
+            // A malicious peer can invent identities of this node, which foca then tries to
+            // contact.
             if to != self.me().node {
                 return Some((to, data));
             }
         }
     }
 
-    /// When the time of a suspect is up the library tells it that it is dead, also if it has
-    /// long refuted that (foca 2.0.0). It would give up its identity, not answer to it any
-    /// more, and really be taken for dead until its new one is known.
-    fn wrongs(&self, to: SwimId, data: &[u8]) -> bool {
+    /// Returns true if the packet tells a live member that it is dead. foca 2.0.0 sends this when a
+    /// suspicion times out, even if the member refuted it long ago. The member would drop its
+    /// identity and stop responding under it, and so really be considered dead until its new
+    /// identity is known.
+    fn is_false_death_notice(&self, to: SwimId, data: &[u8]) -> bool {
         let dead = |message: Message<SwimId>| matches!(message, Message::TurnUndead);
         SwimCodec.decode_header(data).is_ok_and(|header| dead(header.message))
-            && self.index.living(to.node) == Some(to)
+            && self.index.live_id(to.node) == Some(to)
     }
 
-    /// When [`Swim::tick`] wants to be called.
+    /// Returns when [`Swim::tick`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         let timer = self.timers.peek().map(|Reverse(due)| due.at);
-        // Nobody is woken to say nothing; with news, gossip that is late comes at once.
-        let news = self.foca.updates_backlog() > 0;
-        let gossip = self.gossip.as_ref().filter(|_| news).map(|(at, _)| *at);
-        let probe = self.probe.as_ref().map(|probe| probe.due(self.asked));
-        let accused = self.peers.accused.values().map(|(_, until)| *until).min();
-        timer.into_iter().chain(gossip).chain(probe).chain(accused).min()
+        // Do not wake up for gossip if there is nothing to send. Once there is an update, an
+        // overdue gossip timer fires immediately.
+        let has_updates = self.foca.updates_backlog() > 0;
+        let gossip = self.gossip.as_ref().filter(|_| has_updates).map(|(at, _)| *at);
+        let probe = self.probe.as_ref().map(|probe| probe.due(self.unacked_probe));
+        let suspicion = self.peers.suspects.values().map(|(_, until)| *until).min();
+        timer.into_iter().chain(gossip).chain(probe).chain(suspicion).min()
     }
 
-    /// What is known of every other member.
+    /// Returns the liveness of every other member.
     pub fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
         self.index.liveness()
     }
 }
 
-/// How often [`Swim::greet`] is due.
-pub const GREET: Duration = Duration::from_secs(1);
+/// Interval between calls to [`Swim::announce`].
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,5 @@
-//! Drives the SWIM state machine: time, packets, results.
+//! The task that drives the SWIM state machine: feeds it time and packets, and publishes the
+//! results.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,25 +10,25 @@ use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1;
 
-use super::swim::{GREET, Input, Swim};
-use crate::dialling::dialer::reach;
+use super::swim::{ANNOUNCE_INTERVAL, Input, Swim};
+use crate::dialling::dialer::get_or_dial;
 use crate::net::Liveness;
 use crate::state::{State, lock};
 use crate::transport::conn;
 use weft_host::aligned_timer;
 use weft_host::machine::spawn;
 
-/// How long a node declared dead may take to show that it is not.
-pub const LAST_ASK: Duration = Duration::from_secs(2);
+/// Timeout of the final echo request to a node that was declared dead.
+pub const DEAD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
     let mut swim = Swim::new(state.own.me, state.own.session, rand::random());
-    let mut greet = aligned_timer::next(GREET);
-    // What was last seen of the members, of the records, and of both when nobody had a
-    // record and was not heard of.
+    let mut next_announce = aligned_timer::next(ANNOUNCE_INTERVAL);
+    // `seen` is the last published membership fingerprint. `complete` is the record generation and
+    // fingerprint at which every node with a record was also known to SWIM.
     let (mut seen, mut complete) = (0, None);
     loop {
-        let wake = swim.deadline().map_or(greet, |due| due.min(greet));
+        let wake = swim.deadline().map_or(next_announce, |due| due.min(next_announce));
         let input = tokio::select! {
             input = inputs.recv() => match input {
                 Some(input) => Some(input),
@@ -48,22 +49,22 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
             }
         }
         swim.tick(now);
-        if now >= greet {
-            greet = aligned_timer::next(GREET);
+        if now >= next_announce {
+            next_announce = aligned_timer::next(ANNOUNCE_INTERVAL);
             {
                 let pool = lock(&state.transport.pool);
-                swim.keep_connected(|node| pool.get(node).is_some());
+                swim.retain_connected(|node| pool.get(node).is_some());
             }
-            let state_of_things = (lock(&state.gossip.records).generation(), swim.fingerprint());
-            let mut unheard = Vec::new();
-            if complete != Some(state_of_things) {
-                let heard = swim.known_members();
+            let versions = (lock(&state.gossip.records).generation(), swim.fingerprint());
+            let mut unknown = Vec::new();
+            if complete != Some(versions) {
+                let members = swim.known_members();
                 let records = lock(&state.gossip.records);
-                let known = records.iter().filter(|r| !heard.contains(&r.node));
-                unheard = known.map(|r| (r.node, r.incarnation)).collect();
-                complete = unheard.is_empty().then_some(state_of_things);
+                let known = records.iter().filter(|r| !members.contains(&r.node));
+                unknown = known.map(|r| (r.node, r.incarnation)).collect();
+                complete = unknown.is_empty().then_some(versions);
             }
-            swim.greet(now, &unheard);
+            swim.announce(now, &unknown);
         }
         send_all(&state, &mut swim);
         let fingerprint = swim.fingerprint();
@@ -71,7 +72,7 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
             continue;
         }
         seen = fingerprint;
-        lock(&state.gossip.records).stand(swim.member_states());
+        lock(&state.gossip.records).set_member_states(swim.member_states());
         let liveness = swim.liveness();
         let mut known = lock(&state.membership.liveness);
         let died: Vec<NodeId> = liveness
@@ -83,20 +84,20 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
         drop(known);
         for node in died {
             state.count("member_dead");
-            check_dead(&state, node);
+            close_if_dead(&state, node);
         }
         state.view_changed();
     }
 }
 
-/// A connection to a dead node only makes callers wait for its timeout. It is
-/// asked once more before it is closed: a node too busy to answer probes in
-/// time is not helped by having to shake hands again.
-fn check_dead(state: &State, node: NodeId) {
+/// Closes the connection to a dead node, because it would only make callers wait for a timeout.
+/// Sends one echo request first: a node that is too busy to answer probes in time is not helped by
+/// another handshake.
+fn close_if_dead(state: &State, node: NodeId) {
     let Some(conn) = lock(&state.transport.pool).get(node) else { return };
     let Ok(echo) = Frame::new(&v1::Echo(Vec::new())) else { return };
     spawn(async move {
-        if conn::request(&conn, &echo, LAST_ASK).await.is_err() {
+        if conn::request(&conn, &echo, DEAD_CHECK_TIMEOUT).await.is_err() {
             conn.quic.close(VarInt::from_u32(0), b"declared dead");
         }
     });
@@ -110,15 +111,15 @@ fn send_all(state: &Arc<State>, swim: &mut Swim) {
     }
 }
 
-/// Sends one frame in the background, over a connection made for it if need be.
+/// Sends a frame in the background, dialing the node if necessary.
 pub(crate) fn notify(state: &Arc<State>, to: NodeId, frame: Frame) {
-    let Ok(permit) = Arc::clone(&state.transport.notifying).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&state.transport.notify_permits).try_acquire_owned() else {
         return state.count("notify_dropped");
     };
     let _runtime = state.runtime.enter();
     let state = Arc::clone(state);
     spawn(async move {
-        match reach(&state, to).await {
+        match get_or_dial(&state, to).await {
             Ok(conn) => conn::notify(&state, &conn, &frame).await,
             Err(_) => state.count("notify_unreachable"),
         }

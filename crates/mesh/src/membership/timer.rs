@@ -1,17 +1,16 @@
-//! What is to happen at a time: entries of a queue in which the earliest is first, and of
-//! the same time that which was entered first.
+//! Entries of a timer queue, ordered by deadline and then by insertion order.
 
 use std::cmp::Ordering;
 
-/// An entry. Equal only to itself: no two of a queue have one number.
+/// A timer queue entry. It equals only itself, because sequence numbers are unique within a queue.
 #[derive(Debug)]
 pub struct TimerEntry<T, E> {
-    /// When.
+    /// The deadline.
     pub at: T,
-    /// Which of the queue's entries, in their order.
+    /// Sequence number, in insertion order.
     pub seq: u64,
-    /// What.
-    pub what: E,
+    /// The event to fire.
+    pub event: E,
 }
 
 impl<T: Ord, E> PartialEq for TimerEntry<T, E> {

@@ -1,4 +1,4 @@
-//! What peers say of their ledgers, and who listens.
+//! Delivers the ledger positions that peers report to a listener.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -8,28 +8,28 @@ use weft_proto::wire::v1::LedgerHead;
 
 use weft_host::lock;
 
-/// Told whenever a peer tells its ledger position.
+/// Callback for the ledger positions that peers report.
 pub type HeadCallback = dyn Fn(NodeId, LedgerHead) + Send + Sync;
 
-/// Peers speak as soon as they are connected, while this node may still read its own ledger from the
-/// disk. What they say by then is kept: they may not repeat it for a second, and before it is heard
-/// no pod gets an address.
+/// Buffers reported positions until a listener is set. Peers report as soon as they connect,
+/// possibly while this node is still loading its ledger from disk. They may not repeat the report
+/// for a second, and no pod gets an address until it is delivered.
 #[derive(Default)]
 pub struct LedgerHeadListener(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     listener: Option<Arc<HeadCallback>>,
-    unheard: BTreeMap<NodeId, LedgerHead>,
+    pending: BTreeMap<NodeId, LedgerHead>,
 }
 
 impl LedgerHeadListener {
-    /// A peer has told its position.
+    /// Delivers or buffers a position that a peer has reported.
     pub fn notify(&self, from: NodeId, head: LedgerHead) {
         let listener = {
             let mut state = lock(&self.0);
             if state.listener.is_none() {
-                state.unheard.insert(from, head);
+                state.pending.insert(from, head);
             }
             state.listener.clone()
         };
@@ -38,15 +38,15 @@ impl LedgerHeadListener {
         }
     }
 
-    /// From now on `listener` is told, and at once what was said before there was one.
+    /// Sets the listener, and immediately delivers the buffered positions to it.
     pub fn listen(&self, listener: Box<HeadCallback>) {
         let listener: Arc<HeadCallback> = Arc::from(listener);
-        let unheard = {
+        let pending = {
             let mut state = lock(&self.0);
             state.listener = Some(Arc::clone(&listener));
-            std::mem::take(&mut state.unheard)
+            std::mem::take(&mut state.pending)
         };
-        unheard.into_iter().for_each(|(node, head)| listener(node, head));
+        pending.into_iter().for_each(|(node, head)| listener(node, head));
     }
 }
 
@@ -55,18 +55,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_before_anybody_listened_is_heard() {
+    fn positions_reported_before_the_listener_is_set_are_delivered() {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
         let heads = LedgerHeadListener::default();
-        let tell = |node, index| heads.notify(node, LedgerHead { cluster: None, index });
-        tell(b, 5);
-        tell(a, 1);
-        tell(a, 2);
-        let heard: Arc<Mutex<Vec<(NodeId, u64)>>> = Arc::default();
-        let write = Arc::clone(&heard);
+        let report = |node, index| heads.notify(node, LedgerHead { cluster: None, index });
+        report(b, 5);
+        report(a, 1);
+        report(a, 2);
+        let received: Arc<Mutex<Vec<(NodeId, u64)>>> = Arc::default();
+        let write = Arc::clone(&received);
         heads.listen(Box::new(move |node, head| lock(&write).push((node, head.index))));
-        assert_eq!(*lock(&heard), [(a, 2), (b, 5)]);
-        tell(a, 3);
-        assert_eq!(*lock(&heard), [(a, 2), (b, 5), (a, 3)]);
+        assert_eq!(*lock(&received), [(a, 2), (b, 5)]);
+        report(a, 3);
+        assert_eq!(*lock(&received), [(a, 2), (b, 5), (a, 3)]);
     }
 }

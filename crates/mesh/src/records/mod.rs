@@ -1,4 +1,4 @@
-//! What nodes say of themselves, and how it spreads.
+//! Node records, in which each node describes itself, and their dissemination.
 
 pub mod digest;
 pub mod ledger_heads;

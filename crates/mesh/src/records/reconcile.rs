@@ -1,15 +1,15 @@
-//! Anti-entropy: two nodes find out what differs in their records and views of the membership, and
-//! exchange it. Pure.
+//! Anti-entropy: two nodes find and exchange the differences in their records and membership views.
+//! No I/O.
 //!
-//! There are three steps, so that it costs little where nothing differs:
+//! The protocol has three steps, so that it is cheap when nothing differs:
 //!
-//! 1. The asker sends one sum of everything ([`SyncSummary`]).
-//! 2. If the other's sum is different, it answers with the sums of its leaves ([`SyncLeaves`]; see
+//! 1. The initiator sends the root checksum ([`SyncSummary`]).
+//! 2. If the peer's root differs, it responds with its leaf checksums ([`SyncLeaves`]; see
 //!    [`digest`]).
-//! 3. The asker sends what it has in the leaves that differ ([`SyncPart`]), and gets what it lacks,
-//!    and what the other lacks ([`SyncPartReply`]).
+//! 3. The initiator lists what it has in the differing leaves ([`SyncPart`]). The response has the
+//!    records that the initiator lacks, and names those that the peer lacks ([`SyncPartReply`]).
 //!
-//! Records that another node tells, asked or not, are taken in by [`Records::take`].
+//! [`Records::merge`] applies the records that a peer sends, whether or not they were requested.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,167 +19,174 @@ use weft_proto::wire::v1::{
     Failure, LedgerHead, MemberState, NodeRecord, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
 };
 
-use super::digest::{self, LEAVES};
-use crate::records::table::{MAX_RECORDS, Offer, Records};
+use super::digest::{self, MAX_LEAVES};
+use crate::records::table::{MAX_RECORDS, OfferResult, Records};
 use weft_host::merge_join::merge_join;
 
-/// What has become of records that another node has told.
+/// The result of merging records from a peer.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Taken {
-    /// Nodes whose records are to be passed on, and from whom each came (this node's own: from
-    /// nobody).
-    pub fresh: BTreeMap<NodeId, Option<NodeId>>,
-    /// Connected nodes of which the other has newer records than they have sent themselves. They
-    /// are to be asked.
-    pub doubted: Vec<NodeId>,
-    /// This life of the node, if the other knew a later one: see [`Offer::Overtaken`].
-    pub overtaken: Option<u64>,
-    /// How many make no sense, or are of removed nodes.
-    pub(crate) refused: usize,
+pub struct MergeResult {
+    /// Nodes whose records must be pushed to other peers, each with the peer that the record came
+    /// from (`None` for this node's own record).
+    pub to_push: BTreeMap<NodeId, Option<NodeId>>,
+    /// Connected nodes for which the peer has a newer record than the node itself has sent. They
+    /// must be queried directly.
+    pub to_verify: Vec<NodeId>,
+    /// This node's new incarnation, if the peer knew a later one than it had; see
+    /// [`OfferResult::OwnSuperseded`].
+    pub new_incarnation: Option<u64>,
+    /// Number of records that are invalid or belong to removed nodes.
+    pub(crate) rejected: usize,
 }
 
-/// What answers a [`SyncPart`].
-pub struct Answer {
-    /// Newer here.
+/// The differences found for a [`SyncPart`].
+pub struct PartDiff {
+    /// Records that are newer on this node.
     pub records: Vec<Arc<NodeRecord>>,
-    /// Newer there.
+    /// Nodes whose records are newer on the initiator.
     pub wanted: Vec<NodeId>,
-    /// Membership where it differs from the asker's.
+    /// Member states that differ from the initiator's.
     pub member_states: Vec<MemberState>,
 }
 
-/// True if both views of a node agree. The incarnation does not count: it only says how many
-/// suspicions were refuted.
-fn same(a: &MemberState, b: &MemberState) -> bool {
+/// Returns true if two states of a node agree. The SWIM incarnation is ignored, because it only
+/// counts refuted suspicions.
+fn is_same_state(a: &MemberState, b: &MemberState) -> bool {
     (a.session, a.rejoins, a.down) == (b.session, b.rejoins, b.down)
 }
 
 impl Records {
-    /// Step 1: asks whether the other knows the same.
+    /// Step 1: builds the request with the root checksum.
     pub fn summary(&mut self, ledger: LedgerHead) -> SyncSummary {
         SyncSummary { root: digest::root(self.sums()), ledger }
     }
 
-    /// Step 2: answers a summary. There are no leaves in the answer if the sums are equal.
-    pub fn leaves(&mut self, asked: &SyncSummary, ledger: LedgerHead) -> SyncLeaves {
-        let of = digest::leaves_for(self.len());
+    /// Step 2: responds to a summary. The response has no leaves if the root checksums are equal.
+    pub fn leaves(&mut self, summary: &SyncSummary, ledger: LedgerHead) -> SyncLeaves {
+        let leaf_count = digest::leaf_count_for(self.len());
         let sums = self.sums();
-        let same = digest::root(sums) == asked.root;
-        let leaves = if same { Vec::new() } else { digest::fold(sums, of) };
+        let in_sync = digest::root(sums) == summary.root;
+        let leaves = if in_sync { Vec::new() } else { digest::fold(sums, leaf_count) };
         SyncLeaves { leaves, ledger }
     }
 
-    /// Step 3: what is here in the leaves that differ. `None` if none does, or if `theirs` is
-    /// malformed.
+    /// Step 3: lists what this node has in the differing leaves. Returns `None` if no leaf differs
+    /// or `theirs` is malformed.
     pub fn part(&mut self, theirs: &SyncLeaves, ledger: LedgerHead) -> Option<SyncPart> {
-        let of = theirs.leaves.len();
-        if !digest::valid(of) {
+        let leaf_count = theirs.leaves.len();
+        if !digest::is_valid_leaf_count(leaf_count) {
             return None;
         }
-        let mine = digest::fold(self.sums(), of);
-        let differ = (0..of).filter(|i| mine[*i] != theirs.leaves[*i]);
+        let mine = digest::fold(self.sums(), leaf_count);
+        let differ = (0..leaf_count).filter(|i| mine[*i] != theirs.leaves[*i]);
         let leaves: Vec<u16> = differ.filter_map(|i| u16::try_from(i).ok()).collect();
         if leaves.is_empty() {
             return None;
         }
-        let here = self.within(&leaves, of);
+        let local = self.records_in_leaves(&leaves, leaf_count);
         Some(SyncPart {
-            of: u16::try_from(of).ok()?,
+            leaf_count: u16::try_from(leaf_count).ok()?,
             leaves,
-            records: here.iter().map(|r| (r.node, r.incarnation, r.version)).collect(),
-            member_states: here.iter().filter_map(|r| self.member_state(r.node).copied()).collect(),
+            records: local.iter().map(|r| (r.node, r.incarnation, r.version)).collect(),
+            member_states: local
+                .iter()
+                .filter_map(|r| self.member_state(r.node).copied())
+                .collect(),
             alive: self.alive,
             ledger,
         })
     }
 
-    /// The records in some of so many leaves, in the order of their nodes.
-    fn within(&self, leaves: &[u16], of: usize) -> Vec<&Arc<NodeRecord>> {
-        let mut chosen = [false; LEAVES];
+    /// Returns the records in `leaves`, out of `leaf_count` leaves, sorted by node id.
+    fn records_in_leaves(&self, leaves: &[u16], leaf_count: usize) -> Vec<&Arc<NodeRecord>> {
+        let mut chosen = [false; MAX_LEAVES];
         for leaf in leaves {
             if let Some(leaf) = chosen.get_mut(usize::from(*leaf)) {
                 *leaf = true;
             }
         }
-        self.iter().filter(|r| chosen[digest::leaf(r.node, of)]).collect()
+        self.iter().filter(|r| chosen[digest::leaf(r.node, leaf_count)]).collect()
     }
 
-    /// Answers step 3. Also returns what `theirs` says of the membership of nodes that are known
-    /// here, or wanted.
+    /// Responds to step 3. Also returns the member states in `theirs` for nodes whose records are
+    /// known or requested.
     pub fn compare_part(
         &self,
         theirs: SyncPart,
         ledger: LedgerHead,
     ) -> Result<(SyncPartReply, Vec<MemberState>), Failure> {
-        let answer = self.answer(&theirs).ok_or_else(|| Failure {
+        let diff = self.diff_part(&theirs).ok_or_else(|| Failure {
             code: Failure::BAD_REQUEST,
-            message: format!("{} is no number of leaves", theirs.of),
+            message: format!("{} is no number of leaves", theirs.leaf_count),
         })?;
-        let Answer { records, wanted, member_states } = answer;
-        let told = self.of_known(theirs.member_states, &wanted);
+        let PartDiff { records, wanted, member_states } = diff;
+        let peer_states = self.filter_known(theirs.member_states, &wanted);
         let records = records.into_iter().map(Arc::unwrap_or_clone).collect();
-        Ok((SyncPartReply { records, wanted, member_states, alive: self.alive, ledger }, told))
+        Ok((
+            SyncPartReply { records, wanted, member_states, alive: self.alive, ledger },
+            peer_states,
+        ))
     }
 
-    /// The answer to step 3, with the records as they are kept here. `None` if `theirs` is
-    /// malformed.
-    pub fn answer(&self, theirs: &SyncPart) -> Option<Answer> {
-        let of = usize::from(theirs.of);
-        if !digest::valid(of) {
+    /// Computes the response to step 3, sharing the stored records instead of copying them. Returns
+    /// `None` if `theirs` is malformed.
+    pub fn diff_part(&self, theirs: &SyncPart) -> Option<PartDiff> {
+        let leaf_count = usize::from(theirs.leaf_count);
+        if !digest::is_valid_leaf_count(leaf_count) {
             return None;
         }
-        let here = self.within(&theirs.leaves, of);
-        let (records, wanted) = self.compare(here.iter().copied(), &theirs.records);
-        let told = theirs.member_states.iter().take(2 * MAX_RECORDS);
-        let mut told: Vec<_> = told.map(|s| (s.node, s)).collect();
-        told.sort_by_key(|(node, _)| *node);
-        let mine = here.iter().filter_map(|r| self.member_state(r.node)).map(|s| (s.node, s));
-        let member_states = merge_join(mine, told)
+        let local = self.records_in_leaves(&theirs.leaves, leaf_count);
+        let (records, wanted) = self.compare(local.iter().copied(), &theirs.records);
+        let peer_states = theirs.member_states.iter().take(2 * MAX_RECORDS);
+        let mut peer_states: Vec<_> = peer_states.map(|s| (s.node, s)).collect();
+        peer_states.sort_by_key(|(node, _)| *node);
+        let mine = local.iter().filter_map(|r| self.member_state(r.node)).map(|s| (s.node, s));
+        let member_states = merge_join(mine, peer_states)
             .filter_map(|(_, mine, other)| {
-                mine.filter(|mine| other.is_none_or(|other| !same(mine, other)))
+                mine.filter(|mine| other.is_none_or(|other| !is_same_state(mine, other)))
             })
             .copied()
             .collect();
-        Some(Answer { records, wanted, member_states })
+        Some(PartDiff { records, wanted, member_states })
     }
 
-    /// Takes in what another node tells. What it says of a third one that is known and connected
-    /// counts only as a hint to ask that one.
-    pub fn take(
+    /// Merges records sent by the peer `from`. A record about a third node that is known and
+    /// connected is only taken as a hint to query that node.
+    pub fn merge(
         &mut self,
         from: NodeId,
         records: impl IntoIterator<Item = Arc<NodeRecord>>,
         is_connected: impl Fn(NodeId) -> bool,
-    ) -> Taken {
-        let mut taken = Taken::default();
+    ) -> MergeResult {
+        let mut result = MergeResult::default();
         for record in records {
             let node = record.node;
-            if node != from && is_connected(node) && self.is_hearsay(&record) {
-                taken.doubted.push(node);
+            if node != from && is_connected(node) && self.is_newer_than_stored(&record) {
+                result.to_verify.push(node);
                 continue;
             }
             let offer = match node == from {
-                true => self.told_by_itself(record),
+                true => self.offer_first_hand(record),
                 false => self.offer(record),
             };
             match offer {
-                Offer::Fresh => drop(taken.fresh.insert(node, Some(from))),
-                Offer::Overtaken => {
-                    taken.fresh.insert(node, None);
-                    taken.overtaken = self.own().map(|own| own.incarnation);
+                OfferResult::Accepted => drop(result.to_push.insert(node, Some(from))),
+                OfferResult::OwnSuperseded => {
+                    result.to_push.insert(node, None);
+                    result.new_incarnation = self.own().map(|own| own.incarnation);
                 }
-                Offer::Old => {}
-                Offer::Refused(_) => taken.refused += 1,
+                OfferResult::Stale => {}
+                OfferResult::Rejected(_) => result.rejected += 1,
             }
         }
-        taken
+        result
     }
 
-    /// What the other is to hear after step 3: the records that it wants. If it has told something
-    /// newer of this node than this node says (`doubts`), it also hears the truth from the node
-    /// itself.
-    pub fn owed(&self, wanted: &[NodeId], doubts: bool) -> Vec<NodeRecord> {
-        let own = self.own().filter(|_| doubts);
+    /// Returns the records to send to the peer after step 3: those that it requested. If the peer
+    /// sent a newer record about this node than this node has published, `include_own` adds the
+    /// authoritative one.
+    pub fn records_to_send(&self, wanted: &[NodeId], include_own: bool) -> Vec<NodeRecord> {
+        let own = self.own().filter(|_| include_own);
         let wanted = wanted.iter().take(MAX_RECORDS).filter_map(|node| self.get(*node));
         wanted.chain(own).cloned().collect()
     }
@@ -203,13 +210,13 @@ mod tests {
         MemberState { node: NodeId([node; 16]), session, rejoins: 0, incarnation: 0, down }
     }
 
-    /// As the tasks do it; false if nothing differed.
+    /// Runs an exchange as the sync tasks do. Returns false if nothing differed.
     fn exchange(a: &mut Records, b: &mut Records) -> bool {
         let head = LedgerHead::default();
         let leaves = b.leaves(&a.summary(head), head);
         let Some(part) = a.part(&leaves, head) else { return false };
         let (reply, _) = b.compare_part(part, head).unwrap();
-        let back = a.owed(&reply.wanted, false);
+        let back = a.records_to_send(&reply.wanted, false);
         for record in reply.records {
             a.offer(record);
         }
@@ -220,7 +227,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever order records come in, and however often, the newest of each stands.
+        /// The newest record of each node wins, regardless of order and duplicates.
         #[test]
         fn one_exchange_makes_two_stores_the_same(
             a in proptest::collection::vec((3..200u8, 1..4u64, 0..5u64), 0..200),
@@ -258,8 +265,8 @@ mod tests {
         let head = LedgerHead::default();
         assert!(right.leaves(&left.summary(head), head).leaves.is_empty());
         right.offer(record(99, 1, 2));
-        right.stand((3..=250).map(|n| member_state(n, 1, n == 99)).collect());
-        left.stand((3..=250).map(|n| member_state(n, 1, false)).collect());
+        right.set_member_states((3..=250).map(|n| member_state(n, 1, n == 99)).collect());
+        left.set_member_states((3..=250).map(|n| member_state(n, 1, false)).collect());
         let leaves = right.leaves(&left.summary(head), head);
         let part = left.part(&leaves, head).unwrap();
         assert_eq!(part.leaves.len(), 1);
@@ -273,46 +280,46 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_not_answered() {
+    fn malformed_sync_requests_are_rejected() {
         let mut store = Records::new(record(1, 1, 0));
         let head = LedgerHead::default();
         for leaves in [vec![], vec![1; 3], vec![1; 512]] {
             assert!(store.part(&SyncLeaves { leaves, ledger: head }, head).is_none());
         }
         let part = SyncPart {
-            of: 3,
+            leaf_count: 3,
             leaves: vec![9999],
             records: vec![],
             member_states: vec![],
             alive: 0,
             ledger: head,
         };
-        let refused = store.compare_part(part.clone(), head).unwrap_err();
-        assert_eq!(refused.code, Failure::BAD_REQUEST);
-        let (reply, _) = store.compare_part(SyncPart { of: 1, ..part }, head).unwrap();
+        let rejected = store.compare_part(part.clone(), head).unwrap_err();
+        assert_eq!(rejected.code, Failure::BAD_REQUEST);
+        let (reply, _) = store.compare_part(SyncPart { leaf_count: 1, ..part }, head).unwrap();
         assert!(reply.records.is_empty(), "leaves that do not exist hold nothing");
     }
 
     #[test]
-    fn what_is_told_is_passed_on_doubted_or_refused() {
+    fn received_records_are_pushed_verified_or_rejected() {
         let [me, two, three, four] = [1, 2, 3, 4].map(|n| NodeId([n; 16]));
         let mut store = Records::new(record(1, 10, 3));
         store.offer(record(3, 5, 1));
-        let mut tell = |records: Vec<NodeRecord>| {
-            store.take(two, records.into_iter().map(Arc::new), |node| node == three)
+        let mut merge = |records: Vec<NodeRecord>| {
+            store.merge(two, records.into_iter().map(Arc::new), |node| node == three)
         };
-        // The third is connected, the fourth is not.
-        let taken = tell(vec![record(2, 7, 0), record(3, 5, 2), record(4, 1, 1)]);
-        assert_eq!(taken.doubted, [three]);
-        assert_eq!(taken.fresh, BTreeMap::from([(two, Some(two)), (four, Some(two))]));
-        let known = tell(vec![record(2, 7, 0), record(3, 5, 1), record(1, 10, 2)]);
-        assert_eq!(known, Taken::default());
+        // Node 3 is connected, node 4 is not.
+        let result = merge(vec![record(2, 7, 0), record(3, 5, 2), record(4, 1, 1)]);
+        assert_eq!(result.to_verify, [three]);
+        assert_eq!(result.to_push, BTreeMap::from([(two, Some(two)), (four, Some(two))]));
+        let known = merge(vec![record(2, 7, 0), record(3, 5, 1), record(1, 10, 2)]);
+        assert_eq!(known, MergeResult::default());
         let bad = NodeRecord { mesh_port: 0, ..record(4, 9, 9) };
-        let taken = tell(vec![record(1, 99, 0), bad]);
-        assert_eq!((taken.overtaken, taken.refused), (Some(100), 1));
-        assert_eq!(taken.fresh, BTreeMap::from([(me, None)]));
-        // Who believed that hears of it, whether it wants to or not.
-        let owed = store.owed(&[four, NodeId([9; 16])], true);
-        assert_eq!(owed.iter().map(stamp).collect::<Vec<_>>(), [(1, 1), (100, 4)]);
+        let result = merge(vec![record(1, 99, 0), bad]);
+        assert_eq!((result.new_incarnation, result.rejected), (Some(100), 1));
+        assert_eq!(result.to_push, BTreeMap::from([(me, None)]));
+        // A peer with a wrong record of this node gets the correct one without requesting it.
+        let to_send = store.records_to_send(&[four, NodeId([9; 16])], true);
+        assert_eq!(to_send.iter().map(stamp).collect::<Vec<_>>(), [(1, 1), (100, 4)]);
     }
 }

@@ -1,7 +1,7 @@
-//! Node records: a bounded last-writer-wins map. Pure.
+//! The table of node records: a bounded last-writer-wins map. No I/O.
 //!
-//! Records are passed on by others, who could change them. What a node says of itself
-//! over its own connection stands against all hearsay while that connection lasts.
+//! Records are forwarded by other nodes, which could modify them. So the record that a node sends
+//! over its own connection overrides all secondhand records while that connection is open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,62 +9,66 @@ use std::sync::Arc;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{MemberState, NodeRecord};
 
-use super::digest::{self, LEAVES};
+use super::digest::{self, MAX_LEAVES};
 use crate::membership::member_table::MemberTable;
 use weft_host::merge_join::merge_join;
 
-/// Most records kept.
+/// Maximum number of records.
 pub(crate) const MAX_RECORDS: usize = 10_000;
-/// Most tombstones kept.
+/// Maximum number of tombstones.
 const MAX_TOMBSTONES: usize = 10_000;
-/// Most records in one answer; at about 100 bytes each far below its limit.
+/// Maximum number of records in one response. At about 100 bytes each, that is far below the frame
+/// size limit.
 const MAX_BATCH: usize = 4_000;
-/// Stamps from here on are of no clock and no counter: nothing could overtake them.
-const NO_STAMP: u64 = 1 << 53;
-/// A removed node is let back in when its life began this much after the one removed.
-const RETURN_AFTER_MS: u64 = 600_000;
+/// Incarnations and versions from this value up are invalid. No clock or counter reaches them, so
+/// such a record could never be superseded.
+const STAMP_LIMIT: u64 = 1 << 53;
+/// A removed node is readmitted if its session started this much later than the removed session.
+const READMIT_AFTER_MS: u64 = 600_000;
 
-/// What became of an offered record.
+/// The result of offering a record to the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offer {
-    /// Newer than what was here: tell others.
-    Fresh,
-    /// Known, or older than what is here.
-    Old,
-    /// Somebody else claims to know this node better than it does itself: a
-    /// former life with a clock that ran ahead. The own record must overtake it.
-    Overtaken,
-    /// Makes no sense, or is of a removed node.
-    Refused(&'static str),
+pub enum OfferResult {
+    /// The record was newer and has been stored. Push it to other peers.
+    Accepted,
+    /// The record is already known, or older than the stored one.
+    Stale,
+    /// The record is about this node and newer than its own: it comes from an earlier run whose
+    /// clock was ahead. This node's record must supersede it.
+    OwnSuperseded,
+    /// The record is invalid or belongs to a removed node.
+    Rejected(&'static str),
 }
 
-/// All records known here.
+/// All records that this node knows.
 #[derive(Debug)]
 pub struct Records {
     me: NodeId,
-    /// Shared until it changes: see [`Records::known_to`].
+    /// Copy-on-write; see [`Records::clone_for`].
     records: Arc<BTreeMap<NodeId, Arc<NodeRecord>>>,
-    /// What membership says, for comparing it with others.
+    /// The SWIM member states, for anti-entropy.
     member_states: MemberTable,
-    /// How many of these are alive.
+    /// Number of members that are not down.
     pub alive: u32,
-    /// Counts changes.
+    /// Incremented on every change.
     generation: u64,
-    /// The sums of all that is known, once asked for.
-    sums: Option<Box<[u64; LEAVES]>>,
-    /// Incarnations up to this one are refused; and the generation in which that began.
+    /// Leaf checksums, computed on first use.
+    sums: Option<Box<[u64; MAX_LEAVES]>>,
+    /// Per removed node: the highest rejected incarnation, and the generation in which the
+    /// tombstone was added.
     tombstones: BTreeMap<NodeId, (u64, u64)>,
-    /// Whose record is what it said itself, over its present connection.
+    /// Nodes whose stored record came from the node itself, over its current connection.
     first_hand: BTreeSet<NodeId>,
 }
 
+/// Returns the key by which the records of a node are ordered.
 pub(crate) fn stamp(record: &NodeRecord) -> (u64, u64) {
     (record.incarnation, record.version)
 }
 
-/// Checks what can be checked of a record without asking anybody.
+/// Runs the checks that need nothing but the record itself.
 fn validate(record: &NodeRecord) -> Result<(), &'static str> {
-    let text = |text: &str, longest| text.len() <= longest && !text.contains(char::is_control);
+    let text = |text: &str, max_len| text.len() <= max_len && !text.contains(char::is_control);
     if record.name.is_empty() || !text(&record.name, 253) {
         return Err("name");
     }
@@ -80,13 +84,14 @@ fn validate(record: &NodeRecord) -> Result<(), &'static str> {
     if record.mesh_port == 0 {
         return Err("port 0");
     }
-    if record.incarnation >= NO_STAMP || record.version >= NO_STAMP {
+    if record.incarnation >= STAMP_LIMIT || record.version >= STAMP_LIMIT {
         return Err("stamp");
     }
     Ok(())
 }
 
-/// What is in only one of two lists, or differs; both are in the order of the nodes.
+/// Returns the entries that are in only one of two lists or differ between them. Both lists are
+/// sorted by node id.
 fn differing<'a>(
     a: &'a [MemberState],
     b: &'a [MemberState],
@@ -111,17 +116,18 @@ fn differing<'a>(
 }
 
 impl Records {
-    /// Just this node.
+    /// Creates a table that contains only this node's record.
     pub fn new(own: NodeRecord) -> Self {
-        Self::of(own.node, Arc::new(BTreeMap::from([(own.node, Arc::new(own))])))
+        Self::with_records(own.node, Arc::new(BTreeMap::from([(own.node, Arc::new(own))])))
     }
 
-    /// The same records as another node has them. Thousands of nodes in one process share one list.
-    pub fn known_to(&self, me: NodeId) -> Self {
-        Self::of(me, Arc::clone(&self.records))
+    /// Returns a table with the same records for the node `me`. Thousands of simulated nodes in one
+    /// process can thus share one map.
+    pub fn clone_for(&self, me: NodeId) -> Self {
+        Self::with_records(me, Arc::clone(&self.records))
     }
 
-    fn of(me: NodeId, records: Arc<BTreeMap<NodeId, Arc<NodeRecord>>>) -> Self {
+    fn with_records(me: NodeId, records: Arc<BTreeMap<NodeId, Arc<NodeRecord>>>) -> Self {
         Self {
             me,
             records,
@@ -134,101 +140,103 @@ impl Records {
         }
     }
 
-    /// This node's record.
+    /// Returns this node's record.
     pub fn own(&self) -> Option<&NodeRecord> {
         self.get(self.me)
     }
 
-    /// One record.
+    /// Returns the record of `node`.
     pub fn get(&self, node: NodeId) -> Option<&NodeRecord> {
         self.records.get(&node).map(Arc::as_ref)
     }
 
-    /// One record, to be shared.
-    pub fn shared(&self, node: NodeId) -> Option<&Arc<NodeRecord>> {
+    /// Returns the record of `node` as a shared pointer.
+    pub fn get_shared(&self, node: NodeId) -> Option<&Arc<NodeRecord>> {
         self.records.get(&node)
     }
 
-    /// All records.
+    /// Returns all records.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<NodeRecord>> {
         self.records.values()
     }
 
-    /// Of whom there are records, in order.
+    /// Returns the nodes that have a record, in sorted order.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.records.keys().copied()
     }
 
-    /// Another number whenever something may have changed.
+    /// Returns a counter that changes whenever the table may have changed.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Takes what is known of a node out of the sums before it changes, and puts it in again
-    /// after it.
-    fn weigh(&mut self, node: NodeId) {
+    /// XORs a node's hashes into the leaf checksums. Call it before a change to remove them, and
+    /// after the change to add them back.
+    fn toggle_checksum(&mut self, node: NodeId) {
         let Some(sums) = &mut self.sums else { return };
         let Some(record) = self.records.get(&node) else { return };
         let (incarnation, version) = stamp(record);
-        sums[digest::leaf(node, LEAVES)] ^= digest::of_record(node, incarnation, version)
-            ^ self.member_states.of(node).map_or(0, digest::of_member_state);
+        sums[digest::leaf(node, MAX_LEAVES)] ^= digest::hash_record(node, incarnation, version)
+            ^ self.member_states.state_of(node).map_or(0, digest::hash_member_state);
     }
 
-    /// What membership says now.
-    pub fn stand(&mut self, member_states: MemberTable) {
+    /// Replaces the SWIM member states.
+    pub fn set_member_states(&mut self, member_states: MemberTable) {
         self.alive = u32::try_from(member_states.iter().filter(|s| !s.down).count()).unwrap_or(0);
         let before = std::mem::replace(&mut self.member_states, member_states);
         self.generation += 1;
         let Some(sums) = &mut self.sums else { return };
         let known = |s: &MemberState| self.records.contains_key(&s.node);
         for member_state in differing(&before, &self.member_states).filter(|s| known(s)) {
-            sums[digest::leaf(member_state.node, LEAVES)] ^= digest::of_member_state(member_state);
+            sums[digest::leaf(member_state.node, MAX_LEAVES)] ^=
+                digest::hash_member_state(member_state);
         }
     }
 
-    /// What membership says of a node.
+    /// Returns the SWIM state of `node`.
     pub(crate) fn member_state(&self, node: NodeId) -> Option<&MemberState> {
-        self.member_states.of(node)
+        self.member_states.state_of(node)
     }
 
-    /// Of these, one for each node that has a record here, or whose record is `coming` (in order).
-    /// Anybody can name nodes that never were.
-    pub fn of_known(
+    /// Keeps one state per node that has a record or is in the sorted list `requested`, and drops
+    /// the rest. Any peer can invent nodes.
+    pub fn filter_known(
         &self,
         mut member_states: Vec<MemberState>,
-        coming: &[NodeId],
+        requested: &[NodeId],
     ) -> Vec<MemberState> {
-        let is_coming = |node: &NodeId| coming.binary_search(node).is_ok();
-        member_states.retain(|s| self.records.contains_key(&s.node) || is_coming(&s.node));
+        let is_requested = |node: &NodeId| requested.binary_search(node).is_ok();
+        member_states.retain(|s| self.records.contains_key(&s.node) || is_requested(&s.node));
         member_states.sort_unstable_by_key(|s| s.node);
         member_states.dedup_by_key(|s| s.node);
         member_states
     }
 
-    /// The sums of all records, and of what membership says of their nodes.
-    pub(crate) fn sums(&mut self) -> &[u64; LEAVES] {
+    /// Returns the leaf checksums over all records and the member states of their nodes.
+    pub(crate) fn sums(&mut self) -> &[u64; MAX_LEAVES] {
         let (records, member_states) = (&self.records, &self.member_states);
         self.sums.get_or_insert_with(|| {
-            let mut sums = Box::new([0; LEAVES]);
+            let mut sums = Box::new([0; MAX_LEAVES]);
             for (node, record) in records.iter() {
-                sums[digest::leaf(*node, LEAVES)] ^=
-                    digest::of_record(*node, record.incarnation, record.version);
+                sums[digest::leaf(*node, MAX_LEAVES)] ^=
+                    digest::hash_record(*node, record.incarnation, record.version);
             }
             for member_state in member_states.iter().filter(|s| records.contains_key(&s.node)) {
-                sums[digest::leaf(member_state.node, LEAVES)] ^=
-                    digest::of_member_state(member_state);
+                sums[digest::leaf(member_state.node, MAX_LEAVES)] ^=
+                    digest::hash_member_state(member_state);
             }
             sums
         })
     }
 
-    /// How many.
+    /// Returns the number of records.
     #[allow(clippy::len_without_is_empty, reason = "the own record is always there")]
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Changes the own record; true if it differs now. Who it is cannot be changed.
+    /// Modifies this node's record. Returns true if it changed. The node id, incarnation and
+    /// version cannot be modified.
     pub fn update(&mut self, change: impl FnOnce(&mut NodeRecord)) -> bool {
         let records = Arc::make_mut(&mut self.records);
         let Some(own) = records.get_mut(&self.me).map(Arc::make_mut) else { return false };
@@ -247,191 +255,194 @@ impl Records {
         let (incarnation, version) = stamp(own);
         self.generation += 1;
         if let Some(sums) = &mut self.sums {
-            sums[digest::leaf(self.me, LEAVES)] ^=
-                digest::of_record(self.me, incarnation, version - 1)
-                    ^ digest::of_record(self.me, incarnation, version);
+            sums[digest::leaf(self.me, MAX_LEAVES)] ^=
+                digest::hash_record(self.me, incarnation, version - 1)
+                    ^ digest::hash_record(self.me, incarnation, version);
         }
         true
     }
 
-    /// Takes a record in if it is valid and newer.
-    pub fn offer(&mut self, record: impl Into<Arc<NodeRecord>>) -> Offer {
+    /// Stores a record if it is valid and newer than the stored one.
+    pub fn offer(&mut self, record: impl Into<Arc<NodeRecord>>) -> OfferResult {
         let record = record.into();
         let node = record.node;
         if self.records.get(&node).is_some_and(|mine| stamp(mine) >= stamp(&record)) {
-            return Offer::Old;
+            return OfferResult::Stale;
         }
-        self.weigh(node);
-        let offer = self.judge(record);
-        self.weigh(node);
-        if matches!(offer, Offer::Fresh | Offer::Overtaken) {
+        self.toggle_checksum(node);
+        let offer = self.store_newer(record);
+        self.toggle_checksum(node);
+        if matches!(offer, OfferResult::Accepted | OfferResult::OwnSuperseded) {
             self.generation += 1;
         }
         offer
     }
 
-    /// What becomes of a record that is newer than what is here.
-    fn judge(&mut self, record: Arc<NodeRecord>) -> Offer {
+    /// Validates and stores a record that is newer than the stored one.
+    fn store_newer(&mut self, record: Arc<NodeRecord>) -> OfferResult {
         if let Err(why) = validate(&record) {
-            return Offer::Refused(why);
+            return OfferResult::Rejected(why);
         }
-        if self.limit(record.node).is_some_and(|limit| record.incarnation <= limit) {
-            return Offer::Refused("removed node");
+        if self.tombstone(record.node).is_some_and(|limit| record.incarnation <= limit) {
+            return OfferResult::Rejected("removed node");
         }
         let full = self.records.len() >= MAX_RECORDS;
         let records = Arc::make_mut(&mut self.records);
         match records.get_mut(&record.node) {
-            Some(_) if record.node == self.me && record.incarnation + 1 >= NO_STAMP => {
-                Offer::Refused("a life of this node that no clock can have begun")
+            Some(_) if record.node == self.me && record.incarnation + 1 >= STAMP_LIMIT => {
+                OfferResult::Rejected("a life of this node that no clock can have begun")
             }
             Some(mine) if record.node == self.me => {
                 let mine = Arc::make_mut(mine);
                 mine.incarnation = record.incarnation + 1;
                 mine.version += 1;
-                Offer::Overtaken
+                OfferResult::OwnSuperseded
             }
             Some(mine) => {
                 *mine = record;
-                Offer::Fresh
+                OfferResult::Accepted
             }
-            None if full => Offer::Refused("too many nodes"),
+            None if full => OfferResult::Rejected("too many nodes"),
             None => {
                 self.tombstones.remove(&record.node);
                 records.insert(record.node, record);
-                Offer::Fresh
+                OfferResult::Accepted
             }
         }
     }
 
-    /// Takes in what a node says of itself. The first time on a connection it stands
-    /// even against a later stamp: that was hearsay, or of another life.
-    pub(crate) fn told_by_itself(&mut self, record: impl Into<Arc<NodeRecord>>) -> Offer {
+    /// Stores a record that its node has sent itself. The first one on a connection replaces even a
+    /// record with a later stamp, which was secondhand or from another run.
+    pub(crate) fn offer_first_hand(&mut self, record: impl Into<Arc<NodeRecord>>) -> OfferResult {
         let record = record.into();
         let node = record.node;
         if node == self.me {
-            return Offer::Refused("somebody else speaks as this node");
+            return OfferResult::Rejected("somebody else speaks as this node");
         }
-        // Taken for dead and forgotten, not removed: it speaks, so it lives.
-        if self.limit(node) == Some(record.incarnation) {
+        // The node was expired as dead, not evicted. It is sending, so it is alive.
+        if self.tombstone(node) == Some(record.incarnation) {
             self.tombstones.remove(&node);
         }
         let known = self.records.get(&node).filter(|_| !self.first_hand.contains(&node)).cloned();
-        let doubted = known.as_ref().is_some_and(|known| stamp(known) > stamp(&record));
-        if doubted {
-            self.take_out(node);
+        let overrides = known.as_ref().is_some_and(|known| stamp(known) > stamp(&record));
+        if overrides {
+            self.remove_record(node);
         }
         let offer = self.offer(record);
         match (offer, known) {
-            (Offer::Refused(_), Some(known)) if doubted => {
+            (OfferResult::Rejected(_), Some(known)) if overrides => {
                 Arc::make_mut(&mut self.records).insert(node, known);
-                self.weigh(node);
+                self.toggle_checksum(node);
             }
-            (Offer::Refused(_), _) => {}
+            (OfferResult::Rejected(_), _) => {}
             _ => drop(self.first_hand.insert(node)),
         }
         offer
     }
 
-    /// A connection to the node begins: what it says of itself then stands, whatever is
-    /// known.
-    pub fn connected(&mut self, node: NodeId) {
+    /// Records a new connection to `node`. The next record that the node sends replaces whatever is
+    /// stored.
+    pub fn on_connected(&mut self, node: NodeId) {
         self.first_hand.remove(&node);
     }
 
-    /// True if others say something newer of a known node. While it is connected, it is
-    /// asked instead: if what is known is the truth it has nothing to add, if not it
-    /// says so.
-    pub(crate) fn is_hearsay(&self, record: &NodeRecord) -> bool {
+    /// Returns true if a secondhand record is newer than the stored record of its node. While that
+    /// node is connected it is queried instead, and sends a correction if the stored record is
+    /// outdated.
+    pub(crate) fn is_newer_than_stored(&self, record: &NodeRecord) -> bool {
         self.records.get(&record.node).is_some_and(|known| stamp(known) < stamp(record))
     }
 
-    /// Forgets an evicted node; its record is refused until a life that began
-    /// clearly later, or [`Records::unremove`].
+    /// Removes an evicted node. Its records are rejected until they come from a session that
+    /// started much later, or until [`Records::readmit`].
     pub fn remove(&mut self, node: NodeId, now_ms: u64) {
         if node == self.me {
             return;
         }
         self.generation += 1;
-        // It may be forgotten already.
-        let forgotten = self.limit(node).map_or(now_ms, |limit| now_ms.min(limit));
-        let incarnation = self.take_out(node).map_or(forgotten, |r| r.incarnation);
-        self.bury(node, incarnation.saturating_add(RETURN_AFTER_MS));
+        // The node may have been expired already.
+        let fallback = self.tombstone(node).map_or(now_ms, |limit| now_ms.min(limit));
+        let incarnation = self.remove_record(node).map_or(fallback, |r| r.incarnation);
+        self.add_tombstone(node, incarnation.saturating_add(READMIT_AFTER_MS));
     }
 
-    /// Forgets a dead node. Any new life of it is welcome, and this one if it speaks itself.
+    /// Removes a dead node. Any later session is accepted, and so is the same session if the node
+    /// sends its record itself.
     pub fn expire(&mut self, node: NodeId) {
         if node == self.me {
             return;
         }
-        if let Some(record) = self.take_out(node) {
+        if let Some(record) = self.remove_record(node) {
             self.generation += 1;
-            self.bury(node, record.incarnation);
+            self.add_tombstone(node, record.incarnation);
         }
     }
 
-    fn take_out(&mut self, node: NodeId) -> Option<Arc<NodeRecord>> {
-        self.weigh(node);
+    fn remove_record(&mut self, node: NodeId) -> Option<Arc<NodeRecord>> {
+        self.toggle_checksum(node);
         Arc::make_mut(&mut self.records).remove(&node)
     }
 
-    /// Up to which incarnation a node's records are refused.
-    fn limit(&self, node: NodeId) -> Option<u64> {
+    /// Returns the highest incarnation for which the node's records are rejected.
+    fn tombstone(&self, node: NodeId) -> Option<u64> {
         self.tombstones.get(&node).map(|(limit, _)| *limit)
     }
 
-    fn bury(&mut self, node: NodeId, limit: u64) {
+    fn add_tombstone(&mut self, node: NodeId, limit: u64) {
         self.first_hand.remove(&node);
         if self.tombstones.len() >= MAX_TOMBSTONES {
-            // Of who went last, others still have the record. Taken back from them, and passed on,
-            // it would go round for ever.
-            let first = self.tombstones.iter().min_by_key(|(_, (_, since))| *since);
-            let first = first.map(|(node, _)| *node);
-            first.map(|node| self.tombstones.remove(&node));
+            // Drop the oldest tombstone. Peers still have the records of recently removed nodes,
+            // which would circulate forever if this node accepted and forwarded them again.
+            let oldest = self.tombstones.iter().min_by_key(|(_, (_, since))| *since);
+            let oldest = oldest.map(|(node, _)| *node);
+            oldest.map(|node| self.tombstones.remove(&node));
         }
         self.tombstones.insert(node, (limit, self.generation));
     }
 
-    /// Lets a removed node back in.
-    pub fn unremove(&mut self, node: NodeId) {
+    /// Allows a removed node to rejoin.
+    pub fn readmit(&mut self, node: NodeId) {
         self.tombstones.remove(&node);
     }
 
-    /// True if records of this life of the node are refused.
-    pub(crate) fn removed(&self, node: NodeId) -> bool {
+    /// Returns true if the node has a tombstone and no newer record.
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.tombstones.contains_key(&node) && !self.records.contains_key(&node)
     }
 
-    /// Those of `nodes` of which that is true.
-    pub fn removed_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-        nodes.into_iter().filter(|node| self.removed(*node)).collect()
+    /// Returns those of `nodes` that are removed.
+    pub fn filter_removed(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        nodes.into_iter().filter(|node| self.is_removed(*node)).collect()
     }
 
-    /// Compares some of the records, `here`, with what the other has of them (node, incarnation,
-    /// version). Returns records that the other lacks, and nodes of which it has newer ones. `here`
-    /// is in the order of the nodes.
+    /// Compares the records `local`, sorted by node id, with the peer's list of (node, incarnation,
+    /// version). Returns the records that the peer lacks, and the nodes for which it has newer
+    /// records.
     pub fn compare<'a>(
         &self,
-        here: impl Iterator<Item = &'a Arc<NodeRecord>>,
+        local: impl Iterator<Item = &'a Arc<NodeRecord>>,
         theirs: &[(NodeId, u64, u64)],
     ) -> (Vec<Arc<NodeRecord>>, Vec<NodeId>) {
         let theirs = theirs.iter().take(2 * MAX_RECORDS);
         let mut theirs: Vec<_> = theirs.map(|(n, i, v)| (*n, (*i, *v))).collect();
         theirs.sort_by_key(|(node, _)| *node);
         let (mut newer, mut wanted) = (Vec::new(), Vec::new());
-        for (node, mine, other) in merge_join(here.map(|r| (r.node, r)), theirs) {
+        for (node, mine, other) in merge_join(local.map(|r| (r.node, r)), theirs) {
             if let Some(mine) = mine {
-                // Who believes something else of us is told by ourselves.
-                let tells = |other: (u64, u64)| {
+                // Send this node's own record whenever the peer's copy differs, even if that is
+                // newer.
+                let should_send = |other: (u64, u64)| {
                     if node == self.me { other != stamp(mine) } else { other < stamp(mine) }
                 };
-                if other.is_none_or(tells) && newer.len() < MAX_BATCH {
+                if other.is_none_or(should_send) && newer.len() < MAX_BATCH {
                     newer.push(Arc::clone(mine));
                 }
             }
             if let Some(other) = other {
                 let known = mine.or_else(|| self.records.get(&node)).map(|r| stamp(r));
-                let refused = self.limit(node).is_some_and(|limit| other.0 <= limit);
-                if known.is_none_or(|known| known < other) && !refused && wanted.len() < MAX_BATCH {
+                let rejected = self.tombstone(node).is_some_and(|limit| other.0 <= limit);
+                if known.is_none_or(|known| known < other) && !rejected && wanted.len() < MAX_BATCH
+                {
                     wanted.push(node);
                 }
             }

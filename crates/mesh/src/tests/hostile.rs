@@ -1,27 +1,27 @@
-//! Strangers and broken peers: named, counted, and without effect.
+//! Unauthenticated and misbehaving peers are reported and counted, and do no harm.
 
 use std::net::UdpSocket;
 
 use futures_util::future::join_all;
 use quinn::crypto::rustls::QuicClientConfig;
-use weft_proto::frame::HEADER;
+use weft_proto::frame::HEADER_LEN;
 use weft_proto::wire::v1::{Hello, HelloAck, Swim};
 
 use super::*;
-use crate::transport::auth::{ClusterKeys, LABEL, Role};
-use crate::transport::conn::deliver;
+use crate::transport::auth::{ClusterKeys, EXPORTER_LABEL, Role};
+use crate::transport::conn::send_response;
 use crate::transport::stream::write_frame;
 use crate::transport::tls;
 
-/// A client with a key of its own, and as much of the protocol as a test wants.
-pub(crate) struct Stranger {
+/// A client with its own key that implements only as much of the protocol as a test needs.
+pub(crate) struct RawPeer {
     pub(crate) identity: Identity,
     endpoint: quinn::Endpoint,
     client: quinn::ClientConfig,
     pub(crate) runtime: Runtime,
 }
 
-impl Stranger {
+impl RawPeer {
     pub(crate) fn new() -> Self {
         let runtime = runtime();
         let identity = Identity::generate().unwrap();
@@ -47,7 +47,7 @@ impl Stranger {
 
     fn hello(&self, connection: &quinn::Connection, key: &str) -> Hello {
         let mut exporter = [0; 32];
-        connection.export_keying_material(&mut exporter, LABEL, b"").unwrap();
+        connection.export_keying_material(&mut exporter, EXPORTER_LABEL, b"").unwrap();
         let node = self.identity.node();
         Hello {
             node,
@@ -61,7 +61,7 @@ impl Stranger {
         }
     }
 
-    fn ask(&self, connection: &quinn::Connection, frame: &Frame) -> Frame {
+    fn request(&self, connection: &quinn::Connection, frame: &Frame) -> Frame {
         self.runtime.block_on(async {
             let (mut send, mut receive) = connection.open_bi().await.unwrap();
             write_frame(&mut send, frame).await.unwrap();
@@ -69,16 +69,16 @@ impl Stranger {
         })
     }
 
-    /// An authenticated connection.
+    /// Opens an authenticated connection.
     pub(crate) fn join(&self, to: SocketAddr) -> quinn::Connection {
         let connection = self.connect(to);
         let hello = self.hello(&connection, "secret");
-        let answer = self.ask(&connection, &Frame::new(&hello).unwrap());
-        answer.decode::<HelloAck>().unwrap();
+        let response = self.request(&connection, &Frame::new(&hello).unwrap());
+        response.decode::<HelloAck>().unwrap();
         connection
     }
 
-    pub(crate) fn raw(&self, connection: &quinn::Connection, bytes: &[u8]) {
+    pub(crate) fn send_raw(&self, connection: &quinn::Connection, bytes: &[u8]) {
         self.runtime.block_on(async {
             let mut send = connection.open_uni().await.unwrap();
             let _ = send.write_all(bytes).await;
@@ -93,8 +93,8 @@ impl Stranger {
             .unwrap()
     }
 
-    /// Listens, and answers every greeting with this refusal.
-    pub(crate) fn refuse_all(&self, code: u16) -> SocketAddr {
+    /// Listens, and rejects every hello with this code.
+    pub(crate) fn reject_all(&self, code: u16) -> SocketAddr {
         let endpoint = self.listen();
         let at = endpoint.local_addr().unwrap();
         self.runtime.spawn(async move {
@@ -110,65 +110,65 @@ impl Stranger {
         at
     }
 
-    fn is_closed(&self, connection: &quinn::Connection) {
+    fn assert_closed(&self, connection: &quinn::Connection) {
         self.runtime
-            .block_on(async { tokio::time::timeout(PATIENCE, connection.closed()).await })
+            .block_on(async { tokio::time::timeout(TEST_TIMEOUT, connection.closed()).await })
             .expect("the connection must be closed by the other side");
     }
 }
 
-/// The node still serves others.
+/// Asserts that the node still accepts other peers.
 #[track_caller]
-fn unharmed(node: &Node) {
+fn assert_still_serves(node: &Node) {
     let friend = start(MeshConfig { targets: vec![node.target()], ..config("friend") });
-    until("a good node still gets in", || {
-        node.sees(friend.id()) == Some(Liveness::Alive)
-            && friend.sees(node.id()) == Some(Liveness::Alive)
+    wait_until("a good node still gets in", || {
+        node.liveness_of(friend.id()) == Some(Liveness::Alive)
+            && friend.liveness_of(node.id()) == Some(Liveness::Alive)
     });
 }
 
 #[test]
-fn a_replayed_or_relayed_proof() {
+fn replayed_or_relayed_proof_is_rejected() {
     let node = start(config("a"));
-    let stranger = Stranger::new();
-    let first = stranger.connect(node.address());
-    let good = Frame::new(&stranger.hello(&first, "secret")).unwrap();
-    stranger.ask(&first, &good).decode::<HelloAck>().unwrap();
-    // The same bytes on another connection, from the same and from another node.
-    let thief = Stranger::new();
-    for who in [&stranger, &thief] {
-        let second = who.connect(node.address());
-        let answer = who.ask(&second, &good).decode::<Failure>().unwrap();
-        assert_eq!(answer.code, Failure::WRONG_KEY);
-        who.is_closed(&second);
+    let peer = RawPeer::new();
+    let first = peer.connect(node.address());
+    let good = Frame::new(&peer.hello(&first, "secret")).unwrap();
+    peer.request(&first, &good).decode::<HelloAck>().unwrap();
+    // Send the same bytes on another connection, from the same node and from a different one.
+    let attacker = RawPeer::new();
+    for client in [&peer, &attacker] {
+        let second = client.connect(node.address());
+        let response = client.request(&second, &good).decode::<Failure>().unwrap();
+        assert_eq!(response.code, Failure::WRONG_KEY);
+        client.assert_closed(&second);
     }
     assert_eq!(node.counter("handshake_wrong_key"), 2);
 }
 
 #[test]
-fn nothing_is_served_before_the_proof() {
+fn nothing_is_served_before_authentication() {
     let node = start(config("a"));
-    mirror(&node);
-    let stranger = Stranger::new();
-    let connection = stranger.connect(node.address());
-    stranger.raw(&connection, &Frame::new(&Swim(vec![1; 50])).unwrap().to_bytes());
+    register_echo(&node);
+    let peer = RawPeer::new();
+    let connection = peer.connect(node.address());
+    peer.send_raw(&connection, &Frame::new(&Swim(vec![1; 50])).unwrap().to_bytes());
     let _ = connection.send_datagram(Frame::new(&Swim(vec![1; 50])).unwrap().to_bytes().into());
-    // A request in the place of the hello.
-    stranger.runtime.block_on(async {
+    // Send a request instead of the hello.
+    peer.runtime.block_on(async {
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
-        write_frame(&mut send, &frame(MIRROR, vec![])).await.unwrap();
+        write_frame(&mut send, &frame(ECHO_KIND, vec![])).await.unwrap();
         assert!(read_frame(&mut receive).await.is_err());
     });
-    stranger.is_closed(&connection);
+    peer.assert_closed(&connection);
     assert_eq!(node.counter("swim_bad_packet"), 0);
     assert_eq!(node.counter("frame_bad"), 1);
-    unharmed(&node);
+    assert_still_serves(&node);
 }
 
 #[test]
-fn no_key_a_certificate_or_somebody_elses_key() {
+fn tls_rejects_missing_key_certificate_forged_key_and_wrong_alpn() {
     let node = start(config("a"));
-    let stranger = Stranger::new();
+    let peer = RawPeer::new();
     #[derive(Debug)]
     struct X509;
     impl rustls::client::ResolvesClientCert for X509 {
@@ -184,7 +184,7 @@ fn no_key_a_certificate_or_somebody_elses_key() {
         }
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let any_key = Arc::new(tls::AnyKey(Arc::clone(&provider)));
+    let any_key = Arc::new(tls::AnyKeyVerifier(Arc::clone(&provider)));
     let builder = || {
         rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -197,10 +197,10 @@ fn no_key_a_certificate_or_somebody_elses_key() {
     let certificates = builder()
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_client_cert_resolver(Arc::new(X509));
-    // The public key of another node, without its private half.
+    // Another node's public key, without the matching private key.
     let victim = Identity::generate().unwrap();
     let key = rustls::crypto::ring::sign::any_eddsa_type(
-        &rustls::pki_types::PrivatePkcs8KeyDer::from(stranger.identity.pkcs8().to_vec()),
+        &rustls::pki_types::PrivatePkcs8KeyDer::from(peer.identity.pkcs8().to_vec()),
     )
     .unwrap();
     let spki = tls::spki(&victim);
@@ -221,19 +221,19 @@ fn no_key_a_certificate_or_somebody_elses_key() {
         }
         let quic = QuicClientConfig::try_from(tls).unwrap();
         let client = quinn::ClientConfig::new(Arc::new(quic));
-        // A client without a key believes itself connected until it is told.
-        if let Ok(connection) = stranger.try_connect(client, node.address()) {
-            stranger.is_closed(&connection);
+        // A client without a key considers itself connected until the server closes the connection.
+        if let Ok(connection) = peer.try_connect(client, node.address()) {
+            peer.assert_closed(&connection);
         }
-        let want = i as u64 + 1;
-        until("counted", || node.counter("handshake_tls") >= want);
+        let expected = i as u64 + 1;
+        wait_until("counted", || node.counter("handshake_tls") >= expected);
     }
     assert_eq!(node.established(), 0);
-    unharmed(&node);
+    assert_still_serves(&node);
 }
 
 #[test]
-fn garbage_datagrams_on_the_port() {
+fn garbage_datagrams_are_ignored() {
     let node = start(config("a"));
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut state = 1u32;
@@ -248,218 +248,219 @@ fn garbage_datagrams_on_the_port() {
         let long_header: Vec<u8> = [&[0xc3, 0, 0, 0, 1][..], &bytes].concat();
         socket.send_to(&long_header, node.address()).unwrap();
     }
-    unharmed(&node);
+    assert_still_serves(&node);
     assert_eq!(node.mesh.view().members.len(), 2);
 }
 
 #[test]
-fn garbage_and_oversized_frames_of_a_peer() {
+fn garbage_and_oversized_frames_close_the_connection() {
     let node = start(config("a"));
-    mirror(&node);
+    register_echo(&node);
     let mut too_long = Frame::new(&Swim(vec![])).unwrap().to_bytes();
-    too_long[8..HEADER].copy_from_slice(&u32::MAX.to_be_bytes());
+    too_long[8..HEADER_LEN].copy_from_slice(&u32::MAX.to_be_bytes());
     let cases: [(&[u8], &str); 3] = [
         (b"GET / HTTP/1.1\r\n\r\n", "frame_garbage"),
         (&too_long, "frame_too_long"),
         (b"WF", "frame_bad"),
     ];
     for (bytes, counter) in cases {
-        let peer = Stranger::new();
+        let peer = RawPeer::new();
         let connection = peer.join(node.address());
-        peer.raw(&connection, bytes);
-        peer.is_closed(&connection);
+        peer.send_raw(&connection, bytes);
+        peer.assert_closed(&connection);
         assert_eq!(node.counter(counter), 1, "{counter}");
     }
-    // Unknown kinds and foreign membership packets are skipped, the peer stays.
-    let peer = Stranger::new();
+    // Unknown kinds and invalid SWIM packets are skipped, and the connection stays open.
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    peer.raw(&connection, &frame(60_000, vec![1, 2, 3]).to_bytes());
-    until("skipped", || node.counter("frame_unknown_kind") == 1);
-    peer.raw(&connection, &Frame::new(&Swim(vec![9; 300])).unwrap().to_bytes());
-    until("refused", || node.counter("swim_bad_packet") >= 1);
-    let answer = peer.ask(&connection, &frame(60_000, vec![]));
-    assert_eq!(answer.decode::<Failure>().unwrap().code, Failure::UNKNOWN_KIND);
-    assert_eq!(peer.ask(&connection, &frame(MIRROR, vec![5])).payload, [5]);
-    unharmed(&node);
+    peer.send_raw(&connection, &frame(60_000, vec![1, 2, 3]).to_bytes());
+    wait_until("skipped", || node.counter("frame_unknown_kind") == 1);
+    peer.send_raw(&connection, &Frame::new(&Swim(vec![9; 300])).unwrap().to_bytes());
+    wait_until("refused", || node.counter("swim_bad_packet") >= 1);
+    let response = peer.request(&connection, &frame(60_000, vec![]));
+    assert_eq!(response.decode::<Failure>().unwrap().code, Failure::UNKNOWN_KIND);
+    assert_eq!(peer.request(&connection, &frame(ECHO_KIND, vec![5])).payload, [5]);
+    assert_still_serves(&node);
 }
 
 #[test]
-fn strangers_that_say_nothing_do_not_keep_others_out() {
+fn silent_unauthenticated_connections_do_not_block_other_peers() {
     let node = start(config("a"));
-    let stranger = Stranger::new();
-    let silent: Vec<_> = (0..40).map(|_| stranger.connect(node.address())).collect();
-    unharmed(&node);
+    let peer = RawPeer::new();
+    let silent: Vec<_> = (0..40).map(|_| peer.connect(node.address())).collect();
+    assert_still_serves(&node);
     for connection in &silent {
-        stranger.is_closed(connection);
+        peer.assert_closed(connection);
     }
     assert!(node.counter("handshake_timeout") >= 1);
 }
 
-/// All records, or the whole ledger, over a slow link.
+/// This happens when all records, or the whole ledger, are sent over a slow link.
 #[test]
-fn an_answer_that_has_begun_is_waited_for() {
+fn response_that_has_started_may_outlast_the_call_timeout() {
     const PATIENCE: Duration = Duration::from_secs(3);
     let node = start(config("a"));
-    let peer = Stranger::new();
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    let answer = frame(MIRROR, vec![5; 1000]).to_bytes();
+    let response = frame(ECHO_KIND, vec![5; 1000]).to_bytes();
     peer.runtime.spawn(async move {
         while let Ok((mut send, mut receive)) = connection.accept_bi().await {
-            // It is asked for its records, too.
-            if read_frame(&mut receive).await.unwrap().kind == MIRROR {
-                send.write_all(&answer[..500]).await.unwrap();
+            // The peer also receives anti-entropy requests.
+            if read_frame(&mut receive).await.unwrap().kind == ECHO_KIND {
+                send.write_all(&response[..500]).await.unwrap();
                 tokio::time::sleep(PATIENCE + Duration::from_millis(500)).await;
-                send.write_all(&answer[500..]).await.unwrap();
+                send.write_all(&response[500..]).await.unwrap();
             }
         }
     });
-    let call = node.mesh.call(peer.identity.node(), frame(MIRROR, vec![]), PATIENCE);
+    let call = node.mesh.call(peer.identity.node(), frame(ECHO_KIND, vec![]), PATIENCE);
     assert_eq!(node.block_on(call).unwrap().payload, [5; 1000]);
 }
 
 #[test]
-fn an_answer_that_never_ends_does_not_hold_up_the_exchange_of_records() {
+fn unfinished_response_does_not_block_anti_entropy() {
     let node = start(config("a"));
-    let peer = Stranger::new();
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    let answer = frame(MIRROR, vec![5; 1000]).to_bytes();
+    let response = frame(ECHO_KIND, vec![5; 1000]).to_bytes();
     peer.runtime.spawn(async move {
-        let mut begun = Vec::new();
+        let mut streams = Vec::new();
         while let Ok((mut send, receive)) = connection.accept_bi().await {
-            send.write_all(&answer[..500]).await.unwrap();
-            begun.push((send, receive));
+            send.write_all(&response[..500]).await.unwrap();
+            streams.push((send, receive));
         }
     });
-    until("given up", || node.counter("sync_failed") > 0);
+    wait_until("given up", || node.counter("sync_failed") > 0);
 }
 
 #[test]
-fn an_answer_that_nobody_reads_is_taken_back() {
-    let (asked, asking) = (Stranger::new(), Stranger::new());
-    let endpoint = asked.listen();
+fn stream_of_an_unread_response_is_reset() {
+    let (server, client) = (RawPeer::new(), RawPeer::new());
+    let endpoint = server.listen();
     let at = endpoint.local_addr().unwrap();
-    let accepted = asked.runtime.spawn(async move {
+    let accepted = server.runtime.spawn(async move {
         let connection = endpoint.accept().await.unwrap().await.unwrap();
         (connection, endpoint)
     });
-    let connection = asking.connect(at);
-    let mut receive = asking.runtime.block_on(async {
+    let connection = client.connect(at);
+    let mut receive = client.runtime.block_on(async {
         let (mut send, receive) = connection.open_bi().await.unwrap();
-        write_frame(&mut send, &frame(MIRROR, vec![])).await.unwrap();
+        write_frame(&mut send, &frame(ECHO_KIND, vec![])).await.unwrap();
         receive
     });
-    let (other_end, _endpoint) = asked.runtime.block_on(accepted).unwrap();
-    let sent = asked.runtime.block_on(async {
+    let (other_end, _endpoint) = server.runtime.block_on(accepted).unwrap();
+    let sent = server.runtime.block_on(async {
         let (mut send, _receive) = other_end.accept_bi().await.unwrap();
-        // Records: their kind may be this long.
-        deliver(&mut send, &frame(26, vec![5; 4 << 20]), Duration::ZERO).await
+        // Kind 26 carries records, so it may be this large.
+        send_response(&mut send, &frame(26, vec![5; 4 << 20]), Duration::ZERO).await
     });
     assert!(!sent);
-    // One that was only cut short would end like any other.
-    let read = asking.runtime.block_on(read_frame(&mut receive));
+    // Without the reset, the truncated stream would appear to end normally.
+    let read = client.runtime.block_on(read_frame(&mut receive));
     assert!(matches!(read, Err(StreamError::Lost(_))), "{read:?}");
 }
 
-/// Of a kind that may be this long. There is room for two of them.
-fn long() -> Frame {
+/// Returns a frame of a kind that may be this large. The frame budget fits two of them.
+fn large_frame() -> Frame {
     frame(26, vec![5; 3 << 20])
 }
 
 #[test]
-fn a_request_that_is_given_up_half_way_leaves_the_connection() {
+fn request_canceled_halfway_keeps_the_connection_open() {
     let node = start(config("a"));
-    mirror(&node);
-    let peer = Stranger::new();
+    register_echo(&node);
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    let request = long();
+    let request = large_frame();
     peer.runtime.block_on(async {
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
-        // More than goes out at once.
+        // The frame is too large to be written in one poll.
         tokio::select! {
             biased;
             written = write_frame(&mut send, &request) => panic!("{written:?}"),
             () = std::future::ready(()) => {}
         }
         drop(send);
-        // No answer, but the node has dealt with it.
+        // There is no response, but the node has finished handling the stream.
         assert!(read_frame(&mut receive).await.is_err());
     });
-    assert_eq!(peer.ask(&connection, &frame(MIRROR, vec![5])).payload, [5]);
+    assert_eq!(peer.request(&connection, &frame(ECHO_KIND, vec![5])).payload, [5]);
     assert_eq!(node.counter("frame_bad"), 0);
 }
 
 #[test]
-fn long_frames_that_never_end_have_little_room() {
+fn unfinished_large_frames_are_limited_by_the_frame_budget() {
     let node = start(config("a"));
-    mirror(&node);
-    let peer = Stranger::new();
+    register_echo(&node);
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    let bytes = long().to_bytes();
-    let begun = peer.runtime.block_on(async {
-        let mut begun = Vec::new();
+    let bytes = large_frame().to_bytes();
+    let streams = peer.runtime.block_on(async {
+        let mut streams = Vec::new();
         for _ in 0..5 {
             let mut send = connection.open_uni().await.unwrap();
-            send.write_all(&bytes[..HEADER]).await.unwrap();
-            begun.push(send);
+            send.write_all(&bytes[..HEADER_LEN]).await.unwrap();
+            streams.push(send);
         }
-        begun
+        streams
     });
-    until("no room for the other three", || node.counter("frame_no_room") == 3);
-    // Who sends more of them, and fills the connection's window, hears that they are refused.
-    let (sender, frame_without_room) = (connection.clone(), long());
+    wait_until("no room for the other three", || node.counter("frame_no_room") == 3);
+    // A peer that sends more of them and fills the connection's window gets write errors.
+    let (sender, excess_frame) = (connection.clone(), large_frame());
     let writes = peer.runtime.spawn(async move {
         let write = |_| async {
             let mut send = sender.open_uni().await.unwrap();
-            tokio::time::timeout(PATIENCE, write_frame(&mut send, &frame_without_room)).await
+            tokio::time::timeout(TEST_TIMEOUT, write_frame(&mut send, &excess_frame)).await
         };
         join_all((0..6).map(write)).await
     });
     let writes = peer.runtime.block_on(writes).unwrap();
     assert!(writes.iter().all(|written| matches!(written, Ok(Err(_)))), "{writes:?}");
-    // Short ones need none.
-    assert_eq!(peer.ask(&connection, &frame(MIRROR, vec![5])).payload, [5]);
-    for mut send in begun {
-        // Those without room have been closed by the other side.
+    // Small frames need no budget.
+    assert_eq!(peer.request(&connection, &frame(ECHO_KIND, vec![5])).payload, [5]);
+    for mut send in streams {
+        // The other side has already closed the streams that exceeded the budget.
         let _ = send.reset(0_u32.into());
     }
-    until("room again", || {
-        peer.raw(&connection, &bytes);
+    wait_until("room again", || {
+        peer.send_raw(&connection, &bytes);
         node.counter("frame_unknown_kind") > 0
     });
 }
 
 #[test]
-fn long_answers_that_nobody_reads_have_little_room() {
+fn unread_large_responses_are_limited_by_the_frame_budget() {
     struct Talker;
     impl Service for Talker {
         fn handle(&self, _: NodeId, _: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-            Box::pin(async { Ok(Some(long())) })
+            Box::pin(async { Ok(Some(large_frame())) })
         }
     }
     let node = start(config("a"));
     let service: Arc<dyn Service> = Arc::new(Talker);
-    node.mesh.register(&[MIRROR], &service);
-    let peer = Stranger::new();
+    node.mesh.register(&[ECHO_KIND], &service);
+    let peer = RawPeer::new();
     let connection = peer.join(node.address());
-    let answers = peer.runtime.block_on(async {
-        let mut answers = Vec::new();
+    let responses = peer.runtime.block_on(async {
+        let mut responses = Vec::new();
         for _ in 0..5 {
             let (mut send, receive) = connection.open_bi().await.unwrap();
-            write_frame(&mut send, &frame(MIRROR, vec![])).await.unwrap();
-            answers.push(receive);
+            write_frame(&mut send, &frame(ECHO_KIND, vec![])).await.unwrap();
+            responses.push(receive);
         }
-        answers
+        responses
     });
-    until("no room for the other three", || node.counter("reply_no_room") == 3);
-    // All at once: they share one window.
-    let read = |mut answer: quinn::RecvStream| {
-        peer.runtime.spawn(async move { read_frame(&mut answer).await.unwrap() })
+    wait_until("no room for the other three", || node.counter("reply_no_room") == 3);
+    // Read them concurrently, because they share one flow control window.
+    let read = |mut response: quinn::RecvStream| {
+        peer.runtime.spawn(async move { read_frame(&mut response).await.unwrap() })
     };
-    let reads: Vec<_> = answers.into_iter().map(read).collect();
+    let reads: Vec<_> = responses.into_iter().map(read).collect();
     let read = reads.into_iter().map(|read| peer.runtime.block_on(read).unwrap());
-    let (whole, refused): (Vec<_>, Vec<_>) = read.partition(|answer| *answer == long());
-    assert_eq!((whole.len(), refused.len()), (2, 3));
-    for answer in refused {
-        assert_eq!(answer.decode::<Failure>().unwrap().code, Failure::BUSY);
+    let (complete, rejected): (Vec<_>, Vec<_>) =
+        read.partition(|response| *response == large_frame());
+    assert_eq!((complete.len(), rejected.len()), (2, 3));
+    for response in rejected {
+        assert_eq!(response.decode::<Failure>().unwrap().code, Failure::BUSY);
     }
 }

@@ -1,10 +1,10 @@
-//! Several real endpoints on loopback, each with a runtime of its own, so that
-//! one can be killed without a farewell.
+//! Tests with several real endpoints on loopback. Each has its own runtime, so that it can be
+//! killed without a graceful shutdown.
 
+mod forgery;
 mod hostile;
-mod liars;
 mod members;
-mod refusals;
+mod rejections;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use weft_proto::wire::v1::Failure;
 
 use super::net::{Liveness, PeerNet, Service};
 use super::{Identity, Mesh, MeshConfig, MeshHandle};
-use crate::transport::stream::{StreamError, read_frame_within};
+use crate::transport::stream::{StreamError, read_frame_limited};
 use futures_util::future::BoxFuture;
 use weft_host::machine::now_ms;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Node {
     runtime: Option<Runtime>,
@@ -44,7 +44,7 @@ fn config(name: &str) -> MeshConfig {
         mtu: 1450,
         quarantine: Duration::from_secs(600),
         duplicate: None,
-        places: std::collections::BTreeMap::new(),
+        saved_addresses: std::collections::BTreeMap::new(),
     }
 }
 
@@ -71,7 +71,7 @@ impl Node {
         self.mesh.me()
     }
 
-    fn sees(&self, other: NodeId) -> Option<Liveness> {
+    fn liveness_of(&self, other: NodeId) -> Option<Liveness> {
         self.mesh.view().members.get(&other).map(|m| m.liveness)
     }
 
@@ -83,15 +83,15 @@ impl Node {
         self.mesh.status().connections.iter().filter(|c| c.state == "established").count()
     }
 
-    fn refused_with(&self, code: u16) -> Option<String> {
-        self.mesh.refusals().into_iter().find(|r| r.code == code).map(|r| r.message)
+    fn rejection_message(&self, code: u16) -> Option<String> {
+        self.mesh.rejections().into_iter().find(|r| r.code == code).map(|r| r.message)
     }
 
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.as_ref().unwrap().block_on(future)
     }
 
-    /// No farewell, as a crash or a pulled cable.
+    /// Stops the node without a graceful shutdown, like a crash or an unplugged cable.
     fn kill(mut self) {
         self.runtime.take().unwrap().shutdown_background();
     }
@@ -106,15 +106,15 @@ impl Drop for Node {
 }
 
 #[track_caller]
-fn until(what: &str, done: impl Fn() -> bool) {
+fn wait_until(what: &str, done: impl Fn() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "not within {TEST_TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Starts these nodes; all but the first have the first as their target.
+/// Starts nodes with these names. All except the first have the first as their target.
 fn cluster(names: &[&str]) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for name in names {
@@ -125,22 +125,22 @@ fn cluster(names: &[&str]) -> Vec<Node> {
 }
 
 #[track_caller]
-fn all_see_all(nodes: &[Node]) {
-    until("all see all alive", || {
-        nodes.iter().all(|a| nodes.iter().all(|b| a.sees(b.id()) == Some(Liveness::Alive)))
+fn wait_all_alive(nodes: &[Node]) {
+    wait_until("all see all alive", || {
+        nodes.iter().all(|a| nodes.iter().all(|b| a.liveness_of(b.id()) == Some(Liveness::Alive)))
     });
 }
 
-/// Answers with what it got; kind 61 never.
-struct Mirror;
+/// A service that echoes each request, but never responds to kind 61.
+struct EchoService;
 
-const MIRROR: u16 = 60;
-const SILENCE: u16 = 61;
+const ECHO_KIND: u16 = 60;
+const HANG_KIND: u16 = 61;
 
-impl Service for Mirror {
+impl Service for EchoService {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
-            if frame.kind == SILENCE {
+            if frame.kind == HANG_KIND {
                 std::future::pending::<()>().await;
             }
             Ok(Some(frame))
@@ -148,16 +148,16 @@ impl Service for Mirror {
     }
 }
 
-fn mirror(node: &Node) {
-    let service: Arc<dyn Service> = Arc::new(Mirror);
-    node.mesh.register(&[MIRROR, SILENCE], &service);
+fn register_echo(node: &Node) {
+    let service: Arc<dyn Service> = Arc::new(EchoService);
+    node.mesh.register(&[ECHO_KIND, HANG_KIND], &service);
 }
 
 fn frame(kind: u16, payload: Vec<u8>) -> Frame {
     Frame { kind, version: 1, payload }
 }
 
-/// The one frame of a stream and its end.
+/// Reads the single frame of a stream, up to the end of the stream.
 async fn read_frame(stream: &mut quinn::RecvStream) -> Result<Frame, StreamError> {
-    read_frame_within(stream, MAX_PAYLOAD).await
+    read_frame_limited(stream, MAX_PAYLOAD).await
 }

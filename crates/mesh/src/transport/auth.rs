@@ -1,4 +1,5 @@
-//! Who may join: the proof of the cluster key, then the facts both sides tell.
+//! Admission control: verifies the proof of the cluster key, then checks that the two nodes are
+//! compatible.
 
 use std::fmt::Write as _;
 
@@ -7,15 +8,15 @@ use ring::{hkdf, hmac};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Failure, Hello};
 
-/// Label of the TLS exporter, and first bytes of every proof.
-pub(crate) const LABEL: &[u8] = b"weft hello v1";
+/// Label of the TLS exporter, and prefix of the message that each proof signs.
+pub(crate) const EXPORTER_LABEL: &[u8] = b"weft hello v1";
 
-/// Which side of a connection a proof speaks for.
+/// The side of a connection that a proof is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It dialled.
+    /// The side that dialed.
     Client,
-    /// It accepted.
+    /// The side that accepted.
     Server,
 }
 
@@ -28,40 +29,40 @@ impl Role {
     }
 }
 
-/// The cluster keys: the first signs, all verify, so that a key can be rotated.
+/// The cluster keys. The first one signs and all of them verify, which allows key rotation.
 pub struct ClusterKeys {
     keys: Vec<hmac::Key>,
-    /// The first as it was given; none if everybody is let in.
-    first: Option<String>,
+    /// The first password as configured. `None` if every peer is admitted.
+    signing_password: Option<String>,
     /// Index of a key that only members of the cluster may use.
     member_only: Option<usize>,
 }
 
-/// Why a proof fits none of this node's keys.
+/// The reason why a proof matches none of this node's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mismatch {
-    /// Both ends have a key.
+pub(crate) enum KeyMismatch {
+    /// The two nodes have different keys.
     Differs,
-    /// The other end has none.
-    NoneThere,
-    /// This node has none.
-    NoneHere,
+    /// The peer has no key.
+    PeerHasNone,
+    /// This node has no key.
+    LocalHasNone,
 }
 
-impl Mismatch {
-    /// For both ends. `name` is that of the end whose proof does not fit: this node's own is for
-    /// members only.
+impl KeyMismatch {
+    /// Returns the message that both sides show. `name` is that of the peer whose proof failed;
+    /// this node's own name is only disclosed to members.
     pub(crate) fn message(self, name: &str) -> String {
         match self {
             Self::Differs => {
                 "the cluster key differs: set the same PASSWORD (or Secret) on both nodes"
                     .to_owned()
             }
-            Self::NoneThere => format!(
+            Self::PeerHasNone => format!(
                 "`{name}` has no cluster key, the other node has one: set the same PASSWORD (or \
                  Secret) there"
             ),
-            Self::NoneHere => format!(
+            Self::LocalHasNone => format!(
                 "`{name}` has a cluster key, the other node has none: set the same PASSWORD (or \
                  Secret) on both"
             ),
@@ -70,14 +71,14 @@ impl Mismatch {
 }
 
 impl ClusterKeys {
-    /// Keys of these passwords; without any, everybody is let in.
+    /// Derives keys from these passwords. Without a password, every peer is admitted.
     pub fn new(passwords: &[String]) -> Self {
         let given = || passwords.iter().filter(|password| !password.is_empty());
-        let mut keys: Vec<_> = given().filter_map(|password| derive(password)).collect();
+        let mut keys: Vec<_> = given().filter_map(|password| derive_key(password)).collect();
         if keys.is_empty() {
-            keys.push(no_key());
+            keys.push(empty_key());
         }
-        Self { keys, first: given().next().cloned(), member_only: None }
+        Self { keys, signing_password: given().next().cloned(), member_only: None }
     }
 
     /// Like [`Self::new`], but only members may use the password `member_only`.
@@ -87,39 +88,40 @@ impl ClusterKeys {
         Self { member_only, ..Self::new(passwords) }
     }
 
-    /// Returns true if only members may use the key that [`Self::verify`] has found.
-    pub(crate) fn is_member_only(&self, which: usize) -> bool {
-        self.member_only == Some(which)
+    /// Returns true if only members may use the key at `key_index`, as returned by
+    /// [`Self::verify`].
+    pub(crate) fn is_member_only(&self, key_index: usize) -> bool {
+        self.member_only == Some(key_index)
     }
 
-    /// True if there is a password.
-    pub(crate) fn keyed(&self) -> bool {
-        self.first.is_some()
+    /// Returns true if a password is set.
+    pub(crate) fn has_password(&self) -> bool {
+        self.signing_password.is_some()
     }
 
-    /// The password that signs.
-    pub(crate) fn first(&self) -> Option<&str> {
-        self.first.as_deref()
+    /// Returns the password that signs.
+    pub(crate) fn signing_password(&self) -> Option<&str> {
+        self.signing_password.as_deref()
     }
 
-    /// Proof for this connection. Who dials uses the first key; who answers the
-    /// one that [`ClusterKeys::verify`] found, which the peer surely has.
+    /// Computes the proof for a connection. The dialing side uses the first key. The accepting side
+    /// uses the key that [`ClusterKeys::verify`] matched, which the peer is known to have.
     pub(crate) fn prove(
         &self,
-        which: usize,
+        key_index: usize,
         role: Role,
         exporter: &[u8; 32],
         node: NodeId,
     ) -> [u8; 32] {
         let mut proof = [0; 32];
-        if let Some(key) = self.keys.get(which).or(self.keys.first()) {
-            let tag = hmac::sign(key, &statement(role, exporter, node));
+        if let Some(key) = self.keys.get(key_index).or(self.keys.first()) {
+            let tag = hmac::sign(key, &proof_message(role, exporter, node));
             proof.iter_mut().zip(tag.as_ref()).for_each(|(to, from)| *to = *from);
         }
         proof
     }
 
-    /// Which of the keys made this proof, if any.
+    /// Returns the index of the key that produced `proof`, if any.
     pub fn verify(
         &self,
         role: Role,
@@ -127,123 +129,125 @@ impl ClusterKeys {
         node: NodeId,
         proof: &[u8; 32],
     ) -> Option<usize> {
-        let statement = statement(role, exporter, node);
+        let statement = proof_message(role, exporter, node);
         self.keys.iter().position(|key| hmac::verify(key, &statement, proof).is_ok())
     }
 
-    /// Why [`Self::verify`] has found none.
+    /// Returns the reason why [`Self::verify`] matched no key.
     pub(crate) fn mismatch(
         &self,
         role: Role,
         exporter: &[u8; 32],
         node: NodeId,
         proof: &[u8; 32],
-    ) -> Mismatch {
-        if !self.keyed() {
-            return Mismatch::NoneHere;
+    ) -> KeyMismatch {
+        if !self.has_password() {
+            return KeyMismatch::LocalHasNone;
         }
-        let keyless = hmac::verify(&no_key(), &statement(role, exporter, node), proof).is_ok();
-        if keyless { Mismatch::NoneThere } else { Mismatch::Differs }
+        let keyless =
+            hmac::verify(&empty_key(), &proof_message(role, exporter, node), proof).is_ok();
+        if keyless { KeyMismatch::PeerHasNone } else { KeyMismatch::Differs }
     }
 }
 
-/// With what nodes sign that have no password.
-fn no_key() -> hmac::Key {
+/// Returns the key that nodes without a password sign with.
+fn empty_key() -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &[])
 }
 
-fn derive(password: &str) -> Option<hmac::Key> {
+fn derive_key(password: &str) -> Option<hmac::Key> {
     hkdf::Salt::new(hkdf::HKDF_SHA256, b"weft cluster key v1")
         .extract(password.as_bytes())
-        .expand(&[LABEL], hmac::HMAC_SHA256)
+        .expand(&[EXPORTER_LABEL], hmac::HMAC_SHA256)
         .ok()
         .map(Into::into)
 }
 
-fn statement(role: Role, exporter: &[u8; 32], node: NodeId) -> Vec<u8> {
-    [LABEL, &[role.byte()], exporter, &node.0].concat()
+fn proof_message(role: Role, exporter: &[u8; 32], node: NodeId) -> Vec<u8> {
+    [EXPORTER_LABEL, &[role.byte()], exporter, &node.0].concat()
 }
 
-/// What this node holds a peer against.
-pub struct Facts<'a> {
-    /// Its id.
+/// The properties of this node that a peer's hello is checked against.
+pub struct LocalInfo<'a> {
+    /// This node's id.
     pub node: NodeId,
-    /// Its name.
+    /// This node's name.
     pub name: &'a str,
-    /// The number of its session.
+    /// This node's session.
     pub session: u64,
-    /// The cluster it belongs to.
+    /// The cluster that this node belongs to.
     pub cluster: Option<ClusterId>,
-    /// Its ranges.
+    /// This node's ranges.
     pub ranges: &'a [IpNet],
-    /// The cluster's ranges before it grew, oldest first.
+    /// The cluster's ranges before they were extended, oldest first.
     pub former: &'a [Vec<IpNet>],
     /// A live member, other than the peer, that has the peer's name.
-    pub namesake: Option<NodeId>,
+    pub name_conflict: Option<NodeId>,
 }
 
-/// Judges a peer that has proved the cluster key. The message of a refusal is
-/// shown on both sides, so it names both values and what to do.
-pub fn judge(me: &Facts<'_>, peer: &Hello) -> Result<(), Failure> {
-    let refuse = |code, message| Err(Failure { code, message });
-    let theirs = printable(&peer.name, 253);
+/// Checks whether an authenticated peer may be admitted. A rejection message is shown on both
+/// sides, so it names both values and the remedy.
+pub fn check_peer(me: &LocalInfo<'_>, peer: &Hello) -> Result<(), Failure> {
+    let reject = |code, message| Err(Failure { code, message });
+    let peer_name = printable(&peer.name, 253);
     if peer.node == me.node {
-        return refuse(
+        return reject(
             Failure::CLONE,
             format!(
-                "`{theirs}` and `{}` have the same identity {}: the state directory was copied; \
+                "`{peer_name}` and `{}` have the same identity {}: the state directory was copied; \
                  delete it on one of them and restart its agent",
                 me.name, me.node
             ),
         );
     }
-    // A member's ranges are the ledger's, which may have grown since this node was
-    // configured or was away: the member judges, and knows what they were before.
+    // A member's ranges come from the ledger, and may have been extended since this node was
+    // configured or while it was down. So only the member checks, because it knows the former
+    // ranges.
     let newcomer = peer.cluster.is_none();
     let given = !me.ranges.is_empty() && !peer.ranges.is_empty();
-    let fits = |ranges: &[IpNet]| same(ranges, &peer.ranges);
-    if newcomer && given && !fits(me.ranges) && !me.former.iter().any(|known| fits(known)) {
-        // Of the founding: what has grown since need not be a value that can be set.
+    let is_match = |ranges: &[IpNet]| is_same_ranges(ranges, &peer.ranges);
+    if newcomer && given && !is_match(me.ranges) && !me.former.iter().any(|known| is_match(known)) {
+        // Report the bootstrap ranges, because the extended ones may not be a valid setting.
         let ranges = me.former.first().map_or(me.ranges, Vec::as_slice);
-        return refuse(
+        return reject(
             Failure::RANGE,
             format!(
-                "IPALLOC_RANGE differs: `{}` has {}, `{theirs}` has {}; give the joining node the cluster's range",
+                "IPALLOC_RANGE differs: `{}` has {}, `{peer_name}` has {}; give the joining node the cluster's range",
                 me.name,
-                list(ranges),
-                list(&peer.ranges)
+                format_ranges(ranges),
+                format_ranges(&peer.ranges)
             ),
         );
     }
     if let (Some(mine), Some(other)) = (me.cluster, peer.cluster)
         && mine != other
     {
-        return refuse(
+        return reject(
             Failure::CLUSTER,
             format!(
-                "`{}` belongs to cluster {mine}, `{theirs}` to cluster {other}; \
+                "`{}` belongs to cluster {mine}, `{peer_name}` to cluster {other}; \
                  reset the state directory of the node that shall change over",
                 me.name
             ),
         );
     }
     if peer.name == me.name {
-        let (younger, older) =
+        let (newer, older) =
             if peer.session >= me.session { (peer.node, me.node) } else { (me.node, peer.node) };
-        return refuse(
+        return reject(
             Failure::NAME,
             format!(
-                "two nodes are named `{theirs}`: {} (up first) and {}; set another NODE_NAME on the latter",
+                "two nodes are named `{peer_name}`: {} (up first) and {}; set another NODE_NAME on the latter",
                 older.short(),
-                younger.short()
+                newer.short()
             ),
         );
     }
-    if let Some(holder) = me.namesake {
-        return refuse(
+    if let Some(holder) = me.name_conflict {
+        return reject(
             Failure::NAME,
             format!(
-                "the name `{theirs}` of {} belongs to the live member {}; set another NODE_NAME on the newcomer",
+                "the name `{peer_name}` of {} belongs to the live member {}; set another NODE_NAME on the newcomer",
                 peer.node.short(),
                 holder.short()
             ),
@@ -252,7 +256,7 @@ pub fn judge(me: &Facts<'_>, peer: &Hello) -> Result<(), Failure> {
     Ok(())
 }
 
-fn same(a: &[IpNet], b: &[IpNet]) -> bool {
+fn is_same_ranges(a: &[IpNet], b: &[IpNet]) -> bool {
     let sorted = |nets: &[IpNet]| {
         let mut nets: Vec<_> = nets.iter().map(IpNet::trunc).collect();
         nets.sort();
@@ -262,7 +266,7 @@ fn same(a: &[IpNet], b: &[IpNet]) -> bool {
     sorted(a) == sorted(b)
 }
 
-fn list(nets: &[IpNet]) -> String {
+fn format_ranges(nets: &[IpNet]) -> String {
     let mut text = String::new();
     for (i, net) in nets.iter().take(16).enumerate() {
         let _ = write!(text, "{}{net}", if i == 0 { "" } else { "," });
@@ -270,12 +274,13 @@ fn list(nets: &[IpNet]) -> String {
     text
 }
 
-/// Text of a stranger, fit for a log or a terminal.
-pub fn printable(text: &str, longest: usize) -> String {
-    text.chars().take(longest).map(|c| if c.is_control() { '?' } else { c }).collect()
+/// Truncates untrusted text and replaces control characters, so that it is safe for a log or a
+/// terminal.
+pub fn printable(text: &str, max_chars: usize) -> String {
+    text.chars().take(max_chars).map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// Counter and status word of a refusal.
+/// Returns the token that counters and the status use for a rejection code.
 pub(crate) fn reason(code: u16) -> &'static str {
     match code {
         Failure::WRONG_KEY => "wrong_key",
@@ -302,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_its_key_role_connection_and_node_only() {
+    fn proof_is_bound_to_its_key_role_connection_and_node() {
         let ours = keys(&["secret"]);
         let proof = ours.prove(0, Role::Client, &EXPORTER, NODE);
         assert!(keys(&["secret"]).verify(Role::Client, &EXPORTER, NODE, &proof).is_some());
@@ -313,7 +318,8 @@ mod tests {
         assert!(ours.verify(Role::Client, &EXPORTER, NodeId([2; 16]), &proof).is_none());
     }
 
-    /// Computed by hand: with another proof, nodes of the version before are strangers.
+    /// The expected values were computed outside this code. If the proof changed, nodes of the
+    /// previous version could not authenticate.
     #[test]
     fn the_proof_is_frozen() {
         let hex = |role| -> String {
@@ -332,22 +338,22 @@ mod tests {
         assert!(both.verify(Role::Client, &EXPORTER, NODE, &by(&old)).is_some());
         assert!(new.verify(Role::Client, &EXPORTER, NODE, &by(&both)).is_some());
         assert!(old.verify(Role::Client, &EXPORTER, NODE, &by(&both)).is_none());
-        assert!(both.keyed() && !keys(&[""]).keyed());
+        assert!(both.has_password() && !keys(&[""]).has_password());
         assert!(keys(&[]).verify(Role::Client, &EXPORTER, NODE, &by(&keys(&[""]))).is_some());
-        assert_eq!((both.first(), keys(&[""]).first()), (Some("b"), None));
+        assert_eq!((both.signing_password(), keys(&[""]).signing_password()), (Some("b"), None));
     }
 
     #[test]
-    fn who_has_no_key_is_told_from_who_has_another() {
+    fn missing_key_is_distinguished_from_a_different_key() {
         let why = |here: &[&str], there: &[&str]| {
             let proof = keys(there).prove(0, Role::Client, &EXPORTER, NODE);
             assert_eq!(keys(here).verify(Role::Client, &EXPORTER, NODE, &proof), None);
             keys(here).mismatch(Role::Client, &EXPORTER, NODE, &proof)
         };
-        assert_eq!(why(&["a"], &["b"]), Mismatch::Differs);
-        assert_eq!(why(&["a"], &[]), Mismatch::NoneThere);
-        assert_eq!(why(&[], &["b"]), Mismatch::NoneHere);
-        assert!(Mismatch::NoneThere.message("n3").starts_with("`n3` has no cluster key"));
+        assert_eq!(why(&["a"], &["b"]), KeyMismatch::Differs);
+        assert_eq!(why(&["a"], &[]), KeyMismatch::PeerHasNone);
+        assert_eq!(why(&[], &["b"]), KeyMismatch::LocalHasNone);
+        assert!(KeyMismatch::PeerHasNone.message("n3").starts_with("`n3` has no cluster key"));
     }
 
     fn hello() -> Hello {
@@ -364,18 +370,20 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_both_values() {
+    fn rejection_names_both_values() {
         let ranges: Vec<IpNet> = vec!["10.32.0.0/12".parse().unwrap()];
-        let me = || Facts {
+        let me = || LocalInfo {
             node: NODE,
             name: "a",
             session: 10,
             cluster: Some(ClusterId([1; 16])),
             ranges: &ranges,
             former: &[],
-            namesake: None,
+            name_conflict: None,
         };
-        let code = |me: &Facts<'_>, peer: &Hello| judge(me, peer).map_err(|f| (f.code, f.message));
+        let code = |me: &LocalInfo<'_>, peer: &Hello| {
+            check_peer(me, peer).map_err(|f| (f.code, f.message))
+        };
         assert_eq!(code(&me(), &hello()), Ok(()));
         let clone = Hello { node: NODE, ..hello() };
         assert_eq!(code(&me(), &clone).unwrap_err().0, Failure::CLONE);
@@ -389,43 +397,46 @@ mod tests {
         assert_eq!(code(&me(), &foreign).unwrap_err().0, Failure::CLUSTER);
         let twin = Hello { name: "a".to_owned(), ..hello() };
         assert_eq!(code(&me(), &twin).unwrap_err().0, Failure::NAME);
-        let taken = Facts { namesake: Some(NodeId([3; 16])), ..me() };
+        let taken = LocalInfo { name_conflict: Some(NodeId([3; 16])), ..me() };
         assert_eq!(code(&taken, &hello()).unwrap_err().0, Failure::NAME);
         assert!(!printable("a\u{1b}[2Jb\n", 10).contains(char::is_control));
     }
 
     #[test]
-    fn a_newcomer_may_have_what_the_ranges_were_before_they_grew() {
+    fn joining_node_may_have_the_ranges_from_before_an_extension() {
         let nets = |text: &str| -> Vec<IpNet> {
             text.split(',').map(|net| net.parse().unwrap()).collect()
         };
-        let (grown, cluster) = (nets("10.32.0.0/12,10.64.0.0/16"), Some(ClusterId([1; 16])));
+        let (extended, cluster) = (nets("10.32.0.0/12,10.64.0.0/16"), Some(ClusterId([1; 16])));
         let former = [nets("10.32.0.0/13"), nets("10.32.0.0/12")];
-        let member = Facts {
+        let member = LocalInfo {
             node: NODE,
             name: "a",
             session: 10,
             cluster,
-            ranges: &grown,
+            ranges: &extended,
             former: &former,
-            namesake: None,
+            name_conflict: None,
         };
         for ranges in ["10.32.0.0/13", "10.32.0.0/12", "10.64.0.0/16,10.32.0.0/12"] {
-            assert_eq!(judge(&member, &Hello { ranges: nets(ranges), ..hello() }), Ok(()));
+            assert_eq!(check_peer(&member, &Hello { ranges: nets(ranges), ..hello() }), Ok(()));
         }
         let foreign = Hello { ranges: nets("10.64.0.0/16"), ..hello() };
-        let refused = judge(&member, &foreign).unwrap_err();
-        assert_eq!(refused.code, Failure::RANGE);
-        // Both can be set; what it has grown to cannot.
-        let told = "`a` has 10.32.0.0/13, `b` has 10.64.0.0/16;";
-        assert!(refused.message.contains(told), "{}", refused.message);
+        let rejected = check_peer(&member, &foreign).unwrap_err();
+        assert_eq!(rejected.code, Failure::RANGE);
+        // Both reported values are valid settings, unlike the extended ranges.
+        let expected = "`a` has 10.32.0.0/13, `b` has 10.64.0.0/16;";
+        assert!(rejected.message.contains(expected), "{}", rejected.message);
 
-        // The newcomer leaves it to the member.
+        // The joining node leaves the check to the member.
         let ranges = nets("10.32.0.0/12");
-        let newcomer = Facts { cluster: None, ranges: &ranges, former: &[], ..member };
-        assert_eq!(judge(&newcomer, &Hello { cluster, ranges: grown.clone(), ..hello() }), Ok(()));
-        // Where nobody has a cluster yet, all have to agree.
-        let other = Hello { ranges: grown.clone(), ..hello() };
-        assert_eq!(judge(&newcomer, &other).unwrap_err().code, Failure::RANGE);
+        let newcomer = LocalInfo { cluster: None, ranges: &ranges, former: &[], ..member };
+        assert_eq!(
+            check_peer(&newcomer, &Hello { cluster, ranges: extended.clone(), ..hello() }),
+            Ok(())
+        );
+        // If neither node is in a cluster yet, their ranges must be equal.
+        let other = Hello { ranges: extended.clone(), ..hello() };
+        assert_eq!(check_peer(&newcomer, &other).unwrap_err().code, Failure::RANGE);
     }
 }

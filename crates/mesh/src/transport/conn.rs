@@ -1,4 +1,4 @@
-//! An authenticated connection at work: requests, notifications, services.
+//! Traffic on an authenticated connection: requests, notifications and dispatch to services.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,53 +13,55 @@ use weft_proto::wire::v1::{
 };
 
 use super::auth::printable;
-use super::pool::{Conn, QUESTIONS};
-use super::refusals::Peer;
+use super::pool::{Conn, QUERY_KINDS};
+use super::rejections::Peer;
 use super::relay;
-use super::stream::{StreamError, read_header, read_rest, write_frame};
+use super::stream::{StreamError, read_body, read_header, write_frame};
 use super::tls::PEER_WINDOW;
-use crate::dialling::density::FULL_MESH;
+use crate::dialling::density::MAX_FULL_MESH_SIZE;
 use crate::membership::swim::Input;
 use crate::records::sync;
 use crate::state::{State, lock, read};
 use weft_host::machine::spawn;
-use weft_host::panics::contained;
+use weft_host::panics::contain_panic;
 
-/// How long one frame may take to arrive once its stream is open.
-const FRAME_TIME: Duration = Duration::from_secs(30);
-/// How long an answer may take once it has begun, for who sends it and for who waits for it.
-const ANSWER_TIME: Duration = Duration::from_secs(60);
-/// How long a service may take; the caller's patience is usually shorter.
-const SERVICE_TIME: Duration = Duration::from_secs(120);
-/// How long a notification may take to leave.
-const NOTIFY_TIME: Duration = Duration::from_secs(5);
+/// Timeout for receiving a frame once its stream is open.
+const FRAME_READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for transferring a response once it has started, on both the sending and the receiving
+/// side.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a service to handle a request. The caller's timeout is usually shorter.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for sending a notification.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a request on a connection failed.
+/// An error from a request on a connection.
 pub(crate) enum RequestError {
-    /// Nothing left this node.
+    /// The request was not sent.
     NotSent(String),
-    /// It may have been done.
+    /// The stream was lost. The peer may have executed the request.
     Lost,
-    /// No answer in time.
+    /// The response did not arrive in time.
     Timeout,
-    /// The answer is no frame.
+    /// The response is not a valid frame.
     Frame(FrameError),
 }
 
-/// Counts as "in use" while it lives.
-struct Busy<'a>(&'a Conn);
+/// Marks a connection as in use until it is dropped.
+struct BusyGuard<'a>(&'a Conn);
 
-impl<'a> Busy<'a> {
+impl<'a> BusyGuard<'a> {
     fn new(conn: &'a Conn) -> Self {
         conn.usage.busy.fetch_add(1, Ordering::Relaxed);
         Self(conn)
     }
 }
 
-impl Drop for Busy<'_> {
+impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
         self.0.touch();
-        // Whoever sees that this is over also sees when: see `Conn::is_busy`.
+        // Release ordering: a thread that sees the decrement also sees the time of last use. See
+        // `Conn::is_busy`.
         self.0.usage.busy.fetch_sub(1, Ordering::Release);
     }
 }
@@ -73,32 +75,33 @@ impl From<StreamError> for RequestError {
     }
 }
 
-/// One request, one answer, which must begin while there is patience. Who answers is there: over
-/// a slow link all records, or the whole ledger, take their time.
+/// Sends a request and reads the response, which must start within `timeout`. The rest may take
+/// longer: a peer that responds is alive, and all records or the whole ledger take time on a slow
+/// link.
 pub(crate) async fn request(
     conn: &Conn,
     frame: &Frame,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Frame, RequestError> {
-    let _busy = Busy::new(conn);
-    let begun = async {
+    let _busy = BusyGuard::new(conn);
+    let started = async {
         let (mut send, mut receive) =
             conn.quic.open_bi().await.map_err(|e| RequestError::NotSent(e.to_string()))?;
         write_frame(&mut send, frame).await.map_err(|_| RequestError::Lost)?;
         let header = read_header(&mut receive, MAX_PAYLOAD).await?;
         Ok::<_, RequestError>((receive, header))
     };
-    let begun = tokio::time::timeout(patience, begun).await;
-    let (mut receive, header) = begun.unwrap_or(Err(RequestError::Timeout))?;
-    let rest = tokio::time::timeout(ANSWER_TIME, read_rest(&mut receive, header)).await;
+    let started = tokio::time::timeout(timeout, started).await;
+    let (mut receive, header) = started.unwrap_or(Err(RequestError::Timeout))?;
+    let rest = tokio::time::timeout(RESPONSE_TIMEOUT, read_body(&mut receive, header)).await;
     Ok(rest.map_err(|_| RequestError::Timeout)??)
 }
 
-/// Sends without waiting for anything; small frames as datagrams.
+/// Sends a one-way frame. Small frames are sent as QUIC datagrams.
 pub(crate) async fn notify(state: &State, conn: &Conn, frame: &Frame) {
     conn.touch();
     let bytes = frame.to_bytes();
-    if conn.quic.max_datagram_size().is_some_and(|most| bytes.len() <= most)
+    if conn.quic.max_datagram_size().is_some_and(|max| bytes.len() <= max)
         && conn.quic.send_datagram(Bytes::from(bytes)).is_ok()
     {
         return;
@@ -107,13 +110,13 @@ pub(crate) async fn notify(state: &State, conn: &Conn, frame: &Frame) {
         let mut send = conn.quic.open_uni().await.map_err(|_| ())?;
         write_frame(&mut send, frame).await.map_err(|_| ())
     };
-    if !matches!(tokio::time::timeout(NOTIFY_TIME, work).await, Ok(Ok(()))) {
+    if !matches!(tokio::time::timeout(NOTIFY_TIMEOUT, work).await, Ok(Ok(()))) {
         state.count("notify_failed");
     }
 }
 
-/// Counts a bad frame by what is wrong with it.
-pub(crate) fn count_bad(state: &State, error: &StreamError) {
+/// Increments the counter for this type of invalid frame.
+pub(crate) fn count_bad_frame(state: &State, error: &StreamError) {
     match error {
         StreamError::Frame(FrameError::TooLong { .. }) => state.count("frame_too_long"),
         StreamError::Frame(FrameError::Magic(_)) => state.count("frame_garbage"),
@@ -122,9 +125,9 @@ pub(crate) fn count_bad(state: &State, error: &StreamError) {
     }
 }
 
-/// A peer that sends what is no frame is not listened to any longer.
+/// Closes the connection to a peer that sends an invalid frame.
 fn close_on_protocol_error(state: &State, conn: &Conn, error: &StreamError) {
-    count_bad(state, error);
+    count_bad_frame(state, error);
     if let StreamError::Frame(why) = error {
         if let Some(missed) = state.may_log("bad frame") {
             tracing::warn!(peer = %conn.name, address = %conn.remote, missed, "connection closed: {why}");
@@ -133,8 +136,8 @@ fn close_on_protocol_error(state: &State, conn: &Conn, error: &StreamError) {
     }
 }
 
-/// A line about a connection, which few want to read unless `$told`.
-macro_rules! tell {
+/// Logs a connection event at info level if `$told` is true, and at debug level otherwise.
+macro_rules! log_event {
     ($told:expr, $($line:tt)+) => {
         if $told {
             tracing::info!($($line)+);
@@ -144,29 +147,29 @@ macro_rules! tell {
     };
 }
 
-/// Where not all are connected to all, connections come and go by the minute, and nobody wants to
-/// read of it.
+/// Returns true in a full mesh. In a sparse mesh, connections open and close every minute, which is
+/// not worth logging.
 fn is_full_mesh(state: &State) -> bool {
-    state.membership.alive.load(Ordering::Relaxed) <= FULL_MESH
+    state.membership.alive.load(Ordering::Relaxed) <= MAX_FULL_MESH_SIZE
 }
 
-/// A connection is in use from now on.
-pub(crate) fn started(state: &Arc<State>, conn: &Arc<Conn>) {
+/// Starts serving a newly admitted connection.
+pub(crate) fn on_established(state: &Arc<State>, conn: &Arc<Conn>) {
     state.count("connections_established");
-    // What was wrong between us no longer is.
-    lock(&state.journal.refusals).connected(conn.node, conn.remote);
-    if let Some(dial) = lock(&state.calls.dials).get_mut(&conn.node) {
+    // Earlier rejections and dial failures for this peer no longer apply.
+    lock(&state.diagnostics.rejections).on_connected(conn.node, conn.remote);
+    if let Some(dial) = lock(&state.dialer.dials).get_mut(&conn.node) {
         (dial.failures, dial.not_before) = (0, None);
     }
-    tell!(
-        is_full_mesh(state) && lock(&state.journal.losses).logs_return(conn.node),
+    log_event!(
+        is_full_mesh(state) && lock(&state.diagnostics.disconnects).should_log_connect(conn.node),
         peer = %conn.name, node = %conn.node.short(), address = %conn.remote,
         outbound = conn.outbound, "connection established"
     );
     conn.quic.set_receive_window(VarInt::from_u32(PEER_WINDOW));
-    lock(&state.gossip.records).connected(conn.node);
-    lock(&state.duplicates.holds).admitted(conn.node, conn.remote, Instant::now());
-    // Swim is told before its first packet can come in on the connection.
+    lock(&state.gossip.records).on_connected(conn.node);
+    lock(&state.duplicates.holders).record_admission(conn.node, conn.remote, Instant::now());
+    // Notify SWIM before the first SWIM packet can arrive on the connection.
     send_to_swim(state, Input::Connected(conn.node, conn.session));
     spawn(serve(Arc::clone(state), Arc::clone(conn)));
     if conn.outbound {
@@ -189,8 +192,8 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
             stream = conn.quic.accept_bi() => match stream {
                 Ok((send, receive)) => {
                     let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                    spawn(contained(async move {
-                        answer(&state, &conn, send, receive).await;
+                    spawn(contain_panic(async move {
+                        serve_request(&state, &conn, send, receive).await;
                     }));
                 }
                 Err(_) => break,
@@ -198,8 +201,8 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
             stream = conn.quic.accept_uni() => match stream {
                 Ok(mut receive) => {
                     let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                    spawn(contained(async move {
-                        if let Some((frame, _room)) = read_frame(&state, &conn, &mut receive).await {
+                    spawn(contain_panic(async move {
+                        if let Some((frame, _permit)) = read_frame(&state, &conn, &mut receive).await {
                             handle_notification(&state, &conn, frame).await;
                         }
                     }));
@@ -211,9 +214,9 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
                     // Membership is the bulk of it and needs no task of its own.
                     Ok(frame) if frame.is::<Swim>() => handle_notification(&state, &conn, frame).await,
                     Ok(frame) => {
-                        if let Ok(permit) = Arc::clone(&state.transport.notifying).try_acquire_owned() {
+                        if let Ok(permit) = Arc::clone(&state.transport.notify_permits).try_acquire_owned() {
                             let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                            spawn(contained(async move {
+                            spawn(contain_panic(async move {
                                 handle_notification(&state, &conn, frame).await;
                                 drop(permit);
                             }));
@@ -227,13 +230,13 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
             },
         }
     }
-    ended(&state, &conn);
+    on_closed(&state, &conn);
 }
 
-fn ended(state: &State, conn: &Conn) {
+fn on_closed(state: &State, conn: &Conn) {
     let reason = conn.quic.close_reason();
     if let Some(quinn::ConnectionError::ApplicationClosed(close)) = &reason {
-        // The side that dialled may object to our facts once it has them.
+        // The dialing side may still reject this node after it has received the hello response.
         let code = u16::try_from(close.error_code.into_inner()).unwrap_or(0);
         if matches!(
             code,
@@ -241,14 +244,14 @@ fn ended(state: &State, conn: &Conn) {
         ) {
             let message = printable(&String::from_utf8_lossy(&close.reason), 600);
             if code == Failure::CLONE {
-                state.refused_as_copy(
+                state.record_clone_rejection(
                     conn.node,
                     format!("`{}` at {}: {message}", conn.name, conn.remote),
                 );
             }
             let peer =
                 Peer { address: conn.remote, node: conn.node, name: &conn.name, keyless: false };
-            state.refusal(peer, false, &Failure { code, message });
+            state.record_rejection(peer, false, &Failure { code, message });
         }
     }
     let current = lock(&state.transport.pool).remove(conn);
@@ -256,7 +259,7 @@ fn ended(state: &State, conn: &Conn) {
         return;
     }
     state.count("connections_lost");
-    lock(&state.duplicates.holds).lost(conn.node, Instant::now());
+    lock(&state.duplicates.holders).record_disconnect(conn.node, Instant::now());
     let why = reason.as_ref().map(ToString::to_string).unwrap_or_default();
     let on_purpose = matches!(
         reason,
@@ -267,11 +270,12 @@ fn ended(state: &State, conn: &Conn) {
         false => ("lost", Input::Lost(conn.node)),
     };
     let matters = !on_purpose || is_full_mesh(state);
-    let told =
-        matters.then(|| lock(&state.journal.losses).add(conn.node, Instant::now())).flatten();
-    let missed = told.filter(|missed| *missed > 0);
-    tell!(
-        told.is_some(),
+    let suppressed = matters
+        .then(|| lock(&state.diagnostics.disconnects).add(conn.node, Instant::now()))
+        .flatten();
+    let missed = suppressed.filter(|missed| *missed > 0);
+    log_event!(
+        suppressed.is_some(),
         peer = %conn.name, address = %conn.remote, missed, "connection {what}: {why}"
     );
     send_to_swim(state, input);
@@ -279,19 +283,20 @@ fn ended(state: &State, conn: &Conn) {
     state.view_changed();
 }
 
-/// The one frame of a stream, with the room it has until it is dealt with.
+/// Reads the single frame of a stream. Also returns its frame budget permit, to be held until the
+/// frame has been handled.
 async fn read_frame<'a>(
     state: &State,
     conn: &'a Conn,
     stream: &mut quinn::RecvStream,
 ) -> Option<(Frame, SemaphorePermit<'a>)> {
-    let heard = async {
+    let received = async {
         let header = read_header(stream, MAX_PAYLOAD).await?;
-        let Some(room) = conn.coming.take(header.length) else { return Ok(None) };
-        Ok::<_, StreamError>(Some((read_rest(stream, header).await?, room)))
+        let Some(permit) = conn.rx_budget.try_reserve(header.length) else { return Ok(None) };
+        Ok::<_, StreamError>(Some((read_body(stream, header).await?, permit)))
     };
-    match tokio::time::timeout(FRAME_TIME, heard).await {
-        Ok(Ok(Some(heard))) => return Some(heard),
+    match tokio::time::timeout(FRAME_READ_TIMEOUT, received).await {
+        Ok(Ok(Some(received))) => return Some(received),
         Ok(Ok(None)) => state.count("frame_no_room"),
         Ok(Err(e)) => close_on_protocol_error(state, conn, &e),
         Err(_) => state.count("frame_slow"),
@@ -299,27 +304,27 @@ async fn read_frame<'a>(
     None
 }
 
-/// One request of the peer.
-async fn answer(
+/// Serves one request from the peer.
+async fn serve_request(
     state: &Arc<State>,
     conn: &Arc<Conn>,
     mut send: quinn::SendStream,
     mut receive: quinn::RecvStream,
 ) {
-    let _busy = Busy::new(conn);
-    let Some((frame, heard)) = read_frame(state, conn, &mut receive).await else { return };
-    let is_question = QUESTIONS.contains(&frame.kind);
+    let _busy = BusyGuard::new(conn);
+    let Some((frame, request_permit)) = read_frame(state, conn, &mut receive).await else { return };
+    let is_query = QUERY_KINDS.contains(&frame.kind);
     let reply = {
         let work = handle(state, conn, frame);
         tokio::select! {
-            reply = tokio::time::timeout(SERVICE_TIME, work) => reply.unwrap_or_else(|_| {
-                Err(Failure { code: Failure::INTERNAL, message: format!("not done within {} s", SERVICE_TIME.as_secs()) })
+            reply = tokio::time::timeout(SERVICE_TIMEOUT, work) => reply.unwrap_or_else(|_| {
+                Err(Failure { code: Failure::INTERNAL, message: format!("not done within {} s", SERVICE_TIMEOUT.as_secs()) })
             }),
-            // Nobody waits any more.
+            // The caller has stopped waiting.
             _ = send.stopped() => return state.count("request_abandoned"),
         }
     };
-    drop(heard);
+    drop(request_permit);
     let reply = match reply {
         Ok(Some(frame)) => Ok(frame),
         Ok(None) => Frame::new(&weft_proto::wire::v1::Ack),
@@ -329,21 +334,22 @@ async fn answer(
         }),
     };
     let Ok(mut reply) = reply else { return state.count("reply_too_long") };
-    let room = conn.going.take(reply.payload.len());
-    if room.is_none() {
+    let reply_permit = conn.tx_budget.try_reserve(reply.payload.len());
+    if reply_permit.is_none() {
         state.count("reply_no_room");
-        let Ok(busy) = Frame::new(&unread(state)) else { return };
+        let Ok(busy) = Frame::new(&unread_responses_failure(state)) else { return };
         reply = busy;
     }
-    if !deliver(&mut send, &reply, ANSWER_TIME).await {
+    if !send_response(&mut send, &reply, RESPONSE_TIMEOUT).await {
         state.count("reply_lost");
-    } else if is_question {
-        // Once it has arrived, the connection may end for another one.
-        let _ = tokio::time::timeout(NOTIFY_TIME, send.stopped()).await;
+    } else if is_query {
+        // Stay busy until the response has arrived, because the connection may be evicted after
+        // that.
+        let _ = tokio::time::timeout(NOTIFY_TIMEOUT, send.stopped()).await;
     }
 }
 
-fn unread(state: &State) -> Failure {
+fn unread_responses_failure(state: &State) -> Failure {
     Failure {
         code: Failure::BUSY,
         message: format!(
@@ -354,16 +360,17 @@ fn unread(state: &State) -> Failure {
     }
 }
 
-/// Sends an answer; one that is not read in time is taken back.
-pub(crate) async fn deliver(
+/// Sends a response, and resets the stream if the peer does not read it in time. Returns true on
+/// success.
+pub(crate) async fn send_response(
     send: &mut quinn::SendStream,
     reply: &Frame,
-    patience: Duration,
+    timeout: Duration,
 ) -> bool {
-    matches!(tokio::time::timeout(patience, write_frame(send, reply)).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(timeout, write_frame(send, reply)).await, Ok(Ok(())))
 }
 
-/// One notification of the peer; unknown kinds are skipped.
+/// Handles one notification from the peer. Unknown kinds are skipped.
 async fn handle_notification(state: &Arc<State>, conn: &Arc<Conn>, frame: Frame) {
     conn.touch();
     match handle(state, conn, frame).await {
@@ -373,13 +380,13 @@ async fn handle_notification(state: &Arc<State>, conn: &Arc<Conn>, frame: Frame)
     }
 }
 
-/// The mesh's own kinds, then the registered services.
+/// Dispatches a frame to the mesh's own handlers first, then to the registered services.
 async fn handle(
     state: &Arc<State>,
     conn: &Arc<Conn>,
     frame: Frame,
 ) -> Result<Option<Frame>, Failure> {
-    conn.usage.spoken.store(true, Ordering::Relaxed);
+    conn.usage.peer_sent.store(true, Ordering::Relaxed);
     let service = read(&state.transport.services).get(&frame.kind).cloned();
     if frame.is::<Swim>() {
         let Swim(packet) = frame.decode()?;
@@ -398,21 +405,21 @@ async fn handle(
         return Ok(Some(Frame::new(&DialBackReply { reached })?));
     }
     if frame.is::<SyncSummary>() {
-        let asked = frame.decode()?;
-        return Ok(Some(Frame::new(&sync::leaves(state, conn, &asked))?));
+        let summary = frame.decode()?;
+        return Ok(Some(Frame::new(&sync::handle_summary(state, conn, &summary))?));
     }
     if frame.is::<SyncPart>() {
         let part = frame.decode()?;
-        let reply = sync::part(state, conn, part)?;
+        let reply = sync::handle_part(state, conn, part)?;
         return Ok(Some(Frame::new(&reply)?));
     }
     if frame.is::<Rumor>() {
         let rumor: Rumor = frame.decode()?;
-        sync::take_records(state, conn, rumor.records);
+        sync::merge_records(state, conn, rumor.records);
         return Ok(None);
     }
     if let Some(service) = service {
-        conn.note(frame.kind);
+        conn.record_use(frame.kind);
         return service.handle(conn.node, frame).await;
     }
     if frame.is::<LedgerHead>() {

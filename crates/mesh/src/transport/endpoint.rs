@@ -8,20 +8,19 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn6, bind, setsockopt, socket, sockopt,
 };
 
-/// Binds. An unspecified address means both families, or IPv4 alone on a host
-/// without IPv6.
-pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
+/// Binds the socket. An unspecified address binds dual-stack, or IPv4 only on a host without IPv6.
+pub(crate) fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     if !address.ip().is_unspecified() {
         return UdpSocket::bind(address);
     }
-    match dual_stack(address.port()) {
+    match bind_dual_stack(address.port()) {
         Ok(socket) => Ok(socket),
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(e),
         Err(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, address.port())),
     }
 }
 
-fn dual_stack(port: u16) -> io::Result<UdpSocket> {
+fn bind_dual_stack(port: u16) -> io::Result<UdpSocket> {
     let socket = socket(AddressFamily::Inet6, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
     let any =

@@ -1,28 +1,30 @@
-//! Room for long frames. What a peer begins to send and does not end, and what it asks for and
-//! does not read, stays in memory for a while: so a connection may have only so much of it.
+//! Per-connection memory budget for large frames. Frames that a peer does not finish sending, and
+//! responses that it does not read, stay in memory for a while, so their total size is limited.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use weft_proto::frame::MAX_PAYLOAD;
 
-/// Frames up to this length need none: a connection has few enough streams for them.
-const SHORT: usize = 64 << 10;
-/// For the longest frame there is, or for several of those that are sent every day.
-const KIBIBYTES: usize = MAX_PAYLOAD >> 10;
+/// Frames up to this length need no budget, because the stream limit already bounds their total
+/// size.
+const MAX_SMALL_FRAME_LEN: usize = 64 << 10;
+/// Size of the budget. It fits the largest possible frame, or several typical large ones.
+const BUDGET_KIB: usize = MAX_PAYLOAD >> 10;
 
-/// See the module.
+/// The memory budget for one direction of a connection.
 pub(crate) struct FrameBudget(Semaphore);
 
 impl Default for FrameBudget {
     fn default() -> Self {
-        Self(Semaphore::new(KIBIBYTES))
+        Self(Semaphore::new(BUDGET_KIB))
     }
 }
 
 impl FrameBudget {
-    /// Room for a frame of this length, until what is returned is dropped. Nobody waits for it:
-    /// what has arrived of frames that wait would fill the window of those that have room.
-    pub(crate) fn take(&self, length: usize) -> Option<SemaphorePermit<'_>> {
-        let kibibytes = u32::try_from(length.saturating_sub(SHORT) >> 10).ok()?;
+    /// Reserves budget for a frame of this length until the permit is dropped. Never waits, because
+    /// the buffered data of waiting frames would fill the flow control window that admitted frames
+    /// need.
+    pub(crate) fn try_reserve(&self, length: usize) -> Option<SemaphorePermit<'_>> {
+        let kibibytes = u32::try_from(length.saturating_sub(MAX_SMALL_FRAME_LEN) >> 10).ok()?;
         self.0.try_acquire_many(kibibytes).ok()
     }
 }
@@ -32,12 +34,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_frame_fits_alone_and_short_ones_always() {
-        let room = FrameBudget::default();
-        let longest = room.take(MAX_PAYLOAD).unwrap();
-        assert!(room.take(1 << 20).is_none());
-        let short: Vec<_> = (0..128).map(|_| room.take(SHORT).unwrap()).collect();
+    fn largest_frame_fits_alone_and_small_frames_always_fit() {
+        let budget = FrameBudget::default();
+        let longest = budget.try_reserve(MAX_PAYLOAD).unwrap();
+        assert!(budget.try_reserve(1 << 20).is_none());
+        let short: Vec<_> =
+            (0..128).map(|_| budget.try_reserve(MAX_SMALL_FRAME_LEN).unwrap()).collect();
         drop((longest, short));
-        assert!(room.take(MAX_PAYLOAD).is_some());
+        assert!(budget.try_reserve(MAX_PAYLOAD).is_some());
     }
 }

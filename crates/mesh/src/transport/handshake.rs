@@ -1,5 +1,5 @@
-//! First stream of a connection: both sides prove the cluster key, tell their
-//! facts, and say plainly why not.
+//! The handshake on a connection's first stream. Both sides authenticate with the cluster key and
+//! describe themselves, and a side that rejects the other gives the reason.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -11,64 +11,66 @@ use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Echo, Failure, Hello, HelloAck};
 
-use super::auth::{Facts, LABEL, Mismatch, Role, judge, printable};
+use super::auth::{EXPORTER_LABEL, KeyMismatch, LocalInfo, Role, check_peer, printable};
 use super::conn;
-use super::pool::{Admit, Conn};
-use super::refusals::Peer;
-use super::stream::{StreamError, read_frame_within, write_frame};
+use super::pool::{AdmitResult, Conn};
+use super::rejections::Peer;
+use super::stream::{StreamError, read_frame_limited, write_frame};
 use super::tls::peer_node;
 use crate::net::Liveness;
 use crate::state::{State, canonical, lock, read};
-use crate::transport::pre_auth::Entry;
+use crate::transport::pre_auth::PreAuthDecision;
 use futures_util::future::BoxFuture;
 use weft_host::machine::spawn;
-use weft_host::panics::contained;
+use weft_host::panics::contain_panic;
 
-/// Deadline of every handshake.
-pub const DEADLINE: Duration = Duration::from_secs(5);
-/// Longest frame of a handshake: greetings and refusals are short, and who
-/// sends one is still a stranger.
-const FIRST_FRAME: usize = 64 << 10;
-/// How long a peer may take to prove that its older connection lives.
-pub const PROBE: Duration = Duration::from_secs(1);
-/// How long it may take to find out whether a node is where it is known to be.
-pub const ASK: Duration = Duration::from_secs(2);
-/// Why a connection to an unknown node has to wait: see [`crate::membership::duplicate_identity::Told::may_meet`].
-const TOO_EARLY: &str = "first the nodes that were there before must have let this one in";
-/// Two connections to one peer: the loser may finish what is under way.
-const DRAIN: Duration = Duration::from_secs(3);
+/// Timeout of a handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a handshake frame. Hellos and rejections are short, and their sender is not
+/// authenticated yet.
+const MAX_HANDSHAKE_FRAME_LEN: usize = 64 << 10;
+/// How long a peer may take to show that its older connection is still alive, or to send its proof
+/// after a rejection.
+pub const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for checking whether a node responds at its known addresses.
+pub const CLONE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reason why a connection to an unknown node must wait; see
+/// [`crate::membership::duplicate_identity::CloneRejections::may_connect`].
+const NOT_YET_ADMITTED: &str = "first the nodes that were there before must have let this one in";
+/// Time for in-flight requests to finish on the redundant one of two connections to a peer.
+const DRAIN_PERIOD: Duration = Duration::from_secs(3);
 
-/// Why a connection did not come about.
+/// The reason why a connection could not be established.
 #[derive(Debug, Clone)]
-pub(crate) enum Rejected {
-    /// Network, TLS, or a peer that speaks nonsense.
-    Broken(String),
-    /// Either side said no.
-    Refused(Failure),
-    /// We talked to ourselves.
-    Own,
+pub(crate) enum DialError {
+    /// A network, TLS or protocol error.
+    Failed(String),
+    /// Either side rejected the handshake.
+    Rejected(Failure),
+    /// This node dialed itself.
+    SelfConnection,
 }
 
-impl Rejected {
-    pub(crate) fn text(&self) -> String {
+impl DialError {
+    pub(crate) fn message(&self) -> String {
         match self {
-            Self::Broken(why) => why.clone(),
-            Self::Refused(failure) => failure.message.clone(),
-            Self::Own => "the address is this node's own".to_owned(),
+            Self::Failed(why) => why.clone(),
+            Self::Rejected(failure) => failure.message.clone(),
+            Self::SelfConnection => "the address is this node's own".to_owned(),
         }
     }
 }
 
-fn exporter(quic: &quinn::Connection) -> Result<[u8; 32], Rejected> {
+fn exporter(quic: &quinn::Connection) -> Result<[u8; 32], DialError> {
     let mut out = [0; 32];
-    quic.export_keying_material(&mut out, LABEL, b"")
-        .map_err(|_| Rejected::Broken("TLS gives no exporter".to_owned()))?;
+    quic.export_keying_material(&mut out, EXPORTER_LABEL, b"")
+        .map_err(|_| DialError::Failed("TLS gives no exporter".to_owned()))?;
     Ok(out)
 }
 
 fn hello(
     state: &State,
-    which: usize,
+    key_index: usize,
     role: Role,
     exporter: &[u8; 32],
     observed: SocketAddr,
@@ -77,47 +79,54 @@ fn hello(
     Hello {
         node: state.own.me,
         name: state.own.name.clone(),
-        cluster: *lock(&state.bounds.cluster),
-        ranges: read(&state.bounds.ranges),
+        cluster: *lock(&state.cluster.id),
+        ranges: read(&state.cluster.ranges),
         session: state.own.session,
         software: state.own.software.clone(),
         observed: canonical(observed),
-        proof: keys.prove(which, role, exporter, state.own.me),
+        proof: keys.prove(key_index, role, exporter, state.own.me),
     }
 }
 
-/// Proof first; nothing else is looked at before. Returns which key it was.
-fn prove(
+/// Verifies the peer's proof, before anything else in its hello is used. Returns the index of the
+/// matching key.
+fn authenticate(
     state: &State,
     role: Role,
     exporter: &[u8; 32],
     key: NodeId,
     peer: &Hello,
 ) -> Result<usize, Failure> {
-    let is_member = lock(&state.bounds.members).contains(&key);
-    let proved = {
+    let is_member = lock(&state.cluster.members).contains(&key);
+    let verified = {
         let keys = state.transport.keys.read().unwrap_or_else(PoisonError::into_inner);
-        let which = keys.verify(role, exporter, key, &peer.proof);
-        which.filter(|which| is_member || !keys.is_member_only(*which))
+        let key_index = keys.verify(role, exporter, key, &peer.proof);
+        key_index.filter(|key_index| is_member || !keys.is_member_only(*key_index))
     };
-    let Some(which) = proved.filter(|_| peer.node == key) else {
+    let Some(key_index) = verified.filter(|_| peer.node == key) else {
         let why = mismatch(state, role, exporter, key, peer);
         let message = why.message(&printable(&peer.name, 253));
         return Err(Failure { code: Failure::WRONG_KEY, message });
     };
-    lock(&state.bounds.met).note(peer, Instant::now());
-    Ok(which)
+    lock(&state.cluster.recent_member).record(peer, Instant::now());
+    Ok(key_index)
 }
 
-/// Why the proof of a peer fits none of this node's keys.
-fn mismatch(state: &State, role: Role, exporter: &[u8; 32], key: NodeId, peer: &Hello) -> Mismatch {
+/// Returns the reason why a peer's proof matches none of this node's keys.
+fn mismatch(
+    state: &State,
+    role: Role,
+    exporter: &[u8; 32],
+    key: NodeId,
+    peer: &Hello,
+) -> KeyMismatch {
     let keys = state.transport.keys.read().unwrap_or_else(PoisonError::into_inner);
     keys.mismatch(role, exporter, key, &peer.proof)
 }
 
-/// Keeps a refusal for status. `peer` is what the other end, which holds the key of `node`, has told
-/// of itself, if anything; `role` is its part.
-fn note_refusal(
+/// Records a rejection for the status. The remote side holds the private key of `node`. `peer` is
+/// its hello, if it sent one, with its role and the TLS exporter value.
+fn record_rejection(
     state: &State,
     (address, node): (SocketAddr, NodeId),
     by_us: bool,
@@ -128,29 +137,29 @@ fn note_refusal(
     let keyless = by_us
         && failure.code == Failure::WRONG_KEY
         && peer.is_some_and(|(hello, role, exporter)| {
-            mismatch(state, role, exporter, node, hello) == Mismatch::NoneThere
+            mismatch(state, role, exporter, node, hello) == KeyMismatch::PeerHasNone
         });
-    state.refusal(Peer { address, node, name: &name, keyless }, by_us, failure);
+    state.record_rejection(Peer { address, node, name: &name, keyless }, by_us, failure);
 }
 
-/// The facts of a peer that has proved the key.
-fn facts(state: &State, peer: &Hello) -> Result<(), Failure> {
+/// Validates the hello of an authenticated peer, and checks it against this node's settings.
+fn check_hello(state: &State, peer: &Hello) -> Result<(), Failure> {
     if peer.name.is_empty() || peer.name.len() > 253 || peer.ranges.len() > 16 {
         return Err(Failure {
             code: Failure::BAD_REQUEST,
             message: "hello with an impossible name or too many ranges".to_owned(),
         });
     }
-    let ranges = read(&state.bounds.ranges);
-    judge(
-        &Facts {
+    let ranges = read(&state.cluster.ranges);
+    check_peer(
+        &LocalInfo {
             node: state.own.me,
             name: &state.own.name,
             session: state.own.session,
-            cluster: *lock(&state.bounds.cluster),
+            cluster: *lock(&state.cluster.id),
             ranges: &ranges,
-            former: &read(&state.bounds.former_ranges),
-            namesake: state.namesake(&peer.name, peer.node),
+            former: &read(&state.cluster.former_ranges),
+            name_conflict: state.name_conflict(&peer.name, peer.node),
         },
         peer,
     )
@@ -161,35 +170,41 @@ fn close(quic: &quinn::Connection, failure: &Failure) {
     quic.close(VarInt::from_u32(u32::from(failure.code)), reason.as_bytes());
 }
 
-/// Refuses a peer if another machine answers under its identity, or did so until lately: see
+/// Rejects a peer if another machine responds under its identity, or did so recently; see
 /// [`crate::membership::duplicate_identity`].
 pub(crate) async fn check_clone(
     state: &Arc<State>,
     peer: &Hello,
     from: SocketAddr,
 ) -> Result<(), Failure> {
-    let refuse = |message| Err(Failure { code: Failure::CLONE, message });
+    let reject = |message| Err(Failure { code: Failure::CLONE, message });
     let known = lock(&state.transport.pool).get(peer.node);
     let holder = match known {
         Some(old) if old.session == peer.session => return Ok(()),
-        Some(old) if answers(&old).await => Some(old),
+        Some(old) if is_responsive(&old).await => Some(old),
         old => {
             if let Some(old) = old {
                 old.quic.close(VarInt::from_u32(0), b"replaced by a newer life");
             }
-            // The known machine may have restarted, and be without a connection to this node.
-            elsewhere(state, peer, from).await
+            // The known machine may have restarted and not yet be connected to this node.
+            find_other_holder(state, peer, from).await
         }
     };
-    // It was met where it is known to be: this is the same machine, and a router has translated its
-    // address. Refused, it would take itself for a copy for as long as that connection lasts.
-    let met = lock(&state.transport.pool).get(peer.node);
-    if met.is_some_and(|conn| conn.session == peer.session) {
+    // The same session responded at the known address, so this is the same machine behind a
+    // translated address. If it were rejected, it would consider itself a clone for as long as that
+    // connection lasts.
+    let current = lock(&state.transport.pool).get(peer.node);
+    if current.is_some_and(|conn| conn.session == peer.session) {
         return Ok(());
     }
     if let Some(holder) = holder {
-        lock(&state.duplicates.holds).refused(peer.node, from, holder.remote, Instant::now());
-        return refuse(format!(
+        lock(&state.duplicates.holders).record_rejection(
+            peer.node,
+            from,
+            holder.remote,
+            Instant::now(),
+        );
+        return reject(format!(
             "another machine answers as this node ({}) at {}: a state directory was copied; \
              stop one of the two, or empty its STATE_DIR and give it its own NODE_NAME",
             peer.node.short(),
@@ -197,57 +212,66 @@ pub(crate) async fn check_clone(
         ));
     }
     let quarantine = *lock(&state.membership.quarantine);
-    match lock(&state.duplicates.holds).held(peer.node, from, Instant::now(), quarantine) {
+    match lock(&state.duplicates.holders).quarantine_wait(
+        peer.node,
+        from,
+        Instant::now(),
+        quarantine,
+    ) {
         None => Ok(()),
-        Some(held) => refuse(format!(
+        Some(wait) => reject(format!(
             "another machine was this node ({}) at {} until {}s ago: a state directory was copied; \
              if that one stays away, this one is let in after {}s",
             peer.node.short(),
-            held.holder,
-            held.silent.as_secs(),
-            held.left.as_secs() + 1
+            wait.holder,
+            wait.silent.as_secs(),
+            wait.remaining.as_secs() + 1
         )),
     }
 }
 
-async fn answers(conn: &Conn) -> bool {
+async fn is_responsive(conn: &Conn) -> bool {
     match Frame::new(&Echo(Vec::new())) {
-        Ok(echo) => conn::request(conn, &echo, PROBE).await.is_ok(),
+        Ok(echo) => conn::request(conn, &echo, PEER_CHECK_TIMEOUT).await.is_ok(),
         Err(_) => false,
     }
 }
 
-/// Looks for another machine with the peer's identity to which this node has no connection: it
-/// dials the addresses where the peer is known to be, or was in an earlier life of this agent.
-async fn elsewhere(state: &Arc<State>, peer: &Hello, from: SocketAddr) -> Option<Arc<Conn>> {
+/// Looks for another, unconnected machine with the peer's identity. Dials the addresses in the
+/// peer's record, or those saved by the previous run of the agent.
+async fn find_other_holder(
+    state: &Arc<State>,
+    peer: &Hello,
+    from: SocketAddr,
+) -> Option<Arc<Conn>> {
     let known = lock(&state.gossip.records).get(peer.node).map(|record| record.incarnation);
     let dead = known.is_some() && state.liveness_of(peer.node) == Liveness::Dead;
-    let places = state.addresses_of(peer.node);
-    let same_place = places.iter().any(|place| place.ip() == from.ip());
-    // Its relay has let it in.
+    let addresses = state.addresses_of(peer.node);
+    let same_address = addresses.iter().any(|address| address.ip() == from.ip());
+    // The relay has already admitted the peer.
     let relayed = from.ip() == weft_proto::names::virtual_address(&peer.node.0);
-    if dead || same_place || relayed || known == Some(peer.session) {
+    if dead || same_address || relayed || known == Some(peer.session) {
         return None;
     }
-    let call = async {
-        for place in places {
-            // Without the pause that follows a failure: it may have started since.
-            if dial(state, place).await.is_ok_and(|node| node == peer.node) {
+    let search = async {
+        for address in addresses {
+            // Bypass the dial backoff, because the machine may have started since the last failure.
+            if dial(state, address).await.is_ok_and(|node| node == peer.node) {
                 return lock(&state.transport.pool).get(peer.node);
             }
         }
         None
     };
-    let found = tokio::time::timeout(ASK, call).await.ok()??;
+    let found = tokio::time::timeout(CLONE_SEARCH_TIMEOUT, search).await.ok()??;
     Some(found).filter(|conn| conn.session != peer.session)
 }
 
-/// This node has met another machine with its own identity. The one that started later gives way;
-/// if both started at once, both do.
-fn met_copy(state: &State, other: &Hello, address: SocketAddr) {
+/// Handles a handshake with another machine that has this node's identity. The one that started
+/// later yields; if they started at the same time, both do.
+fn on_own_clone(state: &State, other: &Hello, address: SocketAddr) {
     state.count("copies_met");
     if state.own.session >= other.session {
-        state.refused_as_copy(
+        state.record_clone_rejection(
             state.own.me,
             format!(
                 "`{}` at {address}, which started earlier: we have the same identity {}; stop one \
@@ -259,9 +283,9 @@ fn met_copy(state: &State, other: &Hello, address: SocketAddr) {
     }
 }
 
-/// Shows a node that is refused who does so, and that this one knows the cluster key: otherwise
-/// anybody could stop a node by refusing it as a copy, or by saying that there is a cluster already.
-/// The proof goes over a stream of its own.
+/// Identifies this node to a rejected peer and proves that it knows the cluster key. Otherwise
+/// anyone could stop a node by rejecting it as a clone, or by claiming that a cluster already
+/// exists. The proof is sent on a separate stream.
 async fn send_proof(quic: &quinn::Connection, ack: &HelloAck) {
     let Ok(frame) = Frame::new(ack) else { return };
     let Ok(mut stream) = quic.open_uni().await else { return };
@@ -270,29 +294,29 @@ async fn send_proof(quic: &quinn::Connection, ack: &HelloAck) {
     }
 }
 
-/// The other end of [`send_proof`].
+/// Receives and verifies what [`send_proof`] sent.
 async fn receive_proof(
     state: &State,
     quic: &quinn::Connection,
     exporter: &[u8; 32],
     key: NodeId,
 ) -> Option<Hello> {
-    let heard = async {
+    let received = async {
         let mut stream = quic.accept_uni().await.ok()?;
-        read_frame_within(&mut stream, FIRST_FRAME).await.ok()
+        read_frame_limited(&mut stream, MAX_HANDSHAKE_FRAME_LEN).await.ok()
     };
-    let frame = tokio::time::timeout(PROBE, heard).await.ok()??;
+    let frame = tokio::time::timeout(PEER_CHECK_TIMEOUT, received).await.ok()??;
     let HelloAck(peer) = frame.decode().ok()?;
-    prove(state, Role::Server, exporter, key, &peer).ok()?;
+    authenticate(state, Role::Server, exporter, key, &peer).ok()?;
     Some(peer)
 }
 
-/// Puts an authenticated connection to use.
+/// Adds an authenticated connection to the pool and starts serving it.
 fn admit(state: &Arc<State>, conn: &Arc<Conn>) -> Result<(), Failure> {
     let admitted =
         lock(&state.transport.pool).admit(state.own.me, conn, state.transport.conn_limit);
     match admitted {
-        Admit::Busy => {
+        AdmitResult::Busy => {
             return Err(Failure {
                 code: Failure::BUSY,
                 message: format!(
@@ -301,10 +325,10 @@ fn admit(state: &Arc<State>, conn: &Arc<Conn>) -> Result<(), Failure> {
                 ),
             });
         }
-        Admit::Duplicate => retire(Arc::clone(conn)),
-        Admit::In { replaced, evicted } => {
+        AdmitResult::Duplicate => drain_and_close(Arc::clone(conn)),
+        AdmitResult::Added { replaced, evicted } => {
             if let Some(old) = replaced {
-                retire(old);
+                drain_and_close(old);
             }
             if let Some(idle) = evicted {
                 state.count("connections_evicted");
@@ -312,14 +336,14 @@ fn admit(state: &Arc<State>, conn: &Arc<Conn>) -> Result<(), Failure> {
             }
         }
     }
-    conn::started(state, conn);
+    conn::on_established(state, conn);
     Ok(())
 }
 
-/// Ends a connection beside which the same node has another, once what is under way is through.
-fn retire(conn: Arc<Conn>) {
+/// Closes a redundant connection to a node, after giving in-flight requests time to finish.
+fn drain_and_close(conn: Arc<Conn>) {
     spawn(async move {
-        tokio::time::sleep(DRAIN).await;
+        tokio::time::sleep(DRAIN_PERIOD).await;
         conn.quic.close(VarInt::from_u32(0), b"duplicate");
     });
 }
@@ -336,26 +360,26 @@ fn make_conn(
     Arc::new(Conn::new(id, peer, remote, outbound, exporter, quic.clone()))
 }
 
-/// Dials an address. Ends with a connection in the pool, to whoever is there.
-/// Boxed, for whom it finds there may make it dial elsewhere.
+/// Dials an address. On success, the pool has a connection to whichever node is there. The future
+/// is boxed because the clone check may dial recursively.
 pub(crate) fn dial(
     state: &Arc<State>,
     address: SocketAddr,
-) -> BoxFuture<'_, Result<NodeId, Rejected>> {
-    Box::pin(call(state, address))
+) -> BoxFuture<'_, Result<NodeId, DialError>> {
+    Box::pin(dial_unboxed(state, address))
 }
 
-async fn call(state: &Arc<State>, address: SocketAddr) -> Result<NodeId, Rejected> {
+async fn dial_unboxed(state: &Arc<State>, address: SocketAddr) -> Result<NodeId, DialError> {
     let connecting = state
         .transport
         .endpoint
         .connect_with(state.transport.client.clone(), address, "weft")
-        .map_err(|e| Rejected::Broken(e.to_string()))?;
-    match tokio::time::timeout(DEADLINE, async {
-        let quic = connecting.await.map_err(|e| Rejected::Broken(e.to_string()))?;
-        let result = greet(state, &quic, address).await;
+        .map_err(|e| DialError::Failed(e.to_string()))?;
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
+        let quic = connecting.await.map_err(|e| DialError::Failed(e.to_string()))?;
+        let result = client_handshake(state, &quic, address).await;
         match &result {
-            Err(Rejected::Refused(failure)) => close(&quic, failure),
+            Err(DialError::Rejected(failure)) => close(&quic, failure),
             Err(_) => quic.close(VarInt::from_u32(0), b""),
             Ok(_) => {}
         }
@@ -364,89 +388,90 @@ async fn call(state: &Arc<State>, address: SocketAddr) -> Result<NodeId, Rejecte
     .await
     {
         Ok(result) => result,
-        Err(_) => Err(Rejected::Broken(format!("no answer in {} s", DEADLINE.as_secs()))),
+        Err(_) => Err(DialError::Failed(format!("no answer in {} s", HANDSHAKE_TIMEOUT.as_secs()))),
     }
 }
 
-/// While a handshake from here is under way, its exporter is on a list; the
-/// accepting half of this agent takes it off if the call comes back to us.
-struct OwnCall<'a>(&'a State, [u8; 32]);
+/// Keeps the TLS exporter value of an outgoing handshake registered until it is dropped. The
+/// accepting side of this agent removes the value if the node has dialed itself.
+struct SelfDialGuard<'a>(&'a State, [u8; 32]);
 
-impl<'a> OwnCall<'a> {
+impl<'a> SelfDialGuard<'a> {
     fn new(state: &'a State, exporter: [u8; 32]) -> Self {
-        lock(&state.calls.dialling).insert(exporter);
+        lock(&state.dialer.own_exporters).insert(exporter);
         Self(state, exporter)
     }
 
-    fn seen(&self) -> bool {
-        !lock(&self.0.calls.dialling).contains(&self.1)
+    fn is_self_dial(&self) -> bool {
+        !lock(&self.0.dialer.own_exporters).contains(&self.1)
     }
 }
 
-impl Drop for OwnCall<'_> {
+impl Drop for SelfDialGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.calls.dialling).remove(&self.1);
+        lock(&self.0.dialer.own_exporters).remove(&self.1);
     }
 }
 
-async fn greet(
+async fn client_handshake(
     state: &Arc<State>,
     quic: &quinn::Connection,
     address: SocketAddr,
-) -> Result<NodeId, Rejected> {
-    let broken = |e: StreamError| Rejected::Broken(e.to_string());
-    let key = peer_node(quic).ok_or_else(|| Rejected::Broken("peer without a key".to_owned()))?;
-    if !state.meets(key) {
-        return Err(Rejected::Broken(TOO_EARLY.to_owned()));
+) -> Result<NodeId, DialError> {
+    let failed = |e: StreamError| DialError::Failed(e.to_string());
+    let key = peer_node(quic).ok_or_else(|| DialError::Failed("peer without a key".to_owned()))?;
+    if !state.may_connect(key) {
+        return Err(DialError::Failed(NOT_YET_ADMITTED.to_owned()));
     }
     let exporter = exporter(quic)?;
-    let own = OwnCall::new(state, exporter);
-    let answer = async {
+    let guard = SelfDialGuard::new(state, exporter);
+    let response = async {
         let (mut send, mut receive) =
-            quic.open_bi().await.map_err(|e| Rejected::Broken(e.to_string()))?;
+            quic.open_bi().await.map_err(|e| DialError::Failed(e.to_string()))?;
         let hello = Frame::new(&hello(state, 0, Role::Client, &exporter, address))
-            .map_err(|e| Rejected::Broken(e.to_string()))?;
-        write_frame(&mut send, &hello).await.map_err(broken)?;
-        read_frame_within(&mut receive, FIRST_FRAME).await.map_err(broken)
+            .map_err(|e| DialError::Failed(e.to_string()))?;
+        write_frame(&mut send, &hello).await.map_err(failed)?;
+        read_frame_limited(&mut receive, MAX_HANDSHAKE_FRAME_LEN).await.map_err(failed)
     }
     .await;
-    if own.seen() {
-        return Err(Rejected::Own);
+    if guard.is_self_dial() {
+        return Err(DialError::SelfConnection);
     }
-    let answer = answer?;
-    let refuse = |by_us: bool, mut failure: Failure, peer: Option<&Hello>| {
+    let response = response?;
+    let reject = |by_us: bool, mut failure: Failure, peer: Option<&Hello>| {
         failure.message = printable(&failure.message, 600);
         let peer = peer.map(|peer| (peer, Role::Server, &exporter));
-        note_refusal(state, (canonical(address), key), by_us, &failure, peer);
-        Rejected::Refused(failure)
+        record_rejection(state, (canonical(address), key), by_us, &failure, peer);
+        DialError::Rejected(failure)
     };
-    if answer.is::<Failure>() {
-        let failure: Failure = answer.decode().map_err(|e| Rejected::Broken(e.to_string()))?;
-        let proved = receive_proof(state, quic, &exporter, key).await;
-        if let Some(peer) = proved.as_ref().filter(|_| failure.code == Failure::CLONE) {
+    if response.is::<Failure>() {
+        let failure: Failure = response.decode().map_err(|e| DialError::Failed(e.to_string()))?;
+        let verified = receive_proof(state, quic, &exporter, key).await;
+        if let Some(peer) = verified.as_ref().filter(|_| failure.code == Failure::CLONE) {
             if peer.node == state.own.me {
-                met_copy(state, peer, canonical(address));
+                on_own_clone(state, peer, canonical(address));
             } else {
                 let name = printable(&peer.name, 253);
-                let said = printable(&failure.message, 600);
-                state.refused_as_copy(peer.node, format!("`{name}` at {address}: {said}"));
+                let message = printable(&failure.message, 600);
+                state
+                    .record_clone_rejection(peer.node, format!("`{name}` at {address}: {message}"));
             }
         }
-        return Err(refuse(false, failure, proved.as_ref()));
+        return Err(reject(false, failure, verified.as_ref()));
     }
-    let HelloAck(peer) = answer.decode().map_err(|e| {
+    let HelloAck(peer) = response.decode().map_err(|e| {
         state.count("frame_bad");
-        Rejected::Broken(e.to_string())
+        DialError::Failed(e.to_string())
     })?;
-    let refuse = |failure| refuse(true, failure, Some(&peer));
-    prove(state, Role::Server, &exporter, key, &peer).map_err(refuse)?;
-    facts(state, &peer).map_err(refuse)?;
-    state.duplicates.let_in.store(true, Ordering::Relaxed);
-    check_clone(state, &peer, canonical(address)).await.map_err(refuse)?;
+    let reject = |failure| reject(true, failure, Some(&peer));
+    authenticate(state, Role::Server, &exporter, key, &peer).map_err(reject)?;
+    check_hello(state, &peer).map_err(reject)?;
+    state.duplicates.admitted.store(true, Ordering::Relaxed);
+    check_clone(state, &peer, canonical(address)).await.map_err(reject)?;
     let conn = make_conn(state, quic, exporter, &peer, true);
-    admit(state, &conn).map_err(refuse)?;
+    admit(state, &conn).map_err(reject)?;
     if !conn.is_relayed() {
-        state.observed(peer.observed);
+        state.learn_own_address(peer.observed);
     }
     Ok(peer.node)
 }
@@ -455,25 +480,30 @@ async fn greet(
 pub(crate) async fn accept_loop(state: Arc<State>) {
     while let Some(incoming) = state.transport.endpoint.accept().await {
         let address = canonical(incoming.remote_address());
-        let proved = incoming.remote_address_validated();
-        let stranger = match state.transport.pre_auth.admit(address.ip(), proved) {
-            Entry::In(stranger) => stranger,
-            Entry::Prove => {
+        let validated = incoming.remote_address_validated();
+        let permit = match state.transport.pre_auth.admit(address.ip(), validated) {
+            PreAuthDecision::Accept(permit) => permit,
+            PreAuthDecision::Retry => {
                 state.count("handshake_retry");
                 if incoming.retry().is_err() {
                     state.count("handshake_overflow");
                 }
                 continue;
             }
-            Entry::Full => {
+            PreAuthDecision::Full => {
                 state.count("handshake_overflow");
                 incoming.refuse();
                 continue;
             }
         };
         let state = Arc::clone(&state);
-        spawn(contained(async move {
-            match tokio::time::timeout(DEADLINE, accept(&state, incoming, address)).await {
+        spawn(contain_panic(async move {
+            match tokio::time::timeout(
+                HANDSHAKE_TIMEOUT,
+                server_handshake(&state, incoming, address),
+            )
+            .await
+            {
                 Ok(Ok(())) => {}
                 Ok(Err(why)) => {
                     if let Some(missed) = state.may_log("handshake") {
@@ -482,13 +512,13 @@ pub(crate) async fn accept_loop(state: Arc<State>) {
                 }
                 Err(_) => state.count("handshake_timeout"),
             }
-            drop(stranger);
+            drop(permit);
         }));
     }
     state.transport.socket_closed.send_replace(true);
 }
 
-/// Closes a connection whose handshake is abandoned, for whatever reason.
+/// Closes a connection if its handshake is abandoned for any reason.
 struct CloseOnDrop(Option<quinn::Connection>);
 
 impl Drop for CloseOnDrop {
@@ -499,7 +529,7 @@ impl Drop for CloseOnDrop {
     }
 }
 
-async fn accept(
+async fn server_handshake(
     state: &Arc<State>,
     incoming: quinn::Incoming,
     address: SocketAddr,
@@ -511,50 +541,54 @@ async fn accept(
     let quic = incoming.accept().map_err(tls)?.await.map_err(tls)?;
     let mut guard = CloseOnDrop(Some(quic.clone()));
     let key = peer_node(&quic).ok_or("peer without a key")?;
-    if !state.meets(key) {
-        quic.close(VarInt::from_u32(u32::from(Failure::BUSY)), TOO_EARLY.as_bytes());
-        return Err(TOO_EARLY.to_owned());
+    if !state.may_connect(key) {
+        quic.close(VarInt::from_u32(u32::from(Failure::BUSY)), NOT_YET_ADMITTED.as_bytes());
+        return Err(NOT_YET_ADMITTED.to_owned());
     }
-    let exporter = exporter(&quic).map_err(|e| e.text())?;
+    let exporter = exporter(&quic).map_err(|e| e.message())?;
     let (mut send, mut receive) = quic.accept_bi().await.map_err(|e| e.to_string())?;
-    let frame =
-        read_frame_within(&mut receive, FIRST_FRAME).await.map_err(|e| bad_frame(state, &e))?;
+    let frame = read_frame_limited(&mut receive, MAX_HANDSHAKE_FRAME_LEN)
+        .await
+        .map_err(|e| bad_frame(state, &e))?;
     let peer: Hello = frame.decode().map_err(|e| bad_frame(state, &e.into()))?;
-    let proved = prove(state, Role::Client, &exporter, key, &peer);
-    let ack = |which| HelloAck(hello(state, which, Role::Server, &exporter, address));
-    let judged = proved.clone().and_then(|which| facts(state, &peer).map(|()| which));
-    let verdict = match judged {
-        Err(f) if f.code == Failure::CLONE && lock(&state.calls.dialling).remove(&exporter) => {
-            // Our own call: the dialling side sees its exporter gone.
+    let verified = authenticate(state, Role::Client, &exporter, key, &peer);
+    let ack = |key_index| HelloAck(hello(state, key_index, Role::Server, &exporter, address));
+    let checked =
+        verified.clone().and_then(|key_index| check_hello(state, &peer).map(|()| key_index));
+    let verdict = match checked {
+        Err(f)
+            if f.code == Failure::CLONE && lock(&state.dialer.own_exporters).remove(&exporter) =>
+        {
+            // This node dialed itself. The dialing side notices that its exporter value is gone.
             return Ok(());
         }
         Err(failure) => {
             if failure.code == Failure::CLONE {
-                met_copy(state, &peer, address);
+                on_own_clone(state, &peer, address);
             }
             Err(failure)
         }
-        Ok(which) => check_clone(state, &peer, address).await.map(|()| which),
+        Ok(key_index) => check_clone(state, &peer, address).await.map(|()| key_index),
     };
-    let verdict = verdict.and_then(|which| {
+    let verdict = verdict.and_then(|key_index| {
         let conn = make_conn(state, &quic, exporter, &peer, false);
-        admit(state, &conn).map(|()| which)
+        admit(state, &conn).map(|()| key_index)
     });
     match verdict {
-        Ok(which) => {
-            let ack = Frame::new(&ack(which)).map_err(|e| e.to_string())?;
+        Ok(key_index) => {
+            let ack = Frame::new(&ack(key_index)).map_err(|e| e.to_string())?;
             write_frame(&mut send, &ack).await.map_err(|e| e.to_string())?;
             guard.0 = None;
         }
         Err(failure) => {
-            let told = Some((&peer, Role::Client, &exporter));
-            note_refusal(state, (address, key), true, &failure, told);
-            let answer = Frame::new(&failure).map_err(|e| e.to_string())?;
-            write_frame(&mut send, &answer).await.map_err(|e| e.to_string())?;
-            // Until the peer has it (or the deadline of all this).
+            let peer_info = Some((&peer, Role::Client, &exporter));
+            record_rejection(state, (address, key), true, &failure, peer_info);
+            let response = Frame::new(&failure).map_err(|e| e.to_string())?;
+            write_frame(&mut send, &response).await.map_err(|e| e.to_string())?;
+            // Wait until the peer has received the rejection, or until the timeout.
             let _ = tokio::time::timeout(Duration::from_secs(2), async {
-                if let Ok(which) = proved {
-                    send_proof(&quic, &ack(which)).await;
+                if let Ok(key_index) = verified {
+                    send_proof(&quic, &ack(key_index)).await;
                 }
                 send.stopped().await
             })
@@ -565,8 +599,8 @@ async fn accept(
     Ok(())
 }
 
-/// Counts what a stranger sent instead of a hello.
+/// Counts an invalid frame that an unauthenticated peer sent instead of a hello.
 fn bad_frame(state: &State, error: &StreamError) -> String {
-    conn::count_bad(state, error);
+    conn::count_bad_frame(state, error);
     error.to_string()
 }

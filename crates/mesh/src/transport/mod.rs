@@ -1,4 +1,5 @@
-//! Connections between nodes: QUIC, the handshake that proves the cluster key, frames on streams.
+//! Connections between nodes: QUIC, the handshake that authenticates with the cluster key, and
+//! frames on streams.
 
 pub mod auth;
 pub mod conn;
@@ -8,7 +9,7 @@ pub(crate) mod frame_budget;
 pub mod handshake;
 pub mod pool;
 pub(crate) mod pre_auth;
-pub(crate) mod refusals;
+pub(crate) mod rejections;
 pub(crate) mod relay;
 pub(crate) mod runtime;
 pub mod side_path;

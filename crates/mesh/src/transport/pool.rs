@@ -1,4 +1,4 @@
-//! The open connections: one per peer, and never more than the limit.
+//! The connection pool: one connection per peer, up to the connection limit.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use weft_proto::frame::Message;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    DiagnoseAsk, Hello, HolderAsk, LedgerHead, LedgerPull, SummaryAsk, TakeoverAsk, TunnelKeyAsk,
-    TunnelKeys,
+    DiagnoseQuery, Hello, HolderQuery, LedgerHead, LedgerPull, SummaryQuery, TakeoverQuery,
+    TunnelKeyQuery, TunnelKeys,
 };
 
 use super::auth::{ClusterKeys, Role};
@@ -18,55 +18,58 @@ use crate::membership::duplicate_identity::is_confirmed;
 use crate::state::lock;
 use crate::transport::frame_budget::FrameBudget;
 
-/// Two connections made within this time of each other are a simultaneous
-/// open; after it, a peer that dials again has lost the older one.
-const SIMULTANEOUS: Duration = Duration::from_secs(8);
-/// A connection unused for so long may be closed for another one.
-const EVICTABLE: Duration = Duration::from_secs(20);
+/// Two connections established within this time are a simultaneous open. A peer that dials again
+/// later has lost the older connection.
+const SIMULTANEOUS_OPEN_WINDOW: Duration = Duration::from_secs(8);
+/// A connection that has been idle for this long may be evicted to make room for another.
+const MIN_EVICTION_IDLE_TIME: Duration = Duration::from_secs(20);
 
-/// Questions that anybody may ask any node now and then. A connection that was made for one may end
-/// once it is answered.
-pub(crate) const QUESTIONS: [u16; 4] =
-    [HolderAsk::KIND, SummaryAsk::KIND, TakeoverAsk::KIND, DiagnoseAsk::KIND];
+/// Kinds of one-off queries that any node may send to any other. A connection opened for such a
+/// query may be evicted once the query is answered.
+pub(crate) const QUERY_KINDS: [u16; 4] =
+    [HolderQuery::KIND, SummaryQuery::KIND, TakeoverQuery::KIND, DiagnoseQuery::KIND];
 
-/// Both ends keep a connection alive with a packet every three seconds, and repeat one that
-/// is not answered: after this long, with the round of one second, the other end is suspect.
-pub const SILENT: Duration = Duration::from_millis(4500);
-/// Most that the time between two looks at a connection counts, which is a second and little more.
-const LOOK: Duration = Duration::from_millis(1250);
+/// Time without packets after which the peer becomes a suspect, checked once per second. Both ends
+/// send a keep-alive every 3 s and retransmit it if it is not acknowledged.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Maximum time that counts as silence between two checks of a connection, which are normally just
+/// over a second apart.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(1250);
 
-/// For how long nothing has come over a connection.
-struct Silence {
-    /// Packets received when last looked at.
+/// Measures how long a connection has received nothing.
+struct SilenceTimer {
+    /// Number of packets received as of the last check.
     packets: u64,
-    looked: Instant,
-    lasts: Duration,
+    checked_at: Instant,
+    duration: Duration,
 }
 
-impl Silence {
+impl SilenceTimer {
     fn new(now: Instant) -> Self {
-        Self { packets: 0, looked: now, lasts: Duration::ZERO }
+        Self { packets: 0, checked_at: now, duration: Duration::ZERO }
     }
 
-    /// How long it lasts. If this node itself stood still for a while (a machine that is paused or
-    /// out of memory), it has not read yet what came meanwhile, and must not blame its neighbours.
+    /// Returns the duration of the silence. If this node itself was stalled (a paused or
+    /// memory-starved machine), it has not yet read the packets that arrived meanwhile, and must
+    /// not blame its neighbors.
     fn measure(&mut self, packets: u64, now: Instant) -> Duration {
-        let since = now.saturating_duration_since(self.looked).min(LOOK);
-        self.lasts = if packets == self.packets { self.lasts + since } else { Duration::ZERO };
-        (self.packets, self.looked) = (packets, now);
-        self.lasts
+        let since = now.saturating_duration_since(self.checked_at).min(MAX_CHECK_INTERVAL);
+        self.duration =
+            if packets == self.packets { self.duration + since } else { Duration::ZERO };
+        (self.packets, self.checked_at) = (packets, now);
+        self.duration
     }
 }
 
-/// What a connection is used for: one that nobody needs is closed.
+/// Tracks how a connection is used, so that unneeded ones can be closed.
 pub(crate) struct Usage {
-    /// The peer has used it.
-    pub(crate) spoken: AtomicBool,
+    /// True once the peer has sent a frame.
+    pub(crate) peer_sent: AtomicBool,
     pub(crate) busy: AtomicUsize,
     pub(crate) used_ms: AtomicU64,
-    /// One end has asked the other whose an address is, and what only this peer can do was asked
-    /// for: see [`Self::note`].
-    pub(crate) asked: AtomicBool,
+    /// True if the connection has carried a one-off query. `needed` is true if it has carried a
+    /// request that only this peer can serve. See [`Conn::record_use`].
+    pub(crate) queried: AtomicBool,
     pub(crate) needed: AtomicBool,
 }
 
@@ -77,18 +80,18 @@ pub(crate) struct Conn {
     pub(crate) name: String,
     pub(crate) session: u64,
     pub(crate) remote: SocketAddr,
-    /// Where the peer sees this node.
+    /// This node's address as seen by the peer.
     pub(crate) observed: SocketAddr,
     pub(crate) outbound: bool,
     pub(crate) since: Instant,
     pub(crate) quic: quinn::Connection,
-    /// With what the peer has proved the cluster key, and on what.
+    /// The peer's proof of the cluster key, and the TLS exporter value that it covers.
     proof: [u8; 32],
     exporter: [u8; 32],
-    /// For frames that are on their way here, and for answers that the peer has not read yet.
-    pub(crate) coming: FrameBudget,
-    pub(crate) going: FrameBudget,
-    silence: Mutex<Silence>,
+    /// Budgets for incoming frames, and for responses that the peer has not read yet.
+    pub(crate) rx_budget: FrameBudget,
+    pub(crate) tx_budget: FrameBudget,
+    silence: Mutex<SilenceTimer>,
     pub(crate) usage: Usage,
 }
 
@@ -103,10 +106,10 @@ impl Conn {
     ) -> Self {
         Self {
             usage: Usage {
-                spoken: AtomicBool::new(false),
+                peer_sent: AtomicBool::new(false),
                 busy: AtomicUsize::new(0),
                 used_ms: AtomicU64::new(0),
-                asked: AtomicBool::new(false),
+                queried: AtomicBool::new(false),
                 needed: AtomicBool::new(false),
             },
             id,
@@ -120,54 +123,60 @@ impl Conn {
             exporter,
             since: Instant::now(),
             quic,
-            coming: FrameBudget::default(),
-            going: FrameBudget::default(),
-            silence: Mutex::new(Silence::new(Instant::now())),
+            rx_budget: FrameBudget::default(),
+            tx_budget: FrameBudget::default(),
+            silence: Mutex::new(SilenceTimer::new(Instant::now())),
         }
     }
 
-    /// Its packets go through another agent.
+    /// Returns true if the packets are relayed by another agent.
     pub(crate) fn is_relayed(&self) -> bool {
         self.remote.ip() == weft_proto::names::virtual_address(&self.node.0)
     }
 
-    /// True if the peer has let this node in for sure.
+    /// Returns true if the peer has definitely admitted this node.
     pub(crate) fn is_confirmed(&self) -> bool {
-        is_confirmed(self.outbound, self.usage.spoken.load(Ordering::Relaxed), self.since.elapsed())
+        is_confirmed(
+            self.outbound,
+            self.usage.peer_sent.load(Ordering::Relaxed),
+            self.since.elapsed(),
+        )
     }
 
-    /// Notes that it was of use.
+    /// Updates the time of last use.
     pub(crate) fn touch(&self) {
         let ms = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.usage.used_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Notes what the agent's other parts use it for, by the kind of a frame. Gossip, the ledger
-    /// and keys of tunnels come from any peer.
-    pub(crate) fn note(&self, kind: u16) {
+    /// Records, by frame kind, what other components use the connection for. Gossip, the ledger and
+    /// tunnel keys can come from any peer, so they do not count.
+    pub(crate) fn record_use(&self, kind: u16) {
         const ANY: [u16; 4] =
-            [LedgerHead::KIND, LedgerPull::KIND, TunnelKeyAsk::KIND, TunnelKeys::KIND];
-        if QUESTIONS.contains(&kind) {
-            self.usage.asked.store(true, Ordering::Relaxed);
+            [LedgerHead::KIND, LedgerPull::KIND, TunnelKeyQuery::KIND, TunnelKeys::KIND];
+        if QUERY_KINDS.contains(&kind) {
+            self.usage.queried.store(true, Ordering::Relaxed);
         } else if !ANY.contains(&kind) {
             self.usage.needed.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Something is under way. If not, all that was noted of it is seen here, on any processor.
+    /// Returns true if a request is in flight. If not, the acquire load makes all usage updates of
+    /// earlier requests visible on any CPU.
     fn is_busy(&self) -> bool {
         self.usage.busy.load(Ordering::Acquire) > 0
     }
 
-    /// It was there for questions whose an address is, and they are answered. A pod that calls
-    /// restricted ones on all nodes makes all of them ask its node.
-    fn is_done(&self) -> bool {
+    /// Returns true if the connection was only used for one-off queries, and these are answered. A
+    /// pod that connects to policy-restricted pods on all nodes makes all of them query its node
+    /// for the holder of the address.
+    fn is_query_done(&self) -> bool {
         !self.is_busy()
-            && self.usage.asked.load(Ordering::Relaxed)
+            && self.usage.queried.load(Ordering::Relaxed)
             && !self.usage.needed.load(Ordering::Relaxed)
     }
 
-    /// How long it has been of no use; zero while something is under way.
+    /// Returns how long the connection has been idle, or zero while a request is in flight.
     pub(crate) fn idle(&self) -> Duration {
         if self.is_busy() {
             return Duration::ZERO;
@@ -176,33 +185,34 @@ impl Conn {
         self.since.elapsed().saturating_sub(used)
     }
 
-    /// True if nothing has come for longer than keep-alives allow. Asked once a second.
+    /// Returns true if nothing was received for longer than keep-alives allow. Called once per
+    /// second.
     pub(crate) fn is_silent(&self) -> bool {
         let packets = self.quic.stats().udp_rx.datagrams;
-        lock(&self.silence).measure(packets, Instant::now()) > SILENT
+        lock(&self.silence).measure(packets, Instant::now()) > SILENCE_TIMEOUT
     }
 
-    /// True if the key that let the peer in is still one of these.
-    pub(crate) fn is_proved(&self, keys: &ClusterKeys) -> bool {
+    /// Returns true if the key that authenticated the peer is still one of `keys`.
+    pub(crate) fn has_valid_key(&self, keys: &ClusterKeys) -> bool {
         let role = if self.outbound { Role::Server } else { Role::Client };
         keys.verify(role, &self.exporter, self.node, &self.proof).is_some()
     }
 
-    pub(crate) fn alive(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.quic.close_reason().is_none()
     }
 }
 
-/// Which of two connections to one peer stays.
+/// Which of two connections to the same peer to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keep {
     Old,
     New,
 }
 
-/// Both sides decide alike: of a simultaneous open, the connection dialled by
-/// the smaller id stays; otherwise the newer one, for who dials again has lost
-/// the older.
+/// Chooses between two connections to a peer, with the same result on both sides. In a simultaneous
+/// open, the connection dialed by the smaller id wins. Otherwise the newer one wins, because a peer
+/// that dials again has lost the older one.
 pub(crate) fn tie_break(
     me: NodeId,
     peer: NodeId,
@@ -213,17 +223,17 @@ pub(crate) fn tie_break(
     if old_outbound == new_outbound || !simultaneous {
         return Keep::New;
     }
-    let mine_stays = me < peer;
-    if old_outbound == mine_stays { Keep::Old } else { Keep::New }
+    let outbound_wins = me < peer;
+    if old_outbound == outbound_wins { Keep::Old } else { Keep::New }
 }
 
-/// What became of a new connection.
-pub(crate) enum Admit {
-    /// It is in use; these were pushed out by it.
-    In { replaced: Option<Arc<Conn>>, evicted: Option<Arc<Conn>> },
-    /// There is a better one to the same peer.
+/// The result of adding a connection to the pool.
+pub(crate) enum AdmitResult {
+    /// The connection was added, possibly displacing another one.
+    Added { replaced: Option<Arc<Conn>>, evicted: Option<Arc<Conn>> },
+    /// The pool has a better connection to the same peer.
     Duplicate,
-    /// The limit is reached and none is idle.
+    /// The limit is reached and no connection is idle.
     Busy,
 }
 
@@ -235,68 +245,70 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn get(&self, node: NodeId) -> Option<Arc<Conn>> {
-        self.conns.get(&node).filter(|c| c.alive()).cloned()
+        self.conns.get(&node).filter(|c| c.is_open()).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Conn>> {
-        self.conns.values().filter(|c| c.alive()).cloned().collect()
+        self.conns.values().filter(|c| c.is_open()).cloned().collect()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.conns.values().filter(|c| c.alive()).count()
+        self.conns.values().filter(|c| c.is_open()).count()
     }
 
-    /// The connection that may be closed to make room, if room must be made.
-    fn victim(&self, limit: usize) -> Result<Option<Arc<Conn>>, ()> {
+    /// Returns the connection to evict if the pool is full, or an error if none may be evicted.
+    fn eviction_candidate(&self, limit: usize) -> Result<Option<Arc<Conn>>, ()> {
         if limit == 0 || self.len() < limit {
             return Ok(None);
         }
         self.conns
             .values()
-            .filter(|c| c.alive() && (c.is_done() || c.idle() >= EVICTABLE))
-            .max_by_key(|c| (c.is_done(), c.idle()))
+            .filter(|c| c.is_open() && (c.is_query_done() || c.idle() >= MIN_EVICTION_IDLE_TIME))
+            .max_by_key(|c| (c.is_query_done(), c.idle()))
             .map(|c| Some(Arc::clone(c)))
             .ok_or(())
     }
 
-    /// True if a connection to a new peer would be let in.
-    pub(crate) fn has_room(&self, limit: usize) -> bool {
-        self.victim(limit).is_ok()
+    /// Returns true if a connection to a new peer would be admitted.
+    pub(crate) fn has_capacity(&self, limit: usize) -> bool {
+        self.eviction_candidate(limit).is_ok()
     }
 
-    /// Puts a connection in use, unless another is better or there is no room.
-    pub(crate) fn admit(&mut self, me: NodeId, conn: &Arc<Conn>, limit: usize) -> Admit {
+    /// Adds a connection, unless a better one exists or the pool is full.
+    pub(crate) fn admit(&mut self, me: NodeId, conn: &Arc<Conn>, limit: usize) -> AdmitResult {
         if let Some(old) = self.get(conn.node) {
-            let simultaneous = old.session == conn.session && old.since.elapsed() < SIMULTANEOUS;
+            let simultaneous =
+                old.session == conn.session && old.since.elapsed() < SIMULTANEOUS_OPEN_WINDOW;
             let keep = match (old.is_relayed(), conn.is_relayed()) {
-                // Only direct connections can relay, and the two would soon have none.
+                // Prefer the direct connection. Only direct connections can relay, and the two
+                // nodes would soon have none left.
                 (false, true) if old.session == conn.session => Keep::Old,
                 (true, false) => Keep::New,
                 _ => tie_break(me, conn.node, old.outbound, conn.outbound, simultaneous),
             };
             return match keep {
-                Keep::Old => Admit::Duplicate,
+                Keep::Old => AdmitResult::Duplicate,
                 Keep::New => {
                     conn.touch();
                     self.conns.insert(conn.node, Arc::clone(conn));
-                    Admit::In { replaced: Some(old), evicted: None }
+                    AdmitResult::Added { replaced: Some(old), evicted: None }
                 }
             };
         }
-        match self.victim(limit) {
-            Err(()) => Admit::Busy,
+        match self.eviction_candidate(limit) {
+            Err(()) => AdmitResult::Busy,
             Ok(evicted) => {
                 if let Some(victim) = &evicted {
                     self.conns.remove(&victim.node);
                 }
                 conn.touch();
                 self.conns.insert(conn.node, Arc::clone(conn));
-                Admit::In { replaced: None, evicted }
+                AdmitResult::Added { replaced: None, evicted }
             }
         }
     }
 
-    /// Takes a closed connection out; true if it was the one in use.
+    /// Removes a closed connection. Returns true if it was the peer's current one.
     pub(crate) fn remove(&mut self, conn: &Conn) -> bool {
         let current = self.conns.get(&conn.node).is_some_and(|c| c.id == conn.id);
         if current {
@@ -313,7 +325,7 @@ mod tests {
     #[test]
     fn both_sides_keep_the_same_connection() {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
-        // Connection 1 was dialled by a, connection 2 by b; either may come first.
+        // a dialed connection 1 and b dialed connection 2. Either may be established first.
         for one_first_at_a in [true, false] {
             for one_first_at_b in [true, false] {
                 let kept = |me, peer, one_is_mine: bool, one_first: bool| {
@@ -332,22 +344,22 @@ mod tests {
     }
 
     #[test]
-    fn who_stood_still_itself_takes_nobody_for_silent() {
+    fn stalled_node_does_not_consider_its_peers_silent() {
         let start = Instant::now();
-        let mut silence = Silence::new(start);
+        let mut silence = SilenceTimer::new(start);
         let mut silent = |packets, second| {
-            silence.measure(packets, start + Duration::from_secs(second)) > SILENT
+            silence.measure(packets, start + Duration::from_secs(second)) > SILENCE_TIMEOUT
         };
-        // Keep-alives come every three seconds; then this node is paused for half a minute.
+        // Keep-alives arrive every 3 s, then this node is paused for 30 s.
         assert!(![1, 2, 3, 33].into_iter().any(|second| silent(7, second)));
-        // Now it has read what came.
+        // The node has now read the queued packets.
         assert!(!silent(8, 34));
-        // The other end is gone.
+        // The peer is down.
         assert_eq!((35..=40).find(|second| silent(8, *second)), Some(39));
     }
 
     #[test]
-    fn who_dials_again_has_lost_the_older() {
+    fn redial_replaces_the_older_connection() {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
         assert_eq!(tie_break(a, b, true, false, false), Keep::New);
         assert_eq!(tie_break(a, b, true, true, true), Keep::New);

@@ -1,5 +1,6 @@
-//! Limits for connections whose other end has not proved the cluster key yet: in all, and by where
-//! they come from. So one machine, or one pod behind a node's address, cannot keep all others out.
+//! Limits on connections that have not yet authenticated with the cluster key, both in total and
+//! per source. One machine, or one pod behind a node's address, thus cannot lock out all other
+//! peers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,79 +10,80 @@ use ipnet::IpNet;
 
 use crate::state::lock;
 
-/// Most at a time.
-const ALL: usize = 64;
-/// Most from one address: that of a node, or of a few behind a router.
-const ADDRESS: usize = 16;
-/// Most from one link of IPv6, where everybody has as many addresses as it likes.
-const LINK: usize = 32;
+/// Maximum number of unauthenticated connections.
+const MAX_TOTAL: usize = 64;
+/// Maximum per source address, which belongs to one node or to a few behind NAT.
+const MAX_PER_ADDRESS: usize = 16;
+/// Maximum per IPv6 /64, in which a host can use any number of addresses.
+const MAX_PER_SUBNET: usize = 32;
 
-/// The networks that an address belongs to, from the largest to the address itself, each with its
-/// limit.
-fn places(from: IpAddr) -> Vec<(IpNet, usize)> {
-    let mut places = vec![(IpNet::default(), ALL)];
-    // A process of this machine has a whole network of addresses.
+/// Returns the networks that contain an address, from the widest to the address itself, each with
+/// its limit.
+fn limits_for(from: IpAddr) -> Vec<(IpNet, usize)> {
+    let mut limits = vec![(IpNet::default(), MAX_TOTAL)];
+    // Local processes can use the whole loopback network, so only the total limit applies to them.
     if !from.is_loopback() {
-        // IPv4 has no such prefix.
-        places.extend(IpNet::new(from, 64).ok().map(|link| (link.trunc(), LINK)));
-        places.push((from.into(), ADDRESS));
+        // For IPv4, the /64 prefix is invalid and therefore skipped.
+        limits.extend(IpNet::new(from, 64).ok().map(|subnet| (subnet.trunc(), MAX_PER_SUBNET)));
+        limits.push((from.into(), MAX_PER_ADDRESS));
     }
-    places
+    limits
 }
 
-/// How many there are now, by network.
+/// Counts unauthenticated connections per network.
 #[derive(Debug, Default)]
 pub(crate) struct PreAuthLimiter(Mutex<BTreeMap<IpNet, usize>>);
 
-/// Whether one more is let in.
+/// The decision about a new connection.
 #[derive(Debug)]
-pub(crate) enum Entry {
-    /// Let in. It counts until the [`PreAuthConnection`] is dropped.
-    In(PreAuthConnection),
-    /// Half of the room is taken, so it first has to show that its address is not forged (QUIC
-    /// retry): forged ones must not use up the room of real ones.
-    Prove,
+pub(crate) enum PreAuthDecision {
+    /// Accept the connection. It counts until the [`PreAuthConnection`] is dropped.
+    Accept(PreAuthConnection),
+    /// Half of a limit is used, so the client must first validate its address with a QUIC retry.
+    /// Spoofed addresses must not use up the capacity for real ones.
+    Retry,
     /// A limit is reached.
     Full,
 }
 
-/// One connection that counts.
+/// A guard that counts one unauthenticated connection.
 #[derive(Debug)]
 pub(crate) struct PreAuthConnection {
-    all: Arc<PreAuthLimiter>,
+    limiter: Arc<PreAuthLimiter>,
     from: IpAddr,
 }
 
 impl PreAuthLimiter {
-    /// Judges one more connection. `proved`: it was shown that its address is not forged.
-    pub(crate) fn admit(self: &Arc<Self>, from: IpAddr, proved: bool) -> Entry {
-        let places = places(from);
-        let mut here = lock(&self.0);
-        let reached = |share: usize| {
-            let count = |place: &IpNet| here.get(place).copied().unwrap_or(0);
-            places.iter().any(|(place, most)| count(place) >= most / share)
+    /// Decides whether to accept a new connection. `validated` is true if its source address is
+    /// known not to be spoofed.
+    pub(crate) fn admit(self: &Arc<Self>, from: IpAddr, validated: bool) -> PreAuthDecision {
+        let places = limits_for(from);
+        let mut counts = lock(&self.0);
+        let reached = |divisor: usize| {
+            let count = |net: &IpNet| counts.get(net).copied().unwrap_or(0);
+            places.iter().any(|(net, limit)| count(net) >= limit / divisor)
         };
         if reached(1) {
-            return Entry::Full;
+            return PreAuthDecision::Full;
         }
-        if !proved && reached(2) {
-            return Entry::Prove;
+        if !validated && reached(2) {
+            return PreAuthDecision::Retry;
         }
-        for (place, _) in places {
-            *here.entry(place).or_insert(0) += 1;
+        for (net, _) in places {
+            *counts.entry(net).or_insert(0) += 1;
         }
-        Entry::In(PreAuthConnection { all: Arc::clone(self), from })
+        PreAuthDecision::Accept(PreAuthConnection { limiter: Arc::clone(self), from })
     }
 }
 
 impl Drop for PreAuthConnection {
     fn drop(&mut self) {
-        let mut here = lock(&self.all.0);
-        for (place, _) in places(self.from) {
-            if let Some(count) = here.get_mut(&place) {
+        let mut counts = lock(&self.limiter.0);
+        for (net, _) in limits_for(self.from) {
+            if let Some(count) = counts.get_mut(&net) {
                 *count -= 1;
                 if *count == 0 {
-                    here.remove(&place);
+                    counts.remove(&net);
                 }
             }
         }
@@ -92,40 +94,40 @@ impl Drop for PreAuthConnection {
 mod tests {
     use super::*;
 
-    fn come(all: &Arc<PreAuthLimiter>, from: &str, proved: bool) -> Entry {
-        all.admit(from.parse().unwrap(), proved)
+    fn connect(limiter: &Arc<PreAuthLimiter>, from: &str, validated: bool) -> PreAuthDecision {
+        limiter.admit(from.parse().unwrap(), validated)
     }
 
-    fn fill(all: &Arc<PreAuthLimiter>, from: &str, proved: bool) -> Vec<PreAuthConnection> {
-        std::iter::from_fn(|| match come(all, from, proved) {
-            Entry::In(stranger) => Some(stranger),
-            Entry::Prove | Entry::Full => None,
+    fn fill(limiter: &Arc<PreAuthLimiter>, from: &str, validated: bool) -> Vec<PreAuthConnection> {
+        std::iter::from_fn(|| match connect(limiter, from, validated) {
+            PreAuthDecision::Accept(permit) => Some(permit),
+            PreAuthDecision::Retry | PreAuthDecision::Full => None,
         })
         .collect()
     }
 
     #[test]
-    fn one_address_does_not_keep_others_out() {
-        let all = Arc::default();
-        let made_up = fill(&all, "192.0.2.9", false);
-        assert_eq!(made_up.len(), ADDRESS / 2);
-        assert!(matches!(come(&all, "192.0.2.9", false), Entry::Prove));
-        let flood = fill(&all, "192.0.2.9", true);
-        assert_eq!(flood.len(), ADDRESS / 2);
-        assert!(matches!(come(&all, "192.0.2.9", true), Entry::Full));
-        assert!(matches!(come(&all, "192.0.2.3", false), Entry::In(_)));
-        drop((made_up, flood));
-        assert!(matches!(come(&all, "192.0.2.9", false), Entry::In(_)));
-        assert!(lock(&all.0).is_empty(), "nobody is left");
+    fn one_address_cannot_lock_out_other_peers() {
+        let limiter = Arc::default();
+        let spoofed = fill(&limiter, "192.0.2.9", false);
+        assert_eq!(spoofed.len(), MAX_PER_ADDRESS / 2);
+        assert!(matches!(connect(&limiter, "192.0.2.9", false), PreAuthDecision::Retry));
+        let flood = fill(&limiter, "192.0.2.9", true);
+        assert_eq!(flood.len(), MAX_PER_ADDRESS / 2);
+        assert!(matches!(connect(&limiter, "192.0.2.9", true), PreAuthDecision::Full));
+        assert!(matches!(connect(&limiter, "192.0.2.3", false), PreAuthDecision::Accept(_)));
+        drop((spoofed, flood));
+        assert!(matches!(connect(&limiter, "192.0.2.9", false), PreAuthDecision::Accept(_)));
+        assert!(lock(&limiter.0).is_empty(), "nobody is left");
     }
 
     #[test]
-    fn nor_does_one_link_with_all_its_addresses() {
-        let all = Arc::default();
+    fn one_ipv6_subnet_cannot_lock_out_other_peers() {
+        let limiter = Arc::default();
         let flood: Vec<_> =
-            (1..99).flat_map(|n| fill(&all, &format!("2001:db8::{n}"), true)).collect();
-        assert_eq!(flood.len(), LINK);
-        assert!(matches!(come(&all, "2001:db8:0:1::1", true), Entry::In(_)));
-        assert_eq!(fill(&all, "127.0.0.1", true).len(), ALL - LINK);
+            (1..99).flat_map(|n| fill(&limiter, &format!("2001:db8::{n}"), true)).collect();
+        assert_eq!(flood.len(), MAX_PER_SUBNET);
+        assert!(matches!(connect(&limiter, "2001:db8:0:1::1", true), PreAuthDecision::Accept(_)));
+        assert_eq!(fill(&limiter, "127.0.0.1", true).len(), MAX_TOTAL - MAX_PER_SUBNET);
     }
 }

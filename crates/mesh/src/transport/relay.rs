@@ -1,7 +1,9 @@
-//! Connections between nodes that cannot call each other, as behind two routers with NAT.
+//! Relayed connections between nodes that cannot dial each other, such as nodes behind two NAT
+//! routers.
 //!
-//! Such a node is called at its virtual address. Packets for it go in frames to a neighbour that is
-//! connected to both, and so do the answers. The connection itself is like any other.
+//! Such a node is dialed at its virtual address. QUIC packets in both directions are wrapped in
+//! frames and sent through a neighbor that is connected to both nodes. The connection itself is
+//! like any other.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,26 +23,27 @@ use super::pool::Conn;
 use super::tls::peer_node;
 use crate::state::{State, lock};
 
-/// A relay counts for so long after a packet has come through it. Keep-alives come more often.
-const FRESH: Duration = Duration::from_secs(4);
-/// Without one, so many neighbours get each packet.
-const TRIED: usize = 3;
-/// How long a node may take to answer when it is called back.
-pub(crate) const DIAL_BACK: Duration = Duration::from_secs(3);
+/// How long a relay stays selected after a packet has arrived through it. Keep-alives arrive more
+/// often than this.
+const RELAY_TTL: Duration = Duration::from_secs(4);
+/// Number of neighbors that get each packet while no relay is selected.
+const MAX_RELAY_CANDIDATES: usize = 3;
+/// Timeout for dialing a node back.
+pub(crate) const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The nodes behind virtual addresses.
+/// Maps virtual addresses to nodes and their relays.
 #[derive(Debug, Default)]
 pub(crate) struct Relays(BTreeMap<IpAddr, Route>);
 
 #[derive(Debug, Clone, Copy)]
 struct Route {
     node: NodeId,
-    /// The neighbour through which its last packet came, and when.
+    /// The neighbor through which the node's last packet arrived, and when.
     relay: Option<(NodeId, Instant)>,
 }
 
 impl Relays {
-    /// The address at which to call a node through others.
+    /// Registers `node` and returns the virtual address at which to dial it through a relay.
     pub(crate) fn address_of(&mut self, node: NodeId) -> SocketAddr {
         let address = virtual_address(&node.0);
         let route = self.0.entry(address).or_insert(Route { node, relay: None });
@@ -48,19 +51,20 @@ impl Relays {
         SocketAddr::new(address, MESH_PORT)
     }
 
-    /// Packets for this address must not go on the wire.
-    pub(crate) fn has(&self, address: IpAddr) -> bool {
+    /// Returns true if `address` is a registered virtual address. Packets for it must not be sent
+    /// on the socket.
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.0.contains_key(&address)
     }
 
-    /// Forgets nodes that are no members any more.
+    /// Removes nodes that are no longer members.
     pub(crate) fn retain(&mut self, is_known: impl Fn(NodeId) -> bool) {
         self.0.retain(|_, route| is_known(route.node));
     }
 }
 
-/// Sends what QUIC has for virtual addresses. A task of its own, because QUIC holds the lock of a
-/// connection while it sends.
+/// Relays the packets that QUIC sends to virtual addresses. This is a separate task because QUIC
+/// holds a connection's lock while it sends.
 pub(crate) async fn send_loop(state: Arc<State>, mut packets: mpsc::Receiver<(IpAddr, Vec<u8>)>) {
     while let Some((address, packet)) = packets.recv().await {
         let route = state.transport.side_path.relays().0.get(&address).copied();
@@ -68,35 +72,39 @@ pub(crate) async fn send_loop(state: Arc<State>, mut packets: mpsc::Receiver<(Ip
         let Ok(frame) = Frame::new(&Relayed { from: state.own.me, to: node, packet }) else {
             continue;
         };
-        let fresh = relay.filter(|(_, heard)| heard.elapsed() < FRESH);
-        match fresh.and_then(|(relay, _)| direct(&state, relay)) {
-            Some(relay) => pass(&state, relay, frame),
-            None => candidates(&state, node).for_each(|relay| pass(&state, relay, frame.clone())),
+        let recent = relay.filter(|(_, last_seen)| last_seen.elapsed() < RELAY_TTL);
+        match recent.and_then(|(relay, _)| direct_conn(&state, relay)) {
+            Some(relay) => forward(&state, relay, frame),
+            None => {
+                candidates(&state, node).for_each(|relay| forward(&state, relay, frame.clone()))
+            }
         }
     }
 }
 
-fn direct(state: &State, node: NodeId) -> Option<Arc<Conn>> {
+fn direct_conn(state: &State, node: NodeId) -> Option<Arc<Conn>> {
     lock(&state.transport.pool).get(node).filter(|conn| !conn.is_relayed())
 }
 
-/// Neighbours that may reach a node. Those in this node's own site do so no better than itself.
+/// Returns neighbors that may be able to reach `node`. Those in this node's own site come last,
+/// because they have no better reachability than this node.
 fn candidates(state: &State, node: NodeId) -> impl Iterator<Item = Arc<Conn>> {
     let mut all = lock(&state.transport.pool).all();
     all.retain(|conn| conn.node != node && !conn.is_relayed());
     all.shuffle(&mut rand::rng());
     let records = lock(&state.gossip.records);
-    let is_inside = |conn: &Arc<Conn>| {
+    let is_same_site = |conn: &Arc<Conn>| {
         let record = records.get(conn.node);
         record.is_some_and(|it| it.is_behind_nat() && it.underlay.contains(&conn.remote.ip()))
     };
-    let (inside, outside): (Vec<_>, Vec<_>) = all.into_iter().partition(is_inside);
-    outside.into_iter().chain(inside).take(TRIED)
+    let (same_site, other_sites): (Vec<_>, Vec<_>) = all.into_iter().partition(is_same_site);
+    other_sites.into_iter().chain(same_site).take(MAX_RELAY_CANDIDATES)
 }
 
-/// What finds no room is lost, and QUIC sends it again.
-fn pass(state: &Arc<State>, to: Arc<Conn>, frame: Frame) {
-    let Ok(permit) = Arc::clone(&state.transport.notifying).try_acquire_owned() else {
+/// Sends a frame in the background. It is dropped if too many are in flight, and QUIC retransmits
+/// the packet.
+fn forward(state: &Arc<State>, to: Arc<Conn>, frame: Frame) {
+    let Ok(permit) = Arc::clone(&state.transport.notify_permits).try_acquire_owned() else {
         return state.count("notify_dropped");
     };
     let state = Arc::clone(state);
@@ -106,20 +114,20 @@ fn pass(state: &Arc<State>, to: Arc<Conn>, frame: Frame) {
     });
 }
 
-/// Takes a packet, or passes it on. Only from a node itself, and only over direct connections: so
-/// none is relayed twice.
+/// Delivers or forwards a relayed packet. A packet is only forwarded if it comes from its
+/// originator, and only over direct connections, so it is never relayed twice.
 pub(crate) fn receive(state: &Arc<State>, by: &Conn, relayed: &Relayed, frame: Frame) {
     if by.is_relayed() {
         return;
     }
     if relayed.to != state.own.me {
-        if let Some(next) = direct(state, relayed.to).filter(|_| relayed.from == by.node) {
+        if let Some(next) = direct_conn(state, relayed.to).filter(|_| relayed.from == by.node) {
             state.count("packets_relayed");
-            pass(state, next, frame);
+            forward(state, next, frame);
         }
         return;
     }
-    // A liar must not fill the table with made-up nodes.
+    // A malicious peer must not be able to fill the table with invented nodes.
     if lock(&state.gossip.records).get(relayed.from).is_none() {
         return;
     }
@@ -134,7 +142,8 @@ pub(crate) fn receive(state: &Arc<State>, by: &Conn, relayed: &Relayed, frame: F
     side_path.deliver(from, &relayed.packet);
 }
 
-/// Whether a node answers at the first address of its record; `None` without a record.
+/// Returns whether `node` responds at the first address in its record, or `None` if there is no
+/// record.
 pub(crate) async fn dial_back(state: &State, node: NodeId) -> Option<bool> {
     let address = {
         let records = lock(&state.gossip.records);
@@ -144,7 +153,7 @@ pub(crate) async fn dial_back(state: &State, node: NodeId) -> Option<bool> {
     let transport = &state.transport;
     let connecting =
         transport.endpoint.connect_with(transport.client.clone(), address, "weft").ok()?;
-    let Ok(Ok(quic)) = tokio::time::timeout(DIAL_BACK, connecting).await else {
+    let Ok(Ok(quic)) = tokio::time::timeout(DIAL_BACK_TIMEOUT, connecting).await else {
         return Some(false);
     };
     quic.close(0_u32.into(), b"called back");

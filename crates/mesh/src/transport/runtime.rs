@@ -1,10 +1,10 @@
-//! What QUIC waits with: its timers and its socket. As `quinn::TokioRuntime`, but an agent at rest
-//! is not woken for nothing:
+//! The timers and socket for quinn. Like `quinn::TokioRuntime`, but without needless wakeups of an
+//! idle agent:
 //!
-//! - That socket is watched for room to send, too, and wakes the agent after each packet that has
-//!   left. This one is watched for packets only.
-//! - Every packet puts off the next keep-alive, and an answer puts off what would have been sent
-//!   again. Tokio's timers wake the agent at the old time all the same, to find that out.
+//! - quinn's socket is also registered for writability, which wakes the agent after each sent
+//!   packet. This socket is registered for readability only.
+//! - Each packet postpones the next keep-alive, and each acknowledgment postpones a retransmission.
+//!   A tokio timer that is reset still wakes the agent at the old deadline, only to find that out.
 #![allow(unsafe_code, reason = "AsyncFd has no safe way")]
 
 use std::io::{self, IoSliceMut};
@@ -23,10 +23,10 @@ use tokio::time::{Sleep, sleep, sleep_until};
 
 use super::side_path::SidePath;
 
-/// If there is no room to send, which hardly ever happens, it is tried again after this.
-const AGAIN: Duration = Duration::from_millis(2);
+/// Delay before retrying when the send buffer is full, which is rare.
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// See the module.
+/// A quinn runtime that avoids needless wakeups.
 #[derive(Debug, Default)]
 pub(crate) struct QuietRuntime(pub(crate) Arc<SidePath>);
 
@@ -53,7 +53,7 @@ struct Timer(Pin<Box<Sleep>>);
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        // A new one: see the module.
+        // Replace the timer instead of resetting it; see the module documentation.
         self.0.set(sleep_until(at.into()));
     }
 
@@ -66,10 +66,10 @@ impl AsyncTimer for Timer {
 struct Socket {
     state: UdpSocketState,
     io: AsyncFd<UdpSocket>,
-    /// There was no room for the last packet.
+    /// True if the send buffer was full for the last packet.
     is_full: AtomicBool,
     side_path: Arc<SidePath>,
-    /// It has addresses of IPv4 in the form of IPv6.
+    /// True for an IPv6 socket, which represents IPv4 addresses as IPv4-mapped.
     is_ipv6: bool,
 }
 
@@ -86,7 +86,7 @@ impl Socket {
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(WritePoller { socket: self, again: None })
+        Box::pin(WritePoller { socket: self, retry: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -95,10 +95,10 @@ impl AsyncUdpSocket for Socket {
         if self.side_path.divert(transmit.destination, packets.clone()) {
             return Ok(());
         }
-        // It fails only for want of room.
+        // This only fails if the send buffer is full.
         let result = self.state.send(self.io.get_ref().into(), transmit);
         self.is_full.store(result.is_err(), Ordering::Relaxed);
-        self.side_path.copy(transmit.destination, packets);
+        self.side_path.copy_to_carrier(transmit.destination, packets);
         result
     }
 
@@ -119,8 +119,8 @@ impl AsyncUdpSocket for Socket {
         }
         loop {
             let mut packets = ready!(self.io.poll_read_ready(context))?;
-            // Only "nothing is left" makes it wait. Any other error is of a packet that was sent
-            // before, and says nothing of those that come.
+            // Wait only on `WouldBlock`. Any other error belongs to a previously sent packet and
+            // says nothing about incoming packets.
             let received = packets.try_io(|io| self.state.recv(io.get_ref().into(), buffers, meta));
             if let Ok(Ok(count)) = received {
                 return Poll::Ready(Ok(count));
@@ -145,20 +145,20 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// Waits for room to send.
+/// Waits for space in the send buffer.
 #[derive(Debug)]
 struct WritePoller {
     socket: Arc<Socket>,
-    again: Option<Pin<Box<Sleep>>>,
+    retry: Option<Pin<Box<Sleep>>>,
 }
 
 impl UdpPoller for WritePoller {
     fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.socket.is_full.load(Ordering::Relaxed) {
-            let again = self.again.get_or_insert_with(|| Box::pin(sleep(AGAIN)));
-            ready!(Future::poll(again.as_mut(), context));
+            let retry = self.retry.get_or_insert_with(|| Box::pin(sleep(SEND_RETRY_DELAY)));
+            ready!(Future::poll(retry.as_mut(), context));
         }
-        self.again = None;
+        self.retry = None;
         Poll::Ready(Ok(()))
     }
 }
@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn socket() -> Arc<Socket> {
         Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), Arc::default()).unwrap())
@@ -187,8 +187,8 @@ mod tests {
         let mut buffers = [IoSliceMut::new(&mut one), IoSliceMut::new(&mut two)];
         let mut meta = [RecvMeta::default(); 2];
         let received = poll_fn(|context| at.poll_recv(context, &mut buffers, &mut meta));
-        let count = tokio::time::timeout(PATIENCE, received).await.unwrap().unwrap();
-        // The kernel may have joined packets of one length.
+        let count = tokio::time::timeout(TEST_TIMEOUT, received).await.unwrap().unwrap();
+        // GRO may have coalesced packets of equal length.
         let joined = buffers.iter().zip(&meta).take(count);
         joined.flat_map(|(b, m)| b[..m.len].chunks(m.stride).map(<[u8]>::to_vec)).collect()
     }
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_goes_by_the_side_path_arrives_as_well() {
+    async fn packets_on_the_side_path_are_received() {
         let (here, there, nowhere) = (socket(), socket(), socket());
         let (from, other_end) = (here.local_addr().unwrap(), Arc::clone(&there.side_path));
         here.side_path.attach(Box::new(move |_, packet| other_end.deliver(from, packet)));
@@ -221,26 +221,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_finds_no_room_tries_again() {
+    async fn send_is_retried_when_the_buffer_was_full() {
         let (here, there) = (socket(), socket());
-        let mut room = Arc::clone(&here).create_io_poller();
-        let has_room = |room: &mut Pin<Box<dyn UdpPoller>>, context: &mut Context<'_>| {
-            room.as_mut().poll_writable(context).is_ready()
+        let mut poller = Arc::clone(&here).create_io_poller();
+        let is_writable = |poller: &mut Pin<Box<dyn UdpPoller>>, context: &mut Context<'_>| {
+            poller.as_mut().poll_writable(context).is_ready()
         };
-        assert!(poll_fn(|context| Poll::Ready(has_room(&mut room, context))).await);
+        assert!(poll_fn(|context| Poll::Ready(is_writable(&mut poller, context))).await);
         here.is_full.store(true, Ordering::Relaxed);
-        assert!(!poll_fn(|context| Poll::Ready(has_room(&mut room, context))).await);
-        let waited = poll_fn(|context| room.as_mut().poll_writable(context));
-        tokio::time::timeout(PATIENCE, waited).await.unwrap().unwrap();
+        assert!(!poll_fn(|context| Poll::Ready(is_writable(&mut poller, context))).await);
+        let waited = poll_fn(|context| poller.as_mut().poll_writable(context));
+        tokio::time::timeout(TEST_TIMEOUT, waited).await.unwrap().unwrap();
         send(&here, &there, b"now");
-        assert!(poll_fn(|context| Poll::Ready(has_room(&mut room, context))).await);
+        assert!(poll_fn(|context| Poll::Ready(is_writable(&mut poller, context))).await);
         assert_eq!(receive(&there).await, [b"now"]);
-        let left = tokio::time::timeout(Duration::from_millis(50), here.io.writable());
-        assert!(left.await.is_err(), "that a packet has left wakes nobody");
+        let writable = tokio::time::timeout(Duration::from_millis(50), here.io.writable());
+        assert!(writable.await.is_err(), "that a packet has left wakes nobody");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_timer_is_due_when_it_was_set_to_last() {
+    async fn timer_fires_at_the_deadline_that_was_set_last() {
         let start = tokio::time::Instant::now();
         let at = |seconds| (start + Duration::from_secs(seconds)).into_std();
         let mut timer = QuietRuntime::default().new_timer(at(1));

@@ -1,8 +1,8 @@
-//! A second way for the packets of QUIC, to nodes that are not reached directly.
+//! An alternative path for QUIC packets to nodes that are not directly reachable.
 //!
-//! It lies below QUIC: connections go on as they were, encrypted from end to end, and take the copy
-//! of a packet that arrives first. There are two such ways: the detours of pods' packets, which get
-//! copies; and [other agents](super::relay), which get all that is for a virtual address.
+//! It sits below QUIC, so connections are unaffected, stay end-to-end encrypted, and use whichever
+//! copy of a packet arrives first. There are two such paths: the detours for pod traffic, which get
+//! copies of the packets, and [relays](super::relay), which get all packets for a virtual address.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -14,13 +14,13 @@ use weft_host::lock;
 
 use super::relay::Relays;
 
-/// Packets that may wait, to be read or to be relayed.
-const WAITING: usize = 256;
+/// Maximum number of packets queued for reading, and for relaying.
+const MAX_QUEUED_PACKETS: usize = 256;
 
-/// Gets every packet that is sent, and where to.
+/// A callback that receives every sent packet and its destination.
 pub type Carrier = Box<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 
-/// See the module.
+/// The queues and hooks that connect the QUIC socket to detours and relays.
 #[derive(Default)]
 pub struct SidePath {
     carrier: OnceLock<Carrier>,
@@ -36,16 +36,16 @@ struct Inbox {
 }
 
 impl SidePath {
-    /// From now on `carrier` sees all that is sent. The first one stays.
+    /// Sets the callback for sent packets. Only the first call has an effect.
     pub fn attach(&self, carrier: Carrier) {
         let _ = self.carrier.set(carrier);
     }
 
-    /// A packet has come this way; to the mesh it is as if it came from `from`.
+    /// Injects a packet that arrived on a side path, as if the socket had received it from `from`.
     pub fn deliver(&self, from: SocketAddr, packet: &[u8]) {
         let reader = {
             let mut inbox = lock(&self.inbox);
-            if inbox.packets.len() < WAITING {
+            if inbox.packets.len() < MAX_QUEUED_PACKETS {
                 inbox.packets.push_back((from, packet.to_vec()));
             }
             inbox.reader.take()
@@ -53,41 +53,46 @@ impl SidePath {
         reader.into_iter().for_each(Waker::wake);
     }
 
-    /// Who is behind which virtual address.
+    /// Locks the table of virtual addresses.
     pub(crate) fn relays(&self) -> MutexGuard<'_, Relays> {
         lock(&self.relays)
     }
 
-    /// The packets for virtual addresses.
-    pub(crate) fn to_relay(&self) -> mpsc::Receiver<(IpAddr, Vec<u8>)> {
-        let (sender, receiver) = mpsc::channel(WAITING);
+    /// Creates the queue of packets for virtual addresses and returns its receiver.
+    pub(crate) fn open_relay_queue(&self) -> mpsc::Receiver<(IpAddr, Vec<u8>)> {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_PACKETS);
         let _ = self.to_relay.set(sender);
         receiver
     }
 
-    /// Takes what is for a virtual address; false if it is for a real one.
+    /// Queues the packets for relaying if `to` is a virtual address. Returns false for a real
+    /// address.
     pub(super) fn divert<'a>(
         &self,
         to: SocketAddr,
         packets: impl Iterator<Item = &'a [u8]>,
     ) -> bool {
         let address = to.ip().to_canonical();
-        let Some(queue) = self.to_relay.get().filter(|_| self.relays().has(address)) else {
+        let Some(queue) = self.to_relay.get().filter(|_| self.relays().contains(address)) else {
             return false;
         };
         packets.for_each(|packet| drop(queue.try_send((address, packet.to_vec()))));
         true
     }
 
-    /// Shows the carrier what has gone on the wire.
-    pub(super) fn copy<'a>(&self, to: SocketAddr, packets: impl Iterator<Item = &'a [u8]>) {
+    /// Passes copies of packets that were sent on the socket to the carrier.
+    pub(super) fn copy_to_carrier<'a>(
+        &self,
+        to: SocketAddr,
+        packets: impl Iterator<Item = &'a [u8]>,
+    ) {
         if let Some(carrier) = self.carrier.get() {
             let to = SocketAddr::new(to.ip().to_canonical(), to.port());
             packets.for_each(|packet| carrier(to, packet));
         }
     }
 
-    /// The next packet; if there is none, `reader` is woken when one comes.
+    /// Returns the next injected packet. If there is none, `reader` is woken when one arrives.
     pub(super) fn receive(&self, reader: &Waker) -> Option<(SocketAddr, Vec<u8>)> {
         let mut inbox = lock(&self.inbox);
         let packet = inbox.packets.pop_front();

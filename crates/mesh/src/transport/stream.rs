@@ -1,19 +1,19 @@
-//! Frames on QUIC streams: the header is read and judged before the body.
+//! Frames on QUIC streams. The header is read and validated before the body.
 
 use quinn::{ReadExactError, RecvStream, SendStream, VarInt, WriteError};
-use weft_proto::frame::{Frame, FrameError, HEADER, Header};
+use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header};
 
-/// A body is read in steps of this size, so that memory follows what has come
-/// and not what a header promises.
-const STEP: usize = 64 << 10;
+/// A body is read in chunks of this size, so that memory use depends on the data received and not
+/// on the length that the header claims.
+const CHUNK_SIZE: usize = 64 << 10;
 
-/// What went wrong with a frame on a stream.
+/// An error while reading or writing a frame on a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
-    /// Not a frame, or over its limit: the peer is broken or hostile.
+    /// The frame is invalid or exceeds its size limit: the peer is buggy or hostile.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The stream or its connection ended.
+    /// The stream or its connection was closed.
     #[error("{0}")]
     Lost(String),
 }
@@ -22,7 +22,7 @@ impl From<ReadExactError> for StreamError {
     fn from(error: ReadExactError) -> Self {
         match error {
             ReadExactError::FinishedEarly(have) => {
-                Self::Frame(FrameError::Short { have, want: HEADER })
+                Self::Frame(FrameError::Short { have, want: HEADER_LEN })
             }
             ReadExactError::ReadError(e) => Self::Lost(e.to_string()),
         }
@@ -35,22 +35,22 @@ impl From<WriteError> for StreamError {
     }
 }
 
-/// Reads the one frame of a stream and its end, with a limit below the kind's: for who has not
-/// proved itself yet, whatever kind it says it sends.
-pub(crate) async fn read_frame_within(
+/// Reads the single frame of a stream, up to the end of the stream. `limit` applies whatever kind
+/// the header claims, so that unauthenticated peers get a lower limit than the kind's own.
+pub(crate) async fn read_frame_limited(
     stream: &mut RecvStream,
     limit: usize,
 ) -> Result<Frame, StreamError> {
     let header = read_header(stream, limit).await?;
-    read_rest(stream, header).await
+    read_body(stream, header).await
 }
 
-/// Reads what the one frame of a stream begins with.
+/// Reads the header of a stream's single frame.
 pub(crate) async fn read_header(
     stream: &mut RecvStream,
     limit: usize,
 ) -> Result<Header, StreamError> {
-    let mut head = [0; HEADER];
+    let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).await?;
     let header = Header::parse(&head)?;
     if header.length > limit {
@@ -60,15 +60,15 @@ pub(crate) async fn read_header(
     Ok(header)
 }
 
-/// Reads what follows, and the end of the stream.
-pub(crate) async fn read_rest(
+/// Reads the frame's body and the end of the stream.
+pub(crate) async fn read_body(
     stream: &mut RecvStream,
     header: Header,
 ) -> Result<Frame, StreamError> {
     let mut payload = Vec::new();
     while payload.len() < header.length {
-        let most = STEP.min(header.length - payload.len());
-        match stream.read_chunk(most, true).await {
+        let max_len = CHUNK_SIZE.min(header.length - payload.len());
+        match stream.read_chunk(max_len, true).await {
             Ok(Some(chunk)) => payload.extend_from_slice(&chunk.bytes),
             Ok(None) => {
                 return Err(FrameError::Short { have: payload.len(), want: header.length }.into());
@@ -83,41 +83,42 @@ pub(crate) async fn read_rest(
     }
 }
 
-/// A frame that is being written. If its writer gives up, the stream is taken back. A stream that
-/// is only dropped ends like any other: the peer would find a frame that is cut short, and close
-/// the connection. It would also keep what it has taken until somebody reads it.
-struct Writing<'a> {
+/// Resets the stream if the writer gives up before the frame is complete. A stream that is merely
+/// dropped finishes normally, so the peer would see a truncated frame and close the connection. The
+/// stream would also keep its buffered data until the peer reads it.
+struct ResetOnDrop<'a> {
     stream: &'a mut SendStream,
-    whole: bool,
+    complete: bool,
 }
 
-impl Drop for Writing<'_> {
+impl Drop for ResetOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.whole {
-            // An error means that it has ended already.
+        if !self.complete {
+            // An error means that the stream is already closed.
             let _ended = self.stream.reset(VarInt::from_u32(0));
         }
     }
 }
 
-/// Writes one frame and ends the stream. If the future is dropped before, the peer gets no frame.
+/// Writes one frame and finishes the stream. If the future is dropped earlier, the peer receives no
+/// frame.
 pub(crate) async fn write_frame(stream: &mut SendStream, frame: &Frame) -> Result<(), StreamError> {
-    let refused = stream.stopped();
-    let mut writing = Writing { stream, whole: false };
-    // A short frame goes out at once. Of a long one there is no second copy while it waits.
-    let (begin, rest) = frame.payload.split_at(frame.payload.len().min(STEP));
-    let begin = [&frame.header()[..], begin].concat();
+    let stopped = stream.stopped();
+    let mut guard = ResetOnDrop { stream, complete: false };
+    // A small frame is sent in a single write. A large one is not copied while it waits.
+    let (head, rest) = frame.payload.split_at(frame.payload.len().min(CHUNK_SIZE));
+    let head = [&frame.header()[..], head].concat();
     let write = async {
-        writing.stream.write_all(&begin).await?;
-        writing.stream.write_all(rest).await
+        guard.stream.write_all(&head).await?;
+        guard.stream.write_all(rest).await
     };
     tokio::select! {
         biased;
         written = write => written?,
-        // While other streams fill the connection's window, the library does not tell a writer
-        // that its own stream is refused, and may never wake it again.
-        _ = refused => return Err(StreamError::Lost("refused by the peer".to_owned())),
+        // While other streams fill the connection's window, quinn does not tell a writer that the
+        // peer has stopped its stream, and may never wake it again.
+        _ = stopped => return Err(StreamError::Lost("refused by the peer".to_owned())),
     }
-    writing.whole = true;
-    writing.stream.finish().map_err(|e| StreamError::Lost(e.to_string()))
+    guard.complete = true;
+    guard.stream.finish().map_err(|e| StreamError::Lost(e.to_string()))
 }

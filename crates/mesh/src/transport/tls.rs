@@ -1,8 +1,7 @@
 //! TLS 1.3 with raw public keys (RFC 7250) on both sides, and the QUIC settings.
 //!
-//! The verifiers accept any Ed25519 key, but only with proof of possession:
-//! the handshake signature is really checked. Who may talk is decided after
-//! that, by the proof of the cluster key.
+//! The verifiers accept any Ed25519 key, but require proof of possession: the handshake signature
+//! is verified. Admission is decided afterward, by the proof of the cluster key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,37 +26,37 @@ use weft_proto::names::ALPN;
 
 use crate::identity::{Identity, node_id};
 
-/// Everything before the 32 bytes of an Ed25519 key in its SubjectPublicKeyInfo.
+/// The bytes that precede the 32-byte Ed25519 key in its `SubjectPublicKeyInfo`.
 const SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
-/// A silent peer is given up after this long.
-pub const IDLE: Duration = Duration::from_secs(10);
-/// What a peer may have on its way here before it has proved the cluster key,
-/// and after: strangers together cannot fill the memory.
-const STRANGER_WINDOW: u32 = 128 << 10;
+/// QUIC idle timeout: the connection to a silent peer is closed after this long.
+pub const QUIC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Receive windows before and after a peer has authenticated with the cluster key. The first is
+/// small, so that unauthenticated peers together cannot exhaust memory.
+const PRE_AUTH_WINDOW: u32 = 128 << 10;
 pub(crate) const PEER_WINDOW: u32 = 1 << 20;
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The raw key inside an Ed25519 SubjectPublicKeyInfo.
+/// Extracts the raw key from an Ed25519 `SubjectPublicKeyInfo`.
 pub fn raw_key(spki: &[u8]) -> Option<[u8; 32]> {
     spki.strip_prefix(&SPKI_PREFIX)?.try_into().ok()
 }
 
-/// The SubjectPublicKeyInfo of an identity.
+/// Returns the `SubjectPublicKeyInfo` of an identity.
 pub(crate) fn spki(identity: &Identity) -> Vec<u8> {
     [&SPKI_PREFIX[..], identity.public()].concat()
 }
 
-/// Node id of the peer, from the key its TLS handshake proved.
+/// Returns the peer's node id, derived from the key that the TLS handshake verified.
 pub(crate) fn peer_node(connection: &quinn::Connection) -> Option<NodeId> {
     let keys = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     keys.first().and_then(|spki| raw_key(spki)).map(|key| node_id(&key))
 }
 
 #[derive(Debug)]
-pub(crate) struct AnyKey(pub(crate) Arc<CryptoProvider>);
+pub(crate) struct AnyKeyVerifier(pub(crate) Arc<CryptoProvider>);
 
-impl AnyKey {
+impl AnyKeyVerifier {
     fn check(spki: &CertificateDer<'_>) -> Result<(), Error> {
         raw_key(spki).map(|_| ()).ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))
     }
@@ -76,12 +75,12 @@ impl AnyKey {
         )
     }
 
-    fn tls12() -> Error {
+    fn tls12_error() -> Error {
         Error::PeerIncompatible(PeerIncompatible::Tls13RequiredForQuic)
     }
 }
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AnyKeyVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -99,7 +98,7 @@ impl ServerCertVerifier for AnyKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Self::tls12())
+        Err(Self::tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -120,7 +119,7 @@ impl ServerCertVerifier for AnyKey {
     }
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -140,7 +139,7 @@ impl ClientCertVerifier for AnyKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Self::tls12())
+        Err(Self::tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -161,25 +160,26 @@ impl ClientCertVerifier for AnyKey {
     }
 }
 
-fn transport() -> Arc<TransportConfig> {
+fn transport_config() -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
-    // Small windows and no MTU probes: many connections, little traffic on each.
+    // Use small windows and no path MTU discovery, because there are many connections with little
+    // traffic each.
     config
         .max_concurrent_bidi_streams(VarInt::from_u32(64))
         .max_concurrent_uni_streams(VarInt::from_u32(64))
         .stream_receive_window(VarInt::from_u32(256 << 10))
-        .receive_window(VarInt::from_u32(STRANGER_WINDOW))
+        .receive_window(VarInt::from_u32(PRE_AUTH_WINDOW))
         .send_window(1 << 20)
         .datagram_receive_buffer_size(Some(64 << 10))
         .datagram_send_buffer_size(64 << 10)
         .mtu_discovery_config(None)
-        .keep_alive_interval(Some(KEEP_ALIVE))
-        .max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .max_idle_timeout(IdleTimeout::try_from(QUIC_IDLE_TIMEOUT).ok());
     Arc::new(config)
 }
 
-/// Ids of connections. Those of the library say which process made them, and one that has just
-/// started does not answer for those of its former life.
+/// Generates random connection ids. quinn's default ids identify the process that created them, so
+/// a restarted agent would not send stateless resets for the connections of its previous run.
 struct RandomIds;
 
 impl quinn::ConnectionIdGenerator for RandomIds {
@@ -196,31 +196,31 @@ impl quinn::ConnectionIdGenerator for RandomIds {
     }
 }
 
-/// Settings of both directions.
+/// The QUIC endpoint, server and client configurations.
 pub(crate) struct QuicConfigs {
     pub(crate) endpoint: quinn::EndpointConfig,
     pub(crate) server: quinn::ServerConfig,
     pub(crate) client: quinn::ClientConfig,
 }
 
-/// QUIC settings for an identity.
+/// Builds the QUIC configurations for an identity.
 pub(crate) fn configs(identity: &Identity) -> Result<QuicConfigs, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(
         identity.pkcs8().to_vec(),
     ))?;
     let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(spki(identity))], key));
-    let verifier = Arc::new(AnyKey(Arc::clone(&provider)));
+    let verifier = Arc::new(AnyKeyVerifier(Arc::clone(&provider)));
     let only13 = &[&rustls::version::TLS13];
 
     let mut server = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(only13)?
-        .with_client_cert_verifier(Arc::<AnyKey>::clone(&verifier))
+        .with_client_cert_verifier(Arc::<AnyKeyVerifier>::clone(&verifier))
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(
             &certified,
         ))));
     server.alpn_protocols = vec![ALPN.to_vec()];
-    // A resumed session would skip the signature; every handshake is a full one.
+    // Session resumption would skip the signature, so every handshake is a full one.
     server.send_tls13_tickets = 0;
 
     let mut client = rustls::ClientConfig::builder_with_provider(provider)
@@ -236,13 +236,13 @@ pub(crate) fn configs(identity: &Identity) -> Result<QuicConfigs, Error> {
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(
         QuicServerConfig::try_from(server).map_err(suite)?,
     ));
-    server.transport_config(transport()).max_incoming(128).migration(true);
+    server.transport_config(transport_config()).max_incoming(128).migration(true);
     let mut client =
         quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client).map_err(suite)?));
-    client.transport_config(transport());
+    client.transport_config(transport_config());
 
-    // Derived from the identity, so that a restarted agent can tell its peers
-    // at once that the connections of its former life are gone.
+    // Derive the stateless reset key from the identity, so that a restarted agent can tell its
+    // peers immediately that the connections of its previous run are gone.
     let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, identity.pkcs8());
     let reset = ring::hmac::sign(&reset, b"weft stateless reset v1");
     let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset.as_ref());

@@ -1,4 +1,4 @@
-//! Attributes of a tracked connection, from linux/netfilter/nfnetlink_conntrack.h.
+//! Attributes of a conntrack entry, from `linux/netfilter/nfnetlink_conntrack.h`.
 #![allow(missing_docs, reason = "they have the kernel's names")]
 
 pub const CTA_TUPLE_ORIG: u16 = 1;
@@ -23,7 +23,7 @@ pub const CTA_PROTO_SRC_PORT: u16 = 2;
 pub const CTA_PROTO_DST_PORT: u16 = 3;
 pub const CTA_PROTOINFO_TCP: u16 = 1;
 pub const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-/// Of the original direction, and of the reply.
+/// `CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `CTA_PROTOINFO_TCP_FLAGS_REPLY`.
 pub const CTA_PROTOINFO_TCP_FLAGS: [u16; 2] = [4, 5];
 pub const CTA_COUNTERS_BYTES: u16 = 2;
 pub const CTA_TIMESTAMP_START: u16 = 1;

@@ -1,4 +1,4 @@
-//! Connections that the kernel tracks: their names, and how to change and end them.
+//! Identifies, updates and deletes conntrack entries.
 
 pub mod attributes;
 
@@ -9,25 +9,24 @@ use nix::libc::RTM_GETADDR;
 use weft_proto::Family;
 
 use self::attributes::{CTA_ID, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_ZONE};
-use crate::codec::{F_ACK, F_NESTED, Writer, attr, ip};
-use crate::nft::batch::header;
-use crate::socket::{Refused, Requests};
+use crate::codec::{NLA_F_NESTED, NLM_F_ACK, Writer, attr, ip};
+use crate::nft::batch::nfgen_header;
+use crate::socket::{NetlinkError, NetlinkSocket};
 
-const SUBSYS: u16 = 1 << 8;
-/// `IPCTNL_MSG_CT_NEW`: without the flag to create, it changes a connection.
-const CHANGE: u16 = SUBSYS;
-/// `IPCTNL_MSG_CT_GET`.
-pub const GET: u16 = SUBSYS | 1;
-/// `IPCTNL_MSG_CT_DELETE`.
-const DELETE: u16 = SUBSYS | 2;
-/// Requests that are sent at once.
-const PIECE: usize = 256;
+const SUBSYS_CTNETLINK: u16 = 1 << 8;
+/// Without `NLM_F_CREATE`, this message updates an existing entry.
+const IPCTNL_MSG_CT_NEW: u16 = SUBSYS_CTNETLINK;
+/// The message type that reads or dumps entries, including the subsystem ID.
+pub const IPCTNL_MSG_CT_GET: u16 = SUBSYS_CTNETLINK | 1;
+const IPCTNL_MSG_CT_DELETE: u16 = SUBSYS_CTNETLINK | 2;
+/// Maximum number of requests in one batch.
+const BATCH_SIZE: usize = 256;
 
-/// Attributes that name a connection to the kernel: `CTA_TUPLE_ORIG`, `CTA_ZONE`, `CTA_ID`.
-pub type Name = Vec<(u16, Vec<u8>)>;
+/// The attributes that identify a conntrack entry: `CTA_TUPLE_ORIG`, `CTA_ZONE` and `CTA_ID`.
+pub type EntryKey = Vec<(u16, Vec<u8>)>;
 
-/// The host's own addresses.
-pub fn own_addresses(route: &mut Requests) -> Result<BTreeSet<IpAddr>, Refused> {
+/// Returns the addresses of all interfaces of the host.
+pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, NetlinkError> {
     let mut out = BTreeSet::new();
     route.dump(
         RTM_GETADDR,
@@ -40,60 +39,60 @@ pub fn own_addresses(route: &mut Requests) -> Result<BTreeSet<IpAddr>, Refused> 
     Ok(out)
 }
 
-/// The name in an entry's attributes.
-pub fn name(body: &[u8]) -> Option<Name> {
-    let mut name = vec![(CTA_TUPLE_ORIG | F_NESTED, attr(body, CTA_TUPLE_ORIG)?.to_vec())];
+/// Extracts the key from the attributes of an entry.
+pub fn entry_key(body: &[u8]) -> Option<EntryKey> {
+    let mut key = vec![(CTA_TUPLE_ORIG | NLA_F_NESTED, attr(body, CTA_TUPLE_ORIG)?.to_vec())];
     for kind in [CTA_ZONE, CTA_ID] {
-        name.extend(attr(body, kind).map(|value| (kind, value.to_vec())));
+        key.extend(attr(body, kind).map(|value| (kind, value.to_vec())));
     }
-    Some(name)
+    Some(key)
 }
 
-/// Ends connections; yields how many did, and how many would not.
-pub fn end<'a>(
-    netfilter: &mut Requests,
-    names: impl IntoIterator<Item = (Family, &'a Name)>,
-) -> Result<(u64, u64), Refused> {
-    request_each(netfilter, DELETE, names, |_| {})
+/// Deletes entries. Returns how many were deleted, and how many could not be.
+pub fn delete_entries<'a>(
+    netfilter: &mut NetlinkSocket,
+    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
+) -> Result<(u64, u64), NetlinkError> {
+    request_each(netfilter, IPCTNL_MSG_CT_DELETE, keys, |_| {})
 }
 
-/// Gives connections the `attributes`; yields how many took them, and how many would not.
-pub fn change<'a>(
-    netfilter: &mut Requests,
-    names: impl IntoIterator<Item = (Family, &'a Name)>,
+/// Sets `attributes` on entries. Returns how many were updated, and how many could not be.
+pub fn update_entries<'a>(
+    netfilter: &mut NetlinkSocket,
+    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
     attributes: impl Fn(&mut Writer),
-) -> Result<(u64, u64), Refused> {
-    request_each(netfilter, CHANGE, names, attributes)
+) -> Result<(u64, u64), NetlinkError> {
+    request_each(netfilter, IPCTNL_MSG_CT_NEW, keys, attributes)
 }
 
 fn request_each<'a>(
-    netfilter: &mut Requests,
+    netfilter: &mut NetlinkSocket,
     request: u16,
-    names: impl IntoIterator<Item = (Family, &'a Name)>,
+    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
     attributes: impl Fn(&mut Writer),
-) -> Result<(u64, u64), Refused> {
-    let names: Vec<_> = names.into_iter().collect();
+) -> Result<(u64, u64), NetlinkError> {
+    let keys: Vec<_> = keys.into_iter().collect();
     let (mut done, mut failed) = (0, 0);
-    for piece in names.chunks(PIECE) {
+    for chunk in keys.chunks(BATCH_SIZE) {
         let mut batch = Writer::default();
-        for (family, name) in piece {
+        for (family, key) in chunk {
             let seq = netfilter.next_seq();
-            batch.message(request, F_ACK, seq, |w| {
-                header(w, family.number(), 0);
-                name.iter().for_each(|(kind, value)| w.attr(*kind, value));
+            batch.message(request, NLM_F_ACK, seq, |w| {
+                nfgen_header(w, family.af_number(), 0);
+                key.iter().for_each(|(kind, value)| w.attr(*kind, value));
                 attributes(w);
             });
         }
-        let refused = netfilter.send(&batch)?;
-        // Gone by itself meanwhile: as good.
-        failed += refused.iter().filter(|e| e.errno != nix::libc::ENOENT).count() as u64;
-        done += (piece.len() - refused.len().min(piece.len())) as u64;
+        let errors = netfilter.send(&batch)?;
+        // An entry that has already expired is not a failure.
+        failed += errors.iter().filter(|e| e.errno != nix::libc::ENOENT).count() as u64;
+        done += (chunk.len() - errors.len().min(chunk.len())) as u64;
     }
     Ok((done, failed))
 }
 
-/// Source address of a tuple.
-pub fn source(tuple: &[u8]) -> Option<IpAddr> {
+/// Returns the source address of a tuple.
+pub fn tuple_source(tuple: &[u8]) -> Option<IpAddr> {
     let addresses = attr(tuple, CTA_TUPLE_IP)?;
     attr(addresses, 1).or_else(|| attr(addresses, 3)).and_then(ip)
 }

@@ -1,118 +1,125 @@
-//! Transactions with nftables, for any table of ours: all of a batch takes
-//! effect, or nothing. And what such a table holds, read back.
+//! Atomic nftables transactions, and functions that read the contents of a table back.
 #![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
 
 use std::collections::BTreeMap;
 
 use weft_proto::names::fnv64;
 
-use crate::codec::{F_CREATE, Writer, attr, attrs, be32, text};
+use crate::codec::{NLM_F_CREATE, Writer, attr, attrs, be32, text};
 use crate::nft::types::{Chain, Hook};
-use crate::socket::{Refused, Requests};
+use crate::socket::{NetlinkError, NetlinkSocket};
 
-const SUBSYS: u16 = 10 << 8;
-pub const NEWTABLE: u16 = SUBSYS;
-pub const GETTABLE: u16 = SUBSYS | 1;
-pub const DELTABLE: u16 = SUBSYS | 2;
-pub const NEWCHAIN: u16 = SUBSYS | 3;
-pub const GETCHAIN: u16 = SUBSYS | 4;
-pub const DELCHAIN: u16 = SUBSYS | 5;
-pub const NEWRULE: u16 = SUBSYS | 6;
-pub const GETRULE: u16 = SUBSYS | 7;
-pub const DELRULE: u16 = SUBSYS | 8;
-pub const NEWSET: u16 = SUBSYS | 9;
-pub const GETSET: u16 = SUBSYS | 10;
-pub const DELSET: u16 = SUBSYS | 11;
-pub const NEWSETELEM: u16 = SUBSYS | 12;
-pub(crate) const GETSETELEM: u16 = SUBSYS | 13;
-pub const DELSETELEM: u16 = SUBSYS | 14;
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
+// Message types: the kernel's `NFT_MSG_*` numbers, combined with `NFNL_SUBSYS_NFTABLES`.
+const SUBSYS_NFTABLES: u16 = 10 << 8;
+pub const NEWTABLE: u16 = SUBSYS_NFTABLES;
+pub const GETTABLE: u16 = SUBSYS_NFTABLES | 1;
+pub const DELTABLE: u16 = SUBSYS_NFTABLES | 2;
+pub const NEWCHAIN: u16 = SUBSYS_NFTABLES | 3;
+pub const GETCHAIN: u16 = SUBSYS_NFTABLES | 4;
+pub const DELCHAIN: u16 = SUBSYS_NFTABLES | 5;
+pub const NEWRULE: u16 = SUBSYS_NFTABLES | 6;
+pub const GETRULE: u16 = SUBSYS_NFTABLES | 7;
+pub const DELRULE: u16 = SUBSYS_NFTABLES | 8;
+pub const NEWSET: u16 = SUBSYS_NFTABLES | 9;
+pub const GETSET: u16 = SUBSYS_NFTABLES | 10;
+pub const DELSET: u16 = SUBSYS_NFTABLES | 11;
+pub const NEWSETELEM: u16 = SUBSYS_NFTABLES | 12;
+pub(crate) const GETSETELEM: u16 = SUBSYS_NFTABLES | 13;
+pub const DELSETELEM: u16 = SUBSYS_NFTABLES | 14;
+const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
+const NFNL_MSG_BATCH_END: u16 = 0x11;
 
-/// Family of all our tables: IPv4 and IPv6.
-pub const INET: u8 = 1;
+/// The `inet` family (IPv4 and IPv6), which weft's tables use.
+pub const NFPROTO_INET: u8 = 1;
 
-/// An attribute holds less than 64 KiB: elements travel in pieces.
-const ELEMENTS_BYTES: usize = 32 << 10;
+/// Size at which a list of set elements is split, because an attribute holds less than 64 KiB.
+const ELEMENT_CHUNK_BYTES: usize = 32 << 10;
 
-/// `struct nfgenmsg`.
-pub fn header(w: &mut Writer, family: u8, resource: u16) {
+/// Writes `struct nfgenmsg`.
+pub fn nfgen_header(w: &mut Writer, family: u8, resource: u16) {
     w.raw(&[family, 0]);
     w.raw(&resource.to_be_bytes());
 }
 
-/// One transaction under construction.
+/// A transaction under construction. Either all of its messages take effect, or none.
 pub struct Batch<'a> {
-    socket: &'a mut Requests,
+    socket: &'a mut NetlinkSocket,
     table: &'a str,
     w: Writer,
 }
 
 impl<'a> Batch<'a> {
-    pub fn new(socket: &'a mut Requests, table: &'a str) -> Self {
+    pub fn new(socket: &'a mut NetlinkSocket, table: &'a str) -> Self {
         let mut w = Writer::default();
         let seq = socket.next_seq();
-        w.message(BATCH_BEGIN, 0, seq, |w| header(w, 0, 10));
+        w.message(NFNL_MSG_BATCH_BEGIN, 0, seq, |w| nfgen_header(w, 0, 10));
         Self { socket, table, w }
     }
 
-    /// A message about our table; `body` adds to its name.
+    /// Adds a message for the batch's table in the `inet` family. `body` writes the attributes
+    /// after the table name.
     pub fn add(&mut self, kind: u16, flags: u16, body: impl FnOnce(&mut Writer)) {
-        self.add_to(kind, flags, INET, body);
+        self.add_in_family(kind, flags, NFPROTO_INET, body);
     }
 
-    /// The same for a table of another family.
-    pub fn add_to(&mut self, kind: u16, flags: u16, family: u8, body: impl FnOnce(&mut Writer)) {
+    /// Like [`Self::add`], for a table of any family.
+    pub fn add_in_family(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        family: u8,
+        body: impl FnOnce(&mut Writer),
+    ) {
         let (seq, table) = (self.socket.next_seq(), self.table);
         self.w.message(kind, flags, seq, |w| {
-            header(w, family, 0);
+            nfgen_header(w, family, 0);
             w.attr_str(1, table);
             body(w);
         });
     }
 
-    /// Removes our table. It is made first, so that this cannot fail.
+    /// Deletes the table. Creates it first, so that the deletion cannot fail if it is missing.
     pub fn remove_table(&mut self) {
-        self.add(NEWTABLE, F_CREATE, |_| {});
+        self.add(NEWTABLE, NLM_F_CREATE, |_| {});
         self.add(DELTABLE, 0, |_| {});
     }
 
-    pub fn commit(mut self) -> Result<(), Refused> {
+    pub fn commit(mut self) -> Result<(), NetlinkError> {
         let seq = self.socket.next_seq();
-        self.w.message(BATCH_END, 0, seq, |w| header(w, 0, 10));
-        // Refusals come back for whichever message; silence means it is in.
-        let refused = self.socket.send(&self.w)?;
-        refused.into_iter().next().map_or(Ok(()), Err)
+        self.w.message(NFNL_MSG_BATCH_END, 0, seq, |w| nfgen_header(w, 0, 10));
+        // Any message of the batch may return an error. No reply means that it was committed.
+        let errors = self.socket.send(&self.w)?;
+        errors.into_iter().next().map_or(Ok(()), Err)
     }
 }
 
-/// Elements on their way into a batch, gathered to messages of bounded size.
-/// Those of one set must come in a row.
-pub struct Pieces {
+/// Groups set elements into messages of bounded size for a batch. The elements of one set must be
+/// added consecutively.
+pub struct ElementChunks {
     kind: u16,
     flags: u16,
     set: Option<String>,
     list: Writer,
 }
 
-impl Pieces {
+impl ElementChunks {
     /// `kind` is [`NEWSETELEM`] or [`DELSETELEM`].
     pub fn new(kind: u16, flags: u16) -> Self {
         Self { kind, flags, set: None, list: Writer::default() }
     }
 
-    /// One element; `body` writes its attributes.
-    pub fn put(&mut self, batch: &mut Batch<'_>, set: &str, body: impl FnOnce(&mut Writer)) {
+    /// Adds one element. `body` writes its attributes.
+    pub fn push(&mut self, batch: &mut Batch<'_>, set: &str, body: impl FnOnce(&mut Writer)) {
         let same = self.set.as_deref() == Some(set);
-        if !same || self.list.len() > ELEMENTS_BYTES {
-            self.end(batch);
+        if !same || self.list.len() > ELEMENT_CHUNK_BYTES {
+            self.flush(batch);
             self.set = Some(set.to_owned());
         }
         self.list.nest(1, body);
     }
 
-    /// Hands over what has been gathered.
-    pub fn end(&mut self, batch: &mut Batch<'_>) {
+    /// Moves the pending elements into the batch.
+    pub fn flush(&mut self, batch: &mut Batch<'_>) {
         if let Some(set) = self.set.take()
             && !self.list.is_empty()
         {
@@ -126,7 +133,7 @@ impl Pieces {
     }
 }
 
-pub fn new_chain(w: &mut Writer, name: &str, hook: Option<&Hook>) {
+pub fn write_chain(w: &mut Writer, name: &str, hook: Option<&Hook>) {
     w.attr_str(3, name);
     if let Some(hook) = hook {
         w.nest(4, |w| {
@@ -138,12 +145,12 @@ pub fn new_chain(w: &mut Writer, name: &str, hook: Option<&Hook>) {
     }
 }
 
-/// Name and hook of a chain, from a message's attributes.
+/// Parses the name and hook of a chain from the attributes of a message.
 pub fn parse_chain(body: &[u8]) -> Option<(String, Option<Hook>)> {
     let name = attr(body, 3).map(text)?;
     let hook = attr(body, 4).and_then(|hook| {
         let accepts = attr(body, 5).and_then(be32) == Some(1);
-        // Another policy is another chain: shown as a kind we never want.
+        // A policy other than accept yields an empty type, which never equals a desired chain's.
         let kind = attr(body, 7).map(text).filter(|_| accepts).unwrap_or_default();
         Some(Hook {
             kind,
@@ -154,16 +161,17 @@ pub fn parse_chain(body: &[u8]) -> Option<(String, Option<Hook>)> {
     Some((name, hook))
 }
 
-/// What a rule is known by again: an edited or foreign rule has another or none.
-pub fn mark(expressions: &[u8]) -> String {
+/// Returns the fingerprint that identifies a rule of weft's. An edited or foreign rule has a
+/// different one, or none.
+pub fn rule_fingerprint(expressions: &[u8]) -> String {
     format!("weft:{:016x}", fnv64(&[expressions]))
 }
 
-/// User data that `nft list ruleset` shows as a comment.
-pub fn comment(mark: &str) -> Vec<u8> {
-    let len = u8::try_from(mark.len() + 1).unwrap_or(u8::MAX);
+/// Encodes rule user data that `nft list ruleset` shows as a comment.
+pub fn encode_comment(comment: &str) -> Vec<u8> {
+    let len = u8::try_from(comment.len() + 1).unwrap_or(u8::MAX);
     let mut out = vec![0, len];
-    out.extend(mark.as_bytes());
+    out.extend(comment.as_bytes());
     out.push(0);
     out
 }
@@ -173,67 +181,71 @@ pub fn parse_comment(data: &[u8]) -> Option<String> {
     rest.get(..usize::from(*len)).map(text)
 }
 
-/// Asks for what is in a table.
-pub fn ask(w: &mut Writer, table: &str) {
-    header(w, INET, 0);
+/// Writes the start of a request for the contents of an `inet` table.
+pub fn write_table_query(w: &mut Writer, table: &str) {
+    nfgen_header(w, NFPROTO_INET, 0);
     w.attr_str(1, table);
 }
 
-/// The attributes of an answer, if it is about this table.
-pub fn of_table<'a>(payload: &'a [u8], table: &str) -> Option<&'a [u8]> {
+/// Returns the attributes of a reply if it concerns `table`.
+pub fn attrs_for_table<'a>(payload: &'a [u8], table: &str) -> Option<&'a [u8]> {
     let body = payload.get(4..)?;
     (attr(body, 1).map(text).as_deref() == Some(table)).then_some(body)
 }
 
-/// The chains of a table, with the marks of their rules.
-pub fn read_chains(socket: &mut Requests, table: &str) -> Result<BTreeMap<String, Chain>, Refused> {
+/// Reads the chains of a table, with the fingerprints of their rules.
+pub fn read_chains(
+    socket: &mut NetlinkSocket,
+    table: &str,
+) -> Result<BTreeMap<String, Chain>, NetlinkError> {
     let mut chains = BTreeMap::new();
-    let all = |w: &mut Writer| header(w, INET, 0);
+    let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
     socket.dump(GETCHAIN, all, |_, payload| {
-        if let Some((name, hook)) = of_table(payload, table).and_then(parse_chain) {
+        if let Some((name, hook)) = attrs_for_table(payload, table).and_then(parse_chain) {
             chains.insert(name, Chain { hook, rules: Vec::new() });
         }
     })?;
     if chains.is_empty() {
         return Ok(chains);
     }
-    let ask = |w: &mut Writer| ask(w, table);
-    gone_is_empty(socket.dump(GETRULE, ask, |_, payload| {
-        let Some(body) = of_table(payload, table) else { return };
-        let mark = attr(body, 7).and_then(parse_comment).unwrap_or_default();
+    let ask = |w: &mut Writer| write_table_query(w, table);
+    ignore_enoent(socket.dump(GETRULE, ask, |_, payload| {
+        let Some(body) = attrs_for_table(payload, table) else { return };
+        let fingerprint = attr(body, 7).and_then(parse_comment).unwrap_or_default();
         if let Some(chain) = attr(body, 2).map(text).and_then(|name| chains.get_mut(&name)) {
-            chain.rules.push(mark);
+            chain.rules.push(fingerprint);
         }
     }))?;
     Ok(chains)
 }
 
-/// Hands over the attributes of each element of a set. One that is not there has none.
-pub fn each_element(
-    socket: &mut Requests,
+/// Calls `each` with the attributes of every element of a set. A missing set counts as empty.
+pub fn for_each_element(
+    socket: &mut NetlinkSocket,
     table: &str,
     set: &str,
     mut each: impl FnMut(&[u8]),
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let ask = |w: &mut Writer| {
-        ask(w, table);
+        write_table_query(w, table);
         w.attr_str(2, set);
     };
-    gone_is_empty(socket.dump(GETSETELEM, ask, |_, payload| {
+    ignore_enoent(socket.dump(GETSETELEM, ask, |_, payload| {
         let list = payload.get(4..).and_then(|body| attr(body, 3)).unwrap_or_default();
         attrs(list).for_each(|(_, element)| each(element));
     }))
 }
 
-pub fn gone_is_empty(result: Result<(), Refused>) -> Result<(), Refused> {
+/// Treats `ENOENT` as success, so that a missing table, chain or set counts as empty.
+pub fn ignore_enoent(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
     match result {
         Err(e) if e.errno == nix::libc::ENOENT => Ok(()),
         other => other,
     }
 }
 
-/// A notification is about that table. Every kind of them names its table in attribute 1, except the
-/// closing "new generation", where it is a number.
-pub fn is_of_table(payload: &[u8], table: &str) -> bool {
+/// Returns whether a notification concerns `table`. Every notification has the table name in
+/// attribute 1, except the final `NFT_MSG_NEWGEN`, where that attribute is a number.
+pub fn is_for_table(payload: &[u8], table: &str) -> bool {
     payload.get(4..).and_then(|body| attr(body, 1)).map(text).as_deref() == Some(table)
 }

@@ -1,52 +1,52 @@
-//! Kernels without nftables' expression `fib`, as LinuxKit builds them. They refuse every rule set
-//! that has it.
+//! Detects kernels that lack the nftables `fib` expression, such as LinuxKit's. They reject every
+//! ruleset that uses it.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::libc::{ENOENT, EOPNOTSUPP};
 
-use super::batch::{Batch, DELTABLE, INET, NEWCHAIN, NEWRULE, NEWTABLE, new_chain};
+use super::batch::{Batch, DELTABLE, NEWCHAIN, NEWRULE, NEWTABLE, NFPROTO_INET, write_chain};
 use super::expr::Rule;
-use crate::codec::{F_APPEND, F_CREATE};
-use crate::socket::Requests;
+use crate::codec::{NLM_F_APPEND, NLM_F_CREATE};
+use crate::socket::NetlinkSocket;
 
-/// There and gone again within one transaction.
-const TABLE: &str = "weft-fib";
+/// Name of the probe table, which is created and deleted within one transaction.
+const PROBE_TABLE: &str = "weft-fib";
 
-/// Of the kernel that runs, which does not change.
+/// Whether the running kernel lacks `fib`. That cannot change while the process runs.
 static MISSING: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// For tests: on this thread it is missing.
+    /// Lets tests simulate a kernel without `fib` on the current thread.
     pub static PRETENDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Rules have to do without it.
+/// Returns whether rules must avoid the `fib` expression.
 pub fn is_missing() -> bool {
     PRETENDED.get() || MISSING.load(Ordering::Relaxed)
 }
 
-/// To be called when the kernel has refused a rule set because it lacks something.
-pub fn detect(socket: &mut Requests) {
-    if !is_missing() && !knows(socket, INET, Rule::default().fib_source_local()) {
+/// Probes for `fib`. Call this after the kernel has rejected a ruleset for a missing feature.
+pub fn detect(socket: &mut NetlinkSocket) {
+    if !is_missing() && !supports_rule(socket, NFPROTO_INET, Rule::default().fib_source_local()) {
         tracing::info!("this kernel has no nftables expression `fib`: other rules do instead");
         MISSING.store(true, Ordering::Relaxed);
     }
 }
 
-/// The kernel takes such a rule in a table of this family.
-pub fn knows(socket: &mut Requests, family: u8, rule: Rule) -> bool {
-    let mut batch = Batch::new(socket, TABLE);
-    batch.add_to(NEWTABLE, F_CREATE, family, |_| {});
-    batch.add_to(NEWCHAIN, F_CREATE, family, |w| new_chain(w, "rules", None));
-    batch.add_to(NEWRULE, F_CREATE | F_APPEND, family, |w| {
+/// Returns whether the kernel supports `rule` in a table of this family.
+pub fn supports_rule(socket: &mut NetlinkSocket, family: u8, rule: Rule) -> bool {
+    let mut batch = Batch::new(socket, PROBE_TABLE);
+    batch.add_in_family(NEWTABLE, NLM_F_CREATE, family, |_| {});
+    batch.add_in_family(NEWCHAIN, NLM_F_CREATE, family, |w| write_chain(w, "rules", None));
+    batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |w| {
         w.attr_str(2, "rules");
         w.nest(4, |w| w.raw(&rule.build()));
     });
-    batch.add_to(DELTABLE, 0, family, |_| {});
-    // The first for an expression, the second for a family.
-    batch.commit().map_or_else(|why| ![ENOENT, EOPNOTSUPP].contains(&why.errno), |()| true)
+    batch.add_in_family(DELTABLE, 0, family, |_| {});
+    // `ENOENT` means an unknown expression, `EOPNOTSUPP` an unknown family.
+    batch.commit().map_or_else(|error| ![ENOENT, EOPNOTSUPP].contains(&error.errno), |()| true)
 }
 
 #[cfg(test)]
@@ -58,20 +58,24 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
-    fn what_the_kernel_lacks_is_found_out_without_a_trace() {
+    fn probing_detects_unsupported_rules_and_leaves_no_table() {
         let ns = Ns::new("fib");
         ns.run(|| {
-            let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
-            assert!(knows(&mut socket, INET, Rule::default().fib_source_local()));
-            // What it needs is not there.
-            assert!(!knows(&mut socket, INET, Rule::default().lookup("nowhere", REG, None)));
+            let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
+            assert!(supports_rule(&mut socket, NFPROTO_INET, Rule::default().fib_source_local()));
+            // This rule refers to a set that does not exist.
+            assert!(!supports_rule(
+                &mut socket,
+                NFPROTO_INET,
+                Rule::default().lookup("nowhere", REG, None)
+            ));
         });
         assert_eq!(ns.sh("nft list ruleset"), "");
     }
 
-    /// Only the first is by a process of the node.
+    /// The node and a pod each send a packet. Only the node's has a local socket.
     #[test]
-    fn what_a_node_sends_is_known_without_its_addresses() {
+    fn locally_generated_packets_are_matched_without_fib() {
         let (ns, pod) = (Ns::new("here"), Ns::new("pod"));
         ns.sh(&format!(
             "ip link add eth0 type veth peer name far && ip link add eth1 type veth peer name eth0 netns {} &&
@@ -82,14 +86,14 @@ mod tests {
         ));
         pod.sh("ip addr add 10.0.0.2/24 dev eth0 && ip link set eth0 up &&
                 ip route add default via 10.0.0.1");
-        let rule = Rule::default().sent_here().counter().build();
+        let rule = Rule::default().locally_generated().counter().build();
         ns.run(|| {
-            let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
+            let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let mut batch = Batch::new(&mut socket, "t");
-            batch.add(NEWTABLE, F_CREATE, |_| {});
+            batch.add(NEWTABLE, NLM_F_CREATE, |_| {});
             let hook = crate::nft::types::Hook { kind: "filter".into(), hook: 4, priority: 0 };
-            batch.add(NEWCHAIN, F_CREATE, |w| new_chain(w, "c", Some(&hook)));
-            batch.add(NEWRULE, F_CREATE | F_APPEND, |w| {
+            batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, "c", Some(&hook)));
+            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
                 w.attr_str(2, "c");
                 w.nest(4, |w| w.raw(&rule));
             });

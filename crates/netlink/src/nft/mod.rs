@@ -1,7 +1,7 @@
-//! nftables: messages, expressions of rules, and parts of a table as values.
+//! nftables over netlink: transactions, rule expressions, and value types for the parts of a table.
 
 pub mod batch;
-mod connection;
+mod ct;
 pub mod expr;
 pub mod fib;
 pub mod nat;

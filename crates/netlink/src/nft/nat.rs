@@ -1,67 +1,70 @@
-//! Translating addresses and ports.
+//! NAT expressions.
 
 use std::net::Ipv4Addr;
 
 use weft_proto::Family;
 
-use super::connection::CT_STATUS;
+use super::ct::NFT_CT_STATUS;
 use super::expr::{REG, Rule};
 
-const RANDOM_FULLY: u32 = 1 << 4;
+const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
-/// Source ports after masquerading.
+/// How masquerading chooses the source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ports {
-    /// Another one for each connection.
+pub enum PortSelection {
+    /// A random port for each connection.
     Random,
-    /// The sender's own where it is free.
-    Kept,
+    /// The sender's own port, if it is free.
+    Preserve,
 }
 
 impl Rule {
-    /// The connection's destination was rewritten.
+    /// Matches a connection that has been DNATed.
     pub fn was_dnat(self) -> Self {
-        const DST_NAT: u32 = 1 << 5;
-        self.connection(CT_STATUS).mask(REG, &DST_NAT.to_ne_bytes()).differs(REG, &[0; 4])
+        const IPS_DST_NAT: u32 = 1 << 5;
+        self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_DST_NAT.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
-    /// The destination becomes the address and port in these registers.
+    /// Applies DNAT to the address and port in the given registers.
     pub fn dnat(self, family: Family, address: u32, port: u32) -> Self {
         self.expr("nat", |w| {
             w.attr_be32(1, 1);
-            w.attr_be32(2, family.number().into());
+            w.attr_be32(2, family.af_number().into());
             w.attr_be32(3, address);
             w.attr_be32(5, port);
         })
     }
 
-    /// The source becomes this address. Needs the family checked.
+    /// Applies SNAT to this address, with a random port. The rule must also match the family.
     pub fn snat(self, address: Ipv4Addr) -> Self {
-        self.load(REG, &address.octets()).expr("nat", |w| {
+        self.load_immediate(REG, &address.octets()).expr("nat", |w| {
             w.attr_be32(1, 0);
-            w.attr_be32(2, Family::V4.number().into());
+            w.attr_be32(2, Family::V4.af_number().into());
             w.attr_be32(3, REG);
-            w.attr_be32(7, RANDOM_FULLY);
+            w.attr_be32(7, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         })
     }
 
-    /// The source becomes an address of the device that the packet leaves by.
-    pub fn masquerade(self, ports: Ports) -> Self {
+    /// Masquerades: the source becomes an address of the output interface.
+    pub fn masquerade(self, ports: PortSelection) -> Self {
         self.expr("masq", |w| {
-            if ports == Ports::Random {
-                w.attr_be32(1, RANDOM_FULLY);
+            if ports == PortSelection::Random {
+                w.attr_be32(1, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
             }
         })
     }
 
-    /// The same with a port of these, ends included.
-    pub fn masquerade_to(self, first: u16, last: u16, ports: Ports) -> Self {
-        const PORTS: u32 = 1 << 1;
-        let random = if ports == Ports::Random { RANDOM_FULLY } else { 0 };
-        self.load(REG, &first.to_be_bytes()).load(REG + 1, &last.to_be_bytes()).expr("masq", |w| {
-            w.attr_be32(1, random | PORTS);
-            w.attr_be32(2, REG);
-            w.attr_be32(3, REG + 1);
-        })
+    /// Like [`Self::masquerade`], with a source port in `first..=last`.
+    pub fn masquerade_to(self, first: u16, last: u16, ports: PortSelection) -> Self {
+        const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
+        let random =
+            if ports == PortSelection::Random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
+        self.load_immediate(REG, &first.to_be_bytes())
+            .load_immediate(REG + 1, &last.to_be_bytes())
+            .expr("masq", |w| {
+                w.attr_be32(1, random | NF_NAT_RANGE_PROTO_SPECIFIED);
+                w.attr_be32(2, REG);
+                w.attr_be32(3, REG + 1);
+            })
     }
 }

@@ -1,14 +1,14 @@
-//! Tracing: the kernel tells listeners of every rule that a marked packet matches, in all tables.
+//! nftables tracing: the kernel reports every rule, in any table, that a traced packet matches.
 
 use super::expr::{REG, Rule};
 
-const META_NFTRACE: u32 = 12;
+const NFT_META_NFTRACE: u32 = 12;
 
 impl Rule {
-    /// `meta nftrace set 1`.
+    /// Enables tracing for the packet (`meta nftrace set 1`).
     pub fn trace(self) -> Self {
-        self.load(REG, &[1]).expr("meta", |w| {
-            w.attr_be32(2, META_NFTRACE);
+        self.load_immediate(REG, &[1]).expr("meta", |w| {
+            w.attr_be32(2, NFT_META_NFTRACE);
             w.attr_be32(3, REG);
         })
     }

@@ -1,58 +1,58 @@
-//! Expressions for rules about packets of tunnels.
+//! Expressions for rules that handle tunnel packets.
 
-use super::expr::{BASE_TRANSPORT, DESTINATION, META_MARK, REG, Rule};
+use super::expr::{BASE_TRANSPORT, NFT_META_MARK, NFTA_FIB_F_DADDR, REG, Rule};
 
-pub(super) const META_PRIORITY: u32 = 2;
+pub(super) const NFT_META_PRIORITY: u32 = 2;
 
 impl Rule {
-    /// A VXLAN packet has this network identifier. Needs protocol and port checked.
+    /// Matches the VNI of a VXLAN packet. The rule must also match the protocol and port.
     pub fn vni(self, vni: u32) -> Self {
-        // Behind the header of UDP and the flags of VXLAN; the last byte is reserved.
+        // The VNI follows the UDP header and the VXLAN flags. The last byte is reserved.
         self.payload(BASE_TRANSPORT, 12, 4, REG).equals(REG, &(vni << 8).to_be_bytes())
     }
 
-    /// The packet has exactly this mark.
+    /// Matches if the packet's mark equals `mark`.
     pub fn has_mark(self, mark: u32) -> Self {
-        self.meta(META_MARK, REG).equals(REG, &mark.to_ne_bytes())
+        self.meta(NFT_META_MARK, REG).equals(REG, &mark.to_ne_bytes())
     }
 
-    /// The packet has another mark, or none.
+    /// Matches if the packet's mark differs from `mark`.
     pub fn lacks_mark(self, mark: u32) -> Self {
-        self.meta(META_MARK, REG).differs(REG, &mark.to_ne_bytes())
+        self.meta(NFT_META_MARK, REG).differs(REG, &mark.to_ne_bytes())
     }
 
-    /// Gives the packet this mark, whatever it had.
+    /// Overwrites the packet's mark.
     pub fn set_mark(self, mark: u32) -> Self {
-        self.load(REG, &mark.to_ne_bytes()).expr("meta", |w| {
-            w.attr_be32(2, META_MARK);
+        self.load_immediate(REG, &mark.to_ne_bytes()).expr("meta", |w| {
+            w.attr_be32(2, NFT_META_MARK);
             w.attr_be32(3, REG);
         })
     }
 
-    /// The packet has another priority.
+    /// Matches if the packet's tc priority differs from `priority`.
     pub fn not_priority(self, priority: u32) -> Self {
-        self.meta(META_PRIORITY, REG).differs(REG, &priority.to_ne_bytes())
+        self.meta(NFT_META_PRIORITY, REG).differs(REG, &priority.to_ne_bytes())
     }
 
-    /// The route to the destination leads to a device whose name begins with `prefix`. Needs a
-    /// kernel with [`fib`](super::fib).
-    pub fn routed_by(self, prefix: &str) -> Self {
-        const OIFNAME: u32 = 2;
+    /// Matches if the route to the destination uses an interface whose name starts with `prefix`.
+    /// Requires a kernel with [`fib`](super::fib).
+    pub fn routed_via(self, prefix: &str) -> Self {
+        const NFT_FIB_RESULT_OIFNAME: u32 = 2;
         self.expr("fib", |w| {
             w.attr_be32(1, REG);
-            w.attr_be32(2, OIFNAME);
-            w.attr_be32(3, DESTINATION);
+            w.attr_be32(2, NFT_FIB_RESULT_OIFNAME);
+            w.attr_be32(3, NFTA_FIB_F_DADDR);
         })
         .equals(REG, prefix.as_bytes())
     }
 
-    /// Adds the key that begins at `reg` to a set. One that is there already is only read, and
-    /// expires at its time: so processors do not contend for it.
-    pub fn add_to(self, set: &str, reg: u32) -> Self {
-        const ADD: u32 = 0;
+    /// Adds the key that starts at `reg` to a set. An existing element is only read and keeps its
+    /// expiry time, so CPUs do not contend for it.
+    pub fn add_to_set(self, set: &str, reg: u32) -> Self {
+        const NFT_DYNSET_OP_ADD: u32 = 0;
         self.expr("dynset", |w| {
             w.attr_str(1, set);
-            w.attr_be32(3, ADD);
+            w.attr_be32(3, NFT_DYNSET_OP_ADD);
             w.attr_be32(4, reg);
         })
     }

@@ -3,7 +3,7 @@
 use weft_proto::Family;
 
 use super::expr::{BASE_TRANSPORT, REG, Rule};
-use super::tunnel::META_PRIORITY;
+use super::tunnel::NFT_META_PRIORITY;
 
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
@@ -32,7 +32,7 @@ impl Rule {
     }
 
     /// Restarts the timeout of the set element whose key begins at `reg`.
-    pub fn refresh_in(self, set: &str, reg: u32) -> Self {
+    pub fn refresh_in_set(self, set: &str, reg: u32) -> Self {
         self.expr("dynset", |w| {
             w.attr_str(1, set);
             w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
@@ -45,26 +45,26 @@ impl Rule {
         const RST: u8 = 0x04;
         const FLAGS: u32 = 13;
         const WINDOW: u32 = 14;
-        // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 refuses to write
-        // the word with the flags, which also holds the data offset. So RST goes into the window,
-        // which a reset does not use, and then swaps places with the flags. Both bytes are at odd
-        // offsets, so the swap leaves the checksum as it is.
+        // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 rejects a write to
+        // the word with the flags, which also holds the data offset. So the rule writes RST into
+        // the window, which a reset does not use, and then swaps that byte with the flags. Both
+        // bytes are at odd offsets, so the swap does not change the checksum.
         self.l4proto(6)
-            .load(REG, &[0, RST])
+            .load_immediate(REG, &[0, RST])
             .write_tcp_word(WINDOW)
             .payload(BASE_TRANSPORT, FLAGS, 1, REG)
             .write_byte_without_checksum(WINDOW + 1)
-            .load(REG, &[RST])
+            .load_immediate(REG, &[RST])
             .write_byte_without_checksum(FLAGS)
     }
 
     /// Matches TCP packets that have a [`source_port_priority`], and gives them that source port.
     pub fn tcp_source_port_from_priority(self) -> Self {
         self.l4proto(6)
-            .meta(META_PRIORITY, REG)
+            .meta(NFT_META_PRIORITY, REG)
             .mask(REG, &[0, 0, 0xff, 0xff])
             .equals(REG, &source_port_priority(0).to_ne_bytes())
-            .meta(META_PRIORITY, REG)
+            .meta(NFT_META_PRIORITY, REG)
             .write_tcp_word(0)
     }
 

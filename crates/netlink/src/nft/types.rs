@@ -1,35 +1,36 @@
-//! Parts of a table of nftables, as values.
+//! Value types for the parts of an nftables table.
 
-/// Where a base chain hooks in.
+/// The type and netfilter hook of a base chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hook {
-    /// `filter` or `nat`.
+    /// The chain type: `filter` or `nat`.
     pub kind: String,
-    /// Number of the hook.
+    /// The hook number (`NF_INET_*`).
     pub hook: u32,
-    /// Priority.
+    /// The priority within the hook. Lower values run first.
     pub priority: i32,
 }
 
-/// A chain.
+/// An nftables chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
     /// Set for base chains. Their policy is always accept.
     pub hook: Option<Hook>,
-    /// Marks of the rules, in order (see [`RuleSpec::mark`]).
+    /// Fingerprints of the rules, in order (see
+    /// [`rule_fingerprint`](super::batch::rule_fingerprint)).
     pub rules: Vec<String>,
 }
 
-/// Type of a set or map.
+/// The key and value sizes of a set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetType {
-    /// Bytes of a key.
+    /// Size of a key in bytes.
     pub key: u32,
-    /// Bytes of a value, 0 for a set.
+    /// Size of a value in bytes, or 0 for a set.
     pub data: u32,
 }
 
-/// Field types of userspace `nft`, six bits each in a concatenation.
+/// Encodes a concatenation of the data types of userspace `nft`, with six bits for each field.
 pub const fn concat(fields: &[u32]) -> u32 {
     let mut out = 0;
     let mut at = 0;
@@ -39,11 +40,11 @@ pub const fn concat(fields: &[u32]) -> u32 {
     }
     out
 }
-/// An IPv4 address.
+/// The `nft` data type `ipv4_addr`.
 pub const IPV4: u32 = 7;
-/// An IPv6 address.
+/// The `nft` data type `ipv6_addr`.
 pub const IPV6: u32 = 8;
-/// A transport protocol.
+/// The `nft` data type `inet_proto`.
 pub const PROTO: u32 = 12;
-/// A port.
+/// The `nft` data type `inet_service`, a port.
 pub const PORT: u32 = 13;

@@ -1,8 +1,8 @@
-//! The thread that owns the world and the table.
+//! The policy thread, which owns the `World` and the nftables table.
 //!
-//! It sleeps until changes, a notification or the next look is due. Changes are
-//! applied at once, as one transaction, against what it knows to be in the
-//! kernel; if that fails, and when others touch the table, it looks.
+//! It sleeps until a change or a notification arrives, or a timer expires. It applies changes
+//! immediately, in one transaction that is computed from its record of the kernel's state. If that
+//! fails, or if other software modifies the table, it runs a full reconciliation.
 
 mod inbox;
 
@@ -21,13 +21,13 @@ use weft_proto::api::{PolicyPod, PolicyTable};
 
 use super::handle::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
-use crate::conntrack::{self, Job};
+use crate::conntrack::{self, ScanRequest};
 use crate::engine::drop_counters::DropCounters;
-use crate::nflog::{Drop, Reader};
-use crate::nft::elements::holder;
-use crate::nft::hold::Held;
+use crate::nflog::{DeniedPacket, NflogReader};
+use crate::nft::elements::key_address;
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
+use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::nft::{TABLE, kernel};
 use crate::objects::{LocalPod, Problem, Text};
@@ -36,87 +36,91 @@ use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::bypass::Bypass;
 use weft_netlink::events::{Events, Source};
-use weft_netlink::nft::batch::is_of_table;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::nft::batch::is_for_table;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread;
 
-/// Whether anybody changed any table.
-const GLANCE: Duration = Duration::from_secs(30);
-/// A full look catches what no event told, if somebody changed something.
-const LOOK: Duration = Duration::from_secs(300);
-/// What failed is tried again after this.
-const RETRY: Duration = Duration::from_secs(2);
+/// Interval between checks of the nftables generation, which changes when any table changes.
+const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between full reconciliations if the generation has changed. They catch changes that no
+/// event reported. Otherwise the interval is twice as long.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
+/// Delay before a failed update is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How far the kernel is.
+/// The startup stage, which determines how the table is updated.
 pub(super) enum Stage {
-    /// No lease is known yet: nothing is touched.
+    /// The local leases are not known yet, so the table is left untouched.
     Waiting,
-    /// The API server has not told everything: pods come and go. See
-    /// [`Driver::remembered`].
-    Holding(Held),
-    /// The kernel follows the world.
-    Following(Tracker),
+    /// The initial sync with the API server is incomplete. Existing rules are retained while pods
+    /// are added and removed. See also [`PolicyInputs::from_cache`].
+    Retaining(RetainedRules),
+    /// The initial sync is complete, and the table mirrors the `World`.
+    Synced(Tracker),
 }
 
-/// The ways to and from the kernel, and from whoever wakes this thread.
+/// The netlink sockets, and the pipe that wakes this thread.
 pub(super) struct Sockets {
-    pub(crate) woken: UnixStream,
-    pub(crate) nft: Requests,
+    pub(crate) wakeup: UnixStream,
+    pub(crate) nft: NetlinkSocket,
     pub(crate) events: Events,
-    pub(crate) log: Option<Reader>,
-    pub(crate) log_trouble: Option<String>,
+    pub(crate) log: Option<NflogReader>,
+    pub(crate) log_error: Option<String>,
 }
 
-/// What is known of pods and policies.
-pub(super) struct Knowledge {
+/// The thread's view of pods and policies.
+pub(super) struct PolicyInputs {
     pub(crate) world: World,
-    /// What the report says of it; `None` once it has changed.
-    pub(crate) seen_world: Option<(Vec<PolicyPod>, Vec<Problem>)>,
+    /// Pods and problems for the report, cached until `world` changes.
+    pub(crate) report_cache: Option<(Vec<PolicyPod>, Vec<Problem>)>,
     pub(crate) local: BTreeMap<Text, LocalPod>,
-    /// Leases that came in this life, while holding.
-    pub(crate) new: BTreeSet<Text>,
+    /// Leases that were created or changed during this run of the agent. Used in
+    /// `Stage::Retaining`.
+    pub(crate) new_leases: BTreeSet<Text>,
     pub(crate) synced: bool,
-    /// The world is what an earlier life remembered of it.
-    pub(crate) remembered: bool,
+    /// `world` was populated from the policy cache of a previous run.
+    pub(crate) from_cache: bool,
     pub(crate) generation: u64,
 }
 
-/// The table in the kernel.
-pub(super) struct Rules {
-    /// There are rules for these: those of the pod network, and of every address that a pod here
-    /// has had in this life. One from before the node came into this cluster may be of another.
+/// State of the nftables table.
+pub(super) struct TableState {
+    /// The families for which rules are installed: those of the pod network, and those of every
+    /// address that a local pod has had during this run. A pod that predates the node's membership
+    /// in this cluster may use another family.
     pub(crate) families: Families,
     pub(crate) stage: Stage,
-    /// The last picture of the table, while holding.
+    /// The last known content of the table. Used until the initial sync is complete.
     pub(crate) observed: Observed,
     pub(crate) table: PolicyTable,
-    /// Generation of the kernel's rules when they were last known to be right.
-    pub(crate) seen: Option<u32>,
-    /// What is found to differ from now on is somebody else's doing.
-    pub(crate) settled: bool,
+    /// The nftables generation at which the table was last verified to be correct.
+    pub(crate) verified_generation: Option<u32>,
+    /// The table has been brought in sync, so any difference from now on was caused by other
+    /// software.
+    pub(crate) converged: bool,
 }
 
-/// Connections that a change may end.
-pub(super) struct Connections {
-    pub(crate) established: Option<Sender<Job>>,
-    pub(crate) outcome: Arc<std::sync::Mutex<super::report::Established>>,
+/// The channel to the conntrack scan thread, and its statistics.
+pub(super) struct ConntrackScanner {
+    pub(crate) requests: Option<Sender<ScanRequest>>,
+    pub(crate) stats: Arc<std::sync::Mutex<super::report::ConntrackStats>>,
 }
 
-/// What is told of it.
+/// Counters and errors for status reports and the log.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct Diagnostics {
     pub(crate) drop_counters: DropCounters,
     pub(crate) error: Option<PolicyError>,
-    /// What the log has said of failures, and of repairs.
-    pub(crate) said: LogDedup,
-    pub(crate) told_repairs: LogSampler,
-    pub(crate) repairs_in_a_row: u32,
+    /// These two suppress repeated log lines about failures and repairs.
+    pub(crate) error_log: LogDedup,
+    pub(crate) repair_log: LogSampler,
+    pub(crate) consecutive_repairs: u32,
 }
 
-/// When the next look is due.
+/// Timers of the policy thread.
 pub(super) struct Schedule {
-    pub(crate) look_at: Instant,
-    pub(crate) sysctl_check_at: Instant,
+    pub(crate) reconcile_at: Instant,
+    pub(crate) generation_check_at: Instant,
     pub(crate) reconciled_at: Instant,
     pub(crate) report_at: Option<Instant>,
 }
@@ -126,10 +130,10 @@ pub(super) struct Driver {
     pub(super) shared: Arc<Shared>,
     stop: bool,
     pub(crate) sockets: Sockets,
-    pub(crate) knowledge: Knowledge,
-    pub(crate) rules: Rules,
-    pub(crate) connections: Connections,
-    pub(crate) findings: Findings,
+    pub(crate) inputs: PolicyInputs,
+    pub(crate) rules: TableState,
+    pub(crate) conntrack: ConntrackScanner,
+    pub(crate) diagnostics: Diagnostics,
     pub(crate) schedule: Schedule,
 }
 
@@ -138,7 +142,7 @@ impl Driver {
         config: PolicyConfig,
         shared: Arc<Shared>,
         bypass: Arc<dyn Bypass>,
-        woken: UnixStream,
+        wakeup: UnixStream,
     ) -> Result<Self, PolicyError> {
         let open = |what: &'static str| {
             move |e: std::io::Error| PolicyError::Netlink {
@@ -146,181 +150,189 @@ impl Driver {
                 why: e.to_string(),
             }
         };
-        // Subscribe first, then look: nothing falls between.
+        // Subscribe before reading the table, so that no change is missed.
         let events = Events::open(Source::Nftables).map_err(open("listen to nftables"))?;
-        let mut nft = Requests::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
-        let observed = kernel::read(&mut nft).map_err(|e| refused("read the table", &e))?;
-        let outcome = Arc::new(std::sync::Mutex::default());
+        let mut nft =
+            NetlinkSocket::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
+        let observed = kernel::read(&mut nft).map_err(|e| nftables_error("read the table", &e))?;
+        let stats = Arc::new(std::sync::Mutex::default());
         let now = Instant::now();
         let mut driver = Self {
             config,
             shared,
             stop: false,
-            sockets: Sockets { woken, nft, events, log: None, log_trouble: None },
-            knowledge: Knowledge {
+            sockets: Sockets { wakeup, nft, events, log: None, log_error: None },
+            inputs: PolicyInputs {
                 world: World::new(config.settings),
-                seen_world: None,
+                report_cache: None,
                 local: BTreeMap::new(),
-                new: BTreeSet::new(),
+                new_leases: BTreeSet::new(),
                 synced: false,
-                remembered: false,
+                from_cache: false,
                 generation: 0,
             },
-            rules: Rules {
+            rules: TableState {
                 families: Families { v4: config.settings.ipv4, v6: config.settings.ipv6 },
                 stage: Stage::Waiting,
                 observed,
                 table: PolicyTable::default(),
-                seen: None,
-                settled: false,
+                verified_generation: None,
+                converged: false,
             },
-            connections: Connections { established: None, outcome },
-            findings: Findings::default(),
+            conntrack: ConntrackScanner { requests: None, stats },
+            diagnostics: Diagnostics::default(),
             schedule: Schedule {
-                look_at: now + LOOK,
-                sysctl_check_at: now + GLANCE,
+                reconcile_at: now + RECONCILE_INTERVAL,
+                generation_check_at: now + GENERATION_CHECK_INTERVAL,
                 reconciled_at: now,
                 report_at: Some(now),
             },
         };
         driver.rules.table.in_sync = true;
-        // What is counted from here on is of this life. One that fails is made up for by the next.
-        let _ = driver.findings.drop_counters.read(&mut driver.sockets.nft);
+        // Take a baseline, so that only denials during this run are counted. If this read fails,
+        // the next one takes the baseline.
+        let _ = driver.diagnostics.drop_counters.read(&mut driver.sockets.nft);
         driver.open_log();
-        driver.connections.established =
-            Some(driver.watch_established(bypass).map_err(open("start a thread"))?);
+        driver.conntrack.requests =
+            Some(driver.start_conntrack_scanner(bypass).map_err(open("start a thread"))?);
         Ok(driver)
     }
 
     fn open_log(&mut self) {
-        match Reader::open() {
-            Ok(reader) => (self.sockets.log, self.sockets.log_trouble) = (Some(reader), None),
-            Err(error) => self.sockets.log_trouble = Some(error.to_string()),
+        match NflogReader::open() {
+            Ok(reader) => (self.sockets.log, self.sockets.log_error) = (Some(reader), None),
+            Err(error) => self.sockets.log_error = Some(error.to_string()),
         }
     }
 
-    /// The thread that ends connections asks this one which.
-    fn watch_established(&self, bypass: Arc<dyn Bypass>) -> std::io::Result<Sender<Job>> {
-        let (shared, outcome) =
-            (Arc::downgrade(&self.shared), Arc::clone(&self.connections.outcome));
-        let judge = move |entries| {
-            let (tell, told) = std::sync::mpsc::channel();
+    /// Starts the conntrack scan thread, which asks this thread for verdicts.
+    fn start_conntrack_scanner(
+        &self,
+        bypass: Arc<dyn Bypass>,
+    ) -> std::io::Result<Sender<ScanRequest>> {
+        let (shared, stats) = (Arc::downgrade(&self.shared), Arc::clone(&self.conntrack.stats));
+        let filter_denied = move |entries| {
+            let (reply_tx, reply_rx) = std::sync::mpsc::channel();
             if let Some(shared) = shared.upgrade() {
-                lock(&shared.inbox).commands.push(Command::Judge(entries, tell));
+                lock(&shared.inbox).commands.push(Command::FilterDenied(entries, reply_tx));
                 shared.wake();
             }
-            told.recv().unwrap_or_default()
+            reply_rx.recv().unwrap_or_default()
         };
-        conntrack::start(bypass, Box::new(judge), move |one| {
-            let mut all = lock(&outcome);
-            all.looked_at += one.looked_at;
-            all.dropped += one.dropped;
-            all.failed += one.failed;
+        conntrack::start(bypass, Box::new(filter_denied), move |scan| {
+            let mut total = lock(&stats);
+            total.scanned += scan.scanned;
+            total.dropped += scan.dropped;
+            total.failed += scan.failed;
         })
     }
 
     pub(super) fn run(mut self) {
         while !self.stop {
-            if let Err(error) = self.turn() {
-                self.failed(error);
+            if let Err(error) = self.run_once() {
+                self.record_failure(error);
             }
         }
     }
 
-    fn failed(&mut self, error: PolicyError) {
-        if self.findings.said.is_news("policy", &error.to_string(), Instant::now()) {
+    fn record_failure(&mut self, error: PolicyError) {
+        if self.diagnostics.error_log.should_log("policy", &error.to_string(), Instant::now()) {
             tracing::error!(%error, "policy not applied");
         }
         self.rules.table.in_sync = false;
         self.rules.table.errors = vec![error.to_string()];
-        self.findings.error = Some(error);
-        self.schedule.look_at = self.schedule.look_at.min(Instant::now() + RETRY);
+        self.diagnostics.error = Some(error);
+        self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
         self.report_soon();
     }
 
-    fn turn(&mut self) -> Result<(), PolicyError> {
-        let [woken, events, log] = self.wait()?;
-        if woken {
-            self.inbox();
+    fn run_once(&mut self) -> Result<(), PolicyError> {
+        let [wakeup, events, log] = self.wait()?;
+        if wakeup {
+            self.process_inbox();
         }
         let now = Instant::now();
         if events
             && self
                 .sockets
                 .events
-                .drain(&[self.sockets.nft.port()], |_, payload| is_of_table(payload, TABLE))
+                .drain(&[self.sockets.nft.port()], |_, payload| is_for_table(payload, TABLE))
         {
-            self.schedule.look_at =
-                self.schedule.look_at.min(now + thread::gather(self.findings.repairs_in_a_row));
+            self.schedule.reconcile_at = self
+                .schedule
+                .reconcile_at
+                .min(now + thread::debounce_delay(self.diagnostics.consecutive_repairs));
         }
         if log {
             self.log_drops(now);
         }
-        if now >= self.schedule.sysctl_check_at {
-            self.schedule.sysctl_check_at = now + GLANCE;
-            self.shared.wanted.add(self.knowledge.world.reported());
+        if now >= self.schedule.generation_check_at {
+            self.schedule.generation_check_at = now + GENERATION_CHECK_INTERVAL;
+            self.shared.lookup_queue.add(self.inputs.world.node_reported_addresses());
             if self.sockets.log.is_none() {
                 self.open_log();
             }
-            let unchanged = self.rules.seen.is_some()
-                && kernel::generation(&mut self.sockets.nft).ok() == self.rules.seen;
-            if !unchanged && now.duration_since(self.schedule.reconciled_at) >= LOOK {
-                self.schedule.look_at = now;
+            let unchanged = self.rules.verified_generation.is_some()
+                && kernel::generation(&mut self.sockets.nft).ok() == self.rules.verified_generation;
+            if !unchanged && now.duration_since(self.schedule.reconciled_at) >= RECONCILE_INTERVAL {
+                self.schedule.reconcile_at = now;
             }
         }
-        if now >= self.schedule.look_at {
-            self.schedule.look_at = now + LOOK * 2;
+        if now >= self.schedule.reconcile_at {
+            self.schedule.reconcile_at = now + RECONCILE_INTERVAL * 2;
             self.reconcile_full()?;
         }
         if self.schedule.report_at.is_some_and(|at| now >= at) {
-            self.report();
+            self.publish_report();
         }
         Ok(())
     }
 
     fn wait(&self) -> Result<[bool; 3], PolicyError> {
-        let due = self.schedule.look_at.min(self.schedule.sysctl_check_at);
+        let due = self.schedule.reconcile_at.min(self.schedule.generation_check_at);
         let due = self.schedule.report_at.map_or(due, |at| at.min(due));
-        let log = self.sockets.log.as_ref().map_or(self.sockets.events.fd(), Reader::fd);
-        let fds = [self.sockets.woken.as_fd(), self.sockets.events.fd(), log];
+        let log = self.sockets.log.as_ref().map_or(self.sockets.events.fd(), NflogReader::fd);
+        let fds = [self.sockets.wakeup.as_fd(), self.sockets.events.fd(), log];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         thread::poll(&mut fds, due).map_err(|e| PolicyError::Netlink {
             what: "wait for events".to_owned(),
             why: e.to_string(),
         })?;
-        let [woken, events, log] = fds.map(|fd| fd.any().unwrap_or(false));
-        Ok([woken, events, log && self.sockets.log.is_some()])
+        let [wakeup, events, log] = fds.map(|fd| fd.any().unwrap_or(false));
+        Ok([wakeup, events, log && self.sockets.log.is_some()])
     }
 
-    /// The kernel holds what it should.
-    fn recovered(&mut self) {
+    /// Clears the error state after the table has been brought in sync.
+    fn clear_failure(&mut self) {
         self.rules.table.errors.clear();
-        if self.findings.error.take().is_some() {
+        if self.diagnostics.error.take().is_some() {
             self.publish_applied();
         }
-        if self.findings.said.all_over() {
+        if self.diagnostics.error_log.resolve_all() {
             tracing::info!("policy is applied again");
         }
     }
 
-    fn hold(&mut self) -> Result<(), PolicyError> {
-        let Stage::Holding(held) = &self.rules.stage else { return Ok(()) };
-        let edit = self.held_edit(held, &self.rules.observed);
+    /// Updates the table in `Stage::Retaining`.
+    fn apply_retained(&mut self) -> Result<(), PolicyError> {
+        let Stage::Retaining(retained) = &self.rules.stage else { return Ok(()) };
+        let edit = self.retained_edit(retained, &self.rules.observed);
         self.write(&edit)?;
         self.rules.observed.apply(&edit);
-        self.rules.settled = true;
+        self.rules.converged = true;
         Ok(())
     }
 
-    fn held_edit(&self, held: &Held, observed: &Observed) -> Edit {
-        if self.knowledge.remembered {
-            held.edit_with(&layout(self.knowledge.world.state(), self.rules.families), observed)
+    fn retained_edit(&self, retained: &RetainedRules, observed: &Observed) -> Edit {
+        if self.inputs.from_cache {
+            retained
+                .edit_with_cache(&layout(self.inputs.world.state(), self.rules.families), observed)
         } else {
-            held.edit(observed)
+            retained.edit(observed)
         }
     }
 
-    /// One transaction. What failed is found out by a look.
+    /// Applies `edit` in one transaction. Falls back to a full reconciliation if that fails.
     fn write(&mut self, edit: &Edit) -> Result<(), PolicyError> {
         if edit.is_empty() {
             return Ok(());
@@ -332,110 +344,114 @@ impl Driver {
         Ok(())
     }
 
-    fn transact(&mut self, edit: &Edit) -> Result<(), Refused> {
-        let began = Instant::now();
+    fn transact(&mut self, edit: &Edit) -> Result<(), NetlinkError> {
+        let started_at = Instant::now();
         kernel::write(&mut self.sockets.nft, edit)?;
-        let took = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.rules.table.transactions += 1;
-        self.rules.table.last_us = took;
-        self.rules.table.longest_us = self.rules.table.longest_us.max(took);
-        self.rules.seen = None;
-        tracing::debug!(elements = edit.elements(), us = took, "transaction");
+        self.rules.table.last_us = elapsed_us;
+        self.rules.table.longest_us = self.rules.table.longest_us.max(elapsed_us);
+        self.rules.verified_generation = None;
+        tracing::debug!(elements = edit.element_count(), us = elapsed_us, "transaction");
         Ok(())
     }
 
-    /// Full reconciliation: what is there, what should be, the difference.
+    /// Reads the table, compares it with the desired state, and applies the difference.
     fn reconcile_full(&mut self) -> Result<(), PolicyError> {
         self.schedule.reconciled_at = Instant::now();
         if matches!(self.rules.stage, Stage::Waiting) {
             self.rules.observed = self.read()?;
             return Ok(());
         }
-        // A transaction that others' changes overtook is made again.
-        for last in [false, false, true] {
+        // Retry, because a concurrent change by other software can make the transaction fail.
+        for is_last_attempt in [false, false, true] {
             let observed = self.read()?;
-            let seen = kernel::generation(&mut self.sockets.nft).ok();
+            let generation = kernel::generation(&mut self.sockets.nft).ok();
             let edit = match &self.rules.stage {
-                Stage::Holding(held) => self.held_edit(held, &observed),
-                _ => diff(&layout(self.knowledge.world.state(), self.rules.families), &observed),
+                Stage::Retaining(retained) => self.retained_edit(retained, &observed),
+                _ => diff(&layout(self.inputs.world.state(), self.rules.families), &observed),
             };
-            let quiet = edit.is_empty();
-            let holding = matches!(self.rules.stage, Stage::Holding(_));
-            let result = if quiet { Ok(()) } else { self.transact(&edit) };
+            let unchanged = edit.is_empty();
+            let retaining = matches!(self.rules.stage, Stage::Retaining(_));
+            let result = if unchanged { Ok(()) } else { self.transact(&edit) };
             match result {
                 Ok(()) => {
-                    if holding {
+                    if retaining {
                         self.rules.observed = observed;
                         self.rules.observed.apply(&edit);
                     }
-                    if quiet {
-                        self.rules.seen = seen;
-                        self.findings.repairs_in_a_row = 0;
+                    if unchanged {
+                        self.rules.verified_generation = generation;
+                        self.diagnostics.consecutive_repairs = 0;
                     } else {
-                        self.findings.repairs_in_a_row += 1;
-                        self.rules.table.repairs += u64::from(self.rules.settled);
-                        if self.rules.settled {
-                            self.doubt_established();
+                        self.diagnostics.consecutive_repairs += 1;
+                        self.rules.table.repairs += u64::from(self.rules.converged);
+                        if self.rules.converged {
+                            self.rescan_established();
                         }
-                        if let Some(times) = self.findings.told_repairs.add(1, Instant::now()) {
-                            let (reset, elements) = (edit.reset, edit.elements());
+                        if let Some(times) = self.diagnostics.repair_log.add(1, Instant::now()) {
+                            let (reset, elements) = (edit.reset, edit.element_count());
                             tracing::info!(times, reset, elements, "table brought up to date");
                         }
                     }
-                    self.rules.settled = true;
+                    self.rules.converged = true;
                     self.rules.table.in_sync = true;
-                    self.recovered();
+                    self.clear_failure();
                     self.report_soon();
                     return Ok(());
                 }
-                Err(error) if last => return Err(refused("bring the table up to date", &error)),
+                Err(error) if is_last_attempt => {
+                    return Err(nftables_error("bring the table up to date", &error));
+                }
                 Err(error) => tracing::debug!(%error, "once more"),
             }
         }
         Ok(())
     }
 
-    /// Others had changed the table: connections that began meanwhile may be forbidden.
-    fn doubt_established(&self) {
-        let known = matches!(self.rules.stage, Stage::Following(_));
-        let changed = self.knowledge.world.state().subjects.keys().copied().collect_tree();
-        let job = Job { changed, ..Job::default() };
-        if known
+    /// Requests a conntrack scan for all restricted addresses. Called after other software changed
+    /// the table, because denied connections may have been opened in the meantime.
+    fn rescan_established(&self) {
+        let synced = matches!(self.rules.stage, Stage::Synced(_));
+        let changed = self.inputs.world.state().subjects.keys().copied().collect_tree();
+        let request = ScanRequest { changed, ..ScanRequest::default() };
+        if synced
             && self.config.drop_established
-            && !job.is_empty()
-            && let Some(established) = &self.connections.established
+            && !request.is_empty()
+            && let Some(scanner) = &self.conntrack.requests
         {
-            let _ = established.send(job);
+            let _ = scanner.send(request);
         }
     }
 
     fn read(&mut self) -> Result<Observed, PolicyError> {
-        kernel::read(&mut self.sockets.nft).map_err(|e| refused("read the table", &e))
+        kernel::read(&mut self.sockets.nft).map_err(|e| nftables_error("read the table", &e))
     }
 
-    /// Addresses that an earlier life took for pods', and that the API server has not told: their
-    /// nodes say whose they are, before it is looked for connections that are forbidden now.
-    fn ask_for_strangers(&self) {
-        let sets = self.rules.observed.sets.values().filter(|set| !set.shape.intervals());
+    /// Queues lookups for addresses that are in the sets of the previous run, but that the API
+    /// server has not reported. This lets their nodes identify the pods before the conntrack scan
+    /// terminates denied connections.
+    fn look_up_unknown_addresses(&self) {
+        let sets = self.rules.observed.sets.values().filter(|set| !set.shape.is_interval());
         let known: BTreeSet<IpAddr> =
-            sets.flat_map(|set| set.elements.keys().filter_map(holder)).collect_tree();
-        self.shared.wanted.add(known.into_iter().filter(|ip| self.is_stranger(*ip)));
+            sets.flat_map(|set| set.elements.keys().filter_map(key_address)).collect_tree();
+        self.shared.lookup_queue.add(known.into_iter().filter(|ip| self.is_unknown_address(*ip)));
     }
 
-    fn is_stranger(&self, ip: IpAddr) -> bool {
-        self.knowledge.world.pod_at(ip).is_none() && self.knowledge.world.node_at(ip).is_none()
+    fn is_unknown_address(&self, ip: IpAddr) -> bool {
+        self.inputs.world.pod_at(ip).is_none() && self.inputs.world.node_at(ip).is_none()
     }
 
     fn log_drops(&mut self, now: Instant) {
-        let drops = self.sockets.log.as_mut().map(Reader::read).unwrap_or_default();
-        let peers = drops.iter().filter_map(Drop::peer);
-        self.shared.wanted.add(peers.filter(|ip| self.is_stranger(*ip)));
+        let drops = self.sockets.log.as_mut().map(NflogReader::read).unwrap_or_default();
+        let peers = drops.iter().filter_map(DeniedPacket::peer);
+        self.shared.lookup_queue.add(peers.filter(|ip| self.is_unknown_address(*ip)));
         for drop in drops {
-            self.findings.drop_counters.log(&self.knowledge.world, drop, now);
+            self.diagnostics.drop_counters.log(&self.inputs.world, drop, now);
         }
     }
 }
 
-fn refused(what: &str, why: &Refused) -> PolicyError {
+fn nftables_error(what: &str, why: &NetlinkError) -> PolicyError {
     PolicyError::Nftables { what: format!("table {TABLE}: {what}"), why: why.to_string() }
 }

@@ -1,4 +1,4 @@
-//! How the rest of the agent talks to the policy thread.
+//! The interface through which the rest of the agent talks to the policy thread.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use weft_proto::api::Condition;
 use weft_proto::api::flows::Flow;
 
 use super::driver::Driver;
+use super::lookup_queue::LookupQueue;
 use super::report::PolicyReport;
-use super::wanted::Wanted;
 use super::{AdmitError, PolicyConfig, PolicyError};
 use crate::conntrack::Entry;
-use crate::explain::{ExplainError, Explanation, Question};
+use crate::explain::{ExplainError, ExplainQuery, Explanation};
 use crate::nft::layout::Families;
 use crate::objects::{LocalPod, PodRef, Text};
 use crate::world::Change;
@@ -25,56 +25,56 @@ use weft_host::lock;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::thread;
 
-/// How long an ADD waits for the API server to tell a pod's labels.
-const LOOKUP: Duration = Duration::from_secs(2);
-/// How long an ADD waits, after a start, until it is known what policies there are. If the API
-/// server does not tell, they are remembered by then.
-const JUDGED: Duration = Duration::from_secs(3);
+/// How long a CNI ADD waits for the API server to return a pod's labels.
+const POD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a CNI ADD waits for the policies to be loaded after the agent starts. If the API server
+/// does not respond, the policy cache is in use by then.
+const POLICY_LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Asks the API server for one pod.
+/// Fetches a single pod from the API server.
 pub trait PodLookup: Send + Sync {
-    /// Hands what it says of that pod and, if that is not known yet, of its
-    /// namespace to the engine, in order with what the watches say; true if both
-    /// are known then. May take as long as it likes: the caller bounds it.
+    /// Fetches the pod, and its namespace if that is unknown, and passes them to the engine in
+    /// order with the watch events. Returns true if both are then known. The caller applies the
+    /// timeout.
     fn lookup<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, bool>;
 }
 
-/// What is asked of the thread.
+/// A request to the policy thread.
 pub(super) enum Command {
-    Explain(Box<Question>, oneshot::Sender<Result<Explanation, ExplainError>>),
-    /// Those of them that are forbidden.
-    Judge(Vec<Entry>, std::sync::mpsc::Sender<Vec<Entry>>),
-    Refusals(oneshot::Sender<Vec<Flow>>),
+    Explain(Box<ExplainQuery>, oneshot::Sender<Result<Explanation, ExplainError>>),
+    /// Replies with those of the given connections that policy denies.
+    FilterDenied(Vec<Entry>, std::sync::mpsc::Sender<Vec<Entry>>),
+    RecentDenials(oneshot::Sender<Vec<Flow>>),
     Stop,
 }
 
-/// What the thread has not seen yet.
+/// Input that the policy thread has not processed yet.
 #[derive(Default)]
 pub(super) struct Inbox {
     pub(super) changes: Vec<Change>,
     pub(super) local: Option<Vec<LocalPod>>,
-    /// The first that `local` ever was: leases of an earlier life of the agent.
-    pub(super) earlier: Option<Vec<LocalPod>>,
+    /// The first value of `local`: the leases from the previous run of the agent.
+    pub(super) initial_local: Option<Vec<LocalPod>>,
     pub(super) had_local: bool,
-    /// Families of the pod network, if they were told.
+    /// New address families of the pod network, if they were set.
     pub(super) families: Option<Families>,
     pub(super) synced: Option<bool>,
-    /// Some of the changes are what an earlier life remembered.
-    pub(super) remembered: bool,
-    /// Counts what was put in.
+    /// Some of the changes come from the policy cache of a previous run.
+    pub(super) from_cache: bool,
+    /// Incremented with each update.
     pub(super) generation: u64,
     pub(super) commands: Vec<Command>,
 }
 
-/// How far the thread is, and how that went.
+/// The last inbox generation that the policy thread processed, and the result.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Applied {
     pub(super) generation: u64,
     pub(super) error: Option<PolicyError>,
-    /// Leases that are closed until more is known of their pods; the API server may tell it.
+    /// Leases whose pods are not known yet. The API server may be able to supply them.
     pub(super) unknown: Arc<std::collections::BTreeMap<Text, PodRef>>,
-    /// Pods that come now are judged by policies, told or remembered.
-    pub(super) judged: bool,
+    /// Policies are available for new pods, from the API server or from the cache.
+    pub(super) policies_loaded: bool,
 }
 
 #[derive(Default)]
@@ -85,19 +85,19 @@ pub(super) struct EngineReport {
 
 pub(super) struct Shared {
     pub(super) inbox: Mutex<Inbox>,
-    pub(super) told: Mutex<EngineReport>,
+    pub(super) published: Mutex<EngineReport>,
     pub(super) applied: watch::Sender<Applied>,
-    pub(super) wanted: Wanted,
+    pub(super) lookup_queue: LookupQueue,
     lookup: RwLock<Option<Arc<dyn PodLookup>>>,
     waker: UnixStream,
 }
 
 impl Shared {
-    fn put<T>(&self, what: impl FnOnce(&mut Inbox) -> T) -> T {
+    fn update_inbox<T>(&self, update: impl FnOnce(&mut Inbox) -> T) -> T {
         let out = {
             let mut inbox = lock(&self.inbox);
             inbox.generation += 1;
-            what(&mut inbox)
+            update(&mut inbox)
         };
         self.wake();
         out
@@ -108,8 +108,8 @@ impl Shared {
     }
 }
 
-/// Handle of the running engine. When the last one is dropped the thread ends
-/// and leaves everything in the kernel as it is.
+/// Handle to the running engine. When the last handle is dropped, the thread exits and leaves the
+/// kernel state in place.
 #[derive(Clone)]
 pub struct EngineHandle {
     owner: Arc<Owner>,
@@ -127,9 +127,9 @@ impl Drop for Owner {
 }
 
 impl EngineHandle {
-    /// Opens the sockets and starts the thread, in the network namespace of the
-    /// calling thread. What the kernel holds stays as it is until the first
-    /// [`Self::synced`]. `bypass` is the way round the rules that a connection that ends may take.
+    /// Opens the sockets and starts the thread in the caller's network namespace. Existing rules
+    /// remain until the first [`Self::set_synced`]. `bypass` pauses the fast path, through which a
+    /// terminated connection could otherwise bypass the rules.
     pub fn start(config: PolicyConfig, bypass: Arc<dyn Bypass>) -> Result<Self, PolicyError> {
         let io = |what: &'static str| {
             move |e: std::io::Error| PolicyError::Netlink {
@@ -137,18 +137,18 @@ impl EngineHandle {
                 why: e.to_string(),
             }
         };
-        let (waker, woken) = thread::pipe().map_err(io("make a wake-up pipe"))?;
+        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("make a wake-up pipe"))?;
         let shared = Arc::new(Shared {
             inbox: Mutex::default(),
-            told: Mutex::default(),
+            published: Mutex::default(),
             applied: watch::Sender::new(Applied::default()),
-            wanted: Wanted::default(),
+            lookup_queue: LookupQueue::default(),
             lookup: RwLock::default(),
             waker,
         });
-        let theirs = Arc::clone(&shared);
-        let make = move || Driver::new(config, theirs, bypass, woken);
-        let started = thread::start("policy", make, Driver::run);
+        let thread_shared = Arc::clone(&shared);
+        let make = move || Driver::new(config, thread_shared, bypass, wakeup);
+        let started = thread::spawn_driver("policy", make, Driver::run);
         started.map_err(io("start the policy thread"))?.ok_or(PolicyError::Stopped)??;
         Ok(Self { owner: Arc::new(Owner { shared }) })
     }
@@ -157,77 +157,75 @@ impl EngineHandle {
         &self.owner.shared
     }
 
-    /// Changes of what is known of the cluster, in order. Those that arrive while
-    /// the kernel is busy are applied together.
-    pub fn changes(&self, changes: Vec<Change>) {
+    /// Queues changes to the cluster state, in order. Changes that arrive during a transaction are
+    /// applied together.
+    pub fn submit(&self, changes: Vec<Change>) {
         if !changes.is_empty() {
-            self.shared().put(|inbox| inbox.changes.extend(changes));
+            self.shared().update_inbox(|inbox| inbox.changes.extend(changes));
         }
     }
 
-    /// True once the changes put in before this call make up all that the API
-    /// server knows. Only then is anything in the kernel loosened or replaced;
-    /// later changes of it are shown in the report, no more.
-    pub fn synced(&self, synced: bool) {
-        self.shared().put(|inbox| inbox.synced = Some(synced));
+    /// Sets whether the changes submitted so far are the API server's complete state. No existing
+    /// rule is relaxed or replaced before the first `true`. Later calls only affect the report.
+    pub fn set_synced(&self, synced: bool) {
+        self.shared().update_inbox(|inbox| inbox.synced = Some(synced));
     }
 
-    /// These changes are what an earlier life of the agent remembered: until
-    /// [`Self::synced`], pods that come now are judged by them, and pods that were
-    /// there before keep what the kernel has.
-    pub fn remembered(&self, changes: Vec<Change>) {
-        self.shared().put(|inbox| {
+    /// Queues changes from the policy cache of a previous run. Until [`Self::set_synced`], they
+    /// determine the rules of new pods, while existing pods keep the rules that are in the kernel.
+    pub fn submit_cached(&self, changes: Vec<Change>) {
+        self.shared().update_inbox(|inbox| {
             inbox.changes.extend(changes);
-            inbox.remembered = true;
+            inbox.from_cache = true;
         });
     }
 
-    /// The families that the pod network has now. Before the leases that have
-    /// addresses of them, so that one look at the table is enough for both.
-    pub fn families(&self, v4: bool, v6: bool) {
+    /// Sets the address families of the pod network. Call this before passing leases of a new
+    /// family, so that one reconciliation covers both.
+    pub fn set_families(&self, v4: bool, v6: bool) {
         lock(&self.shared().inbox).families = Some(Families { v4, v6 });
     }
 
-    /// The leases of this node with an interface, all of them; level-triggered.
-    /// What the first call names was there before the agent started.
-    pub fn local(&self, pods: Vec<LocalPod>) {
-        self.shared().put(|inbox| {
+    /// Replaces the list of this node's leases that have an interface (level-triggered). The leases
+    /// in the first call are treated as predating this run of the agent.
+    pub fn set_local_pods(&self, pods: Vec<LocalPod>) {
+        self.shared().update_inbox(|inbox| {
             if !std::mem::replace(&mut inbox.had_local, true) {
-                inbox.earlier = Some(pods.clone());
+                inbox.initial_local = Some(pods.clone());
             }
             inbox.local = Some(pods);
         });
     }
 
-    /// Who asks the API server for pods that are not known when their ADD comes.
+    /// Sets the client that fetches pods that are still unknown at their CNI ADD.
     pub(crate) fn set_lookup(&self, lookup: Arc<dyn PodLookup>) {
         let mut own = self.shared().lookup.write().unwrap_or_else(PoisonError::into_inner);
         *own = Some(lookup);
     }
 
-    /// Waits for addresses whose pods only their nodes can name: a packet from or to them was
-    /// refused, or their nodes have named them and may say otherwise by now. The answer comes as
-    /// [`Change::PodAddressReport`].
-    pub async fn wanted(&self) -> BTreeSet<IpAddr> {
-        self.shared().wanted.take().await
+    /// Waits for addresses that need a lookup at their nodes: either a packet from or to the
+    /// address was denied, or its node identified the pod earlier and that may have changed. Submit
+    /// the result as [`Change::PodAddressReport`].
+    pub async fn addresses_to_look_up(&self) -> BTreeSet<IpAddr> {
+        self.shared().lookup_queue.take().await
     }
 
-    /// Waits until what was put in before this call is in the kernel.
-    pub async fn settled(&self) -> Result<(), PolicyError> {
-        self.applied().await.map(|_| ())
+    /// Waits until everything that was submitted before this call is applied to the kernel.
+    pub async fn flush(&self) -> Result<(), PolicyError> {
+        self.wait_applied().await.map(|_| ())
     }
 
-    /// True while something that was put in is not in the kernel yet.
-    pub fn busy(&self) -> bool {
-        let wanted = lock(&self.shared().inbox).generation;
-        self.shared().applied.borrow().generation < wanted
+    /// Returns true while some submitted update has not been applied to the kernel.
+    pub fn is_busy(&self) -> bool {
+        let target = lock(&self.shared().inbox).generation;
+        self.shared().applied.borrow().generation < target
     }
 
-    async fn applied(&self) -> Result<Applied, PolicyError> {
-        let wanted = lock(&self.shared().inbox).generation;
+    async fn wait_applied(&self) -> Result<Applied, PolicyError> {
+        let target = lock(&self.shared().inbox).generation;
         let mut applied = self.shared().applied.subscribe();
         let applied = applied
-            .wait_for(|applied| applied.generation >= wanted)
+            .wait_for(|applied| applied.generation >= target)
             .await
             .map_err(|_| PolicyError::Stopped)?
             .clone();
@@ -237,67 +235,74 @@ impl EngineHandle {
         }
     }
 
-    /// Waits until pods that come now are judged by policies.
-    async fn judged(&self) -> Result<Applied, PolicyError> {
+    /// Waits until policies are available for new pods.
+    async fn wait_policies_loaded(&self) -> Result<Applied, PolicyError> {
         let mut applied = self.shared().applied.subscribe();
-        let judged = applied.wait_for(|applied| applied.judged).await.map(drop);
-        judged.map_err(|_| PolicyError::Stopped)?;
-        self.applied().await
+        let loaded = applied.wait_for(|applied| applied.policies_loaded).await.map(drop);
+        loaded.map_err(|_| PolicyError::Stopped)?;
+        self.wait_applied().await
     }
 
-    /// Waits until the kernel isolates the addresses of a lease as it must: by the
-    /// policies that select its pod, or, if its labels cannot be learned in time,
-    /// as unknown pods are. [`Self::local`] must have named the lease before.
+    /// Waits until the rules for the addresses of lease `id` are in the kernel. These follow from
+    /// the policies that select its pod. If the pod's labels cannot be fetched in time, it is
+    /// treated as an unknown pod. The lease must already have been passed to
+    /// [`Self::set_local_pods`].
     pub async fn admit(&self, id: &str, deadline: Instant) -> Result<(), AdmitError> {
-        let late = |_| AdmitError::Late(id.to_owned());
+        let timed_out = |_| AdmitError::Timeout(id.to_owned());
         let mut applied =
-            tokio::time::timeout_at(deadline, self.applied()).await.map_err(late)??;
-        if !applied.judged && applied.unknown.contains_key(id) {
-            let soon = deadline.min(Instant::now() + JUDGED);
-            if let Ok(judged) = tokio::time::timeout_at(soon, self.judged()).await {
-                applied = judged?;
+            tokio::time::timeout_at(deadline, self.wait_applied()).await.map_err(timed_out)??;
+        if !applied.policies_loaded && applied.unknown.contains_key(id) {
+            let load_deadline = deadline.min(Instant::now() + POLICY_LOAD_TIMEOUT);
+            if let Ok(loaded) =
+                tokio::time::timeout_at(load_deadline, self.wait_policies_loaded()).await
+            {
+                applied = loaded?;
             }
         }
-        let Some(pod) = applied.unknown.get(id).filter(|_| applied.judged) else { return Ok(()) };
+        let Some(pod) = applied.unknown.get(id).filter(|_| applied.policies_loaded) else {
+            return Ok(());
+        };
         let lookup = self.shared().lookup.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(lookup) = lookup else { return Ok(()) };
-        let enough = deadline.min(Instant::now() + LOOKUP);
-        match tokio::time::timeout_at(enough, lookup.lookup(pod)).await {
+        let lookup_deadline = deadline.min(Instant::now() + POD_LOOKUP_TIMEOUT);
+        match tokio::time::timeout_at(lookup_deadline, lookup.lookup(pod)).await {
             Ok(true) => {
-                tokio::time::timeout_at(deadline, self.applied()).await.map_err(late)??;
+                tokio::time::timeout_at(deadline, self.wait_applied())
+                    .await
+                    .map_err(timed_out)??;
             }
-            // Isolated as an unknown pod until its labels arrive.
+            // The pod is treated as unknown until its labels arrive.
             _ => tracing::info!(%pod, "its labels are not known yet"),
         }
         Ok(())
     }
 
-    /// What is enforced, per pod of this node.
+    /// Returns the latest report of what is enforced for each local pod.
     pub fn report(&self) -> PolicyReport {
-        lock(&self.shared().told).report.clone()
+        lock(&self.shared().published).report.clone()
     }
 
-    /// What an operator should know.
+    /// Returns the engine's current conditions.
     pub fn conditions(&self) -> Vec<Condition> {
-        lock(&self.shared().told).conditions.clone()
+        lock(&self.shared().published).conditions.clone()
     }
 
-    /// Connections that were refused lately, the latest first.
-    pub async fn refusals(&self) -> Result<Vec<Flow>, PolicyError> {
-        let (tell, told) = oneshot::channel();
-        lock(&self.shared().inbox).commands.push(Command::Refusals(tell));
+    /// Returns the recently denied connections, newest first.
+    pub async fn recent_denials(&self) -> Result<Vec<Flow>, PolicyError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        lock(&self.shared().inbox).commands.push(Command::RecentDenials(reply_tx));
         self.shared().wake();
-        told.await.map_err(|_| PolicyError::Stopped)
+        reply_rx.await.map_err(|_| PolicyError::Stopped)
     }
 
-    /// Which policies and rules decide about a connection.
+    /// Explains which policies and rules decide a connection.
     pub async fn explain(
         &self,
-        question: Question,
+        query: ExplainQuery,
     ) -> Result<Result<Explanation, ExplainError>, PolicyError> {
-        let (tell, told) = oneshot::channel();
-        lock(&self.shared().inbox).commands.push(Command::Explain(Box::new(question), tell));
+        let (reply_tx, reply_rx) = oneshot::channel();
+        lock(&self.shared().inbox).commands.push(Command::Explain(Box::new(query), reply_tx));
         self.shared().wake();
-        told.await.map_err(|_| PolicyError::Stopped)
+        reply_rx.await.map_err(|_| PolicyError::Stopped)
     }
 }

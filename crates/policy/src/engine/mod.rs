@@ -1,37 +1,38 @@
-//! Keeps the kernel's table equal to the policy.
+//! Keeps the nftables table in sync with the policy.
 //!
-//! One thread ([`driver`]) owns the world and the table; [`EngineHandle`] is how
-//! the agent talks to it. Each change is one transaction. Nothing is trusted to
-//! stay: a notification or a failure leads to a look at the kernel and to the
-//! difference, an equal table is not touched.
+//! One thread ([`driver`]) owns the `World` and the table, and the agent talks to it through
+//! [`EngineHandle`]. Each change is one transaction. Other software may modify the table, so a
+//! kernel notification or a failure triggers a reconciliation: the driver reads the table and
+//! applies the difference, if there is one.
 
 mod driver;
 mod drop_counters;
 mod handle;
-mod recent_refusals;
+mod lookup_queue;
+mod publish;
+mod recent_denials;
 mod report;
-mod tell;
-mod wanted;
 
 pub use handle::{EngineHandle, PodLookup};
-pub use report::{Established, PolicyReport};
+pub use report::{ConntrackStats, PolicyReport};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nft::{TABLE, kernel};
 use crate::world::Settings;
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// With what it starts.
+/// Configuration of the policy engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PolicyConfig {
-    /// Families, until [`EngineHandle::families`] tells others, and what unknown pods may do.
+    /// The address families (until [`EngineHandle::set_families`] changes them) and the treatment
+    /// of unknown pods.
     pub settings: Settings,
-    /// Established connections end when a change forbids them.
+    /// Whether to terminate established connections that a change denies.
     pub drop_established: bool,
 }
 
-/// What can go wrong between the agent and the kernel.
+/// An error of the policy engine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     /// A socket could not be opened or used.
@@ -39,50 +40,50 @@ pub enum PolicyError {
         "policy: netlink: {what}: {why}; the agent needs CAP_NET_ADMIN and the host's network namespace"
     )]
     Netlink {
-        /// Doing what.
+        /// The operation that failed.
         what: String,
-        /// The kernel's reason.
+        /// The error from the kernel.
         why: String,
     },
-    /// The kernel refused the rules.
+    /// The kernel rejected the rules.
     #[error(
         "policy: nftables: {what}: {why}; is nf_tables (with sets, log and conntrack) in this kernel?"
     )]
     Nftables {
-        /// Doing what.
+        /// The operation that failed.
         what: String,
-        /// The kernel's reason.
+        /// The error from the kernel.
         why: String,
     },
-    /// The policy thread is gone.
+    /// The policy thread has exited.
     #[error(
         "the policy engine has stopped; see the log for its last error, then restart the agent"
     )]
     Stopped,
 }
 
-/// Why a pod is not let in.
+/// Why the policy rules of a new pod could not be installed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmitError {
-    /// The kernel did not take its rules.
+    /// The engine failed to apply the rules.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// Not in time.
+    /// The deadline expired. Contains the lease ID.
     #[error("policy: the rules of {0} are not in the kernel yet; try again")]
-    Late(String),
+    Timeout(String),
 }
 
-/// Removes the table from the kernel of the calling thread's network namespace;
-/// true if there was one.
+/// Removes the policy table from the network namespace of the calling thread. Returns true if the
+/// table existed.
 pub fn remove() -> Result<bool, PolicyError> {
-    let failed = |why: Refused| PolicyError::Nftables {
+    let failed = |why: NetlinkError| PolicyError::Nftables {
         what: format!("remove table {TABLE}"),
         why: why.to_string(),
     };
-    let mut nft = Requests::open(NETLINK_NETFILTER).map_err(|e| failed(e.into()))?;
-    let there = kernel::exists(&mut nft).map_err(failed)?;
-    if there {
+    let mut nft = NetlinkSocket::open(NETLINK_NETFILTER).map_err(|e| failed(e.into()))?;
+    let existed = kernel::exists(&mut nft).map_err(failed)?;
+    if existed {
         kernel::remove(&mut nft).map_err(failed)?;
     }
-    Ok(there)
+    Ok(existed)
 }

@@ -1,29 +1,29 @@
-//! What the engine tells.
+//! Status types that the engine publishes.
 
 use weft_proto::api::PolicyStatus;
 
 use crate::objects::Problem;
 
-/// Established connections that a change forbade.
+/// Statistics of the conntrack scans that terminate denied connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Established {
-    /// Conntrack entries looked at.
-    pub looked_at: u64,
-    /// Entries dropped.
+pub struct ConntrackStats {
+    /// Number of conntrack entries scanned.
+    pub scanned: u64,
+    /// Number of entries deleted.
     pub dropped: u64,
-    /// Looks that failed.
+    /// Number of failed scans and deletions.
     pub failed: u64,
 }
 
-/// All of it.
+/// A snapshot of the engine's status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyReport {
-    /// What the API shows, without what only the feed knows.
+    /// The status for the API, without the fields that the feed fills in.
     pub status: PolicyStatus,
     /// Parts of policies that are not enforced as written.
     pub problems: Vec<Problem>,
-    /// Established connections.
-    pub established: Established,
-    /// Refused packets that the log names.
+    /// Statistics about terminated connections.
+    pub established: ConntrackStats,
+    /// Number of denied packets that were logged.
     pub logged: u64,
 }

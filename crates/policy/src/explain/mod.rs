@@ -1,33 +1,33 @@
-//! Why a connection is allowed or refused, in the words of the policies.
+//! Explains why a connection is allowed or denied, in terms of the policy objects.
 
-mod judge;
+mod evaluate;
 mod nearest;
-mod question;
+mod query;
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::Serialize;
 
-pub use nearest::Nearest;
-pub use question::{BadEnd, BadPort, End, PortName, Question};
+pub use nearest::NearestRule;
+pub use query::{Endpoint, ExplainQuery, ParseEndpointError, ParsePortError, PortSpec};
 
 use crate::objects::{PodRef, PolicyRef};
 use crate::world::Missing;
 
-/// Why nothing can be explained.
+/// Why a connection cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExplainError {
-    /// No such pod.
+    /// The pod is unknown.
     #[error("pod {0} is not known here; `kubectl get pod` says whether it exists")]
     NoPod(PodRef),
     /// The pod has no address in the pod network.
     #[error("pod {0} has no address yet, or is finished")]
     NoAddress(PodRef),
-    /// No pair of addresses of one family.
+    /// The endpoints have no address family in common.
     #[error("{0} and {1} have no addresses of the same family")]
-    Families(String, String),
-    /// The destination has no port of this name; those that it has.
+    FamilyMismatch(String, String),
+    /// The destination has no port with this name. The last field lists its named ports.
     #[error("{0} has no port named `{1}`; {known}", known = ports(.2))]
     NoPort(String, String, Vec<String>),
 }
@@ -39,104 +39,108 @@ fn ports(named: &[String]) -> String {
     }
 }
 
-/// What decides in one direction.
+/// The reason for the verdict in one direction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "by", rename_all = "kebab-case")]
 pub enum Reason {
-    /// From a pod to itself: NetworkPolicy has no say there, and no ClusterNetworkPolicy decides.
+    /// The pod connects to itself. NetworkPolicy does not apply, and no ClusterNetworkPolicy
+    /// decides.
     Itself,
-    /// Between a pod and the node it is on: the same. What the node sends is never judged.
+    /// The connection is between a pod and its own node. NetworkPolicy does not apply, and no
+    /// ClusterNetworkPolicy decides. Traffic from the node is always allowed.
     OwnNode,
-    /// The end is no pod that is known: no policy applies to it.
+    /// The endpoint is not a known pod, so no policy applies to it.
     NoPod,
     /// No policy selects the pod in this direction.
     NotSelected,
-    /// No NetworkPolicy selects it, and no rule of those ClusterNetworkPolicies
-    /// that do is about this connection.
+    /// No NetworkPolicy selects the pod. ClusterNetworkPolicies do, but none of their rules
+    /// matches.
     NotMentioned {
-        /// Those policies.
+        /// The ClusterNetworkPolicies that select the pod.
         policies: Vec<PolicyRef>,
     },
     /// A rule decides.
     Rule {
-        /// Its policy.
+        /// The policy that contains the rule.
         policy: PolicyRef,
-        /// Path of the rule: `spec.ingress[1]`.
+        /// Field path of the rule, such as `spec.ingress[1]`.
         field: String,
         /// Name of the rule, if it has one.
         name: Option<String>,
     },
-    /// NetworkPolicies select the pod, and no rule of them allows it.
+    /// NetworkPolicies select the pod, and none of their rules allows the connection.
     NoRule {
-        /// Those policies.
+        /// The NetworkPolicies that select the pod.
         policies: Vec<PolicyRef>,
-        /// The rule that comes nearest, if they have any.
+        /// The rule that comes closest to matching, if the policies have any rules.
         #[serde(skip_serializing_if = "Option::is_none")]
-        nearest: Option<Nearest>,
+        nearest: Option<NearestRule>,
     },
     /// The pod is not known yet.
     Unknown {
-        /// What is missing.
+        /// The object that is missing.
         missing: Missing,
     },
 }
 
-/// One direction.
+/// The explanation for one direction of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Side {
-    /// Allowed in this direction.
+    /// True if this direction allows the connection.
     pub allowed: bool,
-    /// Why.
+    /// The reason for the verdict.
     pub reason: Reason,
     /// NetworkPolicies that isolate the pod in this direction.
     pub isolated_by: Vec<PolicyRef>,
-    /// Rules that were asked before and handed on: Pass of the admin tier.
+    /// `Pass` rules that matched before the deciding step.
     pub passed: Vec<Reason>,
-    /// Pod of this end, if it is one.
+    /// The pod at this endpoint, if any.
     pub pod: Option<PodRef>,
-    /// Address of this end.
+    /// The address of this endpoint.
     pub address: IpAddr,
-    /// True if this node enforces this direction, false if another does.
+    /// True if this node enforces this direction, false if another node does.
     pub here: bool,
 }
 
 impl Side {
-    /// Its pod, else its address.
+    /// Returns the name of the pod, or the address if there is no pod.
     fn name(&self) -> String {
         self.pod.as_ref().map_or_else(|| self.address.to_string(), ToString::to_string)
     }
 }
 
-/// The whole answer.
+/// The explanation for a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Explanation {
-    /// Both directions allow it. False if the verdict is unknown.
+    /// True if both directions allow the connection. False if the verdict is unknown.
     pub allowed: bool,
     /// The verdict depends on address translation that weft cannot predict. The notes say why.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unknown: bool,
-    /// Leaving the source.
+    /// Egress from the source.
     pub egress: Side,
-    /// Reaching the destination.
+    /// Ingress to the destination.
     pub ingress: Side,
-    /// `TCP`, `UDP`, `SCTP`.
+    /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
     /// Destination port.
     pub port: u16,
-    /// What the ends are to policies, if not what they were named as.
+    /// Remarks for the user, such as how policies see an endpoint if that differs from how it was
+    /// specified.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-fn word(allowed: bool) -> &'static str {
+fn verdict_label(allowed: bool) -> &'static str {
     if allowed { "allowed" } else { "refused" }
 }
 
 impl Reason {
-    /// `allowed: no policy selects shop/front for egress`.
-    fn sentence(&self, side: &Side, direction: &str) -> String {
+    /// Formats the verdict and its reason, such as `allowed: no policy selects shop/front for
+    /// egress`.
+    fn format_verdict(&self, side: &Side, direction: &str) -> String {
         let pod = side.name();
-        let (why, word) = (self.why(&pod, direction), word(side.allowed));
+        let (why, word) = (self.describe(&pod, direction), verdict_label(side.allowed));
         match self {
             Self::Rule { .. } => format!("{word} by {why}"),
             Self::Unknown { .. } => {
@@ -147,7 +151,7 @@ impl Reason {
         }
     }
 
-    fn why(&self, pod: &str, direction: &str) -> String {
+    fn describe(&self, pod: &str, direction: &str) -> String {
         match self {
             Self::Itself => "no NetworkPolicy comes between a pod and itself".to_owned(),
             Self::OwnNode => "no NetworkPolicy comes between a pod and its own node".to_owned(),
@@ -155,11 +159,13 @@ impl Reason {
             Self::NotSelected => format!("no policy selects {pod} for {direction}"),
             Self::NotMentioned { policies } => format!(
                 "no NetworkPolicy selects {pod} for {direction}, and no rule of {} matches",
-                names(policies)
+                join_names(policies)
             ),
             Self::Rule { policy, field, name: None } => format!("{policy}, {field}"),
             Self::Rule { policy, field, name: Some(name) } => format!("{policy}, {field} ({name})"),
-            Self::NoRule { policies, .. } => format!("no rule of {} allows it", names(policies)),
+            Self::NoRule { policies, .. } => {
+                format!("no rule of {} allows it", join_names(policies))
+            }
             Self::Unknown { missing } => match missing {
                 Missing::Pod => format!("the labels of {pod} are not known yet"),
                 Missing::OtherUid => {
@@ -171,7 +177,7 @@ impl Reason {
     }
 }
 
-fn names(policies: &[PolicyRef]) -> String {
+fn join_names(policies: &[PolicyRef]) -> String {
     let names: Vec<String> = policies.iter().map(ToString::to_string).collect();
     names.join(", ")
 }
@@ -185,7 +191,7 @@ impl fmt::Display for Explanation {
         writeln!(
             f,
             "{}: {} -> {} {} {}",
-            if self.unknown { "UNKNOWN" } else { word(self.allowed) },
+            if self.unknown { "UNKNOWN" } else { verdict_label(self.allowed) },
             end(&self.egress),
             end(&self.ingress),
             self.protocol,
@@ -195,17 +201,17 @@ impl fmt::Display for Explanation {
         let sides =
             [("egress", &self.egress, &self.ingress), ("ingress", &self.ingress, &self.egress)];
         for (name, side, other) in sides {
-            writeln!(f, "  {name:<8} {}", side.reason.sentence(side, name))?;
+            writeln!(f, "  {name:<8} {}", side.reason.format_verdict(side, name))?;
             for passed in &side.passed {
-                writeln!(f, "           after Pass by {}", passed.why("", name))?;
+                writeln!(f, "           after Pass by {}", passed.describe("", name))?;
             }
             if let Reason::NoRule { nearest, .. } = &side.reason {
                 if let Some(nearest) = nearest {
                     let other = other.name();
-                    writeln!(f, "           {}", nearest.sentence(&other, &port))?;
+                    writeln!(f, "           {}", nearest.describe(&other, &port))?;
                 }
             } else if !side.isolated_by.is_empty() {
-                writeln!(f, "           isolated by {}", names(&side.isolated_by))?;
+                writeln!(f, "           isolated by {}", join_names(&side.isolated_by))?;
             }
             if !side.here && side.pod.is_some() {
                 writeln!(f, "           enforced by the agent of that pod's node")?;
@@ -216,7 +222,7 @@ impl fmt::Display for Explanation {
 }
 
 impl Explanation {
-    /// Address of the pod at one end, if any, and of the other end.
+    /// Returns (pod address, peer address) for each endpoint that is a pod.
     pub fn pods(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         let ends = [(&self.egress, &self.ingress), (&self.ingress, &self.egress)];
         let pods = ends.into_iter().filter(|(pod, _)| pod.pod.is_some());

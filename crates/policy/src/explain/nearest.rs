@@ -1,45 +1,46 @@
-//! Of the rules that do not allow a connection the one that nearly does, and what it allows.
+//! Describes the rule that comes closest to allowing a denied connection.
 
 use serde::Serialize;
 
 use crate::objects::network::{Namespaces, Peer, Port};
 use crate::objects::{PolicyRef, Rule};
 use crate::selector::Selector;
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 
-/// Peers and ports named of a rule; the rest is a number.
-const NAMED: usize = 3;
+/// Maximum number of peers or ports that are listed for a rule. The rest are only counted.
+const MAX_LISTED_ITEMS: usize = 3;
 
-/// Which parts of a rule a connection fits. Whose peer fits is nearer than whose port does.
+/// Which parts of a rule match a connection. In the derived order, a matching peer ranks above a
+/// matching port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Fit {
+pub(super) struct RuleMatch {
     pub(super) peer: bool,
     pub(super) port: bool,
 }
 
-impl Fit {
-    pub(super) const WHOLE: Self = Self { peer: true, port: true };
+impl RuleMatch {
+    pub(super) const FULL: Self = Self { peer: true, port: true };
 }
 
-/// A rule that does not allow a connection.
+/// The rule that comes closest to allowing a denied connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Nearest {
-    /// Its policy.
+pub struct NearestRule {
+    /// The policy that contains the rule.
     pub policy: PolicyRef,
-    /// Path of the rule: `spec.ingress[1]`.
+    /// Field path of the rule, such as `spec.ingress[1]`.
     pub field: String,
-    /// What it allows: `pods with app=backend in shop at TCP 5432`.
+    /// What the rule allows, such as `pods with app=backend in shop on TCP 5432`.
     pub allows: String,
-    /// The other end is one that it allows.
+    /// True if the rule allows the peer.
     pub peer: bool,
-    /// The port is one that it allows.
+    /// True if the rule allows the port.
     pub port: bool,
 }
 
-impl Nearest {
-    /// `… allows pods with app=backend in shop at TCP 5432, not shop/front`. `other` is the other
-    /// end, `port` the protocol and port that were asked about.
-    pub(super) fn sentence(&self, other: &str, port: &str) -> String {
+impl NearestRule {
+    /// Returns a line such as `… allows pods with app=backend in shop on TCP 5432, not shop/front`.
+    /// `other` is the peer, and `port` is the protocol and port of the query.
+    pub(super) fn describe(&self, other: &str, port: &str) -> String {
         let Self { policy, field, allows, .. } = self;
         let differs = match (self.peer, self.port) {
             (true, _) => port.to_owned(),
@@ -50,23 +51,31 @@ impl Nearest {
     }
 }
 
-pub(super) fn of(policy: &PolicyRef, field: String, rule: &Rule, fit: Fit) -> Nearest {
+pub(super) fn describe_rule(
+    policy: &PolicyRef,
+    field: String,
+    rule: &Rule,
+    fit: RuleMatch,
+) -> NearestRule {
     let peers = match rule.peers.as_deref() {
         None => "everybody".to_owned(),
-        // Of its peers none could be understood.
+        // None of the rule's peers could be parsed.
         Some([]) => "nobody".to_owned(),
-        Some(peers) => first_of(peers.iter().map(|peer| whom(peer, &policy.namespace)), NAMED),
+        Some(peers) => join_first(
+            peers.iter().map(|peer| describe_peer(peer, &policy.namespace)),
+            MAX_LISTED_ITEMS,
+        ),
     };
     let ports = match rule.ports.as_deref() {
         None => "any port".to_owned(),
         Some([]) => "no port".to_owned(),
-        Some(ports) => first_of(ports.iter().map(at), NAMED),
+        Some(ports) => join_first(ports.iter().map(describe_port), MAX_LISTED_ITEMS),
     };
     let allows = format!("{peers} at {ports}");
-    Nearest { policy: policy.clone(), field, allows, peer: fit.peer, port: fit.port }
+    NearestRule { policy: policy.clone(), field, allows, peer: fit.peer, port: fit.port }
 }
 
-fn with(what: &str, selector: &Selector) -> String {
+fn describe_selector(what: &str, selector: &Selector) -> String {
     if *selector == Selector::all() {
         format!("all {what}")
     } else {
@@ -74,19 +83,27 @@ fn with(what: &str, selector: &Selector) -> String {
     }
 }
 
-fn whom(peer: &Peer, own: &str) -> String {
+fn describe_peer(peer: &Peer, policy_namespace: &str) -> String {
     match peer {
-        Peer::Pods(Namespaces::Own, pods) => format!("{} in {own}", with("pods", pods)),
-        Peer::Pods(Namespaces::Matching(spaces), pods) => {
-            format!("{} in {}", with("pods", pods), with("namespaces", spaces))
+        Peer::Pods(Namespaces::Own, pods) => {
+            format!("{} in {policy_namespace}", describe_selector("pods", pods))
         }
-        Peer::Nodes(nodes) => with("nodes", nodes),
-        Peer::Block(net, except) if except.is_empty() => net.to_string(),
-        Peer::Block(net, except) => format!("{net} except {}", first_of(except.iter(), NAMED)),
+        Peer::Pods(Namespaces::Matching(namespaces), pods) => {
+            format!(
+                "{} in {}",
+                describe_selector("pods", pods),
+                describe_selector("namespaces", namespaces)
+            )
+        }
+        Peer::Nodes(nodes) => describe_selector("nodes", nodes),
+        Peer::IpBlock(net, except) if except.is_empty() => net.to_string(),
+        Peer::IpBlock(net, except) => {
+            format!("{net} except {}", join_first(except.iter(), MAX_LISTED_ITEMS))
+        }
     }
 }
 
-fn at(port: &Port) -> String {
+fn describe_port(port: &Port) -> String {
     match port {
         Port::Range(protocol, 0 | 1, u16::MAX) => format!("any port of {}", protocol.name()),
         Port::Range(protocol, first, last) if first == last => {

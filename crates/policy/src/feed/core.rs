@@ -1,14 +1,14 @@
-//! What the watches say becomes changes of the world, in an order in which no
-//! policy is in force before everything it speaks of is known. Pure.
+//! Orders watch events, so that no policy takes effect before all objects that it may refer to are
+//! known. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::feed::problems::DENIED_S;
+use crate::feed::health::REJECTION_GRACE_PERIOD_S;
 use weft_kube::watch::{Failure, Update};
 
-/// A collection that is followed.
+/// A collection of API objects that can be watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Source {
     /// Pods of this node.
@@ -26,7 +26,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// All, in the order in which they are shown.
+    /// All sources, in display order.
     pub(super) const ALL: [Self; 6] = [
         Self::LocalPods,
         Self::OtherPods,
@@ -36,11 +36,11 @@ impl Source {
         Self::ClusterPolicies,
     ];
 
-    /// Sources that must be complete before objects of this one count; `of_nodes`: some of them
-    /// speak of Nodes.
-    fn needs(self, of_nodes: bool) -> &'static [Self] {
+    /// Returns the sources that must be fully listed before objects of this source take effect.
+    /// `selects_nodes` is true if any of these objects selects Nodes.
+    fn dependencies(self, selects_nodes: bool) -> &'static [Self] {
         match self {
-            Self::Policies | Self::ClusterPolicies if of_nodes => {
+            Self::Policies | Self::ClusterPolicies if selects_nodes => {
                 &[Self::LocalPods, Self::OtherPods, Self::Namespaces, Self::Nodes]
             }
             Self::Policies | Self::ClusterPolicies => {
@@ -50,8 +50,8 @@ impl Source {
         }
     }
 
-    /// The other source of objects of the same kind.
-    fn twin(self) -> Option<Self> {
+    /// Returns the other source of the same kind of object, if there is one.
+    fn sibling(self) -> Option<Self> {
         match self {
             Self::LocalPods => Some(Self::OtherPods),
             Self::OtherPods => Some(Self::LocalPods),
@@ -59,229 +59,234 @@ impl Source {
         }
     }
 
-    /// One name for the sources of objects of one kind.
+    /// Returns one canonical source per kind of object: both pod sources map to `LocalPods`.
     pub(super) fn kind(self) -> Self {
         if self == Self::OtherPods { Self::LocalPods } else { self }
     }
 
-    /// A cluster may do without it.
-    fn optional(self) -> bool {
+    /// Returns true if a cluster may lack this resource.
+    fn is_optional(self) -> bool {
         self == Self::ClusterPolicies
     }
 }
 
-/// What is followed from the start: what tells whether there are policies, and
-/// what makes a pod of this node known.
-const FIRST: [Source; 4] =
+/// The sources that are watched from the start: the policies, and the objects that describe a local
+/// pod.
+const INITIAL_SOURCES: [Source; 4] =
     [Source::LocalPods, Source::Namespaces, Source::Policies, Source::ClusterPolicies];
 
-/// What has to be known of an object itself.
-pub(super) trait Speaks {
-    /// A policy that speaks of Nodes. They are large, and change all the time: thousands of agents
-    /// do not follow them without need.
-    fn of_nodes(&self) -> bool;
+/// The only property of an object that the core inspects.
+pub(super) trait SelectsNodes {
+    /// Returns true for a policy that selects Nodes. Node objects are large and change constantly,
+    /// so thousands of agents should not watch them without need.
+    fn selects_nodes(&self) -> bool;
 }
 
-/// An object as it arrives: who, which version, and what the world takes.
+/// An object from a list, a watch or a GET.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object<B> {
     /// `namespace/name`, or `name`.
     pub(super) key: Arc<str>,
-    /// `metadata.resourceVersion`; pods of both sources share one sequence.
+    /// `metadata.resourceVersion`. Both pod sources share one sequence.
     pub(super) version: String,
-    /// `None`: nothing that matters (a pod that is on no node yet).
+    /// `None` if the object is irrelevant, such as an unscheduled pod.
     pub(super) body: Option<B>,
 }
 
-/// A change of the world.
+/// A change to pass to the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Op<B> {
-    /// Made or changed.
+    /// The object was created or updated.
     Put(Source, Arc<str>, B),
-    /// Gone.
+    /// The object was deleted.
     Remove(Source, Arc<str>),
 }
 
-/// What follows from something heard.
+/// The result of processing one update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step<B> {
-    /// For the world, as one change.
+    /// Changes that must be applied together.
     pub(super) ops: Vec<Op<B>>,
-    /// Sources to be followed from now on.
+    /// Sources for which a watch must now be started.
     pub(super) start: Vec<Source>,
 }
 
-/// One source.
+/// The sync state of one source.
 #[derive(Debug, Clone, Default)]
 struct SourceProgress {
-    followed: bool,
+    watched: bool,
     complete: bool,
-    /// Number of the list under way, or of the last one.
+    /// Sequence number of the current or last list.
     list: u32,
-    /// Version up to which all is known.
+    /// The resource version up to which all events were received.
     version: u64,
     known: HashMap<Arc<str>, Seen>,
-    trouble: Option<(Instant, Failure)>,
-    /// Since when it is denied, and nothing else was heard.
-    denied: Option<Instant>,
-    /// Since when it is not served, though there were objects, and nothing else was heard.
-    missed: Option<Instant>,
+    failure: Option<(Instant, Failure)>,
+    /// Since when every response has been 403 Forbidden.
+    forbidden_since: Option<Instant>,
+    /// Since when every response has been 404 Not Found, although there were objects before.
+    missing_since: Option<Instant>,
     /// See [`SourceState::lost`].
     lost: bool,
-    /// The last answer was that it is not served; a list that is under way may say more.
+    /// The last response was that the resource is not served. A list in progress does not clear
+    /// this until it completes.
     absent: bool,
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
 }
 
+/// The list in which an object was last seen, and its resource version.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     list: u32,
     version: u64,
 }
 
-/// How a source is doing.
+/// The status of one source, for reporting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SourceState {
-    /// Which.
+    /// The source.
     pub(super) source: Source,
-    /// Its first list is complete.
+    /// The first list is complete.
     pub(super) complete: bool,
-    /// Objects known.
+    /// Number of known objects.
     pub(super) objects: usize,
-    /// Resource version up to which all is known.
+    /// The resource version up to which all events were received.
     pub(super) version: u64,
-    /// Since when it cannot be followed, and why.
-    pub(super) trouble: Option<(Instant, Failure)>,
-    /// There were objects, but they are not served any more: what they said does not count.
+    /// Since when the watch has been failing, and why.
+    pub(super) failure: Option<(Instant, Failure)>,
+    /// The resource had objects but is no longer served. These objects are no longer enforced.
     pub(super) lost: bool,
-    /// When the server was last heard about it.
-    pub(super) heard: Option<Instant>,
+    /// When the API server last responded for this source.
+    pub(super) last_response: Option<Instant>,
 }
 
-/// The feed's state.
+/// The state machine that orders the events of all sources.
 #[derive(Debug, Clone)]
 pub(super) struct Core<B> {
     progress: BTreeMap<Source, SourceProgress>,
-    /// Policies that wait for what they need, by source; `None`: to be removed.
-    held: BTreeMap<Source, BTreeMap<Arc<str>, Option<B>>>,
-    /// Policies that speak of Nodes.
-    of_nodes: BTreeSet<Id>,
-    /// There is a memory: what is told waits until it is all.
-    early: Option<Early<B>>,
+    /// Policies that wait for their dependencies, by source. `None` is a pending deletion.
+    deferred: BTreeMap<Source, BTreeMap<Arc<str>, Option<B>>>,
+    /// Policies that select Nodes.
+    node_policies: BTreeSet<ObjectId>,
+    /// Set if there is a cache. Events are then buffered until the initial sync is complete.
+    initial_sync: Option<InitialSync<B>>,
 }
 
-/// An object, whichever source told it.
-pub(super) type Id = (Source, Arc<str>);
+/// Identifies an object, regardless of which source reported it.
+pub(super) type ObjectId = (Source, Arc<str>);
 
-/// Before everything was told once, with a memory of an earlier life. What is
-/// told would be mixed with what is remembered, old policies with new labels:
-/// so it replaces all of it at once.
+/// Buffers events during the initial sync if there is a cache from a previous run. Mixing both
+/// would combine old policies with new labels, so the live objects replace the cached ones all at
+/// once.
 #[derive(Debug, Clone)]
-struct Early<B> {
-    /// The objects that there are.
-    told: BTreeMap<Id, (Source, B)>,
-    /// Of these the world knows: remembered, and answers about single objects.
-    given: BTreeSet<Id>,
-    /// Of these the memory has some.
-    remembered: BTreeSet<Source>,
+struct InitialSync<B> {
+    /// The objects that the API server has reported.
+    live: BTreeMap<ObjectId, (Source, B)>,
+    /// The objects that the engine already has, from the cache or from single GET requests.
+    submitted: BTreeSet<ObjectId>,
+    /// The sources of which the cache has objects.
+    cached_sources: BTreeSet<Source>,
 }
 
-impl<B: Clone + Speaks> Core<B> {
-    /// Knows nothing yet; and what to follow first.
+impl<B: Clone + SelectsNodes> Core<B> {
+    /// Returns an empty core and the sources to watch first.
     pub(super) fn new() -> (Self, Vec<Source>) {
         let mut core = Self {
             progress: BTreeMap::new(),
-            held: BTreeMap::new(),
-            of_nodes: BTreeSet::new(),
-            early: None,
+            deferred: BTreeMap::new(),
+            node_policies: BTreeSet::new(),
+            initial_sync: None,
         };
-        let start = core.follow(&FIRST);
+        let start = core.mark_watched(&INITIAL_SOURCES);
         (core, start)
     }
 
-    /// There is a memory, with objects of these sources, that may be needed. Before anything is
-    /// heard.
-    pub(super) fn expect_memory(&mut self, remembered: BTreeSet<Source>) {
-        self.early = Some(Early { told: BTreeMap::new(), given: BTreeSet::new(), remembered });
+    /// Announces a cache with objects of these sources, which may be needed later. Must be called
+    /// before the first update.
+    pub(super) fn expect_cache(&mut self, cached_sources: BTreeSet<Source>) {
+        self.initial_sync =
+            Some(InitialSync { live: BTreeMap::new(), submitted: BTreeSet::new(), cached_sources });
     }
 
-    /// The server has never told everything, and there is a memory.
-    pub(super) fn awaits_memory(&self) -> bool {
-        self.early.is_some()
+    /// Returns true if there is a cache and the initial sync is still incomplete.
+    pub(super) fn may_need_cache(&self) -> bool {
+        self.initial_sync.is_some()
     }
 
-    /// Takes the memory in, for as long as the server has not told everything.
-    /// Of what was asked one by one, the answers are newer.
-    pub(super) fn recall(&mut self, memory: Vec<(Id, B)>) -> Vec<Op<B>> {
-        let Some(early) = &mut self.early else { return Vec::new() };
-        let mut ops = Vec::with_capacity(memory.len());
-        for ((source, key), body) in memory {
-            if early.given.insert((source.kind(), Arc::clone(&key))) {
+    /// Returns the ops that load the cached objects, unless the initial sync is complete. Objects
+    /// that were fetched by a single GET are newer and are not overwritten.
+    pub(super) fn apply_cache(&mut self, cached: Vec<(ObjectId, B)>) -> Vec<Op<B>> {
+        let Some(sync) = &mut self.initial_sync else { return Vec::new() };
+        let mut ops = Vec::with_capacity(cached.len());
+        for ((source, key), body) in cached {
+            if sync.submitted.insert((source.kind(), Arc::clone(&key))) {
                 ops.push(Op::Put(source, key, body));
             }
         }
         ops
     }
 
-    fn follow(&mut self, sources: &[Source]) -> Vec<Source> {
+    fn mark_watched(&mut self, sources: &[Source]) -> Vec<Source> {
         let mut new = Vec::new();
         for source in sources {
             let progress = self.progress.entry(*source).or_default();
-            if !progress.followed {
-                progress.followed = true;
+            if !progress.watched {
+                progress.watched = true;
                 new.push(*source);
             }
         }
         new
     }
 
-    /// It is asked for what it has.
-    pub(super) fn follows(&self, source: Source) -> bool {
-        self.progress.get(&source).is_some_and(|progress| progress.followed)
+    /// Returns true if `source` is being watched.
+    pub(super) fn is_watched(&self, source: Source) -> bool {
+        self.progress.get(&source).is_some_and(|progress| progress.watched)
     }
 
-    fn complete(&self, source: Source) -> bool {
+    fn is_complete(&self, source: Source) -> bool {
         self.progress.get(&source).is_some_and(|progress| progress.complete)
     }
 
-    /// What must be complete before objects of this source count.
-    fn needs(&self, source: Source) -> &'static [Source] {
-        source.needs(self.of_nodes.iter().any(|(of, _)| *of == source))
+    /// Returns the sources that must be fully listed before objects of `source` take effect.
+    fn dependencies(&self, source: Source) -> &'static [Source] {
+        source.dependencies(self.node_policies.iter().any(|(of, _)| *of == source))
     }
 
-    /// All is known that objects of this source speak of. If one has to wait, the others wait with
-    /// it: an older policy must not go before the new one that replaces it is in force.
-    fn ready(&self, source: Source) -> bool {
-        self.needs(source).iter().all(|need| self.complete(*need))
+    /// Returns true if all dependencies of `source` are listed. If one policy has to wait, all
+    /// policies of the source wait: an old policy must not be removed before its replacement takes
+    /// effect.
+    fn is_ready(&self, source: Source) -> bool {
+        self.dependencies(source).iter().all(|need| self.is_complete(*need))
     }
 
-    /// Every object that can matter is known and given to the world.
+    /// Returns true if every relevant object is known and has been passed to the engine.
     pub(super) fn synced(&self) -> bool {
-        self.is_synced() && self.held.is_empty() && self.early.is_none()
+        self.is_fully_listed() && self.deferred.is_empty() && self.initial_sync.is_none()
     }
 
-    /// What is followed from the start is complete, and what its policies need.
-    fn is_synced(&self) -> bool {
-        let ready = |source: Source| !self.has_any(source) || self.ready(source);
-        FIRST.into_iter().all(|source| self.complete(source)) && FIRST.into_iter().all(ready)
+    /// Returns true if the initial sources and the dependencies of their policies are fully listed.
+    fn is_fully_listed(&self) -> bool {
+        let ready = |source: Source| !self.has_any(source) || self.is_ready(source);
+        INITIAL_SOURCES.into_iter().all(|source| self.is_complete(source))
+            && INITIAL_SOURCES.into_iter().all(ready)
     }
 
-    /// Objects are known from this source.
+    /// Returns true if `source` has any objects.
     fn has_any(&self, source: Source) -> bool {
         self.progress.get(&source).is_some_and(|progress| !progress.known.is_empty())
     }
 
-    /// An object is known from this source.
-    pub(super) fn knows(&self, source: Source, key: &str) -> bool {
+    /// Returns true if `source` has an object with this key.
+    pub(super) fn contains(&self, source: Source, key: &str) -> bool {
         self.progress.get(&source).is_some_and(|progress| progress.known.contains_key(key))
     }
 
-    /// The server does not have this source, by its last word.
+    /// Returns true if the API server last responded that it does not serve `source`.
     pub(super) fn is_absent(&self, source: Source) -> bool {
         self.progress.get(&source).is_some_and(|progress| progress.absent)
     }
 
-    /// How the followed sources are doing.
+    /// Returns the status of all watched sources.
     pub(super) fn sources(&self) -> Vec<SourceState> {
         let shown = |source: &Source| {
             let progress = self.progress.get(source)?;
@@ -290,43 +295,44 @@ impl<B: Clone + Speaks> Core<B> {
                 complete: progress.complete,
                 objects: progress.known.len(),
                 version: progress.version,
-                trouble: progress.trouble.clone(),
+                failure: progress.failure.clone(),
                 lost: progress.lost,
-                heard: progress.heard,
+                last_response: progress.last_response,
             })
         };
         Source::ALL.iter().filter_map(shown).collect()
     }
 
-    /// Takes in what a watch said.
+    /// Processes one update from a watch or a GET.
     pub(super) fn handle_update(
         &mut self,
         source: Source,
-        heard: Update<Object<B>>,
+        update: Update<Object<B>>,
         now: Instant,
     ) -> Step<B> {
         let mut ops = Vec::new();
         let progress = self.progress.entry(source).or_default();
-        match &heard {
-            Update::Failed(_) | Update::Answer(_) => {}
+        match &update {
+            Update::Failed(_) | Update::Fetched(_) => {}
             _ => {
-                progress.heard = Some(now);
-                (progress.trouble, progress.denied, progress.missed) = (None, None, None);
+                progress.last_response = Some(now);
+                (progress.failure, progress.forbidden_since, progress.missing_since) =
+                    (None, None, None);
                 progress.lost = false;
-                // Only a whole list tells what there is.
-                progress.absent &= matches!(heard, Update::Begin(_) | Update::Items(_));
+                // Only a complete list shows which objects exist.
+                progress.absent &= matches!(update, Update::Begin(_) | Update::Items(_));
             }
         }
-        let upto = match &heard {
+        let upto = match &update {
             Update::End(version) | Update::Alive(Some(version)) => Some(version),
-            Update::Put(object) | Update::Gone(object) => Some(&object.version),
+            Update::Put(object) | Update::Deleted(object) => Some(&object.version),
             _ => None,
         };
         progress.version = upto.and_then(|v| v.parse().ok()).unwrap_or(progress.version);
-        match heard {
+        match update {
             Update::Begin(version) => {
                 progress.list = progress.list.wrapping_add(1);
-                self.compare(source, number(&version));
+                self.detect_rollback(source, parse_version(&version));
             }
             Update::Items(items) => {
                 for object in items {
@@ -334,66 +340,68 @@ impl<B: Clone + Speaks> Core<B> {
                 }
             }
             Update::Put(object) => self.put(source, object, &mut ops),
-            Update::Answer(object) => {
+            Update::Fetched(object) => {
                 self.put(source, object.clone(), &mut ops);
-                self.answer(source, object.key, &mut ops);
+                self.submit_get_result(source, object.key, &mut ops);
             }
-            Update::Gone(object) => {
-                self.gone(source, &object.key, number(&object.version), &mut ops);
+            Update::Deleted(object) => {
+                self.remove(source, &object.key, parse_version(&object.version), &mut ops);
             }
             Update::End(_) => {
                 progress.complete = true;
                 let list = progress.list;
-                self.forget(source, |seen| seen.list != list, &mut ops);
+                self.remove_matching(source, |seen| seen.list != list, &mut ops);
             }
             Update::Alive(_) => {}
-            Update::Failed(failure) => self.failed(source, failure, now, &mut ops),
+            Update::Failed(failure) => self.handle_failure(source, failure, now, &mut ops),
         }
-        let start = self.start();
-        self.release(&mut ops);
-        if self.is_synced()
-            && let Some(early) = self.early.take()
+        let start = self.watch_dependencies();
+        self.release_deferred(&mut ops);
+        if self.is_fully_listed()
+            && let Some(sync) = self.initial_sync.take()
         {
-            replace(early, &mut ops);
+            replace_cached(sync, &mut ops);
         }
         Step { ops, start }
     }
 
-    /// A list that is older than what its watch said: the server was restored from a backup, and
-    /// its versions are counted anew from there. What it says now is true, whatever its version.
-    /// The other source may be ahead of a list at any time.
-    fn compare(&mut self, source: Source, version: u64) {
+    /// Detects a list that is older than the last watch event of the same source. This means that
+    /// the API server was restored from a backup and its resource versions were rolled back, so its
+    /// objects must be accepted whatever their versions. The sibling source is no evidence of a
+    /// rollback, because it can be ahead of a list at any time.
+    fn detect_rollback(&mut self, source: Source, version: u64) {
         if self.progress.get(&source).is_none_or(|progress| progress.version <= version) {
             return;
         }
-        for source in [source].into_iter().chain(source.twin()) {
+        for source in [source].into_iter().chain(source.sibling()) {
             if let Some(progress) = self.progress.get_mut(&source).filter(|s| s.version > version) {
                 progress.known.values_mut().for_each(|seen| seen.version = 0);
             }
         }
     }
 
-    /// An answer is waited for: it goes past everything else.
-    fn answer(&mut self, source: Source, key: Arc<str>, ops: &mut Vec<Op<B>>) {
-        let Some(early) = &mut self.early else { return };
+    /// Passes the result of a GET to the engine even during the initial sync, because a CNI ADD is
+    /// waiting for it.
+    fn submit_get_result(&mut self, source: Source, key: Arc<str>, ops: &mut Vec<Op<B>>) {
+        let Some(sync) = &mut self.initial_sync else { return };
         let id = (source.kind(), key);
-        if let Some((source, body)) = early.told.get(&id) {
+        if let Some((source, body)) = sync.live.get(&id) {
             ops.push(Op::Put(*source, Arc::clone(&id.1), body.clone()));
-            early.given.insert(id);
+            sync.submitted.insert(id);
         }
     }
 
     fn put(&mut self, source: Source, object: Object<B>, ops: &mut Vec<Op<B>>) {
-        let version = number(&object.version);
+        let version = parse_version(&object.version);
         let Some(body) = object.body else {
-            return self.gone(source, &object.key, version, ops);
+            return self.remove(source, &object.key, version, ops);
         };
         let newer = source
-            .twin()
-            .and_then(|twin| self.progress.get(&twin)?.known.get(&object.key))
+            .sibling()
+            .and_then(|sibling| self.progress.get(&sibling)?.known.get(&object.key))
             .is_some_and(|other| other.version > version && version != u64::MAX);
         let progress = self.progress.entry(source).or_default();
-        // A watch never goes back; an answer to a single question may be older.
+        // A watch never goes backward, but the response to a single GET may be stale.
         let list = progress.list;
         if let Some(seen) = progress.known.get_mut(&object.key)
             && seen.version > version
@@ -402,31 +410,36 @@ impl<B: Clone + Speaks> Core<B> {
             return;
         }
         progress.known.insert(Arc::clone(&object.key), Seen { list: progress.list, version });
-        // A pod that was made again elsewhere under its name: the old one's last
-        // words come by the other watch, in any order.
+        // If a pod is recreated on another node with the same name, the last events of the old pod
+        // arrive on the other watch, in any order.
         if !newer {
             self.emit(source, object.key, Some(body), ops);
         }
     }
 
-    /// It was gone at this version. An ADD may have asked since then for a pod that was made again
-    /// under its name: that one stays.
-    fn gone(&mut self, source: Source, key: &Arc<str>, version: u64, ops: &mut Vec<Op<B>>) {
+    /// Handles a deletion at `version`. A newer object stays: a CNI ADD may already have fetched a
+    /// pod that was recreated with the same name.
+    fn remove(&mut self, source: Source, key: &Arc<str>, version: u64, ops: &mut Vec<Op<B>>) {
         let progress = self.progress.entry(source).or_default();
         if progress.known.get(key).is_none_or(|seen| seen.version > version) {
             return;
         }
         progress.known.remove(key);
         let elsewhere = source
-            .twin()
-            .and_then(|twin| self.progress.get(&twin))
-            .is_some_and(|twin| twin.known.contains_key(key));
+            .sibling()
+            .and_then(|sibling| self.progress.get(&sibling))
+            .is_some_and(|sibling| sibling.known.contains_key(key));
         if !elsewhere {
             self.emit(source, Arc::clone(key), None, ops);
         }
     }
 
-    fn forget(&mut self, source: Source, which: impl Fn(&Seen) -> bool, ops: &mut Vec<Op<B>>) {
+    fn remove_matching(
+        &mut self,
+        source: Source,
+        which: impl Fn(&Seen) -> bool,
+        ops: &mut Vec<Op<B>>,
+    ) {
         let Some(progress) = self.progress.get(&source) else { return };
         let mut keys: Vec<_> = progress
             .known
@@ -436,97 +449,110 @@ impl<B: Clone + Speaks> Core<B> {
             .collect();
         keys.sort();
         for key in keys {
-            self.gone(source, &key, u64::MAX, ops);
+            self.remove(source, &key, u64::MAX, ops);
         }
     }
 
     fn emit(&mut self, source: Source, key: Arc<str>, body: Option<B>, ops: &mut Vec<Op<B>>) {
         let id = (source, Arc::clone(&key));
-        if body.as_ref().is_some_and(Speaks::of_nodes) {
-            self.of_nodes.insert(id);
+        if body.as_ref().is_some_and(SelectsNodes::selects_nodes) {
+            self.node_policies.insert(id);
         } else {
-            self.of_nodes.remove(&id);
+            self.node_policies.remove(&id);
         }
-        if let Some(early) = &mut self.early {
+        if let Some(sync) = &mut self.initial_sync {
             let id = (source.kind(), key);
             match body {
-                Some(body) => drop(early.told.insert(id, (source, body))),
-                None => drop(early.told.remove(&id)),
+                Some(body) => drop(sync.live.insert(id, (source, body))),
+                None => drop(sync.live.remove(&id)),
             }
-        } else if source.needs(false).is_empty() {
+        } else if source.dependencies(false).is_empty() {
             ops.push(op(source, key, body));
         } else {
-            self.held.entry(source).or_default().insert(key, body);
+            self.deferred.entry(source).or_default().insert(key, body);
         }
     }
 
-    fn failed(&mut self, source: Source, failure: Failure, now: Instant, ops: &mut Vec<Op<B>>) {
-        let absent = source.optional() && failure == Failure::Absent;
-        let denied = source.optional() && matches!(failure, Failure::Forbidden(_));
-        let remembered = self.early.as_ref().is_some_and(|e| e.remembered.contains(&source));
-        let any = remembered || self.has_any(source);
+    fn handle_failure(
+        &mut self,
+        source: Source,
+        failure: Failure,
+        now: Instant,
+        ops: &mut Vec<Op<B>>,
+    ) {
+        let absent = source.is_optional() && failure == Failure::Absent;
+        let forbidden = source.is_optional() && matches!(failure, Failure::Forbidden(_));
+        let cached = self.initial_sync.as_ref().is_some_and(|e| e.cached_sources.contains(&source));
+        let had_objects = cached || self.has_any(source);
         let progress = self.progress.entry(source).or_default();
-        let missed = absent && (any || progress.missed.is_some() || progress.lost);
+        let missing = absent && (had_objects || progress.missing_since.is_some() || progress.lost);
         progress.absent = absent;
-        progress.denied = denied.then(|| progress.denied.unwrap_or(now));
-        progress.missed = missed.then(|| progress.missed.unwrap_or(now));
-        let lasts = |since: Option<Instant>| {
-            since.is_some_and(|since| now.saturating_duration_since(since).as_secs() >= DENIED_S)
+        progress.forbidden_since = forbidden.then(|| progress.forbidden_since.unwrap_or(now));
+        progress.missing_since = missing.then(|| progress.missing_since.unwrap_or(now));
+        let past_grace_period = |since: Option<Instant>| {
+            since.is_some_and(|since| {
+                now.saturating_duration_since(since).as_secs() >= REJECTION_GRACE_PERIOD_S
+            })
         };
-        // Where it is not served there is nothing to know; where it may not be read, the rest is
-        // not kept waiting for it. But a server that has just started denies everything, and a
-        // proxy before it knows nothing: that does not mean that there are no such policies.
-        let (nothing, lost) = (absent && !missed, lasts(progress.missed));
-        progress.complete |= nothing || lost || lasts(progress.denied);
-        if nothing {
-            progress.trouble = None;
-            progress.heard = Some(now);
+        // A resource that is not served has no objects, and a forbidden one must not block the
+        // other sources. But an API server that has just started returns 403 for everything, and a
+        // proxy in front of it returns 404. Neither proves that there are no such policies, hence
+        // the grace period.
+        let (not_installed, lost) = (absent && !missing, past_grace_period(progress.missing_since));
+        progress.complete |= not_installed || lost || past_grace_period(progress.forbidden_since);
+        if not_installed {
+            progress.failure = None;
+            progress.last_response = Some(now);
         } else if !matches!(failure, Failure::Expired(_)) {
-            // For as long as it was not served, the server was there.
-            let goes_on = |(_, before): &&(Instant, Failure)| {
+            // The server was up while it returned 404, so that time does not count toward an
+            // outage.
+            let same_outage = |(_, before): &&(Instant, Failure)| {
                 !progress.lost || (*before == Failure::Absent) == absent
             };
-            let since = progress.trouble.as_ref().filter(goes_on).map_or(now, |(since, _)| *since);
-            progress.trouble = Some((since, failure));
+            let since =
+                progress.failure.as_ref().filter(same_outage).map_or(now, |(since, _)| *since);
+            progress.failure = Some((since, failure));
         }
         progress.lost |= lost;
         if lost {
-            self.forget(source, |_| true, ops);
+            self.remove_matching(source, |_| true, ops);
         }
     }
 
-    /// Sources that are needed now.
-    fn start(&mut self) -> Vec<Source> {
-        let wanted: Vec<_> = [Source::Policies, Source::ClusterPolicies]
+    /// Marks the dependencies of the existing policies as watched. Returns those that were not
+    /// watched before.
+    fn watch_dependencies(&mut self) -> Vec<Source> {
+        let needed: Vec<_> = [Source::Policies, Source::ClusterPolicies]
             .into_iter()
             .filter(|source| self.has_any(*source))
-            .flat_map(|source| self.needs(source))
+            .flat_map(|source| self.dependencies(source))
             .copied()
             .collect();
-        self.follow(&wanted)
+        self.mark_watched(&needed)
     }
 
-    /// Lets go what has all it needs.
-    fn release(&mut self, ops: &mut Vec<Op<B>>) {
+    /// Emits the deferred policies whose dependencies are complete.
+    fn release_deferred(&mut self, ops: &mut Vec<Op<B>>) {
         for source in [Source::Policies, Source::ClusterPolicies] {
-            if self.ready(source) {
-                let held = self.held.remove(&source).unwrap_or_default();
-                ops.extend(held.into_iter().map(|(key, body)| op(source, key, body)));
+            if self.is_ready(source) {
+                let deferred = self.deferred.remove(&source).unwrap_or_default();
+                ops.extend(deferred.into_iter().map(|(key, body)| op(source, key, body)));
             }
         }
     }
 }
 
-/// What was told instead of what was remembered.
-fn replace<B>(early: Early<B>, ops: &mut Vec<Op<B>>) {
-    let gone = early.given.iter().filter(|id| !early.told.contains_key(*id));
+/// Emits the ops that replace the cached objects with the live ones.
+fn replace_cached<B>(sync: InitialSync<B>, ops: &mut Vec<Op<B>>) {
+    let gone = sync.submitted.iter().filter(|id| !sync.live.contains_key(*id));
     ops.extend(gone.map(|(source, key)| Op::Remove(*source, Arc::clone(key))));
-    // Peers before policies, as everywhere: the order of the sources.
-    ops.extend(early.told.into_iter().map(|((_, key), (source, body))| Op::Put(source, key, body)));
+    // The order of `Source` puts pods, namespaces and nodes before policies, as always required.
+    ops.extend(sync.live.into_iter().map(|((_, key), (source, body))| Op::Put(source, key, body)));
 }
 
-/// Versions of one kind are numbers that grow; one that is none is taken as new.
-fn number(version: &str) -> u64 {
+/// Parses a resource version, which increases within one kind of object. A non-numeric version
+/// counts as the newest.
+fn parse_version(version: &str) -> u64 {
     version.parse().unwrap_or(u64::MAX)
 }
 

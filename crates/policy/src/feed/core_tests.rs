@@ -1,4 +1,4 @@
-//! The core against a naive reading of the same streams.
+//! Tests the core against a naive model that reads the same event streams.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +25,9 @@ fn object(key: &str, version: u64) -> Object<u64> {
     Object { key: key.into(), version: version.to_string(), body: Some(version) }
 }
 
-/// Some of them do.
-impl Speaks for u64 {
-    fn of_nodes(&self) -> bool {
+/// In these tests, an object selects Nodes if its value ends in 4.
+impl SelectsNodes for u64 {
+    fn selects_nodes(&self) -> bool {
         self % 10 == 4
     }
 }
@@ -35,33 +35,33 @@ impl Speaks for u64 {
 struct Feed {
     core: Core<u64>,
     world: World,
-    followed: Vec<Source>,
+    watched: Vec<Source>,
     now: Instant,
 }
 
 impl Feed {
     fn new() -> Self {
-        let (core, followed) = Core::new();
-        Self { core, world: World::new(), followed, now: Instant::now() }
+        let (core, watched) = Core::new();
+        Self { core, world: World::new(), watched, now: Instant::now() }
     }
 
-    fn hear(&mut self, source: Source, heard: Update<Object<u64>>) {
-        let step = self.core.handle_update(source, heard, self.now);
+    fn receive(&mut self, source: Source, update: Update<Object<u64>>) {
+        let step = self.core.handle_update(source, update, self.now);
         for op in &step.ops {
             if let Op::Put(source, _, body) = op {
-                for need in source.needs(body.of_nodes()) {
-                    assert!(self.core.complete(*need), "{source:?} before {need:?}");
+                for need in source.dependencies(body.selects_nodes()) {
+                    assert!(self.core.is_complete(*need), "{source:?} before {need:?}");
                 }
             }
         }
-        self.take(step.ops);
+        self.apply(step.ops);
         for source in step.start {
-            assert!(!self.followed.contains(&source));
-            self.followed.push(source);
+            assert!(!self.watched.contains(&source));
+            self.watched.push(source);
         }
     }
 
-    fn take(&mut self, ops: Vec<Op<u64>>) {
+    fn apply(&mut self, ops: Vec<Op<u64>>) {
         for op in ops {
             match op {
                 Op::Put(source, key, body) => {
@@ -74,80 +74,80 @@ impl Feed {
         }
     }
 
-    fn recall(&mut self, memory: &[(Source, &str, u64)]) {
+    fn apply_cache(&mut self, cache: &[(Source, &str, u64)]) {
         let id = |(source, key, body): &(Source, &str, u64)| ((*source, (*key).into()), *body);
-        let ops = self.core.recall(memory.iter().map(id).collect());
-        self.take(ops);
+        let ops = self.core.apply_cache(cache.iter().map(id).collect());
+        self.apply(ops);
     }
 
     fn list(&mut self, source: Source, objects: &[(&str, u64)]) {
-        // As new as anything told before.
+        // The list is at least as new as any earlier event.
         let known = self.core.sources().into_iter().find(|s| s.source == source);
         self.list_at(known.map_or(7, |s| s.version.max(7)), source, objects);
     }
 
     fn list_at(&mut self, at: u64, source: Source, objects: &[(&str, u64)]) {
-        self.hear(source, Update::Begin(at.to_string()));
+        self.receive(source, Update::Begin(at.to_string()));
         let items = objects.iter().map(|(key, version)| object(key, *version)).collect();
-        self.hear(source, Update::Items(items));
-        self.hear(source, Update::End(at.to_string()));
+        self.receive(source, Update::Items(items));
+        self.receive(source, Update::End(at.to_string()));
     }
 }
 
 #[test]
-fn without_policies_other_pods_are_not_asked_for() {
+fn remote_pods_are_not_watched_without_policies() {
     let mut feed = Feed::new();
-    assert_eq!(feed.followed, FIRST);
+    assert_eq!(feed.watched, INITIAL_SOURCES);
     feed.list(Source::Policies, &[]);
     feed.list(Source::Namespaces, &[]);
     feed.list(Source::LocalPods, &[("a/x", 1)]);
     assert!(!feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     assert!(feed.core.synced());
-    assert_eq!(feed.followed, FIRST);
-    assert!(feed.core.sources().iter().all(|s| s.trouble.is_none()));
+    assert_eq!(feed.watched, INITIAL_SOURCES);
+    assert!(feed.core.sources().iter().all(|s| s.failure.is_none()));
 }
 
 #[test]
 fn a_policy_waits_for_its_peers() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[]);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list(Source::Policies, &[("a/p", 5)]);
-    assert_eq!(feed.followed[4..], [Source::OtherPods]);
+    assert_eq!(feed.watched[4..], [Source::OtherPods]);
     feed.list(Source::Namespaces, &[("a", 1)]);
-    feed.hear(Source::Policies, Update::Put(object("a/q", 6)));
-    feed.hear(Source::Policies, Update::Gone(object("a/p", 7)));
+    feed.receive(Source::Policies, Update::Put(object("a/q", 6)));
+    feed.receive(Source::Policies, Update::Deleted(object("a/p", 7)));
     assert!(!feed.core.synced());
     assert_eq!(feed.world.len(), 1);
     feed.list(Source::OtherPods, &[("a/y", 2)]);
     assert!(feed.core.synced());
     assert_eq!(feed.world.len(), 3);
     assert_eq!(feed.world[&(Kind::Other(Source::Policies), "a/q".to_owned())], 6);
-    // Its kind is installed later, and nothing starts twice.
+    // The CRD is installed later, and no watch starts twice.
     feed.list(Source::ClusterPolicies, &[("c", 9)]);
-    assert!(feed.core.synced() && feed.followed.len() == 5, "it does not speak of Nodes");
-    feed.hear(Source::ClusterPolicies, Update::Put(object("d", 14)));
-    assert_eq!(feed.followed[5..], [Source::Nodes]);
+    assert!(feed.core.synced() && feed.watched.len() == 5, "it does not speak of Nodes");
+    feed.receive(Source::ClusterPolicies, Update::Put(object("d", 14)));
+    assert_eq!(feed.watched[5..], [Source::Nodes]);
     assert_eq!((feed.core.synced(), feed.world.len()), (false, 4));
     feed.list(Source::Nodes, &[]);
     assert_eq!((feed.core.synced(), feed.world.len()), (true, 5));
-    // ... and removed again.
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
-    feed.now += std::time::Duration::from_secs(DENIED_S);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    // The CRD is removed again.
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    feed.now += std::time::Duration::from_secs(REJECTION_GRACE_PERIOD_S);
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     assert_eq!(feed.world.len(), 3);
 }
 
-/// A proxy says so while the server starts, say.
+/// For example, a proxy returns 404 while the API server starts.
 #[test]
-fn a_404_now_and_then_lifts_nothing() {
-    for remembered in [false, true] {
+fn a_transient_404_removes_no_policy() {
+    for cached in [false, true] {
         let mut feed = Feed::new();
         let guard = World::from([((Kind::Other(Source::ClusterPolicies), "guard".to_owned()), 1)]);
-        if remembered {
-            feed.core.expect_memory([Source::ClusterPolicies].into());
-            feed.recall(&[(Source::ClusterPolicies, "guard", 1)]);
+        if cached {
+            feed.core.expect_cache([Source::ClusterPolicies].into());
+            feed.apply_cache(&[(Source::ClusterPolicies, "guard", 1)]);
         } else {
             feed.list(Source::ClusterPolicies, &[("guard", 1)]);
         }
@@ -156,36 +156,39 @@ fn a_404_now_and_then_lifts_nothing() {
         }
         let mut absent = |after: u64| {
             feed.now += std::time::Duration::from_secs(after);
-            feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+            feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
             let lost = feed.core.sources().iter().any(|source| source.lost);
             (feed.world.clone(), feed.core.synced(), lost)
         };
-        for after in [0, DENIED_S - 1] {
-            assert_eq!(absent(after), (guard.clone(), !remembered, false));
+        for after in [0, REJECTION_GRACE_PERIOD_S - 1] {
+            assert_eq!(absent(after), (guard.clone(), !cached, false));
         }
-        // It lasts: that is told for as long as there is nothing else.
+        // The 404 persists, and is reported until a request succeeds.
         for after in [1, 3600] {
             assert_eq!(absent(after), (World::new(), true, true));
         }
-        // Another failure in between is not as old as that, and does not end it.
-        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
+        // A different failure in between gets its own start time, and does not clear `lost`.
+        feed.receive(
+            Source::ClusterPolicies,
+            Update::Failed(Failure::Unavailable("refused".into())),
+        );
         let state = feed.core.sources().into_iter().find(|s| s.source == Source::ClusterPolicies);
-        let since = state.and_then(|state| Some(state.trouble.filter(|_| state.lost)?.0));
+        let since = state.and_then(|state| Some(state.failure.filter(|_| state.lost)?.0));
         assert_eq!(since, Some(feed.now));
-        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+        feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
         assert!(feed.core.sources().iter().any(|source| source.lost));
         feed.list(Source::ClusterPolicies, &[("guard", 1)]);
         assert_eq!(feed.world, guard);
-        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
-        feed.hear(Source::ClusterPolicies, Update::Alive(None));
+        feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+        feed.receive(Source::ClusterPolicies, Update::Alive(None));
         feed.now += std::time::Duration::from_secs(3600);
-        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+        feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
         assert_eq!(feed.world, guard, "that was long ago");
     }
 }
 
 #[test]
-fn who_speaks_of_nodes_no_more_does_not_wait_for_them() {
+fn a_policy_that_no_longer_selects_nodes_does_not_wait_for_them() {
     let mut feed = Feed::new();
     for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
         feed.list(source, &[]);
@@ -193,13 +196,13 @@ fn who_speaks_of_nodes_no_more_does_not_wait_for_them() {
     feed.list(Source::ClusterPolicies, &[("c", 14)]);
     feed.list(Source::OtherPods, &[]);
     assert!(feed.world.is_empty() && !feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Update::Put(object("c", 15)));
+    feed.receive(Source::ClusterPolicies, Update::Put(object("c", 15)));
     assert!(feed.core.synced());
     feed.list(Source::Nodes, &[]);
     assert_eq!(feed.world[&(Kind::Other(Source::ClusterPolicies), "c".to_owned())], 15);
 }
 
-/// Else there would be neither for as long as it takes to list all Nodes.
+/// Otherwise neither policy would apply while the Nodes are being listed.
 #[test]
 fn a_policy_stays_until_the_one_that_replaces_it_is_in_force() {
     let mut feed = Feed::new();
@@ -208,8 +211,8 @@ fn a_policy_stays_until_the_one_that_replaces_it_is_in_force() {
     }
     feed.list(Source::ClusterPolicies, &[("old", 11)]);
     feed.list(Source::OtherPods, &[]);
-    feed.hear(Source::ClusterPolicies, Update::Put(object("new", 14)));
-    feed.hear(Source::ClusterPolicies, Update::Gone(object("old", 15)));
+    feed.receive(Source::ClusterPolicies, Update::Put(object("new", 14)));
+    feed.receive(Source::ClusterPolicies, Update::Deleted(object("old", 15)));
     let policy = |key: &str| (Kind::Other(Source::ClusterPolicies), key.to_owned());
     assert_eq!(feed.world, World::from([(policy("old"), 11)]));
     feed.list(Source::Nodes, &[]);
@@ -218,42 +221,46 @@ fn a_policy_stays_until_the_one_that_replaces_it_is_in_force() {
 }
 
 #[test]
-fn trouble_is_told_and_changes_nothing() {
+fn watch_failures_are_reported_and_change_nothing() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[("a/x", 1)]);
     let before = feed.world.clone();
-    feed.hear(Source::LocalPods, Update::Failed(Failure::Unavailable("refused".into())));
+    feed.receive(Source::LocalPods, Update::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(9);
-    feed.hear(Source::LocalPods, Update::Failed(Failure::Forbidden("no list".into())));
+    feed.receive(Source::LocalPods, Update::Failed(Failure::Forbidden("no list".into())));
     let state = feed.core.sources().into_iter().find(|s| s.source == Source::LocalPods).unwrap();
-    let (since, failure) = state.trouble.unwrap();
+    let (since, failure) = state.failure.unwrap();
     assert_eq!(failure, Failure::Forbidden("no list".into()));
     assert_eq!(feed.now.duration_since(since).as_secs(), 9);
     assert!(state.complete);
     assert_eq!(feed.world, before);
-    feed.hear(Source::LocalPods, Update::Alive(None));
-    assert!(feed.core.sources().iter().all(|s| s.trouble.is_none()));
+    feed.receive(Source::LocalPods, Update::Alive(None));
+    assert!(feed.core.sources().iter().all(|s| s.failure.is_none()));
     feed.list(Source::Namespaces, &[]);
-    // What may not be read is no reason to wait only where it may be missing.
+    // A forbidden source stops blocking the sync only if it is optional.
     feed.list(Source::Policies, &[]);
     assert!(!feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
     assert!(!feed.core.synced());
-    feed.now += std::time::Duration::from_secs(DENIED_S);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
+    feed.now += std::time::Duration::from_secs(REJECTION_GRACE_PERIOD_S);
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
     assert!(feed.core.synced());
-    assert!(feed.core.sources().iter().any(|s| s.trouble.is_some()));
+    assert!(feed.core.sources().iter().any(|s| s.failure.is_some()));
 }
 
-/// After a power cut agent and server start together, and the server first denies everything.
+/// After a power outage, the agent and the API server start together, and the server initially
+/// returns 403 for everything.
 #[test]
-fn a_server_that_has_just_started_does_not_lift_policies() {
+fn a_403_from_a_starting_server_removes_no_policy() {
     let mut feed = Feed::new();
-    feed.core.expect_memory([Source::ClusterPolicies].into());
-    feed.recall(&[(Source::ClusterPolicies, "guard", 1)]);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
+    feed.core.expect_cache([Source::ClusterPolicies].into());
+    feed.apply_cache(&[(Source::ClusterPolicies, "guard", 1)]);
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(600);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no roles yet".into())));
+    feed.receive(
+        Source::ClusterPolicies,
+        Update::Failed(Failure::Forbidden("no roles yet".into())),
+    );
     for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
         feed.list(source, &[]);
     }
@@ -265,95 +272,95 @@ fn a_server_that_has_just_started_does_not_lift_policies() {
 }
 
 #[test]
-fn an_older_answer_does_not_overrule_the_watch() {
+fn a_stale_get_response_does_not_override_the_watch() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[]);
-    feed.hear(Source::LocalPods, Update::Put(object("a/x", 11)));
-    feed.hear(Source::LocalPods, Update::Answer(object("a/x", 10)));
+    feed.receive(Source::LocalPods, Update::Put(object("a/x", 11)));
+    feed.receive(Source::LocalPods, Update::Fetched(object("a/x", 10)));
     let state = feed.core.sources().remove(0);
     assert_eq!((state.source, state.version), (Source::LocalPods, 11));
     assert_eq!(feed.world[&(Kind::Pod, "a/x".to_owned())], 11);
-    assert!(feed.core.knows(Source::LocalPods, "a/x"));
-    // One that was only asked for is forgotten by the next list, too.
-    feed.hear(Source::LocalPods, Update::Answer(object("a/y", 12)));
+    assert!(feed.core.contains(Source::LocalPods, "a/x"));
+    // The next list also removes an object that was only fetched by a GET.
+    feed.receive(Source::LocalPods, Update::Fetched(object("a/y", 12)));
     feed.list(Source::LocalPods, &[("a/x", 13)]);
     assert_eq!(feed.world.len(), 1);
 }
 
-/// Restored from a backup: its versions go on from there, its objects are older.
+/// After a restore from a backup, the objects are older and resource versions continue from there.
 #[test]
-fn a_server_that_was_set_back_is_believed() {
+fn a_resource_version_rollback_is_accepted() {
     let mut feed = Feed::new();
     feed.list_at(90, Source::LocalPods, &[("a/x", 50), ("a/moved", 10), ("a/new", 80)]);
     feed.list_at(90, Source::Namespaces, &[("a", 70)]);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list_at(90, Source::Policies, &[("a/p", 60)]);
     feed.list_at(90, Source::OtherPods, &[("a/back", 85)]);
-    // Whichever list comes first, a pod may have been on the other side.
+    // Whichever list comes first, a pod may have moved between the two pod sources.
     feed.list_at(40, Source::LocalPods, &[("a/x", 20), ("a/back", 30)]);
     feed.list_at(40, Source::OtherPods, &[("a/moved", 5)]);
     feed.list_at(41, Source::Policies, &[("a/p", 9)]);
     feed.list_at(41, Source::Namespaces, &[("a", 1)]);
     let pods: Vec<_> = feed.world.iter().map(|((_, key), body)| (key.as_str(), *body)).collect();
     assert_eq!(pods, [("a/back", 30), ("a/moved", 5), ("a/x", 20), ("a", 1), ("a/p", 9)]);
-    // From here on versions count as before.
-    feed.hear(Source::LocalPods, Update::Put(object("a/x", 43)));
-    feed.hear(Source::LocalPods, Update::Answer(object("a/x", 42)));
+    // From here on, versions are compared as usual.
+    feed.receive(Source::LocalPods, Update::Put(object("a/x", 43)));
+    feed.receive(Source::LocalPods, Update::Fetched(object("a/x", 42)));
     assert_eq!(feed.world[&(Kind::Pod, "a/x".to_owned())], 43);
 }
 
 #[test]
-fn a_pod_made_again_elsewhere_survives_the_end_of_the_old_one() {
+fn a_pod_recreated_on_another_node_survives_deletion_of_the_old_one() {
     for new_first in [true, false] {
         let mut feed = Feed::new();
         feed.list(Source::LocalPods, &[("a/web-0", 10)]);
         feed.list(Source::OtherPods, &[]);
         if new_first {
-            feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 20)));
-            feed.hear(Source::LocalPods, Update::Put(object("a/web-0", 11)));
-            feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
+            feed.receive(Source::OtherPods, Update::Put(object("a/web-0", 20)));
+            feed.receive(Source::LocalPods, Update::Put(object("a/web-0", 11)));
+            feed.receive(Source::LocalPods, Update::Deleted(object("a/web-0", 12)));
         } else {
-            feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
-            feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 20)));
+            feed.receive(Source::LocalPods, Update::Deleted(object("a/web-0", 12)));
+            feed.receive(Source::OtherPods, Update::Put(object("a/web-0", 20)));
         }
         assert_eq!(feed.world[&(Kind::Pod, "a/web-0".to_owned())], 20);
     }
 }
 
-/// An ADD has asked for its pod; the watch is not there yet.
+/// A CNI ADD has fetched the new pod, and the watch lags behind.
 #[test]
-fn the_late_end_of_a_predecessor_takes_nobody_else_along() {
+fn a_late_deletion_of_the_old_pod_does_not_remove_the_new_one() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[("a/web-0", 10)]);
-    feed.hear(Source::LocalPods, Update::Answer(object("a/web-0", 20)));
-    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
+    feed.receive(Source::LocalPods, Update::Fetched(object("a/web-0", 20)));
+    feed.receive(Source::LocalPods, Update::Deleted(object("a/web-0", 12)));
     assert_eq!(feed.world, World::from([((Kind::Pod, "a/web-0".to_owned()), 20)]));
-    feed.hear(Source::LocalPods, Update::Put(object("a/web-0", 20)));
-    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 21)));
+    feed.receive(Source::LocalPods, Update::Put(object("a/web-0", 20)));
+    feed.receive(Source::LocalPods, Update::Deleted(object("a/web-0", 21)));
     assert!(feed.world.is_empty());
 }
 
-/// The list was made before the pod, and is read after the other watch told of it.
+/// The list predates the new pod, but is read after the other watch has reported that pod.
 #[test]
 fn a_late_list_does_not_bring_back_the_old_pod() {
     let mut feed = Feed::new();
     feed.list_at(90, Source::LocalPods, &[("a/web-0", 90)]);
-    feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 120)));
+    feed.receive(Source::OtherPods, Update::Put(object("a/web-0", 120)));
     feed.list_at(100, Source::LocalPods, &[("a/web-0", 90)]);
-    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 110)));
+    feed.receive(Source::LocalPods, Update::Deleted(object("a/web-0", 110)));
     assert_eq!(feed.world[&(Kind::Pod, "a/web-0".to_owned())], 120);
 }
 
 #[test]
-fn what_is_told_replaces_what_is_remembered_at_once() {
+fn live_objects_replace_cached_ones_atomically() {
     let mut feed = Feed::new();
-    feed.core.expect_memory([Source::LocalPods, Source::Namespaces, Source::Policies].into());
+    feed.core.expect_cache([Source::LocalPods, Source::Namespaces, Source::Policies].into());
     feed.list(Source::LocalPods, &[("a/x", 50)]);
     assert!(feed.world.is_empty(), "it could be all that will be told for a long time");
-    // An ADD asks for its pod: that answer is waited for.
-    feed.hear(Source::LocalPods, Update::Answer(object("a/new", 60)));
+    // A CNI ADD fetches its pod and waits for the result, so that is applied.
+    feed.receive(Source::LocalPods, Update::Fetched(object("a/new", 60)));
     assert_eq!(feed.world.len(), 1);
-    feed.recall(&[
+    feed.apply_cache(&[
         (Source::LocalPods, "a/x", 5),
         (Source::LocalPods, "a/new", 6),
         (Source::LocalPods, "b/y", 7),
@@ -365,40 +372,40 @@ fn what_is_told_replaces_what_is_remembered_at_once() {
     assert_eq!((feed.world[&pod("a/x")], feed.world[&pod("a/new")], feed.world.len()), (5, 60, 6));
     let before = feed.world.clone();
     feed.list(Source::Namespaces, &[("a", 51)]);
-    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list(Source::Policies, &[("a/p", 52)]);
-    feed.hear(Source::LocalPods, Update::Gone(object("a/new", 61)));
+    feed.receive(Source::LocalPods, Update::Deleted(object("a/new", 61)));
     assert!(feed.world == before && !feed.core.synced(), "pods elsewhere are not told yet");
     feed.list(Source::OtherPods, &[("c/z", 53)]);
     assert!(feed.core.synced());
-    let mut told: Vec<_> = feed.world.keys().map(|(_, key)| key.as_str()).collect();
-    told.sort_unstable();
-    assert_eq!(told, ["a", "a/p", "a/x", "c/z"]);
+    let mut keys: Vec<_> = feed.world.keys().map(|(_, key)| key.as_str()).collect();
+    keys.sort_unstable();
+    assert_eq!(keys, ["a", "a/p", "a/x", "c/z"]);
     assert!(feed.world.values().all(|body| *body >= 50));
-    // From now on there is nothing to remember.
-    feed.recall(&[(Source::LocalPods, "a/late", 1)]);
+    // From now on, the cache is ignored.
+    feed.apply_cache(&[(Source::LocalPods, "a/late", 1)]);
     assert_eq!(feed.world.len(), 4);
 }
 
 #[test]
-fn pods_that_come_and_go_while_the_memory_is_needed_leave_nothing() {
+fn pod_churn_during_the_initial_sync_leaks_nothing() {
     let mut feed = Feed::new();
-    feed.core.expect_memory([Source::LocalPods].into());
+    feed.core.expect_cache([Source::LocalPods].into());
     feed.list(Source::LocalPods, &[]);
     for n in 0..1000 {
         let key = format!("a/{n}");
-        feed.hear(Source::LocalPods, Update::Put(object(&key, 10 + 2 * n)));
-        feed.hear(Source::LocalPods, Update::Gone(object(&key, 11 + 2 * n)));
+        feed.receive(Source::LocalPods, Update::Put(object(&key, 10 + 2 * n)));
+        feed.receive(Source::LocalPods, Update::Deleted(object(&key, 11 + 2 * n)));
     }
-    assert!(feed.core.early.is_some_and(|early| early.told.is_empty()));
+    assert!(feed.core.initial_sync.is_some_and(|early| early.live.is_empty()));
 }
 
-/// What happens to the objects of one source, as an API server would tell it.
+/// An event that the API server reports for one source.
 #[derive(Debug, Clone)]
 enum Event {
     Put(u8),
     Delete(u8),
-    /// The watch expired: everything is listed again, some of it changed unseen.
+    /// The watch expired, so everything is listed again, including changes that it missed.
     Relist(Vec<u8>),
     Fail,
 }
@@ -414,72 +421,72 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn the_world_is_what_the_server_has(
+    fn final_state_equals_the_state_of_the_server(
         events in prop::collection::vec((0..6usize, event()), 0..80),
-        memory in prop::option::of((0..80usize, prop::collection::vec((0..6usize, 0..9u8), 0..12))),
+        cache in prop::option::of((0..80usize, prop::collection::vec((0..6usize, 0..9u8), 0..12))),
     ) {
         let mut feed = Feed::new();
-        if memory.is_some() {
-            feed.core.expect_memory(Source::ALL.into());
+        if cache.is_some() {
+            feed.core.expect_cache(Source::ALL.into());
         }
-        let mut remembered = World::new();
+        let mut cached = World::new();
         let mut server: BTreeMap<Source, BTreeMap<String, u64>> = BTreeMap::new();
         let mut version = 100;
         let mut listed = Vec::new();
-        let tell = |feed: &mut Feed, server: &BTreeMap<Source, BTreeMap<String, u64>>, source| {
+        let send_list = |feed: &mut Feed, server: &BTreeMap<Source, BTreeMap<String, u64>>, source| {
             let objects = server.get(&source).cloned().unwrap_or_default();
             let objects: Vec<_> = objects.iter().map(|(k, v)| (k.as_str(), *v)).collect();
             feed.list(source, &objects);
         };
         for (at, (source, event)) in events.into_iter().enumerate() {
-            if let Some((when, objects)) = &memory
+            if let Some((when, objects)) = &cache
                 && *when == at
-                && feed.core.awaits_memory()
+                && feed.core.may_need_cache()
             {
                 let objects: Vec<_> = objects
                     .iter()
                     .map(|(source, n)| (Source::ALL[*source], format!("{:?}-{n}", Source::ALL[*source])))
                     .collect();
                 let objects: Vec<_> = objects.iter().map(|(s, key)| (*s, key.as_str(), 1)).collect();
-                feed.recall(&objects);
-                remembered.clone_from(&feed.world);
+                feed.apply_cache(&objects);
+                cached.clone_from(&feed.world);
             }
-            if feed.core.awaits_memory() {
-                prop_assert_eq!(&feed.world, &remembered, "never a mixture");
+            if feed.core.may_need_cache() {
+                prop_assert_eq!(&feed.world, &cached, "never a mixture");
             }
             let source = Source::ALL[source];
-            if !feed.followed.contains(&source) {
+            if !feed.watched.contains(&source) {
                 continue;
             }
             if !listed.contains(&source) {
-                tell(&mut feed, &server, source);
+                send_list(&mut feed, &server, source);
                 listed.push(source);
             }
             version += 1;
-            // Pods of the two sources have names of their own here; the test
-            // above is about those that change sides.
+            // The two pod sources use distinct names here. The tests above cover pods that move
+            // between them.
             let name = |n: u8| format!("{source:?}-{n}");
             let objects = server.entry(source).or_default();
             match event {
                 Event::Put(n) => {
                     objects.insert(name(n), version);
-                    feed.hear(source, Update::Put(object(&name(n), version)));
+                    feed.receive(source, Update::Put(object(&name(n), version)));
                 }
                 Event::Delete(n) => {
                     if objects.remove(&name(n)).is_some() {
-                        feed.hear(source, Update::Gone(object(&name(n), version)));
+                        feed.receive(source, Update::Deleted(object(&name(n), version)));
                     }
                 }
                 Event::Relist(names) => {
                     *objects = names.iter().map(|n| (name(*n), version)).collect();
-                    tell(&mut feed, &server, source);
+                    send_list(&mut feed, &server, source);
                 }
-                Event::Fail => feed.hear(source, Update::Failed(Failure::Unavailable("x".into()))),
+                Event::Fail => feed.receive(source, Update::Failed(Failure::Unavailable("x".into()))),
             }
         }
-        // Everything that is followed is listed in the end.
-        while let Some(source) = feed.followed.iter().find(|s| !listed.contains(s)).copied() {
-            tell(&mut feed, &server, source);
+        // Finally, list every watched source.
+        while let Some(source) = feed.watched.iter().find(|s| !listed.contains(s)).copied() {
+            send_list(&mut feed, &server, source);
             listed.push(source);
         }
         prop_assert!(feed.core.synced());

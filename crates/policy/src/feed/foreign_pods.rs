@@ -1,5 +1,5 @@
-//! Pods of this node that are still on another network. They started before weft was there, and
-//! stay on that network until they are deleted.
+//! Detects local pods that still use the previous CNI plugin. They started before weft was
+//! installed, and stay on that network until they are deleted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,29 +9,29 @@ use ipnet::IpNet;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Op, Source};
-use super::{Body, Known};
+use super::{Body, ParsedObject};
 use crate::objects::{Phase, Pod};
-use weft_host::text::first_of;
+use weft_host::text::join_first;
 
-/// Pods named in the condition; the rest is a number.
-const NAMED: usize = 5;
+/// Maximum number of pods that the condition lists. The rest are only counted.
+const MAX_LISTED_PODS: usize = 5;
 
-/// Where pods of this node are.
+/// The addresses of the local pods.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct LocalPodAddresses {
     pods: BTreeMap<Arc<str>, Box<[IpAddr]>>,
 }
 
-fn is_placed(pod: &Pod) -> bool {
-    let lives = pod.phase == Phase::Alive && !pod.terminating;
-    lives && !pod.host_network && !pod.addresses.is_empty()
+fn has_pod_address(pod: &Pod) -> bool {
+    let alive = pod.phase == Phase::Alive && !pod.terminating;
+    alive && !pod.host_network && !pod.addresses.is_empty()
 }
 
-impl Places {
-    pub(super) fn take(&mut self, op: &Op<Known>) {
+impl LocalPodAddresses {
+    pub(super) fn apply(&mut self, op: &Op<ParsedObject>) {
         let (key, here) = match op {
-            Op::Put(source, key, Known { body: Body::Pod(pod), .. }) => {
-                (key, Some(pod).filter(|pod| *source == Source::LocalPods && is_placed(pod)))
+            Op::Put(source, key, ParsedObject { body: Body::Pod(pod), .. }) => {
+                (key, Some(pod).filter(|pod| *source == Source::LocalPods && has_pod_address(pod)))
             }
             Op::Remove(Source::LocalPods | Source::OtherPods, key) => (key, None),
             _ => return,
@@ -42,7 +42,8 @@ impl Places {
         }
     }
 
-    /// A pod counts by its first interface, which has an address of each family at most.
+    /// Returns a condition if any pod has no address in `ranges`. Only the first interface of a pod
+    /// counts, which has at most one address per family.
     pub(super) fn foreign_pods(&self, ranges: &[IpNet]) -> Option<Condition> {
         let inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(ip));
         let foreign_pods: Vec<_> =
@@ -51,7 +52,7 @@ impl Places {
             return None;
         }
         let mut commands = BTreeMap::<&str, String>::new();
-        for (key, _) in foreign_pods.iter().take(NAMED) {
+        for (key, _) in foreign_pods.iter().take(MAX_LISTED_PODS) {
             let (namespace, name) = key.split_once('/')?;
             let command = commands.entry(namespace);
             let command = command.or_insert_with(|| format!("kubectl -n {namespace} delete pod"));
@@ -68,7 +69,7 @@ impl Places {
             Reason::ForeignPod,
             format!(
                 "pods here are on another network, where those of other nodes do not reach them: {}",
-                first_of(named, NAMED)
+                join_first(named, MAX_LISTED_PODS)
             ),
             format!("they get an address of weft when made anew: {}", commands.join("; ")),
         ))
@@ -81,17 +82,23 @@ mod tests {
 
     use super::*;
 
-    fn put(source: Source, name: &str, ip: &str, host_network: bool, phase: &str) -> Op<Known> {
+    fn put(
+        source: Source,
+        name: &str,
+        ip: &str,
+        host_network: bool,
+        phase: &str,
+    ) -> Op<ParsedObject> {
         let pod = json!({ "metadata": { "namespace": "kube-system", "name": name },
             "spec": { "hostNetwork": host_network }, "status": { "phase": phase, "podIP": ip } });
-        let known = Known::pod(serde_json::from_value(pod).unwrap(), "".into());
+        let known = ParsedObject::pod(serde_json::from_value(pod).unwrap(), "".into());
         Op::Put(source, format!("kube-system/{name}").into(), known)
     }
 
     #[test]
-    fn running_pods_outside_the_pod_network_are_named() {
+    fn running_pods_outside_the_pod_network_are_reported() {
         let ranges = ["10.32.0.0/12".parse().unwrap()];
-        let mut places = Places::default();
+        let mut addresses = LocalPodAddresses::default();
         let local = |name: &str, ip: &str| put(Source::LocalPods, name, ip, false, "Running");
         for op in [
             local("web", "10.32.0.7"),
@@ -99,24 +106,24 @@ mod tests {
             put(Source::LocalPods, "job", "10.85.0.9", false, "Succeeded"),
             put(Source::OtherPods, "elsewhere", "10.85.0.2", false, "Running"),
         ] {
-            places.take(&op);
+            addresses.apply(&op);
         }
-        assert_eq!(places.foreign_pods(&ranges), None);
-        places.take(&local("dns", "10.85.0.2"));
-        let found = places.foreign_pods(&ranges).unwrap();
+        assert_eq!(addresses.foreign_pods(&ranges), None);
+        addresses.apply(&local("dns", "10.85.0.2"));
+        let found = addresses.foreign_pods(&ranges).unwrap();
         assert!(found.message.ends_with("kube-system/dns (10.85.0.2)"), "{found:?}");
         assert!(found.hint.ends_with("`kubectl -n kube-system delete pod dns`"), "{found:?}");
-        assert_eq!(places.foreign_pods(&[]), None, "no cluster yet");
+        assert_eq!(addresses.foreign_pods(&[]), None, "no cluster yet");
         for n in 0..6 {
-            places.take(&local(&format!("more-{n}"), "10.85.0.3"));
+            addresses.apply(&local(&format!("more-{n}"), "10.85.0.3"));
         }
-        let found = places.foreign_pods(&ranges).unwrap();
+        let found = addresses.foreign_pods(&ranges).unwrap();
         assert!(found.message.ends_with("2 more") && found.hint.contains("more-3"), "{found:?}");
-        // Made anew on another node.
+        // The pods are recreated on another node.
         for name in ["dns", "more-0", "more-1", "more-2", "more-3", "more-4"] {
-            places.take(&put(Source::OtherPods, name, "10.40.0.1", false, "Running"));
+            addresses.apply(&put(Source::OtherPods, name, "10.40.0.1", false, "Running"));
         }
-        places.take(&Op::Remove(Source::LocalPods, "kube-system/more-5".into()));
-        assert_eq!(places.foreign_pods(&ranges), None);
+        addresses.apply(&Op::Remove(Source::LocalPods, "kube-system/more-5".into()));
+        assert_eq!(addresses.foreign_pods(&ranges), None);
     }
 }

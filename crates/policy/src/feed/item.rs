@@ -1,5 +1,5 @@
-//! An object as it comes from the API server: its name and version, and what
-//! policy needs of it. One that cannot be read does not spoil the list it is in.
+//! Deserializes an API object into its key, version and policy-relevant fields. An object that
+//! cannot be parsed does not fail the list that contains it.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use serde_json::Value;
 
 use crate::feed::trimmed_objects::Trim;
 
-/// An object.
+/// An object as received from the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Item<T> {
     /// `namespace/name`, or `name`.
     pub(super) key: Arc<str>,
     /// `metadata.resourceVersion`.
     pub(super) version: String,
-    /// The object, and the text it can be read from again; or why it makes no sense.
+    /// The parsed object and its trimmed JSON, or the parse error.
     pub(super) body: Result<(T, Arc<str>), String>,
 }
 
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_object_does_not_spoil_its_list() {
+    fn an_invalid_object_does_not_fail_its_list() {
         let text = json!([
             { "metadata": { "namespace": "a", "name": "x", "resourceVersion": "7" }, "size": 1 },
             { "metadata": { "name": "y" }, "size": "large" },

@@ -1,4 +1,4 @@
-//! An ADD whose pod is not known yet: the API server is asked for it, once.
+//! Fetches a single pod from the API server when a CNI ADD arrives before the pod's watch event.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -11,76 +11,77 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::core::{Object, Source};
 use super::item::Item;
-use super::{Known, Shared};
+use super::{ParsedObject, Shared};
 use crate::engine::PodLookup;
 use crate::feed::trimmed_objects::Trim;
 use crate::objects::PodRef;
 use futures_util::future::BoxFuture;
 use weft_host::lock;
-use weft_kube::watch::{Asked, Failure, Update, failure};
+use weft_kube::watch::{Failure, ObservedClient, Update, classify_error};
 
-/// Requests at one time; more wait for their turn.
-const AT_ONCE: usize = 32;
-/// Before asking again a server that does not answer.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Maximum number of concurrent requests. Further requests wait.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// Delay before a request is retried if the API server is unavailable.
+const REQUEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Answers to one path that many ADDs may wait for.
-type Flight = Arc<OnceCell<bool>>;
-type Flights = Mutex<HashMap<String, Flight>>;
+/// The result of an in-flight request, shared by all ADDs that need the same path.
+type SharedRequest = Arc<OnceCell<bool>>;
+type InFlightRequests = Mutex<HashMap<String, SharedRequest>>;
 
-/// The question about this path that is under way, or a new one. ADDs that gave up waiting have
-/// left some that are nobody's.
-fn join(flights: &Flights, path: &str) -> Flight {
-    let mut flights = lock(flights);
-    flights.retain(|_, flight| Arc::strong_count(flight) > 1);
-    Arc::clone(flights.entry(path.to_owned()).or_default())
+/// Returns the in-flight request for `path`, or a new one. Also removes requests that were
+/// abandoned by ADDs that timed out.
+fn join_request(in_flight: &InFlightRequests, path: &str) -> SharedRequest {
+    let mut in_flight = lock(in_flight);
+    in_flight.retain(|_, shared_request| Arc::strong_count(shared_request) > 1);
+    Arc::clone(in_flight.entry(path.to_owned()).or_default())
 }
 
-/// Asks for single pods.
-pub(super) struct Lookup {
-    api: Asked,
+/// Fetches single pods and their namespaces from the API server.
+pub(super) struct ApiPodLookup {
+    api: ObservedClient,
     shared: Arc<Shared>,
-    turns: Semaphore,
-    flights: Flights,
+    permits: Semaphore,
+    in_flight: InFlightRequests,
 }
 
-impl Lookup {
-    pub(super) fn new(api: Asked, shared: Arc<Shared>) -> Self {
-        let (turns, flights) = (Semaphore::new(AT_ONCE), Mutex::default());
-        Self { api, shared, turns, flights }
+impl ApiPodLookup {
+    pub(super) fn new(api: ObservedClient, shared: Arc<Shared>) -> Self {
+        let (permits, in_flight) = (Semaphore::new(MAX_CONCURRENT_REQUESTS), Mutex::default());
+        Self { api, shared, permits, in_flight }
     }
 
-    fn knows(&self, source: Source, key: &str) -> bool {
-        self.shared.state().core.knows(source, key)
+    fn is_known(&self, source: Source, key: &str) -> bool {
+        self.shared.state().core.contains(source, key)
     }
 
-    /// Asks for one object and tells the core; true if it is there. Whoever asks
-    /// for the same meanwhile gets the same answer.
-    async fn learn<T: DeserializeOwned + Trim>(
+    /// Fetches one object and passes it to the core. Returns true if it exists. Concurrent calls
+    /// for the same object share one request.
+    async fn fetch<T: DeserializeOwned + Trim>(
         &self,
         source: Source,
         collection: &str,
         name: &str,
-        known: impl Fn(T, Arc<str>) -> Known,
+        known: impl Fn(T, Arc<str>) -> ParsedObject,
     ) -> bool {
         let path = format!("{collection}/{name}");
-        let flight = join(&self.flights, &path);
+        let shared_request = join_request(&self.in_flight, &path);
         let get = || async {
             let object = self.get(source, &path, collection, name).await?;
             let Item { key, version, body: Ok((read, text)) } = object else { return None };
             let object = Object { key, version, body: Some(known(read, text)) };
-            self.shared.handle_messages([(source, Update::Answer(object))]);
+            self.shared.handle_messages([(source, Update::Fetched(object))]);
             Some(())
         };
-        let known = *flight.get_or_init(|| async { get().await.is_some() }).await;
-        let mut flights = lock(&self.flights);
-        if flights.get(&path).is_some_and(|other| Arc::ptr_eq(other, &flight)) {
-            flights.remove(&path);
+        let known = *shared_request.get_or_init(|| async { get().await.is_some() }).await;
+        let mut in_flight = lock(&self.in_flight);
+        if in_flight.get(&path).is_some_and(|other| Arc::ptr_eq(other, &shared_request)) {
+            in_flight.remove(&path);
         }
         known
     }
 
-    /// One object; `None` if there is none that can be read.
+    /// Sends the GET, and retries while the server is unavailable. Returns `None` if the object
+    /// cannot be retrieved or parsed.
     async fn get<T: DeserializeOwned + Trim>(
         &self,
         source: Source,
@@ -89,17 +90,17 @@ impl Lookup {
         name: &str,
     ) -> Option<Item<T>> {
         loop {
-            let turn = self.turns.acquire().await.ok()?;
+            let permit = self.permits.acquire().await.ok()?;
             let request = Request::new(collection).get(name, &GetParams::default()).ok()?;
-            let answer = self.api.client.request::<Item<T>>(request).await;
-            self.api.note("get", source.resource(), Some(&answer));
-            match answer {
+            let response = self.api.client.request::<Item<T>>(request).await;
+            self.api.record("get", source.resource(), Some(&response));
+            match response {
                 Ok(Item { body: Err(why), .. }) => {
                     tracing::error!(path, "this object cannot be read: {why}");
                     return None;
                 }
                 Ok(item) => return Some(item),
-                Err(error) => match failure(&error) {
+                Err(error) => match classify_error(&error) {
                     Failure::Unavailable(why) | Failure::Busy(why, _) => {
                         tracing::debug!(path, "no answer: {why}");
                     }
@@ -109,32 +110,41 @@ impl Lookup {
                     }
                 },
             }
-            drop(turn);
-            tokio::time::sleep(AGAIN).await;
+            drop(permit);
+            tokio::time::sleep(REQUEST_RETRY_DELAY).await;
         }
     }
 }
 
-impl PodLookup for Lookup {
+impl PodLookup for ApiPodLookup {
     fn lookup<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let PodRef { namespace, name } = pod;
-            // Names of the API are plain; anything else is no pod of it.
-            let plain = |text: &str| {
+            // A name with other characters cannot be that of a Kubernetes object.
+            let is_valid_name = |text: &str| {
                 !text.is_empty()
                     && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
             };
-            if !plain(namespace) || !plain(name) {
+            if !is_valid_name(namespace) || !is_valid_name(name) {
                 return false;
             }
             let pods = format!("/api/v1/namespaces/{namespace}/pods");
-            let space_known = self.knows(Source::Namespaces, namespace);
-            let (pod, namespace) =
-                tokio::join!(self.learn(Source::LocalPods, &pods, name, Known::pod), async {
-                    let spaces = "/api/v1/namespaces";
-                    space_known
-                        || self.learn(Source::Namespaces, spaces, namespace, Known::namespace).await
-                },);
+            let namespace_known = self.is_known(Source::Namespaces, namespace);
+            let (pod, namespace) = tokio::join!(
+                self.fetch(Source::LocalPods, &pods, name, ParsedObject::pod),
+                async {
+                    let namespaces = "/api/v1/namespaces";
+                    namespace_known
+                        || self
+                            .fetch(
+                                Source::Namespaces,
+                                namespaces,
+                                namespace,
+                                ParsedObject::namespace,
+                            )
+                            .await
+                },
+            );
             pod && namespace
         })
     }
@@ -145,13 +155,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adds_that_gave_up_leave_nothing() {
-        let flights = Flights::default();
-        let waits = join(&flights, "pods/a");
+    fn abandoned_requests_are_removed() {
+        let in_flight = InFlightRequests::default();
+        let waiting = join_request(&in_flight, "pods/a");
         for n in 0..1000 {
-            drop(join(&flights, &format!("pods/{n}")));
+            drop(join_request(&in_flight, &format!("pods/{n}")));
         }
-        assert!(Arc::ptr_eq(&waits, &join(&flights, "pods/a")), "one question for both");
-        assert!(lock(&flights).len() <= 2);
+        assert!(
+            Arc::ptr_eq(&waiting, &join_request(&in_flight, "pods/a")),
+            "one question for both"
+        );
+        assert!(lock(&in_flight).len() <= 2);
     }
 }

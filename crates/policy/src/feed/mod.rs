@@ -1,25 +1,25 @@
-//! From the API server to the engine: watches become changes of the world.
+//! Watches the API server and turns its events into changes for the engine.
 //!
 //! ```text
-//! list+watch per collection ─► core (order, pure) ─► EngineHandle
+//! list+watch per collection ─► core (ordering) ────► EngineHandle
 //! ADD of an unknown pod ─► one GET ─► core ───────────────┘
 //! ```
-//! Pods of this node, namespaces and policies are followed from the start. Pods
-//! of other nodes are followed once there is a policy that could speak of them,
-//! Nodes once there is one that does; no such policy is in force before they are
-//! known. What is followed stays so until the agent ends. An API server that does not
-//! answer changes nothing: watches resume where they stopped. If it does not when
-//! the agent starts, the [`memory`] of an earlier life is used until it does.
+//! Local pods, namespaces and policies are watched from the start. Remote pods are watched once any
+//! policy exists, and Nodes once a policy selects nodes. Such a policy does not take effect before
+//! these objects are listed. A watch, once started, runs until the agent exits.
+//!
+//! An API server outage changes nothing: the watches resume where they stopped. If the API server
+//! is down when the agent starts, the [`cache`] of the previous run is used until it responds.
 
+mod cache;
+mod cache_writer;
 mod core;
+mod crd_discovery;
+mod crd_upgrade;
 mod foreign_pods;
+mod health;
 mod item;
-mod keep;
 mod lookup;
-mod memory;
-mod problems;
-mod redefined;
-mod scout;
 mod trimmed_objects;
 mod unsupported;
 
@@ -35,10 +35,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use weft_host::collections::CollectTree;
 use weft_proto::api::Condition;
 
-use self::core::{Core, Object, Op, Source, Speaks};
+use self::cache::{LoadedCache, ObjectCache};
+use self::core::{Core, Object, Op, SelectsNodes, Source};
+use self::crd_upgrade::PolicyVersions;
 use self::item::Item;
-use self::memory::{Memory, Recalled};
-use self::redefined::Readings;
 use crate::engine::EngineHandle;
 use crate::feed::trimmed_objects::Trim;
 use crate::objects::network::Peer;
@@ -46,21 +46,21 @@ use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Node, Pod, PodRef}
 use crate::world::Change;
 use weft_host::lock;
 use weft_host::machine::spawn_in;
-use weft_kube::pace;
-use weft_kube::watch::{self, Asked, Collection, Update, Versioned};
+use weft_kube::timing;
+use weft_kube::watch::{self, Collection, ObservedClient, Update, Versioned};
 
-pub use keep::FILE;
-pub use memory::addresses_on;
-pub use problems::FeedStatus;
+pub use cache::cached_pod_addresses;
+pub use cache_writer::CACHE_FILE;
+pub use health::FeedStatus;
 
-/// Messages between watches and feed: what is beyond waits in the connection.
-const QUEUE: usize = 256;
-/// How often it is asked whether the memory is needed.
-const TICK: Duration = Duration::from_millis(500);
-/// Longest pause between tries while the API server is away, before jitter.
-const LONGEST: Duration = Duration::from_secs(15);
+/// Capacity of the channel from the watches to the feed. Further events wait in the TCP connection.
+const EVENT_QUEUE_CAPACITY: usize = 256;
+/// Interval between checks of whether to fall back to the cache.
+const CACHE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum backoff between attempts while the API server is down, before jitter.
+const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(15);
 
-/// What policy needs of an object.
+/// The parsed fields of an object that are relevant to policy.
 #[derive(Debug, Clone)]
 enum Body {
     Pod(Box<Pod>),
@@ -70,37 +70,37 @@ enum Body {
     ClusterPolicy(Box<ClusterPolicy>),
 }
 
-/// An object, and the text from which it can be read again.
+/// A parsed object, and its trimmed JSON for the cache.
 #[derive(Debug, Clone)]
-struct Known {
+struct ParsedObject {
     body: Body,
-    text: Arc<str>,
+    json: Arc<str>,
 }
 
-impl Known {
+impl ParsedObject {
     fn pod(pod: Pod, text: Arc<str>) -> Self {
-        Self { body: Body::Pod(Box::new(pod)), text }
+        Self { body: Body::Pod(Box::new(pod)), json: text }
     }
 
     fn namespace(namespace: Namespace, text: Arc<str>) -> Self {
-        Self { body: Body::Namespace(namespace), text }
+        Self { body: Body::Namespace(namespace), json: text }
     }
 
     fn node(node: Node, text: Arc<str>) -> Self {
-        Self { body: Body::Node(node), text }
+        Self { body: Body::Node(node), json: text }
     }
 
     fn policy(policy: NetworkPolicy, text: Arc<str>) -> Self {
-        Self { body: Body::Policy(Box::new(policy)), text }
+        Self { body: Body::Policy(Box::new(policy)), json: text }
     }
 
     fn cluster_policy(policy: ClusterPolicy, text: Arc<str>) -> Self {
-        Self { body: Body::ClusterPolicy(Box::new(policy)), text }
+        Self { body: Body::ClusterPolicy(Box::new(policy)), json: text }
     }
 }
 
-impl Speaks for Known {
-    fn of_nodes(&self) -> bool {
+impl SelectsNodes for ParsedObject {
+    fn selects_nodes(&self) -> bool {
         let Body::ClusterPolicy(policy) = &self.body else { return false };
         let rules = policy.ingress.iter().chain(&policy.egress);
         let mut peers = rules.flat_map(|rule| rule.peers.iter().flatten());
@@ -108,26 +108,27 @@ impl Speaks for Known {
     }
 }
 
-type Message = (Source, Update<Object<Known>>);
+type Message = (Source, Update<Object<ParsedObject>>);
 
-/// What feed and lookups share. One lock for deciding and handing over, so that
-/// the engine hears changes in the order in which they were decided.
+/// State that the feed shares with the pod lookups. One lock covers both ordering changes and
+/// submitting them, so that the engine receives them in that order.
 struct Shared {
     state: Mutex<State>,
-    /// Held while the memory is written.
-    writing: Mutex<()>,
+    /// Held while the cache file is written.
+    write_lock: Mutex<()>,
     engine: EngineHandle,
-    /// ClusterNetworkPolicies are served, which was not so before.
-    served: Notify,
+    /// Signaled when the API server starts to serve ClusterNetworkPolicies.
+    crd_installed: Notify,
 }
 
 struct State {
-    core: Core<Known>,
-    memory: Memory,
-    /// An earlier life's memory is used, true at this time (ms since 1970).
-    recalled: Option<u64>,
-    kept: keep::Kept,
-    /// There are policies of kinds that are not enforced.
+    core: Core<ParsedObject>,
+    cache: ObjectCache,
+    /// Set while the cache of a previous run is in use: the time at which it was current, in Unix
+    /// milliseconds.
+    cached_at_ms: Option<u64>,
+    cache_writer: cache_writer::CacheWriter,
+    /// Set if the cluster has kinds of policy that weft does not enforce.
     unsupported: Option<Condition>,
 }
 
@@ -136,251 +137,285 @@ impl Shared {
         lock(&self.state)
     }
 
-    /// The server does not have ClusterNetworkPolicies, by its last word.
-    fn is_absent(&self) -> bool {
+    /// Returns true if the API server last responded that it does not serve ClusterNetworkPolicies.
+    fn is_crd_absent(&self) -> bool {
         self.state().core.is_absent(Source::ClusterPolicies)
     }
 
-    /// Takes messages in; sources to be followed from now on.
+    /// Processes watch events. Returns the sources for which a watch must now be started.
     fn handle_messages(&self, messages: impl IntoIterator<Item = Message>) -> Vec<Source> {
         let mut state = self.state();
         let (mut ops, mut start) = (Vec::new(), Vec::new());
         let now = Instant::now();
-        let before = state.core.synced();
-        for (source, heard) in messages {
-            let step = state.core.handle_update(source, heard, now);
+        let was_synced = state.core.synced();
+        for (source, update) in messages {
+            let step = state.core.handle_update(source, update, now);
             ops.extend(step.ops);
             start.extend(step.start);
         }
-        self.hand_over(&mut state, ops, EngineHandle::changes);
+        self.submit_ops(&mut state, ops, EngineHandle::submit);
         let synced = state.core.synced();
-        if synced != before {
-            self.engine.synced(synced);
+        if synced != was_synced {
+            self.engine.set_synced(synced);
         }
-        if synced && state.recalled.take().is_some() {
+        if synced && state.cached_at_ms.take().is_some() {
             tracing::info!("the API server has told all that matters for policy again");
         }
         start
     }
 
-    fn hand_over(
+    fn submit_ops(
         &self,
         state: &mut State,
-        ops: Vec<Op<Known>>,
-        how: impl FnOnce(&EngineHandle, Vec<Change>),
+        ops: Vec<Op<ParsedObject>>,
+        submit: impl FnOnce(&EngineHandle, Vec<Change>),
     ) {
-        ops.iter().for_each(|op| state.memory.take(op));
-        how(&self.engine, ops.into_iter().map(change).collect());
+        ops.iter().for_each(|op| state.cache.apply(op));
+        submit(&self.engine, ops.into_iter().map(to_change).collect());
     }
 
-    /// Now, not yet (`false`), or never more.
-    fn needs_memory(&self, since: Duration) -> Option<bool> {
+    /// Returns whether to fall back to the cache now, or `None` if it will never be needed.
+    fn needs_cache(&self, elapsed: Duration) -> Option<bool> {
         let state = self.state();
-        state.core.awaits_memory().then(|| keep::needed(&state.core.sources(), since))
+        state
+            .core
+            .may_need_cache()
+            .then(|| cache_writer::should_use_cache(&state.core.sources(), elapsed))
     }
 
-    /// Goes on with what an earlier life knew, unless all is told by now.
-    fn recall(&self, recalled: Recalled) {
+    /// Falls back to the cache of the previous run, unless the initial sync has completed in the
+    /// meantime.
+    fn apply_cache(&self, cached: LoadedCache) {
         let mut state = self.state();
-        if !state.core.awaits_memory() {
+        if !state.core.may_need_cache() {
             return;
         }
-        let ops = state.core.recall(recalled.objects);
+        let ops = state.core.apply_cache(cached.objects);
         tracing::warn!(
             objects = ops.len(),
             "the API server has not told what policies there are; those known before are used"
         );
-        state.recalled = Some(recalled.at_ms);
-        self.hand_over(&mut state, ops, EngineHandle::remembered);
+        state.cached_at_ms = Some(cached.at_ms);
+        self.submit_ops(&mut state, ops, EngineHandle::submit_cached);
     }
 }
 
-/// The feed of one agent.
+/// Feeds the objects of the API server to the policy engine.
 #[derive(Clone)]
 pub struct Feed {
     shared: Arc<Shared>,
-    api: Asked,
+    api: ObservedClient,
 }
 
 impl Feed {
-    /// Nothing is asked before [`Self::run`], except for pods that the engine
-    /// wants to know.
-    pub fn new(api: Asked, engine: &EngineHandle) -> Self {
+    /// Creates the feed. Until [`Self::run`] is called, it only fetches pods that the engine
+    /// requests.
+    pub fn new(api: ObservedClient, engine: &EngineHandle) -> Self {
         let state = State {
             core: Core::new().0,
-            memory: Memory::default(),
-            recalled: None,
-            kept: keep::Kept::default(),
+            cache: ObjectCache::default(),
+            cached_at_ms: None,
+            cache_writer: cache_writer::CacheWriter::default(),
             unsupported: None,
         };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
-            writing: Mutex::default(),
+            write_lock: Mutex::default(),
             engine: engine.clone(),
-            served: Notify::new(),
+            crd_installed: Notify::new(),
         });
-        let lookup = lookup::Lookup::new(api.clone(), Arc::clone(&shared));
+        let lookup = lookup::ApiPodLookup::new(api.clone(), Arc::clone(&shared));
         engine.set_lookup(Arc::new(lookup));
         Self { shared, api }
     }
 
-    /// How it is doing.
+    /// Returns the sync status and conditions of the feed.
     pub fn status(&self) -> FeedStatus {
         let state = self.shared.state();
         let (synced, sources) = (state.core.synced(), state.core.sources());
-        let mut status = problems::status(synced, state.recalled, &sources, Instant::now());
-        status.conditions.extend(state.kept.condition());
+        let mut status = health::status(synced, state.cached_at_ms, &sources, Instant::now());
+        status.conditions.extend(state.cache_writer.condition());
         status.conditions.extend(state.unsupported.clone());
         status
     }
 
-    /// Waits for policies that came a moment ago, of a kind that was not there before: for whoever
-    /// wants to know what policies say. A few seconds at most.
+    /// Checks whether the ClusterNetworkPolicy CRD was just installed, and if so waits for its
+    /// objects, for a few seconds at most. Call this before explaining a connection.
     pub async fn catch_up(&self) {
-        scout::catch_up(&self.api, &self.shared).await;
+        crd_discovery::catch_up(&self.api, &self.shared).await;
     }
 
-    /// Pods of other nodes are known, too: nobody asks for them where there are no policies.
-    pub fn knows_others(&self) -> bool {
-        self.shared.state().core.follows(Source::OtherPods)
+    /// Returns true if remote pods are watched. They are not watched until a policy exists.
+    pub fn watches_remote_pods(&self) -> bool {
+        self.shared.state().core.is_watched(Source::OtherPods)
     }
 
-    /// Pods of this node that are not in the pod network `ranges`. What an earlier life knew does
-    /// not tell whose pods they are.
+    /// Returns a condition if local pods have addresses outside the pod CIDRs in `ranges`. Returns
+    /// `None` while the cache is in use, because the cache does not record which pods are local.
     pub fn foreign_pods(&self, ranges: &[IpNet]) -> Option<Condition> {
         let state = self.shared.state();
-        state.memory.places.foreign_pods(ranges).filter(|_| state.recalled.is_none())
+        state.cache.local_pods.foreign_pods(ranges).filter(|_| state.cached_at_ms.is_none())
     }
 
-    /// Follows the API server for ever. `memory` is the file of an earlier life,
-    /// and the cluster it must be of.
-    pub async fn run(self, api: Asked, node_name: String, memory: Option<(PathBuf, String)>) {
-        let mut memory = match memory {
+    /// Watches the API server forever. `cache` is the path of the previous run's cache file, and
+    /// the cluster to which it must belong.
+    pub async fn run(
+        self,
+        api: ObservedClient,
+        node_name: String,
+        cache: Option<(PathBuf, String)>,
+    ) {
+        let mut cache = match cache {
             Some((path, cluster)) => {
-                let load = weft_host::machine::blocking(move || memory::load(&path, &cluster));
+                let load = weft_host::machine::blocking(move || cache::load(&path, &cluster));
                 load.await.ok().flatten()
             }
             None => None,
         };
-        let readings = Arc::new(Readings::default());
-        if let Some(recalled) = &memory {
-            let sources = recalled.objects.iter().map(|((source, _), _)| *source).collect_tree();
-            self.shared.state().core.expect_memory(sources);
-            readings.recall(recalled.objects.iter().map(|(_, known)| known));
+        let versions = Arc::new(PolicyVersions::default());
+        if let Some(cached) = &cache {
+            let sources = cached.objects.iter().map(|((source, _), _)| *source).collect_tree();
+            self.shared.state().core.expect_cache(sources);
+            versions.load_cached(cached.objects.iter().map(|(_, parsed)| parsed));
         }
-        let (tell, mut told) = mpsc::channel(QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let mut watches = JoinSet::new();
-        spawn_in(&mut watches, scout::run(api.clone(), Arc::clone(&self.shared)));
+        spawn_in(&mut watches, crd_discovery::run(api.clone(), Arc::clone(&self.shared)));
         spawn_in(&mut watches, unsupported::run(api.clone(), Arc::clone(&self.shared)));
-        let mut followed = BTreeMap::new();
-        let mut start = Core::<Known>::new().1;
-        let mut messages = Vec::with_capacity(QUEUE);
-        let began = Instant::now();
+        let mut watch_handles = BTreeMap::new();
+        let mut start = Core::<ParsedObject>::new().1;
+        let mut messages = Vec::with_capacity(EVENT_QUEUE_CAPACITY);
+        let started_at = Instant::now();
         let mut synced = false;
         loop {
             for source in start {
-                let pause = pause(synced, api.crowd(), rand::random());
-                let (api, tell, readings) = (api.clone(), tell.clone(), Arc::clone(&readings));
-                let watch = follow(&mut watches, source, pause, api, &node_name, tell, readings);
-                followed.insert(source, watch);
+                let pause = first_list_delay(synced, api.agent_count(), rand::random());
+                let (api, sender, versions) = (api.clone(), sender.clone(), Arc::clone(&versions));
+                let watch =
+                    spawn_watch(&mut watches, source, pause, api, &node_name, sender, versions);
+                watch_handles.insert(source, watch);
             }
-            // Never empty: this task holds a sender itself.
+            // The channel never closes, because this task holds a sender.
             tokio::select! {
-                _ = told.recv_many(&mut messages, QUEUE) => {}
-                () = tokio::time::sleep(TICK), if memory.is_some() => {}
-                () = self.shared.served.notified() => {
-                    // The one that is there waits for its next try.
+                _ = receiver.recv_many(&mut messages, EVENT_QUEUE_CAPACITY) => {}
+                () = tokio::time::sleep(CACHE_CHECK_INTERVAL), if cache.is_some() => {}
+                () = self.shared.crd_installed.notified() => {
+                    // The existing watch is waiting for its next retry, so restart it.
                     let source = Source::ClusterPolicies;
-                    followed.remove(&source).iter().for_each(AbortHandle::abort);
+                    watch_handles.remove(&source).iter().for_each(AbortHandle::abort);
                     start = vec![source];
                     continue;
                 }
             }
             synced = self.shared.state().core.synced();
             start = self.shared.handle_messages(messages.drain(..));
-            if memory.is_some() && self.shared.needs_memory(began.elapsed()) != Some(false) {
-                let taken = memory.take();
-                taken.into_iter().for_each(|recalled| self.shared.recall(recalled));
+            if cache.is_some() && self.shared.needs_cache(started_at.elapsed()) != Some(false) {
+                let taken = cache.take();
+                taken.into_iter().for_each(|cached| self.shared.apply_cache(cached));
             }
         }
     }
 }
 
-/// How long a source waits that is followed from now on. If all was known until now, it is
-/// the first policy that wants it, and every agent of the cluster hears of that at once.
-fn pause(synced: bool, agents: usize, random: f64) -> Duration {
-    if synced { pace::first_list(agents, random) } else { Duration::ZERO }
+/// Returns the delay before a newly needed watch starts. If the feed was already synced, the first
+/// policy triggered the watch. Every agent in the cluster sees that policy at the same time, so
+/// their list requests are spread out.
+fn first_list_delay(synced: bool, agents: usize, random: f64) -> Duration {
+    if synced { timing::first_list_delay(agents, random) } else { Duration::ZERO }
 }
 
-async fn after(pause: Duration, then: impl Future<Output = ()>) {
-    tokio::time::sleep(pause).await;
+async fn run_after(delay: Duration, then: impl Future<Output = ()>) {
+    tokio::time::sleep(delay).await;
     then.await;
 }
 
-fn follow(
+fn spawn_watch(
     watches: &mut JoinSet<()>,
     source: Source,
-    pause: Duration,
-    api: Asked,
+    delay: Duration,
+    api: ObservedClient,
     node: &str,
-    tell: mpsc::Sender<Message>,
-    readings: Arc<Readings>,
+    sender: mpsc::Sender<Message>,
+    versions: Arc<PolicyVersions>,
 ) -> AbortHandle {
     let collection = collection(source, node);
     match source {
         Source::LocalPods => spawn_in(
             watches,
-            watch::follow(api, collection, tell, move |heard| {
-                (source, objects(source, heard, |pod, text| Some(Known::pod(pod, text))))
+            watch::list_and_watch(api, collection, sender, move |update| {
+                (
+                    source,
+                    convert_update(source, update, |pod, text| Some(ParsedObject::pod(pod, text))),
+                )
             }),
         ),
         Source::OtherPods => {
-            let watch = watch::follow(api, collection, tell, move |heard| {
-                (source, objects(source, heard, placed))
+            let watch = watch::list_and_watch(api, collection, sender, move |update| {
+                (source, convert_update(source, update, scheduled_pod))
             });
-            spawn_in(watches, after(pause, watch))
+            spawn_in(watches, run_after(delay, watch))
         }
         Source::Namespaces => spawn_in(
             watches,
-            watch::follow(api, collection, tell, move |heard| {
-                (source, objects(source, heard, |one, text| Some(Known::namespace(one, text))))
+            watch::list_and_watch(api, collection, sender, move |update| {
+                (
+                    source,
+                    convert_update(source, update, |one, text| {
+                        Some(ParsedObject::namespace(one, text))
+                    }),
+                )
             }),
         ),
         Source::Nodes => {
-            let watch = watch::follow(api, collection, tell, move |heard| {
-                (source, objects(source, heard, |node, text| Some(Known::node(node, text))))
+            let watch = watch::list_and_watch(api, collection, sender, move |update| {
+                (
+                    source,
+                    convert_update(source, update, |node, text| {
+                        Some(ParsedObject::node(node, text))
+                    }),
+                )
             });
-            spawn_in(watches, after(pause, watch))
+            spawn_in(watches, run_after(delay, watch))
         }
         Source::Policies => spawn_in(
             watches,
-            watch::follow(api, collection, tell, move |heard| {
-                (source, objects(source, heard, |policy, text| Some(Known::policy(policy, text))))
+            watch::list_and_watch(api, collection, sender, move |update| {
+                (
+                    source,
+                    convert_update(source, update, |policy, text| {
+                        Some(ParsedObject::policy(policy, text))
+                    }),
+                )
             }),
         ),
         Source::ClusterPolicies => spawn_in(
             watches,
-            watch::follow(api, collection, tell, move |heard: Update<Item<_>>| {
-                if let Update::Gone(item) = &heard {
-                    readings.forget(&item.key);
+            watch::list_and_watch(api, collection, sender, move |update: Update<Item<_>>| {
+                if let Update::Deleted(item) = &update {
+                    versions.remove(&item.key);
                 }
-                (source, objects(source, heard, |policy, text| Some(readings.read(policy, text))))
+                (
+                    source,
+                    convert_update(source, update, |policy, text| {
+                        Some(versions.resolve(policy, text))
+                    }),
+                )
             }),
         ),
     }
 }
 
-/// A pod elsewhere matters once it may have an address, also one that is not told yet.
-fn placed(pod: Pod, text: Arc<str>) -> Option<Known> {
-    let there = !pod.addresses.is_empty() || pod.node.is_some() && !pod.host_network;
-    there.then(|| Known::pod(pod, text))
+/// Keeps a remote pod only if it may have an address, including one that is not in its status yet.
+fn scheduled_pod(pod: Pod, text: Arc<str>) -> Option<ParsedObject> {
+    let may_have_address = !pod.addresses.is_empty() || pod.node.is_some() && !pod.host_network;
+    may_have_address.then(|| ParsedObject::pod(pod, text))
 }
 
 fn collection(source: Source, node: &str) -> Collection {
     let path = source.path();
     let fields = match source {
         Source::LocalPods => Some(format!("spec.nodeName={node}")),
-        // Finished pods have given their addresses back.
+        // Terminated pods have released their addresses.
         Source::OtherPods => {
             Some(format!("spec.nodeName!={node},status.phase!=Succeeded,status.phase!=Failed"))
         }
@@ -389,12 +424,12 @@ fn collection(source: Source, node: &str) -> Collection {
     let resource = source.resource();
     Collection {
         path,
-        other: source.other(),
+        alternate_path: source.fallback_path(),
         resource,
         fields,
         large: matches!(source, Source::OtherPods | Source::Nodes),
         metadata_only: false,
-        longest: LONGEST,
+        max_backoff: MAX_WATCH_BACKOFF,
     }
 }
 
@@ -404,15 +439,15 @@ impl<T> Versioned for Item<T> {
     }
 }
 
-/// What was heard of items, as of objects of the core.
-fn objects<T: DeserializeOwned + Trim>(
+/// Converts a watch update of items into an update of objects for the core.
+fn convert_update<T: DeserializeOwned + Trim>(
     source: Source,
-    heard: Update<Item<T>>,
-    known: impl Fn(T, Arc<str>) -> Option<Known>,
-) -> Update<Object<Known>> {
+    update: Update<Item<T>>,
+    wrap: impl Fn(T, Arc<str>) -> Option<ParsedObject>,
+) -> Update<Object<ParsedObject>> {
     let object = |item: Item<T>| match item.body {
         Ok((read, text)) => {
-            Some(Object { key: item.key, version: item.version, body: known(read, text) })
+            Some(Object { key: item.key, version: item.version, body: wrap(read, text) })
         }
         Err(why) => {
             tracing::error!(
@@ -423,24 +458,24 @@ fn objects<T: DeserializeOwned + Trim>(
             None
         }
     };
-    match heard {
+    match update {
         Update::Begin(version) => Update::Begin(version),
         Update::Items(items) => Update::Items(items.into_iter().filter_map(object).collect()),
         Update::End(version) => Update::End(version),
         Update::Put(item) => object(item).map_or(Update::Alive(None), Update::Put),
-        // Who is gone is told by the name alone.
-        Update::Gone(item) => {
-            Update::Gone(Object { key: item.key, version: item.version, body: None })
+        // A deletion needs only the key.
+        Update::Deleted(item) => {
+            Update::Deleted(Object { key: item.key, version: item.version, body: None })
         }
-        Update::Answer(item) => object(item).map_or(Update::Alive(None), Update::Answer),
+        Update::Fetched(item) => object(item).map_or(Update::Alive(None), Update::Fetched),
         Update::Alive(version) => Update::Alive(version),
         Update::Failed(failure) => Update::Failed(failure),
     }
 }
 
-fn change(op: Op<Known>) -> Change {
+fn to_change(op: Op<ParsedObject>) -> Change {
     match op {
-        Op::Put(_, _, known) => match known.body {
+        Op::Put(_, _, parsed) => match parsed.body {
             Body::Pod(pod) => Change::Pod(*pod),
             Body::Namespace(namespace) => Change::Namespace(namespace),
             Body::Node(node) => Change::Node(node),
@@ -467,15 +502,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_policy_does_not_make_all_agents_list_at_once() {
+    fn first_policy_does_not_make_all_agents_list_at_once() {
         let mut seconds = [0; 60];
         for agent in 0..5000 {
-            let pause = pause(true, 5000, f64::from(agent) / 5000.0);
+            let pause = first_list_delay(true, 5000, f64::from(agent) / 5000.0);
             seconds[usize::try_from(pause.as_secs()).unwrap()] += 1;
         }
         assert!(seconds.iter().all(|lists| *lists <= 260), "{seconds:?}");
-        // Few need no order, and an agent that starts is one of its own.
-        assert_eq!(pause(true, 50, 1.0), Duration::ZERO);
-        assert_eq!(pause(false, 5000, 1.0), Duration::ZERO);
+        // Small clusters need no delay, and neither does a single agent that is starting.
+        assert_eq!(first_list_delay(true, 50, 1.0), Duration::ZERO);
+        assert_eq!(first_list_delay(false, 5000, 1.0), Duration::ZERO);
     }
 }

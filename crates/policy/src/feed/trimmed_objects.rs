@@ -1,34 +1,35 @@
-//! What of an object is remembered: the parts that policy reads, as the API
-//! server wrote them, so that they are read again by the same code.
+//! Trims objects for the cache to the fields that policy reads. They keep the API server's JSON
+//! format, so that the same code can parse them again.
 
 use serde_json::{Map, Value};
 
-use crate::objects::{ClusterPolicy, MIRROR, Namespace, NetworkPolicy, Node, Pod};
+use crate::objects::{ClusterPolicy, MIRROR_ANNOTATION, Namespace, NetworkPolicy, Node, Pod};
 
-/// Objects that can do with less.
+/// An object type whose JSON can be trimmed.
 pub(super) trait Trim {
-    /// The object without what does not matter. It reads as the same.
+    /// Returns the JSON without irrelevant fields. It parses to the same value as the original.
     fn trim(object: &Value) -> Value;
 }
 
-/// Members of an object, those that are there and not `null`.
+/// Returns the named members of an object that are present and not `null`.
 fn pick(object: &Map<String, Value>, names: &[&str]) -> Map<String, Value> {
     let found = names.iter().filter_map(|name| Some((*name, object.get(*name)?)));
     found.filter(|(_, v)| !v.is_null()).map(|(name, v)| (name.to_owned(), v.clone())).collect()
 }
 
-/// A part with these members only; as it is, if it is no object.
-fn part(object: &Value, name: &'static str, members: &[&str]) -> Option<(String, Value)> {
-    let less = match object.get(name)? {
+/// Returns the member `name`, reduced to `members`. A value that is not an object is returned
+/// unchanged.
+fn trim_member(object: &Value, name: &'static str, members: &[&str]) -> Option<(String, Value)> {
+    let trimmed = match object.get(name)? {
         Value::Null => return None,
         Value::Object(part) => Value::Object(pick(part, members)),
         other => other.clone(),
     };
-    Some((name.to_owned(), less))
+    Some((name.to_owned(), trimmed))
 }
 
 fn meta(object: &Value, more: &[&str]) -> Option<(String, Value)> {
-    part(object, "metadata", &[&["namespace", "name", "uid"], more].concat())
+    trim_member(object, "metadata", &[&["namespace", "name", "uid"], more].concat())
 }
 
 fn object<const N: usize>(parts: [Option<(String, Value)>; N]) -> Value {
@@ -39,7 +40,7 @@ fn object<const N: usize>(parts: [Option<(String, Value)>; N]) -> Value {
 impl Trim for Pod {
     fn trim(pod: &Value) -> Value {
         let lists = ["containers", "initContainers"];
-        let mut spec = part(pod, "spec", &["nodeName", "hostNetwork", lists[0], lists[1]]);
+        let mut spec = trim_member(pod, "spec", &["nodeName", "hostNetwork", lists[0], lists[1]]);
         if let Some((_, Value::Object(spec))) = &mut spec
             && let Some(ports) = named_ports(lists.map(|list| spec.get(list)))
         {
@@ -49,17 +50,18 @@ impl Trim for Pod {
             }
         }
         let mut meta = meta(pod, &["labels", "creationTimestamp", "deletionTimestamp"]);
-        // Annotations may be large, and one matters.
+        // Annotations can be large, and only one of them is needed.
         if let Some((_, Value::Object(meta))) = &mut meta
-            && let Value::Object(one) = object([part(&pod["metadata"], "annotations", &[MIRROR])])
+            && let Value::Object(one) =
+                object([trim_member(&pod["metadata"], "annotations", &[MIRROR_ANNOTATION])])
         {
             meta.extend(one);
         }
-        object([meta, spec, part(pod, "status", &["phase", "podIP", "podIPs"])])
+        object([meta, spec, trim_member(pod, "status", &["phase", "podIP", "podIPs"])])
     }
 }
 
-/// All ports with names; `None` if the lists have another form than they should.
+/// Returns all named ports, or `None` if the container lists are malformed.
 fn named_ports(lists: [Option<&Value>; 2]) -> Option<Vec<Value>> {
     let mut named = Vec::new();
     for container in lists.into_iter().flatten().map(Value::as_array) {
@@ -86,24 +88,24 @@ impl Trim for Namespace {
 
 impl Trim for Node {
     fn trim(node: &Value) -> Value {
-        object([meta(node, &["labels"]), part(node, "status", &["addresses"])])
+        object([meta(node, &["labels"]), trim_member(node, "status", &["addresses"])])
     }
 }
 
 impl Trim for NetworkPolicy {
     fn trim(policy: &Value) -> Value {
-        policy_of(policy, &[])
+        trim_policy(policy, &[])
     }
 }
 
 impl Trim for ClusterPolicy {
     fn trim(policy: &Value) -> Value {
-        policy_of(policy, &["generation"])
+        trim_policy(policy, &["generation"])
     }
 }
 
-/// All of the spec, also what is not understood: it is a problem that is told.
-fn policy_of(policy: &Value, more: &[&str]) -> Value {
+/// Trims a policy. The whole spec is kept, because unknown fields must be reported as problems.
+fn trim_policy(policy: &Value, more: &[&str]) -> Value {
     let mut out = object([meta(policy, more)]);
     if let (Some(spec), Value::Object(out)) = (policy.get("spec"), &mut out) {
         out.insert("spec".to_owned(), spec.clone());
@@ -119,7 +121,9 @@ mod tests {
 
     use super::*;
 
-    fn same<T: DeserializeOwned + Trim + PartialEq + std::fmt::Debug>(object: &Value) {
+    fn assert_trim_is_lossless<T: DeserializeOwned + Trim + PartialEq + std::fmt::Debug>(
+        object: &Value,
+    ) {
         let Ok(whole) = serde_json::from_value::<T>(object.clone()) else { return };
         let trimmed = T::trim(object);
         assert_eq!(
@@ -149,16 +153,19 @@ mod tests {
             "status": { "phase": "Running", "podIP": "10.32.0.2", "podIPs": [{ "ip": "10.32.0.2" }],
                 "conditions": [] },
         });
-        same::<Pod>(&pod);
+        assert_trim_is_lossless::<Pod>(&pod);
         let text = Pod::trim(&pod).to_string();
         assert!(text.len() < 400 && !text.contains("annotations"), "{} bytes: {text}", text.len());
         let mut mirror = pod;
-        mirror["metadata"]["annotations"][MIRROR] = json!("5f2c");
-        same::<Pod>(&mirror);
-        assert_eq!(Pod::trim(&mirror)["metadata"]["annotations"], json!({ MIRROR: "5f2c" }));
+        mirror["metadata"]["annotations"][MIRROR_ANNOTATION] = json!("5f2c");
+        assert_trim_is_lossless::<Pod>(&mirror);
+        assert_eq!(
+            Pod::trim(&mirror)["metadata"]["annotations"],
+            json!({ MIRROR_ANNOTATION: "5f2c" })
+        );
     }
 
-    fn word() -> impl Strategy<Value = Value> {
+    fn scalar() -> impl Strategy<Value = Value> {
         prop_oneof![
             Just(Value::Null),
             Just(json!("")),
@@ -172,8 +179,8 @@ mod tests {
         ]
     }
 
-    /// Anything that has the members of the objects, often of the wrong type.
-    fn anything() -> impl Strategy<Value = Value> {
+    /// Generates arbitrary JSON with the field names of real objects, often with the wrong types.
+    fn arbitrary_json() -> impl Strategy<Value = Value> {
         const NAMES: [&str; 24] = [
             "metadata",
             "spec",
@@ -197,10 +204,10 @@ mod tests {
             "address",
             "deletionTimestamp",
             "annotations",
-            MIRROR,
+            MIRROR_ANNOTATION,
             "other",
         ];
-        word().prop_recursive(5, 60, 6, |inner| {
+        scalar().prop_recursive(5, 60, 6, |inner| {
             let member = (prop::sample::select(&NAMES[..]), inner.clone());
             prop_oneof![
                 prop::collection::vec(inner, 0..4).prop_map(Value::Array),
@@ -214,17 +221,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn less_reads_as_the_same(meta in anything(), spec in anything(), status in anything()) {
+        fn trimmed_objects_parse_to_the_same_value(meta in arbitrary_json(), spec in arbitrary_json(), status in arbitrary_json()) {
             let mut object = json!({ "metadata": meta, "spec": spec, "status": status });
-            same::<Pod>(&object);
-            same::<Node>(&object);
-            same::<Namespace>(&object);
-            // With a name they are read, whatever else is in there.
+            assert_trim_is_lossless::<Pod>(&object);
+            assert_trim_is_lossless::<Node>(&object);
+            assert_trim_is_lossless::<Namespace>(&object);
+            // An object with a name parses, whatever else it contains.
             object["metadata"] = json!({ "name": "x", "namespace": "n", "labels": { "a": "b" } });
-            same::<Pod>(&object);
-            same::<Node>(&object);
-            same::<NetworkPolicy>(&object);
-            same::<ClusterPolicy>(&object);
+            assert_trim_is_lossless::<Pod>(&object);
+            assert_trim_is_lossless::<Node>(&object);
+            assert_trim_is_lossless::<NetworkPolicy>(&object);
+            assert_trim_is_lossless::<ClusterPolicy>(&object);
         }
     }
 }

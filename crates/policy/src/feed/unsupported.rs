@@ -1,8 +1,8 @@
-//! Policies of kinds that are not enforced, as a cluster has them that had another network before.
-//! Whoever relies on them must be told.
+//! Detects kinds of policy that weft does not enforce, typically left by a previous CNI plugin, and
+//! warns operators who may rely on them.
 //!
-//! Of the predecessors of ClusterNetworkPolicy the agent may ask whether there are any. Of other
-//! networks' own kinds it only knows whether the API server has them.
+//! The agent may list the predecessors of ClusterNetworkPolicy. For the policy kinds of other CNI
+//! plugins, it can only discover whether their CRDs are installed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,82 +15,83 @@ use tokio::time::{sleep, timeout};
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::Shared;
-use weft_kube::pace;
-use weft_kube::watch::{Asked, Failure, failure};
+use weft_kube::timing;
+use weft_kube::watch::{Failure, ObservedClient, classify_error};
 
-/// For an answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Predecessors of ClusterNetworkPolicy: kind, and resource.
+/// Kind and resource name of the predecessors of ClusterNetworkPolicy.
 const PREDECESSORS: [(&str, &str); 2] = [
     ("AdminNetworkPolicy", "adminnetworkpolicies"),
     ("BaselineAdminNetworkPolicy", "baselineadminnetworkpolicies"),
 ];
 
-/// Kinds of other networks: whose, their group, and resources.
-const FOREIGN: [(&str, &str, &[&str]); 3] = [
+/// Policy CRDs of other CNI plugins: plugin name, API group and resource names.
+const OTHER_CNI_RESOURCES: [(&str, &str, &[&str]); 3] = [
     ("Calico", "crd.projectcalico.org", &["globalnetworkpolicies", "networkpolicies"]),
     ("Cilium", "cilium.io", &["ciliumclusterwidenetworkpolicies", "ciliumnetworkpolicies"]),
     ("Antrea", "crd.antrea.io", &["clusternetworkpolicies", "networkpolicies"]),
 ];
 
-/// What a look found.
+/// The result of one discovery round.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Found {
-    /// Objects: their place in [`PREDECESSORS`], the name of one, and how many more there are.
+struct UnsupportedPolicies {
+    /// Existing objects: index into [`PREDECESSORS`], the name of one object, and the number of
+    /// further objects.
     objects: Vec<(usize, String, u64)>,
-    /// Resources, by their place in [`FOREIGN`].
+    /// Installed resources, by index into [`OTHER_CNI_RESOURCES`].
     kinds: Vec<(usize, Vec<&'static str>)>,
 }
 
-/// For ever. Soon after a start, then seldom, and often while there is something to tell: it should
-/// end with its cause.
-pub(super) async fn run(api: Asked, shared: Arc<Shared>) {
+/// Runs discovery forever: soon after startup, and then rarely. While the condition is raised, it
+/// runs often, so that the condition clears promptly.
+pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
     let mut failures = 0;
-    sleep(pace::place(api.crowd(), rand::random())).await;
+    sleep(timing::write_delay(api.agent_count(), rand::random())).await;
     loop {
-        let pause = match discover(&api).await {
+        let delay = match discover(&api).await {
             Ok(found) => {
                 failures = 0;
-                let told = condition(&found);
-                let pause = match told {
-                    Some(_) => pace::round(api.crowd()),
-                    None => pace::seldom(api.crowd(), 0),
+                let raised = condition(&found);
+                let delay = match raised {
+                    Some(_) => timing::poll_interval(api.agent_count()),
+                    None => timing::slow_poll_interval(api.agent_count(), 0),
                 };
-                shared.state().unsupported = told;
-                pace::spread(pause, rand::random())
+                shared.state().unsupported = raised;
+                timing::jitter(delay, rand::random())
             }
             Err(why) => {
                 failures += 1;
                 tracing::debug!(?why, "kinds of policy not looked at");
-                pace::after_failures(failures, rand::random())
+                timing::backoff(failures, rand::random())
             }
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
-async fn discover(api: &Asked) -> Result<Found, Failure> {
-    let mut found = Found::default();
+async fn discover(api: &ObservedClient) -> Result<UnsupportedPolicies, Failure> {
+    let mut found = UnsupportedPolicies::default();
     for (at, (_, resource)) in PREDECESSORS.into_iter().enumerate() {
         let path = format!("/apis/policy.networking.k8s.io/v1alpha1/{resource}");
-        let list: Option<ObjectList<PartialObjectMeta>> = ask(api, "list", resource, &path).await?;
+        let list: Option<ObjectList<PartialObjectMeta>> =
+            fetch(api, "list", resource, &path).await?;
         let Some(list) = list else { continue };
         let more = list.metadata.remaining_item_count.and_then(|n| u64::try_from(n).ok());
         if let Some(name) = list.items.into_iter().next().and_then(|one| one.metadata.name) {
             found.objects.push((at, name, more.unwrap_or(0)));
         }
     }
-    let groups: Value = ask(api, "get", "apigroups", "/apis").await?.unwrap_or_default();
-    for (at, (_, group, resources)) in FOREIGN.into_iter().enumerate() {
-        let Some(version) = version(&groups, group) else { continue };
-        let served = ask(api, "get", "apiresources", &format!("/apis/{version}")).await?;
+    let groups: Value = fetch(api, "get", "apigroups", "/apis").await?.unwrap_or_default();
+    for (at, (_, group, resources)) in OTHER_CNI_RESOURCES.into_iter().enumerate() {
+        let Some(version) = preferred_version(&groups, group) else { continue };
+        let served = fetch(api, "get", "apiresources", &format!("/apis/{version}")).await?;
         let served: Value = served.unwrap_or_default();
-        let is_there = |resource: &&str| {
+        let is_served = |resource: &&str| {
             let mut all = served["resources"].as_array().into_iter().flatten();
             all.any(|one| one["name"] == **resource)
         };
-        let kinds: Vec<_> = resources.iter().copied().filter(|one| is_there(one)).collect();
+        let kinds: Vec<_> = resources.iter().copied().filter(|one| is_served(one)).collect();
         if !kinds.is_empty() {
             found.kinds.push((at, kinds));
         }
@@ -98,16 +99,16 @@ async fn discover(api: &Asked) -> Result<Found, Failure> {
     Ok(found)
 }
 
-/// `GROUP/VERSION`, if the group is served.
-fn version<'a>(groups: &'a Value, name: &str) -> Option<&'a str> {
+/// Returns the preferred `GROUP/VERSION` of an API group, if it is served.
+fn preferred_version<'a>(groups: &'a Value, name: &str) -> Option<&'a str> {
     let group = groups["groups"].as_array()?.iter().find(|group| group["name"] == name)?;
     group["preferredVersion"]["groupVersion"].as_str()
 }
 
-/// What the server has at a path; of a list the metadata of one object. `None` if it is not served,
-/// or not to this agent: older manifests do not have the right.
-async fn ask<T: DeserializeOwned>(
-    api: &Asked,
+/// Requests `path`, and for a list only the metadata of one object. Returns `None` if the path is
+/// not served or is forbidden, because older manifests lack the RBAC permission.
+async fn fetch<T: DeserializeOwned>(
+    api: &ObservedClient,
     verb: &'static str,
     resource: &'static str,
     path: &str,
@@ -117,19 +118,19 @@ async fn ask<T: DeserializeOwned>(
         _ => Request::new(path).list(&ListParams::default()),
     };
     let request = request.map_err(|e| Failure::Unavailable(e.to_string()))?;
-    let answer = timeout(PATIENCE, api.client.request::<T>(request)).await;
-    api.note(verb, resource, answer.as_ref().ok());
-    match answer.map_err(|_| Failure::Unavailable("no answer in time".to_owned()))? {
+    let response = timeout(REQUEST_TIMEOUT, api.client.request::<T>(request)).await;
+    api.record(verb, resource, response.as_ref().ok());
+    match response.map_err(|_| Failure::Unavailable("no answer in time".to_owned()))? {
         Ok(value) => Ok(Some(value)),
-        Err(error) => match failure(&error) {
+        Err(error) => match classify_error(&error) {
             Failure::Absent | Failure::Forbidden(_) => Ok(None),
             other => Err(other),
         },
     }
 }
 
-/// Pure.
-fn condition(found: &Found) -> Option<Condition> {
+/// Returns the condition that reports `found`, if there is anything to report.
+fn condition(found: &UnsupportedPolicies) -> Option<Condition> {
     let (mut what, mut hints, mut health) = (Vec::new(), Vec::new(), Health::Ok);
     if !found.objects.is_empty() {
         health = Health::Degraded;
@@ -147,7 +148,7 @@ fn condition(found: &Found) -> Option<Condition> {
         ));
     }
     for (at, kinds) in &found.kinds {
-        let (network, group, _) = FOREIGN[*at];
+        let (network, group, _) = OTHER_CNI_RESOURCES[*at];
         let names: Vec<String> = kinds.iter().map(|kind| format!("{kind}.{group}")).collect();
         what.push(format!(
             "this cluster has {network}'s own kinds of policy, which weft does not enforce"
@@ -177,28 +178,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_enforced_is_named_with_what_to_write_instead() {
-        assert_eq!(condition(&Found::default()), None);
-        let one = Found { objects: vec![(0, "deny-all".into(), 0)], kinds: Vec::new() };
-        let told = condition(&one).unwrap();
-        assert_eq!(told.health, Health::Degraded);
-        assert_eq!(told.message, "AdminNetworkPolicy deny-all is not enforced");
-        assert!(told.hint.contains("`kubectl get adminnetworkpolicies -o yaml`"), "{told:?}");
+    fn unenforced_policies_are_reported_with_their_replacement() {
+        assert_eq!(condition(&UnsupportedPolicies::default()), None);
+        let one =
+            UnsupportedPolicies { objects: vec![(0, "deny-all".into(), 0)], kinds: Vec::new() };
+        let raised = condition(&one).unwrap();
+        assert_eq!(raised.health, Health::Degraded);
+        assert_eq!(raised.message, "AdminNetworkPolicy deny-all is not enforced");
+        assert!(raised.hint.contains("`kubectl get adminnetworkpolicies -o yaml`"), "{raised:?}");
         let both = vec![(0, "deny-all".into(), 2), (1, "default".into(), 0)];
-        let told = condition(&Found { objects: both, ..one }).unwrap();
+        let raised = condition(&UnsupportedPolicies { objects: both, ..one }).unwrap();
         let named =
             "AdminNetworkPolicy deny-all and 2 more, BaselineAdminNetworkPolicy default are";
-        assert!(told.message.starts_with(named), "{told:?}");
+        assert!(raised.message.starts_with(named), "{raised:?}");
     }
 
-    /// It is not known whether there are any: the definitions may just have been left behind.
+    /// The agent cannot tell whether such policies exist: the CRDs may just be leftovers.
     #[test]
-    fn kinds_of_another_network_are_a_note() {
+    fn crds_of_another_cni_plugin_do_not_degrade_health() {
         let kinds = vec![(0, vec!["globalnetworkpolicies"])];
-        let told = condition(&Found { objects: Vec::new(), kinds }).unwrap();
-        assert!(told.health == Health::Ok && told.message.contains("Calico's"), "{told:?}");
+        let raised = condition(&UnsupportedPolicies { objects: Vec::new(), kinds }).unwrap();
+        assert!(raised.health == Health::Ok && raised.message.contains("Calico's"), "{raised:?}");
         let command = "`kubectl delete crd globalnetworkpolicies.crd.projectcalico.org`";
-        assert!(told.hint.contains(command), "{told:?}");
+        assert!(raised.hint.contains(command), "{raised:?}");
     }
 
     #[test]
@@ -206,7 +208,10 @@ mod tests {
         let preferred = json!({ "groupVersion": "cilium.io/v2", "version": "v2" });
         let groups = json!({ "groups": [{ "name": "apps" },
             { "name": "cilium.io", "preferredVersion": preferred }] });
-        assert_eq!(version(&groups, "cilium.io"), Some("cilium.io/v2"));
-        assert_eq!((version(&groups, "crd.antrea.io"), version(&json!({}), "apps")), (None, None));
+        assert_eq!(preferred_version(&groups, "cilium.io"), Some("cilium.io/v2"));
+        assert_eq!(
+            (preferred_version(&groups, "crd.antrea.io"), preferred_version(&json!({}), "apps")),
+            (None, None)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Elements and names of sets as the kernel has them.
+//! Names, types and element keys of the nftables sets.
 
 use std::net::IpAddr;
 
@@ -10,21 +10,21 @@ use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind};
 use weft_netlink::nft::expr::octets;
 use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
 
-pub(crate) const INTERVAL: u32 = 4;
-const MAP: u32 = 8;
-pub(crate) const TIMEOUT: u32 = 16;
-pub(crate) const DYNAMIC: u32 = 32;
-/// Ports that are counted one by one; the rest is counted together.
-pub(crate) const PORTS_COUNTED: u32 = 256;
-/// A port that is refused no more makes room for another after a day or two; this is one, in
-/// milliseconds. If it were sooner, whoever scans would make ever new counters.
-const PORT_SILENT: u32 = 86_400_000;
-/// Sources of refused packets that have a limit each at one time.
-const SOURCES: u32 = 1024;
-/// And how long after their last packet, in milliseconds.
-const SOURCE_SILENT: u32 = 10_000;
+pub(crate) const NFT_SET_INTERVAL: u32 = 4;
+const NFT_SET_MAP: u32 = 8;
+pub(crate) const NFT_SET_TIMEOUT: u32 = 16;
+pub(crate) const NFT_SET_EVAL: u32 = 32;
+/// Maximum number of ports with their own counter. The rest are counted together.
+pub(crate) const MAX_COUNTED_PORTS: u32 = 256;
+/// Timeout of a port counter: one day. Its slot is freed one to two days after the last denied
+/// packet. With a shorter timeout, a port scan would keep creating new counters.
+const PORT_COUNTER_TIMEOUT_MS: u32 = 86_400_000;
+/// Maximum number of sources of denied packets that have their own log rate limit.
+const MAX_LOG_SOURCES: u32 = 1024;
+/// How long a source keeps its rate limiter after its last packet.
+const LOG_SOURCE_TIMEOUT_MS: u32 = 10_000;
 
-/// `base4` or `base6`.
+/// Returns `base` with the suffix `4` or `6`.
 pub(crate) fn name(base: &str, family: Family) -> String {
     format!("{base}{}", family.version())
 }
@@ -36,7 +36,7 @@ fn address_type(family: Family) -> u32 {
     }
 }
 
-/// The kernel's name of a set of the policy in a family.
+/// Returns the nftables name of a policy set for one family.
 pub(crate) fn set_name(kind: SetKind, family: Family, id: &SetId) -> String {
     let base = match kind {
         SetKind::Addresses => "pods",
@@ -46,110 +46,111 @@ pub(crate) fn set_name(kind: SetKind, family: Family, id: &SetId) -> String {
     format!("{base}{}-{}", family.version(), id.0)
 }
 
-/// `in` or `out`.
-pub(crate) fn way(direction: Direction) -> &'static str {
+/// Returns `in` or `out`.
+pub(crate) fn direction_name(direction: Direction) -> &'static str {
     match direction {
         Direction::Ingress => "in",
         Direction::Egress => "out",
     }
 }
 
-/// The kernel's name of a chain of the policy in a family.
+/// Returns the nftables name of a policy chain for one family.
 pub(crate) fn chain_name(direction: Direction, family: Family, id: &ChainId) -> String {
-    format!("{}{}-{}", way(direction), family.version(), id.0)
+    format!("{}{}-{}", direction_name(direction), family.version(), id.0)
 }
 
-/// Form of a set of the policy.
+/// Returns the shape of a policy set.
 pub(crate) fn shape(kind: SetKind, family: Family) -> Shape {
     let plain = Shape {
         flags: 0,
         key_type: address_type(family),
-        key: family.address_len() as u32,
+        key_len: family.address_len() as u32,
         verdicts: false,
         counted: false,
         size: 0,
-        silent: 0,
+        timeout_ms: 0,
     };
     match kind {
         SetKind::Addresses => plain,
-        SetKind::Ranges => Shape { flags: INTERVAL, ..plain },
-        SetKind::Ports => {
-            Shape { key_type: concat(&[plain.key_type, PROTO, PORT]), key: plain.key + 8, ..plain }
-        }
+        SetKind::Ranges => Shape { flags: NFT_SET_INTERVAL, ..plain },
+        SetKind::Ports => Shape {
+            key_type: concat(&[plain.key_type, PROTO, PORT]),
+            key_len: plain.key_len + 8,
+            ..plain
+        },
     }
 }
 
-/// Addresses.
-pub(crate) fn addresses(family: Family) -> Shape {
+/// Returns the shape of a set of addresses.
+pub(crate) fn address_set(family: Family) -> Shape {
     shape(SetKind::Addresses, family)
 }
 
-/// Local address to chain.
-pub(crate) fn verdicts(family: Family) -> Shape {
-    Shape { flags: MAP, verdicts: true, ..shape(SetKind::Addresses, family) }
+/// Returns the shape of a verdict map from local addresses to chains.
+pub(crate) fn verdict_map(family: Family) -> Shape {
+    Shape { flags: NFT_SET_MAP, verdicts: true, ..shape(SetKind::Addresses, family) }
 }
 
-/// Local addresses that count what is refused.
-pub(crate) fn counted(family: Family) -> Shape {
+/// Returns the shape of a set of local addresses with counters for denied packets.
+pub(crate) fn counter_set(family: Family) -> Shape {
     Shape { counted: true, ..shape(SetKind::Addresses, family) }
 }
 
-/// Pairs of addresses.
-pub(crate) fn pairs(family: Family) -> Shape {
-    let plain = addresses(family);
+/// Returns the shape of a set of address pairs.
+pub(crate) fn pair_set(family: Family) -> Shape {
+    let plain = address_set(family);
     let key_type = concat(&[plain.key_type, plain.key_type]);
-    Shape { key_type, key: plain.key * 2, ..plain }
+    Shape { key_type, key_len: plain.key_len * 2, ..plain }
 }
 
 /// Returns the shape of a set of 5-tuples.
-pub(crate) fn tuples(family: Family) -> Shape {
-    let plain = addresses(family);
+pub(crate) fn tuple_set(family: Family) -> Shape {
+    let plain = address_set(family);
     let key_type = concat(&[plain.key_type, plain.key_type, PROTO, PORT, PORT]);
-    Shape { key_type, key: plain.key * 2 + 12, ..plain }
+    Shape { key_type, key_len: plain.key_len * 2 + 12, ..plain }
 }
 
-/// Refused packets by protocol and port, filled by the kernel.
-pub(crate) fn refused_ports() -> Shape {
+/// Returns the shape of the dynamic set that counts denied packets by protocol and port.
+pub(crate) fn denied_port_set() -> Shape {
     Shape {
-        flags: DYNAMIC | TIMEOUT,
+        flags: NFT_SET_EVAL | NFT_SET_TIMEOUT,
         key_type: concat(&[PROTO, PORT]),
-        key: 8,
-        size: PORTS_COUNTED,
-        silent: PORT_SILENT,
-        ..protocols()
+        key_len: 8,
+        size: MAX_COUNTED_PORTS,
+        timeout_ms: PORT_COUNTER_TIMEOUT_MS,
+        ..protocol_set()
     }
 }
 
-/// Sources of refused packets, each with its limit, filled by the kernel.
-pub(crate) fn limited(family: Family) -> Shape {
+/// Returns the shape of a dynamic set that has one log rate limiter per source address.
+pub(crate) fn rate_limit_set(family: Family) -> Shape {
     Shape {
-        flags: DYNAMIC | TIMEOUT,
-        size: SOURCES,
-        silent: SOURCE_SILENT,
+        flags: NFT_SET_EVAL | NFT_SET_TIMEOUT,
+        size: MAX_LOG_SOURCES,
+        timeout_ms: LOG_SOURCE_TIMEOUT_MS,
         ..shape(SetKind::Addresses, family)
     }
 }
 
-/// Ranges of ports.
-pub(crate) fn port_ranges() -> Shape {
-    Shape { flags: INTERVAL, key_type: PORT, key: 2, ..protocols() }
+/// Returns the shape of a set of port ranges.
+pub(crate) fn port_range_set() -> Shape {
+    Shape { flags: NFT_SET_INTERVAL, key_type: PORT, key_len: 2, ..protocol_set() }
 }
 
-/// Protocol numbers.
-pub(crate) fn protocols() -> Shape {
-    Shape { key_type: PROTO, key: 1, ..shape(SetKind::Addresses, Family::V4) }
+/// Returns the shape of a set of IP protocol numbers.
+pub(crate) fn protocol_set() -> Shape {
+    Shape { key_type: PROTO, key_len: 1, ..shape(SetKind::Addresses, Family::V4) }
 }
 
 fn key(bytes: Vec<u8>) -> Key {
     Key { bytes: bytes.into(), end: false }
 }
 
-/// Key of an address.
 pub(crate) fn address_key(ip: IpAddr) -> Key {
     key(octets(ip))
 }
 
-/// Key of an address paired with itself.
+/// Returns the key of an address paired with itself.
 pub(crate) fn pair_key(ip: IpAddr) -> Key {
     key(octets(ip).repeat(2))
 }
@@ -165,12 +166,12 @@ pub(crate) fn tuple_key(protocol: Protocol, Tuple { source, destination }: &Tupl
     key(bytes)
 }
 
-/// The address a key begins with, in sets that are no intervals.
-pub(crate) fn holder(key: &Key) -> Option<IpAddr> {
-    // An address; one with protocol and port; one with itself.
+/// Returns the address at the start of a key. Not valid for interval sets.
+pub(crate) fn key_address(key: &Key) -> Option<IpAddr> {
+    // The key is an address, an address with protocol and port, or an address paired with itself.
     let length = match key.bytes.len() {
         4 | 12 => 4,
-        // Twice an IPv4 address is as long as protocol and port.
+        // A pair of IPv4 addresses has the same length as a protocol and port.
         8 if key.bytes[..4] == key.bytes[4..] => 4,
         16 | 24 | 32 => 16,
         _ => return None,
@@ -178,25 +179,24 @@ pub(crate) fn holder(key: &Key) -> Option<IpAddr> {
     weft_netlink::codec::ip(&key.bytes[..length])
 }
 
-/// Key of a protocol.
 pub(crate) fn protocol_key(proto: u8) -> Key {
     key(vec![proto])
 }
 
-/// The keys of a range of ports, ends included.
+/// Returns the keys of an inclusive port range.
 pub(crate) fn port_keys(first: u16, last: u16) -> impl Iterator<Item = Key> {
     let after = last.checked_add(1).map(|port| port.to_be_bytes().to_vec());
     range_keys(first.to_be_bytes().to_vec(), after)
 }
 
-/// The keys of a range: its first, and what comes after its last. The last of all has none after
-/// it: open to the end.
+/// Returns the keys of an interval: its first value, and the value after its last. An interval that
+/// includes the maximum value has no end key.
 fn range_keys(first: Vec<u8>, after: Option<Vec<u8>>) -> impl Iterator<Item = Key> {
     let end = after.map(|bytes| Key { bytes: bytes.into(), end: true });
     std::iter::once(key(first)).chain(end)
 }
 
-/// The keys of an element of the policy, one or, for a range, two.
+/// Returns the family and keys of a policy element: one key, or up to two for a range.
 pub(crate) fn keys(element: &Element) -> (Family, Vec<Key>) {
     match element {
         Element::Address(ip) => (Family::of(*ip), vec![address_key(*ip)]),
@@ -208,12 +208,12 @@ pub(crate) fn keys(element: &Element) -> (Family, Vec<Key>) {
             (Family::of(*ip), vec![key(bytes)])
         }
         Element::Range(first, last) => {
-            (Family::of(*first), range_keys(octets(*first), after(*last)).collect())
+            (Family::of(*first), range_keys(octets(*first), next_address(*last)).collect())
         }
     }
 }
 
-fn after(ip: IpAddr) -> Option<Vec<u8>> {
+fn next_address(ip: IpAddr) -> Option<Vec<u8>> {
     match ip {
         IpAddr::V4(ip) => Some(u32::from(ip).checked_add(1)?.to_be_bytes().to_vec()),
         IpAddr::V6(ip) => Some(u128::from(ip).checked_add(1)?.to_be_bytes().to_vec()),

@@ -8,20 +8,23 @@
 use weft_netlink::nft::expr::{DROP, REG, Rule};
 use weft_proto::Family;
 
-use super::elements::{DYNAMIC, TIMEOUT, name, tuple_key, tuples};
+use super::elements::{NFT_SET_EVAL, NFT_SET_TIMEOUT, name, tuple_key, tuple_set};
 use super::model::{Edit, Shape};
 use crate::conntrack::Entry;
 use crate::state::Protocol;
 
-/// Per address family.
+/// Capacity of the set, per address family.
 const MAX_FLOWS: u32 = 262_144;
 /// The default of `nf_conntrack_udp_timeout_stream`, after which the flow would have expired anyway.
 const IDLE_TIMEOUT_MS: u32 = 120_000;
 
 /// Returns the name and shape of the set of reply tuples.
 pub(super) fn set(family: Family) -> (String, Shape) {
-    let flags = DYNAMIC | TIMEOUT;
-    (set_name(family), Shape { flags, size: MAX_FLOWS, silent: IDLE_TIMEOUT_MS, ..tuples(family) })
+    let flags = NFT_SET_EVAL | NFT_SET_TIMEOUT;
+    (
+        set_name(family),
+        Shape { flags, size: MAX_FLOWS, timeout_ms: IDLE_TIMEOUT_MS, ..tuple_set(family) },
+    )
 }
 
 fn set_name(family: Family) -> String {
@@ -35,7 +38,7 @@ pub(super) fn drop_replies(family: Family) -> Rule {
         .load_tuple(family)
         .lookup(&set, REG, None)
         .load_tuple(family)
-        .refresh_in(&set, REG)
+        .refresh_in_set(&set, REG)
         .verdict(DROP, None)
 }
 

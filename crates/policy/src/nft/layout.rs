@@ -1,19 +1,20 @@
-//! The table for a [`PolicyState`]: what is always there, and what follows from it.
+//! Builds the nftables table for a [`PolicyState`]: the fixed sets and chains, and those that
+//! depend on the policy.
 //!
 //! ```text
-//! judge4:  to itself? to-itself4 ─► stray TCP? stray4 ─► egress4[source] ─► ingress4[destination]
+//! judge4:  hairpin? to-itself4 ─► stray TCP? stray4 ─► egress4[source] ─► ingress4[destination]
 //! to-itself4: cluster-egress4[source] ─► cluster-ingress4[destination]
-//! out4-ID: rules, each return (allowed: on to ingress) or goto deny-out4
-//! out4-ID.…: ports that one of them looks for, if they are many: a set
-//! deny-*:  counter of the pod ─► refuse-*: counter of the port, log (logged4, logged-out4: of
-//!          each source only so much), drop
-//! stray4:  of a restricted pod ─► refuse-stray: log, reset
+//! out4-ID: policy rules; each returns (allowed: continue with ingress) or goes to deny-out4
+//! out4-ID.…: the set of ports of a rule that has many
+//! deny-*:  count per pod ─► refuse-*: count per port, log (rate-limited per source by logged4
+//!          and logged-out4), drop
+//! stray4:  from or to a restricted pod ─► refuse-stray: log, reset
 //! lost:    between this node and a pod in near4 or near6 ─► refuse-stray
 //! ```
 //!
-//! What leads there are the base chains of [`super::entries`]. Until there are any, `tracking`,
-//! which no packet reaches, makes the kernel track connections: one that is there when its pod
-//! becomes restricted is an established one.
+//! The base chains of [`super::base_chains`] jump to these chains. While there are no base chains,
+//! the unreachable chain `tracking` keeps conntrack enabled. A connection that exists when its pod
+//! becomes restricted therefore counts as established.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,47 +22,49 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::LOG_GROUP;
+use super::base_chains::{LOST_CHAIN, lost_rules, update_base_chains};
 use super::elements::{
-    address_key, addresses, chain_name, counted, keys, limited, name, pair_key, pairs, port_keys,
-    port_ranges, protocol_key, protocols, refused_ports, set_name, shape, verdicts, way,
+    address_key, address_set, chain_name, counter_set, denied_port_set, direction_name, keys, name,
+    pair_key, pair_set, port_keys, port_range_set, protocol_key, protocol_set, rate_limit_set,
+    set_name, shape, verdict_map,
 };
 use super::ended_flows;
-use super::entries::{LOST, lost, settle};
-use super::model::{Body, Desired, Elements, Key, Set, Shape};
+use super::model::{ChainSpec, Desired, Elements, Key, Set, Shape};
 use crate::state::{
     Action, Chain, ChainId, Direction, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
     Subject,
 };
 use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, JUMP, REG, RETURN, Rule};
 
-/// Refused packets counted by protocol and port.
-pub(crate) const REFUSED_PORTS: &str = "refused-by-port";
-const TRACKING: &str = "tracking";
-/// From a pod to itself, as a service led it.
-const TO_ITSELF: &str = "to-itself";
-const PROTOCOLS: &str = "protocols";
-const WITH_PORTS: [u8; 3] = [6, 17, 132];
+/// Name of the set that counts denied packets by protocol and port.
+pub(crate) const DENIED_PORTS_SET: &str = "refused-by-port";
+const TRACKING_CHAIN: &str = "tracking";
+/// Chain for hairpin connections from a pod to itself through a Service.
+const HAIRPIN_CHAIN: &str = "to-itself";
+const PROTOCOLS_SET: &str = "protocols";
+const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, 17, 132];
 const LOGS_PER_SECOND: u64 = 50;
 const LOG_BURST: u32 = 100;
-/// So many a second, and at once, of one source: after the first the agent asks whose it is.
-const OF_ONE: (u64, u32) = (1, 2);
-/// The same where a pod is refused on its way out: it may try many others, and the agent asks about
-/// each.
-const OF_ONE_OUT: (u64, u32) = (5, 10);
-/// Enough for the headers of network and transport.
-const LOG_BYTES: u32 = 128;
+/// Log rate per second and burst for one source. One packet is enough for the agent to look up the
+/// source's pod.
+const SOURCE_LOG_LIMIT: (u64, u32) = (1, 2);
+/// The limit per source for egress denials. It is higher, because a pod may try many destinations,
+/// and the agent looks up each of them.
+const EGRESS_SOURCE_LOG_LIMIT: (u64, u32) = (5, 10);
+/// Number of bytes that are logged per packet: enough for the network and transport headers.
+const LOG_SNAPLEN: u32 = 128;
 
-/// What log prefixes begin with; then [`way`] or [`STRAY`].
-pub(crate) const PREFIX: &str = "weft-policy ";
-/// TCP that belongs to no known connection.
+/// Start of every NFLOG prefix. It is followed by [`direction_name`] or [`STRAY`].
+pub(crate) const LOG_PREFIX: &str = "weft-policy ";
+/// Label for TCP packets that belong to no known connection.
 pub(crate) const STRAY: &str = "stray";
 
-/// From so many ranges of ports on, a set takes the place of a rule for each.
-const PORT_SET_FROM: usize = 8;
+/// Number of port ranges from which a set replaces one rule per range.
+const PORT_SET_THRESHOLD: usize = 8;
 
 const DIRECTIONS: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
-/// Families that addresses are of.
+/// A set of address families.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Families {
     pub v4: bool,
@@ -69,14 +72,14 @@ pub(crate) struct Families {
 }
 
 impl Families {
-    /// Of these.
+    /// Returns the families of `addresses`.
     pub(crate) fn of<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> Self {
         addresses.fold(Self { v4: false, v6: false }, |all, ip| {
-            all.with(Self { v4: ip.is_ipv4(), v6: ip.is_ipv6() })
+            all.union(Self { v4: ip.is_ipv4(), v6: ip.is_ipv6() })
         })
     }
 
-    pub(crate) fn with(self, more: Self) -> Self {
+    pub(crate) fn union(self, more: Self) -> Self {
         Self { v4: self.v4 || more.v4, v6: self.v6 || more.v6 }
     }
 
@@ -92,7 +95,7 @@ impl Families {
     }
 }
 
-/// Map from local addresses to their chains.
+/// Returns the name of the verdict map from local addresses to their chains.
 pub(crate) fn map_name(slot: Slot, family: Family) -> String {
     let base = match slot {
         Slot::Ingress => "ingress",
@@ -103,99 +106,105 @@ pub(crate) fn map_name(slot: Slot, family: Family) -> String {
     name(base, family)
 }
 
-/// Set of local addresses that counts what is refused in a direction.
-pub(crate) fn refused_name(direction: Direction, family: Family) -> String {
-    name(&format!("refused-{}", way(direction)), family)
+/// Returns the name of the set of local addresses that counts denied packets in a direction.
+pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
+    name(&format!("refused-{}", direction_name(direction)), family)
 }
 
-/// Set of sources whose refused packets are limited in the log. Each keeps the limit of the rule
-/// that put it in, so there is a set for each limit; `out`: that of pods on their way out.
-fn logged(family: Family, out: bool) -> String {
+/// Returns the name of the set of per-source log rate limiters. An element keeps the limit of the
+/// rule that added it, so each limit needs its own set. `out` selects the set for egress denials.
+fn log_limit_set_name(family: Family, out: bool) -> String {
     name(if out { "logged-out" } else { "logged" }, family)
 }
 
-/// Set of restricted addresses, each paired with itself.
-pub(super) fn itself(family: Family) -> String {
+/// Returns the name of the set of restricted addresses, each paired with itself.
+pub(super) fn hairpin_set_name(family: Family) -> String {
     name("itself", family)
 }
 
-/// Set of local addresses whose connections to this node are judged. The map that has their chains
-/// cannot be asked whether it has one.
-pub(super) fn near_name(family: Family) -> String {
+/// Returns the name of the set of local addresses whose connections to this node are subject to
+/// policy. It is needed because a verdict map cannot be tested for membership.
+pub(super) fn to_node_set_name(family: Family) -> String {
     name("near", family)
 }
 
-/// What a restricted address has in sets, whatever its chains.
+/// Returns the set elements that every restricted address has, whatever its chains.
 pub(crate) fn membership(ip: IpAddr) -> [(String, Key); 3] {
     let family = Family::of(ip);
     [
-        (itself(family), pair_key(ip)),
-        (refused_name(Direction::Ingress, family), address_key(ip)),
-        (refused_name(Direction::Egress, family), address_key(ip)),
+        (hairpin_set_name(family), pair_key(ip)),
+        (denied_set_name(Direction::Ingress, family), address_key(ip)),
+        (denied_set_name(Direction::Egress, family), address_key(ip)),
     ]
 }
 
-/// The elements by which an address has a chain.
-pub(crate) fn elements_for(ip: IpAddr, slot: Slot, chain: String) -> impl Iterator<Item = Placed> {
+/// Returns the elements that assign `chain` to an address.
+pub(crate) fn elements_for(
+    ip: IpAddr,
+    slot: Slot,
+    chain: String,
+) -> impl Iterator<Item = SetEntry> {
     let family = Family::of(ip);
-    let near = (slot == Slot::ClusterEgress).then(|| (near_name(family), String::new()));
-    let all = [(map_name(slot, family), chain)].into_iter().chain(near);
+    let to_node = (slot == Slot::ClusterEgress).then(|| (to_node_set_name(family), String::new()));
+    let all = [(map_name(slot, family), chain)].into_iter().chain(to_node);
     all.map(move |(set, value)| ((set, address_key(ip)), value))
 }
 
-/// An element: its set and key, and its value.
-pub(crate) type Placed = ((String, Key), String);
+/// A set element as ((set name, key), value).
+pub(crate) type SetEntry = ((String, Key), String);
 
-/// All elements of a restricted address.
-pub(crate) fn elements_of(ip: IpAddr, subject: &Subject) -> impl Iterator<Item = Placed> {
+/// Returns all elements for a restricted address.
+pub(crate) fn elements_of(ip: IpAddr, subject: &Subject) -> impl Iterator<Item = SetEntry> {
     let chains = subject.chains().flat_map(move |(slot, id)| {
         elements_for(ip, slot, chain_name(slot.direction(), Family::of(ip), id))
     });
     membership(ip).into_iter().map(|place| (place, String::new())).chain(chains)
 }
 
-/// What is in the table whatever the policies, but for the base chains.
-pub(crate) fn base() -> Desired {
+/// Returns the sets and chains that do not depend on the policy, except for the base chains.
+pub(crate) fn fixed_layout() -> Desired {
     let mut out = Desired::default();
     let mut set = |name: String, shape: Shape, elements: Elements| {
         out.sets.insert(name, Set { shape, elements });
     };
     for family in Family::ALL {
-        set(itself(family), pairs(family), Elements::new());
+        set(hairpin_set_name(family), pair_set(family), Elements::new());
         for is_out in [false, true] {
-            set(logged(family, is_out), limited(family), Elements::new());
+            set(log_limit_set_name(family, is_out), rate_limit_set(family), Elements::new());
         }
         for direction in DIRECTIONS {
-            set(refused_name(direction, family), counted(family), Elements::new());
+            set(denied_set_name(direction, family), counter_set(family), Elements::new());
         }
         for slot in Slot::ALL {
-            set(map_name(slot, family), verdicts(family), Elements::new());
+            set(map_name(slot, family), verdict_map(family), Elements::new());
         }
-        set(near_name(family), addresses(family), Elements::new());
+        set(to_node_set_name(family), address_set(family), Elements::new());
         let (ended, shape) = ended_flows::set(family);
         set(ended, shape, Elements::new());
     }
-    set(REFUSED_PORTS.to_owned(), refused_ports(), Elements::new());
-    let with_ports = WITH_PORTS.map(|proto| (protocol_key(proto), String::new())).into();
-    set(PROTOCOLS.to_owned(), protocols(), with_ports);
+    set(DENIED_PORTS_SET.to_owned(), denied_port_set(), Elements::new());
+    let with_ports = PROTOCOLS_WITH_PORTS.map(|proto| (protocol_key(proto), String::new())).into();
+    set(PROTOCOLS_SET.to_owned(), protocol_set(), with_ports);
     let mut chain = |name: String, rules: Vec<Rule>| {
         let rules = rules.into_iter().map(Rule::build).collect();
-        out.chains.insert(name, Body { hook: None, rules });
+        out.chains.insert(name, ChainSpec { hook: None, rules });
     };
-    chain(TRACKING.to_owned(), vec![Rule::default().established().verdict(ACCEPT, None)]);
-    chain(LOST.to_owned(), lost());
+    chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(ACCEPT, None)]);
+    chain(LOST_CHAIN.to_owned(), lost_rules());
     for family in Family::ALL {
-        chain(name("judge", family), judge(family));
-        let both = [Slot::ClusterEgress, Slot::ClusterIngress].map(|slot| to_chain(slot, family));
-        chain(name(TO_ITSELF, family), both.into());
-        chain(name(STRAY, family), stray(family));
+        chain(name("judge", family), judge_rules(family));
+        let both =
+            [Slot::ClusterEgress, Slot::ClusterIngress].map(|slot| dispatch_rule(slot, family));
+        chain(name(HAIRPIN_CHAIN, family), both.into());
+        chain(name(STRAY, family), stray_rules(family));
         for direction in DIRECTIONS {
-            let count = own(Rule::default().family(family), direction, family).lookup(
-                &refused_name(direction, family),
+            let count = load_pod_address(Rule::default().family(family), direction, family).lookup(
+                &denied_set_name(direction, family),
                 REG,
                 None,
             );
-            let on = Rule::default().verdict(GOTO, Some(&format!("refuse-{}", way(direction))));
+            let on = Rule::default()
+                .verdict(GOTO, Some(&format!("refuse-{}", direction_name(direction))));
             chain(deny_name(direction, family), vec![count, on]);
         }
     }
@@ -204,14 +213,14 @@ pub(crate) fn base() -> Desired {
         if ports {
             let count = Rule::default()
                 .load_l4proto(REG)
-                .lookup(PROTOCOLS, REG, None)
+                .lookup(PROTOCOLS_SET, REG, None)
                 .load_dport(REG + 1)
-                .count_in(REFUSED_PORTS, REG);
+                .count_per_key(DENIED_PORTS_SET, REG);
             rules.push(count);
         }
-        rules.extend(Family::ALL.map(|family| log(family, what)));
+        rules.extend(Family::ALL.map(|family| log_rule(family, what)));
         if what == STRAY {
-            rules.push(reset());
+            rules.push(reset_rule());
         }
         rules.push(Rule::default().verdict(DROP, None));
         chain(format!("refuse-{what}"), rules);
@@ -219,89 +228,93 @@ pub(crate) fn base() -> Desired {
     out
 }
 
-/// Tells of a packet, unless there are too many: first of its source, so that one that floods
-/// does not hide what is refused to others.
-fn log(family: Family, what: &str) -> Rule {
-    let out = what == way(Direction::Egress);
-    let (per_second, burst) = if out { OF_ONE_OUT } else { OF_ONE };
+/// Returns the rule that logs a denied packet. The per-source limit comes before the global one, so
+/// that a flooding source cannot hide the denials of others.
+fn log_rule(family: Family, what: &str) -> Rule {
+    let out = what == direction_name(Direction::Egress);
+    let (per_second, burst) = if out { EGRESS_SOURCE_LOG_LIMIT } else { SOURCE_LOG_LIMIT };
     Rule::default()
         .family(family)
         .load_address(true, family, REG)
-        .limit_in(&logged(family, out), REG, per_second, burst)
+        .limit_per_key(&log_limit_set_name(family, out), REG, per_second, burst)
         .limit(LOGS_PER_SECOND, LOG_BURST)
-        .log(&format!("{PREFIX}{what}"), LOG_GROUP, LOG_BYTES)
+        .log(&format!("{LOG_PREFIX}{what}"), LOG_GROUP, LOG_SNAPLEN)
 }
 
-/// Whoever goes on with a connection that has ended is told so, and can open another: without
-/// an answer it would try for a quarter of an hour. What tracking finds invalid may be a late
-/// packet of one that is well.
-pub(crate) fn reset() -> Rule {
-    Rule::default().beginning().reset()
+/// Returns the rule that resets a peer that continues a terminated connection, so that the peer can
+/// reconnect. Without a reset, it would retransmit for 15 minutes. Packets that conntrack considers
+/// invalid get no reset, because they may be late packets of a healthy connection.
+pub(crate) fn reset_rule() -> Rule {
+    Rule::default().ct_new().reject_with_reset()
 }
 
 pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
-    name(&format!("deny-{}", way(direction)), family)
+    name(&format!("deny-{}", direction_name(direction)), family)
 }
 
-/// Loads the address of the local pod that a direction is about.
-fn own(rule: Rule, direction: Direction, family: Family) -> Rule {
+/// Loads the local pod's address: the source for egress, the destination for ingress.
+fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
     rule.load_address(direction == Direction::Egress, family, REG)
 }
 
-/// Leads to the chain that the local pod has for these connections.
-pub(super) fn to_chain(slot: Slot, family: Family) -> Rule {
-    own(Rule::default().family(family), slot.direction(), family).lookup(
+/// Returns the rule that jumps to the local pod's chain for `slot`.
+pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
+    load_pod_address(Rule::default().family(family), slot.direction(), family).lookup(
         &map_name(slot, family),
         REG,
         Some(0),
     )
 }
 
-/// Registers of four bytes that an address takes.
-fn words(family: Family) -> u32 {
+/// Returns the number of 4-byte registers that an address occupies.
+fn address_registers(family: Family) -> u32 {
     family.address_len() as u32 / 4
 }
 
-fn judge(family: Family) -> Vec<Rule> {
-    let words = words(family);
+fn judge_rules(family: Family) -> Vec<Rule> {
+    let words = address_registers(family);
     let same = Rule::default()
         .family(family)
         .load_address(true, family, REG)
         .load_address(false, family, REG + words)
-        .lookup(&itself(family), REG, None)
-        .verdict(GOTO, Some(&name(TO_ITSELF, family)));
-    // A connection whose conntrack entry was dropped must not come back the
-    // other way round, as one that the pod has opened.
-    let stray = Rule::default().tcp_not_opening().verdict(JUMP, Some(&name(STRAY, family)));
-    vec![same, stray, to_chain(Slot::Egress, family), to_chain(Slot::Ingress, family)]
+        .lookup(&hairpin_set_name(family), REG, None)
+        .verdict(GOTO, Some(&name(HAIRPIN_CHAIN, family)));
+    // A connection whose conntrack entry was deleted must not be recreated in reverse, as if the
+    // pod had opened it.
+    let stray = Rule::default().tcp_not_syn().verdict(JUMP, Some(&name(STRAY, family)));
+    vec![same, stray, dispatch_rule(Slot::Egress, family), dispatch_rule(Slot::Ingress, family)]
 }
 
-fn stray(family: Family) -> Vec<Rule> {
-    let refuse = |direction| {
-        own(Rule::default().family(family), direction, family)
-            .lookup(&refused_name(direction, family), REG, None)
+fn stray_rules(family: Family) -> Vec<Rule> {
+    let deny = |direction| {
+        load_pod_address(Rule::default().family(family), direction, family)
+            .lookup(&denied_set_name(direction, family), REG, None)
             .verdict(GOTO, Some("refuse-stray"))
     };
-    DIRECTIONS.map(refuse).into()
+    DIRECTIONS.map(deny).into()
 }
 
-/// Kinds of the sets that rules name.
-pub(crate) type Kinds<'a> = dyn Fn(&SetId) -> Option<SetKind> + 'a;
+/// Looks up the kind of a set that a rule refers to.
+pub(crate) type SetKindLookup<'a> = dyn Fn(&SetId) -> Option<SetKind> + 'a;
 
-/// The chains of the kernel for one of the policy, and the sets that are theirs alone. A set that
-/// `kinds` does not know holds nothing: rules of it match nothing, unless they refuse; those match
-/// everything.
-pub(crate) fn chains(id: &ChainId, chain: &Chain, family: Family, kinds: &Kinds<'_>) -> Desired {
+/// Returns the nftables chains for one policy chain, and the port sets that only they use. A rule
+/// that refers to a set unknown to `kinds` is omitted.
+pub(crate) fn chain_layout(
+    id: &ChainId,
+    chain: &Chain,
+    family: Family,
+    kinds: &SetKindLookup<'_>,
+) -> Desired {
     let name = chain_name(chain.direction, family, id);
     let main_name = format!("{name}.main");
     let mut out = Desired::default();
     let mut write = |tier: &str, rules: &[crate::state::Rule]| -> Vec<Vec<u8>> {
         let mut written = Vec::new();
-        // Rules for the same ports follow each other, and share their sets.
+        // Rules with the same ports are adjacent and share their port sets.
         for (at, alike) in rules.chunk_by(|one, next| one.ports == next.ports).enumerate() {
-            let ports = at_ports(&alike[0].ports, &format!("{name}.{tier}{at}"), &mut out.sets);
+            let ports = port_matches(&alike[0].ports, &format!("{name}.{tier}{at}"), &mut out.sets);
             let rules = alike.iter().flat_map(|rule| {
-                rule_for(rule, &ports, chain.direction, family, &main_name, kinds)
+                encode_rule(rule, &ports, chain.direction, family, &main_name, kinds)
             });
             written.extend(rules);
         }
@@ -309,65 +322,66 @@ pub(crate) fn chains(id: &ChainId, chain: &Chain, family: Family, kinds: &Kinds<
     };
     let mut main = write("main", &chain.main);
     let mut admin = write("admin", &chain.admin);
-    if chain.end != Action::Accept {
-        main.push(refuse(Rule::default(), chain.direction, family).build());
+    if chain.default_action != Action::Accept {
+        main.push(goto_deny(Rule::default(), chain.direction, family).build());
     }
     if chain.admin.iter().any(|rule| rule.action == Action::Pass) {
         admin.push(Rule::default().verdict(GOTO, Some(&main_name)).build());
-        out.chains.insert(main_name, Body { hook: None, rules: main });
+        out.chains.insert(main_name, ChainSpec { hook: None, rules: main });
     } else {
         admin.append(&mut main);
     }
-    out.chains.insert(name, Body { hook: None, rules: admin });
+    out.chains.insert(name, ChainSpec { hook: None, rules: admin });
     out
 }
 
-/// Destination ports that one rule of the kernel looks for.
-enum AtPorts {
-    /// All, or those of the destination.
+/// The destination ports that one nftables rule matches.
+enum PortMatch {
+    /// All ports, or a named port, which is matched separately.
     Any,
     Range(Protocol, u16, u16),
-    /// In the set of this name.
+    /// The ports in the set with this name.
     Set(Protocol, String),
 }
 
-/// One of these must match. Many ranges make a set for each protocol, named after `set`.
-fn at_ports(ports: &Ports, set: &str, sets: &mut BTreeMap<String, Set>) -> Vec<AtPorts> {
-    let Ports::Listed(list) = ports else { return vec![AtPorts::Any] };
-    if list.len() < PORT_SET_FROM {
+/// Returns alternatives, one of which must match. A long list of ranges becomes one set per
+/// protocol, with `set` as the prefix of its name.
+fn port_matches(ports: &Ports, set: &str, sets: &mut BTreeMap<String, Set>) -> Vec<PortMatch> {
+    let Ports::Listed(list) = ports else { return vec![PortMatch::Any] };
+    if list.len() < PORT_SET_THRESHOLD {
         let each = list.iter().copied();
-        return each.map(|(proto, first, last)| AtPorts::Range(proto, first, last)).collect();
+        return each.map(|(proto, first, last)| PortMatch::Range(proto, first, last)).collect();
     }
     let of_one = |ranges: &[(Protocol, u16, u16)]| {
         let protocol = ranges[0].0;
         let name = format!("{set}.{}", protocol as u8);
         let keys = ranges.iter().flat_map(|(_, first, last)| port_keys(*first, *last));
         let elements = keys.map(|key| (key, String::new())).collect();
-        sets.insert(name.clone(), Set { shape: port_ranges(), elements });
-        AtPorts::Set(protocol, name)
+        sets.insert(name.clone(), Set { shape: port_range_set(), elements });
+        PortMatch::Set(protocol, name)
     };
     list.chunk_by(|one, next| one.0 == next.0).map(of_one).collect()
 }
 
-fn refuse(rule: Rule, direction: Direction, family: Family) -> Rule {
+fn goto_deny(rule: Rule, direction: Direction, family: Family) -> Rule {
     rule.verdict(GOTO, Some(&deny_name(direction, family)))
 }
 
-fn rule_for(
+fn encode_rule(
     rule: &crate::state::Rule,
-    ports: &[AtPorts],
+    ports: &[PortMatch],
     direction: Direction,
     family: Family,
     main: &str,
-    kinds: &Kinds<'_>,
+    kinds: &SetKindLookup<'_>,
 ) -> Vec<Vec<u8>> {
-    let one = |port: &AtPorts| {
+    let one = |port: &PortMatch| {
         let out = Rule::default();
         let mut out = match port {
-            AtPorts::Any => out,
-            AtPorts::Range(proto, 0, u16::MAX) => out.l4proto(*proto as u8),
-            AtPorts::Range(proto, first, last) => out.l4proto(*proto as u8).dport(*first, *last),
-            AtPorts::Set(proto, set) => {
+            PortMatch::Any => out,
+            PortMatch::Range(proto, 0, u16::MAX) => out.l4proto(*proto as u8),
+            PortMatch::Range(proto, first, last) => out.l4proto(*proto as u8).dport(*first, *last),
+            PortMatch::Set(proto, set) => {
                 out.l4proto(*proto as u8).load_dport(REG).lookup(set, REG, None)
             }
         };
@@ -379,7 +393,7 @@ fn rule_for(
                 .lookup(&set_name(kind, family, id), REG, None);
         }
         if let Ports::PerDestination(id) = &rule.ports {
-            let words = words(family);
+            let words = address_registers(family);
             out = out
                 .family(family)
                 .load_l4proto(REG + words)
@@ -389,16 +403,16 @@ fn rule_for(
         }
         Some(match rule.action {
             Action::Accept => out.verdict(RETURN, None),
-            Action::Deny => refuse(out, direction, family),
+            Action::Deny => goto_deny(out, direction, family),
             Action::Pass => out.verdict(GOTO, Some(main)),
         })
     };
     ports.iter().filter_map(one).map(Rule::build).collect()
 }
 
-/// The whole table.
+/// Returns the complete table for `state`.
 pub(crate) fn layout(state: &PolicyState, families: Families) -> Desired {
-    let mut out = base();
+    let mut out = fixed_layout();
     for (id, (kind, members)) in &state.sets {
         let mut found: BTreeMap<Family, Elements> = BTreeMap::new();
         for (family, keys) in members.iter().map(keys) {
@@ -416,22 +430,22 @@ pub(crate) fn layout(state: &PolicyState, families: Families) -> Desired {
     let kinds = |id: &SetId| state.sets.get(id).map(|(kind, _)| *kind);
     for (id, chain) in &state.chains {
         for family in families.iter() {
-            let made = chains(id, chain, family, &kinds);
+            let made = chain_layout(id, chain, family, &kinds);
             out.chains.extend(made.chains);
             out.sets.extend(made.sets);
         }
     }
     for (ip, subject) in &state.subjects {
         if families.has(Family::of(*ip)) {
-            enter(&mut out, elements_of(*ip, subject));
+            insert_elements(&mut out, elements_of(*ip, subject));
         }
     }
-    settle(&mut out);
+    update_base_chains(&mut out);
     out
 }
 
-/// Enters elements into sets that are there.
-pub(crate) fn enter(out: &mut Desired, elements: impl Iterator<Item = Placed>) {
+/// Inserts elements into the sets of `out`. Elements of missing sets are ignored.
+pub(crate) fn insert_elements(out: &mut Desired, elements: impl Iterator<Item = SetEntry>) {
     for ((set, key), value) in elements {
         if let Some(set) = out.sets.get_mut(&set) {
             set.elements.insert(key, value);

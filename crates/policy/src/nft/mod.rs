@@ -1,23 +1,24 @@
-//! The policy in nftables' words: table `inet weft-policy`.
+//! Translates the policy state into the nftables table `inet weft-policy`.
 //!
 //! ```text
 //! PolicyState ──layout──► Model ◄──read── kernel
 //!                           │ diff
 //! Delta ────────track────► Edit ──write─► kernel, one transaction
 //! ```
-//! [`layout`], [`model`] and [`track`] are pure; [`kernel`] reads and writes.
+//! [`layout`], [`model`] and [`track`] do no I/O. [`kernel`] reads and writes the table.
 
+pub(crate) mod base_chains;
 pub(crate) mod elements;
 pub(crate) mod ended_flows;
-pub(crate) mod entries;
-pub(crate) mod hold;
 pub mod kernel;
 pub(crate) mod layout;
 pub(crate) mod model;
+pub(crate) mod retained;
 pub(crate) mod track;
 
-/// The table, apart from the data plane's: each heals without the other.
+/// Name of the table. It is separate from the data plane's, so that each can be repaired
+/// independently.
 pub(crate) const TABLE: &str = "weft-policy";
 
-/// Netlink log group of refused packets.
+/// NFLOG group for denied packets.
 pub(crate) const LOG_GROUP: u16 = 6784;

@@ -1,57 +1,58 @@
-//! What the table holds, or should hold, as a value; and the difference.
+//! Models of the observed and the desired table, and the diff between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::entries::ENTRIES;
+use super::base_chains::BASE_CHAINS;
 use weft_host::collections::CollectTree;
-use weft_netlink::nft::batch::mark;
+use weft_netlink::nft::batch::rule_fingerprint;
 use weft_netlink::nft::types::{Chain, Hook};
 
-/// Form of a set or map.
+/// The type and flags of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// `NFT_SET_*`.
     pub flags: u32,
-    /// Key type as userspace numbers it. For listing only, and not compared.
+    /// The key type as the `nft` tool numbers it. Only needed for listing, and not compared.
     pub key_type: u32,
-    /// Bytes of a key.
-    pub key: u32,
-    /// Values are verdicts.
+    /// Key length in bytes.
+    pub key_len: u32,
+    /// The set is a verdict map.
     pub verdicts: bool,
     /// Each element counts the packets that match it.
     pub counted: bool,
-    /// Most elements, 0 for no bound.
+    /// Maximum number of elements, or 0 for no limit.
     pub size: u32,
-    /// How long an element stays after its last packet, in milliseconds, if that is not for ever.
-    /// Only said to the kernel, not compared.
-    pub silent: u32,
+    /// How long an element remains after its last packet, or 0 for forever. Written to the kernel,
+    /// but not compared.
+    pub timeout_ms: u32,
 }
 
 impl Shape {
-    /// Elements are ends of intervals.
-    pub(crate) fn intervals(self) -> bool {
-        self.flags & super::elements::INTERVAL != 0
+    /// Returns true if the elements are interval boundaries.
+    pub(crate) fn is_interval(self) -> bool {
+        self.flags & super::elements::NFT_SET_INTERVAL != 0
     }
 
-    /// The kernel fills it by itself: what is in there is no part of the policy.
-    pub(crate) fn fills_itself(self) -> bool {
-        self.flags & super::elements::DYNAMIC != 0
+    /// Returns true if the kernel fills the set from packets. Its elements are not part of the
+    /// policy.
+    pub(crate) fn is_dynamic(self) -> bool {
+        self.flags & super::elements::NFT_SET_EVAL != 0
     }
 
-    fn like(self, other: Self) -> bool {
-        let Self { key_type, silent, .. } = self;
-        self == Self { key_type, silent, ..other }
+    fn is_equivalent(self, other: Self) -> bool {
+        let Self { key_type, timeout_ms: silent, .. } = self;
+        self == Self { key_type, timeout_ms: silent, ..other }
     }
 }
 
-/// Key of an element; in interval sets `end` marks the first key after an interval.
+/// The key of an element. In interval sets, `end` marks the first value after an interval.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub bytes: Box<[u8]>,
     pub end: bool,
 }
 
-/// Elements; the value is the chain a verdict jumps to, else empty.
+/// The elements of a set. The value is the target chain in a verdict map, and empty otherwise.
 pub(crate) type Elements = BTreeMap<Key, String>;
 
 /// A set or map.
@@ -61,31 +62,31 @@ pub(crate) struct Set {
     pub elements: Elements,
 }
 
-/// A chain to be made: rules as encoded expressions.
+/// A chain to create, with its rules as encoded expressions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Body {
+pub(crate) struct ChainSpec {
     pub hook: Option<Hook>,
     pub rules: Vec<Vec<u8>>,
 }
 
-impl Body {
+impl ChainSpec {
     pub(crate) fn chain(&self) -> Chain {
-        let rules = self.rules.iter().map(|rule| mark(rule)).collect();
+        let rules = self.rules.iter().map(|rule| rule_fingerprint(rule)).collect();
         Chain { hook: self.hook.clone(), rules }
     }
 }
 
-/// The table as found.
+/// The table as read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Observed {
-    /// It is there, and not switched off by a flag.
+    /// The table exists and has no flag, such as `dormant`, that disables it.
     pub live: bool,
     pub sets: BTreeMap<String, Set>,
     pub chains: BTreeMap<String, Chain>,
 }
 
 impl Observed {
-    /// What is there after a transaction.
+    /// Updates the model as if the kernel had applied `edit`.
     pub(crate) fn apply(&mut self, edit: &Edit) {
         if edit.reset {
             *self = Self { live: true, ..Self::default() };
@@ -111,22 +112,22 @@ impl Observed {
     }
 }
 
-/// The table as it should be.
+/// The desired content of the table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Desired {
     pub sets: BTreeMap<String, Set>,
-    pub chains: BTreeMap<String, Body>,
+    pub chains: BTreeMap<String, ChainSpec>,
 }
 
-/// One transaction.
+/// The changes of one nftables transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
-    /// The table is made anew; nothing that was in it stays.
+    /// Deletes and recreates the table first, which discards all its content.
     pub reset: bool,
     pub new_sets: BTreeMap<String, Shape>,
-    pub new_chains: BTreeMap<String, Body>,
-    /// Chains that stay but get these rules.
-    pub rewrite: BTreeMap<String, Body>,
+    pub new_chains: BTreeMap<String, ChainSpec>,
+    /// Existing chains whose rules are replaced.
+    pub rewrite: BTreeMap<String, ChainSpec>,
     pub remove: BTreeMap<String, BTreeSet<Key>>,
     pub add: BTreeMap<String, Elements>,
     pub old_chains: BTreeSet<String>,
@@ -146,8 +147,8 @@ impl Edit {
         entry(&mut self.remove, set).insert(key);
     }
 
-    /// Elements named in it.
-    pub(crate) fn elements(&self) -> usize {
+    /// Returns the number of elements that are added or removed.
+    pub(crate) fn element_count(&self) -> usize {
         let add: usize = self.add.values().map(BTreeMap::len).sum();
         add + self.remove.values().map(BTreeSet::len).sum::<usize>()
     }
@@ -160,7 +161,7 @@ fn entry<'a, T: Default>(map: &'a mut BTreeMap<String, T>, name: &str) -> &'a mu
     map.entry(name.to_owned()).or_default()
 }
 
-/// Everything from nothing.
+/// Returns the edit that recreates the table from scratch.
 pub(crate) fn rebuild(desired: &Desired) -> Edit {
     let filled = |(name, set): (&String, &Set)| {
         (!set.elements.is_empty()).then(|| (name.clone(), set.elements.clone()))
@@ -174,21 +175,23 @@ pub(crate) fn rebuild(desired: &Desired) -> Edit {
     }
 }
 
-/// The way from what is there to what should be. Empty if they are the same.
+/// Returns the edit that turns `observed` into `desired`. It is empty if they are equal.
 pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
     let reshaped = |(name, set): (&String, &Set)| {
-        observed.sets.get(name).is_some_and(|found| !found.shape.like(set.shape))
+        observed.sets.get(name).is_some_and(|found| !found.shape.is_equivalent(set.shape))
     };
-    let rehooked = |(name, body): (&String, &Body)| {
+    let rehooked = |(name, body): (&String, &ChainSpec)| {
         observed.chains.get(name).is_some_and(|found| found.hook != body.hook)
     };
-    // What cannot be changed in place, and a table that holds next to nothing.
+    // Rebuild if the table is nearly empty, or if something cannot be changed in place.
     if !observed.live
         || observed.sets.is_empty()
         || desired.sets.iter().any(reshaped)
         || desired.chains.iter().any(rehooked)
         || observed.chains.iter().any(|(name, c)| {
-            c.hook.is_some() && !ENTRIES.contains(&&**name) && !desired.chains.contains_key(name)
+            c.hook.is_some()
+                && !BASE_CHAINS.contains(&&**name)
+                && !desired.chains.contains_key(name)
         })
     {
         return rebuild(desired);
@@ -203,10 +206,10 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
             Some(_) => None,
         };
     }
-    let strange = |name: &&String| !desired.chains.contains_key(*name);
-    edit.old_chains = observed.chains.keys().filter(strange).cloned().collect_tree();
-    let strange = |name: &&String| !desired.sets.contains_key(*name);
-    edit.old_sets = observed.sets.keys().filter(strange).cloned().collect_tree();
+    let is_stale = |name: &&String| !desired.chains.contains_key(*name);
+    edit.old_chains = observed.chains.keys().filter(is_stale).cloned().collect_tree();
+    let is_stale = |name: &&String| !desired.sets.contains_key(*name);
+    edit.old_sets = observed.sets.keys().filter(is_stale).cloned().collect_tree();
     let none = Elements::new();
     for (name, set) in &desired.sets {
         let found = observed.sets.get(name);
@@ -225,7 +228,7 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
             }
         }
     }
-    // A verdict that leads to a chain which goes must go first.
+    // A verdict must be removed before the chain to which it jumps is deleted.
     for name in &edit.old_sets.clone() {
         if let Some(found) = observed.sets.get(name).filter(|found| found.shape.verdicts) {
             for key in found.elements.keys() {

@@ -1,4 +1,4 @@
-//! From one state's table to the next's, without looking at either as a whole.
+//! Translates a `Delta` into an nftables edit without comparing whole tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
+use super::base_chains::BaseChainNeeds;
 use super::elements::{keys, set_name, shape};
-use super::entries::Needs;
-use super::layout::{Families, Placed, chains, elements_of};
+use super::layout::{Families, SetEntry, chain_layout, elements_of};
 use super::model::Edit;
 use crate::state::{
     Action, Chain, ChainId, Delta, Element, Peers, PolicyState, Ports, Rule, SetId, SetKind,
     Subject,
 };
 
-/// What is in the kernel, as far as a delta needs it: everything but elements.
+/// The installed state that is needed to translate a delta: everything except set elements.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tracker {
     sets: BTreeMap<SetId, SetKind>,
@@ -24,8 +24,8 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// Of a state.
-    pub(crate) fn of(state: &PolicyState) -> Self {
+    /// Creates a tracker for a table that matches `state`.
+    pub(crate) fn from_state(state: &PolicyState) -> Self {
         Self {
             sets: state.sets.iter().map(|(id, (kind, _))| (id.clone(), *kind)).collect_tree(),
             chains: state.chains.clone(),
@@ -33,10 +33,10 @@ impl Tracker {
         }
     }
 
-    /// Takes a delta in; yields what to change in the kernel.
+    /// Applies a delta and returns the corresponding nftables edit.
     pub(crate) fn edit(&mut self, delta: &Delta, families: Families) -> Edit {
         let mut edit = Edit::default();
-        let needs = self.needs(families);
+        let needs = self.base_chain_needs(families);
         for (id, kind) in &delta.new_sets {
             self.sets.insert(id.clone(), *kind);
             for family in families.iter() {
@@ -44,15 +44,15 @@ impl Tracker {
             }
         }
         for (id, members) in &delta.add {
-            self.each(id, members, families, |set, key| edit.add(set, key, String::new()));
+            self.for_each_key(id, members, families, |set, key| edit.add(set, key, String::new()));
         }
         for (id, members) in &delta.remove {
-            self.each(id, members, families, |set, key| edit.remove(set, key));
+            self.for_each_key(id, members, families, |set, key| edit.remove(set, key));
         }
         for (id, chain) in &delta.new_chains {
             let kinds = |set: &SetId| self.sets.get(set).copied();
             for family in families.iter() {
-                let made = chains(id, chain, family, &kinds);
+                let made = chain_layout(id, chain, family, &kinds);
                 edit.new_chains.extend(made.chains);
                 for (name, set) in made.sets {
                     edit.new_sets.insert(name.clone(), set.shape);
@@ -62,12 +62,12 @@ impl Tracker {
             self.chains.insert(id.clone(), chain.clone());
         }
         for (ip, subject) in &delta.subjects {
-            self.subject(*ip, subject.clone(), families, &mut edit);
+            self.update_subject(*ip, subject.clone(), families, &mut edit);
         }
-        let now = self.needs(families);
+        let now = self.base_chain_needs(families);
         if needs != now {
             let (mut old, mut new): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                (needs.entries().collect_tree(), now.entries().collect_tree());
+                (needs.chains().collect_tree(), now.chains().collect_tree());
             old.retain(|name, _| new.remove(name).is_none());
             edit.old_chains.extend(old.into_keys());
             edit.new_chains.extend(new);
@@ -75,7 +75,7 @@ impl Tracker {
         for id in &delta.old_chains {
             if let Some(chain) = self.chains.remove(id) {
                 for family in families.iter() {
-                    let made = chains(id, &chain, family, &|_| None);
+                    let made = chain_layout(id, &chain, family, &|_| None);
                     edit.old_chains.extend(made.chains.into_keys());
                     edit.old_sets.extend(made.sets.into_keys());
                 }
@@ -89,32 +89,38 @@ impl Tracker {
         edit
     }
 
-    fn needs(&self, families: Families) -> Needs {
+    fn base_chain_needs(&self, families: Families) -> BaseChainNeeds {
         let mut subjects = self.subjects.iter().filter(|(ip, _)| families.has(Family::of(**ip)));
-        Needs {
+        BaseChainNeeds {
             restricted: subjects.clone().next().is_some(),
-            near: subjects.any(|(_, subject)| subject.cluster_egress.is_some()),
+            to_node: subjects.any(|(_, subject)| subject.cluster_egress.is_some()),
         }
     }
 
-    fn each<'a>(
+    fn for_each_key<'a>(
         &self,
         id: &SetId,
         members: impl IntoIterator<Item = &'a Element>,
         families: Families,
-        mut with: impl FnMut(&str, super::model::Key),
+        mut visit: impl FnMut(&str, super::model::Key),
     ) {
         let Some(kind) = self.sets.get(id) else { return };
         let names: BTreeMap<Family, String> =
             families.iter().map(|family| (family, set_name(*kind, family, id))).collect_tree();
         for (family, keys) in members.into_iter().map(keys) {
             if let Some(name) = names.get(&family) {
-                keys.into_iter().for_each(|key| with(name, key));
+                keys.into_iter().for_each(|key| visit(name, key));
             }
         }
     }
 
-    fn subject(&mut self, ip: IpAddr, new: Option<Subject>, families: Families, edit: &mut Edit) {
+    fn update_subject(
+        &mut self,
+        ip: IpAddr,
+        new: Option<Subject>,
+        families: Families,
+        edit: &mut Edit,
+    ) {
         let family = Family::of(ip);
         if !families.has(family) {
             return;
@@ -124,8 +130,9 @@ impl Tracker {
             of.iter().flat_map(|subject| elements_of(ip, subject)).collect_tree()
         };
         let (before, after) = (elements(&old), elements(&new));
-        let changed =
-            |in_other: &BTreeMap<_, _>, (place, value): &Placed| in_other.get(place) != Some(value);
+        let changed = |in_other: &BTreeMap<_, _>, (place, value): &SetEntry| {
+            in_other.get(place) != Some(value)
+        };
         for ((set, key), _) in before.clone().into_iter().filter(|one| changed(&after, one)) {
             edit.remove(&set, key);
         }
@@ -137,37 +144,39 @@ impl Tracker {
         }
     }
 
-    /// Addresses that may lose an established connection by a delta, to be asked after it was
-    /// taken in: local ones whose chains are others, and those that were moved in a set to the
-    /// worse. One of them is an end of every connection that is forbidden now.
+    /// Returns the addresses that may lose an established connection through `delta`. Call this
+    /// after [`Self::edit`]. The result has the local addresses whose chains changed, and the
+    /// addresses whose set memberships became more restrictive. Every newly denied connection has
+    /// one of them as an endpoint.
     pub(crate) fn affected(&self, delta: &Delta) -> BTreeSet<IpAddr> {
         let named = |rule: &Rule, id: &SetId| {
             matches!(&rule.peers, Peers::Set(set) if set == id)
                 || matches!(&rule.ports, Ports::PerDestination(set) if set == id)
         };
-        // Fewer whom a rule accepts, more whom it refuses; with Pass either. Only new chains name
-        // new sets.
-        let less = delta.remove.iter().map(|(id, who)| (id, who, Action::Deny));
-        let more = delta.add.iter().filter(|(id, _)| !delta.new_sets.contains_key(*id));
-        let more = more.map(|(id, who)| (id, who, Action::Accept));
+        // A change is restrictive if a set of an accept rule shrinks or a set of a deny rule grows.
+        // For a pass rule, either can be. New sets are skipped, because only new chains refer to
+        // them.
+        let removed = delta.remove.iter().map(|(id, elements)| (id, elements, Action::Deny));
+        let added = delta.add.iter().filter(|(id, _)| !delta.new_sets.contains_key(*id));
+        let added = added.map(|(id, elements)| (id, elements, Action::Accept));
         let mut out: BTreeSet<IpAddr> =
             delta.subjects.iter().filter(|(_, s)| s.is_some()).map(|(ip, _)| *ip).collect_tree();
-        for (id, who, harmless) in less.chain(more) {
-            let worse = |rule: &Rule| rule.action != harmless && named(rule, id);
-            if self.chains.values().any(|c| c.admin.iter().chain(&c.main).any(worse)) {
-                // Ranges are never moved: the name of their set is made of them.
-                out.extend(who.iter().filter_map(Element::address));
+        for (id, elements, harmless) in removed.chain(added) {
+            let is_restrictive = |rule: &Rule| rule.action != harmless && named(rule, id);
+            if self.chains.values().any(|c| c.admin.iter().chain(&c.main).any(is_restrictive)) {
+                // Range sets never change, because their names are derived from their content.
+                out.extend(elements.iter().filter_map(Element::address));
             }
         }
         out
     }
 
-    /// Restricted addresses.
+    /// Returns the restricted addresses.
     pub(crate) fn subjects(&self) -> &BTreeMap<IpAddr, Subject> {
         &self.subjects
     }
 
-    /// Counts of sets and chains.
+    /// Returns the number of sets and the number of chains.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.sets.len(), self.chains.len())
     }

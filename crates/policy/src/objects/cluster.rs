@@ -6,47 +6,47 @@ use super::text::Text;
 use crate::selector::Selector;
 use crate::state::Action;
 
-/// When it is asked: before or after NetworkPolicy.
+/// Whether a policy is evaluated before or after NetworkPolicies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
-    /// Before; cannot be overruled.
+    /// Evaluated before NetworkPolicies, which cannot override it.
     Admin,
-    /// For pods that no NetworkPolicy selects.
+    /// Applies to pods that no NetworkPolicy selects.
     Baseline,
 }
 
 /// A ClusterNetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterPolicy {
-    /// Name and uid.
+    /// Name and UID.
     pub id: PolicyRef,
-    /// Tier.
+    /// `spec.tier`.
     pub tier: Tier,
-    /// The lower comes first; among equals the name decides.
+    /// Lower values are evaluated first. Ties are broken by name.
     pub priority: i32,
-    /// Namespaces of the pods it applies to.
+    /// Selects the namespaces of the subject pods.
     pub namespaces: Selector,
-    /// Labels of the pods it applies to.
+    /// Selects the subject pods within these namespaces.
     pub pods: Selector,
-    /// In order.
+    /// Ingress rules, in evaluation order.
     pub ingress: Vec<ClusterRule>,
-    /// In order.
+    /// Egress rules, in evaluation order.
     pub egress: Vec<ClusterRule>,
-    /// What is not enforced as written.
+    /// Parts of the policy that are not enforced as written.
     pub problems: Vec<Problem>,
 }
 
-/// One rule of it.
+/// A rule of a ClusterNetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterRule {
-    /// Place in the list of the object.
+    /// Index in `spec.ingress` or `spec.egress`.
     pub index: usize,
     /// `name`, if given.
     pub name: Option<Text>,
-    /// What it does.
+    /// The action if the rule matches.
     pub action: Action,
-    /// `None` for everybody.
+    /// The peers to match. `None` matches all peers.
     pub peers: Option<Vec<Peer>>,
-    /// `None` for all.
+    /// The ports to match. `None` matches all ports.
     pub ports: Option<Vec<Port>>,
 }

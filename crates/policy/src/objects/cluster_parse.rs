@@ -1,6 +1,6 @@
-//! Reading a ClusterNetworkPolicy. The API's own rule for what an implementation does
-//! not understand: an Accept then matches nothing; a Deny or Pass denies everything
-//! that the part could have meant.
+//! Parses a ClusterNetworkPolicy. Invalid or unknown parts fail closed, as the API specifies: an
+//! Accept rule matches nothing, and a Deny or Pass rule denies everything that the part could have
+//! matched.
 
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::cluster::{ClusterPolicy, ClusterRule, Tier};
 use super::json::Meta;
 use super::network::{Namespaces, Peer, Port};
+use super::parser::{Fields, ParseResult, PolicyParser};
 use super::problem::{PolicyKind, PolicyRef};
-use super::reader::{Fields, Read, Reader};
 use crate::selector::Selector;
 use crate::state::{Action, Protocol};
 
@@ -23,9 +23,9 @@ impl<'de> Deserialize<'de> for ClusterPolicy {
             name: meta.name::<D::Error>("ClusterNetworkPolicy")?.into(),
             uid: meta.uid.unwrap_or_default().into(),
         };
-        let mut reader = Reader::new(id.clone());
-        let nothing = Value::Object(serde_json::Map::new());
-        let spec = object.get("spec").filter(|spec| !spec.is_null()).unwrap_or(&nothing);
+        let mut parser = PolicyParser::new(id.clone());
+        let empty = Value::Object(serde_json::Map::new());
+        let spec = object.get("spec").filter(|spec| !spec.is_null()).unwrap_or(&empty);
         let mut policy = Self {
             id,
             tier: Tier::Admin,
@@ -36,33 +36,33 @@ impl<'de> Deserialize<'de> for ClusterPolicy {
             egress: Vec::new(),
             problems: Vec::new(),
         };
-        if let Ok(fields) = reader.object(spec, "spec") {
-            read(&mut reader, &fields, &mut policy);
+        if let Ok(fields) = parser.object(spec, "spec") {
+            parse_spec(&mut parser, &fields, &mut policy);
         }
-        policy.problems = reader.finish();
+        policy.problems = parser.finish();
         Ok(policy)
     }
 }
 
-fn read(reader: &mut Reader, fields: &Fields<'_>, policy: &mut ClusterPolicy) {
-    reader.note_others(fields, &["tier", "priority", "subject", "ingress", "egress"]);
+fn parse_spec(parser: &mut PolicyParser, fields: &Fields<'_>, policy: &mut ClusterPolicy) {
+    parser.report_unknown_fields(fields, &["tier", "priority", "subject", "ingress", "egress"]);
     let mut only_deny = false;
-    match tier(reader, fields.get("tier")) {
+    match parse_tier(parser, fields.get("tier")) {
         Ok(tier) => policy.tier = tier,
         Err(_) => only_deny = true,
     }
-    match priority(reader, fields.get("priority")) {
+    match parse_priority(parser, fields.get("priority")) {
         Ok(priority) => policy.priority = priority,
         Err(_) => only_deny = true,
     }
-    match subject(reader, fields.get("subject")) {
+    match parse_subject(parser, fields.get("subject")) {
         Ok((namespaces, pods)) => (policy.namespaces, policy.pods) = (namespaces, pods),
         Err(_) => only_deny = true,
     }
-    policy.ingress = rules(reader, fields.get("ingress"), "spec.ingress", "from");
-    policy.egress = rules(reader, fields.get("egress"), "spec.egress", "to");
+    policy.ingress = parse_rules(parser, fields.get("ingress"), "spec.ingress", "from");
+    policy.egress = parse_rules(parser, fields.get("egress"), "spec.egress", "to");
     if only_deny {
-        reader.note(
+        parser.report(
             "spec",
             "it cannot be told where this policy applies: its Deny rules do first and for the \
              widest meaning, the others not at all",
@@ -73,49 +73,61 @@ fn read(reader: &mut Reader, fields: &Fields<'_>, policy: &mut ClusterPolicy) {
     }
 }
 
-fn tier(reader: &mut Reader, value: Option<&Value>) -> Read<Tier> {
+fn parse_tier(parser: &mut PolicyParser, value: Option<&Value>) -> ParseResult<Tier> {
     match value.and_then(Value::as_str) {
         Some("Admin") => Ok(Tier::Admin),
         Some("Baseline") => Ok(Tier::Baseline),
-        _ => reader.bad("spec.tier", "this is no tier", "use Admin or Baseline"),
+        _ => parser.reject("spec.tier", "this is no tier", "use Admin or Baseline"),
     }
 }
 
-fn priority(reader: &mut Reader, value: Option<&Value>) -> Read<i32> {
+fn parse_priority(parser: &mut PolicyParser, value: Option<&Value>) -> ParseResult<i32> {
     match value.and_then(Value::as_i64).and_then(|n| i32::try_from(n).ok()) {
         Some(priority) if (0..=1000).contains(&priority) => Ok(priority),
-        _ => reader.bad("spec.priority", "this is no priority", "write a number from 0 to 1000"),
+        _ => parser.reject("spec.priority", "this is no priority", "write a number from 0 to 1000"),
     }
 }
 
-fn subject(reader: &mut Reader, value: Option<&Value>) -> Read<(Selector, Selector)> {
+fn parse_subject(
+    parser: &mut PolicyParser,
+    value: Option<&Value>,
+) -> ParseResult<(Selector, Selector)> {
     let value = value.unwrap_or(&Value::Null);
-    let fields = reader.fields(value, "spec.subject", &["namespaces", "pods"])?;
+    let fields = parser.fields(value, "spec.subject", &["namespaces", "pods"])?;
     match (fields.get("namespaces"), fields.get("pods")) {
-        (Some(spaces), None) => {
-            let spaces = reader.selector(Some(spaces), "spec.subject.namespaces")?;
-            Ok((spaces, Selector::all()))
+        (Some(namespaces), None) => {
+            let namespaces = parser.selector(Some(namespaces), "spec.subject.namespaces")?;
+            Ok((namespaces, Selector::all()))
         }
-        (None, Some(pods)) => namespaced(reader, pods, "spec.subject.pods"),
-        _ => reader.bad("spec.subject", "not exactly one kind", "write `namespaces` or `pods`"),
+        (None, Some(pods)) => parse_namespaced_pods(parser, pods, "spec.subject.pods"),
+        _ => parser.reject("spec.subject", "not exactly one kind", "write `namespaces` or `pods`"),
     }
 }
 
-fn namespaced(reader: &mut Reader, value: &Value, field: &str) -> Read<(Selector, Selector)> {
-    let fields = reader.fields(value, field, &["namespaceSelector", "podSelector"])?;
-    let spaces =
-        reader.selector(fields.get("namespaceSelector"), &format!("{field}.namespaceSelector"))?;
-    let pods = reader.selector(fields.get("podSelector"), &format!("{field}.podSelector"))?;
-    Ok((spaces, pods))
+fn parse_namespaced_pods(
+    parser: &mut PolicyParser,
+    value: &Value,
+    field: &str,
+) -> ParseResult<(Selector, Selector)> {
+    let fields = parser.fields(value, field, &["namespaceSelector", "podSelector"])?;
+    let namespaces =
+        parser.selector(fields.get("namespaceSelector"), &format!("{field}.namespaceSelector"))?;
+    let pods = parser.selector(fields.get("podSelector"), &format!("{field}.podSelector"))?;
+    Ok((namespaces, pods))
 }
 
-fn rules(reader: &mut Reader, value: Option<&Value>, field: &str, list: &str) -> Vec<ClusterRule> {
-    let Ok(listed) = reader.list(value, field) else {
-        // Rules were meant, and none can be read.
+fn parse_rules(
+    parser: &mut PolicyParser,
+    value: Option<&Value>,
+    field: &str,
+    list: &str,
+) -> Vec<ClusterRule> {
+    let Ok(listed) = parser.list(value, field) else {
+        // The policy has rules but none can be parsed, so fail closed.
         return vec![deny_all(0)];
     };
     let read = |(index, value): (usize, &Value)| {
-        rule(reader, value, &format!("{field}[{index}]"), list, index)
+        parse_rule(parser, value, &format!("{field}[{index}]"), list, index)
     };
     listed.iter().enumerate().filter_map(read).collect()
 }
@@ -124,20 +136,20 @@ fn deny_all(index: usize) -> ClusterRule {
     ClusterRule { index, name: None, action: Action::Deny, peers: None, ports: None }
 }
 
-/// A rule; `None` if it can match nothing.
-fn rule(
-    reader: &mut Reader,
+/// Parses one rule. Returns `None` if it can never match.
+fn parse_rule(
+    parser: &mut PolicyParser,
     value: &Value,
     field: &str,
     list: &str,
     index: usize,
 ) -> Option<ClusterRule> {
-    let Ok(fields) = reader.object(value, field) else { return Some(deny_all(index)) };
+    let Ok(fields) = parser.object(value, field) else { return Some(deny_all(index)) };
     let mut understood = true;
     for name in fields.names() {
         if !["name", "action", list, "protocols"].contains(&name) {
             understood = false;
-            reader.note(
+            parser.report(
                 &format!("{field}.{name}"),
                 "this field is not known: an Accept matches nothing, another rule denies all",
                 "remove it, or use a weft that knows it",
@@ -149,7 +161,7 @@ fn rule(
         Some("Deny") => Action::Deny,
         Some("Pass") => Action::Pass,
         _ => {
-            reader.note(
+            parser.report(
                 &format!("{field}.action"),
                 "this is no action: the rule denies",
                 "use Accept, Deny or Pass",
@@ -161,36 +173,37 @@ fn rule(
     let mut rule =
         ClusterRule { index, name: name.map(Into::into), action, peers: None, ports: None };
     let peers =
-        all(reader, fields.get(list), &format!("{field}.{list}"), |reader, value, field| {
-            peer(reader, value, field, list == "to")
+        parse_list(parser, fields.get(list), &format!("{field}.{list}"), |parser, value, field| {
+            parse_peer(parser, value, field, list == "to")
         });
-    if peers.good.is_empty() && peers.bad == 0 {
-        reader.note(
+    if peers.valid.is_empty() && peers.invalid == 0 {
+        parser.report(
             &format!("{field}.{list}"),
             "no peers: an Accept matches nothing, another rule denies all",
             "list at least one peer",
         );
     }
-    let understood_peers = understood && peers.bad == 0 && !peers.good.is_empty();
-    let to_nodes = peers.good.iter().flatten().any(|peer| matches!(peer, Peer::Nodes(_)));
-    rule.peers = Some(peers.good.into_iter().flatten().collect());
+    let understood_peers = understood && peers.invalid == 0 && !peers.valid.is_empty();
+    let to_nodes = peers.valid.iter().flatten().any(|peer| matches!(peer, Peer::Nodes(_)));
+    rule.peers = Some(peers.valid.into_iter().flatten().collect());
     let protocols = fields.get("protocols");
-    let ports = all(reader, protocols, &format!("{field}.protocols"), protocol);
-    let mut understood_ports = ports.bad == 0 && (protocols.is_none() || !ports.good.is_empty());
-    if to_nodes && ports.good.iter().any(|port| matches!(port, Port::Named(..))) {
+    let ports = parse_list(parser, protocols, &format!("{field}.protocols"), parse_protocol);
+    let mut understood_ports =
+        ports.invalid == 0 && (protocols.is_none() || !ports.valid.is_empty());
+    if to_nodes && ports.valid.iter().any(|port| matches!(port, Port::Named(..))) {
         understood_ports = false;
-        reader.note(
+        parser.report(
             &format!("{field}.protocols"),
             "nodes have no named ports",
             "write the port's number, or a rule of its own for the nodes",
         );
     }
     if protocols.is_some() {
-        rule.ports = Some(ports.good);
+        rule.ports = Some(ports.valid);
     }
     match (understood_peers, understood_ports, action) {
         (true, true, _) => {}
-        // What is left of an Accept is understood, and allows no more than was meant.
+        // The rest of an Accept rule is valid, and allows no more than intended.
         (_, _, Action::Accept) if !understood || rule.peers.as_ref().is_none_or(Vec::is_empty) => {
             return None;
         }
@@ -206,39 +219,44 @@ fn rule(
     Some(rule)
 }
 
-/// What of a list can be understood, and how much cannot.
-struct All<T> {
-    good: Vec<T>,
-    bad: usize,
+/// The valid items of a list, and the number of invalid ones.
+struct ParsedList<T> {
+    valid: Vec<T>,
+    invalid: usize,
 }
 
-fn all<T>(
-    reader: &mut Reader,
+fn parse_list<T>(
+    parser: &mut PolicyParser,
     value: Option<&Value>,
     field: &str,
-    read: impl Fn(&mut Reader, &Value, &str) -> Read<T>,
-) -> All<T> {
-    let mut all = All { good: Vec::new(), bad: 0 };
-    let Ok(listed) = reader.list(value, field) else { return All { bad: 1, ..all } };
+    read: impl Fn(&mut PolicyParser, &Value, &str) -> ParseResult<T>,
+) -> ParsedList<T> {
+    let mut all = ParsedList { valid: Vec::new(), invalid: 0 };
+    let Ok(listed) = parser.list(value, field) else { return ParsedList { invalid: 1, ..all } };
     for (i, value) in listed.iter().enumerate() {
-        match read(reader, value, &format!("{field}[{i}]")) {
-            Ok(good) => all.good.push(good),
-            Err(_) => all.bad += 1,
+        match read(parser, value, &format!("{field}[{i}]")) {
+            Ok(good) => all.valid.push(good),
+            Err(_) => all.invalid += 1,
         }
     }
     all
 }
 
-fn peer(reader: &mut Reader, value: &Value, field: &str, egress: bool) -> Read<Vec<Peer>> {
+fn parse_peer(
+    parser: &mut PolicyParser,
+    value: &Value,
+    field: &str,
+    egress: bool,
+) -> ParseResult<Vec<Peer>> {
     let known: &[&str] = if egress {
         &["namespaces", "pods", "nodes", "networks", "domainNames"]
     } else {
         &["namespaces", "pods"]
     };
-    let fields = reader.fields(value, field, known)?;
+    let fields = parser.fields(value, field, known)?;
     let names = fields.names();
     let [name] = names[..] else {
-        return reader.bad(
+        return parser.reject(
             field,
             "not exactly one kind of peer",
             "write one of namespaces, pods, nodes and networks",
@@ -248,24 +266,24 @@ fn peer(reader: &mut Reader, value: &Value, field: &str, egress: bool) -> Read<V
     let field = format!("{field}.{name}");
     match name {
         "namespaces" => {
-            let spaces = reader.selector(Some(value), &field)?;
-            Ok(vec![Peer::Pods(Namespaces::Matching(spaces), Selector::all())])
+            let namespaces = parser.selector(Some(value), &field)?;
+            Ok(vec![Peer::Pods(Namespaces::Matching(namespaces), Selector::all())])
         }
         "pods" => {
-            let (spaces, pods) = namespaced(reader, value, &field)?;
-            Ok(vec![Peer::Pods(Namespaces::Matching(spaces), pods)])
+            let (namespaces, pods) = parse_namespaced_pods(parser, value, &field)?;
+            Ok(vec![Peer::Pods(Namespaces::Matching(namespaces), pods)])
         }
-        "nodes" => Ok(vec![Peer::Nodes(reader.selector(Some(value), &field)?)]),
+        "nodes" => Ok(vec![Peer::Nodes(parser.selector(Some(value), &field)?)]),
         "networks" => {
-            let listed = reader.list(Some(value), &field)?;
+            let listed = parser.list(Some(value), &field)?;
             let mut peers = Vec::with_capacity(listed.len());
             for (i, net) in listed.iter().enumerate() {
-                let net = reader.block(net, &format!("{field}[{i}]"))?;
-                peers.push(Peer::Block(net, Vec::new()));
+                let net = parser.cidr(net, &format!("{field}[{i}]"))?;
+                peers.push(Peer::IpBlock(net, Vec::new()));
             }
             Ok(peers)
         }
-        _ => reader.bad(
+        _ => parser.reject(
             &field,
             "domain names are not supported: an Accept matches nothing by them",
             "write networks instead",
@@ -273,11 +291,11 @@ fn peer(reader: &mut Reader, value: &Value, field: &str, egress: bool) -> Read<V
     }
 }
 
-fn protocol(reader: &mut Reader, value: &Value, field: &str) -> Read<Port> {
-    let fields = reader.fields(value, field, &["tcp", "udp", "sctp", "destinationNamedPort"])?;
+fn parse_protocol(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseResult<Port> {
+    let fields = parser.fields(value, field, &["tcp", "udp", "sctp", "destinationNamedPort"])?;
     let names = fields.names();
     let [name] = names[..] else {
-        return reader.bad(
+        return parser.reject(
             field,
             "not exactly one protocol",
             "write one of tcp, udp, sctp and destinationNamedPort",
@@ -290,34 +308,34 @@ fn protocol(reader: &mut Reader, value: &Value, field: &str) -> Read<Port> {
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
         _ => {
-            let port = reader.text(value, &field)?;
-            return reader.port_name(None, port, &field);
+            let port = parser.text(value, &field)?;
+            return parser.port_name(None, port, &field);
         }
     };
-    let fields = reader.fields(value, &field, &["destinationPort"])?;
+    let fields = parser.fields(value, &field, &["destinationPort"])?;
     let Some(port) = fields.get("destinationPort") else {
-        return reader.bad(&field, "nothing to match", "write destinationPort");
+        return parser.reject(&field, "nothing to match", "write destinationPort");
     };
     let field = format!("{field}.destinationPort");
-    let fields = reader.fields(port, &field, &["number", "range"])?;
+    let fields = parser.fields(port, &field, &["number", "range"])?;
     match (fields.get("number"), fields.get("range")) {
         (Some(number), None) => {
-            let port = reader.port_number(number, &format!("{field}.number"))?;
+            let port = parser.port_number(number, &format!("{field}.number"))?;
             Ok(Port::Range(protocol, port, port))
         }
         (None, Some(range)) => {
             let field = format!("{field}.range");
-            let ends = reader.fields(range, &field, &["start", "end"])?;
+            let ends = parser.fields(range, &field, &["start", "end"])?;
             let mut end = |name: &str| {
                 let value = ends.get(name).unwrap_or(&Value::Null);
-                reader.port_number(value, &format!("{field}.{name}"))
+                parser.port_number(value, &format!("{field}.{name}"))
             };
             let (first, last) = (end("start")?, end("end")?);
             if last < first {
-                return reader.bad(&field, "end is before start", "write the lower port first");
+                return parser.reject(&field, "end is before start", "write the lower port first");
             }
             Ok(Port::Range(protocol, first, last))
         }
-        _ => reader.bad(&field, "not exactly one of number and range", "write one of them"),
+        _ => parser.reject(&field, "not exactly one of number and range", "write one of them"),
     }
 }

@@ -1,11 +1,11 @@
-//! Reading the API server's JSON.
+//! Helpers for deserializing the API server's JSON.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
 
-/// `null` is the same as absent.
+/// Deserializes `null` as the default value.
 pub(super) fn null_default<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -14,7 +14,7 @@ where
     Ok(Option::<T>::deserialize(from)?.unwrap_or_default())
 }
 
-/// `metadata`.
+/// An object's `metadata`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Meta {
@@ -29,17 +29,17 @@ pub(super) struct Meta {
     pub(super) annotations: Annotations,
 }
 
-/// Those that matter.
+/// The annotations that policy needs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Annotations {
-    /// [`MIRROR`](super::pod::MIRROR).
+    /// See [`MIRROR_ANNOTATION`](super::pod::MIRROR_ANNOTATION).
     #[serde(rename = "kubernetes.io/config.mirror")]
     pub(super) mirror: Option<String>,
 }
 
 impl Meta {
-    /// Of a whole object.
+    /// Extracts the metadata from a complete object.
     pub(super) fn of(object: &Value) -> Result<Self, serde_json::Error> {
         match object.get("metadata") {
             Some(meta) if !meta.is_null() => Self::deserialize(meta),
@@ -47,7 +47,8 @@ impl Meta {
         }
     }
 
-    /// Name, without which an object cannot be told from others.
+    /// Returns the name, or an error if there is none, because the object cannot be identified
+    /// without it.
     pub(super) fn name<E: de::Error>(&self, kind: &str) -> Result<&str, E> {
         match self.name.as_deref() {
             Some(name) if !name.is_empty() => Ok(name),
@@ -55,7 +56,7 @@ impl Meta {
         }
     }
 
-    /// Namespace; `default` where none is given, as everywhere in Kubernetes.
+    /// Returns the namespace, or `default` if none is set.
     pub(super) fn namespace(&self) -> &str {
         self.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default")
     }

@@ -1,9 +1,9 @@
-//! API objects, reduced to what policy needs.
+//! Kubernetes API objects, reduced to the fields that policy needs.
 //!
-//! Each type is read from the object's JSON as the API server sends it; fields not
-//! named here are skipped. Pods, namespaces and nodes never fail for a bad part: it
-//! counts as absent. Policies keep what can be understood, and a [`Problem`] for
-//! each part that cannot: an allow rule then matches less, a Deny rule more.
+//! Each type is deserialized from the API server's JSON, and other fields are ignored. In pods,
+//! namespaces and nodes, an invalid value is treated as absent. Policies keep their valid parts and
+//! record a [`Problem`] for each invalid one: an allow rule then matches less, and a Deny rule
+//! matches more.
 
 pub(crate) mod cluster;
 mod cluster_parse;
@@ -11,9 +11,9 @@ mod json;
 pub(crate) mod network;
 mod network_parse;
 mod node;
+mod parser;
 mod pod;
 mod problem;
-mod reader;
 mod text;
 
 #[cfg(test)]
@@ -22,6 +22,6 @@ mod tests;
 pub use cluster::{ClusterPolicy, ClusterRule, Tier};
 pub use network::{NetworkPolicy, Rule};
 pub use node::{Namespace, Node};
-pub use pod::{LocalPod, MIRROR, NamedPort, Phase, Pod, PodRef, Stamp};
+pub use pod::{LocalPod, MIRROR_ANNOTATION, NamedPort, Phase, Pod, PodRef, Timestamp};
 pub use problem::{PolicyKind, PolicyRef, Problem};
-pub use text::{Intern, Labels, Text};
+pub use text::{Interner, Labels, Text};

@@ -10,41 +10,41 @@ use crate::state::Protocol;
 /// A NetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkPolicy {
-    /// Namespace, name, uid.
+    /// Namespace, name and UID.
     pub id: PolicyRef,
-    /// `spec.podSelector`: pods of its namespace.
+    /// `spec.podSelector`, which selects pods in the policy's namespace.
     pub subject: Selector,
-    /// Rules for connections to the subjects; `None` if it does not isolate them so.
+    /// Ingress rules. `None` if the policy does not isolate its pods for ingress.
     pub ingress: Option<Vec<Rule>>,
-    /// Rules for connections from the subjects; `None` if it does not isolate them so.
+    /// Egress rules. `None` if the policy does not isolate its pods for egress.
     pub egress: Option<Vec<Rule>>,
-    /// What is not enforced as written.
+    /// Parts of the policy that are not enforced as written.
     pub problems: Vec<Problem>,
 }
 
-/// What an `ingress` or `egress` entry allows.
+/// An `ingress` or `egress` rule of a NetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// Place in the list of the object.
+    /// Index in `spec.ingress` or `spec.egress`.
     pub index: usize,
-    /// `from` or `to`; `None` for everybody, empty for nobody.
+    /// `from` or `to`. `None` matches all peers, and an empty list matches none.
     pub peers: Option<Vec<Peer>>,
-    /// `ports`; `None` for all, empty for none.
+    /// `ports`. `None` matches all ports, and an empty list matches none.
     pub ports: Option<Vec<Port>>,
 }
 
-/// One of the other ends.
+/// A peer of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
-    /// Pods of namespaces.
+    /// Pods that match the selector in the given namespaces.
     Pods(Namespaces, Selector),
-    /// A block less its exceptions.
-    Block(IpNet, Vec<IpNet>),
-    /// Addresses of nodes.
+    /// A CIDR and its exceptions.
+    IpBlock(IpNet, Vec<IpNet>),
+    /// The addresses of the nodes that match the selector.
     Nodes(Selector),
 }
 
-/// Whose pods.
+/// The namespaces in which a peer selects pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Namespaces {
     /// The policy's own namespace.
@@ -56,8 +56,8 @@ pub enum Namespaces {
 /// Destination ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Port {
-    /// First to last of a protocol.
+    /// An inclusive port range of one protocol.
     Range(Protocol, u16, u16),
-    /// A container port by name; of any protocol if none is given.
+    /// A named container port. Without a protocol, it matches any protocol.
     Named(Option<Protocol>, Text),
 }

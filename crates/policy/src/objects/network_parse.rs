@@ -1,12 +1,12 @@
-//! Reading a NetworkPolicy: what cannot be understood allows nothing.
+//! Parses a NetworkPolicy. Invalid or unknown parts allow nothing.
 
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
 
 use super::json::Meta;
 use super::network::{Namespaces, NetworkPolicy, Peer, Port, Rule};
+use super::parser::{ParseResult, PolicyParser};
 use super::problem::{PolicyKind, PolicyRef};
-use super::reader::{Read, Reader};
 use crate::selector::Selector;
 
 impl<'de> Deserialize<'de> for NetworkPolicy {
@@ -19,25 +19,25 @@ impl<'de> Deserialize<'de> for NetworkPolicy {
             name: meta.name::<D::Error>("NetworkPolicy")?.into(),
             uid: meta.uid.unwrap_or_default().into(),
         };
-        let mut reader = Reader::new(id.clone());
-        let nothing = Value::Object(serde_json::Map::new());
-        let spec = object.get("spec").filter(|spec| !spec.is_null()).unwrap_or(&nothing);
-        let (subject, ingress, egress) = read(&mut reader, spec);
-        Ok(Self { id, subject, ingress, egress, problems: reader.finish() })
+        let mut parser = PolicyParser::new(id.clone());
+        let empty = Value::Object(serde_json::Map::new());
+        let spec = object.get("spec").filter(|spec| !spec.is_null()).unwrap_or(&empty);
+        let (subject, ingress, egress) = parse_spec(&mut parser, spec);
+        Ok(Self { id, subject, ingress, egress, problems: parser.finish() })
     }
 }
 
 type Parts = (Selector, Option<Vec<Rule>>, Option<Vec<Rule>>);
 
-fn read(reader: &mut Reader, spec: &Value) -> Parts {
-    // Isolates everything in the namespace: what the policy meant to isolate is in there.
-    let closed = || (Selector::all(), Some(Vec::new()), Some(Vec::new()));
-    let Ok(fields) = reader.object(spec, "spec") else { return closed() };
-    reader.note_others(&fields, &["podSelector", "ingress", "egress", "policyTypes"]);
+fn parse_spec(parser: &mut PolicyParser, spec: &Value) -> Parts {
+    // Isolate the whole namespace, which includes the pods that the policy was meant to isolate.
+    let isolate_all = || (Selector::all(), Some(Vec::new()), Some(Vec::new()));
+    let Ok(fields) = parser.object(spec, "spec") else { return isolate_all() };
+    parser.report_unknown_fields(&fields, &["podSelector", "ingress", "egress", "policyTypes"]);
     let has_egress = fields.get("egress").and_then(Value::as_array).is_some_and(|l| !l.is_empty());
-    let (in_on, out_on) = types(reader, fields.get("policyTypes"), has_egress);
-    let Ok(subject) = reader.selector(fields.get("podSelector"), "spec.podSelector") else {
-        reader.note(
+    let (in_on, out_on) = parse_policy_types(parser, fields.get("policyTypes"), has_egress);
+    let Ok(subject) = parser.selector(fields.get("podSelector"), "spec.podSelector") else {
+        parser.report(
             "spec.podSelector",
             "it cannot be told which pods are meant: all of the namespace are isolated by this policy",
             "correct the selector",
@@ -45,16 +45,20 @@ fn read(reader: &mut Reader, spec: &Value) -> Parts {
         return (Selector::all(), in_on.then(Vec::new), out_on.then(Vec::new));
     };
     let mut section = |on: bool, name: &str, list: &str| {
-        on.then(|| rules(reader, fields.get(name), &format!("spec.{name}"), list))
+        on.then(|| parse_rules(parser, fields.get(name), &format!("spec.{name}"), list))
     };
     let ingress = section(in_on, "ingress", "from");
     let egress = section(out_on, "egress", "to");
     (subject, ingress, egress)
 }
 
-/// Directions in which the subjects are isolated.
-fn types(reader: &mut Reader, value: Option<&Value>, has_egress: bool) -> (bool, bool) {
-    let Ok(listed) = reader.list(value, "spec.policyTypes") else { return (true, true) };
+/// Returns whether the selected pods are isolated for (ingress, egress).
+fn parse_policy_types(
+    parser: &mut PolicyParser,
+    value: Option<&Value>,
+    has_egress: bool,
+) -> (bool, bool) {
+    let Ok(listed) = parser.list(value, "spec.policyTypes") else { return (true, true) };
     let (mut ingress, mut egress, mut unknown) = (false, false, false);
     for (i, one) in listed.iter().enumerate() {
         match one.as_str() {
@@ -62,7 +66,7 @@ fn types(reader: &mut Reader, value: Option<&Value>, has_egress: bool) -> (bool,
             Some("Egress") => egress = true,
             _ => {
                 unknown = true;
-                reader.note(
+                parser.report(
                     &format!("spec.policyTypes[{i}]"),
                     format!("{one} is no policy type; both directions are isolated"),
                     "use Ingress or Egress",
@@ -77,12 +81,17 @@ fn types(reader: &mut Reader, value: Option<&Value>, has_egress: bool) -> (bool,
     }
 }
 
-fn rules(reader: &mut Reader, value: Option<&Value>, field: &str, list: &str) -> Vec<Rule> {
-    let Ok(listed) = reader.list(value, field) else { return Vec::new() };
+fn parse_rules(
+    parser: &mut PolicyParser,
+    value: Option<&Value>,
+    field: &str,
+    list: &str,
+) -> Vec<Rule> {
+    let Ok(listed) = parser.list(value, field) else { return Vec::new() };
     let mut rules = Vec::with_capacity(listed.len());
     for (index, value) in listed.iter().enumerate() {
         let field = format!("{field}[{index}]");
-        if let Ok((peers, ports)) = rule(reader, value, &field, list) {
+        if let Ok((peers, ports)) = parse_rule(parser, value, &field, list) {
             rules.push(Rule { index, peers, ports });
         }
     }
@@ -91,67 +100,74 @@ fn rules(reader: &mut Reader, value: Option<&Value>, field: &str, list: &str) ->
 
 type PeersAndPorts = (Option<Vec<Peer>>, Option<Vec<Port>>);
 
-fn rule(reader: &mut Reader, value: &Value, field: &str, list: &str) -> Read<PeersAndPorts> {
-    let fields = reader.fields(value, field, &[list, "ports"])?;
-    let peers = each(reader, fields.get(list), &format!("{field}.{list}"), peer)?;
-    let ports = each(reader, fields.get("ports"), &format!("{field}.ports"), port)?;
+fn parse_rule(
+    parser: &mut PolicyParser,
+    value: &Value,
+    field: &str,
+    list: &str,
+) -> ParseResult<PeersAndPorts> {
+    let fields = parser.fields(value, field, &[list, "ports"])?;
+    let peers = parse_list(parser, fields.get(list), &format!("{field}.{list}"), parse_peer)?;
+    let ports = parse_list(parser, fields.get("ports"), &format!("{field}.ports"), parse_port)?;
     Ok((peers, ports))
 }
 
-/// What of a list can be understood; `None` if it is absent or empty, which means all.
-fn each<T>(
-    reader: &mut Reader,
+/// Parses the valid items of a list. Returns `None` if the list is absent or empty, which matches
+/// everything.
+fn parse_list<T>(
+    parser: &mut PolicyParser,
     value: Option<&Value>,
     field: &str,
-    read: impl Fn(&mut Reader, &Value, &str) -> Read<T>,
-) -> Read<Option<Vec<T>>> {
-    let listed = reader.list(value, field)?;
+    read: impl Fn(&mut PolicyParser, &Value, &str) -> ParseResult<T>,
+) -> ParseResult<Option<Vec<T>>> {
+    let listed = parser.list(value, field)?;
     if listed.is_empty() {
         return Ok(None);
     }
     let mut out = Vec::with_capacity(listed.len());
     for (i, value) in listed.iter().enumerate() {
-        out.extend(read(reader, value, &format!("{field}[{i}]")));
+        out.extend(read(parser, value, &format!("{field}[{i}]")));
     }
     Ok(Some(out))
 }
 
-fn peer(reader: &mut Reader, value: &Value, field: &str) -> Read<Peer> {
-    let fields = reader.fields(value, field, &["podSelector", "namespaceSelector", "ipBlock"])?;
-    let (pods, spaces) = (fields.get("podSelector"), fields.get("namespaceSelector"));
-    match (fields.get("ipBlock"), pods, spaces) {
-        (Some(block), None, None) => ip_block(reader, block, &format!("{field}.ipBlock")),
-        (Some(_), ..) => reader.bad(
+fn parse_peer(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseResult<Peer> {
+    let fields = parser.fields(value, field, &["podSelector", "namespaceSelector", "ipBlock"])?;
+    let (pods, namespaces) = (fields.get("podSelector"), fields.get("namespaceSelector"));
+    match (fields.get("ipBlock"), pods, namespaces) {
+        (Some(block), None, None) => parse_ip_block(parser, block, &format!("{field}.ipBlock")),
+        (Some(_), ..) => parser.reject(
             field,
             "ipBlock together with a selector: the peer matches nothing",
             "write two peers",
         ),
-        (None, None, None) => reader.bad(
+        (None, None, None) => parser.reject(
             field,
             "the peer is empty: it matches nothing",
             "write podSelector, namespaceSelector or ipBlock; `{}` as a selector means all",
         ),
         (None, ..) => {
-            let pods = reader.selector(pods, &format!("{field}.podSelector"))?;
-            let Some(spaces) = spaces else { return Ok(Peer::Pods(Namespaces::Own, pods)) };
-            let spaces = reader.selector(Some(spaces), &format!("{field}.namespaceSelector"))?;
-            Ok(Peer::Pods(Namespaces::Matching(spaces), pods))
+            let pods = parser.selector(pods, &format!("{field}.podSelector"))?;
+            let Some(namespaces) = namespaces else { return Ok(Peer::Pods(Namespaces::Own, pods)) };
+            let namespaces =
+                parser.selector(Some(namespaces), &format!("{field}.namespaceSelector"))?;
+            Ok(Peer::Pods(Namespaces::Matching(namespaces), pods))
         }
     }
 }
 
-fn ip_block(reader: &mut Reader, value: &Value, field: &str) -> Read<Peer> {
-    let fields = reader.fields(value, field, &["cidr", "except"])?;
+fn parse_ip_block(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseResult<Peer> {
+    let fields = parser.fields(value, field, &["cidr", "except"])?;
     let cidr = fields.get("cidr").unwrap_or(&Value::Null);
-    let block = reader.block(cidr, &format!("{field}.cidr"))?;
+    let block = parser.cidr(cidr, &format!("{field}.cidr"))?;
     let mut except = Vec::new();
     for (i, value) in
-        reader.list(fields.get("except"), &format!("{field}.except"))?.iter().enumerate()
+        parser.list(fields.get("except"), &format!("{field}.except"))?.iter().enumerate()
     {
         let field = format!("{field}.except[{i}]");
-        let net = reader.block(value, &field)?;
+        let net = parser.cidr(value, &field)?;
         if !block.contains(&net) {
-            reader.note(
+            parser.report(
                 &field,
                 format!("{net} is not inside {block}; what they share is excepted"),
                 "except only parts of cidr",
@@ -159,34 +175,34 @@ fn ip_block(reader: &mut Reader, value: &Value, field: &str) -> Read<Peer> {
         }
         except.push(net);
     }
-    Ok(Peer::Block(block, except))
+    Ok(Peer::IpBlock(block, except))
 }
 
-fn port(reader: &mut Reader, value: &Value, field: &str) -> Read<Port> {
-    let fields = reader.fields(value, field, &["protocol", "port", "endPort"])?;
-    let protocol = reader.protocol(fields.get("protocol"), &format!("{field}.protocol"))?;
+fn parse_port(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseResult<Port> {
+    let fields = parser.fields(value, field, &["protocol", "port", "endPort"])?;
+    let protocol = parser.protocol(fields.get("protocol"), &format!("{field}.protocol"))?;
     let end = fields.get("endPort");
     match fields.get("port") {
-        None if end.is_some() => reader.bad(
+        None if end.is_some() => parser.reject(
             &format!("{field}.endPort"),
             "endPort without port: it matches nothing",
             "write the first port as `port`",
         ),
         None => Ok(Port::Range(protocol, 0, u16::MAX)),
-        Some(Value::String(_)) if end.is_some() => reader.bad(
+        Some(Value::String(_)) if end.is_some() => parser.reject(
             &format!("{field}.endPort"),
             "endPort with a named port: it matches nothing",
             "write numbers, or leave endPort out",
         ),
         Some(Value::String(name)) => {
-            reader.port_name(Some(protocol), name, &format!("{field}.port"))
+            parser.port_name(Some(protocol), name, &format!("{field}.port"))
         }
         Some(number) => {
-            let first = reader.port_number(number, &format!("{field}.port"))?;
+            let first = parser.port_number(number, &format!("{field}.port"))?;
             let Some(end) = end else { return Ok(Port::Range(protocol, first, first)) };
-            let last = reader.port_number(end, &format!("{field}.endPort"))?;
+            let last = parser.port_number(end, &format!("{field}.endPort"))?;
             if last < first {
-                return reader.bad(
+                return parser.reject(
                     &format!("{field}.endPort"),
                     format!("{last} is less than port {first}: it matches nothing"),
                     "write the higher one as endPort",

@@ -23,7 +23,7 @@ pub struct Node {
     pub name: Text,
     /// `metadata.labels`.
     pub labels: Labels,
-    /// Those of `status.addresses` that are addresses, of every type.
+    /// The entries of `status.addresses` that are IP addresses, whatever their type.
     pub addresses: Box<[IpAddr]>,
 }
 

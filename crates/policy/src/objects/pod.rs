@@ -1,4 +1,4 @@
-//! Pods, as the API server knows them and as this node's leases know them.
+//! Pods, as described by the API server and by this node's leases.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,32 +6,31 @@ use std::net::IpAddr;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::json::{Meta, null_default};
-use super::text::{Intern, Labels, Text};
+use super::text::{Interner, Labels, Text};
 use crate::state::Protocol;
 
-/// Annotation by which the API server's copy of a static pod names the uid that the
-/// pod has on its node.
-pub const MIRROR: &str = "kubernetes.io/config.mirror";
+/// Annotation of a mirror pod that contains the UID of the static pod on its node.
+pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-/// Time of creation, ordered; [`Stamp::default`] if not known.
+/// A creation time that can only be compared. [`Timestamp::default`] means unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp(u64);
+pub struct Timestamp(u64);
 
-impl Stamp {
-    /// Of an RFC 3339 time in UTC with whole seconds, which is what the API server writes.
+impl Timestamp {
+    /// Parses an RFC 3339 time in UTC with whole seconds, which is what the API server writes.
     pub(super) fn parse(text: &str) -> Self {
         let digits = text.bytes().take(19).filter(u8::is_ascii_digit);
         Self(digits.fold(0, |n, digit| n * 10 + u64::from(digit - b'0')))
     }
 }
 
-/// What matters of `status.phase`.
+/// `status.phase`, reduced to whether the pod has terminated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// Pending, Running, Unknown, or a word of the future.
+    /// Pending, Running, Unknown, or any phase that is added in the future.
     #[default]
     Alive,
-    /// Succeeded or Failed: its address may be another's by now.
+    /// Succeeded or Failed. The pod's address may already belong to another pod.
     Finished,
 }
 
@@ -56,7 +55,7 @@ pub struct PodRef {
 }
 
 impl PodRef {
-    /// From its two parts.
+    /// Creates a reference from a namespace and a name.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
@@ -75,7 +74,7 @@ pub struct Pod {
     pub key: PodRef,
     /// `metadata.uid`.
     pub uid: Text,
-    /// Of a static pod: its uid on its node, which is what the runtime is told.
+    /// For a static pod, its UID on the node, which is the one that the container runtime gets.
     pub static_uid: Option<Text>,
     /// `metadata.labels`.
     pub labels: Labels,
@@ -83,47 +82,48 @@ pub struct Pod {
     pub node: Option<Text>,
     /// `spec.hostNetwork`.
     pub host_network: bool,
-    /// Ports with a name, of all containers and init containers.
+    /// The named ports of all containers and init containers.
     pub ports: Box<[NamedPort]>,
-    /// `status.podIPs`, else `status.podIP`.
+    /// `status.podIPs` and `status.podIP`.
     pub addresses: Box<[IpAddr]>,
     /// `status.phase`.
     pub phase: Phase,
     /// `metadata.creationTimestamp`.
-    pub created: Stamp,
+    pub created: Timestamp,
     /// `metadata.deletionTimestamp` is set.
     pub terminating: bool,
 }
 
 impl Pod {
-    /// True unless a runtime that gives this uid means another pod of the same name.
+    /// Returns true unless `given`, a UID from the container runtime, identifies another pod with
+    /// the same name.
     pub(crate) fn has_uid(&self, given: &str) -> bool {
         self.uid.is_empty() || *self.uid == *given || self.static_uid.as_deref() == Some(given)
     }
 
-    pub(crate) fn intern(&mut self, intern: &mut Intern) {
-        intern.text(&mut self.key.namespace);
-        self.labels.intern(intern);
+    pub(crate) fn intern(&mut self, interner: &mut Interner) {
+        interner.intern(&mut self.key.namespace);
+        self.labels.intern(interner);
         if let Some(node) = &mut self.node {
-            intern.text(node);
+            interner.intern(node);
         }
         for port in &mut self.ports {
-            intern.text(&mut port.name);
+            interner.intern(&mut port.name);
         }
     }
 }
 
-/// A pod interface of this node, from its lease. Its addresses are its own whatever
-/// the API server says of them.
+/// A pod interface on this node, according to its lease. The lease is authoritative for these
+/// addresses, whatever the API server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalPod {
-    /// Name of the lease: the same id again replaces it.
+    /// The lease ID. An update with the same ID replaces this entry.
     pub id: Text,
     /// All addresses of the interface.
     pub addresses: Box<[IpAddr]>,
-    /// Its pod; `None` for a container outside Kubernetes, which no policy touches.
+    /// The pod. `None` for a container outside Kubernetes, to which no policy applies.
     pub pod: Option<PodRef>,
-    /// Uid of the pod, if the runtime gave one.
+    /// The pod's UID, if the runtime provided one.
     pub uid: Option<Text>,
 }
 
@@ -212,7 +212,7 @@ impl<'de> Deserialize<'de> for Pod {
             ports: ports.into(),
             addresses: addresses.into(),
             phase: if finished { Phase::Finished } else { Phase::Alive },
-            created: Stamp::parse(metadata.creation_timestamp.as_deref().unwrap_or_default()),
+            created: Timestamp::parse(metadata.creation_timestamp.as_deref().unwrap_or_default()),
             terminating: metadata.deletion_timestamp.is_some(),
         })
     }

@@ -1,4 +1,4 @@
-//! What of a policy cannot be understood or done.
+//! Describes the parts of a policy that are invalid or unsupported.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ pub enum PolicyKind {
     ClusterNetworkPolicy,
 }
 
-/// Which policy.
+/// Identifies a policy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct PolicyRef {
     /// Kind.
@@ -24,7 +24,7 @@ pub struct PolicyRef {
     pub namespace: Text,
     /// Name.
     pub name: Text,
-    /// Uid, for Events; empty if the object had none.
+    /// UID, used for Events. Empty if the object has none.
     pub uid: Text,
 }
 
@@ -39,17 +39,17 @@ impl fmt::Display for PolicyRef {
     }
 }
 
-/// A part of a policy that is not enforced as written. What it means instead is
-/// always the stricter reading; `what` says which.
+/// A part of a policy that is not enforced as written. weft always falls back to the stricter
+/// interpretation, which `what` describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Problem {
-    /// Policy.
+    /// The affected policy.
     pub policy: PolicyRef,
-    /// Path of the field: `spec.ingress[0].from[2].ipBlock.cidr`.
+    /// Field path, such as `spec.ingress[0].from[2].ipBlock.cidr`.
     pub field: String,
-    /// What is wrong, and what it counts as.
+    /// What is wrong, and how it is interpreted.
     pub what: String,
-    /// What to write instead.
+    /// How to fix it.
     pub hint: String,
 }
 

@@ -18,15 +18,15 @@ fn fields(problems: &[Problem]) -> Vec<&str> {
     problems.iter().map(|problem| problem.field.as_str()).collect()
 }
 
-/// The one ingress rule of a policy with this entry.
+/// Parses a policy with this ingress entry. Returns the rule and the fields with problems.
 fn ingress(entry: &Value) -> (Option<Rule>, Vec<String>) {
     let policy = network(&json!({ "podSelector": {}, "ingress": [entry] }));
-    let noted = policy.problems.iter().map(|problem| problem.field.clone()).collect();
-    (policy.ingress.unwrap().pop(), noted)
+    let problems = policy.problems.iter().map(|problem| problem.field.clone()).collect();
+    (policy.ingress.unwrap().pop(), problems)
 }
 
 #[test]
-fn a_pod_as_the_api_server_sends_it() {
+fn parses_a_complete_pod() {
     let pod: Pod = serde_json::from_value(json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {
@@ -63,12 +63,12 @@ fn a_pod_as_the_api_server_sends_it() {
     let ports: Vec<_> = pod.ports.iter().map(|p| (&*p.name, p.protocol, p.port)).collect();
     assert_eq!(ports, [("dns", Protocol::Udp, 53), ("http", Protocol::Tcp, 8080)]);
     assert_eq!(pod.addresses.len(), 2);
-    let later = Stamp::parse("2026-02-03T04:05:07Z");
-    assert!(later > pod.created && pod.created > Stamp::default());
+    let later = Timestamp::parse("2026-02-03T04:05:07Z");
+    assert!(later > pod.created && pod.created > Timestamp::default());
 }
 
 #[test]
-fn little_is_enough_for_a_pod_but_a_name() {
+fn a_pod_needs_only_a_name() {
     let pod: Pod = serde_json::from_value(json!({
         "metadata": { "name": "p", "labels": null }, "spec": null, "status": { "podIP": "10.1.1.1" },
     }))
@@ -110,19 +110,19 @@ fn directions_that_a_policy_isolates() {
 }
 
 #[test]
-fn absent_and_empty_mean_all_and_a_list_of_nonsense_means_nothing() {
-    let (rule, noted) = ingress(&json!({}));
+fn empty_lists_match_everything_and_invalid_lists_match_nothing() {
+    let (rule, problems) = ingress(&json!({}));
     let rule = rule.unwrap();
-    assert_eq!((rule.peers, rule.ports, noted.len()), (None, None, 0));
-    let (rule, noted) = ingress(&json!({ "from": [], "ports": [] }));
+    assert_eq!((rule.peers, rule.ports, problems.len()), (None, None, 0));
+    let (rule, problems) = ingress(&json!({ "from": [], "ports": [] }));
     let rule = rule.unwrap();
-    assert_eq!((rule.peers, rule.ports, noted.len()), (None, None, 0));
-    let (rule, noted) = ingress(&json!({ "from": [{}], "ports": [{ "port": 0 }] }));
+    assert_eq!((rule.peers, rule.ports, problems.len()), (None, None, 0));
+    let (rule, problems) = ingress(&json!({ "from": [{}], "ports": [{ "port": 0 }] }));
     let rule = rule.unwrap();
     assert_eq!((rule.peers, rule.ports), (Some(vec![]), Some(vec![])));
-    assert_eq!(noted, ["spec.ingress[0].from[0]", "spec.ingress[0].ports[0].port"]);
-    let (rule, noted) = ingress(&json!({ "from": [], "via": "proxy" }));
-    assert_eq!((rule, noted), (None, vec!["spec.ingress[0].via".to_owned()]));
+    assert_eq!(problems, ["spec.ingress[0].from[0]", "spec.ingress[0].ports[0].port"]);
+    let (rule, problems) = ingress(&json!({ "from": [], "via": "proxy" }));
+    assert_eq!((rule, problems), (None, vec!["spec.ingress[0].via".to_owned()]));
 }
 
 #[test]
@@ -134,10 +134,10 @@ fn peers() {
     assert_eq!(of(json!({ "namespaceSelector": {} })), everywhere);
     assert_eq!(of(json!({ "namespaceSelector": {}, "podSelector": {} })), everywhere);
     let block =
-        Some(Peer::Block("10.0.0.0/8".parse().unwrap(), vec!["10.1.0.0/16".parse().unwrap()]));
+        Some(Peer::IpBlock("10.0.0.0/8".parse().unwrap(), vec!["10.1.0.0/16".parse().unwrap()]));
     let written = json!({ "ipBlock": { "cidr": "10.0.0.3/8", "except": ["10.1.0.0/16"] } });
     assert_eq!(of(written), block);
-    for nothing in [
+    for invalid in [
         json!({ "ipBlock": { "cidr": "10.0.0.0/99" } }),
         json!({ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["x"] } }),
         json!({ "ipBlock": { "cidr": "10.0.0.0/8" }, "podSelector": {} }),
@@ -148,9 +148,9 @@ fn peers() {
         json!({ "podSelector": { "matchLabels": { "a": 1 } } }),
         json!(7),
     ] {
-        let (rule, noted) = ingress(&json!({ "from": [nothing] }));
-        assert_eq!(rule.unwrap().peers, Some(vec![]), "{nothing}");
-        assert_eq!(noted.len(), 1, "{nothing}");
+        let (rule, problems) = ingress(&json!({ "from": [invalid] }));
+        assert_eq!(rule.unwrap().peers, Some(vec![]), "{invalid}");
+        assert_eq!(problems.len(), 1, "{invalid}");
     }
 }
 
@@ -164,7 +164,7 @@ fn ports() {
     assert_eq!(of(json!({ "port": 80, "endPort": 90 })), range(Protocol::Tcp, 80, 90));
     let named = Some(Port::Named(Some(Protocol::Udp), "dns".into()));
     assert_eq!(of(json!({ "port": "dns", "protocol": "UDP" })), named);
-    for nothing in [
+    for invalid in [
         json!({ "port": "" }),
         json!({ "port": "80" }),
         json!({ "port": "a-name-that-is-too-long" }),
@@ -176,12 +176,12 @@ fn ports() {
         json!({ "port": 80, "protocol": "ICMP" }),
         json!({ "port": 80, "host": "x" }),
     ] {
-        assert_eq!(of(nothing.clone()), None, "{nothing}");
+        assert_eq!(of(invalid.clone()), None, "{invalid}");
     }
 }
 
 #[test]
-fn a_subject_that_cannot_be_read_isolates_its_namespace() {
+fn an_invalid_pod_selector_isolates_the_namespace() {
     let bad = json!({ "matchExpressions": [{ "key": "a", "operator": "Near", "values": ["b"] }] });
     let policy = network(&json!({ "podSelector": bad, "ingress": [{}] }));
     assert_eq!((policy.subject, policy.ingress), (Selector::all(), Some(vec![])));
@@ -234,26 +234,26 @@ fn cluster_policies() {
 }
 
 #[test]
-fn what_an_accept_does_not_understand_it_does_not_allow() {
+fn invalid_parts_of_an_accept_rule_allow_nothing() {
     let domain = json!({ "domainNames": ["*.example.org"] });
-    let (none, noted) = rules(&json!({ "action": "Accept", "to": [domain] }));
-    assert_eq!((none.len(), noted), (0, 1));
-    let (some, noted) =
+    let (none, problems) = rules(&json!({ "action": "Accept", "to": [domain] }));
+    assert_eq!((none.len(), problems), (0, 1));
+    let (some, problems) =
         rules(&json!({ "action": "Accept", "to": [domain, { "networks": ["10.0.0.0/8"] }] }));
-    assert_eq!((some[0].peers.as_ref().map(Vec::len), noted), (Some(1), 1));
+    assert_eq!((some[0].peers.as_ref().map(Vec::len), problems), (Some(1), 1));
     // A field of an older or newer schema would have narrowed the rule.
-    let (none, noted) = rules(&json!({ "action": "Accept", "to": [{ "namespaces": {} }],
+    let (none, problems) = rules(&json!({ "action": "Accept", "to": [{ "namespaces": {} }],
         "ports": [{ "portNumber": { "port": 80 } }] }));
-    assert_eq!((none.len(), noted), (0, 1));
-    let (some, noted) = rules(&json!({ "action": "Accept", "to": [{ "namespaces": {} }],
+    assert_eq!((none.len(), problems), (0, 1));
+    let (some, problems) = rules(&json!({ "action": "Accept", "to": [{ "namespaces": {} }],
         "protocols": [{ "quic": {} }] }));
-    assert_eq!((some[0].ports.clone(), noted), (Some(vec![]), 1));
-    let (none, noted) = rules(&json!({ "action": "Accept", "to": [] }));
-    assert_eq!((none.len(), noted), (0, 1));
+    assert_eq!((some[0].ports.clone(), problems), (Some(vec![]), 1));
+    let (none, problems) = rules(&json!({ "action": "Accept", "to": [] }));
+    assert_eq!((none.len(), problems), (0, 1));
 }
 
 #[test]
-fn what_a_deny_or_pass_does_not_understand_it_denies() {
+fn invalid_deny_and_pass_rules_fail_closed() {
     for action in ["Deny", "Pass", "Reject"] {
         let spaces = json!({ "namespaces": {} });
         for entry in [
@@ -262,21 +262,21 @@ fn what_a_deny_or_pass_does_not_understand_it_denies() {
             json!({ "action": action, "to": [] }),
             json!({ "action": action, "to": [spaces], "when": "night" }),
         ] {
-            let (rules, noted) = rules(&entry);
+            let (rules, problems) = rules(&entry);
             let rule = &rules[0];
             assert_eq!((rule.action, &rule.peers, &rule.ports), (Action::Deny, &None, &None));
-            assert!(noted >= 1);
+            assert!(problems >= 1);
         }
-        let (rules, noted) = rules(&json!({ "action": action, "to": [spaces],
+        let (rules, problems) = rules(&json!({ "action": action, "to": [spaces],
             "protocols": [{ "tcp": { "destinationPort": {} } }] }));
         assert_eq!((rules[0].action, &rules[0].ports), (Action::Deny, &None));
         assert_eq!(rules[0].peers.as_ref().map(Vec::len), Some(1));
-        assert!(noted >= 1);
+        assert!(problems >= 1);
     }
 }
 
 #[test]
-fn a_cluster_policy_without_a_place_only_denies() {
+fn a_cluster_policy_with_an_invalid_tier_keeps_only_deny_rules() {
     let policy = cluster(&json!({
         "tier": "Middle", "priority": 5, "subject": { "namespaces": {} },
         "ingress": [

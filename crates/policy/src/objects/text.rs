@@ -1,11 +1,11 @@
-//! Strings of objects, shared among all of them.
+//! Interned strings and labels.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use weft_host::collections::CollectTree;
 
-/// A string that many objects share once it went through [`Intern`].
+/// A reference-counted string, which [`Interner`] deduplicates across objects.
 pub type Text = Arc<str>;
 
 /// Labels, sorted by key.
@@ -13,21 +13,21 @@ pub type Text = Arc<str>;
 pub struct Labels(Box<[(Text, Text)]>);
 
 impl Labels {
-    /// Value of `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &str) -> Option<&Text> {
         let at = self.0.binary_search_by(|(k, _)| k.as_ref().cmp(key)).ok()?;
         Some(&self.0[at].1)
     }
 
-    /// All of them, by key.
+    /// Iterates over the labels in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Text, &Text)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    pub(crate) fn intern(&mut self, intern: &mut Intern) {
+    pub(crate) fn intern(&mut self, interner: &mut Interner) {
         for (key, value) in &mut self.0 {
-            intern.text(key);
-            intern.text(value);
+            interner.intern(key);
+            interner.intern(value);
         }
     }
 }
@@ -45,17 +45,17 @@ impl FromIterator<(String, String)> for Labels {
     }
 }
 
-/// Keeps one copy of each string. Strings that nobody else holds any more are
-/// dropped when the table has doubled since it was last looked through.
+/// Keeps one copy of each string. Unreferenced strings are dropped whenever the table has doubled
+/// in size since the last sweep.
 #[derive(Debug, Default)]
-pub struct Intern {
+pub struct Interner {
     texts: HashSet<Text>,
     sweep_at: usize,
 }
 
-impl Intern {
-    /// Replaces `text` by the shared copy.
-    pub fn text(&mut self, text: &mut Text) {
+impl Interner {
+    /// Replaces `text` with the shared copy.
+    pub fn intern(&mut self, text: &mut Text) {
         if let Some(known) = self.texts.get(text) {
             *text = known.clone();
             return;

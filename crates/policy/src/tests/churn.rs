@@ -1,18 +1,18 @@
-//! Pods and policies come, change and go: in the end the kernel holds what a
-//! fresh start would make.
+//! After random changes to pods and policies, the table must equal the one that a fresh start
+//! creates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::engine::{config, read, settled, start};
+use super::engine::{config, flush, from_json, start};
 use super::states::ip;
-use super::wires::Node;
+use super::topology::Node;
 use crate::objects::{LocalPod, PodRef};
 use crate::world::Change;
 use weft_testkit::eventually;
 
-/// Numbers that look random and are the same every time.
+/// A deterministic pseudorandom number generator.
 struct SeededRng(u64);
 
 impl SeededRng {
@@ -27,14 +27,14 @@ impl SeededRng {
 struct Cluster {
     pods: BTreeMap<u64, Value>,
     policies: BTreeMap<u64, Value>,
-    /// Lease by address: pods of this node, each life of a pod another one.
+    /// The leases by address, as (pod, incarnation). A recreated pod is a new incarnation.
     local: BTreeMap<u64, (u64, u64)>,
-    lives: u64,
+    incarnations: u64,
 }
 
-fn pod(n: u64, life: u64, labels: &Value, address: u64) -> Value {
+fn pod(n: u64, incarnation: u64, labels: &Value, address: u64) -> Value {
     json!({
-        "metadata": {"namespace": "default", "name": format!("p{n}"), "uid": format!("u{life}"), "labels": labels},
+        "metadata": {"namespace": "default", "name": format!("p{n}"), "uid": format!("u{incarnation}"), "labels": labels},
         "spec": {"nodeName": "node", "containers": [{"ports": [{"name": "web", "containerPort": 8000 + address}]}]},
         "status": {"podIPs": [{"ip": format!("10.32.0.{}", address + 1)}, {"ip": format!("fd00::{}", address + 1)}]},
     })
@@ -75,20 +75,20 @@ fn policy(n: u64, rng: &mut SeededRng) -> Value {
 }
 
 impl Cluster {
-    /// One thing happens; what the API server says of it.
+    /// Makes one random change, and returns the API server's event for it.
     fn step(&mut self, rng: &mut SeededRng) -> Option<Change> {
         let n = rng.roll(8);
         match rng.roll(6) {
             0 | 1 => {
                 self.policies.insert(n, policy(n, rng));
-                Some(Change::Policy(read(self.policies[&n].clone())))
+                Some(Change::Policy(from_json(self.policies[&n].clone())))
             }
             2 if n < 5 => {
                 self.policies.remove(&n)?;
                 Some(Change::PolicyGone("default".into(), format!("n{n}").as_str().into()))
             }
             3 => {
-                // Ends; its address is free for another.
+                // The pod is deleted, and its address can be reused.
                 self.pods.remove(&n)?;
                 self.local.retain(|_, (pod, _)| *pod != n);
                 Some(Change::PodGone(PodRef::new("default", &format!("p{n}"))))
@@ -96,7 +96,7 @@ impl Cluster {
             4 => {
                 let known = self.pods.get_mut(&n)?;
                 known["metadata"]["labels"] = labels(rng);
-                Some(Change::Pod(read(known.clone())))
+                Some(Change::Pod(from_json(known.clone())))
             }
             _ => {
                 if self.pods.contains_key(&n) {
@@ -104,74 +104,79 @@ impl Cluster {
                 }
                 let used: BTreeSet<u64> = self.local.keys().copied().collect();
                 let address = (0..8).find(|a| !used.contains(a))?;
-                self.lives += 1;
-                self.local.insert(address, (n, self.lives));
-                self.pods.insert(n, pod(n, self.lives, &labels(rng), address));
-                Some(Change::Pod(read(self.pods[&n].clone())))
+                self.incarnations += 1;
+                self.local.insert(address, (n, self.incarnations));
+                self.pods.insert(n, pod(n, self.incarnations, &labels(rng), address));
+                Some(Change::Pod(from_json(self.pods[&n].clone())))
             }
         }
     }
 
     fn locals(&self) -> Vec<LocalPod> {
-        let lease = |(address, (pod, life)): (&u64, &(u64, u64))| LocalPod {
-            id: format!("c{life}/eth0").into(),
+        let lease = |(address, (pod, incarnation)): (&u64, &(u64, u64))| LocalPod {
+            id: format!("c{incarnation}/eth0").into(),
             addresses: [
                 ip(&format!("10.32.0.{}", address + 1)),
                 ip(&format!("fd00::{}", address + 1)),
             ]
             .into(),
             pod: Some(PodRef::new("default", &format!("p{pod}"))),
-            uid: Some(format!("u{life}").into()),
+            uid: Some(format!("u{incarnation}").into()),
         };
         self.local.iter().map(lease).collect()
     }
 
     fn everything(&self) -> Vec<Change> {
         vec![
-            Change::AllNamespaces(vec![read(json!({"metadata": {"name": "default"}}))]),
-            Change::AllPods(self.pods.values().cloned().map(read).collect()),
-            Change::AllPolicies(self.policies.values().cloned().map(read).collect()),
+            Change::AllNamespaces(vec![from_json(json!({"metadata": {"name": "default"}}))]),
+            Change::AllPods(self.pods.values().cloned().map(from_json).collect()),
+            Change::AllPolicies(self.policies.values().cloned().map(from_json).collect()),
         ]
     }
 }
 
 #[test]
-fn in_the_end_the_kernel_holds_what_a_fresh_start_makes() {
+fn incremental_updates_converge_to_the_table_of_a_fresh_start() {
     let node = Node::new(0);
     for seed in 1..=6 {
         let mut rng = SeededRng(seed);
         let mut cluster = Cluster::default();
         let engine = start(&node, config());
-        engine.local(Vec::new());
-        engine.changes(cluster.everything());
-        engine.synced(true);
+        engine.set_local_pods(Vec::new());
+        engine.submit(cluster.everything());
+        engine.set_synced(true);
         for _ in 0..150 {
-            // Leases go before, and come before, the API server says so.
+            // Leases are added and removed before the API server reports the change.
             let change = cluster.step(&mut rng);
-            engine.local(cluster.locals());
-            engine.changes(change.into_iter().collect());
+            engine.set_local_pods(cluster.locals());
+            engine.submit(change.into_iter().collect());
             if rng.roll(3) == 0 {
-                settled(&engine);
+                flush(&engine);
             }
         }
-        settled(&engine);
+        flush(&engine);
         eventually("told", || {
             engine.report().status.enforced && engine.report().status.table.transactions > 0
         });
         let table = engine.report().status.table;
-        // Every delta was taken as it was: nothing had to be looked up again.
+        // Every delta applied cleanly, so no reconciliation had to repair anything.
         assert_eq!((table.repairs, table.errors.len()), (0, 0), "seed {seed}: {table:?}");
         eprintln!(
             "seed {seed}: {} transactions, longest {} us",
             table.transactions, table.longest_us
         );
         drop(engine);
-        let again = start(&node, config());
-        again.local(cluster.locals());
-        again.changes(cluster.everything());
-        again.synced(true);
-        settled(&again);
-        eventually("following", || again.report().status.enforced);
-        assert_eq!(again.report().status.table.transactions, 0, "seed {seed}\n{}", node.rules());
+        let restarted = start(&node, config());
+        restarted.set_local_pods(cluster.locals());
+        restarted.submit(cluster.everything());
+        restarted.set_synced(true);
+        flush(&restarted);
+        eventually("following", || restarted.report().status.enforced);
+        assert_eq!(
+            restarted.report().status.table.transactions,
+            0,
+            "seed {seed}\n{}",
+            node.rules()
+        );
     }
 }

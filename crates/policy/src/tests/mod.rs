@@ -1,5 +1,5 @@
-//! Tests of the kernel part: pure ones, and ones with real packets in
-//! namespaces of their own (as root).
+//! Tests of the engine and the nftables table: pure tests, and tests that send real packets in
+//! their own network namespaces (these need root).
 
 mod churn;
 mod engine;
@@ -8,4 +8,4 @@ mod own_node;
 mod pure;
 mod rules;
 mod states;
-mod wires;
+mod topology;

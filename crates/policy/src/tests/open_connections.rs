@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::json;
 use weft_testkit::eventually;
 
-use super::engine::{config, locals, namespace, pod, read, settled, start};
-use super::wires::{Node, passes};
+use super::engine::{config, flush, from_json, locals, namespace, pod, start};
+use super::topology::{Node, passes};
 use crate::engine::EngineHandle;
 use crate::world::Change;
 
@@ -21,16 +21,16 @@ const POLICIES: [(&str, &str); 2] = [("server", "Ingress"), ("client", "Egress")
 
 fn start_without_policy(node: &Node) -> EngineHandle {
     let engine = start(node, config());
-    engine.local(locals(&[SERVER, CLIENT]));
+    engine.set_local_pods(locals(&[SERVER, CLIENT]));
     let [server, client] = ["server", "client"].map(|app| json!({"app": app}));
-    engine.changes(vec![namespace(), pod(SERVER, &server), pod(CLIENT, &client)]);
-    engine.synced(true);
-    settled(&engine);
+    engine.submit(vec![namespace(), pod(SERVER, &server), pod(CLIENT, &client)]);
+    engine.set_synced(true);
+    flush(&engine);
     engine
 }
 
 fn deny_all(name: &str, (app, direction): (&str, &str)) -> Change {
-    Change::Policy(read(json!({
+    Change::Policy(from_json(json!({
         "metadata": {"namespace": "default", "name": name},
         "spec": {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]},
     })))
@@ -61,7 +61,7 @@ fn a_late_reply_does_not_revive_a_denied_udp_flow() {
         for [client, server] in &flows {
             assert!(delivers(client, server, true) && delivers(server, client, true));
         }
-        engine.changes(vec![deny_all("deny", policy)]);
+        engine.submit(vec![deny_all("deny", policy)]);
         eventually("both flows end", || engine.report().established.dropped >= 2);
         for ([client, server], v6) in flows.iter().zip([false, true]) {
             assert!(!delivers(server, client, false), "{policy:?}\n{}", node.rules());
@@ -70,8 +70,8 @@ fn a_late_reply_does_not_revive_a_denied_udp_flow() {
         }
         // The opposite direction stays restricted, so the base chains remain.
         let opposite = (policy.0, if policy.1 == "Ingress" { "Egress" } else { "Ingress" });
-        engine.changes(vec![deny_all("deny", opposite)]);
-        settled(&engine);
+        engine.submit(vec![deny_all("deny", opposite)]);
+        flush(&engine);
         for [client, server] in &flows {
             assert!(delivers(client, server, true) && delivers(server, client, true));
         }
@@ -87,7 +87,7 @@ fn both_ends_of_an_idle_tcp_connection_are_reset() {
         let engine = start_without_policy(&node);
         let mut denied = [false, true].map(|v6| node.connection(CLIENT, SERVER, v6));
         let mut allowed = node.connection(SERVER, CLIENT, false);
-        engine.changes(vec![deny_all("deny", policy)]);
+        engine.submit(vec![deny_all("deny", policy)]);
         for (client, server) in &mut denied {
             assert!(was_reset(client), "client, {policy:?}");
             assert!(was_reset(server), "server, {policy:?}");
@@ -119,7 +119,7 @@ fn a_client_that_only_reads_from_a_service_is_reset() {
                 server.write_all(b"event").is_err()
             })
         });
-        engine.changes(vec![deny_all("deny", policy)]);
+        engine.submit(vec![deny_all("deny", policy)]);
         assert!(was_reset(&mut client), "client, {policy:?}");
         assert!(pusher.join().unwrap(), "server, {policy:?}");
     }

@@ -1,16 +1,17 @@
-//! A delta leads where the whole would.
+//! Tests of the table model that need no kernel, such as that a delta gives the same table as a
+//! full layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use proptest::prelude::*;
 
-use super::states::{Build, delta, found, give, ip, isolated, rule};
-use crate::nft::elements::holder;
-use crate::nft::entries::ENTRIES;
-use crate::nft::hold::Held;
+use super::states::{StateBuilder, as_observed, assign_chain, delta, ip, isolated, rule};
+use crate::nft::base_chains::BASE_CHAINS;
+use crate::nft::elements::key_address;
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Elements, Key, Observed, Set, Shape, diff, rebuild};
+use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::state::{
     Action, Chain, ChainId, Direction, Element, Peers, PolicyState, Ports, Protocol, SetId,
@@ -22,7 +23,7 @@ fn action() -> impl Strategy<Value = Action> {
     prop_oneof![Just(Action::Accept), Just(Action::Deny), Just(Action::Pass)]
 }
 
-fn a_rule(pass: bool) -> impl Strategy<Value = crate::state::Rule> {
+fn any_rule(pass: bool) -> impl Strategy<Value = crate::state::Rule> {
     let peers = prop_oneof![
         Just(Peers::Any),
         (0..3_u8).prop_map(|n| Peers::Set(SetId(format!("a{n}").into()))),
@@ -40,14 +41,14 @@ fn a_rule(pass: bool) -> impl Strategy<Value = crate::state::Rule> {
     })
 }
 
-fn a_chain() -> impl Strategy<Value = Chain> {
-    let rules = |pass| prop::collection::vec(a_rule(pass), 0..4);
+fn any_chain() -> impl Strategy<Value = Chain> {
+    let rules = |pass| prop::collection::vec(any_rule(pass), 0..4);
     (rules(true), rules(false), any::<[bool; 2]>()).prop_map(|(admin, main, [ingress, open])| {
         Chain {
             direction: if ingress { Direction::Ingress } else { Direction::Egress },
             admin,
             main,
-            end: if open { Action::Accept } else { Action::Deny },
+            default_action: if open { Action::Accept } else { Action::Deny },
         }
     })
 }
@@ -56,8 +57,9 @@ fn address(n: u8) -> IpAddr {
     if n.is_multiple_of(2) { ip(&format!("10.0.0.{n}")) } else { ip(&format!("fd00::{n}")) }
 }
 
-/// A state of these chains: who uses which, and who is in which set.
-fn a_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> PolicyState {
+/// Builds a state from `chains`. `uses` assigns chains to pods, and `members` assigns addresses to
+/// sets.
+fn build_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> PolicyState {
     let mut out = PolicyState::default();
     for (n, (pod, chain)) in uses.iter().enumerate() {
         let at = usize::from(*chain) % chains.len();
@@ -67,7 +69,7 @@ fn a_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> PolicyS
             direction => direction.into(),
         };
         let subject = out.subjects.entry(address(*pod)).or_default();
-        give(subject, slot, &ChainId(format!("c{at}").into()));
+        assign_chain(subject, slot, &ChainId(format!("c{at}").into()));
     }
     let used: Vec<ChainId> =
         out.subjects.values().flat_map(Subject::chains).map(|(_, id)| id.clone()).collect();
@@ -90,7 +92,7 @@ fn a_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> PolicyS
             let at = address(*member);
             elements.insert(match kind {
                 SetKind::Addresses => Element::Address(at),
-                // Apart from each other, so that they stay disjoint.
+                // Single-address ranges are filtered below, so that they stay disjoint.
                 SetKind::Ranges => Element::Range(at, at),
                 SetKind::Ports => Element::Port(at, Protocol::Udp, 53),
             });
@@ -105,8 +107,8 @@ fn a_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> PolicyS
 
 proptest! {
     #[test]
-    fn a_delta_leads_where_the_whole_does(
-        chains in prop::collection::vec(a_chain(), 1..5),
+    fn a_delta_gives_the_same_table_as_a_full_layout(
+        chains in prop::collection::vec(any_chain(), 1..5),
         uses in prop::collection::vec((0..10_u8, 0..5_u8), 0..12),
         later in prop::collection::vec((0..10_u8, 0..5_u8), 0..12),
         members in prop::collection::vec((0..4_u8, 0..20_u8), 0..20),
@@ -114,86 +116,86 @@ proptest! {
         v6 in any::<bool>(),
     ) {
         let families = Families { v4: true, v6 };
-        let (from, to) = (a_state(&chains, &uses, &members), a_state(&chains, &later, &after));
-        let (before, wanted) = (layout(&from, families), layout(&to, families));
+        let (from, to) = (build_state(&chains, &uses, &members), build_state(&chains, &later, &after));
+        let (before, desired) = (layout(&from, families), layout(&to, families));
 
-        let mut tracker = Tracker::of(&from);
-        let mut kernel = found(&before);
+        let mut tracker = Tracker::from_state(&from);
+        let mut kernel = as_observed(&before);
         kernel.apply(&tracker.edit(&delta(&from, &to), families));
-        prop_assert_eq!(&kernel, &found(&wanted));
+        prop_assert_eq!(&kernel, &as_observed(&desired));
         if v6 {
-            prop_assert_eq!(tracker, Tracker::of(&to));
+            prop_assert_eq!(tracker, Tracker::from_state(&to));
         }
 
-        let mut kernel = found(&before);
-        kernel.apply(&diff(&wanted, &kernel));
-        prop_assert_eq!(&kernel, &found(&wanted));
-        prop_assert!(diff(&wanted, &kernel).is_empty());
+        let mut kernel = as_observed(&before);
+        kernel.apply(&diff(&desired, &kernel));
+        prop_assert_eq!(&kernel, &as_observed(&desired));
+        prop_assert!(diff(&desired, &kernel).is_empty());
         let mut nothing = Observed::default();
-        nothing.apply(&rebuild(&wanted));
+        nothing.apply(&rebuild(&desired));
         prop_assert_eq!(&nothing, &kernel);
     }
 
     #[test]
-    fn held_rules_stay_and_new_pods_are_closed(
-        chains in prop::collection::vec(a_chain(), 1..5),
+    fn retained_rules_stay_and_new_pods_are_isolated(
+        chains in prop::collection::vec(any_chain(), 1..5),
         uses in prop::collection::vec((0..10_u8, 0..5_u8), 0..12),
         local in prop::collection::btree_set(0..12_u8, 0..12),
         new in prop::collection::btree_set(12..16_u8, 0..4),
     ) {
         let both = Families { v4: true, v6: true };
-        let state = a_state(&chains, &uses, &[]);
-        let mut kernel = found(&layout(&state, both));
-        let mut held = Held::of(&kernel);
+        let state = build_state(&chains, &uses, &[]);
+        let mut kernel = as_observed(&layout(&state, both));
+        let mut retained = RetainedRules::from_observed(&kernel);
         let local = local.into_iter().map(address).collect();
-        let gone = held.keep(&local);
+        let gone = retained.prune(&local);
         prop_assert!(gone.iter().all(|ip| state.subjects.contains_key(ip)));
         for n in &new {
-            held.close(address(*n));
+            retained.isolate(address(*n));
         }
-        let edit = held.edit(&kernel);
-        // No chain and no set of the policy is touched; the base chains come and go.
-        prop_assert!(edit.new_chains.keys().all(|name| ENTRIES.contains(&&**name)));
-        prop_assert!(!edit.reset && edit.old_chains.iter().all(|name| ENTRIES.contains(&&**name)));
+        let edit = retained.edit(&kernel);
+        // No policy chain or set is touched. Only base chains may be added or removed.
+        prop_assert!(edit.new_chains.keys().all(|name| BASE_CHAINS.contains(&&**name)));
+        prop_assert!(!edit.reset && edit.old_chains.iter().all(|name| BASE_CHAINS.contains(&&**name)));
         prop_assert!(edit.old_sets.is_empty() && edit.rewrite.is_empty());
         kernel.apply(&edit);
-        let mut wanted = state.clone();
-        wanted.subjects.retain(|ip, _| local.contains(ip));
-        let mut wanted = Held::of(&found(&layout(&wanted, both)));
+        let mut desired = state.clone();
+        desired.subjects.retain(|ip, _| local.contains(ip));
+        let mut desired = RetainedRules::from_observed(&as_observed(&layout(&desired, both)));
         for n in &new {
-            wanted.close(address(*n));
+            desired.isolate(address(*n));
         }
-        prop_assert_eq!(Held::of(&kernel), wanted);
-        prop_assert!(held.edit(&kernel).is_empty());
-        // With the chains lost, those who had one are closed.
+        prop_assert_eq!(RetainedRules::from_observed(&kernel), desired);
+        prop_assert!(retained.edit(&kernel).is_empty());
+        // If the chains are lost, the pods that had one are isolated.
         let mut flushed = Observed::default();
-        flushed.apply(&held.edit(&flushed));
+        flushed.apply(&retained.edit(&flushed));
         let closed = flushed.sets.iter().filter(|(_, set)| set.shape.verdicts);
         for chain in closed.flat_map(|(_, set)| set.elements.values()) {
             prop_assert!(chain.starts_with("deny-"));
         }
-        let addresses = |held: &Held| held.addresses();
-        prop_assert_eq!(addresses(&Held::of(&flushed)), addresses(&held));
+        let addresses = |retained: &RetainedRules| retained.addresses();
+        prop_assert_eq!(addresses(&RetainedRules::from_observed(&flushed)), addresses(&retained));
     }
 }
 
-/// What the kernel says of these addresses.
+/// Returns the verdict map entries for these addresses.
 fn verdicts(kernel: &Observed, of: &BTreeSet<IpAddr>) -> BTreeMap<(String, Key), String> {
     let maps = kernel.sets.iter().filter(|(_, set)| set.shape.verdicts);
     let each = maps.flat_map(|(name, set)| {
         set.elements.iter().map(move |(key, chain)| ((name.clone(), key.clone()), chain.clone()))
     });
-    each.filter(|((_, key), _)| holder(key).is_some_and(|ip| of.contains(&ip))).collect()
+    each.filter(|((_, key), _)| key_address(key).is_some_and(|ip| of.contains(&ip))).collect()
 }
 
-/// Who is in the sets of the policy, of those that `of` says.
+/// Returns the elements of the policy sets for the addresses that `of` accepts.
 fn members(kernel: &Observed, of: impl Fn(IpAddr) -> bool) -> BTreeSet<(String, Key)> {
     let fixed = layout(&PolicyState::default(), Families { v4: true, v6: true });
     let sets = kernel.sets.iter().filter(|(name, _)| !fixed.sets.contains_key(*name));
     let each = sets.flat_map(|(name, set)| {
         let keys = set.elements.keys().filter(|key| {
-            let ours = holder(key).is_some_and(&of);
-            if set.shape.intervals() { of(address(0)) && of(address(1)) } else { ours }
+            let ours = key_address(key).is_some_and(&of);
+            if set.shape.is_interval() { of(address(0)) && of(address(1)) } else { ours }
         });
         keys.map(|key| (name.clone(), key.clone())).collect::<Vec<_>>()
     });
@@ -201,10 +203,10 @@ fn members(kernel: &Observed, of: impl Fn(IpAddr) -> bool) -> BTreeSet<(String, 
 }
 
 proptest! {
-    /// The kernel is newer than the memory: of what was there, it decides.
+    /// The kernel is newer than the cache, so it is authoritative for existing pods.
     #[test]
-    fn memory_is_for_new_pods_alone(
-        chains in prop::collection::vec(a_chain(), 1..5),
+    fn the_cache_applies_only_to_new_pods(
+        chains in prop::collection::vec(any_chain(), 1..5),
         uses in prop::collection::vec((0..10_u8, 0..5_u8), 0..12),
         in_sets in prop::collection::vec((0..4_u8, 0..20_u8), 0..20),
         known in prop::collection::vec((0..16_u8, 0..5_u8), 0..20),
@@ -213,45 +215,45 @@ proptest! {
         new in prop::collection::btree_set(8..16_u8, 0..6),
     ) {
         let both = Families { v4: true, v6: true };
-        let before = found(&layout(&a_state(&chains, &uses, &in_sets), both));
+        let before = as_observed(&layout(&build_state(&chains, &uses, &in_sets), both));
         let here: BTreeSet<IpAddr> = (0..16).map(address).collect();
-        let anew: BTreeSet<IpAddr> = gone.iter().chain(&new).map(|n| address(*n)).collect();
-        let old: BTreeSet<IpAddr> = here.difference(&anew).copied().collect();
-        // Whoever is gone has no chain; the rest is as remembered.
-        let mut state = a_state(&chains, &known, &known_sets);
+        let reassigned: BTreeSet<IpAddr> = gone.iter().chain(&new).map(|n| address(*n)).collect();
+        let old: BTreeSet<IpAddr> = here.difference(&reassigned).copied().collect();
+        // Deleted pods have no chain. Everything else comes from the cache.
+        let mut state = build_state(&chains, &known, &known_sets);
         state.subjects.retain(|ip, _| here.contains(ip));
-        let memory = layout(&state, both);
+        let cached = layout(&state, both);
 
-        let mut held = Held::of(&before);
-        anew.iter().for_each(|ip| held.renew(*ip));
-        let edit = held.edit_with(&memory, &before);
+        let mut retained = RetainedRules::from_observed(&before);
+        reassigned.iter().for_each(|ip| retained.mark_reassigned(*ip));
+        let edit = retained.edit_with_cache(&cached, &before);
         prop_assert!(!edit.reset && edit.old_sets.is_empty());
-        prop_assert!(edit.old_chains.iter().all(|name| ENTRIES.contains(&&**name)));
+        prop_assert!(edit.old_chains.iter().all(|name| BASE_CHAINS.contains(&&**name)));
         prop_assert!(edit.rewrite.is_empty());
         let mut kernel = before.clone();
         kernel.apply(&edit);
-        prop_assert!(held.edit_with(&memory, &kernel).is_empty());
+        prop_assert!(retained.edit_with_cache(&cached, &kernel).is_empty());
 
         prop_assert_eq!(verdicts(&kernel, &old), verdicts(&before, &old));
-        prop_assert_eq!(verdicts(&kernel, &anew), verdicts(&found(&memory), &anew));
-        let stays = |ip: IpAddr| !anew.contains(&ip);
+        prop_assert_eq!(verdicts(&kernel, &reassigned), verdicts(&as_observed(&cached), &reassigned));
+        let stays = |ip: IpAddr| !reassigned.contains(&ip);
         let (had, has) = (members(&before, stays), members(&kernel, stays));
         prop_assert!(had.is_subset(&has));
-        // Sets that were there have nobody else in them; new ones are as remembered.
-        let (at_first, remembered) = (members(&before, |_| true), members(&found(&memory), |_| true));
+        // Existing sets gain no other members, and new sets match the cache.
+        let (at_first, from_cache) = (members(&before, |_| true), members(&as_observed(&cached), |_| true));
         for (set, key) in members(&kernel, |_| true) {
             let member = (set.clone(), key.clone());
-            let moved = holder(&key).is_some_and(|ip| anew.contains(&ip))
-                && !kernel.sets[&set].shape.intervals();
-            let right = if moved || !before.sets.contains_key(&set) { &remembered } else { &at_first };
+            let moved = key_address(&key).is_some_and(|ip| reassigned.contains(&ip))
+                && !kernel.sets[&set].shape.is_interval();
+            let right = if moved || !before.sets.contains_key(&set) { &from_cache } else { &at_first };
             prop_assert!(right.contains(&member), "{member:?}");
         }
     }
 
-    /// A memory that is as new as the kernel: as if the agent had gone on.
+    /// If the cache is as new as the kernel, the result is the same as without a restart.
     #[test]
-    fn a_restart_with_memory_is_like_none(
-        chains in prop::collection::vec(a_chain(), 1..5),
+    fn a_restart_with_a_current_cache_changes_nothing(
+        chains in prop::collection::vec(any_chain(), 1..5),
         uses in prop::collection::vec((0..10_u8, 0..5_u8), 0..12),
         later in prop::collection::vec((10..16_u8, 0..5_u8), 0..6),
         in_sets in prop::collection::vec((0..4_u8, 0..20_u8), 0..20),
@@ -259,83 +261,83 @@ proptest! {
     ) {
         let both = Families { v4: true, v6: true };
         let all: Vec<(u8, u8)> = uses.iter().chain(&later).copied().collect();
-        let anew: BTreeSet<IpAddr> = later.iter().map(|(n, _)| address(*n)).collect();
-        let wanted = a_state(&chains, &all, &in_sets);
-        let mut old = wanted.clone();
-        old.subjects.retain(|ip, _| !anew.contains(ip));
+        let reassigned: BTreeSet<IpAddr> = later.iter().map(|(n, _)| address(*n)).collect();
+        let desired = build_state(&chains, &all, &in_sets);
+        let mut old = desired.clone();
+        old.subjects.retain(|ip, _| !reassigned.contains(ip));
         for (kind, elements) in old.sets.values_mut() {
-            let own = |e: &Element| !matches!(e, Element::Address(ip) | Element::Port(ip, ..) if anew.contains(ip));
+            let own = |e: &Element| !matches!(e, Element::Address(ip) | Element::Port(ip, ..) if reassigned.contains(ip));
             elements.retain(|e| *kind == SetKind::Ranges || own(e));
         }
-        let mut kernel = found(&layout(&old, both));
-        let mut held = Held::of(&kernel);
-        anew.iter().for_each(|ip| held.renew(*ip));
+        let mut kernel = as_observed(&layout(&old, both));
+        let mut retained = RetainedRules::from_observed(&kernel);
+        reassigned.iter().for_each(|ip| retained.mark_reassigned(*ip));
         if lost {
             kernel = Observed::default();
         }
-        kernel.apply(&held.edit_with(&layout(&wanted, both), &kernel));
-        prop_assert_eq!(&kernel, &found(&layout(&wanted, both)));
+        kernel.apply(&retained.edit_with_cache(&layout(&desired, both), &kernel));
+        prop_assert_eq!(&kernel, &as_observed(&layout(&desired, both)));
     }
 }
 
 #[test]
-fn packets_are_looked_at_only_while_a_pod_is_restricted() {
+fn base_chains_exist_only_while_a_pod_is_restricted() {
     let both = Families { v4: true, v6: true };
     let hooks = |kernel: &Observed| {
         let hooked = kernel.chains.iter().filter(|(_, chain)| chain.hook.is_some());
         hooked.map(|(name, _)| name.clone()).collect::<Vec<_>>()
     };
-    let nobody = PolicyState::default();
-    let mut kernel = found(&layout(&nobody, both));
+    let unrestricted = PolicyState::default();
+    let mut kernel = as_observed(&layout(&unrestricted, both));
     assert!(hooks(&kernel).is_empty());
     let open = isolated(Direction::Ingress, vec![rule(Peers::Any, Ports::Any, Action::Accept)]);
-    let somebody = Build::default().chain("in", open, &["10.0.0.1"]).0;
-    let mut tracker = Tracker::of(&nobody);
-    kernel.apply(&tracker.edit(&delta(&nobody, &somebody), both));
+    let restricted = StateBuilder::default().chain("in", open, &["10.0.0.1"]).0;
+    let mut tracker = Tracker::from_state(&unrestricted);
+    kernel.apply(&tracker.edit(&delta(&unrestricted, &restricted), both));
     assert_eq!(hooks(&kernel), ["forward", "output"]);
-    assert_eq!(kernel, found(&layout(&somebody, both)));
-    // What goes to the node only while that is restricted.
+    assert_eq!(kernel, as_observed(&layout(&restricted, both)));
+    // The `input` chain exists only while traffic to the node is restricted.
     let guarded = isolated(Direction::Egress, vec![]);
-    let near = Build(somebody.clone());
-    let near = near.chain_at(Slot::ClusterEgress, "near", guarded, &["10.0.0.1"]).0;
-    kernel.apply(&tracker.edit(&delta(&somebody, &near), both));
+    let to_node = StateBuilder(restricted.clone());
+    let to_node = to_node.chain_at(Slot::ClusterEgress, "near", guarded, &["10.0.0.1"]).0;
+    kernel.apply(&tracker.edit(&delta(&restricted, &to_node), both));
     assert_eq!(hooks(&kernel), ["forward", "input", "output"]);
-    assert_eq!(kernel, found(&layout(&near, both)));
-    kernel.apply(&tracker.edit(&delta(&near, &somebody), both));
+    assert_eq!(kernel, as_observed(&layout(&to_node, both)));
+    kernel.apply(&tracker.edit(&delta(&to_node, &restricted), both));
     assert_eq!(hooks(&kernel), ["forward", "output"]);
-    kernel.apply(&tracker.edit(&delta(&somebody, &nobody), both));
-    assert_eq!(kernel, found(&layout(&nobody, both)));
-    // Nothing is known yet, and a pod comes.
-    let mut held = Held::of(&kernel);
-    held.close(ip("10.0.0.2"));
-    kernel.apply(&held.edit(&kernel));
-    assert_eq!(hooks(&kernel).len(), ENTRIES.len());
+    kernel.apply(&tracker.edit(&delta(&restricted, &unrestricted), both));
+    assert_eq!(kernel, as_observed(&layout(&unrestricted, both)));
+    // A pod is added before anything is known.
+    let mut retained = RetainedRules::from_observed(&kernel);
+    retained.isolate(ip("10.0.0.2"));
+    kernel.apply(&retained.edit(&kernel));
+    assert_eq!(hooks(&kernel).len(), BASE_CHAINS.len());
 }
 
 #[test]
-fn a_lost_chain_that_is_not_remembered_is_closed() {
+fn a_lost_chain_that_is_not_cached_is_replaced_by_deny() {
     let both = Families { v4: true, v6: true };
     let open = isolated(Direction::Ingress, vec![rule(Peers::Any, Ports::Any, Action::Accept)]);
-    let had = Build::default().chain("newer", open.clone(), &["10.0.0.1"]).0;
-    let remembered = Build::default().chain("older", open, &["10.0.0.1", "10.0.0.2"]).0;
-    let mut held = Held::of(&found(&layout(&had, both)));
-    held.renew(ip("10.0.0.2"));
+    let had = StateBuilder::default().chain("newer", open.clone(), &["10.0.0.1"]).0;
+    let cached = StateBuilder::default().chain("older", open, &["10.0.0.1", "10.0.0.2"]).0;
+    let mut retained = RetainedRules::from_observed(&as_observed(&layout(&had, both)));
+    retained.mark_reassigned(ip("10.0.0.2"));
     let mut kernel = Observed::default();
-    kernel.apply(&held.edit_with(&layout(&remembered, both), &kernel));
+    kernel.apply(&retained.edit_with_cache(&layout(&cached, both), &kernel));
     let chain = |address| verdicts(&kernel, &[ip(address)].into()).into_values().next().unwrap();
     assert!(chain("10.0.0.1").starts_with("deny-"), "{}", chain("10.0.0.1"));
     assert_eq!(chain("10.0.0.2"), "in4-older");
-    // Where there was no table at all, memory is for everybody.
-    let held = Held::of(&Observed::default());
+    // If there was no table at all, the cache applies to all pods.
+    let retained = RetainedRules::from_observed(&Observed::default());
     let mut kernel = Observed::default();
-    kernel.apply(&held.edit_with(&layout(&remembered, both), &kernel));
-    assert_eq!(kernel, found(&layout(&remembered, both)));
+    kernel.apply(&retained.edit_with_cache(&layout(&cached, both), &kernel));
+    assert_eq!(kernel, as_observed(&layout(&cached, both)));
 }
 
-/// One that only the version before has.
+/// A set that only the previous release has.
 const OLD_SET: &str = "refused-ports";
-/// Sets of the version before: `NFT_SET_*`, bytes of a key, most elements.
-const FORMS: [(&str, u32, u32, u32); 12] = [
+/// The sets of the previous release: name, `NFT_SET_*` flags, key length and maximum size.
+const PREVIOUS_SETS: [(&str, u32, u32, u32); 12] = [
     ("itself4", 0, 8, 0),
     ("itself6", 0, 32, 0),
     ("ingress4", 8, 4, 0),
@@ -350,35 +352,36 @@ const FORMS: [(&str, u32, u32, u32); 12] = [
     ("protocols", 0, 1, 0),
 ];
 
-/// A set or base chain that has another form now would have the table made anew, and pods that were
-/// open would be closed until the API server has answered. It needs another name instead.
+/// Changing the type of a set or the hook of a base chain would rebuild the table, and pods that
+/// had connectivity would be isolated until the API server responds. Give such a set or chain a new
+/// name instead.
 #[test]
-fn an_upgrade_takes_over_the_table_of_the_version_before() {
+fn an_upgrade_adopts_the_table_of_the_previous_release() {
     let both = Families { v4: true, v6: true };
     let open = isolated(Direction::Ingress, vec![rule(Peers::Any, Ports::Any, Action::Accept)]);
-    let state = Build::default().chain("in", open, &["10.0.0.1", "fd00::1"]).0;
-    let now = found(&layout(&state, both));
+    let state = StateBuilder::default().chain("in", open, &["10.0.0.1", "fd00::1"]).0;
+    let now = as_observed(&layout(&state, both));
     let mut before = now.clone();
-    before.sets.retain(|name, _| FORMS.iter().any(|form| form.0 == name.as_str()));
-    for (name, flags, key, size) in FORMS {
+    before.sets.retain(|name, _| PREVIOUS_SETS.iter().any(|form| form.0 == name.as_str()));
+    for (name, flags, key, size) in PREVIOUS_SETS {
         let like = now.sets.get(name).unwrap_or(&now.sets["protocols"]).shape;
-        let shape = Shape { flags, key, size, ..like };
+        let shape = Shape { flags, key_len: key, size, ..like };
         let none = || Set { shape, elements: Elements::new() };
         before.sets.entry(name.to_owned()).or_insert_with(none).shape = shape;
     }
-    for (name, hook) in ENTRIES.into_iter().zip([2, 3]) {
+    for (name, hook) in BASE_CHAINS.into_iter().zip([2, 3]) {
         let hook = Hook { kind: "filter".to_owned(), hook, priority: 0 };
         before.chains.get_mut(name).unwrap().hook = Some(hook);
     }
     // Rules may differ.
     let refuse = before.chains.iter_mut().filter(|(name, _)| name.starts_with("refuse-"));
     refuse.for_each(|(_, chain)| chain.rules.clear());
-    let held = Held::of(&before);
-    for edit in [held.edit(&before), held.edit_with(&layout(&state, both), &before)] {
+    let retained = RetainedRules::from_observed(&before);
+    for edit in [retained.edit(&before), retained.edit_with_cache(&layout(&state, both), &before)] {
         assert!(!edit.reset, "{edit:?}");
         let mut kernel = before.clone();
         kernel.apply(&edit);
-        // What has another name now stays until everything is known.
+        // A set that was renamed stays until the initial sync is complete.
         let rest = diff(&layout(&state, both), &kernel);
         let old_sets = [OLD_SET.to_owned()].into();
         assert_eq!(rest, Edit { old_sets, ..Edit::default() });
@@ -388,17 +391,17 @@ fn an_upgrade_takes_over_the_table_of_the_version_before() {
 }
 
 #[test]
-fn only_what_gets_worse_is_looked_at() {
+fn only_restrictive_changes_trigger_a_conntrack_scan() {
     let chain = isolated(
         Direction::Ingress,
         vec![rule(Peers::Set(SetId("a".into())), Ports::Any, Action::Accept)],
     );
     let with = |members: &[&str]| {
-        Build::default().pods("a", members).chain("c", chain.clone(), &["10.0.0.1"]).0
+        StateBuilder::default().pods("a", members).chain("c", chain.clone(), &["10.0.0.1"]).0
     };
     let (fewer, more) = (with(&["10.0.0.2"]), with(&["10.0.0.2", "10.0.0.3"]));
     let affected = |from: &PolicyState, to: &PolicyState| {
-        let mut tracker = Tracker::of(from);
+        let mut tracker = Tracker::from_state(from);
         let delta = delta(from, to);
         tracker.edit(&delta, Families { v4: true, v6: true });
         tracker.affected(&delta)

@@ -1,4 +1,4 @@
-//! Policy states by hand.
+//! Helpers that build policy states directly, without the compiler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ pub(super) fn rule(peers: Peers, ports: Ports, action: Action) -> Rule {
     Rule { peers, ports, action }
 }
 
-pub(super) fn of(name: &str) -> Peers {
+pub(super) fn peers_in(name: &str) -> Peers {
     Peers::Set(set(name))
 }
 
@@ -33,13 +33,13 @@ pub(super) fn tcp(first: u16, last: u16) -> Ports {
     Ports::Listed(vec![(Protocol::Tcp, first, last)])
 }
 
-/// A chain of NetworkPolicies.
+/// Returns a chain that denies by default, as NetworkPolicies produce.
 pub(super) fn isolated(direction: Direction, main: Vec<Rule>) -> Chain {
-    Chain { direction, admin: Vec::new(), main, end: Action::Deny }
+    Chain { direction, admin: Vec::new(), main, default_action: Action::Deny }
 }
 
-/// Gives an address a chain.
-pub(super) fn give(subject: &mut Subject, slot: Slot, chain: &ChainId) {
+/// Assigns a chain to one slot of a subject.
+pub(super) fn assign_chain(subject: &mut Subject, slot: Slot, chain: &ChainId) {
     let old = subject.clone();
     *subject =
         Subject::new(
@@ -49,11 +49,11 @@ pub(super) fn give(subject: &mut Subject, slot: Slot, chain: &ChainId) {
         );
 }
 
-/// Builds states.
+/// Builds a `PolicyState`.
 #[derive(Default)]
-pub(super) struct Build(pub(super) PolicyState);
+pub(super) struct StateBuilder(pub(super) PolicyState);
 
-impl Build {
+impl StateBuilder {
     pub(super) fn set(mut self, name: &str, kind: SetKind, members: Vec<Element>) -> Self {
         self.0.sets.insert(set(name), (kind, members.into_iter().collect()));
         self
@@ -64,13 +64,13 @@ impl Build {
         self.set(name, SetKind::Addresses, members)
     }
 
-    /// A chain for these addresses.
+    /// Adds a chain and assigns it to these addresses.
     pub(super) fn chain(self, name: &str, chain: Chain, addresses: &[&str]) -> Self {
         let slot = chain.direction.into();
         self.chain_at(slot, name, chain, addresses)
     }
 
-    /// The same for such connections of theirs.
+    /// Adds a chain and assigns it to `slot` of these addresses.
     pub(super) fn chain_at(
         mut self,
         slot: Slot,
@@ -80,14 +80,14 @@ impl Build {
     ) -> Self {
         for address in addresses {
             let subject = self.0.subjects.entry(ip(address)).or_default();
-            give(subject, slot, &id(name));
+            assign_chain(subject, slot, &id(name));
         }
         self.0.chains.insert(id(name), chain);
         self
     }
 }
 
-/// The difference, found the slow way.
+/// Computes the delta between two states by a full comparison.
 pub(super) fn delta(from: &PolicyState, to: &PolicyState) -> Delta {
     let none = BTreeSet::new();
     let mut out = Delta::default();
@@ -121,8 +121,8 @@ pub(super) fn delta(from: &PolicyState, to: &PolicyState) -> Delta {
     out
 }
 
-/// What would be found if just this were there.
-pub(super) fn found(desired: &Desired) -> Observed {
+/// Returns what reading the kernel would give if it contained exactly `desired`.
+pub(super) fn as_observed(desired: &Desired) -> Observed {
     let chains: BTreeMap<_, _> =
         desired.chains.iter().map(|(name, body)| (name.clone(), body.chain())).collect();
     Observed { live: true, sets: desired.sets.clone(), chains }

@@ -1,34 +1,34 @@
-//! From the policies that select a pod to its chain in one direction.
+//! Compiles the policies that select a pod into its chain for one direction.
 
 use std::collections::BTreeSet;
 
-use super::merge::{Run, SetDefs};
+use super::merge::{RuleMerger, SetDefs};
 use crate::objects::cluster::{ClusterPolicy, ClusterRule, Tier};
 use crate::objects::{NamedPort, NetworkPolicy, Text, network};
 use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
 use weft_host::collections::CollectTree;
 
-/// What has a say about a pod in one direction.
+/// The policies that select a pod in one direction.
 #[derive(Debug)]
-pub(crate) struct Selected<'a> {
-    /// NetworkPolicies that isolate it in this direction.
+pub(crate) struct SelectedPolicies<'a> {
+    /// The NetworkPolicies that isolate the pod in this direction.
     pub(crate) network: Vec<&'a NetworkPolicy>,
-    /// ClusterNetworkPolicies of both tiers, in the order of [`order`].
+    /// The ClusterNetworkPolicies of both tiers, sorted by [`evaluation_order`].
     pub(crate) cluster: Vec<&'a ClusterPolicy>,
 }
 
-impl<'a> Selected<'a> {
-    /// Those that count where NetworkPolicy has no say: between a pod and itself, or the node it is
-    /// on. If one selects the pod, the baseline tier is not asked there either.
-    pub(crate) fn cluster_only(&self) -> Selected<'a> {
+impl<'a> SelectedPolicies<'a> {
+    /// Returns the policies that apply between a pod and itself or its node, where NetworkPolicy
+    /// does not. If a NetworkPolicy selects the pod, the baseline tier is skipped there too.
+    pub(crate) fn cluster_only(&self) -> SelectedPolicies<'a> {
         let mut cluster = self.cluster.clone();
         cluster.retain(|policy| policy.tier == Tier::Admin || self.network.is_empty());
-        Selected { network: Vec::new(), cluster }
+        SelectedPolicies { network: Vec::new(), cluster }
     }
 }
 
-/// Order in which ClusterNetworkPolicies are asked.
-pub(super) fn order(policy: &ClusterPolicy) -> (Tier, i32, &str) {
+/// Returns the sort key by which ClusterNetworkPolicies are evaluated.
+pub(super) fn evaluation_order(policy: &ClusterPolicy) -> (Tier, i32, &str) {
     (policy.tier, policy.priority, &policy.id.name)
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn cluster_rules(policy: &ClusterPolicy, direction: Direction) -> &[C
     }
 }
 
-/// Rules of a NetworkPolicy; `None` if it does not isolate in this direction.
+/// Returns the rules of a NetworkPolicy, or `None` if it does not isolate pods in this direction.
 pub(crate) fn network_rules(
     policy: &NetworkPolicy,
     direction: Direction,
@@ -50,17 +50,18 @@ pub(crate) fn network_rules(
     }
 }
 
-/// The chain of a pod that nothing is known of and that must do nothing.
-pub(super) fn closed(direction: Direction) -> Chain {
-    Chain { direction, admin: Vec::new(), main: Vec::new(), end: Action::Deny }
+/// Returns a chain that denies everything, for an unknown pod.
+pub(super) fn deny_all(direction: Direction) -> Chain {
+    Chain { direction, admin: Vec::new(), main: Vec::new(), default_action: Action::Deny }
 }
 
-/// The chain, or `None` if it could refuse nothing; and the sets it names.
+/// Returns the chain and the sets that it refers to. The chain is `None` if it could never deny
+/// anything.
 pub(super) fn chain(
-    selected: &Selected<'_>,
+    selected: &SelectedPolicies<'_>,
     direction: Direction,
     namespace: &Text,
-    own: &[NamedPort],
+    pod_ports: &[NamedPort],
 ) -> (Option<Chain>, SetDefs) {
     let mut sets = SetDefs::new();
     let tier = |tier: Tier, sets: &mut SetDefs| {
@@ -69,34 +70,34 @@ pub(super) fn chain(
             .iter()
             .filter(|policy| policy.tier == tier)
             .flat_map(|policy| cluster_rules(policy, direction));
-        tier_rules(rules, tier, direction, namespace, own, sets)
+        tier_rules(rules, tier, direction, namespace, pod_ports, sets)
     };
     let admin = tier(Tier::Admin, &mut sets);
     let (main, end) = if selected.network.is_empty() {
         (tier(Tier::Baseline, &mut sets), Action::Accept)
     } else {
-        let mut run = Run::new(direction, namespace, own);
+        let mut merger = RuleMerger::new(direction, namespace, pod_ports);
         for policy in &selected.network {
             for rule in network_rules(policy, direction).unwrap_or_default() {
-                run.add(rule.peers.as_deref(), rule.ports.as_deref());
+                merger.add(rule.peers.as_deref(), rule.ports.as_deref());
             }
         }
-        (run.finish(Action::Accept, &mut sets), Action::Deny)
+        (merger.finish(Action::Accept, &mut sets), Action::Deny)
     };
     let (main, end) = if main.first().is_some_and(matches_all) {
         (Vec::new(), main[0].action)
     } else {
         (main, end)
     };
-    let chain = Chain { direction, admin, main, end };
-    let refuses = chain.end == Action::Deny
+    let chain = Chain { direction, admin, main, default_action: end };
+    let can_deny = chain.default_action == Action::Deny
         || chain.admin.iter().chain(&chain.main).any(|rule| rule.action == Action::Deny);
-    if !refuses {
+    if !can_deny {
         return (None, SetDefs::new());
     }
-    // Rules that were left out may have named sets that nobody names now.
+    // Drop the sets that only omitted rules referred to.
     let rules = || chain.admin.iter().chain(&chain.main);
-    let named: BTreeSet<&SetId> = rules()
+    let referenced: BTreeSet<&SetId> = rules()
         .filter_map(|rule| match &rule.peers {
             Peers::Set(id) => Some(id),
             Peers::Any => None,
@@ -106,7 +107,7 @@ pub(super) fn chain(
             Ports::Any | Ports::Listed(_) => None,
         }))
         .collect_tree();
-    sets.retain(|id, _| named.contains(id));
+    sets.retain(|id, _| referenced.contains(id));
     (Some(chain), sets)
 }
 
@@ -114,33 +115,34 @@ fn matches_all(rule: &Rule) -> bool {
     rule.peers == Peers::Any && rule.ports == Ports::Any
 }
 
-/// Rules of a tier, in order: neighbours of the same action are merged.
+/// Compiles the rules of one tier in order, and merges adjacent rules with the same action.
 fn tier_rules<'a>(
     rules: impl Iterator<Item = &'a ClusterRule>,
     tier: Tier,
     direction: Direction,
     namespace: &Text,
-    own: &[NamedPort],
+    pod_ports: &[NamedPort],
     sets: &mut SetDefs,
 ) -> Vec<Rule> {
     let mut out = Vec::new();
-    let mut run: Option<(Action, Run<'_>)> = None;
+    let mut merger: Option<(Action, RuleMerger<'_>)> = None;
     for rule in rules {
-        // After the baseline tier nothing is asked any more: to pass is to accept.
+        // Nothing follows the baseline tier, so Pass means Accept.
         let action = match (tier, rule.action) {
             (Tier::Baseline, Action::Pass) => Action::Accept,
             (_, action) => action,
         };
-        if let Some((other, done)) = run.take_if(|(held, _)| *held != action) {
+        if let Some((other, done)) = merger.take_if(|(current, _)| *current != action) {
             out.extend(done.finish(other, sets));
         }
-        let (_, open) = run.get_or_insert_with(|| (action, Run::new(direction, namespace, own)));
+        let (_, open) = merger
+            .get_or_insert_with(|| (action, RuleMerger::new(direction, namespace, pod_ports)));
         open.add(rule.peers.as_deref(), rule.ports.as_deref());
     }
-    if let Some((action, done)) = run {
+    if let Some((action, done)) = merger {
         out.extend(done.finish(action, sets));
     }
-    // Nothing is asked after a rule that always matches.
+    // Rules after one that always matches are unreachable.
     if let Some(last) = out.iter().position(matches_all) {
         out.truncate(last + 1);
     }

@@ -1,33 +1,41 @@
-//! Finds rules that match nothing because all their address blocks are of a family that the pod
-//! network does not have. A rule with blocks of both families is fine: it fits every cluster.
+//! Finds rules that match nothing because all their CIDRs belong to an address family that the pod
+//! network lacks. A rule with CIDRs of both families is fine, because it works in every cluster.
 
 use super::Settings;
 use crate::objects::network::Peer;
 use crate::objects::{ClusterPolicy, NetworkPolicy, PolicyRef, Problem};
 
-pub(super) fn of_network(policy: &NetworkPolicy, settings: Settings, out: &mut Vec<Problem>) {
+pub(super) fn check_network_policy(
+    policy: &NetworkPolicy,
+    settings: Settings,
+    out: &mut Vec<Problem>,
+) {
     for (section, rules, list) in
         [("ingress", &policy.ingress, "from"), ("egress", &policy.egress, "to")]
     {
         for rule in rules.iter().flatten() {
             let field = || format!("spec.{section}[{}].{list}", rule.index);
-            look(&policy.id, rule.peers.as_deref(), settings, field, out);
+            check_peers(&policy.id, rule.peers.as_deref(), settings, field, out);
         }
     }
 }
 
-pub(super) fn of_cluster(policy: &ClusterPolicy, settings: Settings, out: &mut Vec<Problem>) {
+pub(super) fn check_cluster_policy(
+    policy: &ClusterPolicy,
+    settings: Settings,
+    out: &mut Vec<Problem>,
+) {
     for (section, rules, list) in
         [("ingress", &policy.ingress, "from"), ("egress", &policy.egress, "to")]
     {
         for rule in rules {
             let field = || format!("spec.{section}[{}].{list}", rule.index);
-            look(&policy.id, rule.peers.as_deref(), settings, field, out);
+            check_peers(&policy.id, rule.peers.as_deref(), settings, field, out);
         }
     }
 }
 
-fn look(
+fn check_peers(
     policy: &PolicyRef,
     peers: Option<&[Peer]>,
     settings: Settings,
@@ -35,8 +43,8 @@ fn look(
     out: &mut Vec<Problem>,
 ) {
     let foreign = peers.into_iter().flatten().map(|peer| match peer {
-        Peer::Block(net, _) if net.addr().is_ipv4() && !settings.ipv4 => Some((net, "IPv4")),
-        Peer::Block(net, _) if net.addr().is_ipv6() && !settings.ipv6 => Some((net, "IPv6")),
+        Peer::IpBlock(net, _) if net.addr().is_ipv4() && !settings.ipv4 => Some((net, "IPv4")),
+        Peer::IpBlock(net, _) if net.addr().is_ipv6() && !settings.ipv6 => Some((net, "IPv6")),
         _ => None,
     });
     if let Some(Some((net, family))) = foreign.reduce(Option::and) {

@@ -1,4 +1,4 @@
-//! What sets are made of, and which sets a pod belongs to.
+//! Set definitions, and an index that finds the sets to which a pod belongs.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -7,46 +7,49 @@ use crate::objects::{Labels, Pod, Text};
 use crate::selector::{Requirement, Selector};
 use crate::state::{Element, Protocol, SetKind};
 
-/// Namespaces of a [`Group`].
+/// The namespaces of a [`PodGroup`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Scope {
-    /// The one of this name.
+    /// The namespace with this name.
     Named(Text),
-    /// All known ones with these labels.
+    /// All known namespaces that match the selector.
     Matching(Selector),
 }
 
-/// Pods of namespaces, by labels.
+/// The pods that match a selector in some namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Group {
+pub(super) struct PodGroup {
     pub(super) scope: Scope,
     pub(super) pods: Selector,
 }
 
-impl Group {
-    /// `space`: labels of the pod's namespace, if that is known.
-    pub(super) fn matches(&self, pod: &Pod, space: Option<&Labels>) -> bool {
+impl PodGroup {
+    /// Returns true if `pod` is in the group. `namespace_labels` is `None` if its namespace is
+    /// unknown.
+    pub(super) fn matches(&self, pod: &Pod, namespace_labels: Option<&Labels>) -> bool {
         let scope = match &self.scope {
             Scope::Named(name) => *name == pod.key.namespace,
-            Scope::Matching(selector) => space.is_some_and(|labels| selector.matches(labels)),
+            Scope::Matching(selector) => {
+                namespace_labels.is_some_and(|labels| selector.matches(labels))
+            }
         };
         scope && self.pods.matches(&pod.labels)
     }
 }
 
-/// Definition of a set: with what is known it gives the elements.
+/// The definition of a set, from which its elements are computed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum SetDef {
-    /// Addresses of the pods of any of these groups; sorted.
-    Pods(Vec<Group>),
-    /// Addresses of nodes.
+    /// The addresses of the pods in any of these groups, which are sorted.
+    Pods(Vec<PodGroup>),
+    /// The addresses of the nodes that match the selector.
     Nodes(Selector),
-    /// These addresses.
+    /// These address ranges.
     Ranges(Vec<(IpAddr, IpAddr)>),
-    /// Overlay addresses, in none of these ranges, of nodes with another address in one.
+    /// The overlay addresses outside these ranges whose nodes have another address inside them.
     Overlay(Vec<(IpAddr, IpAddr)>),
-    /// Where the pods of any of these groups (`None`: all pods) have the named port.
-    Ports(Option<Vec<Group>>, Option<Protocol>, Text),
+    /// The destinations of a named port on the pods in any of these groups (`None`: on all pods).
+    Ports(Option<Vec<PodGroup>>, Option<Protocol>, Text),
 }
 
 impl SetDef {
@@ -58,7 +61,7 @@ impl SetDef {
         }
     }
 
-    /// What a pod that matches one of the groups adds for one of its addresses.
+    /// Returns the elements that one address of a matching pod contributes.
     pub(super) fn elements(&self, pod: &Pod, address: IpAddr) -> Vec<Element> {
         match self {
             Self::Pods(_) => vec![Element::Address(address)],
@@ -72,48 +75,48 @@ impl SetDef {
         }
     }
 
-    /// Groups whose pods are in the set.
-    pub(super) fn groups(&self) -> Vec<Group> {
+    /// Returns the groups whose pods are in the set.
+    pub(super) fn groups(&self) -> Vec<PodGroup> {
         match self {
             Self::Pods(groups) | Self::Ports(Some(groups), ..) => groups.clone(),
             Self::Ports(None, ..) => {
-                // Also pods of namespaces that are not known: the rule is for everybody.
+                // The set covers all pods, even in unknown namespaces, so no group describes it.
                 vec![]
             }
             Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) => vec![],
         }
     }
 
-    /// True if every pod may be in it.
-    pub(super) fn is_of_all_pods(&self) -> bool {
+    /// Returns true if any pod may be in the set.
+    pub(super) fn covers_all_pods(&self) -> bool {
         matches!(self, Self::Ports(None, ..))
     }
 }
 
-/// A label without which a pod cannot be in a group. The smallest thing to look up.
+/// A label that a pod or its namespace must have in order to be in a group. Used as an index key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Anchor {
-    Free,
+enum RequiredLabel {
+    Unconstrained,
     Pod(Text, Option<Text>),
-    Space(Text, Option<Text>),
+    Namespace(Text, Option<Text>),
 }
 
-/// Namespace (`None`: any) and label.
-type Place = (Option<Text>, Anchor);
+/// A namespace (`None`: any) and a required label.
+type IndexKey = (Option<Text>, RequiredLabel);
 
-/// From a pod to the sets it is in, without looking at sets that want other labels.
+/// Finds the sets of a pod without checking sets that require other labels.
 #[derive(Debug, Default)]
 pub(super) struct SetIndex {
-    places: HashMap<Place, Vec<(u32, Option<Group>)>>,
+    entries: HashMap<IndexKey, Vec<(u32, Option<PodGroup>)>>,
 }
 
-fn anchors(group: &Group) -> Vec<Place> {
-    let (scope, space) = match &group.scope {
+fn index_keys(group: &PodGroup) -> Vec<IndexKey> {
+    let (scope, namespace_selector) = match &group.scope {
         Scope::Named(name) => (Some(name.clone()), None),
         Scope::Matching(selector) => (None, Some(selector)),
     };
-    let of = |selector: &Selector, make: fn(Text, Option<Text>) -> Anchor| {
-        let mut best: Option<Vec<Anchor>> = None;
+    let of = |selector: &Selector, make: fn(Text, Option<Text>) -> RequiredLabel| {
+        let mut best: Option<Vec<RequiredLabel>> = None;
         for requirement in selector.requirements() {
             match requirement {
                 Requirement::In(key, values) => {
@@ -127,68 +130,68 @@ fn anchors(group: &Group) -> Vec<Place> {
         }
         best
     };
-    of(&group.pods, Anchor::Pod)
-        .or_else(|| of(space?, Anchor::Space))
-        .unwrap_or_else(|| vec![Anchor::Free])
+    of(&group.pods, RequiredLabel::Pod)
+        .or_else(|| of(namespace_selector?, RequiredLabel::Namespace))
+        .unwrap_or_else(|| vec![RequiredLabel::Unconstrained])
         .into_iter()
-        .map(|anchor| (scope.clone(), anchor))
+        .map(|label| (scope.clone(), label))
         .collect()
 }
 
 impl SetIndex {
     pub(super) fn insert(&mut self, set: u32, def: &SetDef) {
-        if def.is_of_all_pods() {
-            self.places.entry((None, Anchor::Free)).or_default().push((set, None));
+        if def.covers_all_pods() {
+            self.entries.entry((None, RequiredLabel::Unconstrained)).or_default().push((set, None));
         }
         for group in def.groups() {
-            for place in anchors(&group) {
-                self.places.entry(place).or_default().push((set, Some(group.clone())));
+            for index_key in index_keys(&group) {
+                self.entries.entry(index_key).or_default().push((set, Some(group.clone())));
             }
         }
     }
 
     pub(super) fn remove(&mut self, set: u32, def: &SetDef) {
-        let mut places: Vec<Place> = def.groups().iter().flat_map(anchors).collect();
-        if def.is_of_all_pods() {
-            places.push((None, Anchor::Free));
+        let mut keys: Vec<IndexKey> = def.groups().iter().flat_map(index_keys).collect();
+        if def.covers_all_pods() {
+            keys.push((None, RequiredLabel::Unconstrained));
         }
-        for place in places {
-            if let Some(list) = self.places.get_mut(&place) {
+        for index_key in keys {
+            if let Some(list) = self.entries.get_mut(&index_key) {
                 list.retain(|(number, _)| *number != set);
                 if list.is_empty() {
-                    self.places.remove(&place);
+                    self.entries.remove(&index_key);
                 }
             }
         }
     }
 
-    /// Numbers of the sets whose groups the pod matches; sorted, each once.
-    pub(super) fn sets_of(&self, pod: &Pod, space: Option<&Labels>) -> Vec<u32> {
+    /// Returns the numbers of the sets whose groups the pod matches, sorted and deduplicated.
+    pub(super) fn sets_of(&self, pod: &Pod, namespace_labels: Option<&Labels>) -> Vec<u32> {
         let mut found = Vec::new();
-        let mut look = |anchor: Anchor| {
-            let mut place = (Some(pod.key.namespace.clone()), anchor);
+        let mut visit = |label: RequiredLabel| {
+            let mut index_key = (Some(pod.key.namespace.clone()), label);
             for everywhere in [false, true] {
                 if everywhere {
-                    place.0 = None;
+                    index_key.0 = None;
                 }
-                for (set, group) in self.places.get(&place).into_iter().flatten() {
-                    if group.as_ref().is_none_or(|group| group.matches(pod, space)) {
+                for (set, group) in self.entries.get(&index_key).into_iter().flatten() {
+                    if group.as_ref().is_none_or(|group| group.matches(pod, namespace_labels)) {
                         found.push(*set);
                     }
                 }
             }
         };
-        if self.places.is_empty() {
+        if self.entries.is_empty() {
             return found;
         }
-        look(Anchor::Free);
+        visit(RequiredLabel::Unconstrained);
         for (key, value) in pod.labels.iter() {
-            look(Anchor::Pod(key.clone(), None));
-            look(Anchor::Pod(key.clone(), Some(value.clone())));
+            visit(RequiredLabel::Pod(key.clone(), None));
+            visit(RequiredLabel::Pod(key.clone(), Some(value.clone())));
         }
-        for (key, value) in space.into_iter().flat_map(Labels::iter) {
-            look(Anchor::Space(key.clone(), None));
-            look(Anchor::Space(key.clone(), Some(value.clone())));
+        for (key, value) in namespace_labels.into_iter().flat_map(Labels::iter) {
+            visit(RequiredLabel::Namespace(key.clone(), None));
+            visit(RequiredLabel::Namespace(key.clone(), Some(value.clone())));
         }
         found.sort_unstable();
         found.dedup();

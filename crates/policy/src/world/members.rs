@@ -1,74 +1,85 @@
-//! Which elements are in which set.
+//! Computes the elements of the sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::groups::{Group, Scope, SetDef, SetIndex};
-use super::known::{Known, Space};
-use super::update::Compiled;
+use super::cluster_state::{ClusterState, NamespaceState};
+use super::groups::{PodGroup, Scope, SetDef, SetIndex};
+use super::update::CompiledState;
 use crate::objects::Pod;
 use crate::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
 use weft_host::collections::CollectTree;
 
-/// Up to so many groups are filled by looking for their pods, more by looking for the
-/// groups of every pod.
-const FEW_GROUPS: usize = 8;
+/// Up to this many new groups are filled by searching for each group's pods. With more, it is the
+/// other way round: each pod is looked up in the index.
+const MAX_GROUPS_FOR_SCAN: usize = 8;
 
-impl Compiled {
-    /// Puts an address into the sets it belongs to now, and takes it out of others.
-    pub(super) fn members(&mut self, known: &mut Known, address: IpAddr, delta: &mut Delta) {
-        let Some(holder) = known.holders.get(&address) else { return };
-        let mut want: BTreeMap<u32, Vec<Element>> = BTreeMap::new();
+impl CompiledState {
+    /// Adds an address to the sets to which it now belongs, and removes it from all others.
+    pub(super) fn update_memberships(
+        &mut self,
+        known: &mut ClusterState,
+        address: IpAddr,
+        delta: &mut Delta,
+    ) {
+        let Some(holder) = known.addresses.get(&address) else { return };
+        let mut desired: BTreeMap<u32, Vec<Element>> = BTreeMap::new();
         if let Some(pod) = holder.owner.as_ref().and_then(|key| known.pod(key)) {
-            let space = known.labels_of_space(&pod.key.namespace);
-            for number in self.sets.index.sets_of(pod, space) {
+            let namespace_labels = known.namespace_labels(&pod.key.namespace);
+            for number in self.sets.index.sets_of(pod, namespace_labels) {
                 let Some(set) = self.sets.get(number) else { continue };
                 let elements = set.def.elements(pod, address);
                 if !elements.is_empty() {
-                    want.insert(number, elements);
+                    desired.insert(number, elements);
                 }
             }
         }
-        let both: BTreeSet<u32> = holder.sets.iter().chain(want.keys()).copied().collect_tree();
+        let both: BTreeSet<u32> = holder.sets.iter().chain(desired.keys()).copied().collect_tree();
         for number in both {
             let Some(set) = self.sets.get(number) else { continue };
-            let Some((_, held)) = self.state.sets.get_mut(&set.id) else { continue };
+            let Some((_, current)) = self.state.sets.get_mut(&set.id) else { continue };
             let new: BTreeSet<Element> =
-                want.get(&number).into_iter().flatten().copied().collect_tree();
+                desired.get(&number).into_iter().flatten().copied().collect_tree();
             let old: BTreeSet<Element> = match set.def {
                 SetDef::Ports(..) => {
                     let first = Element::Port(address, Protocol::Tcp, 0);
                     let last = Element::Port(address, Protocol::Sctp, u16::MAX);
-                    held.range(first..=last).copied().collect_tree()
+                    current.range(first..=last).copied().collect_tree()
                 }
-                _ => held.get(&Element::Address(address)).copied().into_iter().collect_tree(),
+                _ => current.get(&Element::Address(address)).copied().into_iter().collect_tree(),
             };
-            change(&set.id, held, &old, &new, delta);
+            apply_difference(&set.id, current, &old, &new, delta);
         }
-        if let Some(holder) = known.holders.get_mut(&address) {
-            holder.sets = want.into_keys().collect();
+        if let Some(holder) = known.addresses.get_mut(&address) {
+            holder.sets = desired.into_keys().collect();
             holder.sets.shrink_to_fit();
         }
     }
 
-    /// Sets of nodes, except those that are new.
-    pub(super) fn node_sets(&mut self, known: &Known, except: &BTreeSet<u32>, delta: &mut Delta) {
+    /// Recomputes the node sets, except for the new ones in `except`.
+    pub(super) fn update_node_sets(
+        &mut self,
+        known: &ClusterState,
+        except: &BTreeSet<u32>,
+        delta: &mut Delta,
+    ) {
         for (number, set) in self.sets.iter() {
             let SetDef::Nodes(selector) = &set.def else { continue };
             if except.contains(&number) {
                 continue;
             }
-            let Some((_, held)) = self.state.sets.get_mut(&set.id) else { continue };
-            let old = held.clone();
-            change(&set.id, held, &old, &nodes(known, selector), delta);
+            let Some((_, current)) = self.state.sets.get_mut(&set.id) else { continue };
+            let old = current.clone();
+            apply_difference(&set.id, current, &old, &node_elements(known, selector), delta);
         }
     }
 
-    /// Puts overlay addresses of nodes into the sets they belong to now, except new ones.
-    pub(super) fn overlay_sets(
+    /// Updates the changed overlay addresses in the overlay sets, except for the new sets in
+    /// `except`.
+    pub(super) fn update_overlay_sets(
         &mut self,
-        known: &Known,
+        known: &ClusterState,
         touched: &BTreeSet<IpAddr>,
         except: &BTreeSet<u32>,
         delta: &mut Delta,
@@ -78,43 +89,48 @@ impl Compiled {
             if except.contains(&number) {
                 continue;
             }
-            let Some((_, held)) = self.state.sets.get_mut(&set.id) else { continue };
+            let Some((_, current)) = self.state.sets.get_mut(&set.id) else { continue };
             let elements = |of: &dyn Fn(&IpAddr) -> bool| -> BTreeSet<Element> {
                 touched.iter().filter(|ip| of(ip)).map(|ip| Element::Address(*ip)).collect_tree()
             };
-            let old = elements(&|ip| held.contains(&Element::Address(*ip)));
-            let new = elements(&|ip| speaks_for(known, *ip, ranges));
-            change(&set.id, held, &old, &new, delta);
+            let old = elements(&|ip| current.contains(&Element::Address(*ip)));
+            let new = elements(&|ip| matches_via_underlay(known, *ip, ranges));
+            apply_difference(&set.id, current, &old, &new, delta);
         }
     }
 
-    /// Fills new sets.
-    pub(super) fn fill(&mut self, known: &mut Known, new: &BTreeSet<u32>, delta: &mut Delta) {
+    /// Computes the elements of new sets.
+    pub(super) fn fill_new_sets(
+        &mut self,
+        known: &mut ClusterState,
+        new: &BTreeSet<u32>,
+        delta: &mut Delta,
+    ) {
         let mut fresh = SetIndex::default();
         let mut groups = Vec::new();
         let mut all_pods = false;
         for &number in new {
             let Some(set) = self.sets.get(number) else { continue };
             fresh.insert(number, &set.def);
-            all_pods |= set.def.is_of_all_pods();
+            all_pods |= set.def.covers_all_pods();
             groups.extend(set.def.groups().into_iter().map(|group| (number, group)));
         }
-        let members = if all_pods || groups.len() > FEW_GROUPS {
-            by_pod(known, &fresh)
+        let members = if all_pods || groups.len() > MAX_GROUPS_FOR_SCAN {
+            members_by_pod(known, &fresh)
         } else {
-            by_group(known, &groups)
+            members_by_group(known, &groups)
         };
         let mut elements: BTreeMap<u32, BTreeSet<Element>> = BTreeMap::new();
         for (number, address) in members {
             let Some(set) = self.sets.get(number) else { continue };
-            let Some(holder) = known.holders.get(&address) else { continue };
+            let Some(holder) = known.addresses.get(&address) else { continue };
             let Some(pod) = holder.owner.as_ref().and_then(|key| known.pod(key)) else { continue };
             let more = set.def.elements(pod, address);
             if more.is_empty() {
                 continue;
             }
             elements.entry(number).or_default().extend(more);
-            if let Some(holder) = known.holders.get_mut(&address)
+            if let Some(holder) = known.addresses.get_mut(&address)
                 && !holder.sets.contains(&number)
             {
                 holder.sets.push(number);
@@ -126,12 +142,13 @@ impl Compiled {
             let Some(set) = self.sets.get(number) else { continue };
             let elements = match &set.def {
                 SetDef::Pods(_) | SetDef::Ports(..) => elements.remove(&number).unwrap_or_default(),
-                SetDef::Nodes(selector) => nodes(known, selector),
+                SetDef::Nodes(selector) => node_elements(known, selector),
                 SetDef::Ranges(ranges) => {
                     ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect_tree()
                 }
                 SetDef::Overlay(ranges) => {
-                    let all = known.overlay.keys().filter(|ip| speaks_for(known, **ip, ranges));
+                    let all =
+                        known.overlay.keys().filter(|ip| matches_via_underlay(known, **ip, ranges));
                     all.map(|ip| Element::Address(*ip)).collect()
                 }
             };
@@ -139,56 +156,67 @@ impl Compiled {
                 continue;
             }
             delta.add.insert(set.id.clone(), elements.clone());
-            if let Some((_, held)) = self.state.sets.get_mut(&set.id) {
-                *held = elements;
+            if let Some((_, current)) = self.state.sets.get_mut(&set.id) {
+                *current = elements;
             }
         }
     }
 }
 
-fn change(
+fn apply_difference(
     id: &SetId,
-    held: &mut BTreeSet<Element>,
+    current: &mut BTreeSet<Element>,
     old: &BTreeSet<Element>,
     new: &BTreeSet<Element>,
     delta: &mut Delta,
 ) {
     for element in new.difference(old) {
-        held.insert(*element);
+        current.insert(*element);
         delta.add.entry(id.clone()).or_default().insert(*element);
     }
     for element in old.difference(new) {
-        held.remove(element);
+        current.remove(element);
         delta.remove.entry(id.clone()).or_default().insert(*element);
     }
 }
 
-/// Addresses of the selected nodes, also in the pod network: there the same servers answer, and a
-/// rule that refuses them must not be evaded.
-fn nodes(known: &Known, selector: &Selector) -> BTreeSet<Element> {
+/// Returns the addresses of the selected nodes, including their overlay addresses. The same servers
+/// listen there, so omitting them would let pods bypass a deny rule.
+fn node_elements(known: &ClusterState, selector: &Selector) -> BTreeSet<Element> {
     let selected = known.nodes.values().filter(|node| selector.matches(&node.labels));
-    let told: BTreeSet<IpAddr> =
+    let node_addresses: BTreeSet<IpAddr> =
         selected.flat_map(|node| node.addresses.iter().copied()).collect_tree();
-    let theirs =
-        known.overlay.iter().filter(|(_, beside)| beside.iter().any(|ip| told.contains(ip)));
-    theirs.map(|(overlay, _)| overlay).chain(&told).copied().map(Element::Address).collect_tree()
+    let overlay_entries = known
+        .overlay
+        .iter()
+        .filter(|(_, underlay)| underlay.iter().any(|ip| node_addresses.contains(ip)));
+    overlay_entries
+        .map(|(overlay, _)| overlay)
+        .chain(&node_addresses)
+        .copied()
+        .map(Element::Address)
+        .collect_tree()
 }
 
-/// The ranges hold another address of the node with this overlay address, but not that one.
-fn speaks_for(known: &Known, overlay: IpAddr, ranges: &[(IpAddr, IpAddr)]) -> bool {
+/// Returns true if `ranges` contain another address of this node, but not its overlay address.
+fn matches_via_underlay(
+    known: &ClusterState,
+    overlay: IpAddr,
+    ranges: &[(IpAddr, IpAddr)],
+) -> bool {
     let within = |ip: IpAddr| {
         let after = ranges.partition_point(|(low, _)| *low <= ip);
         after > 0 && ip <= ranges[after - 1].1
     };
-    !within(overlay) && known.beside(overlay).any(within)
+    !within(overlay) && known.underlay_addresses(overlay).any(within)
 }
 
-/// Set and address of every pod that is in a set of the index.
-fn by_pod(known: &Known, index: &SetIndex) -> Vec<(u32, IpAddr)> {
+/// Returns (set, address) for every pod that belongs to a set in `index`.
+fn members_by_pod(known: &ClusterState, index: &SetIndex) -> Vec<(u32, IpAddr)> {
     let mut found = Vec::new();
-    for (name, space) in &known.spaces {
-        let labels = known.labels_of_space(name);
-        for pod in space.pods.values() {
+    for (name, namespace) in &known.namespaces {
+        let labels = known.namespace_labels(name);
+        for pod in namespace.pods.values() {
             let sets = index.sets_of(pod, labels);
             if sets.is_empty() {
                 continue;
@@ -201,23 +229,23 @@ fn by_pod(known: &Known, index: &SetIndex) -> Vec<(u32, IpAddr)> {
     found
 }
 
-/// The same for a few groups.
-fn by_group(known: &Known, groups: &[(u32, Group)]) -> Vec<(u32, IpAddr)> {
+/// Returns (set, address) for every pod in one of a few groups.
+fn members_by_group(known: &ClusterState, groups: &[(u32, PodGroup)]) -> Vec<(u32, IpAddr)> {
     let mut found = Vec::new();
     for (number, group) in groups {
-        let mut look = |space: &Space| {
+        let mut visit = |namespace: &NamespaceState| {
             let matching = |pod: &&Pod| group.pods.matches(&pod.labels);
-            for pod in space.pods.values().filter(matching) {
+            for pod in namespace.pods.values().filter(matching) {
                 found.extend(known.addresses_of(pod).into_iter().map(|address| (*number, address)));
             }
         };
         match &group.scope {
-            Scope::Named(name) => known.spaces.get(name).into_iter().for_each(&mut look),
+            Scope::Named(name) => known.namespaces.get(name).into_iter().for_each(&mut visit),
             Scope::Matching(selector) => known
-                .spaces
+                .namespaces
                 .values()
-                .filter(|space| space.labels.as_ref().is_some_and(|l| selector.matches(l)))
-                .for_each(&mut look),
+                .filter(|namespace| namespace.labels.as_ref().is_some_and(|l| selector.matches(l)))
+                .for_each(&mut visit),
         }
     }
     found

@@ -1,8 +1,8 @@
-//! Rules of one action, in any order: the fewest that mean the same.
+//! Merges rules with the same action, whose order is irrelevant, into the fewest equivalent rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::groups::{Group, Scope, SetDef};
+use super::groups::{PodGroup, Scope, SetDef};
 use super::naming;
 use super::spans::{AddressSpans, PortSpans};
 use crate::objects::network::{Namespaces, Peer, Port};
@@ -10,38 +10,37 @@ use crate::objects::{NamedPort, Text};
 use crate::selector::Selector;
 use crate::state::{Action, Direction, Peers, Ports, Protocol, Rule, SetId};
 
-/// From this many groups with the same ports on, one set of their union takes the
-/// place of a rule for each: a packet then asks one set instead of many, and the
-/// elements are there once more.
-const UNION_FROM: usize = 5;
+/// Number of groups with the same ports from which one union set replaces a rule per group. A
+/// packet then needs one lookup instead of many, at the cost of storing the elements once more.
+const UNION_SET_THRESHOLD: usize = 5;
 
-/// Sets that rules name.
+/// The definitions of the sets that rules refer to.
 pub(super) type SetDefs = BTreeMap<SetId, SetDef>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Who {
+enum PeerKey {
     Any,
-    Group(Group),
+    Group(PodGroup),
     Nodes(Selector),
     Ranges(AddressSpans),
 }
 
-/// Ports of one [`Who`].
+/// The ports that are matched for one [`PeerKey`].
 #[derive(Debug, Clone, Default)]
-struct What {
+struct PortSet {
     all: bool,
     listed: PortSpans,
     named: BTreeSet<(Option<Protocol>, Text)>,
 }
 
-impl What {
+impl PortSet {
     fn add(&mut self, other: &Self) {
         self.all |= other.all;
         self.listed = self.listed.union(&other.listed);
         self.named.extend(other.named.iter().cloned());
     }
 
-    fn take(&mut self, other: &Self) {
+    fn subtract(&mut self, other: &Self) {
         if other.all {
             *self = Self::default();
         }
@@ -50,188 +49,198 @@ impl What {
     }
 }
 
-/// Collects rules of one action that follow each other.
+/// Collects and merges consecutive rules with the same action.
 #[derive(Debug)]
-pub(super) struct Run<'a> {
+pub(super) struct RuleMerger<'a> {
     direction: Direction,
     /// Namespace of the policy that is being added.
     namespace: &'a Text,
-    /// Named ports of the subject: what a name means in an ingress rule.
-    own: &'a [NamedPort],
-    rules: BTreeMap<Who, What>,
+    /// The named ports of the subject pod, against which ingress rules resolve port names.
+    pod_ports: &'a [NamedPort],
+    rules: BTreeMap<PeerKey, PortSet>,
 }
 
-impl<'a> Run<'a> {
-    pub(super) fn new(direction: Direction, namespace: &'a Text, own: &'a [NamedPort]) -> Self {
-        Self { direction, namespace, own, rules: BTreeMap::new() }
+impl<'a> RuleMerger<'a> {
+    pub(super) fn new(
+        direction: Direction,
+        namespace: &'a Text,
+        pod_ports: &'a [NamedPort],
+    ) -> Self {
+        Self { direction, namespace, pod_ports, rules: BTreeMap::new() }
     }
 
-    /// A rule: each of `peers` (`None`: everybody) at each of `ports` (`None`: all).
+    /// Adds a rule that matches each of `peers` on each of `ports`. `None` matches all peers or
+    /// ports.
     pub(super) fn add(&mut self, peers: Option<&[Peer]>, ports: Option<&[Port]>) {
-        let what = self.what(ports);
-        if !what.all && what.listed.is_empty() && what.named.is_empty() {
+        let port_set = self.resolve_ports(ports);
+        if !port_set.all && port_set.listed.is_empty() && port_set.named.is_empty() {
             return;
         }
         let Some(peers) = peers else {
-            self.rules.entry(Who::Any).or_default().add(&what);
+            self.rules.entry(PeerKey::Any).or_default().add(&port_set);
             return;
         };
         let mut blocks = AddressSpans::default();
         for peer in peers {
-            let who = match peer {
-                Peer::Pods(namespaces, pods) => Who::Group(Group {
+            let peer_key = match peer {
+                Peer::Pods(namespaces, pods) => PeerKey::Group(PodGroup {
                     scope: match namespaces {
                         Namespaces::Own => Scope::Named(self.namespace.clone()),
                         Namespaces::Matching(selector) => Scope::Matching(selector.clone()),
                     },
                     pods: pods.clone(),
                 }),
-                Peer::Nodes(selector) => Who::Nodes(selector.clone()),
-                Peer::Block(net, except) => {
+                Peer::Nodes(selector) => PeerKey::Nodes(selector.clone()),
+                Peer::IpBlock(net, except) => {
                     let block = AddressSpans::of([net]).minus(&AddressSpans::of(except));
                     blocks = blocks.union(&block);
                     continue;
                 }
             };
-            self.rules.entry(who).or_default().add(&what);
+            self.rules.entry(peer_key).or_default().add(&port_set);
         }
         if !blocks.is_empty() {
-            self.rules.entry(Who::Ranges(blocks)).or_default().add(&what);
+            self.rules.entry(PeerKey::Ranges(blocks)).or_default().add(&port_set);
         }
     }
 
-    fn what(&self, ports: Option<&[Port]>) -> What {
-        let Some(ports) = ports else { return What { all: true, ..What::default() } };
-        let mut what = What::default();
+    fn resolve_ports(&self, ports: Option<&[Port]>) -> PortSet {
+        let Some(ports) = ports else { return PortSet { all: true, ..PortSet::default() } };
+        let mut port_set = PortSet::default();
         let mut ranges = Vec::with_capacity(ports.len());
         for port in ports {
             match port {
                 Port::Range(protocol, low, high) => ranges.push((*protocol, *low, *high)),
                 Port::Named(protocol, name) if self.direction == Direction::Ingress => {
-                    let meant = self.own.iter().filter(|own| {
-                        own.name == *name && protocol.is_none_or(|p| p == own.protocol)
+                    let matching = self.pod_ports.iter().filter(|declared| {
+                        declared.name == *name && protocol.is_none_or(|p| p == declared.protocol)
                     });
-                    ranges.extend(meant.map(|own| (own.protocol, own.port, own.port)));
+                    ranges.extend(
+                        matching.map(|declared| (declared.protocol, declared.port, declared.port)),
+                    );
                 }
                 Port::Named(protocol, name) => {
-                    what.named.insert((*protocol, name.clone()));
+                    port_set.named.insert((*protocol, name.clone()));
                 }
             }
         }
-        what.listed = PortSpans::of(ranges);
-        what
+        port_set.listed = PortSpans::of(ranges);
+        port_set
     }
 
-    /// The rules, and the sets they name. Empty if nothing can match.
+    /// Returns the merged rules, and adds the sets that they refer to to `sets`. The result is
+    /// empty if nothing can match.
     pub(super) fn finish(self, action: Action, sets: &mut SetDefs) -> Vec<Rule> {
         let mut rules = self.rules;
-        if let Some(any) = rules.get(&Who::Any).cloned() {
-            for (who, what) in &mut rules {
-                if *who != Who::Any {
-                    what.take(&any);
+        if let Some(any) = rules.get(&PeerKey::Any).cloned() {
+            for (peer_key, port_set) in &mut rules {
+                if *peer_key != PeerKey::Any {
+                    port_set.subtract(&any);
                 }
             }
         }
-        // By ports, so that peers with the same ports can share a rule.
-        let mut all: Vec<Who> = Vec::new();
-        let mut listed: BTreeMap<PortSpans, Vec<Who>> = BTreeMap::new();
-        let mut named: BTreeMap<(Option<Protocol>, Text), Vec<Who>> = BTreeMap::new();
-        for (who, what) in rules {
-            if what.all {
-                all.push(who);
+        // Group by ports, so that peers with the same ports can share a rule.
+        let mut all: Vec<PeerKey> = Vec::new();
+        let mut listed: BTreeMap<PortSpans, Vec<PeerKey>> = BTreeMap::new();
+        let mut named: BTreeMap<(Option<Protocol>, Text), Vec<PeerKey>> = BTreeMap::new();
+        for (peer_key, port_set) in rules {
+            if port_set.all {
+                all.push(peer_key);
                 continue;
             }
-            for name in what.named {
-                named.entry(name).or_default().push(who.clone());
+            for name in port_set.named {
+                named.entry(name).or_default().push(peer_key.clone());
             }
-            if !what.listed.is_empty() {
-                listed.entry(what.listed).or_default().push(who);
+            if !port_set.listed.is_empty() {
+                listed.entry(port_set.listed).or_default().push(peer_key);
             }
         }
         let mut out = Vec::new();
-        let peers = |whos, sets: &mut SetDefs| peers(whos, self.direction, sets);
+        let peers = |peer_keys, sets: &mut SetDefs| merge_peers(peer_keys, self.direction, sets);
         for peers in peers(all, sets) {
             out.push(Rule { peers, ports: Ports::Any, action });
         }
-        for (ports, whos) in listed {
-            for peers in peers(whos, sets) {
+        for (ports, peer_keys) in listed {
+            for peers in peers(peer_keys, sets) {
                 out.push(Rule { peers, ports: Ports::Listed(ports.listed()), action });
             }
         }
-        for ((protocol, name), whos) in named {
-            named_rules(protocol, &name, whos, action, sets, &mut out);
+        for ((protocol, name), peer_keys) in named {
+            add_named_port_rules(protocol, &name, peer_keys, action, sets, &mut out);
         }
         out
     }
 }
 
-/// The same, for who has them at the same ports.
-fn peers(whos: Vec<Who>, direction: Direction, sets: &mut SetDefs) -> Vec<Peers> {
+/// Converts peers that have the same ports into the fewest [`Peers`].
+fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs) -> Vec<Peers> {
     let mut out = Vec::new();
     let mut groups = Vec::new();
     let mut spans = AddressSpans::default();
-    for who in whos {
-        match who {
-            Who::Any => out.push(Peers::Any),
-            Who::Group(group) => groups.push(group),
-            Who::Nodes(selector) => out.push(Peers::Set(set(SetDef::Nodes(selector), sets))),
-            Who::Ranges(more) => spans = spans.union(&more),
+    for peer_key in peer_keys {
+        match peer_key {
+            PeerKey::Any => out.push(Peers::Any),
+            PeerKey::Group(group) => groups.push(group),
+            PeerKey::Nodes(selector) => {
+                out.push(Peers::Set(define_set(SetDef::Nodes(selector), sets)))
+            }
+            PeerKey::Ranges(more) => spans = spans.union(&more),
         }
     }
     if !spans.is_empty() {
         let ranges = spans.ranges();
-        out.push(Peers::Set(set(SetDef::Ranges(ranges.clone()), sets)));
-        // A node in there speaks to pods of others from another address.
+        out.push(Peers::Set(define_set(SetDef::Ranges(ranges.clone()), sets)));
+        // A node in these ranges reaches pods on other nodes from its overlay address.
         if direction == Direction::Ingress {
-            out.push(Peers::Set(set(SetDef::Overlay(ranges), sets)));
+            out.push(Peers::Set(define_set(SetDef::Overlay(ranges), sets)));
         }
     }
-    for groups in split(groups) {
-        out.push(Peers::Set(set(SetDef::Pods(groups), sets)));
+    for groups in partition_groups(groups) {
+        out.push(Peers::Set(define_set(SetDef::Pods(groups), sets)));
     }
     out
 }
 
-/// Each its own set while they are few, else all in one.
-fn split(groups: Vec<Group>) -> Vec<Vec<Group>> {
-    if groups.len() < UNION_FROM {
+/// Returns one set per group if there are few groups, and otherwise a single set for all.
+fn partition_groups(groups: Vec<PodGroup>) -> Vec<Vec<PodGroup>> {
+    if groups.len() < UNION_SET_THRESHOLD {
         return groups.into_iter().map(|group| vec![group]).collect();
     }
     vec![groups]
 }
 
-fn named_rules(
+fn add_named_port_rules(
     protocol: Option<Protocol>,
     name: &Text,
-    whos: Vec<Who>,
+    peer_keys: Vec<PeerKey>,
     action: Action,
     sets: &mut SetDefs,
     out: &mut Vec<Rule>,
 ) {
     let mut groups = Vec::new();
-    let mut rule = |peers: Peers, of: Option<Vec<Group>>, sets: &mut SetDefs| {
-        let ports = set(SetDef::Ports(of, protocol, name.clone()), sets);
+    let mut rule = |peers: Peers, of: Option<Vec<PodGroup>>, sets: &mut SetDefs| {
+        let ports = define_set(SetDef::Ports(of, protocol, name.clone()), sets);
         out.push(Rule { peers, ports: Ports::PerDestination(ports), action });
     };
-    for who in whos {
-        match who {
-            Who::Any => rule(Peers::Any, None, sets),
-            Who::Ranges(spans) => {
-                let peers = Peers::Set(set(SetDef::Ranges(spans.ranges()), sets));
+    for peer_key in peer_keys {
+        match peer_key {
+            PeerKey::Any => rule(Peers::Any, None, sets),
+            PeerKey::Ranges(spans) => {
+                let peers = Peers::Set(define_set(SetDef::Ranges(spans.ranges()), sets));
                 rule(peers, None, sets);
             }
-            Who::Group(group) => groups.push(group),
+            PeerKey::Group(group) => groups.push(group),
             // A node has no named ports.
-            Who::Nodes(_) => {}
+            PeerKey::Nodes(_) => {}
         }
     }
-    for groups in split(groups) {
+    for groups in partition_groups(groups) {
         rule(Peers::Any, Some(groups), sets);
     }
 }
 
-fn set(def: SetDef, sets: &mut SetDefs) -> SetId {
-    let id = naming::set(&def);
+fn define_set(def: SetDef, sets: &mut SetDefs) -> SetId {
+    let id = naming::set_id(&def);
     sets.insert(id.clone(), def);
     id
 }

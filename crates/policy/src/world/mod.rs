@@ -1,13 +1,14 @@
-//! What this node knows of the cluster, and what follows for its kernel.
+//! The policy compiler: this node's view of the cluster, and the policy state that is compiled from
+//! it.
 //!
-//! [`World::apply`] takes one change, [`World::apply_all`] many at once; both yield
-//! the [`Delta`] to the next [`PolicyState`]. The state depends on what is known,
-//! never on the order in which it became known.
+//! [`World::apply`] applies one change, and [`World::apply_all`] applies a batch. Both return the
+//! [`Delta`] to the next [`PolicyState`]. The state depends only on the known objects, never on the
+//! order in which they arrived.
 
+pub(super) mod cluster_state;
 pub(super) mod compile;
 mod families;
 mod groups;
-pub(super) mod known;
 mod members;
 mod merge;
 mod naming;
@@ -29,14 +30,14 @@ use crate::objects::{
     Tier,
 };
 use crate::state::{Delta, Direction, PolicyState};
-use known::{Known, Touched};
+use cluster_state::{ClusterState, Touched};
 pub use reported_addresses::PodAddressReport;
-use update::Compiled;
+use update::CompiledState;
 
 /// Settings of a [`World`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// For pods that are not known yet.
+    /// How to treat pods that are not known yet.
     pub unknown: UnknownPods,
     /// The pod network has IPv4 addresses.
     pub ipv4: bool,
@@ -44,133 +45,136 @@ pub struct Settings {
     pub ipv6: bool,
 }
 
-/// A change of what is known. A thing that is already known so changes nothing.
+/// A change to the cluster state. A change that repeats what is already known has no effect.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// A pod is there, or is other than before.
+    /// A pod was created or updated.
     Pod(Pod),
-    /// A pod is gone.
+    /// A pod was deleted.
     PodGone(PodRef),
-    /// A node says whose an address of it is.
+    /// A node reported which pod has one of its addresses.
     PodAddressReport(PodAddressReport),
-    /// These are all pods: others are gone. For the end of a list.
+    /// Replaces all pods, as at the end of a list.
     AllPods(Vec<Pod>),
-    /// A namespace is there, or is other than before.
+    /// A namespace was created or updated.
     Namespace(Namespace),
-    /// A namespace is gone.
+    /// A namespace was deleted.
     NamespaceGone(Text),
-    /// These are all namespaces.
+    /// Replaces all namespaces.
     AllNamespaces(Vec<Namespace>),
-    /// A node is there, or is other than before.
+    /// A node was created or updated.
     Node(Node),
-    /// A node is gone.
+    /// A node was deleted.
     NodeGone(Text),
-    /// These are all nodes.
+    /// Replaces all nodes.
     AllNodes(Vec<Node>),
-    /// The overlay addresses of all nodes, each with the addresses that its node has besides:
-    /// what a node sends to pods of another comes from there.
+    /// Replaces the map from each node's overlay address to its other addresses. Traffic from a
+    /// node to pods on other nodes has the overlay address as its source.
     Overlay(BTreeMap<IpAddr, Vec<IpAddr>>),
-    /// A NetworkPolicy is there, or is other than before.
+    /// A NetworkPolicy was created or updated.
     Policy(NetworkPolicy),
-    /// A NetworkPolicy is gone: namespace and name.
+    /// The NetworkPolicy with this namespace and name was deleted.
     PolicyGone(Text, Text),
-    /// These are all NetworkPolicies.
+    /// Replaces all NetworkPolicies.
     AllPolicies(Vec<NetworkPolicy>),
-    /// A ClusterNetworkPolicy is there, or is other than before.
+    /// A ClusterNetworkPolicy was created or updated.
     ClusterPolicy(ClusterPolicy),
-    /// A ClusterNetworkPolicy is gone.
+    /// A ClusterNetworkPolicy was deleted.
     ClusterPolicyGone(Text),
-    /// These are all ClusterNetworkPolicies.
+    /// Replaces all ClusterNetworkPolicies.
     AllClusterPolicies(Vec<ClusterPolicy>),
-    /// A pod interface of this node.
+    /// The lease of a local pod interface was created or updated.
     Local(LocalPod),
-    /// The lease of this id is gone.
+    /// The lease with this ID was released.
     LocalGone(Text),
-    /// These are all leases of this node.
+    /// Replaces all leases of this node.
     AllLocal(Vec<LocalPod>),
 }
 
 /// Why a local pod counts as unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Missing {
-    /// No pod object of this name.
+    /// There is no Pod object with this name.
     Pod,
-    /// The pod object has another uid: it is of the pod's predecessor or successor.
+    /// The Pod object has another UID, so it describes an earlier or later pod with this name.
     OtherUid,
-    /// The namespace object.
+    /// The Namespace object is missing.
     Namespace,
 }
 
-/// All that is known, and the state compiled from it.
+/// The known cluster state, and the policy state that is compiled from it.
 #[derive(Debug)]
 pub struct World {
     pub(super) settings: Settings,
-    pub(super) known: Known,
-    compiled: Compiled,
+    pub(super) known: ClusterState,
+    compiled: CompiledState,
 }
 
 impl World {
-    /// Knows nothing.
+    /// Creates an empty world.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, known: Known::default(), compiled: Compiled::default() }
+        Self { settings, known: ClusterState::default(), compiled: CompiledState::default() }
     }
 
-    /// The pod network has other families than before. Only problems depend on it.
+    /// Sets the address families of the pod network. They only affect the reported problems.
     pub(crate) fn set_families(&mut self, ipv4: bool, ipv6: bool) {
         (self.settings.ipv4, self.settings.ipv6) = (ipv4, ipv6);
     }
 
-    /// Takes one change in.
+    /// Applies one change and returns the resulting delta.
     pub fn apply(&mut self, change: Change) -> Delta {
         self.apply_all(vec![change])
     }
 
-    /// Takes changes in, in order; the delta is from before the first to after the last.
+    /// Applies changes in order and returns one delta for all of them.
     pub fn apply_all(&mut self, changes: Vec<Change>) -> Delta {
         let mut touched = Touched::default();
         for change in changes {
-            self.known.take(change, &mut touched);
+            self.known.apply(change, &mut touched);
         }
         self.compiled.update(&mut self.known, self.settings.unknown, &touched)
     }
 
-    /// What the kernel should hold.
+    /// Returns the desired policy state.
     pub fn state(&self) -> &PolicyState {
         &self.compiled.state
     }
 
-    /// True if labels of this local pod and of its namespace are known, so that its
-    /// chains are those of its policies. False also if no lease has this id.
+    /// Returns true if the labels of this lease's pod and of its namespace are known, so that its
+    /// chains reflect its policies. Returns false if there is no such lease.
     pub fn is_known(&self, id: &str) -> bool {
         let Some(lease) = self.known.locals.get(id) else { return false };
-        self.known.local(lease).is_ok()
+        self.known.resolve_lease(lease).is_ok()
     }
 
-    /// The pod that holds an address, as far as known: for log lines.
+    /// Returns the pod that has this address, if known. Intended for log messages.
     pub fn pod_at(&self, address: IpAddr) -> Option<PodRef> {
-        let holder = self.known.holders.get(&address)?;
+        let holder = self.known.addresses.get(&address)?;
         let leased = || self.known.lease_at(address).and_then(|lease| lease.pod.clone());
         holder.owner.clone().or_else(leased)
     }
 
-    /// Addresses of pods by the word of their nodes alone.
-    pub fn reported(&self) -> impl Iterator<Item = IpAddr> {
-        self.known.reported.values().flat_map(|reported| reported.more.iter().copied())
+    /// Returns the pod addresses that only their nodes have reported, and the API server has not.
+    pub fn node_reported_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.known.reported.values().flat_map(|reported| reported.from_node.iter().copied())
     }
 
-    /// By what address people know the node that speaks from this one: for log lines.
+    /// Returns the well-known address of the node with this overlay address. Intended for log
+    /// messages.
     pub(crate) fn node_at(&self, overlay: IpAddr) -> Option<IpAddr> {
         self.known.overlay.get(&overlay)?.first().copied()
     }
 
-    /// Every pod interface of this node, by lease id, without what only the kernel knows. Those
-    /// without a pod are left out.
-    pub fn locals(&self) -> Vec<PolicyPod> {
+    /// Returns the status of each local pod interface, ordered by lease ID, without the fields that
+    /// come from the kernel. Leases without a pod are omitted.
+    pub fn local_pod_statuses(&self) -> Vec<PolicyPod> {
         let status = |lease: &LocalPod| {
             let pod = lease.pod.clone()?;
-            let found = self.known.local(lease);
+            let found = self.known.resolve_lease(lease);
             let isolation = |direction| match &found {
-                Ok((pod, space)) => isolation(&self.known, pod, space, direction),
+                Ok((pod, namespace_labels)) => {
+                    isolation(&self.known, pod, namespace_labels, direction)
+                }
                 Err(_) => PolicyDirection {
                     isolated: self.settings.unknown == UnknownPods::Deny
                         && self.known.could_apply(&pod.namespace, direction.into()),
@@ -189,35 +193,43 @@ impl World {
         self.known.locals.values().filter_map(status).collect()
     }
 
-    /// Parts of policies that are not enforced as written, by policy.
+    /// Returns the parts of policies that are not enforced as written, sorted by policy.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for policy in self.known.spaces.values().flat_map(|space| space.policies.values()) {
+        for policy in
+            self.known.namespaces.values().flat_map(|namespace| namespace.policies.values())
+        {
             problems.extend(policy.problems.iter().cloned());
-            families::of_network(policy, self.settings, &mut problems);
+            families::check_network_policy(policy, self.settings, &mut problems);
         }
-        for policy in &self.known.cluster {
+        for policy in &self.known.cluster_policies {
             problems.extend(policy.problems.iter().cloned());
-            families::of_cluster(policy, self.settings, &mut problems);
+            families::check_cluster_policy(policy, self.settings, &mut problems);
         }
         problems.sort_unstable();
         problems
     }
 }
 
-/// Which policies isolate a pod in a direction, or speak in it.
-fn isolation(known: &Known, pod: &Pod, space: &Labels, direction: Direction) -> PolicyDirection {
-    let selected = known.selected(pod, space, direction);
+/// Returns whether a pod is isolated in a direction, and which policies apply to it.
+fn isolation(
+    known: &ClusterState,
+    pod: &Pod,
+    namespace_labels: &Labels,
+    direction: Direction,
+) -> PolicyDirection {
+    let selected = known.selected(pod, namespace_labels, direction);
     let isolated = !selected.network.is_empty();
-    let speaks = |tier: Tier| {
+    let with_rules = |tier: Tier| {
         selected.cluster.iter().filter(move |policy| {
             policy.tier == tier && !compile::cluster_rules(policy, direction).is_empty()
         })
     };
-    let mut policies: Vec<_> = speaks(Tier::Admin).map(|policy| policy.id.to_string()).collect();
+    let mut policies: Vec<_> =
+        with_rules(Tier::Admin).map(|policy| policy.id.to_string()).collect();
     policies.extend(selected.network.iter().map(|policy| policy.id.to_string()));
     if !isolated {
-        policies.extend(speaks(Tier::Baseline).map(|policy| policy.id.to_string()));
+        policies.extend(with_rules(Tier::Baseline).map(|policy| policy.id.to_string()));
     }
     PolicyDirection { isolated, policies, ..PolicyDirection::default() }
 }

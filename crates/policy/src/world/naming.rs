@@ -1,19 +1,19 @@
-//! Names of sets and chains, made of their content: the same on every node, whatever
-//! its processor.
+//! Derives the names of sets and chains from a hash of their content. The names are the same on
+//! every node, whatever its CPU architecture.
 
 use ring::digest::{Context, SHA256};
 
-use super::groups::{Group, Scope, SetDef};
+use super::groups::{PodGroup, Scope, SetDef};
 use crate::objects::Text;
 use crate::selector::{Requirement, Selector};
 use crate::state::{Action, Chain, ChainId, Direction, Peers, Ports, Rule, SetId};
 
-/// Of 32 letters, 110 bits: `x-` and 22 letters.
-const LETTERS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+/// A name is a prefix such as `p-` and 22 base32 characters, which encode 110 bits.
+const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-struct Writer(Context);
+struct NameHasher(Context);
 
-impl Writer {
+impl NameHasher {
     fn new() -> Self {
         Self(Context::new(&SHA256))
     }
@@ -62,7 +62,7 @@ impl Writer {
         }
     }
 
-    fn groups(&mut self, groups: &[Group]) {
+    fn groups(&mut self, groups: &[PodGroup]) {
         self.count(groups.len());
         for group in groups {
             match &group.scope {
@@ -119,15 +119,15 @@ impl Writer {
 
     fn name(self, prefix: char) -> Text {
         let digest = self.0.finish();
-        let (mut name, mut bits, mut held) = (format!("{prefix}-"), 0_u32, 0_u32);
+        let (mut name, mut bits, mut buffer) = (format!("{prefix}-"), 0_u32, 0_u32);
         for byte in digest.as_ref() {
-            held = (held << 8) | u32::from(*byte);
+            buffer = (buffer << 8) | u32::from(*byte);
             bits += 8;
             while bits >= 5 && name.len() < 24 {
                 bits -= 5;
-                name.push(char::from(LETTERS[(held >> bits) as usize & 31]));
+                name.push(char::from(BASE32_ALPHABET[(buffer >> bits) as usize & 31]));
             }
-            held &= (1 << bits) - 1;
+            buffer &= (1 << bits) - 1;
             if name.len() == 24 {
                 break;
             }
@@ -136,43 +136,43 @@ impl Writer {
     }
 }
 
-/// Name of a set: `p-` pods, `n-` nodes, `r-` ranges, `o-` nodes' overlay addresses, `t-` named
-/// ports.
-pub(super) fn set(def: &SetDef) -> SetId {
-    let mut writer = Writer::new();
+/// Returns the name of a set. The prefix is `p-` for pods, `n-` for nodes, `r-` for ranges, `o-`
+/// for overlay addresses, and `t-` for named ports.
+pub(super) fn set_id(def: &SetDef) -> SetId {
+    let mut hasher = NameHasher::new();
     let prefix = match def {
         SetDef::Pods(groups) => {
-            writer.groups(groups);
+            hasher.groups(groups);
             'p'
         }
         SetDef::Nodes(selector) => {
-            writer.selector(selector);
+            hasher.selector(selector);
             'n'
         }
         SetDef::Ranges(ranges) | SetDef::Overlay(ranges) => {
             for (low, high) in ranges {
-                writer.text(&format!("{low}-{high}"));
+                hasher.text(&format!("{low}-{high}"));
             }
             if matches!(def, SetDef::Ranges(_)) { 'r' } else { 'o' }
         }
         SetDef::Ports(groups, protocol, name) => {
-            writer.byte(u8::from(groups.is_some()));
-            writer.groups(groups.as_deref().unwrap_or_default());
-            writer.byte(protocol.map_or(0, |protocol| protocol as u8));
-            writer.text(name);
+            hasher.byte(u8::from(groups.is_some()));
+            hasher.groups(groups.as_deref().unwrap_or_default());
+            hasher.byte(protocol.map_or(0, |protocol| protocol as u8));
+            hasher.text(name);
             't'
         }
     };
-    SetId(writer.name(prefix))
+    SetId(hasher.name(prefix))
 }
 
-/// Name of a chain: `i-` ingress, `e-` egress.
-pub(super) fn chain(chain: &Chain) -> ChainId {
-    let mut writer = Writer::new();
-    writer.rules(&chain.admin);
-    writer.rules(&chain.main);
-    writer.action(chain.end);
-    ChainId(writer.name(match chain.direction {
+/// Returns the name of a chain. The prefix is `i-` for ingress and `e-` for egress.
+pub(super) fn chain_id(chain: &Chain) -> ChainId {
+    let mut hasher = NameHasher::new();
+    hasher.rules(&chain.admin);
+    hasher.rules(&chain.main);
+    hasher.action(chain.default_action);
+    ChainId(hasher.name(match chain.direction {
         Direction::Ingress => 'i',
         Direction::Egress => 'e',
     }))

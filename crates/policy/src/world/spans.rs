@@ -1,4 +1,4 @@
-//! Disjoint spans of numbers: port lists and address blocks.
+//! Sets of disjoint integer ranges, used for ports and CIDRs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use crate::state::Protocol;
 
-/// Sorted, disjoint, not adjacent; both ends belong to a span.
+/// Inclusive ranges that are sorted, disjoint and not adjacent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Spans(Vec<(u128, u128)>);
 
@@ -35,7 +35,8 @@ impl Spans {
         let mut left = Vec::with_capacity(self.0.len());
         let mut holes = other.0.iter().peekable();
         for &(mut low, high) in &self.0 {
-            // A hole may reach into the next span too: it is passed only once it ends before it.
+            // A hole may extend into the next span, so skip it only if it ends before the current
+            // span.
             while holes.next_if(|hole| hole.1 < low).is_some() {}
             let mut rest = true;
             for hole in holes.clone() {
@@ -59,17 +60,17 @@ impl Spans {
     }
 }
 
-/// Ports of protocols.
+/// Port ranges of all protocols.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PortSpans(Spans);
 
-/// Room between the protocols, so that spans of two of them are never adjacent.
-const PER_PROTOCOL: u128 = 1 << 20;
+/// Offset between protocols. It leaves a gap, so that spans of two protocols are never adjacent.
+const PROTOCOL_STRIDE: u128 = 1 << 20;
 
 impl PortSpans {
     pub(super) fn of(ranges: impl IntoIterator<Item = (Protocol, u16, u16)>) -> Self {
         let at = |protocol: Protocol, port: u16| {
-            u128::from(protocol as u8) * PER_PROTOCOL + u128::from(port)
+            u128::from(protocol as u8) * PROTOCOL_STRIDE + u128::from(port)
         };
         let spans = ranges.into_iter().map(|(p, low, high)| (at(p, low), at(p, high)));
         Self(Spans::of(spans.collect()))
@@ -91,7 +92,7 @@ impl PortSpans {
         let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
         let mut list = Vec::with_capacity(self.0.0.len());
         for protocol in all {
-            let base = u128::from(protocol as u8) * PER_PROTOCOL;
+            let base = u128::from(protocol as u8) * PROTOCOL_STRIDE;
             for &(low, high) in &self.0.0 {
                 let port = |n: u128| n.checked_sub(base).and_then(|n| u16::try_from(n).ok());
                 if let (Some(low), Some(high)) = (port(low), port(high)) {
@@ -103,7 +104,7 @@ impl PortSpans {
     }
 }
 
-/// Addresses of both families.
+/// Address ranges of both families.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressSpans {
     v4: Spans,
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_families_hold() {
+    fn lowest_and_highest_addresses_are_handled() {
         let all: Vec<IpNet> = vec!["0.0.0.0/0".parse().unwrap(), "::/0".parse().unwrap()];
         let ends = ["0.0.0.0/32", "255.255.255.255/32", "::/128"].map(|n| n.parse().unwrap());
         let left = AddressSpans::of(&all).minus(&AddressSpans::of(&ends)).ranges();
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn protocols_stay_apart() {
+    fn spans_of_different_protocols_are_not_merged() {
         let ports = PortSpans::of([
             (Protocol::Tcp, 0, 65535),
             (Protocol::Udp, 0, 80),

@@ -1,20 +1,20 @@
-//! From what is known to the state, touching only what a change can reach.
+//! Updates the compiled state incrementally, recomputing only what a change can affect.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use super::compile::{self, Selected};
+use super::cluster_state::{ClusterState, Touched};
+use super::compile::{self, SelectedPolicies};
 use super::groups::{SetDef, SetIndex};
-use super::known::{Known, Touched};
 use super::merge::SetDefs;
 use super::naming;
 use crate::objects::{NamedPort, Pod, Text};
 use crate::state::{Chain, ChainId, Delta, Direction, Element, PolicyState, SetId, Subject};
 use weft_proto::settings::UnknownPods;
 
-/// The state, and how often its parts are used.
+/// The compiled state, with reference counts for its chains and sets.
 #[derive(Debug, Default)]
-pub(super) struct Compiled {
+pub(super) struct CompiledState {
     pub(super) state: PolicyState,
     pub(super) sets: Sets,
     chains: HashMap<ChainId, ChainUse>,
@@ -22,11 +22,11 @@ pub(super) struct Compiled {
 
 #[derive(Debug)]
 struct ChainUse {
-    users: usize,
+    ref_count: usize,
     sets: Vec<u32>,
 }
 
-/// Sets in use, by number.
+/// The sets in use, indexed by number.
 #[derive(Debug, Default)]
 pub(super) struct Sets {
     list: Vec<Option<SetUse>>,
@@ -39,7 +39,7 @@ pub(super) struct Sets {
 pub(super) struct SetUse {
     pub(super) id: SetId,
     pub(super) def: SetDef,
-    users: usize,
+    ref_count: usize,
 }
 
 impl Sets {
@@ -57,48 +57,49 @@ impl Sets {
             u32::try_from(self.list.len() - 1).unwrap_or(u32::MAX)
         });
         self.by_id.insert(id.clone(), number);
-        self.list[number as usize] = Some(SetUse { id, def, users: 0 });
+        self.list[number as usize] = Some(SetUse { id, def, ref_count: 0 });
         number
     }
 }
 
-/// Chains compiled during one update: pods with the same policies share the work.
+/// Caches the chains that are compiled during one update, so that pods with the same policies share
+/// the work.
 #[derive(Debug, Default)]
-struct Fresh {
+struct ChainCache {
     memo: HashMap<MemoKey, Option<ChainId>>,
     chains: HashMap<ChainId, (Chain, SetDefs)>,
 }
 
-/// Direction, namespace, policies by place, and what ports mean.
-type MemoKey = (Direction, Text, Vec<Place>, Box<[NamedPort]>);
+/// Direction, namespace, the identities of the selecting policies, and the pod's named ports.
+type MemoKey = (Direction, Text, Vec<PolicyPtr>, Box<[NamedPort]>);
 
-/// Address of a policy object, which does not move during an update.
+/// The memory address of a policy object, which is stable during an update.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Place(usize);
+struct PolicyPtr(usize);
 
-impl Fresh {
+impl ChainCache {
     fn add(&mut self, chain: Chain, sets: SetDefs) -> ChainId {
-        let id = naming::chain(&chain);
+        let id = naming::chain_id(&chain);
         self.chains.entry(id.clone()).or_insert((chain, sets));
         id
     }
 
-    fn of_pod(
+    fn chain_for_pod(
         &mut self,
         pod: &Pod,
-        selected: &Selected<'_>,
+        selected: &SelectedPolicies<'_>,
         direction: Direction,
     ) -> Option<ChainId> {
         let network =
-            selected.network.iter().map(|policy| Place(std::ptr::from_ref(*policy).addr()));
+            selected.network.iter().map(|policy| PolicyPtr(std::ptr::from_ref(*policy).addr()));
         let cluster =
-            selected.cluster.iter().map(|policy| Place(std::ptr::from_ref(*policy).addr()));
-        let own = match direction {
+            selected.cluster.iter().map(|policy| PolicyPtr(std::ptr::from_ref(*policy).addr()));
+        let pod_ports = match direction {
             Direction::Ingress => pod.ports.clone(),
             Direction::Egress => Box::default(),
         };
-        let space = pod.key.namespace.clone();
-        let key = (direction, space, network.chain(cluster).collect(), own);
+        let namespace = pod.key.namespace.clone();
+        let key = (direction, namespace, network.chain(cluster).collect(), pod_ports);
         if let Some(known) = self.memo.get(&key) {
             return known.clone();
         }
@@ -109,55 +110,55 @@ impl Fresh {
     }
 }
 
-impl Compiled {
+impl CompiledState {
     pub(super) fn update(
         &mut self,
-        known: &mut Known,
+        known: &mut ClusterState,
         unknown: UnknownPods,
         touched: &Touched,
     ) -> Delta {
         let mut delta = Delta::default();
         for address in &touched.addresses {
-            known.settle(*address);
+            known.update_owner(*address);
         }
-        let new_sets = self.subjects(known, unknown, &touched.subjects, &mut delta);
+        let new_sets = self.update_subjects(known, unknown, &touched.subjects, &mut delta);
         for address in &touched.addresses {
-            self.members(known, *address, &mut delta);
+            self.update_memberships(known, *address, &mut delta);
         }
         if touched.nodes || !touched.overlay.is_empty() {
-            self.node_sets(known, &new_sets, &mut delta);
+            self.update_node_sets(known, &new_sets, &mut delta);
         }
         if !touched.overlay.is_empty() {
-            self.overlay_sets(known, &touched.overlay, &new_sets, &mut delta);
+            self.update_overlay_sets(known, &touched.overlay, &new_sets, &mut delta);
         }
-        self.fill(known, &new_sets, &mut delta);
+        self.fill_new_sets(known, &new_sets, &mut delta);
         for address in touched.addresses.iter().chain(&touched.subjects) {
-            known.forget(*address);
+            known.remove_address_if_unused(*address);
         }
         delta
     }
 
-    /// Gives addresses of this node their chains; drops chains and sets that nobody
-    /// uses any more. Returns the numbers of the sets that are new, and empty.
-    fn subjects(
+    /// Assigns chains to local addresses, and drops unused chains and sets. Returns the numbers of
+    /// the new sets, which are still empty.
+    fn update_subjects(
         &mut self,
-        known: &mut Known,
+        known: &mut ClusterState,
         unknown: UnknownPods,
         addresses: &BTreeSet<IpAddr>,
         delta: &mut Delta,
     ) -> BTreeSet<u32> {
-        let mut fresh = Fresh::default();
+        let mut cache = ChainCache::default();
         let mut new_sets = BTreeSet::new();
-        let mut left = Vec::new();
+        let mut released = Vec::new();
         for &address in addresses {
-            let new = subject(known, unknown, address, &mut fresh);
+            let new = compile_subject(known, unknown, address, &mut cache);
             let old = self.state.subjects.get(&address);
             if old == new.as_ref() {
                 continue;
             }
-            left.extend(old.into_iter().flat_map(chains_of).cloned());
+            released.extend(old.into_iter().flat_map(chains_of).cloned());
             for id in new.iter().flat_map(chains_of) {
-                self.hold(id, &fresh, &mut new_sets, delta);
+                self.acquire_chain(id, &cache, &mut new_sets, delta);
             }
             delta.subjects.insert(address, new.clone());
             match new {
@@ -165,22 +166,22 @@ impl Compiled {
                 None => self.state.subjects.remove(&address),
             };
         }
-        self.release(left, known, delta);
+        self.release_chains(released, known, delta);
         new_sets
     }
 
-    fn hold(
+    fn acquire_chain(
         &mut self,
         id: &ChainId,
-        fresh: &Fresh,
+        cache: &ChainCache,
         new_sets: &mut BTreeSet<u32>,
         delta: &mut Delta,
     ) {
         if let Some(chain) = self.chains.get_mut(id) {
-            chain.users += 1;
+            chain.ref_count += 1;
             return;
         }
-        let Some((chain, defs)) = fresh.chains.get(id) else { return };
+        let Some((chain, defs)) = cache.chains.get(id) else { return };
         let mut sets = Vec::with_capacity(defs.len());
         for (set, def) in defs {
             let number = self.sets.by_id.get(set).copied().unwrap_or_else(|| {
@@ -191,27 +192,32 @@ impl Compiled {
                 number
             });
             if let Some(set) = &mut self.sets.list[number as usize] {
-                set.users += 1;
+                set.ref_count += 1;
             }
             sets.push(number);
         }
-        self.chains.insert(id.clone(), ChainUse { users: 1, sets });
+        self.chains.insert(id.clone(), ChainUse { ref_count: 1, sets });
         self.state.chains.insert(id.clone(), chain.clone());
         delta.new_chains.insert(id.clone(), chain.clone());
     }
 
-    fn release(&mut self, left: Vec<ChainId>, known: &mut Known, delta: &mut Delta) {
+    fn release_chains(
+        &mut self,
+        released: Vec<ChainId>,
+        known: &mut ClusterState,
+        delta: &mut Delta,
+    ) {
         let mut sets = BTreeSet::new();
-        for id in left {
+        for id in released {
             let Some(chain) = self.chains.get_mut(&id) else { continue };
-            chain.users -= 1;
-            if chain.users > 0 {
+            chain.ref_count -= 1;
+            if chain.ref_count > 0 {
                 continue;
             }
             if let Some(chain) = self.chains.remove(&id) {
                 for number in chain.sets {
                     if let Some(set) = &mut self.sets.list[number as usize] {
-                        set.users -= 1;
+                        set.ref_count -= 1;
                         sets.insert(number);
                     }
                 }
@@ -220,20 +226,20 @@ impl Compiled {
             delta.old_chains.insert(id);
         }
         for number in sets {
-            if self.sets.get(number).is_some_and(|set| set.users == 0) {
+            if self.sets.get(number).is_some_and(|set| set.ref_count == 0) {
                 self.drop_set(number, known, delta);
             }
         }
     }
 
-    fn drop_set(&mut self, number: u32, known: &mut Known, delta: &mut Delta) {
+    fn drop_set(&mut self, number: u32, known: &mut ClusterState, delta: &mut Delta) {
         let Some(set) = self.sets.list[number as usize].take() else { return };
         self.sets.index.remove(number, &set.def);
         self.sets.by_id.remove(&set.id);
         self.sets.free.push(number);
         if let Some((_, elements)) = self.state.sets.remove(&set.id) {
             for address in elements.iter().filter_map(Element::address) {
-                if let Some(holder) = known.holders.get_mut(&address) {
+                if let Some(holder) = known.addresses.get_mut(&address) {
                     holder.sets.retain(|other| *other != number);
                 }
             }
@@ -246,32 +252,32 @@ fn chains_of(subject: &Subject) -> impl Iterator<Item = &ChainId> {
     subject.chains().map(|(_, chain)| chain)
 }
 
-/// Chains of an address; `None` if it is not restricted.
-fn subject(
-    known: &Known,
+/// Returns the chains of an address, or `None` if it is not restricted.
+fn compile_subject(
+    known: &ClusterState,
     unknown: UnknownPods,
     address: IpAddr,
-    fresh: &mut Fresh,
+    cache: &mut ChainCache,
 ) -> Option<Subject> {
     let lease = known.lease_at(address)?;
     let pod = lease.pod.as_ref()?;
-    let subject = match known.local(lease) {
+    let subject = match known.resolve_lease(lease) {
         Ok((pod, _)) if pod.host_network => Subject::default(),
-        Ok((pod, space)) => {
-            let by_direction = |direction| known.selected(pod, space, direction);
+        Ok((pod, namespace_labels)) => {
+            let by_direction = |direction| known.selected(pod, namespace_labels, direction);
             let all = [Direction::Ingress, Direction::Egress].map(by_direction);
             Subject::new(|slot| {
                 let selected = &all[usize::from(slot.direction() == Direction::Egress)];
                 if slot.is_cluster_only() {
-                    fresh.of_pod(pod, &selected.cluster_only(), slot.direction())
+                    cache.chain_for_pod(pod, &selected.cluster_only(), slot.direction())
                 } else {
-                    fresh.of_pod(pod, selected, slot.direction())
+                    cache.chain_for_pod(pod, selected, slot.direction())
                 }
             })
         }
         Err(_) if unknown == UnknownPods::Deny => Subject::new(|slot| {
-            let could = known.could_apply(&pod.namespace, slot);
-            could.then(|| fresh.add(compile::closed(slot.direction()), BTreeMap::new()))
+            let could_apply = known.could_apply(&pod.namespace, slot);
+            could_apply.then(|| cache.add(compile::deny_all(slot.direction()), BTreeMap::new()))
         }),
         Err(_) => Subject::default(),
     };

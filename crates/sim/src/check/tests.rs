@@ -6,29 +6,32 @@ use super::*;
 const A: NodeId = NodeId([1; 16]);
 const B: NodeId = NodeId([2; 16]);
 
-/// A checker, and the ledger that it is shown now and then.
-struct Shown {
+/// A checker, and a ledger that is published to it from time to time.
+struct Fixture {
     checker: Arc<Checker>,
     ledger: Ledger,
 }
 
-impl Shown {
-    /// Both nodes have joined.
-    fn founded() -> Self {
+impl Fixture {
+    /// Bootstraps a cluster that both nodes have joined.
+    fn bootstrapped() -> Self {
         let checker = Checker::new(Arc::new(Trace::new(false)));
-        let mut shown = Self { checker, ledger: Ledger::new() };
+        let mut fixture = Self { checker, ledger: Ledger::new() };
         let range: IpNet = "10.32.0.0/28".parse().unwrap();
         let join = |node, name: &str| {
             let (name, ranges) = (name.to_owned(), vec![range]);
             Op::Join { node, name, ranges, replace: false }
         };
         let (cluster, ranges) = (ClusterId([7; 16]), vec![range]);
-        let found = Op::Found { cluster, ranges, quarantine_ms: 15_000 };
-        assert_eq!(shown.after(1_000, vec![found, join(A, "a"), join(B, "b")]), None);
-        shown
+        let bootstrap = Op::Bootstrap { cluster, ranges, quarantine_ms: 15_000 };
+        assert_eq!(
+            fixture.apply_and_publish(1_000, vec![bootstrap, join(A, "a"), join(B, "b")]),
+            None
+        );
+        fixture
     }
 
-    /// A number for the next request.
+    /// Returns an ID for the next request.
     fn request(&self) -> RequestId {
         RequestId { node: B, session: 1, seq: self.ledger.head().index + 1 }
     }
@@ -36,89 +39,95 @@ impl Shown {
     fn apply(&mut self, at_ms: u64, request: RequestId, op: Op) {
         let next = self.ledger.head().index + 1;
         let outcome = self.ledger.apply(next, Some(&Command { request, at_ms, op })).unwrap();
-        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
     }
 
-    /// Shows the ledger after all of this; what is broken then.
-    fn after(&mut self, at_ms: u64, ops: Vec<Op>) -> Option<String> {
+    /// Applies `ops`, publishes the resulting ledger, and returns the violation, if any.
+    fn apply_and_publish(&mut self, at_ms: u64, ops: Vec<Op>) -> Option<String> {
         for op in ops {
             let request = self.request();
-            self.checker.asked(1, request, &op);
+            self.checker.on_request(1, request, &op);
             self.apply(at_ms, request, op);
         }
-        self.checker.shown((2, B), &Arc::new(self.ledger.clone()));
-        self.checker.broken()
+        self.checker.on_published((2, B), &Arc::new(self.ledger.clone()));
+        self.checker.violation()
     }
 
-    /// What is broken if an address is in use on a machine that has only ever been this node.
-    fn used_by(&self, node: NodeId, address: IpAddr) -> Option<String> {
-        self.checker.in_use([(1, [node].as_slice(), address)].into_iter());
-        self.checker.broken()
+    /// Returns the violation, if any, when `address` is in use on a machine whose only identity is
+    /// `node`.
+    fn check_use_by(&self, node: NodeId, address: IpAddr) -> Option<String> {
+        self.checker.check_addresses_in_use([(1, [node].as_slice(), address)].into_iter());
+        self.checker.violation()
     }
 }
 
-/// Nobody shows the ledger between the two.
+/// No node publishes the ledger between the transfer and the eviction.
 #[test]
-fn a_part_handed_over_just_before_an_eviction_does_not_rest() {
+fn a_prefix_transferred_just_before_an_eviction_is_not_quarantined() {
     for (given, kept) in [("10.32.0.2", "10.32.0.3"), ("10.32.0.3", "10.32.0.2")] {
         let (given, kept): (IpAddr, IpAddr) = (given.parse().unwrap(), kept.parse().unwrap());
-        let mut shown = Shown::founded();
-        assert_eq!(shown.after(1_000, vec![Op::Claim { node: A, address: given }]), None);
+        let mut fixture = Fixture::bootstrapped();
+        assert_eq!(
+            fixture.apply_and_publish(1_000, vec![Op::Claim { node: A, address: given }]),
+            None
+        );
 
-        let hand_over = Op::Transfer { from: A, to: B, prefix: given.into() };
-        assert_eq!(shown.after(1_000, vec![hand_over, Op::Evict { node: A }]), None);
-        assert_eq!(shown.used_by(A, kept), None, "what rests may be in use still");
+        let transfer = Op::Transfer { from: A, to: B, prefix: given.into() };
+        assert_eq!(fixture.apply_and_publish(1_000, vec![transfer, Op::Evict { node: A }]), None);
+        assert_eq!(fixture.check_use_by(A, kept), None, "what rests may be in use still");
 
-        // By a clock that is ahead the rest is over, and in truth it has just begun.
-        let early = shown.after(16_000, vec![Op::Claim { node: B, address: kept }]);
+        // By a clock that runs ahead the quarantine is over, although it has only just begun.
+        let early = fixture.apply_and_publish(16_000, vec![Op::Claim { node: B, address: kept }]);
         assert!(early.is_some_and(|why| why.contains(" was taken from ")), "{kept}");
     }
 }
 
-/// The owner alone sees the ledger between the two, after the others have shown a later one.
+/// Only the owner sees the ledger between the grant and the eviction, after the others have
+/// published a later one.
 #[test]
-fn a_block_given_out_just_before_an_eviction_was_taken() {
+fn a_block_granted_just_before_an_eviction_counts_as_evicted() {
     let address: IpAddr = "10.32.0.2".parse().unwrap();
-    let mut shown = Shown::founded();
+    let mut fixture = Fixture::bootstrapped();
     let claim = Op::Claim { node: A, address };
-    assert_eq!(shown.after(1_000, vec![claim, Op::Evict { node: A }]), None);
-    assert_eq!(shown.used_by(A, address), None, "it may not have heard of its eviction");
-    assert!(shown.used_by(B, address).is_some_and(|why| why.contains("never taken")));
+    assert_eq!(fixture.apply_and_publish(1_000, vec![claim, Op::Evict { node: A }]), None);
+    assert_eq!(fixture.check_use_by(A, address), None, "it may not have heard of its eviction");
+    assert!(fixture.check_use_by(B, address).is_some_and(|why| why.contains("never taken")));
 }
 
 #[test]
-fn only_what_its_owner_gives_back_needs_no_rest() {
-    for asked in [true, false] {
-        let mut shown = Shown::founded();
+fn only_a_block_released_by_its_owner_skips_the_quarantine() {
+    for requested in [true, false] {
+        let mut fixture = Fixture::bootstrapped();
         let claim = Op::Claim { node: A, address: "10.32.0.2".parse().unwrap() };
-        assert_eq!(shown.after(1_000, vec![claim]), None);
-        let prefixes = shown.ledger.blocks_of(A).map(|block| block.prefix).collect();
-        let (request, release) = (shown.request(), Op::Release { node: A, prefixes });
-        if asked {
-            shown.checker.asked(1, request, &release);
+        assert_eq!(fixture.apply_and_publish(1_000, vec![claim]), None);
+        let prefixes = fixture.ledger.blocks_of(A).map(|block| block.prefix).collect();
+        let (request, release) = (fixture.request(), Op::Release { node: A, prefixes });
+        if requested {
+            fixture.checker.on_request(1, request, &release);
         }
-        shown.apply(1_000, request, release);
-        let broken = shown.after(1_000, Vec::new());
-        assert_eq!(broken.is_some_and(|why| why.contains("without a rest")), !asked);
+        fixture.apply(1_000, request, release);
+        let violation = fixture.apply_and_publish(1_000, Vec::new());
+        assert_eq!(violation.is_some_and(|why| why.contains("without a rest")), !requested);
     }
 }
 
-/// The refusal was no entry, so a copy of the request that comes late is no repetition.
+/// The rejection created no ledger entry, so a late duplicate of the request does not count as a
+/// second execution.
 #[test]
-fn a_claim_that_was_refused_may_still_be_granted() {
+fn a_rejected_claim_may_still_be_granted() {
     let address: IpAddr = "10.32.0.2".parse().unwrap();
-    let mut shown = Shown::founded();
-    assert_eq!(shown.after(1_000, vec![Op::Claim { node: B, address }]), None);
+    let mut fixture = Fixture::bootstrapped();
+    assert_eq!(fixture.apply_and_publish(1_000, vec![Op::Claim { node: B, address }]), None);
 
     let request = RequestId { node: A, session: 1, seq: 1 };
     let claim = Op::Claim { node: A, address };
-    shown.checker.asked(1, request, &claim);
-    let refused = Outcome::Refused(shown.ledger.refuses(&request, &claim).unwrap());
-    let at = shown.ledger.head().index;
-    shown.checker.answered(A, request, at, &refused, &shown.ledger);
+    fixture.checker.on_request(1, request, &claim);
+    let rejection = Outcome::Rejected(fixture.ledger.early_rejection(&request, &claim).unwrap());
+    let at = fixture.ledger.head().index;
+    fixture.checker.on_response(A, request, at, &rejection, &fixture.ledger);
 
-    let prefixes = shown.ledger.blocks_of(B).map(|block| block.prefix).collect();
-    shown.apply(1_000, shown.request(), Op::Release { node: B, prefixes });
-    shown.apply(1_000, request, claim);
-    assert_eq!(shown.after(1_000, Vec::new()), None);
+    let prefixes = fixture.ledger.blocks_of(B).map(|block| block.prefix).collect();
+    fixture.apply(1_000, fixture.request(), Op::Release { node: B, prefixes });
+    fixture.apply(1_000, request, claim);
+    assert_eq!(fixture.apply_and_publish(1_000, Vec::new()), None);
 }

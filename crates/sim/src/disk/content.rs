@@ -1,4 +1,4 @@
-//! What is in a file, and the way back to what was synced.
+//! The contents of a file, with an undo log back to its last synced state.
 
 use std::ops::Range;
 
@@ -7,13 +7,14 @@ use rand::Rng;
 use crate::host::rng;
 
 /// Smallest part of a write that a power loss keeps or loses as a whole.
-const SECTOR: usize = 512;
+const SECTOR_SIZE: usize = 512;
 
-/// Databases write whole pages of this size: these change hands, and are not copied.
-pub(super) const PAGE: usize = 4096;
+/// Databases write whole pages of this size. Such pages are moved to the undo log instead of being
+/// copied.
+pub(super) const PAGE_SIZE: usize = 4096;
 
-/// Most pages kept to be written anew: about as many as a commit changes.
-const SPARE: usize = 32;
+/// Maximum number of page buffers kept for reuse: about as many as a commit changes.
+const MAX_SPARE_PAGES: usize = 32;
 
 #[derive(Debug, Clone)]
 pub(super) enum Change {
@@ -21,55 +22,55 @@ pub(super) enum Change {
     Length(usize),
 }
 
-/// The way back from a change. What was there before is in [`Content::before`].
+/// An entry of the undo log. The overwritten data is in [`Content::overwritten`].
 #[derive(Debug, Clone)]
 enum Undo {
-    /// So many bytes were written from a place on; the length before.
+    /// `written` bytes were written at offset `at`. `length` is the file's previous length.
     Write { at: usize, written: usize, length: usize },
-    /// The length before.
+    /// The file was resized from `length`.
     Length { length: usize },
 }
 
-/// Power seldom fails: what was synced is not kept beside, but the way back to it.
+/// The contents of a file. Power losses are rare, so it keeps an undo log instead of a copy of the
+/// synced state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
-    /// What is missing at the end of one is zeros: a new database is hardly anything else. So is
-    /// what of the last one is behind the end.
+    /// A page may be shorter than [`PAGE_SIZE`]. The missing tail reads as zeros, which is most of
+    /// a new database. Bytes of the last page beyond the end of the file are zeros too.
     pages: Vec<Vec<u8>>,
     pub(super) length: usize,
-    since: Vec<Undo>,
-    /// Pages and parts of pages that had to give way since, the last one last.
-    before: Vec<Vec<u8>>,
-    /// Pages that are needed no more, to be written anew: memory that is new to this process
-    /// costs more than what is written to it.
+    undo_log: Vec<Undo>,
+    /// The pages and partial pages that were overwritten since the last sync, oldest first.
+    overwritten: Vec<Vec<u8>>,
+    /// Unused page buffers, kept for reuse. Faulting in fresh memory costs more than writing to it.
     spare: Vec<Vec<u8>>,
 }
 
-/// On which pages a part of a file lies, and where there.
-fn places(at: usize, length: usize) -> impl DoubleEndedIterator<Item = (usize, Range<usize>)> {
-    let pages = at / PAGE..(at + length).div_ceil(PAGE);
+/// Splits a byte range of a file into page numbers and ranges within those pages.
+fn page_ranges(at: usize, length: usize) -> impl DoubleEndedIterator<Item = (usize, Range<usize>)> {
+    let pages = at / PAGE_SIZE..(at + length).div_ceil(PAGE_SIZE);
     pages.filter(move |_| length > 0).map(move |number| {
-        let start = number * PAGE;
-        (number, at.max(start) - start..(at + length - start).min(PAGE))
+        let start = number * PAGE_SIZE;
+        (number, at.max(start) - start..(at + length - start).min(PAGE_SIZE))
     })
 }
 
-/// A page without the sectors of zeros at its end: most have more of these than of anything else.
-fn filled(page: &[u8]) -> &[u8] {
-    const EMPTY: [u8; SECTOR] = [0; SECTOR];
-    let last = page.chunks(SECTOR).rposition(|sector| *sector != EMPTY[..sector.len()]);
-    &page[..last.map_or(0, |last| (last + 1) * SECTOR)]
+/// Returns a page without its trailing all-zero sectors, which make up most of a typical page.
+fn trim_zero_sectors(page: &[u8]) -> &[u8] {
+    const EMPTY: [u8; SECTOR_SIZE] = [0; SECTOR_SIZE];
+    let last = page.chunks(SECTOR_SIZE).rposition(|sector| *sector != EMPTY[..sector.len()]);
+    &page[..last.map_or(0, |last| (last + 1) * SECTOR_SIZE)]
 }
 
 impl Content {
     pub(super) fn read(&self, at: usize, out: &mut [u8]) {
         let mut rest = out;
-        for (number, range) in places(at, rest.len()) {
+        for (number, range) in page_ranges(at, rest.len()) {
             let (part, after) = rest.split_at_mut(range.len());
             let page = &self.pages[number];
-            let there = page.get(range.start..range.end.min(page.len())).unwrap_or_default();
-            let (found, missing) = part.split_at_mut(there.len());
-            found.copy_from_slice(there);
+            let stored = page.get(range.start..range.end.min(page.len())).unwrap_or_default();
+            let (found, missing) = part.split_at_mut(stored.len());
+            found.copy_from_slice(stored);
             missing.fill(0);
             rest = after;
         }
@@ -77,37 +78,37 @@ impl Content {
 
     pub(super) fn resize(&mut self, length: usize) {
         self.length = length;
-        self.pages.resize_with(length.div_ceil(PAGE), Vec::new);
+        self.pages.resize_with(length.div_ceil(PAGE_SIZE), Vec::new);
     }
 
-    /// Leaves zeros where something was, and keeps that.
+    /// Zeroes a byte range and saves its previous contents.
     pub(super) fn clear(&mut self, at: usize, length: usize) {
-        for (number, range) in places(at, length) {
+        for (number, range) in page_ranges(at, length) {
             let page = &mut self.pages[number];
-            if range.len() < PAGE && !page.is_empty() {
-                page.resize(PAGE, 0);
+            if range.len() < PAGE_SIZE && !page.is_empty() {
+                page.resize(PAGE_SIZE, 0);
             }
             let before = match page.get_mut(range.clone()) {
-                Some(part) if range.len() < PAGE => {
+                Some(part) if range.len() < PAGE_SIZE => {
                     let before = part.to_vec();
                     part.fill(0);
                     before
                 }
                 _ => std::mem::take(page),
             };
-            self.before.push(before);
+            self.overwritten.push(before);
         }
     }
 
-    /// Where [`Self::clear`] has been. What was written there since is gone.
+    /// Undoes [`Self::clear`] for the same range, discarding what was written there since.
     pub(super) fn restore(&mut self, at: usize, length: usize) {
-        for (number, range) in places(at, length).rev() {
-            let before = self.before.pop().unwrap_or_default();
+        for (number, range) in page_ranges(at, length).rev() {
+            let before = self.overwritten.pop().unwrap_or_default();
             let page = &mut self.pages[number];
-            if range.len() == PAGE || before.is_empty() {
+            if range.len() == PAGE_SIZE || before.is_empty() {
                 *page = before;
             } else {
-                page.resize(PAGE, 0);
+                page.resize(PAGE_SIZE, 0);
                 page[range].copy_from_slice(&before);
             }
         }
@@ -118,27 +119,27 @@ impl Content {
         self.resize(length.max(at + bytes.len()));
         self.clear(at, bytes.len());
         let mut rest = bytes;
-        for (number, range) in places(at, bytes.len()) {
+        for (number, range) in page_ranges(at, bytes.len()) {
             let (part, after) = rest.split_at(range.len());
             let page = &mut self.pages[number];
-            if part.len() == PAGE {
+            if part.len() == PAGE_SIZE {
                 *page = self.spare.pop().unwrap_or_default();
                 page.clear();
-                page.extend_from_slice(filled(part));
+                page.extend_from_slice(trim_zero_sectors(part));
             } else {
-                page.resize(PAGE, 0);
+                page.resize(PAGE_SIZE, 0);
                 page[range].copy_from_slice(part);
             }
             rest = after;
         }
-        self.since.push(Undo::Write { at, written: bytes.len(), length });
+        self.undo_log.push(Undo::Write { at, written: bytes.len(), length });
     }
 
-    pub(super) fn set_len(&mut self, wanted: usize) {
+    pub(super) fn set_len(&mut self, new_length: usize) {
         let length = self.length;
-        self.clear(wanted, length.saturating_sub(wanted));
-        self.resize(wanted);
-        self.since.push(Undo::Length { length });
+        self.clear(new_length, length.saturating_sub(new_length));
+        self.resize(new_length);
+        self.undo_log.push(Undo::Length { length });
     }
 
     pub(super) fn apply(&mut self, change: &Change) {
@@ -148,17 +149,17 @@ impl Content {
         }
     }
 
-    /// There is no way back any more.
+    /// Makes the current contents durable by discarding the undo log.
     pub(super) fn sync(&mut self) {
-        self.since.clear();
-        self.spare.extend(self.before.drain(..).filter(|page| page.len() >= SECTOR));
-        self.spare.truncate(SPARE);
+        self.undo_log.clear();
+        self.spare.extend(self.overwritten.drain(..).filter(|page| page.len() >= SECTOR_SIZE));
+        self.spare.truncate(MAX_SPARE_PAGES);
     }
 
-    /// Back to what was last synced. Returns what was done since, in its order.
+    /// Reverts to the last synced state. Returns the later changes in their original order.
     pub(super) fn rewind(&mut self) -> Vec<Change> {
         let mut changes = Vec::new();
-        while let Some(undo) = self.since.pop() {
+        while let Some(undo) = self.undo_log.pop() {
             match undo {
                 Undo::Write { at, written, length } => {
                     let mut bytes = vec![0; written];
@@ -168,10 +169,10 @@ impl Content {
                     self.resize(length);
                 }
                 Undo::Length { length } => {
-                    let wanted = self.length;
-                    changes.push(Change::Length(wanted));
+                    let new_length = self.length;
+                    changes.push(Change::Length(new_length));
                     self.resize(length);
-                    self.restore(wanted, length.saturating_sub(wanted));
+                    self.restore(new_length, length.saturating_sub(new_length));
                 }
             }
         }
@@ -180,8 +181,9 @@ impl Content {
     }
 }
 
-/// Keeps each sector of a write, or not.
-pub(super) fn scatter(content: &mut Content, change: &Change) {
+/// Applies a change partially: each sector of a write, or a length change, is kept or lost at
+/// random.
+pub(super) fn apply_torn(content: &mut Content, change: &Change) {
     let mut rng = rng();
     match change {
         Change::Length(_) if rng.random() => content.apply(change),
@@ -189,7 +191,7 @@ pub(super) fn scatter(content: &mut Content, change: &Change) {
         Change::Write(at, bytes) => {
             let mut from = 0;
             while from < bytes.len() {
-                let to = (from + SECTOR - (at + from) % SECTOR).min(bytes.len());
+                let to = (from + SECTOR_SIZE - (at + from) % SECTOR_SIZE).min(bytes.len());
                 if rng.random() {
                     content.write(at + from, &bytes[from..to]);
                 }

@@ -1,4 +1,4 @@
-//! Calls and greetings of a simulated mesh, as in `mesh::dialer` and `mesh::handshake`.
+//! Dialing and handshakes of the simulated mesh, as in the real mesh's `dialer` and `handshake`.
 
 use super::*;
 
@@ -7,37 +7,37 @@ impl SimMesh {
         Hello {
             node: self.me,
             name: self.name.clone(),
-            cluster: *lock(&self.member.cluster),
-            ranges: read(&self.member.ranges),
+            cluster: *lock(&self.cluster_info.cluster),
+            ranges: read(&self.cluster_info.ranges),
             session: self.session,
             software: String::new(),
-            observed: SocketAddr::new(peer, PORT),
+            observed: SocketAddr::new(peer, MESH_PORT),
             proof: [0; 32],
         }
     }
 
-    fn judge(&self, peer: &Hello) -> Result<(), Failure> {
-        let ranges = read(&self.member.ranges);
-        let me = Facts {
+    fn check_hello(&self, peer: &Hello) -> Result<(), Failure> {
+        let ranges = read(&self.cluster_info.ranges);
+        let me = LocalInfo {
             node: self.me,
             name: &self.name,
             session: self.session,
-            cluster: *lock(&self.member.cluster),
+            cluster: *lock(&self.cluster_info.cluster),
             ranges: &ranges,
-            former: &read(&self.member.former_ranges),
-            namesake: self.namesake(peer),
+            former: &read(&self.cluster_info.former_ranges),
+            name_conflict: self.name_conflict(peer),
         };
-        judge(&me, peer)
+        check_peer(&me, peer)
     }
 
-    /// As `handshake::prove`.
-    fn has_met(&self, peer: &Hello) {
-        lock(&self.member.met).note(peer, Instant::now().into_std());
+    /// Mirrors part of `handshake::authenticate`.
+    fn record_cluster_member(&self, peer: &Hello) {
+        lock(&self.cluster_info.recent_member).record(peer, Instant::now().into_std());
     }
 
-    /// As `State::namesake`: a node that is known by this name is not kept out by what is only said
-    /// of another.
-    fn namesake(&self, peer: &Hello) -> Option<NodeId> {
+    /// Mirrors `State::name_conflict`. A node that is already known by this name is not rejected
+    /// merely because of gossip about another one.
+    fn name_conflict(&self, peer: &Hello) -> Option<NodeId> {
         let is_known = lock(&self.gossip.records)
             .get(peer.node)
             .is_some_and(|record| record.name == peer.name);
@@ -50,108 +50,111 @@ impl SimMesh {
         })
     }
 
-    /// A connection is in use from now on.
-    fn started(self: &Arc<Self>, peer: &Arc<Self>, ip: IpAddr, outbound: bool) {
+    /// Registers a connection whose handshake has succeeded.
+    fn on_established(self: &Arc<Self>, peer: &Arc<Self>, ip: IpAddr, outbound: bool) {
         let (session, now) = (peer.session, Instant::now());
         let conn = Conn {
             session,
             ip,
             peer: Arc::downgrade(peer),
-            heard: now,
-            since: now,
+            last_seen: now,
+            opened_at: now,
             outbound,
-            spoken: false,
-            held: None,
+            peer_sent: false,
+            verified_at: None,
         };
         let before = lock(&self.connections.pool).insert(peer.me, conn);
         if before.is_some_and(|before| before.session != session) {
-            self.network.upset();
+            self.network.record_disruption();
         }
-        self.holds_admitted(peer.me, ip);
-        self.network.trace.say(|| {
+        self.record_admission(peer.me, ip);
+        self.network.trace.log(|| {
             format!("n{} lets in n{} as {}", self.machine(), peer.machine(), peer.me.short())
         });
-        lock(&self.gossip.records).connected(peer.me);
+        lock(&self.gossip.records).on_connected(peer.me);
         let _ = self.gossip.swim.try_send(Input::Connected(peer.me, peer.session));
-        self.renew([peer.me]);
+        self.mark_changed([peer.me]);
     }
 
-    /// Boxed, for whom it finds there may make it dial elsewhere.
+    /// Dials `ip`. The future is boxed because it is recursive: the handshake may dial another
+    /// address.
     pub(super) fn dial(self: &Arc<Self>, ip: IpAddr) -> BoxFuture<'_, Result<NodeId, String>> {
-        Box::pin(self.call_at(ip))
+        Box::pin(self.dial_unboxed(ip))
     }
 
-    async fn call_at(self: &Arc<Self>, ip: IpAddr) -> Result<NodeId, String> {
+    async fn dial_unboxed(self: &Arc<Self>, ip: IpAddr) -> Result<NodeId, String> {
         let from = self.machine();
         let network = Arc::clone(&self.network);
         let work = async {
-            let peer = network.stream(from, ip).await;
+            let peer = network.send_reliably(from, ip).await;
             if peer.machine() == from {
                 return Err("this is this node itself".to_owned());
             }
-            if !self.meets(peer.me) || !peer.meets(self.me) {
+            if !self.may_connect(peer.me) || !peer.may_connect(self.me) {
                 return Err("one has not been let in yet, and the other never met it".to_owned());
             }
-            let (serving, hello, back) = (Arc::clone(&peer), self.hello(ip), self.seen_at());
+            let (serving, hello, own_ip) = (Arc::clone(&peer), self.hello(ip), self.public_ip());
             let caller = Arc::clone(self);
-            let judged = peer.process.spawn(async move {
-                let own = serving.hello(back);
-                serving.has_met(&hello);
-                let judged = match serving.judge(&hello) {
-                    Ok(()) => serving.check_clone(&hello, back).await,
+            let verdict = peer.process.spawn(async move {
+                let own = serving.hello(own_ip);
+                serving.record_cluster_member(&hello);
+                let verdict = match serving.check_hello(&hello) {
+                    Ok(()) => serving.check_clone(&hello, own_ip).await,
                     Err(failure) => {
                         if failure.code == Failure::CLONE {
-                            serving.met_copy(&hello);
+                            serving.on_own_clone(&hello);
                         }
                         Err(failure)
                     }
                 };
-                if judged.is_ok() {
-                    serving.started(&caller, back, false);
+                if verdict.is_ok() {
+                    serving.on_established(&caller, own_ip, false);
                 }
-                (judged, own)
+                (verdict, own)
             });
-            let Ok(judged) = judged.await else { return std::future::pending().await };
-            network.stream(peer.machine(), back).await;
-            let (judged, other) = judged;
-            self.has_met(&other);
-            let judged = match judged {
+            let Ok(verdict) = verdict.await else { return std::future::pending().await };
+            network.send_reliably(peer.machine(), own_ip).await;
+            let (verdict, other) = verdict;
+            self.record_cluster_member(&other);
+            let verdict = match verdict {
                 Ok(()) => {
-                    let mut judged = self.judge(&other);
-                    if judged.is_ok() {
-                        self.member.let_in.store(true, Ordering::Relaxed);
-                        judged = self.check_clone(&other, ip).await;
+                    let mut verdict = self.check_hello(&other);
+                    if verdict.is_ok() {
+                        self.cluster_info.admitted.store(true, Ordering::Relaxed);
+                        verdict = self.check_clone(&other, ip).await;
                     }
-                    judged.inspect_err(|failure| {
+                    verdict.inspect_err(|failure| {
                         peer.disconnect(self.me);
                         if failure.code == Failure::CLONE {
-                            peer.told_copied(self.me, failure.message.clone());
+                            peer.record_clone_rejection(self.me, failure.message.clone());
                         }
                     })
                 }
                 Err(failure) => {
                     if failure.code == Failure::CLONE && other.node == self.me {
-                        self.met_copy(&other);
+                        self.on_own_clone(&other);
                     } else if failure.code == Failure::CLONE {
-                        self.told_copied(other.node, failure.message.clone());
+                        self.record_clone_rejection(other.node, failure.message.clone());
                     }
                     Err(failure)
                 }
             };
-            judged
-                .inspect_err(|failure| *lock(&self.member.refused) = Some(failure.clone()))
+            verdict
+                .inspect_err(|failure| {
+                    *lock(&self.cluster_info.last_rejection) = Some(failure.clone())
+                })
                 .map_err(|failure| failure.message)?;
-            self.started(&peer, ip, true);
+            self.on_established(&peer, ip, true);
             Ok(peer.me)
         };
-        let node = timeout(DEADLINE, work).await.map_err(|_| "no answer".to_owned())??;
-        *lock(&self.member.refused) = None;
+        let node = timeout(HANDSHAKE_TIMEOUT, work).await.map_err(|_| "no answer".to_owned())??;
+        *lock(&self.cluster_info.last_rejection) = None;
         let mesh = Arc::clone(self);
         self.process.spawn(async move { mesh.exchange(node).await });
         Ok(node)
     }
 
-    /// As `dialer::dial_node`.
+    /// Mirrors `dialer::dial_node`.
     async fn dial_node(self: &Arc<Self>, node: NodeId) -> bool {
         for ip in self.addresses_of(node) {
             let found = self.dial(ip).await.is_ok_and(|found| found == node);
@@ -162,14 +165,15 @@ impl SimMesh {
         false
     }
 
-    /// As `State::addresses_of`.
+    /// Mirrors `State::addresses_of`.
     pub(super) fn addresses_of(&self, node: NodeId) -> Vec<IpAddr> {
         let known = lock(&self.gossip.records).get(node).map(|r| r.underlay.clone());
-        known.or_else(|| self.connections.places.get(&node).cloned()).unwrap_or_default()
+        known.or_else(|| self.connections.saved_addresses.get(&node).cloned()).unwrap_or_default()
     }
 
-    /// As `dialer::reach`: dials unless somebody does already, or the last failure is too fresh.
-    pub(super) async fn reach(self: &Arc<Self>, node: NodeId) -> Result<(), String> {
+    /// Mirrors `dialer::get_or_dial`. Dials unless a dial is already in progress or the backoff has
+    /// not expired.
+    pub(super) async fn get_or_dial(self: &Arc<Self>, node: NodeId) -> Result<(), String> {
         if lock(&self.connections.pool).contains_key(&node) {
             return Ok(());
         }
@@ -185,15 +189,15 @@ impl SimMesh {
             match &dial.running {
                 Some(running) => running.clone(),
                 None => {
-                    let (tell, hear) = watch::channel(false);
-                    dial.running = Some(hear.clone());
+                    let (done_tx, done_rx) = watch::channel(false);
+                    dial.running = Some(done_rx.clone());
                     let mesh = Arc::clone(self);
                     self.process.spawn(async move {
                         let found = mesh.dial_node(node).await;
-                        mesh.dialled(node, found);
-                        tell.send_replace(true);
+                        mesh.record_dial_result(node, found);
+                        done_tx.send_replace(true);
                     });
-                    hear
+                    done_rx
                 }
             }
         };
@@ -205,8 +209,8 @@ impl SimMesh {
         }
     }
 
-    /// As `dialer::finish`.
-    fn dialled(&self, node: NodeId, found: bool) {
+    /// Mirrors `dialer::record_dial_result`.
+    fn record_dial_result(&self, node: NodeId, found: bool) {
         let mut dials = lock(&self.connections.dials);
         if found {
             dials.remove(&node);
@@ -215,7 +219,7 @@ impl SimMesh {
         let dial = dials.entry(node).or_default();
         dial.running = None;
         dial.failures += 1;
-        let wait = pause(dial.failures, machine::rng().random());
+        let wait = retry_delay(dial.failures, machine::rng().random());
         dial.not_before = Some(Instant::now() + wait);
     }
 }
@@ -226,7 +230,7 @@ mod tests {
 
     use super::*;
     use crate::check::Checker;
-    use crate::host::Installed;
+    use crate::host::SimulationGuard;
     use crate::machine::Machine;
     use crate::mesh::net::SimNet;
     use crate::trace::Trace;
@@ -250,15 +254,15 @@ mod tests {
             targets: Vec::new(),
             duplicate: None,
             quarantine: Duration::ZERO,
-            places: BTreeMap::new(),
+            saved_addresses: BTreeMap::new(),
         };
         SimMesh::start(config, &Process::new(Machine::new(number.into())), network)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_view_follows_what_changes() {
+    async fn the_view_tracks_records_and_liveness() {
         use Liveness::{Alive, Dead};
-        let _installed = Installed::new(1);
+        let _installed = SimulationGuard::new(1);
         let mesh = start(&network(), 1, 1);
         let [me, a, b, other] = [1, 2, 3, 4].map(node);
         let seen = || {
@@ -266,95 +270,98 @@ mod tests {
             [me, a, b].map(|node| view.members.get(&node).map(|member| member.liveness))
         };
         assert_eq!(seen(), [Some(Alive), None, None]);
-        mesh.take_records(other, vec![NodeRecord::new(a, "a", 1), NodeRecord::new(b, "b", 1)]);
+        mesh.merge_records(other, vec![NodeRecord::new(a, "a", 1), NodeRecord::new(b, "b", 1)]);
         assert_eq!(seen(), [Some(Alive), Some(Dead), Some(Dead)]);
-        assert_eq!(mesh.take_liveness(BTreeMap::from([(a, Alive), (b, Dead)])), [b]);
+        assert_eq!(mesh.update_liveness(BTreeMap::from([(a, Alive), (b, Dead)])), [b]);
         mesh.refresh_view();
         assert_eq!(seen(), [Some(Alive), Some(Alive), Some(Dead)]);
-        assert!(mesh.take_liveness(BTreeMap::new()).is_empty());
+        assert!(mesh.update_liveness(BTreeMap::new()).is_empty());
         mesh.expire(&[b]);
         assert_eq!(seen(), [Some(Alive), Some(Dead), None]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_holds_until_something_ends_it() {
-        let _installed = Installed::new(1);
+    async fn a_connection_stays_open_until_the_link_is_cut() {
+        let _installed = SimulationGuard::new(1);
         let network = network();
         let (one, other) = (start(&network, 1, 1), start(&network, 2, 1));
-        one.started(&other, other.ip(), true);
-        other.started(&one, one.ip(), false);
-        tokio::time::sleep(2 * IDLE).await;
+        one.on_established(&other, other.ip(), true);
+        other.on_established(&one, one.ip(), false);
+        tokio::time::sleep(2 * QUIC_IDLE_TIMEOUT).await;
         assert!(one.is_connected(&other) && other.is_connected(&one));
-        network.cut(1, 2, true);
-        network.cut(2, 1, true);
-        tokio::time::sleep(2 * IDLE).await;
+        network.set_cut(1, 2, true);
+        network.set_cut(2, 1, true);
+        tokio::time::sleep(2 * QUIC_IDLE_TIMEOUT).await;
         assert!(!one.is_connected(&other) && !other.is_connected(&one));
     }
 
-    /// Without one nobody would look whether the two ends can still talk.
+    /// Without a recorded disruption, the keep-alive would not check whether the connection still
+    /// works.
     #[tokio::test(start_paused = true)]
-    async fn whatever_ends_a_connection_is_an_upset() {
-        const HOME: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
-        const SEEN: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 2));
-        const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 2));
-        type End = fn(&Network, &Arc<SimMesh>, &Arc<SimMesh>);
-        let ends: [(&str, IpAddr, End); 6] = [
-            ("one way is cut", HOME, |network, _, _| network.cut(2, 1, true)),
-            ("it moves", HOME, |_, other, _| other.move_to(ELSEWHERE)),
-            ("it is seen elsewhere", SEEN, |network, _, _| network.translate(2, ELSEWHERE)),
-            ("it is seen where it is", SEEN, |network, _, _| network.heal()),
-            ("it hangs up", HOME, |_, other, _| assert!(other.disconnect(node(1)))),
-            ("it lets in a later life", HOME, |_, other, later| {
-                other.started(later, later.ip(), false);
+    async fn every_cause_of_a_disconnect_is_recorded_as_a_disruption() {
+        const LOCAL_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
+        const NAT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 2));
+        const OTHER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 2));
+        type Disruption = fn(&Network, &Arc<SimMesh>, &Arc<SimMesh>);
+        let disruptions: [(&str, IpAddr, Disruption); 6] = [
+            ("one way is cut", LOCAL_IP, |network, _, _| network.set_cut(2, 1, true)),
+            ("it moves", LOCAL_IP, |_, other, _| other.move_to(OTHER_IP)),
+            ("it is seen elsewhere", NAT_IP, |network, _, _| network.set_nat_address(2, OTHER_IP)),
+            ("it is seen where it is", NAT_IP, |network, _, _| network.heal()),
+            ("it hangs up", LOCAL_IP, |_, other, _| assert!(other.disconnect(node(1)))),
+            ("it lets in a later life", LOCAL_IP, |_, other, later| {
+                other.on_established(later, later.ip(), false);
             }),
         ];
-        let _installed = Installed::new(1);
-        for (what, at, end) in ends {
+        let _installed = SimulationGuard::new(1);
+        for (what, at, disrupt) in disruptions {
             let network = network();
-            network.translate(2, SEEN);
+            network.set_nat_address(2, NAT_IP);
             let (one, later) = (start(&network, 1, 1), start(&network, 1, 2));
             let other = start(&network, 2, 1);
-            one.started(&other, at, true);
-            other.started(&one, one.ip(), false);
-            let holds = || {
+            one.on_established(&other, at, true);
+            other.on_established(&one, one.ip(), false);
+            let is_usable = || {
                 one.keep_alive();
-                lock(&one.connections.pool)[&other.me].held == Some(network.upsets())
+                lock(&one.connections.pool)[&other.me].verified_at
+                    == Some(network.disruption_count())
             };
-            assert!(holds(), "until {what}");
-            end(&network, &other, &later);
-            assert!(!holds(), "{what}");
+            assert!(is_usable(), "until {what}");
+            disrupt(&network, &other, &later);
+            assert!(!is_usable(), "{what}");
         }
     }
 
-    /// Hundreds of nodes know each other.
+    /// This matters when hundreds of nodes store each other's records.
     #[tokio::test(start_paused = true)]
-    async fn a_record_is_in_memory_once() {
-        let _installed = Installed::new(1);
+    async fn nodes_share_one_copy_of_a_record() {
+        let _installed = SimulationGuard::new(1);
         let network = network();
         let meshes = [1, 2].map(|number| start(&network, number, 1));
         for version in [1, 2] {
             let record = NodeRecord { version, ..NodeRecord::new(node(3), "n3", 1) };
             let [a, b] = meshes.each_ref().map(|mesh| {
-                mesh.take_records(node(4), vec![record.clone()]);
+                mesh.merge_records(node(4), vec![record.clone()]);
                 Arc::clone(&SimNet(Arc::clone(mesh)).view().members[&node(3)].record)
             });
             assert!(Arc::ptr_eq(&a, &b) && *a == record);
         }
     }
 
-    /// A machine was installed anew, and this node has not heard that its former identity is dead.
+    /// A machine was reinstalled, and this node has not yet learned that its previous identity is
+    /// dead.
     #[tokio::test(start_paused = true)]
-    async fn who_is_known_by_its_name_is_let_in_whatever_is_said_of_a_namesake() {
-        let _installed = Installed::new(1);
+    async fn a_known_node_is_admitted_despite_gossip_about_another_with_its_name() {
+        let _installed = SimulationGuard::new(1);
         let mesh = start(&network(), 1, 1);
         let [former, node, other] = [2, 3, 4].map(node);
-        let tell = |node| mesh.take_records(other, vec![NodeRecord::new(node, "n2", 1)]);
+        let gossip_record = |node| mesh.merge_records(other, vec![NodeRecord::new(node, "n2", 1)]);
         let hello = Hello { node, name: "n2".to_owned(), ..mesh.hello(mesh.ip()) };
-        let judged = || mesh.judge(&hello).map_err(|failure| failure.code);
+        let verdict = || mesh.check_hello(&hello).map_err(|failure| failure.code);
         lock(&mesh.gossip.liveness).insert(former, Liveness::Alive);
-        tell(former);
-        assert_eq!(judged(), Err(Failure::NAME));
-        tell(node);
-        assert_eq!(judged(), Ok(()));
+        gossip_record(former);
+        assert_eq!(verdict(), Err(Failure::NAME));
+        gossip_record(node);
+        assert_eq!(verdict(), Ok(()));
     }
 }

@@ -1,137 +1,160 @@
-//! Two machines with one key in a simulated mesh, as in `mesh::handshake` and `mesh::state`.
+//! Detects two machines with one key in the simulated mesh, as in the real mesh's `handshake` and
+//! `state`.
 
 use super::*;
 use weft_cluster::identity::duplicate::IdentitySource;
 use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, is_confirmed};
-use weft_mesh::transport::handshake::{ASK, PROBE};
+use weft_mesh::transport::handshake::{CLONE_SEARCH_TIMEOUT, PEER_CHECK_TIMEOUT};
 
 fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
-fn at(ip: IpAddr) -> SocketAddr {
-    SocketAddr::new(ip, PORT)
+fn mesh_addr(ip: IpAddr) -> SocketAddr {
+    SocketAddr::new(ip, MESH_PORT)
 }
 
 impl SimMesh {
-    /// As `handshake::check_clone`.
+    /// Mirrors `handshake::check_clone`.
     pub(super) async fn check_clone(
         self: &Arc<Self>,
         peer: &Hello,
         from: IpAddr,
     ) -> Result<(), Failure> {
-        let refuse = |message: String| Err(Failure { code: Failure::CLONE, message });
+        let reject = |message: String| Err(Failure { code: Failure::CLONE, message });
         let known = lock(&self.connections.pool).get(&peer.node).cloned();
         let holder = match known {
             Some(old) if old.session == peer.session => return Ok(()),
-            Some(old) if self.answers(peer.node).await => Some(old),
+            Some(old) if self.is_responsive(peer.node).await => Some(old),
             old => {
-                // Not a newer one that has taken its place meanwhile.
+                // Do not close a newer connection that has replaced the old one meanwhile.
                 let old = old.map(|conn| conn.session);
                 if old.is_some() && self.session_of(peer.node) == old {
                     self.disconnect(peer.node);
-                    self.holds_lost(peer.node);
+                    self.record_disconnect(peer.node);
                 }
-                self.elsewhere(peer, from).await
+                self.find_other_holder(peer, from).await
             }
         };
         if self.session_of(peer.node) == Some(peer.session) {
             return Ok(());
         }
         if let Some(holder) = holder {
-            lock(&self.ledger.holds).refused(peer.node, at(from), at(holder.ip), now());
-            return refuse(format!("another machine answers at {}", holder.ip));
+            lock(&self.ledger.holders).record_rejection(
+                peer.node,
+                mesh_addr(from),
+                mesh_addr(holder.ip),
+                now(),
+            );
+            return reject(format!("another machine answers at {}", holder.ip));
         }
-        match lock(&self.ledger.holds).held(peer.node, at(from), now(), self.member.quarantine) {
+        match lock(&self.ledger.holders).quarantine_wait(
+            peer.node,
+            mesh_addr(from),
+            now(),
+            self.cluster_info.quarantine,
+        ) {
             None => Ok(()),
-            Some(held) => refuse(format!("another machine was at {}", held.holder)),
+            Some(held) => reject(format!("another machine was at {}", held.holder)),
         }
     }
 
-    async fn answers(&self, node: NodeId) -> bool {
+    async fn is_responsive(&self, node: NodeId) -> bool {
         match Frame::new(&Echo(Vec::new())) {
-            Ok(echo) => self.request(node, echo, PROBE).await.is_some(),
+            Ok(echo) => self.request(node, echo, PEER_CHECK_TIMEOUT).await.is_some(),
             Err(_) => false,
         }
     }
 
-    /// As `handshake::elsewhere`.
-    async fn elsewhere(self: &Arc<Self>, peer: &Hello, from: IpAddr) -> Option<Conn> {
+    /// Mirrors `handshake::find_other_holder`.
+    async fn find_other_holder(self: &Arc<Self>, peer: &Hello, from: IpAddr) -> Option<Conn> {
         let known = lock(&self.gossip.records).get(peer.node).map(|record| record.incarnation);
         let dead =
             known.is_some() && lock(&self.gossip.liveness).get(&peer.node) == Some(&Liveness::Dead);
-        let places = self.addresses_of(peer.node);
-        if dead || places.contains(&from) || known == Some(peer.session) {
+        let addresses = self.addresses_of(peer.node);
+        if dead || addresses.contains(&from) || known == Some(peer.session) {
             return None;
         }
         let call = async {
-            for place in places {
-                if self.dial(place).await.is_ok_and(|node| node == peer.node) {
+            for address in addresses {
+                if self.dial(address).await.is_ok_and(|node| node == peer.node) {
                     return lock(&self.connections.pool).get(&peer.node).cloned();
                 }
             }
             None
         };
-        let found = timeout(ASK, call).await.ok()??;
+        let found = timeout(CLONE_SEARCH_TIMEOUT, call).await.ok()??;
         Some(found).filter(|conn| conn.session != peer.session)
     }
 
-    /// As `handshake::met_copy`.
-    pub(super) fn met_copy(&self, other: &Hello) {
+    /// Mirrors `handshake::on_own_clone`.
+    pub(super) fn on_own_clone(&self, other: &Hello) {
         if self.session >= other.session {
-            self.told_copied(self.me, "the other machine itself".to_owned());
+            self.record_clone_rejection(self.me, "the other machine itself".to_owned());
         }
     }
 
-    /// As `State::told_copied`.
-    pub(super) fn told_copied(&self, by: NodeId, said: String) {
-        lock(&self.gossip.told).refused(by, said, now());
-        self.judge_copied();
+    /// Mirrors `State::record_clone_rejection`.
+    pub(super) fn record_clone_rejection(&self, by: NodeId, message: String) {
+        lock(&self.gossip.rejections).record(by, message, now());
+        self.update_duplicate_status();
     }
 
-    fn vouching(&self) -> Vec<(NodeId, std::time::Instant)> {
+    fn accepting_peers(&self) -> Vec<(NodeId, std::time::Instant)> {
         let (pool, now) = (lock(&self.connections.pool), Instant::now());
-        let sure = pool.iter().filter(|(_, c)| is_confirmed(c.outbound, c.spoken, now - c.since));
-        sure.map(|(node, c)| (*node, c.since.into_std())).collect()
+        let confirmed =
+            pool.iter().filter(|(_, c)| is_confirmed(c.outbound, c.peer_sent, now - c.opened_at));
+        confirmed.map(|(node, c)| (*node, c.opened_at.into_std())).collect()
     }
 
-    /// As `State::judge_copied`.
-    pub(super) fn judge_copied(&self) {
-        // Who was told nothing need not know who vouches for it.
-        let refused = !lock(&self.gossip.told).refusers().is_empty();
-        let verdict = refused.then(|| self.vouching()).and_then(|vouching| {
-            lock(&self.gossip.told).verdict(self.me, &vouching, now(), self.member.quarantine)
+    /// Mirrors `State::update_duplicate_status`.
+    pub(super) fn update_duplicate_status(&self) {
+        // Without a rejection, there is no need to compute which peers accept this node.
+        let is_rejected = !lock(&self.gossip.rejections).rejecting_nodes().is_empty();
+        let verdict = is_rejected.then(|| self.accepting_peers()).and_then(|accepting| {
+            lock(&self.gossip.rejections).evaluate(
+                self.me,
+                &accepting,
+                now(),
+                self.cluster_info.quarantine,
+            )
         });
         self.gossip.duplicate.send_if_modified(|before| {
             let differs = *before != verdict;
             if before.is_some() != verdict.is_some() {
-                let (number, is) = (self.machine(), verdict.is_some());
-                self.network.trace.say(|| format!("n{number} takes itself for a copy: {is}"));
+                let (number, is_duplicate) = (self.machine(), verdict.is_some());
+                self.network
+                    .trace
+                    .log(|| format!("n{number} takes itself for a copy: {is_duplicate}"));
             }
             *before = verdict;
             differs
         });
     }
 
-    /// As `State::meets`.
-    pub(super) fn meets(&self, node: NodeId) -> bool {
-        if self.connections.places.contains_key(&node)
+    /// Mirrors `State::may_connect`.
+    pub(super) fn may_connect(&self, node: NodeId) -> bool {
+        if self.connections.saved_addresses.contains_key(&node)
             || lock(&self.gossip.records).get(node).is_some()
         {
             return true;
         }
-        let (past, let_in, age) =
-            (!self.connections.places.is_empty(), self.is_admitted(), self.started.elapsed());
-        lock(&self.gossip.told).may_meet(node, past, let_in, age, now())
+        let (has_saved_peers, admitted, age) = (
+            !self.connections.saved_addresses.is_empty(),
+            self.is_admitted(),
+            self.started.elapsed(),
+        );
+        lock(&self.gossip.rejections).may_connect(node, has_saved_peers, admitted, age, now())
     }
 
-    /// As `conn::started` and `conn::ended`.
-    pub(super) fn holds_admitted(&self, node: NodeId, ip: IpAddr) {
-        lock(&self.ledger.holds).admitted(node, at(ip), now());
+    /// Mirrors part of `conn::on_established`.
+    pub(super) fn record_admission(&self, node: NodeId, ip: IpAddr) {
+        lock(&self.ledger.holders).record_admission(node, mesh_addr(ip), now());
     }
 
-    pub(super) fn holds_lost(&self, node: NodeId) {
-        lock(&self.ledger.holds).lost(node, now());
+    /// Mirrors part of `conn::on_closed`.
+    pub(super) fn record_disconnect(&self, node: NodeId) {
+        lock(&self.ledger.holders).record_disconnect(node, now());
     }
 }
 
@@ -141,11 +164,11 @@ impl IdentitySource for SimMesh {
     }
 
     fn is_admitted(&self) -> bool {
-        self.member.let_in.load(Ordering::Relaxed) || !self.vouching().is_empty()
+        self.cluster_info.admitted.load(Ordering::Relaxed) || !self.accepting_peers().is_empty()
     }
 
     fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
-        let vouching = self.vouching().into_iter().map(|(node, _)| node);
-        vouching.chain(lock(&self.gossip.told).refusers()).collect()
+        let accepting = self.accepting_peers().into_iter().map(|(node, _)| node);
+        accepting.chain(lock(&self.gossip.rejections).rejecting_nodes()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The mesh for whoever knows the trait alone.
+//! The [`PeerNet`] implementation of the simulated mesh.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use weft_proto::wire::v1::{Failure, NodeRecord};
 
 use super::SimMesh;
 
-/// See the module.
+/// A shared handle to a [`SimMesh`] that implements [`PeerNet`].
 #[derive(Clone)]
 pub(crate) struct SimNet(pub(crate) Arc<SimMesh>);
 
@@ -40,11 +40,11 @@ impl PeerNet for SimNet {
         self.gossip.view.subscribe()
     }
 
-    fn member_met(&self) -> Option<String> {
-        lock(&self.member.met).member(Instant::now().into_std())
+    fn recent_cluster_member(&self) -> Option<String> {
+        lock(&self.cluster_info.recent_member).member(Instant::now().into_std())
     }
 
-    fn neighbours(&self) -> Vec<NodeId> {
+    fn neighbors(&self) -> Vec<NodeId> {
         lock(&self.connections.pool).keys().copied().collect()
     }
 
@@ -52,7 +52,7 @@ impl PeerNet for SimNet {
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>> {
         Box::pin(async move {
             let start = Instant::now();
@@ -60,15 +60,17 @@ impl PeerNet for SimNet {
             if to == self.me {
                 return Err(unreachable("a call to itself".to_owned()));
             }
-            match timeout(patience, self.reach(to)).await {
+            match timeout(time_limit, self.get_or_dial(to)).await {
                 Ok(reached) => reached.map_err(unreachable)?,
                 Err(_) => return Err(unreachable("no connection in time".to_owned())),
             }
-            let left = patience.saturating_sub(start.elapsed());
-            match self.request(to, request, left).await {
-                Some(answer) if answer.is::<Failure>() => Err(CallError::Refused(answer.decode()?)),
-                Some(answer) => Ok(answer),
-                None => Err(CallError::Timeout { node: to, after: patience }),
+            let remaining = time_limit.saturating_sub(start.elapsed());
+            match self.request(to, request, remaining).await {
+                Some(response) if response.is::<Failure>() => {
+                    Err(CallError::Rejected(response.decode()?))
+                }
+                Some(response) => Ok(response),
+                None => Err(CallError::Timeout { node: to, after: time_limit }),
             }
         })
     }
@@ -78,6 +80,6 @@ impl PeerNet for SimNet {
     }
 
     fn update_record(&self, change: Box<dyn FnOnce(&mut NodeRecord) + Send>) {
-        self.update_own(change);
+        self.update_own_record(change);
     }
 }

@@ -1,30 +1,32 @@
-//! What runs all the time in a simulated mesh, as in `mesh`.
+//! The background tasks of the simulated mesh, which mirror those of the real one.
 
 use super::*;
 use weft_host::merge_join::merge_join;
 
 impl SimMesh {
-    /// What membership says now. Returns who has died since.
-    pub(super) fn take_liveness(&self, now: BTreeMap<NodeId, Liveness>) -> Vec<NodeId> {
+    /// Stores the liveness that SWIM now reports. Returns the nodes that have died since the last
+    /// call.
+    pub(super) fn update_liveness(&self, now: BTreeMap<NodeId, Liveness>) -> Vec<NodeId> {
         let mut liveness = lock(&self.gossip.liveness);
         let changed: Vec<(NodeId, Option<Liveness>)> = merge_join(&*liveness, &now)
             .filter(|(_, before, now)| before != now)
             .map(|(node, _, now)| (*node, now.copied()))
             .collect();
         *liveness = now;
-        lock(&self.gossip.news).extend(changed.iter().map(|(node, _)| *node));
+        lock(&self.gossip.changed).extend(changed.iter().map(|(node, _)| *node));
         let dead = changed.into_iter().filter(|(_, now)| *now == Some(Liveness::Dead));
         dead.map(|(node, _)| node).collect()
     }
 }
 
-/// As `swim_task::run`.
-pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<Input>) {
+/// Mirrors `membership::task::run`.
+pub(super) async fn membership_loop(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<Input>) {
     let mut swim = Swim::new(mesh.me, mesh.session, machine::rng().random());
-    let mut greet = Instant::now() + GREET;
+    let mut next_announce = Instant::now() + ANNOUNCE_INTERVAL;
     let (mut seen, mut complete) = (0, None);
     loop {
-        let wake = swim.deadline().map_or(greet, |due| Instant::from_std(due).min(greet));
+        let wake =
+            swim.deadline().map_or(next_announce, |due| Instant::from_std(due).min(next_announce));
         let input = tokio::select! {
             input = inputs.recv() => match input {
                 Some(input) => Some(input),
@@ -34,26 +36,26 @@ pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<In
         };
         let now = Instant::now();
         if let Some(input) = input {
-            // A packet that came too late.
+            // A packet that arrives too late is an error, which is ignored.
             let _ = swim.handle(now.into_std(), input);
         }
         swim.tick(now.into_std());
-        if now >= greet {
-            greet = now + GREET;
+        if now >= next_announce {
+            next_announce = now + ANNOUNCE_INTERVAL;
             {
                 let pool = lock(&mesh.connections.pool);
-                swim.keep_connected(|node| pool.contains_key(&node));
+                swim.retain_connected(|node| pool.contains_key(&node));
             }
-            let state_of_things = (lock(&mesh.gossip.records).generation(), swim.fingerprint());
-            let mut unheard = Vec::new();
-            if complete != Some(state_of_things) {
-                let heard = swim.known_members();
+            let generation = (lock(&mesh.gossip.records).generation(), swim.fingerprint());
+            let mut unknown_to_swim = Vec::new();
+            if complete != Some(generation) {
+                let swim_members = swim.known_members();
                 let records = lock(&mesh.gossip.records);
-                let known = records.iter().filter(|r| !heard.contains(&r.node));
-                unheard = known.map(|r| (r.node, r.incarnation)).collect();
-                complete = unheard.is_empty().then_some(state_of_things);
+                let known = records.iter().filter(|r| !swim_members.contains(&r.node));
+                unknown_to_swim = known.map(|r| (r.node, r.incarnation)).collect();
+                complete = unknown_to_swim.is_empty().then_some(generation);
             }
-            swim.greet(now.into_std(), &unheard);
+            swim.announce(now.into_std(), &unknown_to_swim);
         }
         while let Some((to, packet)) = swim.poll() {
             if let Ok(frame) = Frame::new(&SwimFrame(packet)) {
@@ -65,13 +67,13 @@ pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<In
             continue;
         }
         seen = fingerprint;
-        lock(&mesh.gossip.records).stand(swim.member_states());
-        for node in mesh.take_liveness(swim.liveness()) {
+        lock(&mesh.gossip.records).set_member_states(swim.member_states());
+        for node in mesh.update_liveness(swim.liveness()) {
             let mesh = Arc::clone(&mesh);
             spawn(async move {
                 let Ok(echo) = Frame::new(&Echo(Vec::new())) else { return };
                 let known = lock(&mesh.connections.pool).contains_key(&node);
-                if known && mesh.request(node, echo, LAST_ASK).await.is_none() {
+                if known && mesh.request(node, echo, DEAD_CHECK_TIMEOUT).await.is_none() {
                     mesh.drop_conn(node, Input::Closed(node));
                 }
             });
@@ -80,47 +82,47 @@ pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<In
     }
 }
 
-/// As `state::view_loop`.
-pub(super) async fn views(mesh: Arc<SimMesh>) {
+/// Mirrors `state::view_loop`.
+pub(super) async fn view_loop(mesh: Arc<SimMesh>) {
     loop {
-        mesh.gossip.stale.notified().await;
-        mesh.make_view();
+        mesh.gossip.view_stale.notified().await;
+        mesh.update_view();
         let members = u32::try_from(mesh.gossip.view.borrow().members.len()).unwrap_or(u32::MAX);
-        tokio::time::sleep(VIEW_PAUSE * members).await;
+        tokio::time::sleep(VIEW_DELAY_PER_MEMBER * members).await;
     }
 }
 
-/// As `dialer::pursue`: one configured peer.
-pub(super) async fn pursue(mesh: Arc<SimMesh>, target: usize) {
+/// Mirrors `dialer::maintain_target`: keeps a connection to one configured peer.
+pub(super) async fn maintain_target(mesh: Arc<SimMesh>, target: usize) {
     let mut failures = 0;
     loop {
-        let seen = mesh.network.seen(target);
+        let seen = mesh.network.nat_address(target);
         let Some(target) = mesh.network.resolve(target) else { return };
-        let is_there = |conn: &Conn| conn.ip == target || Some(conn.ip) == seen;
-        let known = lock(&mesh.connections.pool).values().any(is_there);
-        let (many, all) = {
+        let is_to_target = |conn: &Conn| conn.ip == target || Some(conn.ip) == seen;
+        let known = lock(&mesh.connections.pool).values().any(is_to_target);
+        let (is_sparse, has_enough_neighbors) = {
             let view = mesh.gossip.view.borrow();
             let alive = view.members.values().filter(|m| m.liveness == Liveness::Alive).count();
-            (alive > FULL_MESH, lock(&mesh.connections.pool).len() >= ACTIVE)
+            (alive > MAX_FULL_MESH_SIZE, lock(&mesh.connections.pool).len() >= MIN_NEIGHBORS)
         };
-        if target == mesh.ip() || known || (many && all) {
+        if target == mesh.ip() || known || (is_sparse && has_enough_neighbors) {
             failures = 0;
-            tokio::time::sleep(ROUND).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             continue;
         }
         match mesh.dial(target).await {
             Ok(_) => failures = 0,
             Err(_) => failures += 1,
         }
-        tokio::time::sleep(pause(failures.max(1), machine::rng().random())).await;
+        tokio::time::sleep(retry_delay(failures.max(1), machine::rng().random())).await;
     }
 }
 
-/// As `dialer::maintain_loop`.
-pub(super) async fn maintain(mesh: Arc<SimMesh>) {
+/// Mirrors `dialer::maintain_loop`.
+pub(super) async fn maintain_loop(mesh: Arc<SimMesh>) {
     loop {
-        tokio::time::sleep(ROUND).await;
-        mesh.judge_copied();
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        mesh.update_duplicate_status();
         mesh.keep_alive();
         let view = Arc::clone(&mesh.gossip.view.borrow());
         let (mut live, mut missing) = (0, Vec::new());
@@ -136,14 +138,16 @@ pub(super) async fn maintain(mesh: Arc<SimMesh>) {
             }
             pool.len()
         };
-        let dense = live < FULL_MESH;
-        let wanted = if dense { missing.len() } else { ACTIVE.saturating_sub(have) };
+        let dense = live < MAX_FULL_MESH_SIZE;
+        let dial_count = if dense { missing.len() } else { MIN_NEIGHBORS.saturating_sub(have) };
         let mut rng = machine::rng();
-        for node in missing.into_iter().choose_multiple(&mut rng, wanted.min(PER_ROUND)) {
+        for node in
+            missing.into_iter().choose_multiple(&mut rng, dial_count.min(MAX_DIALS_PER_ROUND))
+        {
             if mesh.me < node || rng.random_ratio(1, 4) {
                 let mesh = Arc::clone(&mesh);
                 spawn(async move {
-                    let _ = mesh.reach(node).await;
+                    let _ = mesh.get_or_dial(node).await;
                 });
             }
         }

@@ -1,4 +1,4 @@
-//! One simulated node: the state of `mesh::state`, without locks.
+//! One simulated node: the state of the real mesh's `state` module, without locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,8 +13,8 @@ use weft_mesh::records::digest::mix;
 use weft_mesh::records::table::Records;
 
 pub(super) struct Conn {
-    pub(super) used: Duration,
-    pub(super) silent: Option<Duration>,
+    pub(super) last_used: Duration,
+    pub(super) silent_since: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(super) struct Dial {
     pub(super) waiting: Vec<Msg>,
 }
 
-/// What it has sent and received, and when its line and its processor are free.
+/// A node's traffic counters, and the times at which its uplink and CPU become free.
 pub(super) struct Load {
     pub(super) uplink_free: Duration,
     pub(super) cpu_free: Duration,
@@ -34,7 +34,7 @@ pub(super) struct Load {
     pub(super) handshakes: u64,
 }
 
-/// Comparing records with others.
+/// The state of a node's anti-entropy exchanges.
 pub(super) struct Exchange {
     pub(super) complete: Option<(u64, u64)>,
     pub(super) exchanging: BTreeSet<NodeId>,
@@ -48,12 +48,12 @@ pub(super) struct Host {
     pub(super) records: Records,
     pub(super) conns: BTreeMap<NodeId, Conn>,
     pub(super) dials: BTreeMap<NodeId, Dial>,
-    pub(super) fresh: BTreeMap<NodeId, Option<NodeId>>,
+    pub(super) to_push: BTreeMap<NodeId, Option<NodeId>>,
     pub(super) rumor_due: bool,
-    /// When membership is looked after next.
+    /// When SWIM's next timer is due.
     pub(super) wake: Duration,
-    /// The fingerprint for which `records` knows the member states.
-    pub(super) seen: u64,
+    /// The SWIM fingerprint for which `records` has the member states.
+    pub(super) synced_fingerprint: u64,
     pub(super) targets: Vec<usize>,
     pub(super) up: bool,
     pub(super) side: bool,
@@ -61,7 +61,7 @@ pub(super) struct Host {
     pub(super) exchange: Exchange,
 }
 
-/// Ids are spread evenly, as hashes of keys are.
+/// Returns the ID of a node. IDs are uniformly distributed, like real key hashes.
 pub(super) fn id_of(index: usize) -> NodeId {
     let half = |n: u64| mix(n ^ mix(index as u64 + 1)).to_be_bytes();
     let mut id = [0; 16];
@@ -70,7 +70,7 @@ pub(super) fn id_of(index: usize) -> NodeId {
     NodeId(id)
 }
 
-/// A record as a node of a real cluster has it.
+/// Returns a record of realistic size for a node.
 pub(super) fn record_of(index: usize, session: u64) -> NodeRecord {
     let number = u32::try_from(index).unwrap_or(u32::MAX);
     let address = |base: u32| IpAddr::V4(Ipv4Addr::from(base + number));
@@ -107,43 +107,44 @@ impl Host {
             records: Records::new(record_of(index, session)),
             conns: BTreeMap::new(),
             dials: BTreeMap::new(),
-            fresh: BTreeMap::new(),
+            to_push: BTreeMap::new(),
             rumor_due: false,
             wake: Duration::MAX,
-            seen: 0,
+            synced_fingerprint: 0,
             targets: Vec::new(),
             up: true,
             side: false,
         }
     }
 
-    /// Membership as `records` compares it; made when needed, not at every change.
-    pub(super) fn stand(&mut self) -> &mut Records {
+    /// Returns the records, with SWIM's member states brought up to date. This is done lazily
+    /// instead of on every change.
+    pub(super) fn synced_records(&mut self) -> &mut Records {
         let fingerprint = self.swim.fingerprint();
-        if fingerprint != self.seen {
-            self.seen = fingerprint;
-            self.records.stand(self.swim.member_states());
+        if fingerprint != self.synced_fingerprint {
+            self.synced_fingerprint = fingerprint;
+            self.records.set_member_states(self.swim.member_states());
         }
         &mut self.records
     }
 
-    /// Members that are alive here and can be sent packets: this node routes to them.
+    /// Returns the members that this node routes to: those that it has a record of and considers
+    /// alive.
     pub(super) fn routed(&self) -> impl Iterator<Item = NodeId> {
-        self.records.nodes().filter(move |node| self.swim.known_members().living(*node).is_some())
+        self.records.nodes().filter(move |node| self.swim.known_members().live_id(*node).is_some())
     }
 
-    /// How many.
-    pub(super) fn knows(&self) -> usize {
+    pub(super) fn routed_count(&self) -> usize {
         self.routed().count()
     }
 
-    /// What it takes this node for.
-    pub(super) fn takes_for_alive(&self, node: NodeId) -> bool {
-        self.records.get(node).is_some() && self.swim.known_members().living(node).is_some()
+    /// Returns true if this node has a record of `node` and considers it alive.
+    pub(super) fn considers_alive(&self, node: NodeId) -> bool {
+        self.records.get(node).is_some() && self.swim.known_members().live_id(node).is_some()
     }
 
     pub(super) fn summary(&mut self) -> Msg {
-        Msg::Summary(self.stand().summary(LedgerHead::default()))
+        Msg::Summary(self.synced_records().summary(LedgerHead::default()))
     }
 
     pub(super) fn deadline(&self, start: Instant) -> Option<Duration> {

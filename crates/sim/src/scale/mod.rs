@@ -1,13 +1,16 @@
-//! Thousands of nodes in one thread: the real state machines of membership, records and
-//! density, driven by a queue of events. Time is virtual; the network is modelled as in
-//! [`wire`]. For `bench scale` and the tests.
+//! Simulates thousands of nodes in one thread, for `bench scale` and tests. An event queue drives
+//! the real state machines for membership, records and connection density. Time is virtual, and
+//! [`wire`] models the network.
 
 mod host;
-mod scenes;
+mod scenarios;
 pub mod wire;
 mod world;
 
-pub use scenes::{Figures, cold, death, heal, join, rest, settled};
+pub use scenarios::{
+    ScenarioResult, converged_cluster, measure_cold_start, measure_crash, measure_heal,
+    measure_idle, measure_join,
+};
 pub use world::World;
 
 #[cfg(test)]

@@ -1,37 +1,38 @@
-//! What goes over the simulated wire, and what it costs.
+//! The messages on the simulated network, and their cost in bytes and time.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::Options;
 use serde::Serialize;
-use weft_proto::frame::HEADER;
+use weft_proto::frame::HEADER_LEN;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
     LedgerHead, MemberState, NodeRecord, SyncLeaves, SyncPart, SyncSummary,
 };
 
-use weft_mesh::records::reconcile::Answer;
+use weft_mesh::records::reconcile::PartDiff;
 
-/// One way between any two nodes.
+/// One-way latency between any two nodes.
 pub(super) const LATENCY: Duration = Duration::from_micros(500);
-/// Every node's uplink, bytes per microsecond: 1 Gbit/s.
-pub(super) const UPLINK: u64 = 125;
-/// Around the payload of a packet: IPv4, UDP, QUIC's short header, frame and tag.
-pub(super) const PACKET: u64 = 28 + 30;
-/// Payload of a full packet of a stream.
-const FULL: u64 = 1150;
-/// What the dialling and the accepting side send until a connection is in use: both flights
-/// of TLS 1.3 in QUIC, the two Hellos. A test compares with real connections.
-pub const DIAL: u64 = 4000;
-/// Bytes that accepting a connection costs.
-pub const ACCEPT: u64 = 3200;
-/// What a handshake costs the accepting side in time of its one thread.
-pub(super) const HANDSHAKE: Duration = Duration::from_micros(700);
-/// Keep-alives: each side of a connection sends a packet every three seconds.
-pub(super) const KEEP_ALIVE: u64 = PACKET / 3;
+/// Bandwidth of every node's uplink: 1 Gbit/s.
+pub(super) const UPLINK_BYTES_PER_US: u64 = 125;
+/// Bytes per packet for the IPv4 and UDP headers, and for QUIC's short header, frame header and
+/// AEAD tag.
+pub(super) const PACKET_OVERHEAD: u64 = 28 + 30;
+/// Payload of a full stream packet, in bytes.
+const MAX_PACKET_PAYLOAD: u64 = 1150;
+/// Bytes that the dialing side sends to establish a connection: its TLS 1.3 flights in QUIC and its
+/// Hello. A test compares this and [`ACCEPT_BYTES`] with real connections.
+pub const DIAL_BYTES: u64 = 4000;
+/// Bytes that the accepting side sends to establish a connection.
+pub const ACCEPT_BYTES: u64 = 3200;
+/// CPU time that a handshake takes on the single thread of the accepting side.
+pub(super) const HANDSHAKE_CPU_TIME: Duration = Duration::from_micros(700);
+/// Keep-alive traffic: each side of a connection sends one packet every three seconds.
+pub(super) const KEEP_ALIVE_BYTES_PER_SEC: u64 = PACKET_OVERHEAD / 3;
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone)]
 pub(super) enum Msg {
     Swim(Vec<u8>),
@@ -51,13 +52,13 @@ pub(super) enum Msg {
     },
 }
 
-/// How long a value is in a frame.
-fn size<T: Serialize + ?Sized>(value: &T) -> u64 {
+/// Returns the encoded size of a value.
+fn encoded_len<T: Serialize + ?Sized>(value: &T) -> u64 {
     bincode::DefaultOptions::new().serialized_size(value).unwrap_or(0)
 }
 
-/// The same for a number. To reckon with them is faster than to encode long lists.
-fn number(value: u64) -> u64 {
+/// Returns the encoded size of an integer. Adding these up is faster than encoding long lists.
+fn varint_len(value: u64) -> u64 {
     match value {
         0..=250 => 1,
         251..=0xffff => 3,
@@ -66,57 +67,60 @@ fn number(value: u64) -> u64 {
     }
 }
 
-fn list<T>(all: &[T], one: impl Fn(&T) -> u64) -> u64 {
-    number(all.len() as u64) + all.iter().map(one).sum::<u64>()
+fn list_len<T>(all: &[T], one: impl Fn(&T) -> u64) -> u64 {
+    varint_len(all.len() as u64) + all.iter().map(one).sum::<u64>()
 }
 
-fn member_states(all: &[MemberState]) -> u64 {
-    list(all, |s| {
-        16 + number(s.session) + number(s.rejoins.into()) + number(s.incarnation.into()) + 1
+fn member_states_len(all: &[MemberState]) -> u64 {
+    list_len(all, |s| {
+        16 + varint_len(s.session)
+            + varint_len(s.rejoins.into())
+            + varint_len(s.incarnation.into())
+            + 1
     })
 }
 
 impl Msg {
-    /// Measured once, however many get it.
+    /// Builds a rumor. Its size is computed once for all recipients.
     pub(super) fn rumor(records: &[Arc<NodeRecord>]) -> Self {
-        Self::Rumor { bytes: HEADER as u64 + size(records), records: records.into() }
+        Self::Rumor { bytes: HEADER_LEN as u64 + encoded_len(records), records: records.into() }
     }
 
-    pub(super) fn reply(answer: Answer, alive: u32) -> Self {
-        let Answer { records, wanted, member_states: membership } = answer;
-        let bytes = HEADER as u64
-            + size(&records)
-            + list(&wanted, |_| 16)
-            + member_states(&membership)
-            + number(alive.into())
-            + size(&LedgerHead::default());
+    pub(super) fn reply(diff: PartDiff, alive: u32) -> Self {
+        let PartDiff { records, wanted, member_states: membership } = diff;
+        let bytes = HEADER_LEN as u64
+            + encoded_len(&records)
+            + list_len(&wanted, |_| 16)
+            + member_states_len(&membership)
+            + varint_len(alive.into())
+            + encoded_len(&LedgerHead::default());
         Self::Reply { records, wanted, member_states: membership, alive, bytes }
     }
 
-    fn payload(&self) -> u64 {
+    fn payload_len(&self) -> u64 {
         let length = match self {
             Self::Rumor { bytes, .. } | Self::Reply { bytes, .. } => return *bytes,
-            Self::Swim(packet) => number(packet.len() as u64) + packet.len() as u64,
-            Self::Summary(summary) => size(summary),
-            Self::Leaves(leaves) => size(leaves),
+            Self::Swim(packet) => varint_len(packet.len() as u64) + packet.len() as u64,
+            Self::Summary(summary) => encoded_len(summary),
+            Self::Leaves(leaves) => encoded_len(leaves),
             Self::Part(part) => {
-                number(part.of.into())
-                    + size(&part.leaves)
-                    + list(&part.records, |(_, i, v)| 16 + number(*i) + number(*v))
-                    + member_states(&part.member_states)
-                    + number(part.alive.into())
-                    + size(&part.ledger)
+                varint_len(part.leaf_count.into())
+                    + encoded_len(&part.leaves)
+                    + list_len(&part.records, |(_, i, v)| 16 + varint_len(*i) + varint_len(*v))
+                    + member_states_len(&part.member_states)
+                    + varint_len(part.alive.into())
+                    + encoded_len(&part.ledger)
             }
         };
-        HEADER as u64 + length
+        HEADER_LEN as u64 + length
     }
 
-    /// Bytes on the wire of the message, and of what acknowledges it.
+    /// Returns the bytes on the wire for the message and for its acknowledgments.
     pub(super) fn cost(&self) -> (u64, u64) {
-        let payload = self.payload();
-        let packets = payload.div_ceil(FULL).max(1);
-        // One that comes alone is acknowledged alone, else every second is.
-        (payload + packets * PACKET, packets.div_ceil(2) * PACKET)
+        let payload = self.payload_len();
+        let packets = payload.div_ceil(MAX_PACKET_PAYLOAD).max(1);
+        // A single packet gets its own ACK. Otherwise every second packet is acknowledged.
+        (payload + packets * PACKET_OVERHEAD, packets.div_ceil(2) * PACKET_OVERHEAD)
     }
 }
 
@@ -128,15 +132,15 @@ mod tests {
     use super::super::host::record_of;
     use super::*;
 
-    fn length<M: Message>(message: &M) -> u64 {
-        (Frame::new(message).unwrap().payload.len() + HEADER) as u64
+    fn frame_len<M: Message>(message: &M) -> u64 {
+        (Frame::new(message).unwrap().payload.len() + HEADER_LEN) as u64
     }
 
     #[test]
-    fn a_message_is_as_long_as_its_frame() {
+    fn modeled_message_sizes_match_real_frames() {
         let (node, alive, ledger) = (NodeId([7; 16]), 5000, LedgerHead::default());
         let records: Vec<_> = (0..300).map(|n| Arc::new(record_of(n, 1_700_000_000_000))).collect();
-        let told: Vec<_> = records.iter().map(|r| NodeRecord::clone(r)).collect();
+        let owned_records: Vec<_> = records.iter().map(|r| NodeRecord::clone(r)).collect();
         let member_state = |(session, rejoins, incarnation)| MemberState {
             node,
             session,
@@ -148,23 +152,23 @@ mod tests {
             [(1_700_000_000_000, 0, 250), (250, 251, 251), (70_000, 70_000, 0xffff)];
         let member_states: Vec<_> = member_states.into_iter().map(member_state).collect();
 
-        let rumor = Rumor { records: told.clone() };
-        assert_eq!(Msg::rumor(&records).payload(), length(&rumor));
+        let rumor = Rumor { records: owned_records.clone() };
+        assert_eq!(Msg::rumor(&records).payload_len(), frame_len(&rumor));
         let packet = vec![7; 1000];
-        assert_eq!(Msg::Swim(packet.clone()).payload(), length(&Swim(packet)));
+        assert_eq!(Msg::Swim(packet.clone()).payload_len(), frame_len(&Swim(packet)));
         let part = SyncPart {
-            of: 256,
+            leaf_count: 256,
             leaves: vec![0, 250, 251],
             records: records.iter().map(|r| (r.node, r.incarnation, r.version)).collect(),
             member_states: member_states.clone(),
             alive,
             ledger,
         };
-        assert_eq!(Msg::Part(part.clone()).payload(), length(&part));
+        assert_eq!(Msg::Part(part.clone()).payload_len(), frame_len(&part));
         let wanted = vec![node; 3];
-        let answer =
-            Answer { records, wanted: wanted.clone(), member_states: member_states.clone() };
-        let reply = SyncPartReply { records: told, wanted, member_states, alive, ledger };
-        assert_eq!(Msg::reply(answer, alive).payload(), length(&reply));
+        let diff =
+            PartDiff { records, wanted: wanted.clone(), member_states: member_states.clone() };
+        let reply = SyncPartReply { records: owned_records, wanted, member_states, alive, ledger };
+        assert_eq!(Msg::reply(diff, alive).payload_len(), frame_len(&reply));
     }
 }

@@ -1,11 +1,11 @@
-//! Writes what a release is made of, and under which licences: `make release`.
+//! Prints the bill of materials and the third-party licenses of a release: `make release`.
 
 use std::io::{Read, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use weft_image::{bill, notices, source_date};
+use weft_image::{bill_of_materials, notices, source_date};
 
 const USAGE: &str =
     "usage: cargo metadata --locked --format-version 1 | weft-bom FILE [NAME=VERSION]...
@@ -37,7 +37,7 @@ fn run(arguments: &[String]) -> Result<()> {
         .map(|one| one.split_once('=').with_context(|| format!("{one}: no version\n{USAGE}")))
         .collect::<Result<_>>()?;
     let created = source_date(std::env::var("SOURCE_DATE_EPOCH").ok().as_deref())?;
-    let bill = bill(&metadata()?, &lock, &linked, created)?;
+    let bill = bill_of_materials(&metadata()?, &lock, &linked, created)?;
     writeln!(std::io::stdout(), "{bill:#}")?;
     Ok(())
 }

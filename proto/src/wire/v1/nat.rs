@@ -6,45 +6,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// A packet of QUIC between two nodes that cannot call each other. A node that is connected to both
-/// passes it on unchanged, and cannot read it.
+/// A QUIC packet between two nodes that cannot dial each other. A node that is connected to both
+/// forwards it unchanged, and cannot decrypt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {
-    /// Who has made it.
+    /// The originating node.
     pub from: NodeId,
-    /// For whom.
+    /// The destination node.
     pub to: NodeId,
     /// The packet.
     #[serde(with = "super::whole")]
     pub packet: Vec<u8>,
 }
 
-/// "Do you reach me at the address in my record?"
+/// Asks a peer to check whether it can reach the sender at the address in the sender's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DialBack;
 
-/// Answer to [`DialBack`].
+/// Response to [`DialBack`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DialBackReply {
-    /// The asker has answered there.
+    /// True if the requester responded at that address.
     pub reached: bool,
 }
 
-/// "From where do the encrypted packets of these come?"
+/// Asks a peer from which addresses it receives the given nodes' encrypted packets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EndpointAsk {
-    /// At most [`EndpointAsk::MOST`].
+pub struct EndpointQuery {
+    /// At most [`EndpointQuery::MAX_NODES`].
     pub nodes: Vec<NodeId>,
 }
 
-impl EndpointAsk {
-    /// Most nodes in a question.
-    pub const MOST: usize = 256;
+impl EndpointQuery {
+    /// Maximum number of nodes in a query.
+    pub const MAX_NODES: usize = 256;
 }
 
-/// Answer to [`EndpointAsk`], of those whose tunnels work.
+/// Response to [`EndpointQuery`], covering the nodes whose tunnels work.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
-    /// Address and port, as their routers have translated them.
+    /// Each node's address and port after NAT.
     pub found: Vec<(NodeId, SocketAddr)>,
 }

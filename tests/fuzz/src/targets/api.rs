@@ -1,16 +1,16 @@
-//! HTTP, on both sides of the local API.
+//! Fuzzes the HTTP server and the HTTP client of the local API.
 
 use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use weft_agent::api::{self, ApiOptions, Token};
-use weft_config::Callers;
+use weft_config::ApiCallers;
 
-use super::backend::Counting;
+use super::backend::CountingBackend;
 
-/// What an input writes where the token belongs.
-const MARK: &[u8] = b"$TOKEN";
+/// Placeholder in an input that is replaced with the real token.
+const TOKEN_PLACEHOLDER: &[u8] = b"$TOKEN";
 
 pub(super) fn requests() -> Vec<Vec<u8>> {
     const BODY: &str = r#"{"container_id":"a","ifname":"eth0","netns":"/x","args":{"a":"b"},"port_mappings":[{"hostPort":80,"containerPort":80}],"wait_ms":1}"#;
@@ -64,9 +64,9 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
     out
 }
 
-/// What the page, `agent flows` and the diagnostic commands ask.
-pub(super) fn page_requests() -> Vec<Vec<u8>> {
-    const ORDER: &str = r#"{"nodes":["n1"],"request":{"locate":"a/b"},"patience_ms":1}"#;
+/// Seed inputs: the requests of the web UI, `agent flows` and the diagnostic commands.
+pub(super) fn ui_requests() -> Vec<Vec<u8>> {
+    const DIAGNOSE_BODY: &str = r#"{"nodes":["n1"],"request":{"locate":"a/b"},"patience_ms":1}"#;
     let head = "HTTP/1.1\r\nHost: 127.0.0.1:6784\r\nx-weft-token: $TOKEN\r\n";
     let gets = [
         "/v1/network?after=17",
@@ -76,7 +76,10 @@ pub(super) fn page_requests() -> Vec<Vec<u8>> {
         "/v1/flows?node=n1&pod=&limit=1",
     ];
     let gets = gets.map(|path| format!("GET {path} {head}\r\n"));
-    let post = format!("POST /v1/diagnose {head}Content-Length: {}\r\n\r\n{ORDER}", ORDER.len());
+    let post = format!(
+        "POST /v1/diagnose {head}Content-Length: {}\r\n\r\n{DIAGNOSE_BODY}",
+        DIAGNOSE_BODY.len()
+    );
     gets.into_iter().chain([post]).map(Into::into).collect()
 }
 
@@ -85,79 +88,82 @@ thread_local! {
         tokio::runtime::Builder::new_current_thread().enable_all().build().ok();
 }
 
-fn serve(callers: Callers, token: &Token, bytes: &[u8]) -> (Vec<u8>, usize) {
-    let backend = Arc::new(Counting::default());
-    let answer = RUNTIME.with(|runtime| {
-        let work = answer(backend.clone(), token.clone(), callers, bytes);
+fn serve(callers: ApiCallers, token: &Token, bytes: &[u8]) -> (Vec<u8>, usize) {
+    let backend = Arc::new(CountingBackend::default());
+    let response = RUNTIME.with(|runtime| {
+        let work = exchange(backend.clone(), token.clone(), callers, bytes);
         runtime.as_ref().map(|runtime| runtime.block_on(work))
     });
-    // Without an answer, all that follows would hold.
-    assert!(matches!(answer, Some(Ok(_))), "the local API was not served: {answer:?}");
-    (answer.and_then(Result::ok).unwrap_or_default(), backend.changes())
+    // Without this check, all later assertions would pass vacuously.
+    assert!(matches!(response, Some(Ok(_))), "the local API was not served: {response:?}");
+    (response.and_then(Result::ok).unwrap_or_default(), backend.changes())
 }
 
-/// What a client gets that sends these bytes, then nothing more.
-async fn answer(
-    backend: Arc<Counting>,
+/// Sends `bytes` to the server, closes the sending side, and returns the response.
+async fn exchange(
+    backend: Arc<CountingBackend>,
     token: Token,
-    callers: Callers,
+    callers: ApiCallers,
     bytes: &[u8],
 ) -> std::io::Result<Vec<u8>> {
-    // Without a file. Targets run side by side, in threads of one process.
+    // Use an abstract socket with a unique name, because targets run concurrently in the threads of
+    // one process.
     let (process, thread) = (std::process::id(), std::thread::current().id());
     let name = format!("\0weft-fuzz-{process}-{thread:?}");
     let listener = UnixListener::bind(&name)?;
     let limits = api::Limits::default();
     let (stats, pending) = Default::default();
     let options = ApiOptions { token, callers, limits, stats, pending };
-    let mut answer = Vec::new();
-    let (done, answered) = tokio::sync::oneshot::channel::<()>();
+    let mut response = Vec::new();
+    let (done, client_done) = tokio::sync::oneshot::channel::<()>();
     let client = async {
         let mut stream = UnixStream::connect(&name).await?;
-        // The server may hang up before it has read everything.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
-        let _ = stream.read_to_end(&mut answer).await;
+        let _ = stream.read_to_end(&mut response).await;
         drop(done);
         std::io::Result::Ok(())
     };
-    let stop = async { drop(answered.await) };
+    let stop = async { drop(client_done.await) };
     let serve = api::serve(None, Some(listener), backend, options, stop);
     let (client, ()) = tokio::join!(client, serve);
-    client.map(|()| answer)
+    client.map(|()| response)
 }
 
-/// The bytes of one connection to the local API. Without the token nothing changes,
-/// nor with it for a foreign host or a web page; nothing breaks the server.
+/// Fuzzes one connection to the local API. Nothing may change without the token, nor with the token
+/// if the request is for a foreign host or comes from a web page. No input may break the server.
 pub(super) fn server(bytes: &[u8]) {
     let Ok(token) = Token::random() else { return };
-    let (answer, changes) = serve(Callers::Token, &token, bytes);
+    let (response, changes) = serve(ApiCallers::Token, &token, bytes);
     assert_eq!(changes, 0, "something changed without the token");
-    well_formed(&answer);
+    assert_well_formed(&response);
 
-    let with_token = replace(bytes, MARK, token.reveal().as_bytes());
-    let (answer, changes) = serve(Callers::Token, &token, &with_token);
-    well_formed(&answer);
+    let with_token = replace(bytes, TOKEN_PLACEHOLDER, token.reveal().as_bytes());
+    let (response, changes) = serve(ApiCallers::Token, &token, &with_token);
+    assert_well_formed(&response);
     let lower = with_token.to_ascii_lowercase();
-    let says = |text: &[u8]| lower.windows(text.len()).any(|w| w == text);
+    let contains = |text: &[u8]| lower.windows(text.len()).any(|w| w == text);
     if changes > 0 {
-        assert!(says(token.reveal().as_bytes()), "it needs the token");
+        assert!(contains(token.reveal().as_bytes()), "it needs the token");
     }
-    // One request, from a page or for another name: refused with the token too.
+    // A request from a web page, which has an `Origin` header, must be rejected even with the
+    // token.
     if lower.starts_with(b"get ") || lower.starts_with(b"post ") || lower.starts_with(b"delete ") {
         let mut page = Vec::new();
         let end = with_token.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
         page.extend(&with_token[..end]);
         page.extend(b"Origin: http://127.0.0.1:6784\r\nConnection: close\r\n");
         page.extend(&with_token[end..]);
-        let first = changes_of_first(&token, &page);
+        let first = count_changes(&token, &page);
         assert_eq!(first, 0, "a web page changed something");
     }
 }
 
-/// What the first request of a connection changes: more may follow it in the input.
-fn changes_of_first(token: &Token, bytes: &[u8]) -> usize {
-    serve(Callers::Token, token, bytes).1
+/// Returns the number of changes. The caller adds `Connection: close`, so only the first request in
+/// the input counts.
+fn count_changes(token: &Token, bytes: &[u8]) -> usize {
+    serve(ApiCallers::Token, token, bytes).1
 }
 
 fn replace(bytes: &[u8], what: &[u8], by: &[u8]) -> Vec<u8> {
@@ -172,17 +178,17 @@ fn replace(bytes: &[u8], what: &[u8], by: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Nothing at all, or answers that begin as such and are no failure of the server.
-fn well_formed(answer: &[u8]) {
-    if answer.is_empty() {
+/// Asserts that the response is empty, or starts with an HTTP status line other than 500.
+fn assert_well_formed(response: &[u8]) {
+    if response.is_empty() {
         return;
     }
-    assert!(answer.starts_with(b"HTTP/1."), "{}", String::from_utf8_lossy(answer));
-    let code = answer.get(9..12).unwrap_or_default();
-    assert_ne!(code, b"500", "{}", String::from_utf8_lossy(answer));
+    assert!(response.starts_with(b"HTTP/1."), "{}", String::from_utf8_lossy(response));
+    let code = response.get(9..12).unwrap_or_default();
+    assert_ne!(code, b"500", "{}", String::from_utf8_lossy(response));
 }
 
-pub(super) fn answers() -> Vec<Vec<u8>> {
+pub(super) fn responses() -> Vec<Vec<u8>> {
     [
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok",
         "HTTP/1.1 503 X\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n1;x\r\n!\r\n0\r\n\r\n",
@@ -193,14 +199,14 @@ pub(super) fn answers() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// An answer to the plugin. It may come in any pieces: what is complete stays so,
-/// and what is refused is refused whatever follows.
+/// Fuzzes the plugin's response parser. A response may arrive in arbitrary pieces: once it is
+/// complete, more bytes must not change the result. Parsing ends at the first error.
 pub(super) fn client(bytes: &[u8]) {
-    const LONGEST: usize = (1 << 20) + (16 << 10);
+    const MAX_BODY_LEN: usize = (1 << 20) + (16 << 10);
     let whole = weft_cni_shim::parse(bytes, true);
     if let Ok(Some(response)) = &whole {
         assert!((200..=599).contains(&response.status));
-        assert!(response.body.len() <= bytes.len() && response.body.len() <= LONGEST);
+        assert!(response.body.len() <= bytes.len() && response.body.len() <= MAX_BODY_LEN);
     }
     assert!(!matches!(whole, Ok(None)), "closed is the end");
     let mut done = None;
@@ -216,6 +222,6 @@ pub(super) fn client(bytes: &[u8]) {
             }
         }
     }
-    let segment = weft_cni_shim::segment(&String::from_utf8_lossy(bytes));
+    let segment = weft_cni_shim::encode_segment(&String::from_utf8_lossy(bytes));
     assert!(segment.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b'?'));
 }

@@ -1,4 +1,5 @@
-//! An agent that does nothing but count what would have changed something, or told what is for root.
+//! A fake agent backend that only counts privileged calls: those that would change state or reveal
+//! data that only root may see.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use weft_agent::api::backend::Backend;
-use weft_agent::diagnose::{Order, Reply};
+use weft_agent::diagnose::{NodeReply, RelayRequest};
 use weft_agent::flows::{Scope, Selection};
 use weft_agent::ui::{Document, Observer};
 use weft_cluster::leases::BackendError;
@@ -21,39 +22,46 @@ use weft_proto::api::{
 use weft_proto::attachment::AttachmentKey;
 
 #[derive(Debug, Default)]
-pub(super) struct Counting {
+pub(super) struct CountingBackend {
     changes: AtomicUsize,
 }
 
-type Answer<'a, T> = BoxFuture<'a, Result<T, BackendError>>;
+type BackendFuture<'a, T> = BoxFuture<'a, Result<T, BackendError>>;
 
-impl Counting {
-    /// Calls that need the token.
+impl CountingBackend {
+    /// Returns the number of calls that require the token.
     pub(super) fn changes(&self) -> usize {
         self.changes.load(Ordering::Relaxed)
     }
 
-    fn change<T: Send + 'static>(&self, result: Result<T, BackendError>) -> Answer<'_, T> {
+    fn count_call<T: Send + 'static>(
+        &self,
+        result: Result<T, BackendError>,
+    ) -> BackendFuture<'_, T> {
         self.changes.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(result))
     }
 }
 
-fn none<T>() -> Result<T, BackendError> {
+fn not_found<T>() -> Result<T, BackendError> {
     Err(BackendError::NotFound("nothing is here".to_owned()))
 }
 
-impl Observer for Counting {
+impl Observer for CountingBackend {
     fn network(&self, _: u64) -> BoxFuture<'_, Document> {
         Box::pin(std::future::ready(Ok("{}".into())))
     }
 
     fn node(&self, name: String) -> BoxFuture<'_, Document> {
-        self.change(if name.is_empty() { out_of_bounds() } else { none() })
+        self.count_call(if name.is_empty() { out_of_bounds() } else { not_found() })
     }
 
     fn flows(&self, _: Scope, Selection { limit, .. }: Selection) -> BoxFuture<'_, Document> {
-        self.change(if (1..=MAX_FLOWS).contains(&limit) { none() } else { out_of_bounds() })
+        self.count_call(if (1..=MAX_FLOWS).contains(&limit) {
+            not_found()
+        } else {
+            out_of_bounds()
+        })
     }
 
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {
@@ -65,18 +73,18 @@ impl Observer for Counting {
     }
 }
 
-/// Becomes the code 500, which fails the target.
+/// Returns an error that becomes HTTP status 500, which fails the target.
 fn out_of_bounds() -> Document {
     Err(BackendError::Internal("this should have been refused".to_owned()))
 }
 
-impl Backend for Counting {
+impl Backend for CountingBackend {
     fn observer(&self) -> Option<&dyn Observer> {
         Some(self)
     }
 
-    fn diagnose(&self, _: Order) -> Answer<'_, Vec<Reply>> {
-        self.change(Ok(Vec::new()))
+    fn diagnose(&self, _: RelayRequest) -> BackendFuture<'_, Vec<NodeReply>> {
+        self.count_call(Ok(Vec::new()))
     }
 
     fn status(&self) -> Status {
@@ -104,54 +112,54 @@ impl Backend for Counting {
     }
 
     fn readiness(&self) -> Readiness {
-        Readiness { ready: true, connectivity: true, passing: false, reasons: Vec::new() }
+        Readiness { ready: true, connectivity: true, transient: false, reasons: Vec::new() }
     }
 
     fn config(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
 
-    fn attach(&self, _: AttachRequest) -> Answer<'_, Attachment> {
-        self.change(none())
+    fn attach(&self, _: AttachRequest) -> BackendFuture<'_, Attachment> {
+        self.count_call(not_found())
     }
 
-    fn detach(&self, _: AttachmentKey) -> Answer<'_, bool> {
-        self.change(Ok(true))
+    fn detach(&self, _: AttachmentKey) -> BackendFuture<'_, bool> {
+        self.count_call(Ok(true))
     }
 
     fn attachment(&self, _: &AttachmentKey) -> Option<LeaseInfo> {
         None
     }
 
-    fn gc(&self, _: GcRequest) -> Answer<'_, GcReply> {
-        self.change(Ok(GcReply::default()))
+    fn gc(&self, _: GcRequest) -> BackendFuture<'_, GcReply> {
+        self.count_call(Ok(GcReply::default()))
     }
 
     fn leases(&self) -> Vec<LeaseInfo> {
         Vec::new()
     }
 
-    fn allocate(&self, _: String, _: Option<IpNet>, _: Duration) -> Answer<'_, IpNet> {
-        self.change(none())
+    fn allocate(&self, _: String, _: Option<IpNet>, _: Duration) -> BackendFuture<'_, IpNet> {
+        self.count_call(not_found())
     }
 
     fn lookup(&self, _: &str, _: Option<IpNet>) -> Vec<IpNet> {
         Vec::new()
     }
 
-    fn claim(&self, _: String, _: IpNet, _: Duration) -> Answer<'_, ()> {
-        self.change(Ok(()))
+    fn claim(&self, _: String, _: IpNet, _: Duration) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
     }
 
-    fn release(&self, _: &str) -> Answer<'_, usize> {
-        self.change(Ok(1))
+    fn release(&self, _: &str) -> BackendFuture<'_, usize> {
+        self.count_call(Ok(1))
     }
 
-    fn release_one(&self, _: &str, _: IpAddr) -> Answer<'_, ()> {
-        self.change(Ok(()))
+    fn release_one(&self, _: &str, _: IpAddr) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
     }
 
-    fn owned(&self) -> BTreeMap<String, Vec<IpNet>> {
+    fn addresses_by_id(&self) -> BTreeMap<String, Vec<IpNet>> {
         BTreeMap::new()
     }
 
@@ -159,7 +167,7 @@ impl Backend for Counting {
         None
     }
 
-    fn prime(&self, _: Duration) -> Answer<'_, ()> {
+    fn wait_until_joined(&self, _: Duration) -> BackendFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -172,23 +180,23 @@ impl Backend for Counting {
         self.changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn expose(&self, _: IpNet, _: bool) -> Answer<'_, ()> {
-        self.change(Ok(()))
+    fn expose(&self, _: IpNet, _: bool) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
     }
 
-    fn leave(&self) -> Answer<'_, ()> {
-        self.change(Ok(()))
+    fn leave(&self) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
     }
 
-    fn remove_peer(&self, _: String, _: bool) -> Answer<'_, u64> {
-        self.change(Ok(1))
+    fn remove_peer(&self, _: String, _: bool) -> BackendFuture<'_, u64> {
+        self.count_call(Ok(1))
     }
 
-    fn recover(&self, _: bool) -> Answer<'_, u64> {
-        self.change(Ok(1))
+    fn recover(&self, _: bool) -> BackendFuture<'_, u64> {
+        self.count_call(Ok(1))
     }
 
-    fn grow(&self, _: IpNet) -> Answer<'_, ()> {
-        self.change(Ok(()))
+    fn grow(&self, _: IpNet) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
     }
 }

@@ -1,12 +1,13 @@
-//! What a container runtime says to the plugin, and the kernel to both.
+//! Fuzzes the plugin's input from the container runtime, and the kernel messages that the plugin
+//! and the agent read.
 
 use std::net::IpAddr;
 
-use weft_cni_shim::view::{AddressView, LinkView, NeighbourView, RouteView};
-use weft_proto::attachment::{ALIAS_MAX, Alias, AttachmentKey};
-use weft_proto::cni::{CniError, Command, Conf, Env, Outcome, SpecVersion, parse_args};
+use weft_cni_shim::view::{AddressView, LinkView, NeighborView, RouteView};
+use weft_proto::attachment::{Alias, AttachmentKey, MAX_ALIAS_LEN};
+use weft_proto::cni::{CniError, CniResult, Command, Conf, Env, SpecVersion, parse_args};
 
-fn named(error: &CniError) {
+fn assert_valid_error(error: &CniError) {
     assert!(error.code > 0 && !error.msg.is_empty());
     let json = serde_json::from_str::<serde_json::Value>(&error.to_json("1.0.0"));
     assert!(json.is_ok_and(|json| json["code"] == error.code));
@@ -22,32 +23,32 @@ pub(super) fn confs() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// The configuration on standard input. A previous result that is read is told
-/// again so that it reads the same.
+/// Fuzzes the network configuration on standard input. A `prevResult` that parses must survive a
+/// round trip.
 pub(super) fn conf(bytes: &[u8]) {
     let _ = Conf::version_text(bytes);
     let conf = match Conf::parse(bytes) {
         Ok(conf) => conf,
-        Err(error) => return named(&error),
+        Err(error) => return assert_valid_error(&error),
     };
     assert!(conf.mtu != Some(0) && !conf.name.is_empty());
     let Some(prev) = &conf.prev_result else { return };
-    match Outcome::parse(prev) {
+    match CniResult::parse(prev) {
         Ok(outcome) => {
-            // The newest version says all; what it says reads as the same.
-            let told = outcome.to_json(SpecVersion::V1_1_0, None);
-            // No DNS is told as empty DNS.
-            match told.as_object().map(Outcome::parse) {
-                Some(Ok(again)) => {
-                    assert_eq!(Outcome { dns: outcome.dns.clone(), ..again }, outcome);
+            // The newest spec version can express everything, so it must round-trip.
+            let encoded = outcome.to_json(SpecVersion::V1_1_0, None);
+            // Missing DNS settings are encoded as empty ones.
+            match encoded.as_object().map(CniResult::parse) {
+                Some(Ok(round_tripped)) => {
+                    assert_eq!(CniResult { dns: outcome.dns.clone(), ..round_tripped }, outcome);
                 }
-                other => unreachable!("{other:?} of {told}"),
+                other => unreachable!("{other:?} of {encoded}"),
             }
             for version in [SpecVersion::V0_1_0, SpecVersion::V0_4_0, SpecVersion::V1_0_0] {
                 assert!(outcome.to_json(version, Some(prev)).is_object());
             }
         }
-        Err(error) => named(&error),
+        Err(error) => assert_valid_error(&error),
     }
 }
 
@@ -59,8 +60,8 @@ pub(super) fn envs() -> Vec<Vec<u8>> {
     out
 }
 
-/// The environment, one variable a line: an attachment that is accepted can be
-/// written to the interface it belongs to, and into a path of the API.
+/// Fuzzes the environment, one variable per line. An accepted attachment key must be safe to use in
+/// an interface alias and in an API path.
 pub(super) fn env(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let vars: std::collections::BTreeMap<_, _> =
@@ -77,10 +78,10 @@ pub(super) fn env(bytes: &[u8]) {
                 assert_eq!(read, Some(alias));
             }
         }
-        Err(error) => named(&error),
+        Err(error) => assert_valid_error(&error),
     }
     if let Err(error) = parse_args(&text) {
-        named(&error);
+        assert_valid_error(&error);
     }
 }
 
@@ -96,20 +97,20 @@ pub(super) fn aliases() -> Vec<Vec<u8>> {
     alias.to_text().map(String::into_bytes).into_iter().collect()
 }
 
-/// The alias of an interface, which anybody with rights may have written.
+/// Fuzzes an interface alias, which any privileged process may have written.
 pub(super) fn alias(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let Some(alias) = Alias::parse(&text) else { return };
-    let Some(again) = alias.to_text() else { return };
-    assert!(again.len() <= ALIAS_MAX);
-    let read = Alias::parse(&again);
+    let Some(round_tripped) = alias.to_text() else { return };
+    assert!(round_tripped.len() <= MAX_ALIAS_LEN);
+    let read = Alias::parse(&round_tripped);
     let same = read
         .as_ref()
         .is_some_and(|read| read.key == alias.key && read.addresses == alias.addresses);
     assert!(same, "{alias:?} {read:?}");
 }
 
-/// What the kernel says to the plugin.
+/// Fuzzes the netlink messages that the plugin parses.
 pub(super) fn view(bytes: &[u8]) {
     for payload in [bytes, bytes.get(16..).unwrap_or_default()] {
         if let Some(link) = LinkView::parse(payload) {
@@ -117,15 +118,15 @@ pub(super) fn view(bytes: &[u8]) {
         }
         let _ = AddressView::parse(payload);
         let _ = RouteView::parse(payload);
-        let _ = NeighbourView::parse(payload);
+        let _ = NeighborView::parse(payload);
     }
 }
 
-pub(super) fn nothing() -> Vec<Vec<u8>> {
+pub(super) fn zeros() -> Vec<Vec<u8>> {
     vec![vec![0; 64]]
 }
 
-/// One attribute of netlink.
+/// Encodes one netlink attribute.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
     let mut out = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();
@@ -134,22 +135,22 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     out
 }
 
-pub(super) fn logged() -> Vec<Vec<u8>> {
+pub(super) fn nflog_messages() -> Vec<Vec<u8>> {
     let mut v4 = vec![0x45; 28];
     v4[9] = 6;
     let mut v6 = vec![0x60; 56];
     (v6[6], v6[40], v6[41]) = (0, 17, 0);
-    let of = |prefix: &str, packet: &[u8]| {
+    let message = |prefix: &str, packet: &[u8]| {
         [vec![0; 4], attribute(10, prefix.as_bytes()), attribute(9, packet)].concat()
     };
     vec![
-        of("weft-policy in:\0", &v4),
-        of("weft-policy out:\0", &v6),
-        of("weft-policy stray:\0", &v4),
+        message("weft-policy in:\0", &v4),
+        message("weft-policy out:\0", &v6),
+        message("weft-policy stray:\0", &v4),
     ]
 }
 
-pub(super) fn connections() -> Vec<Vec<u8>> {
+pub(super) fn conntrack_entries() -> Vec<Vec<u8>> {
     let tuple = |from: [u8; 4], to: [u8; 4]| {
         let addresses = [attribute(1, &from), attribute(2, &to)].concat();
         let ports = [attribute(1, &[6]), attribute(2, &[0, 80]), attribute(3, &[1, 0])].concat();

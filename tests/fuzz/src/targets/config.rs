@@ -1,4 +1,4 @@
-//! What operators write: configuration, and objects of Kubernetes.
+//! Operator input: the configuration, and seed inputs for Kubernetes objects.
 
 use weft_config::{Config, Flags, MapEnv, VARS};
 
@@ -12,13 +12,13 @@ pub(super) fn configs() -> Vec<Vec<u8>> {
     ]
     .map(|text| text.as_bytes().to_vec())
     .into();
-    // Every variable has been seen once.
+    // One input that mentions every variable.
     out.push(VARS.iter().map(|var| format!("{}=1\n", var.name)).collect::<String>().into());
     out
 }
 
-/// Variables, one a line: a value that cannot be used is named with its variable, and
-/// a key is never shown.
+/// Fuzzes the environment variables, one per line. Every error must name a variable, and the
+/// cluster key must never be shown.
 pub(super) fn config(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let env = MapEnv::new(text.lines().filter_map(|line| line.split_once('=')));
@@ -26,7 +26,7 @@ pub(super) fn config(bytes: &[u8]) {
         Ok(config) => {
             assert!((1..=2).contains(&config.ranges.len()));
             assert!(config.http_addr.ip().is_loopback() || config.http_allow_remote);
-            // As in its report, but without fingerprints, which take their time.
+            // Like the agent's report, but without the key fingerprints, which are slow to compute.
             let report = serde_json::json!([config.values, config.warnings]).to_string();
             for key in config.password.iter().filter(|key| key.len() >= 12) {
                 let quoted = serde_json::Value::from(key.as_str()).to_string();

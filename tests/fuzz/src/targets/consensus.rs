@@ -1,4 +1,5 @@
-//! Consensus messages of other nodes, and rows of the log on disk. What decodes, encodes to what decodes to the same.
+//! Fuzzes Raft messages from other nodes and rows of the on-disk log. Every value that decodes must
+//! survive a round trip.
 
 use openraft::EntryPayload;
 use openraft::error::{InstallSnapshotError, RaftError};
@@ -15,9 +16,9 @@ use weft_cluster::consensus::types::{
 use weft_proto::id::{NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Command, Op};
 
-/// Bytes are the same value again after they were written: values are compared
-/// by their bytes, for openraft's types have no equality.
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// Decodes `bytes` and verifies that the value survives a round trip. Values are compared by their
+/// encoding, because openraft's types do not implement equality.
+fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value: T = decode(bytes).ok()?;
     let first = encode(&value).ok();
     let second = first.as_ref().and_then(|b| decode::<T>(b).ok()).and_then(|v| encode(&v).ok());
@@ -25,43 +26,45 @@ fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     Some(value)
 }
 
-/// The body of a consensus message, first byte: which.
+/// Fuzzes the body of a Raft message. The first byte selects its type.
 pub(super) fn message(bytes: &[u8]) {
-    type Answer<T, E = openraft::error::Infallible> = Result<T, RaftError<RaftId, E>>;
+    type RaftResponse<T, E = openraft::error::Infallible> = Result<T, RaftError<RaftId, E>>;
     let Some((which, body)) = bytes.split_first() else { return };
     match which % 6 {
         0 => {
-            if let Some(append) = again::<AppendEntriesRequest<TypeConfig>>(body) {
+            if let Some(append) = round_trip::<AppendEntriesRequest<TypeConfig>>(body) {
                 assert!(append.entries.len() <= body.len(), "entries take room");
             }
         }
-        1 => drop(again::<VoteRequest<RaftId>>(body)),
-        2 => drop(again::<InstallSnapshotRequest<TypeConfig>>(body)),
-        3 => drop(again::<Answer<AppendEntriesResponse<RaftId>>>(body)),
-        4 => drop(again::<Answer<VoteResponse<RaftId>>>(body)),
-        _ => drop(again::<Answer<InstallSnapshotResponse<RaftId>, InstallSnapshotError>>(body)),
+        1 => drop(round_trip::<VoteRequest<RaftId>>(body)),
+        2 => drop(round_trip::<InstallSnapshotRequest<TypeConfig>>(body)),
+        3 => drop(round_trip::<RaftResponse<AppendEntriesResponse<RaftId>>>(body)),
+        4 => drop(round_trip::<RaftResponse<VoteResponse<RaftId>>>(body)),
+        _ => drop(
+            round_trip::<RaftResponse<InstallSnapshotResponse<RaftId>, InstallSnapshotError>>(body),
+        ),
     }
 }
 
-/// A row of the store, first byte: of which table.
+/// Fuzzes a row of the store. The first byte selects its table.
 pub(super) fn row(bytes: &[u8]) {
     let Some((which, body)) = bytes.split_first() else { return };
     match which % 6 {
         0 => {
-            if let Some(entry) = again::<Entry>(body) {
+            if let Some(entry) = round_trip::<Entry>(body) {
                 let at = entry.log_id;
                 assert!(at.index == u64::MAX || position(Some(&at)) > at.index);
             }
         }
-        1 => drop(again::<Vote>(body)),
-        2 => drop(again::<Option<LogId>>(body)),
-        3 => drop(again::<StoredMembership>(body)),
-        4 => drop(again::<SnapshotMeta>(body)),
-        _ => drop(again::<Option<Command>>(body)),
+        1 => drop(round_trip::<Vote>(body)),
+        2 => drop(round_trip::<Option<LogId>>(body)),
+        3 => drop(round_trip::<StoredMembership>(body)),
+        4 => drop(round_trip::<SnapshotMeta>(body)),
+        _ => drop(round_trip::<Option<Command>>(body)),
     }
 }
 
-/// Inputs to start from.
+/// Returns the seed inputs.
 pub(super) fn samples() -> Vec<Vec<u8>> {
     let seat = RaftId([5; 16]);
     let id = LogId::new(openraft::CommittedLeaderId::new(3, seat), 9);
@@ -102,12 +105,12 @@ pub(super) fn samples() -> Vec<Vec<u8>> {
         data: vec![1, 2, 3],
         done: true,
     };
-    let answer: Result<_, RaftError<RaftId>> = Ok(AppendEntriesResponse::<RaftId>::Success);
+    let response: Result<_, RaftError<RaftId>> = Ok(AppendEntriesResponse::<RaftId>::Success);
     let mut out = vec![
         sample(0, &append),
         sample(1, &VoteRequest::new(vote, Some(id))),
         sample(2, &install),
-        sample(3, &answer),
+        sample(3, &response),
         sample(1, &vote),
         sample(2, &Some(id)),
         sample(3, &stored),

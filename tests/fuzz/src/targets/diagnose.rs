@@ -1,5 +1,5 @@
-//! The diagnostic commands: steps and answers of other nodes, and what the kernel tells of packets
-//! and of its state.
+//! Fuzzes the inputs of the diagnostic commands: requests and responses from other nodes, and the
+//! kernel's messages about packets and its state.
 
 use serde_json::{Value, json};
 use weft_agent::diagnose::inspect;
@@ -10,7 +10,7 @@ fn texts(values: impl IntoIterator<Item = Value>) -> Vec<Vec<u8>> {
     values.into_iter().map(|value| value.to_string().into()).collect()
 }
 
-/// A message with this header, and attributes.
+/// Builds a netlink message from a header and attributes.
 fn message(header: &[u8], body: impl FnOnce(&mut Writer)) -> Vec<u8> {
     let mut w = Writer::default();
     w.raw(header);
@@ -35,14 +35,14 @@ pub(super) fn steps() -> Vec<Vec<u8>> {
     ])
 }
 
-/// What is taken is written so that it is taken the same. No step is done.
+/// A step that parses must survive a round trip. No step is executed.
 pub(super) fn step(bytes: &[u8]) {
-    if let Some(written) = inspect::step(bytes) {
-        assert_eq!(inspect::step(&written).as_ref(), Some(&written));
+    if let Some(written) = inspect::reencode_request(bytes) {
+        assert_eq!(inspect::reencode_request(&written).as_ref(), Some(&written));
     }
 }
 
-pub(super) fn answers() -> Vec<Vec<u8>> {
+pub(super) fn responses() -> Vec<Vec<u8>> {
     let count = |small: u32, large: u32| json!({ "small": small, "large": large, "largest": 1450 });
     let node = |me: &str, other: &str, sent: Value, arrived: Value| {
         json!([
@@ -71,33 +71,34 @@ pub(super) fn answers() -> Vec<Vec<u8>> {
     ])
 }
 
-/// Answers of the nodes of a test, packets of a capture, or a file of a report.
-pub(super) fn answer(bytes: &[u8]) {
-    if let Some(lines) = inspect::judge(bytes) {
+/// Fuzzes the nodes' results of `agent test`, the packets of a capture, and a file of a report.
+pub(super) fn response(bytes: &[u8]) {
+    if let Some(lines) = inspect::evaluate_test(bytes) {
         assert!(!lines.is_empty() && lines.iter().all(|line| !line.is_empty()));
     }
-    for block in inspect::blocks(bytes) {
-        // With a wrong length, the rest of the file would be read as the other node likes.
+    for block in inspect::pcapng_blocks(bytes) {
+        // With a wrong block length, the other node would control how the rest of the file is
+        // parsed.
         let length = (block.len() as u32).to_le_bytes();
         assert!(block.len() % 4 == 0 && block[4..8] == length && block.ends_with(&length));
     }
     let text = String::from_utf8_lossy(bytes);
-    assert_eq!(inspect::without_names(&text).lines().count(), text.lines().count());
+    assert_eq!(inspect::pseudonymize(&text).lines().count(), text.lines().count());
 }
 
 pub(super) fn probes() -> Vec<Vec<u8>> {
     vec![[&[7; 8][..], &[1, 0, 5, 0xaa, 0, 0, 0, 9]].concat(), vec![0, 0, 0x81, 0x83]]
 }
 
-/// A datagram at a port of `agent test`. An answer is never longer than its probe.
+/// Fuzzes a datagram to a port of `agent test`. A reply must never be longer than its probe.
 pub(super) fn probe(bytes: &[u8]) {
-    if let Some(written) = inspect::probe(bytes) {
+    if let Some(written) = inspect::reencode_probe(bytes) {
         assert!(written.len() <= bytes.len());
-        assert_eq!(inspect::probe(&written).as_ref(), Some(&written));
+        assert_eq!(inspect::reencode_probe(&written).as_ref(), Some(&written));
     }
 }
 
-/// TCP over IPv4 and UDP over IPv6, from and to the addresses of [`inspect::trace`].
+/// Returns a TCP/IPv4 and a UDP/IPv6 packet, between the addresses that [`inspect::trace`] uses.
 fn packets() -> [Vec<u8>; 2] {
     let (mut v4, mut v6) = (vec![0; 200], vec![0; 200]);
     (v4[0], v4[3], v4[9], v4[32]) = (0x45, 200, 6, 0x50);
@@ -106,7 +107,7 @@ fn packets() -> [Vec<u8>; 2] {
     [v4, v6]
 }
 
-pub(super) fn logged() -> Vec<Vec<u8>> {
+pub(super) fn nflog_messages() -> Vec<Vec<u8>> {
     let logged = |packet: Vec<u8>| {
         message(&[2, 0, 0, 0], |w| {
             w.attr_str(10, "3");
@@ -117,14 +118,15 @@ pub(super) fn logged() -> Vec<Vec<u8>> {
     packets().map(logged).into()
 }
 
-/// A pod's packet in a message of the log group. Another node gets no more than headers can be.
+/// Fuzzes an NFLOG message with a pod's packet. Another node must get no more bytes than the
+/// headers can take.
 pub(super) fn captured(bytes: &[u8]) {
-    let Some(json) = inspect::captured(bytes) else { return };
-    let answer: Value = serde_json::from_slice(&json).unwrap_or_default();
-    let kept = answer["packets"][0]["hex"].as_str().map_or(usize::MAX, |hex| hex.len() / 2);
+    let Some(json) = inspect::capture_for_peer(bytes) else { return };
+    let reply: Value = serde_json::from_slice(&json).unwrap_or_default();
+    let kept = reply["packets"][0]["hex"].as_str().map_or(usize::MAX, |hex| hex.len() / 2);
     let whole = attr(&bytes[4..], 9).unwrap_or_default();
     assert!(kept <= whole.len().min(120));
-    assert_eq!(inspect::blocks(&json).len(), 1);
+    assert_eq!(inspect::pcapng_blocks(&json).len(), 1);
 }
 
 pub(super) fn traces() -> Vec<Vec<u8>> {
@@ -143,7 +145,7 @@ pub(super) fn traces() -> Vec<Vec<u8>> {
         })
     };
     let [v4, v6] = packets();
-    let way = |verdict| {
+    let path = |verdict| {
         let events = [
             event("tap", "arriving", 1, &v4),
             event("other", "wall", verdict, &v4),
@@ -151,17 +153,19 @@ pub(super) fn traces() -> Vec<Vec<u8>> {
         ];
         message(&[], |w| events.iter().for_each(|event| w.attr(1, event)))
     };
-    vec![way(0), way(1)]
+    vec![path(0), path(1)]
 }
 
-/// Messages about one packet, each in an attribute. There is a verdict, and nothing follows a stop.
+/// Fuzzes the nftables trace messages of one packet, each in an attribute. There must be a verdict,
+/// and no step may follow one that stops the packet.
 pub(super) fn trace(bytes: &[u8]) {
     let steps = inspect::trace(attrs(bytes).map(|(_, event)| event));
     assert!(steps.split_last().is_some_and(|(_, before)| !before.contains(&false)));
 }
 
-pub(super) fn lists() -> Vec<Vec<u8>> {
-    // Addresses, routes, rules, nexthops and neighbours all have addresses and numbers of four bytes.
+pub(super) fn dump_messages() -> Vec<Vec<u8>> {
+    // Addresses, routes, rules, nexthops and neighbors all have four-byte attributes for addresses
+    // and numbers.
     let routing = |header: &[u8]| {
         message(header, |w| {
             (1..=17).chain([30]).for_each(|kind| w.attr(kind, &[10, 32, 0, 1]));
@@ -194,7 +198,8 @@ pub(super) fn lists() -> Vec<Vec<u8>> {
     vec![routing(&header), routing(&header[..8]), link, chain, rule]
 }
 
-/// A message of any list in a report. Its lines are in proportion to it.
-pub(super) fn listed(bytes: &[u8]) {
+/// Fuzzes a message from any kernel dump in a report. The length of each output line must be
+/// bounded by the size of the message.
+pub(super) fn dump_message(bytes: &[u8]) {
     assert!(inspect::kernel_lines(bytes).iter().all(|line| line.len() <= 400 + 4 * bytes.len()));
 }

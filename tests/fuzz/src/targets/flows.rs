@@ -1,34 +1,35 @@
-//! The page and `agent flows`: what nodes ask each other and answer, and the kernel's connections.
+//! Fuzzes the inputs of the web UI and `agent flows`: queries and responses between nodes, and
+//! conntrack entries.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::json;
 use weft_agent::api::backend::Backend;
-use weft_agent::flows::inspect::{merged, of_entries};
+use weft_agent::flows::inspect::{flows_from_entries, merge_flows};
 use weft_agent::status::flows::{metrics, render};
 use weft_agent::ui::inspect;
 use weft_netlink::codec::{Writer, attrs};
-use weft_proto::api::flows::{End, Flow, Flows, Refusal};
+use weft_proto::api::flows::{Flow, FlowDenial, FlowEndpoint, Flows};
 use weft_proto::api::network::{NodeReport, Path};
 use weft_proto::api::{Condition, Health, NodeSummary, Reason};
 
-use super::backend::Counting;
+use super::backend::CountingBackend;
 
-pub(super) fn questions() -> Vec<Vec<u8>> {
+pub(super) fn queries() -> Vec<Vec<u8>> {
     let flows = r#"{"flows":{"pod":"shop/","refused":true,"limit":5}}"#;
     [r#""paths""#, r#""faults""#, r#""details""#, r#""pods""#, flows].map(Into::into).into()
 }
 
-/// What is read is written so that it is read the same.
-pub(super) fn question(bytes: &[u8]) {
-    if let Some(written) = inspect::question(bytes) {
-        assert_eq!(inspect::question(&written).as_ref(), Some(&written));
+/// A query that parses must survive a round trip.
+pub(super) fn query(bytes: &[u8]) {
+    if let Some(written) = inspect::reencode_request(bytes) {
+        assert_eq!(inspect::reencode_request(&written).as_ref(), Some(&written));
     }
 }
 
-pub(super) fn answers() -> Vec<Vec<u8>> {
-    let end = |last| End {
+pub(super) fn responses() -> Vec<Vec<u8>> {
+    let end = |last| FlowEndpoint {
         address: Some([10, 32, 0, last].into()),
         port: Some(80),
         name: Some("a/\u{1b}b\n".to_owned()),
@@ -40,7 +41,7 @@ pub(super) fn answers() -> Vec<Vec<u8>> {
         service: Some(end(3)),
         bytes: [u64::MAX, 1],
         bytes_per_second: [1e308, -1.0],
-        refused: refused.then(|| Refusal { ago_s: u64::MAX, ..Refusal::default() }),
+        refused: refused.then(|| FlowDenial { ago_s: u64::MAX, ..FlowDenial::default() }),
         ..Flow::default()
     };
     let flows = vec![flow("n1", false), flow("n2", false), flow("n2", true), Flow::default()];
@@ -63,24 +64,30 @@ pub(super) fn answers() -> Vec<Vec<u8>> {
     [flows, reports].map(|json| json.to_string().into()).into()
 }
 
-/// Flows of other nodes, or a list of their reports. Lists stay bounded, and no text of theirs steers
-/// a terminal or begins a line of the metrics.
-pub(super) fn answer(bytes: &[u8]) {
-    const LIMIT: usize = 3;
+/// Fuzzes the flows of other nodes, or a list of their reports. Lists must stay bounded, and their
+/// text must neither control a terminal nor inject a line into the metrics.
+pub(super) fn response(bytes: &[u8]) {
+    const FLOW_LIMIT: usize = 3;
     if let Ok(mut all) = serde_json::from_slice::<Flows>(bytes) {
-        all.flows = merged(all.flows, LIMIT);
-        assert!(all.flows.len() <= LIMIT && all.flows.is_sorted_by_key(|it| it.refused.is_none()));
+        all.flows = merge_flows(all.flows, FLOW_LIMIT);
+        assert!(
+            all.flows.len() <= FLOW_LIMIT && all.flows.is_sorted_by_key(|it| it.refused.is_none())
+        );
         assert!(!render(&all).contains(|c: char| c.is_control() && c != '\n'));
         let is_ours = |line: &str| line.starts_with("# ") || line.starts_with("weft_flow_");
         assert!(metrics(&all).lines().all(is_ours));
     }
     if let Ok(reports) = serde_json::from_slice::<Vec<NodeReport>>(bytes) {
-        let asked = reports.len();
-        assert!(inspect::network(&Counting::default().status(), reports).nodes.len() <= asked);
+        let report_count = reports.len();
+        assert!(
+            inspect::network(&CountingBackend::default().status(), reports).nodes.len()
+                <= report_count
+        );
     }
 }
 
-/// Two connections of one flow in each family, with counters that overflow when they are added.
+/// Seed inputs: two connections of one flow in each family, with counters that overflow when they
+/// are added.
 pub(super) fn tables() -> Vec<Vec<u8>> {
     let table = |first: u16, ends: [IpAddr; 2]| {
         let entry = |w: &mut Writer| {
@@ -109,13 +116,15 @@ pub(super) fn tables() -> Vec<Vec<u8>> {
     vec![table(1, [1, 2].map(|last| [10, 32, 0, last].into())), table(3, [1, 2].map(v6))]
 }
 
-/// Entries of the kernel's table, each in an attribute. None counts twice, or outside the pod network.
+/// Fuzzes conntrack entries, each in an attribute. No entry may be counted twice, and every flow
+/// must have an end in the pod CIDR.
 pub(super) fn entries(bytes: &[u8]) {
     let ranges: Vec<IpNet> =
         ["10.32.0.0/12", "fd00::/64"].iter().flat_map(|it| it.parse()).collect();
-    let flows = of_entries(&ranges, attrs(bytes).map(|(_, entry)| entry));
+    let flows = flows_from_entries(&ranges, attrs(bytes).map(|(_, entry)| entry));
     assert!(flows.iter().map(|flow| flow.connections).sum::<u64>() <= attrs(bytes).count() as u64);
-    let inside = |end: &End| end.address.is_some_and(|ip| ranges.iter().any(|it| it.contains(&ip)));
+    let inside =
+        |end: &FlowEndpoint| end.address.is_some_and(|ip| ranges.iter().any(|it| it.contains(&ip)));
     for flow in flows {
         assert!(flow.open <= flow.connections && (inside(&flow.from) || inside(&flow.to)));
     }

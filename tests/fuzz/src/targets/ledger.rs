@@ -1,4 +1,4 @@
-//! The ledger: snapshots, and commands that peers say were agreed on.
+//! Fuzzes ledger snapshots, and the commands that peers report as committed.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use weft_proto::wire::v1::LedgerDelta;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// A founded ledger with some history, and the commands that made it.
+/// Returns a bootstrapped ledger with some history, and the commands that produced it.
 fn history() -> (Ledger, Vec<Command>) {
     let net = |text: &str| text.parse::<IpNet>().ok();
     let ranges: Vec<IpNet> =
@@ -25,7 +25,7 @@ fn history() -> (Ledger, Vec<Command>) {
         replace: false,
     };
     let ops = vec![
-        Op::Found { cluster: CLUSTER, ranges: ranges.clone(), quarantine_ms: 1000 },
+        Op::Bootstrap { cluster: CLUSTER, ranges: ranges.clone(), quarantine_ms: 1000 },
         join(1),
         join(2),
         join(3),
@@ -57,8 +57,8 @@ fn history() -> (Ledger, Vec<Command>) {
     (ledger, commands)
 }
 
-/// What holds of every ledger, however it came about.
-fn check(ledger: &Ledger) {
+/// Asserts the invariants of every ledger, however it was produced.
+fn assert_invariants(ledger: &Ledger) {
     let blocks: Vec<_> = ledger.blocks().collect();
     let mut ends: BTreeMap<bool, u128> = BTreeMap::new();
     for block in &blocks {
@@ -86,33 +86,33 @@ fn check(ledger: &Ledger) {
     }
     let bytes = ledger.encode();
     match Ledger::decode(&bytes) {
-        Ok(again) => assert_eq!(again.encode(), bytes, "equal ledgers have equal bytes"),
+        Ok(decoded) => assert_eq!(decoded.encode(), bytes, "equal ledgers have equal bytes"),
         Err(e) => unreachable!("a ledger does not survive its own snapshot: {e}"),
     }
 }
 
 pub(super) fn snapshots() -> Vec<Vec<u8>> {
     let (ledger, _) = history();
-    // With and without the frame: the mutator need not keep the header right.
+    // With and without the frame, so that the mutator need not keep the header valid.
     let bytes = ledger.encode();
     let payload = Frame::from_bytes(&bytes).map(|frame| frame.payload).unwrap_or_default();
     vec![payload, Ledger::new().encode(), bytes]
 }
 
-/// A snapshot, or the payload of one: it is refused by name, or it is a ledger in
-/// good order that goes on from there.
+/// Fuzzes a snapshot or its payload. It must either be rejected with a descriptive error, or yield
+/// a valid ledger that stays valid after another command.
 pub(super) fn snapshot(bytes: &[u8]) {
     let framed = Frame { kind: 34, version: 1, payload: bytes.to_vec() }.to_bytes();
     for bytes in [bytes, &framed] {
         match Ledger::decode(bytes) {
             Ok(mut ledger) => {
-                check(&ledger);
+                assert_invariants(&ledger);
                 let op = Op::Acquire { node: NodeId([1; 16]), ipv6: false, count: 1 };
                 let request = RequestId { node: NodeId([9; 16]), session: 9, seq: 9 };
                 let head = ledger.head().index;
                 let command = Command { request, at_ms: 5, op };
                 if head < u64::MAX && ledger.apply(head + 1, Some(&command)).is_ok() {
-                    check(&ledger);
+                    assert_invariants(&ledger);
                 }
             }
             Err(e) => assert!(e.to_string().starts_with("ledger snapshot")),
@@ -132,8 +132,8 @@ pub(super) fn deltas() -> Vec<Vec<u8>> {
     out
 }
 
-/// Commands after a history: whatever is asked, the ledger stays in good order, and
-/// a replica that is told the same is the same.
+/// Fuzzes commands on top of a history. The ledger must stay valid, and a replica that applies the
+/// same commands must stay identical.
 pub(super) fn delta(bytes: &[u8]) {
     let frame = Frame { kind: 32, version: 1, payload: bytes.to_vec() };
     let Ok(delta) = frame.decode::<LedgerDelta>() else { return };
@@ -146,6 +146,6 @@ pub(super) fn delta(bytes: &[u8]) {
         assert!(first.is_ok());
         assert_eq!(first.ok(), second.ok());
     }
-    check(&ledger);
+    assert_invariants(&ledger);
     assert_eq!(ledger.encode(), replica.encode());
 }

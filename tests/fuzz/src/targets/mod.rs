@@ -1,4 +1,4 @@
-//! The table of targets.
+//! The table of fuzz targets. `tests/fuzz/run.sh` reads the target names from this file.
 
 mod api;
 mod backend;
@@ -20,7 +20,7 @@ const fn target(name: &'static str, run: fn(&[u8]), seeds: fn() -> Vec<Vec<u8>>)
     Target { name, run, seeds, longest: 4096 }
 }
 
-const fn long(target: Target, longest: usize) -> Target {
+const fn with_max_len(target: Target, longest: usize) -> Target {
     Target { longest, ..target }
 }
 
@@ -31,35 +31,35 @@ pub(crate) const ALL: &[Target] = &[
     target("swim_packet", mesh::swim_packet, mesh::swim_conversation),
     target("swim_machine", mesh::swim_machine, mesh::swim_conversation),
     target("records", mesh::records, wire::gossip),
-    target("greeting", mesh::greeting, wire::hellos),
+    target("greeting", mesh::hello, wire::hellos),
     target("ledger_snapshot", ledger::snapshot, ledger::snapshots),
     target("ledger_delta", ledger::delta, ledger::deltas),
     target("raft_message", consensus::message, consensus::samples),
     target("raft_row", consensus::row, consensus::samples),
     target("journal", files::journal, files::journals),
     target("state_files", files::state, files::states),
-    long(target("http_server", api::server, api::requests), 2048),
-    long(target("http_page", api::server, api::page_requests), 2048),
-    target("http_client", api::client, api::answers),
+    with_max_len(target("http_server", api::server, api::requests), 2048),
+    with_max_len(target("http_page", api::server, api::ui_requests), 2048),
+    target("http_client", api::client, api::responses),
     target("cni_conf", cni::conf, cni::confs),
     target("cni_env", cni::env, cni::envs),
     target("alias", cni::alias, cni::aliases),
     target("config", config::config, config::configs),
     target("netlink", netlink::netlink, netlink::links),
     target("shim_view", cni::view, netlink::links),
-    target("nftables", netlink::nftables, cni::nothing),
-    target("legacy_table", netlink::legacy_table, cni::nothing),
-    target("nflog", policy::logged_packet, cni::logged),
-    target("conntrack", policy::connection, cni::connections),
-    target("policy_sets", policy::sets, cni::nothing),
-    long(target("policy_objects", policy::objects, config::objects), 8192),
-    target("view_question", flows::question, flows::questions),
-    target("view_answer", flows::answer, flows::answers),
+    target("nftables", netlink::nftables, cni::zeros),
+    target("legacy_table", netlink::legacy_table, cni::zeros),
+    target("nflog", policy::logged_packet, cni::nflog_messages),
+    target("conntrack", policy::connection, cni::conntrack_entries),
+    target("policy_sets", policy::sets, cni::zeros),
+    with_max_len(target("policy_objects", policy::objects, config::objects), 8192),
+    target("view_question", flows::query, flows::queries),
+    target("view_answer", flows::response, flows::responses),
     target("flow_entries", flows::entries, flows::tables),
     target("diagnose_step", diagnose::step, diagnose::steps),
-    target("diagnose_answer", diagnose::answer, diagnose::answers),
+    target("diagnose_answer", diagnose::response, diagnose::responses),
     target("test_probe", diagnose::probe, diagnose::probes),
-    target("captured_packet", diagnose::captured, diagnose::logged),
+    target("captured_packet", diagnose::captured, diagnose::nflog_messages),
     target("nft_trace", diagnose::trace, diagnose::traces),
-    target("kernel_lists", diagnose::listed, diagnose::lists),
+    target("kernel_lists", diagnose::dump_message, diagnose::dump_messages),
 ];

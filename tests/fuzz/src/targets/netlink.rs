@@ -1,54 +1,54 @@
-//! What the kernel says to the agent, and what other programs have put into it for the kernel to
-//! say.
+//! Fuzzes the kernel's messages to the agent, including the data that other software has stored in
+//! the kernel.
 
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_dataplane::foreign::policy_routing::{question, rule::Rule};
+use weft_dataplane::foreign::policy_routing::{route_probe, rule::Rule};
 use weft_dataplane::foreign::{forward_chains, iptables_legacy};
 use weft_dataplane::{events, observe};
-use weft_netlink::codec::{F_ACK, Writer, attrs, messages};
-use weft_netlink::nft::batch::{comment, parse_chain, parse_comment};
+use weft_netlink::codec::{NLM_F_ACK, Writer, attrs, messages};
+use weft_netlink::nft::batch::{encode_comment, parse_chain, parse_comment};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
-/// A datagram of netlink: messages, attributes nested to any depth, links,
-/// neighbours, nexthops, and whether a notification concerns us.
+/// Fuzzes a netlink datagram: messages, nested attributes, links, neighbors, nexthops, and the
+/// filters that decide whether a notification is relevant.
 pub(super) fn netlink(bytes: &[u8]) {
     let names = BTreeMap::from([(1, "lo"), (2, BRIDGE), (3, VXLAN)]);
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
     let mut seen = 0;
     for message in messages(bytes) {
-        seen += weft_netlink::codec::HEADER;
+        seen += weft_netlink::codec::NLMSG_HDRLEN;
         assert!(seen <= bytes.len(), "every message takes room");
         let _ = observe::parse_link(message.payload);
         let _ = observe::parse_neigh(message.payload, &names);
         let _ = observe::parse_nexthop(message.payload, &names);
         let _ = Rule::parse(message.payload);
-        let _ = question::parse(message.payload);
-        let _ = events::route_matters(message.kind, message.payload, &[2, 3], &ranges);
-        let _ = events::nft_matters(message.kind, message.payload);
-        nested(message.payload, 0);
-        // What is read is written the same.
+        let _ = route_probe::parse(message.payload);
+        let _ = events::is_relevant_route_event(message.kind, message.payload, &[2, 3], &ranges);
+        let _ = events::is_relevant_nft_event(message.kind, message.payload);
+        check_nested_attrs(message.payload, 0);
+        // A parsed message must survive a round trip.
         let mut writer = Writer::default();
-        writer.message(message.kind, message.flags | F_ACK, message.seq, |w| {
+        writer.message(message.kind, message.flags | NLM_F_ACK, message.seq, |w| {
             w.raw(message.payload);
         });
-        let again = messages(writer.bytes()).next().map(|m| (m.kind, m.seq, m.payload.to_vec()));
-        assert_eq!(again, Some((message.kind, message.seq, message.payload.to_vec())));
+        let reparsed = messages(writer.bytes()).next().map(|m| (m.kind, m.seq, m.payload.to_vec()));
+        assert_eq!(reparsed, Some((message.kind, message.seq, message.payload.to_vec())));
     }
 }
 
-fn nested(bytes: &[u8], depth: usize) {
-    let room: usize = attrs(bytes).map(|(_, value)| value.len() + 4).sum();
-    // Padding after the last one is not there.
-    assert!(room <= bytes.len(), "attributes take room");
+fn check_nested_attrs(bytes: &[u8], depth: usize) {
+    let total_len: usize = attrs(bytes).map(|(_, value)| value.len() + 4).sum();
+    // The last attribute may lack its padding.
+    assert!(total_len <= bytes.len(), "attributes take room");
     if depth < 4 {
-        attrs(bytes).for_each(|(_, value)| nested(value, depth + 1));
+        attrs(bytes).for_each(|(_, value)| check_nested_attrs(value, depth + 1));
     }
 }
 
-/// A message of nftables: chains, comments, and what others' rules do to packets.
+/// Fuzzes an nftables message: chains, comments, and the analysis of foreign rules.
 pub(super) fn nftables(bytes: &[u8]) {
     let ranges: Vec<IpNet> =
         ["10.32.0.0/12", "fd00::/48"].iter().filter_map(|text| text.parse().ok()).collect();
@@ -57,37 +57,37 @@ pub(super) fn nftables(bytes: &[u8]) {
     }
     if let Some(mark) = parse_comment(bytes) {
         let short = !mark.contains('\u{fffd}') && mark.len() < 255;
-        assert!(!short || parse_comment(&comment(&mark)) == Some(mark));
+        assert!(!short || parse_comment(&encode_comment(&mark)) == Some(mark));
     }
-    if let Some((_, chain)) = forward_chains::base_chain(bytes) {
+    if let Some((_, chain)) = forward_chains::parse_base_chain(bytes) {
         let chains = [chain];
-        let _ = forward_chains::edits(&chains, &ranges, true);
+        let _ = forward_chains::plan_edits(&chains, &ranges, true);
         let _ = forward_chains::conditions(forward_chains::blockers(&chains, &ranges));
     }
     for kind in 0..16 {
-        let _ = forward_chains::matters(kind, bytes);
+        let _ = forward_chains::is_relevant_event(kind, bytes);
     }
     let (drops, passes) =
-        (forward_chains::drops_everything(bytes), forward_chains::lets_pass(bytes, &ranges));
+        (forward_chains::drops_everything(bytes), forward_chains::allowed_ranges(bytes, &ranges));
     assert!(!drops || passes.is_empty(), "who drops everything lets nothing pass");
 }
 
-/// The table of iptables-legacy: entries, then where the policy is.
+/// Fuzzes an iptables-legacy table. The input is the offset of the policy, followed by the entries.
 pub(super) fn legacy_table(bytes: &[u8]) {
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
     if let Some((policy, entries)) = bytes.split_first_chunk::<2>() {
         for family in Family::ALL {
-            let _ = iptables_legacy::drops(
+            let _ = iptables_legacy::drops_pod_traffic(
                 entries,
                 (0, usize::from(u16::from_be_bytes(*policy))),
                 family,
             );
-            let _ = iptables_legacy::names(entries, family, "WEAVE", &ranges);
+            let _ = iptables_legacy::chain_mentions(entries, family, "WEAVE", &ranges);
         }
     }
 }
 
-/// Inputs to start from: the links, a neighbour and a nexthop of a node.
+/// Seed inputs: a link, a neighbor, a nexthop and other objects of a node.
 pub(super) fn links() -> Vec<Vec<u8>> {
     let mut links = Writer::default();
     links.message(16, 0, 1, |w| {

@@ -1,5 +1,5 @@
-//! Network policy: objects of the API server, and what the kernel tells of packets, connections
-//! and sets.
+//! Fuzzes the inputs of network policy: objects from the API server, and the kernel's messages
+//! about packets, connections and sets.
 
 use serde_json::Value;
 use weft_policy::objects::{ClusterPolicy, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef};
@@ -7,28 +7,28 @@ use weft_policy::world::{Change, Settings, World};
 use weft_policy::{conntrack, nflog, nft};
 use weft_proto::settings::UnknownPods;
 
-/// Most problems told of one policy.
-const PROBLEMS: usize = 17;
+/// Maximum number of problems that are reported for one policy.
+const MAX_PROBLEMS: usize = 17;
 
-/// A message of the log group, and the packet in it.
+/// Fuzzes an NFLOG message and the packet in it.
 pub(super) fn logged_packet(bytes: &[u8]) {
     if let Some(packet) = nflog::decode(bytes) {
         assert_eq!(packet.from.is_ipv4(), packet.to.is_ipv4());
         assert!(packet.ports.is_none() || matches!(packet.protocol, 6 | 17 | 132));
         assert!(!nflog::protocol_name(packet.protocol).is_empty());
     }
-    // What the packet itself says, whatever is around it.
-    let _ = nflog::packet(nflog::Cause::Stray, bytes);
+    // Also parse the input as a bare packet.
+    let _ = nflog::parse_packet(nflog::Cause::Stray, bytes);
 }
 
-/// An entry of the connection table.
+/// Fuzzes a conntrack entry.
 pub(super) fn connection(bytes: &[u8]) {
     if let Some(entry) = conntrack::parse(bytes) {
         assert!(entry.flow.protocol.is_some() || !format!("{entry:?}").is_empty());
     }
 }
 
-/// Sets and elements of our own table.
+/// Fuzzes the sets and elements of weft's own table.
 pub(super) fn sets(bytes: &[u8]) {
     if let Some((name, _)) = nft::kernel::parse_set(bytes) {
         assert!(name.len() <= 3 * bytes.len());
@@ -36,12 +36,11 @@ pub(super) fn sets(bytes: &[u8]) {
     if let Some((key, _)) = nft::kernel::parse_element(bytes) {
         assert!(key.bytes.len() <= bytes.len());
     }
-    let _ = nft::kernel::counter(bytes);
+    let _ = nft::kernel::parse_counter(bytes);
 }
 
-/// Objects of the API server, one JSON object a line, of any kind: all of them are
-/// put into a world. Whatever they say, the world compiles, and the order in which
-/// they came makes no difference.
+/// Fuzzes API objects of any kind, one JSON object per line. The policy compiler must accept them
+/// all, and reach the same state whether it applies them one by one or as a batch.
 pub(super) fn objects(bytes: &[u8]) {
     let lines = || bytes.split(|b| *b == b'\n').take(32);
     let changes = |line: &[u8]| -> Vec<Change> {
@@ -54,11 +53,11 @@ pub(super) fn objects(bytes: &[u8]) {
             }
             "Node" => serde_json::from_value(value).map(|o: Node| vec![Change::Node(o)]),
             "NetworkPolicy" => serde_json::from_value(value).map(|o: NetworkPolicy| {
-                assert!(o.problems.len() <= PROBLEMS, "problems are bounded");
+                assert!(o.problems.len() <= MAX_PROBLEMS, "problems are bounded");
                 vec![Change::Policy(o)]
             }),
             "ClusterNetworkPolicy" => serde_json::from_value(value).map(|o: ClusterPolicy| {
-                assert!(o.problems.len() <= PROBLEMS, "problems are bounded");
+                assert!(o.problems.len() <= MAX_PROBLEMS, "problems are bounded");
                 vec![Change::ClusterPolicy(o)]
             }),
             _ => Ok(Vec::new()),
@@ -85,6 +84,6 @@ pub(super) fn objects(bytes: &[u8]) {
     let mut other = World::new(settings);
     other.apply_all(at_once.collect());
     assert!(world.state() == other.state(), "one by one or at once, the state is the same");
-    assert!(world.locals().len() <= 1);
+    assert!(world.local_pod_statuses().len() <= 1);
     let _ = world.problems();
 }

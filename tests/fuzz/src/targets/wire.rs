@@ -1,14 +1,14 @@
-//! Messages between nodes.
+//! Fuzzes the messages between nodes.
 
 use std::net::IpAddr;
 
 use weft_agent::nodes::detour;
-use weft_agent::nodes::probe::{Packet, SMALLEST, udp_payload};
-use weft_proto::frame::{Frame, FrameError, HEADER, Header, MAX_PAYLOAD, Message};
+use weft_agent::nodes::probe::{MIN_PROBE_LEN, Packet, udp_payload};
+use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
 use weft_proto::wire::v1::{self, Hello, Rumor, SyncLeaves, SyncPart};
 
-/// One golden value of every message, as bytes.
+/// The golden encoding of every message, in hexadecimal.
 const GOLDEN: &str = include_str!("../../../../proto/tests/golden.txt");
 
 pub(super) fn golden() -> Vec<Vec<u8>> {
@@ -34,10 +34,11 @@ pub(super) fn hellos() -> Vec<Vec<u8>> {
     payloads(Hello::KIND)
 }
 
-/// Headers and whole frames: what is read is written the same, but for bytes that
-/// are zero today; a length over its kind's limit is refused by the header alone.
+/// Fuzzes headers and whole frames. A frame must survive a round trip, except for its reserved
+/// bytes, which are currently zero. A length above the limit for its kind must be rejected from the
+/// header alone.
 pub(super) fn frame(bytes: &[u8]) {
-    if let Some(head) = bytes.first_chunk::<HEADER>() {
+    if let Some(head) = bytes.first_chunk::<HEADER_LEN>() {
         match Header::parse(head) {
             Ok(header) => assert!(header.length <= MAX_PAYLOAD),
             Err(e) => assert!(matches!(e, FrameError::Magic(_) | FrameError::TooLong { .. })),
@@ -54,10 +55,13 @@ pub(super) fn frame(bytes: &[u8]) {
     }
 }
 
+/// Verifies that `frame` either survives a round trip as an `M`, or fails with an error that names
+/// `M`.
 fn again<M: Message + PartialEq + std::fmt::Debug>(frame: &Frame) {
     match frame.decode::<M>() {
         Ok(message) => {
-            // Written anew it is no longer than it came: short numbers are short.
+            // Re-encoding uses the shortest form of each integer, so it is never longer than the
+            // input.
             match Frame::new(&message) {
                 Ok(again) => {
                     assert!(again.payload.len() <= frame.payload.len());
@@ -70,7 +74,7 @@ fn again<M: Message + PartialEq + std::fmt::Debug>(frame: &Frame) {
     }
 }
 
-/// A message of any kind: decode(encode(x)) is x, for every x that decodes.
+/// Fuzzes a message of any kind: `decode(encode(x))` must equal `x` for every `x` that decodes.
 pub(super) fn message(bytes: &[u8]) {
     let Ok(frame) = Frame::from_bytes(bytes) else { return };
     let mut tried = false;
@@ -84,14 +88,14 @@ pub(super) fn message(bytes: &[u8]) {
     }
     each! {
         Hello HelloAck Failure Ack Swim Rumor SyncSummary SyncLeaves SyncPart SyncPartReply
-        LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply FoundingAsk FoundingState
-        ViewAsk ViewReply
-        Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
-        Relayed DialBack DialBackReply EndpointAsk Endpoints
-        TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply TakeoverProbe
-        DiagnoseAsk DiagnoseReply
+        LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply BootstrapQuery BootstrapState
+        ViewQuery ViewReply
+        Propose ProposeReply Donate DonateReply Echo HolderQuery HolderReply TunnelKeyQuery TunnelKeys
+        Relayed DialBack DialBackReply EndpointQuery Endpoints
+        TunnelPause TunnelPort SummaryQuery Summary TakeoverQuery TakeoverReply TakeoverProbe
+        DiagnoseQuery DiagnoseReply
     }
-    // The seeds have one of every kind: none is forgotten here.
+    // The seeds include every kind, so this fails if the list above omits one.
     assert_eq!(tried, KINDS.iter().any(|known| known.0 == frame.kind), "kind {}", frame.kind);
 }
 
@@ -102,26 +106,26 @@ pub(super) fn probes() -> Vec<Vec<u8>> {
     let mesh = detour::Message::Mesh { from, ipv6: false, packet: b"quic" };
     vec![
         Packet::Request(7).encode(64),
-        Packet::Answer(u64::MAX).encode(64),
+        Packet::Reply(u64::MAX).encode(64),
         request.encode(),
         mesh.encode(),
     ]
 }
 
-/// A probe of the data path.
+/// Fuzzes a data path probe or a detour message.
 pub(super) fn probe(bytes: &[u8]) {
     if let Some(message) = detour::Message::decode(bytes) {
         assert_eq!(detour::Message::decode(&message.encode()), Some(message));
     }
     if let Some(packet) = Packet::decode(bytes) {
-        let again = packet.encode(bytes.len());
-        assert_eq!(Packet::decode(&again), Some(packet));
-        assert!(again.len() <= bytes.len(), "an answer is no longer than the question");
+        let encoded = packet.encode(bytes.len());
+        assert_eq!(Packet::decode(&encoded), Some(packet));
+        assert!(encoded.len() <= bytes.len(), "an answer is no longer than the question");
     }
     if let Some((mtu, _)) = bytes.split_first_chunk::<4>() {
         let mtu = u32::from_be_bytes(*mtu);
         for to in [IpAddr::from([0; 4]), IpAddr::from([0; 16])] {
-            assert!(udp_payload(to, mtu) <= (mtu as usize).max(SMALLEST));
+            assert!(udp_payload(to, mtu) <= (mtu as usize).max(MIN_PROBE_LEN));
         }
     }
 }

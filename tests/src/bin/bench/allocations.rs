@@ -1,5 +1,5 @@
-//! How often this program asks for memory. Counted while somebody wants to know; else it costs
-//! a look at a flag.
+//! Counts the heap allocations of this process. While counting is disabled, the only overhead is
+//! one atomic load per allocation.
 
 #![allow(unsafe_code, reason = "there is no safe way to be an allocator")]
 
@@ -7,24 +7,24 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-static WANTED: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-struct Counting;
+struct CountingAllocator;
 
 fn count() {
-    if WANTED.load(Ordering::Relaxed) {
+    if ENABLED.load(Ordering::Relaxed) {
         COUNT.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-// SAFETY: everything is left to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
+// SAFETY: all calls are forwarded to the system allocator.
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller keeps to the same rules.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
@@ -46,11 +46,12 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Does it; and how often all threads asked for memory meanwhile.
-pub(crate) fn during<T>(work: impl FnOnce() -> T) -> (T, u64) {
+/// Runs `work`. Returns its result and the number of allocations that all threads made in the
+/// meantime.
+pub(crate) fn count_during<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let before = COUNT.load(Ordering::Relaxed);
-    WANTED.store(true, Ordering::Relaxed);
-    let done = work();
-    WANTED.store(false, Ordering::Relaxed);
-    (done, COUNT.load(Ordering::Relaxed) - before)
+    ENABLED.store(true, Ordering::Relaxed);
+    let result = work();
+    ENABLED.store(false, Ordering::Relaxed);
+    (result, COUNT.load(Ordering::Relaxed) - before)
 }

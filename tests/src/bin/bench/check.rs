@@ -1,8 +1,8 @@
-//! `make bench-check`: has anything become slower than the committed baseline says?
+//! `make bench-check`: detects regressions against the committed baseline.
 //!
-//! Compares the ratios that `bench attach` and `bench datapath` have written, and of pure hot paths
-//! the instructions, counted by callgrind, and the allocations. `RENEW=1` makes what is measured now
-//! the baseline.
+//! Compares the ratios written by `bench attach` and `bench datapath`, as well as the instruction
+//! counts (from callgrind) and allocation counts of pure hot paths. With `RENEW=1`, the current
+//! results become the new baseline.
 
 use std::process::{Command, ExitCode};
 
@@ -12,23 +12,23 @@ use weft_tests::baseline::{self, Better, Figure, Figures};
 use weft_tests::ratios;
 
 /// Benchmarks that write ratios.
-const MEASURED: [&str; 2] = ["attach", "datapath"];
-/// Counts do not depend on load, only a little on the compiler; but on its options, so who
-/// changes the release profile renews the baseline.
+const RATIO_BENCHMARKS: [&str; 2] = ["attach", "datapath"];
+/// Counts do not depend on load and depend only slightly on the compiler version. They do depend on
+/// compiler options, so renew the baseline after changing the release profile.
 const COUNT_SLACK: f64 = 0.05;
 
-/// Name, and a count at which the path outweighs what differs from run to run.
-const PATHS: [(&str, u64); 4] = [
+/// Hot paths, each with an iteration count at which its cost outweighs run-to-run variation.
+const HOT_PATHS: [(&str, u64); 4] = [
     ("ledger-apply", 500),
     ("lease-allocate", 2000),
     ("plan-5000-peers", 2),
     ("frame-decode", 2000),
 ];
 
-/// What is counted of a path.
-const COUNTED: [&str; 2] = ["instructions", "allocations"];
+/// Metrics counted for each hot path.
+const METRICS: [&str; 2] = ["instructions", "allocations"];
 
-/// The same of a program from start to end.
+/// Returns the `METRICS` of a whole process that runs a hot path `count` times.
 fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
@@ -36,12 +36,12 @@ fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
         .args(["hot-path", name, &count.to_string()])
         .output()
         .context("cannot run valgrind: install it")?;
-    let told = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        bail!("hot-path {name} {count} under callgrind: {}: {told}", output.status);
+        bail!("hot-path {name} {count} under callgrind: {}: {stderr}", output.status);
     }
-    let collected = told.lines().find_map(|line| line.split_once("Collected : "));
-    let (_, number) = collected.with_context(|| format!("callgrind counted nothing: {told}"))?;
+    let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));
+    let (_, number) = collected.with_context(|| format!("callgrind counted nothing: {stderr}"))?;
     let allocated = String::from_utf8_lossy(&output.stdout);
     let parse = |number: &str| -> Result<f64> {
         number.trim().parse().with_context(|| format!("{name}: counted {number:?}"))
@@ -49,15 +49,15 @@ fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
     Ok([parse(number)?, parse(&allocated)?])
 }
 
-fn ratios_of(bench: &str, out: &mut Figures) -> Result<()> {
+fn load_ratios(bench: &str, out: &mut Figures) -> Result<()> {
     let path = ratios::path(bench);
-    let first = || format!("{}: run `bench {bench}` first", path.display());
-    let json: Value = serde_json::from_str(&std::fs::read_to_string(&path).with_context(first)?)?;
-    for ratio in json["ratios"].as_array().with_context(first)? {
+    let hint = || format!("{}: run `bench {bench}` first", path.display());
+    let json: Value = serde_json::from_str(&std::fs::read_to_string(&path).with_context(hint)?)?;
+    for ratio in json["ratios"].as_array().with_context(hint)? {
         let name = ratio["name"].as_str().context("a ratio has no name")?;
         let better = if ratio["at_least"].is_null() { Better::Lower } else { Better::Higher };
         let value = ratio["median"].as_f64().unwrap_or(f64::NAN);
-        let slack = ratio["slack"].as_f64().with_context(first)?;
+        let slack = ratio["slack"].as_f64().with_context(hint)?;
         out.insert(format!("{bench}/{name}"), Figure { value, better, slack });
     }
     Ok(())
@@ -65,12 +65,12 @@ fn ratios_of(bench: &str, out: &mut Figures) -> Result<()> {
 
 fn measure() -> Result<Figures> {
     let mut out = Figures::new();
-    for bench in MEASURED {
-        ratios_of(bench, &mut out)?;
+    for bench in RATIO_BENCHMARKS {
+        load_ratios(bench, &mut out)?;
     }
-    for (name, count) in PATHS {
+    for (name, count) in HOT_PATHS {
         let (few, many) = (counts(name, count)?, counts(name, 3 * count)?);
-        for ((what, few), many) in COUNTED.into_iter().zip(few).zip(many) {
+        for ((what, few), many) in METRICS.into_iter().zip(few).zip(many) {
             let value = (many - few) / (2 * count) as f64;
             let figure = Figure { value, better: Better::Lower, slack: COUNT_SLACK };
             out.insert(format!("{what}/{name}"), figure);
@@ -86,7 +86,7 @@ pub(crate) fn run() -> Result<ExitCode> {
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory)?;
         }
-        std::fs::write(&path, baseline::text(&now))
+        std::fs::write(&path, baseline::to_json(&now))
             .with_context(|| format!("cannot write {}", path.display()))?;
         println!("{} says now what was measured; commit it with the reason", path.display());
         return Ok(ExitCode::SUCCESS);
@@ -97,13 +97,13 @@ pub(crate) fn run() -> Result<ExitCode> {
     let mut names: Vec<&String> = before.keys().chain(now.keys()).collect();
     names.sort();
     names.dedup();
-    let mut good = true;
+    let mut all_ok = true;
     for name in names {
-        let (line, ok) = baseline::judge(name, before.get(name), now.get(name));
+        let (line, ok) = baseline::compare(name, before.get(name), now.get(name));
         println!("{line}");
-        good &= ok;
+        all_ok &= ok;
     }
-    if good {
+    if all_ok {
         println!("nothing has regressed");
         return Ok(ExitCode::SUCCESS);
     }

@@ -1,6 +1,8 @@
-//! The policy compiler alone: time of a full build, time of one change, memory.
+//! Benchmarks the policy compiler in isolation: full build time, incremental update time and
+//! memory.
 //!
-//! `bench compile [PODS] [POLICIES]`; figures are printed, never judged.
+//! Run with `bench compile [PODS] [POLICIES]`. Results are only printed, not checked against
+//! thresholds.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +15,8 @@ use weft_proto::settings::UnknownPods;
 use weft_tests::stats::percentile;
 
 const NAMESPACES: usize = 100;
-/// Pods of the node whose agent is measured.
-const LOCAL: usize = 110;
+/// Number of pods on the node whose agent is measured.
+const LOCAL_PODS: usize = 110;
 const CHANGES: usize = 1000;
 
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
@@ -25,96 +27,96 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let json: Vec<Value> = (0..pods).map(|n| pod(n, 0)).collect();
     let start = Instant::now();
     let pods: Vec<Pod> = json.into_iter().map(serde_json::from_value).collect::<Result<_, _>>()?;
-    println!("decode of {} pods          {}", pods.len(), show(start.elapsed()));
+    println!("decode of {} pods          {}", pods.len(), format_ms(start.elapsed()));
 
     for count in [0, 1000, policies] {
-        println!("\n{} pods, {count} policies, {LOCAL} pods here", pods.len());
-        spread(&pods, count)?;
+        println!("\n{} pods, {count} policies, {LOCAL_PODS} pods here", pods.len());
+        bench_spread_policies(&pods, count)?;
     }
     println!("\n{} pods, {policies} policies, all of them select one pod here", pods.len());
-    piled(&pods, policies)
+    bench_single_namespace(&pods, policies)
 }
 
-/// Of a world that takes pods one by one, as a watch brings them.
+/// Measures the memory per pod of a `World` that receives pods one at a time, as from a watch.
 fn memory_per_pod(pods: usize) -> Result<usize> {
     let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
-    let empty = memory()?;
+    let empty = rss_bytes()?;
     for n in 0..NAMESPACES {
         world.apply(Change::Namespace(serde_json::from_value(namespace(n, 0))?));
     }
     for n in 0..pods {
         world.apply(Change::Pod(serde_json::from_value(pod(n, 0))?));
     }
-    Ok(memory()?.saturating_sub(empty) / pods.max(1))
+    Ok(rss_bytes()?.saturating_sub(empty) / pods.max(1))
 }
 
-fn spread(pods: &[Pod], policies: usize) -> Result<()> {
+fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
     let policies: Vec<NetworkPolicy> = (0..policies)
         .map(|n| serde_json::from_value(policy(n, n % NAMESPACES)))
         .collect::<Result<_, _>>()?;
     let mut world = build(pods, policies)?;
     describe(world.state());
-    let mut far = Vec::new();
-    let mut here = Vec::new();
+    let mut remote = Vec::new();
+    let mut local = Vec::new();
     for n in 0..CHANGES {
         let index = (n * 7919) % pods.len();
         let changed: Pod = serde_json::from_value(pod(index, n + 1))?;
         let start = Instant::now();
         world.apply(Change::Pod(changed));
-        let taken = start.elapsed();
-        if index < LOCAL { here.push(taken) } else { far.push(taken) }
+        let times = start.elapsed();
+        if index < LOCAL_PODS { local.push(times) } else { remote.push(times) }
     }
-    tell("label of a pod elsewhere", &mut far);
+    print_latency("label of a pod elsewhere", &mut remote);
     for n in 0..100 {
-        let index = n % LOCAL;
+        let index = n % LOCAL_PODS;
         let changed: Pod = serde_json::from_value(pod(index, n + 5000))?;
         let start = Instant::now();
         world.apply(Change::Pod(changed));
-        here.push(start.elapsed());
+        local.push(start.elapsed());
     }
-    tell("label of a pod here", &mut here);
-    let mut taken = Vec::new();
+    print_latency("label of a pod here", &mut local);
+    let mut times = Vec::new();
     for n in 0..100 {
         let changed: NetworkPolicy = serde_json::from_value(policy(n + 7, n % NAMESPACES))?;
         let start = Instant::now();
         world.apply(Change::Policy(changed));
-        taken.push(start.elapsed());
+        times.push(start.elapsed());
     }
-    tell("a policy", &mut taken);
-    let mut taken = Vec::new();
+    print_latency("a policy", &mut times);
+    let mut times = Vec::new();
     for n in 0..100 {
         let changed = serde_json::from_value(namespace(n % NAMESPACES, n + 1))?;
         let start = Instant::now();
         world.apply(Change::Namespace(changed));
-        taken.push(start.elapsed());
+        times.push(start.elapsed());
     }
-    tell("labels of a namespace", &mut taken);
+    print_latency("labels of a namespace", &mut times);
     Ok(())
 }
 
-fn piled(pods: &[Pod], policies: usize) -> Result<()> {
+fn bench_single_namespace(pods: &[Pod], policies: usize) -> Result<()> {
     let policies: Vec<NetworkPolicy> =
         (0..policies).map(|n| serde_json::from_value(policy(n, 0))).collect::<Result<_, _>>()?;
     let mut world = build(pods, policies)?;
     describe(world.state());
-    let mut taken = Vec::new();
+    let mut times = Vec::new();
     for n in 0..100 {
         let mut changed: NetworkPolicy = serde_json::from_value(policy(n * 13, 0))?;
         changed.ingress = None;
         let start = Instant::now();
         world.apply(Change::Policy(changed));
-        taken.push(start.elapsed());
+        times.push(start.elapsed());
     }
-    tell("a policy", &mut taken);
+    print_latency("a policy", &mut times);
     Ok(())
 }
 
 fn build(pods: &[Pod], policies: Vec<NetworkPolicy>) -> Result<World> {
-    let mut changes = Vec::with_capacity(pods.len() + policies.len() + NAMESPACES + LOCAL);
+    let mut changes = Vec::with_capacity(pods.len() + policies.len() + NAMESPACES + LOCAL_PODS);
     for n in 0..NAMESPACES {
         changes.push(Change::Namespace(serde_json::from_value(namespace(n, 0))?));
     }
-    for (n, pod) in pods.iter().take(LOCAL).enumerate() {
+    for (n, pod) in pods.iter().take(LOCAL_PODS).enumerate() {
         changes.push(Change::Local(LocalPod {
             id: format!("lease-{n}").into(),
             addresses: pod.addresses.clone(),
@@ -127,7 +129,7 @@ fn build(pods: &[Pod], policies: Vec<NetworkPolicy>) -> Result<World> {
     let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
     let start = Instant::now();
     world.apply_all(changes);
-    println!("full build                    {}", show(start.elapsed()));
+    println!("full build                    {}", format_ms(start.elapsed()));
     Ok(world)
 }
 
@@ -142,13 +144,13 @@ fn describe(state: &PolicyState) {
     );
 }
 
-fn tell(what: &str, taken: &mut [Duration]) {
-    taken.sort_unstable();
+fn print_latency(what: &str, times: &mut [Duration]) {
+    times.sort_unstable();
     println!(
         "{what:<29} p50 {}, p99 {}, max {}",
-        show(percentile(taken, 50)),
-        show(percentile(taken, 99)),
-        show(taken.last().copied().unwrap_or_default())
+        format_ms(percentile(times, 50)),
+        format_ms(percentile(times, 99)),
+        format_ms(times.last().copied().unwrap_or_default())
     );
 }
 
@@ -177,7 +179,7 @@ fn pod(n: usize, version: usize) -> Value {
             },
         },
         "spec": {
-            "nodeName": format!("node-{}", n / LOCAL),
+            "nodeName": format!("node-{}", n / LOCAL_PODS),
             "containers": [{ "name": "main", "ports": [
                 { "name": "http", "containerPort": 8080 },
                 { "name": "metrics", "containerPort": 9090 },
@@ -187,10 +189,10 @@ fn pod(n: usize, version: usize) -> Value {
     })
 }
 
-fn policy(n: usize, space: usize) -> Value {
+fn policy(n: usize, namespace_index: usize) -> Value {
     let app = |n: usize| json!({ "matchLabels": { "app": format!("app-{}", n % 20) } });
     json!({
-        "metadata": { "name": format!("policy-{n}"), "namespace": format!("space-{space}") },
+        "metadata": { "name": format!("policy-{n}"), "namespace": format!("space-{namespace_index}") },
         "spec": {
             "podSelector": if n.is_multiple_of(7) { json!({}) } else { app(n) },
             "policyTypes": ["Ingress", "Egress"],
@@ -210,12 +212,12 @@ fn policy(n: usize, space: usize) -> Value {
     })
 }
 
-fn show(time: Duration) -> String {
+fn format_ms(time: Duration) -> String {
     format!("{:.3} ms", time.as_secs_f64() * 1000.0)
 }
 
-/// Resident bytes of this process.
-fn memory() -> Result<usize> {
+/// Returns the RSS of this process in bytes.
+fn rss_bytes() -> Result<usize> {
     let status = std::fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next()).context("no VmRSS")?;

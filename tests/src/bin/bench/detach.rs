@@ -11,7 +11,7 @@ use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::stats::{ms, percentile};
-use weft_tests::{Cluster, PATIENCE, stream};
+use weft_tests::{Cluster, WAIT_TIMEOUT, stream};
 
 const ROUNDS: usize = 41;
 const NAMESPACE: &str = "bench";
@@ -28,15 +28,15 @@ pub(crate) fn run() -> Result<()> {
     let (mut without_api, mut with_api) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         let pod = plain.node(1).add_pod()?;
-        pod.wait_ping(plain_server.address(), PATIENCE)?;
+        pod.wait_ping(plain_server.address(), WAIT_TIMEOUT)?;
         stream::bulk(&pod, &plain_server, TRANSFER_BYTES)?;
         std::thread::sleep(IDLE_TIME);
-        without_api.push(pod.detach()?.took);
+        without_api.push(pod.detach()?.elapsed);
 
         let name = format!("client{round}");
         let uid = lab.bind(NAMESPACE, &name, 1, &[])?;
         let pod = lab.attach(NAMESPACE, &name, 1, &uid)?;
-        lab.running(NAMESPACE, &name, &pod)?;
+        lab.mark_running(NAMESPACE, &name, &pod)?;
         let (from, to) = (Netns::named(&pod.plan.netns), Netns::named(&lab_server.plan.netns));
         stream::bulk_in(&from, &to, SocketAddr::new(lab_server.address, 0), None, TRANSFER_BYTES)?;
         std::thread::sleep(IDLE_TIME);

@@ -1,7 +1,7 @@
-//! Pure hot paths, so many times: for `bench check`, which counts what they cost.
+//! Runs pure hot paths in a loop, so that `bench check` can count their cost.
 //!
-//! `bench hot-path NAME COUNT` prints how often memory was asked for. What is set up does not
-//! depend on COUNT, so the difference of two runs is the path alone.
+//! `bench hot-path NAME COUNT` prints the number of allocations. The setup does not depend on
+//! COUNT, so the difference between two runs is the cost of the hot path alone.
 
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
@@ -43,12 +43,12 @@ fn key(number: u32) -> AttachmentKey {
     AttachmentKey { container_id: format!("container-{number:08}"), ifname: "eth0".to_owned() }
 }
 
-/// A block for one of a thousand members.
+/// Applies ledger commands that each assign a block to one of 1,000 members.
 fn ledger_apply(count: u32) -> Result<()> {
     let mut ledger = Ledger::new();
     let ranges = vec![net(0x0a20_0000, 12)?];
     let cluster = ClusterId([7; 16]);
-    let found = Op::Found { cluster, ranges: ranges.clone(), quarantine_ms: 1000 };
+    let bootstrap = Op::Bootstrap { cluster, ranges: ranges.clone(), quarantine_ms: 1000 };
     let join = |n: u32| Op::Join {
         node: node(n),
         name: format!("n{n}"),
@@ -56,7 +56,7 @@ fn ledger_apply(count: u32) -> Result<()> {
         replace: false,
     };
     let acquire = |n: u32| Op::Acquire { node: node(n % NODES), ipv6: false, count: 1 };
-    let ops = [found].into_iter().chain((0..NODES).map(join)).chain((0..count).map(acquire));
+    let ops = [bootstrap].into_iter().chain((0..NODES).map(join)).chain((0..count).map(acquire));
     for (op, seq) in ops.zip(1_u64..) {
         let request = RequestId { node: node(NODES), session: 1, seq };
         ledger.apply(seq, Some(&Command { request, at_ms: seq, op }))?;
@@ -65,7 +65,7 @@ fn ledger_apply(count: u32) -> Result<()> {
     Ok(())
 }
 
-/// An address taken and given back, beside a hundred others.
+/// Allocates and releases one address in a table that has 100 other leases.
 fn lease_allocate(count: u32) -> Result<()> {
     let mut table = LeaseTable::new(0);
     let blocks: Vec<IpNet> =
@@ -74,15 +74,15 @@ fn lease_allocate(count: u32) -> Result<()> {
     for number in 0..PODS {
         table.allocate(&key(number), Family::V4, None, 1)?;
     }
-    let own = key(PODS);
+    let attachment = key(PODS);
     for now in 0..u64::from(count) {
-        black_box(table.allocate(&own, Family::V4, None, now)?);
-        black_box(table.release(&own, now));
+        black_box(table.allocate(&attachment, Family::V4, None, now)?);
+        black_box(table.release(&attachment, now));
     }
     Ok(())
 }
 
-/// A node with tunnels to all peers.
+/// Returns the facts of a node that reaches all peers through tunnels.
 pub(crate) fn facts(id: NodeId, underlay: IpNet) -> NodeFacts {
     NodeFacts {
         name: "n".to_owned(),
@@ -100,8 +100,8 @@ pub(crate) fn facts(id: NodeId, underlay: IpNet) -> NodeFacts {
     }
 }
 
-/// A look that finds nothing to do, with five thousand peers.
-fn plan_quiet(count: u32) -> Result<()> {
+/// Plans a reconciliation with 5,000 peers that finds no differences.
+fn plan_no_changes(count: u32) -> Result<()> {
     let peer = |n: u32| {
         let underlay = IpAddr::from(Ipv4Addr::from(0x0a00_0100 + n));
         let blocks = vec![net(0x0a20_0000 + (n + 2) * 64, 26)?];
@@ -120,29 +120,29 @@ fn plan_quiet(count: u32) -> Result<()> {
     };
     let intent = Intent {
         ranges: vec![net(0x0a20_0000, 12)?],
-        own: vec![IpAddr::from([10, 32, 0, 1])],
+        own_addresses: vec![IpAddr::from([10, 32, 0, 1])],
         blocks: vec![net(0x0a20_0000, 26)?],
         peers: Arc::new((0..PEERS).map(peer).collect::<Result<_>>()?),
         pods: (0..PODS).map(pod).collect(),
-        settling: false,
+        defer_removals: false,
     };
     let facts = facts(node(PEERS), net(0x0a00_0001, 16)?);
-    let wanted = desired(&intent, &facts);
+    let desired_state = desired(&intent, &facts);
     let pods: DesiredPods = desired_pods(&intent);
-    let mut there = Observed::default();
-    for op in plan(&wanted, &pods, &there, false).ops {
-        there.apply(&op);
+    let mut observed = Observed::default();
+    for op in plan(&desired_state, &pods, &observed, false).ops {
+        observed.apply(&op);
     }
-    if !plan(&wanted, &pods, &there, false).ops.is_empty() {
+    if !plan(&desired_state, &pods, &observed, false).ops.is_empty() {
         bail!("a plan that was carried out leaves something to do");
     }
     for _ in 0..count {
-        black_box(plan(black_box(&wanted), &pods, &there, false));
+        black_box(plan(black_box(&desired_state), &pods, &observed, false));
     }
     Ok(())
 }
 
-/// The first message of every connection.
+/// Decodes a `Hello`, the first message of every connection.
 fn frame_decode(count: u32) -> Result<()> {
     let hello = Hello {
         node: node(1),
@@ -164,13 +164,13 @@ fn frame_decode(count: u32) -> Result<()> {
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let [name, count] = arguments else { bail!("usage: bench hot-path NAME COUNT") };
     let count = count.parse().with_context(|| format!("{count}: not a number"))?;
-    let (done, allocated) = allocations::during(|| match name.as_str() {
+    let (result, allocated) = allocations::count_during(|| match name.as_str() {
         "ledger-apply" => ledger_apply(count),
         "lease-allocate" => lease_allocate(count),
-        "plan-5000-peers" => plan_quiet(count),
+        "plan-5000-peers" => plan_no_changes(count),
         "frame-decode" => frame_decode(count),
         other => bail!("no hot path {other:?}"),
     });
     println!("{allocated}");
-    done
+    result
 }

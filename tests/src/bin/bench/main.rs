@@ -1,6 +1,8 @@
-//! All benchmarks in one program; `make bench`, `make bench-policy` and so on call it.
+//! A single binary for all benchmarks, invoked by `make bench`, `make bench-policy` and similar
+//! targets.
 //!
-//! Figures are ratios, taken side by side in one run; absolute ones are only shown.
+//! Results are ratios of measurements taken side by side in the same run. Absolute values are
+//! informational only.
 
 mod allocations;
 mod attach;
@@ -30,7 +32,8 @@ const USAGE: &str =
 
 fn main() -> Result<ExitCode> {
     if std::env::var_os("CNI_COMMAND").is_some() {
-        // Called as a plugin by `attach`: this is what starting a process costs.
+        // `attach` invokes this binary as a no-op CNI plugin to measure the cost of starting a
+        // process.
         return Ok(ExitCode::SUCCESS);
     }
     let mut arguments = std::env::args().skip(1);
@@ -43,7 +46,7 @@ fn main() -> Result<ExitCode> {
         Some("datapath") => datapath::run(),
         Some("detach") => detach::run(),
         Some("hot-path") => hot_paths::run(&rest),
-        Some("meshes") => scale::quic::inside(&rest),
+        Some("meshes") => scale::quic::run_child(&rest),
         Some("packets") => packets::run(),
         Some("scale") => scale::run(&rest),
         Some(other) => bail!("no benchmark `{other}`\n{USAGE}"),

@@ -1,6 +1,5 @@
-//! What policies cost: new connections per second and round trips with 0, 100 and
-//! 10,000 policies over 10,000 pods, in one run; and how long a change takes from
-//! the API server to the packet.
+//! Measures the cost of network policy: connection rate and latency with 0, 100 and 10,000 policies
+//! and 10,000 pods in a single run, and the time until a change at the API server affects packets.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -19,20 +18,21 @@ use weft_tests::ratios::quantiles;
 use weft_tests::stats::{ms, percentile};
 
 const PODS: usize = 10_000;
-const SPACES: usize = 100;
-const STEPS: [usize; 3] = [0, 100, 10_000];
-/// Per figure: short and many, so that what disturbs one round disturbs few.
-const ROUND: Duration = Duration::from_millis(50);
+const NAMESPACES: usize = 100;
+const POLICY_COUNTS: [usize; 3] = [0, 100, 10_000];
+/// Duration of one measurement. Many short rounds keep a disturbance from affecting more than a few
+/// of them.
+const ROUND_DURATION: Duration = Duration::from_millis(50);
 const ROUNDS: usize = 101;
-/// A quarter of all rounds are below the first, half below the second, a quarter above the third.
-const QUARTERS: [f64; 3] = [0.25, 0.5, 0.75];
+const QUARTILES: [f64; 3] = [0.25, 0.5, 0.75];
 const CHANGES: usize = 100;
 const PORT: u16 = 9000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run() -> Result<()> {
-    let labs = STEPS.iter().map(|step| Loaded::start(*step)).collect::<Result<Vec<_>>>()?;
-    // On a thread of its own: what follows wants all processors.
+    let labs =
+        POLICY_COUNTS.iter().map(|step| LoadedLab::start(*step)).collect::<Result<Vec<_>>>()?;
+    // Pin a separate thread, because the later measurements need all CPUs.
     std::thread::scope(|s| {
         s.spawn(|| pin_to_cpu().and_then(|()| compare(&labs)))
             .join()
@@ -46,23 +46,24 @@ pub(crate) fn run() -> Result<()> {
         pods.saturating_sub(bare) as f64 / PODS as f64,
         all.saturating_sub(pods) as f64 / full.policies as f64
     );
-    first_policy(&none.lab, &none.client, &none.servers[1])?;
-    changes(&full.lab, &full.client, &full.servers[1])?;
-    rebuild(&full.lab)
+    measure_first_policy(&none.lab, &none.client, &none.servers[1])?;
+    measure_label_change(&full.lab, &full.client, &full.servers[1])?;
+    measure_rebuild(&full.lab)
 }
 
-/// A cluster of its own with that many policies, so that all can be measured in turn.
-struct Loaded {
+/// A cluster with a given number of policies. Each policy count has its own cluster, so that
+/// measurements can be interleaved.
+struct LoadedLab {
     lab: PolicyLab,
     policies: usize,
     client: LabPod,
-    /// On the client's node, and on another.
+    /// One server on the client's node and one on another node.
     servers: [Server; 2],
-    /// Of n2's agent, KiB: bare, with the pods, with pods and policies.
+    /// RSS of n2's agent in KiB: initially, with pods, and with pods and policies.
     memory: [u64; 3],
 }
 
-impl Loaded {
+impl LoadedLab {
     fn start(policies: usize) -> Result<Self> {
         let mut lab = PolicyLab::start(|b| b)?;
         lab.api.put(&objects::namespace("bench", &[("ns", "bench")]))?;
@@ -71,55 +72,57 @@ impl Loaded {
         let far = lab.add("bench", "far", 2, &[("app", "server")])?;
         let servers = [Server::start(&near)?, Server::start(&far)?];
         lab.converge()?;
-        let bare = memory(&lab)?;
-        for space in 0..SPACES {
-            let label = format!("team{}", space % 10);
-            lab.api.put(&objects::namespace(&format!("s{space}"), &[("team", &label)]))?;
+        let bare = agent_rss_kib(&lab)?;
+        for namespace in 0..NAMESPACES {
+            let label = format!("team{}", namespace % 10);
+            lab.api.put(&objects::namespace(&format!("s{namespace}"), &[("team", &label)]))?;
         }
         for number in 0..PODS {
-            let (space, name) = (format!("s{}", number % SPACES), format!("p{number}"));
+            let (namespace, name) = (format!("s{}", number % NAMESPACES), format!("p{number}"));
             let (a, b) = (number / 250, number % 250 + 1);
-            // Outside the range: no address of a real pod.
+            // Outside the pod CIDR, so that it cannot collide with a real pod.
             let address = Ipv4Addr::new(10, 200, u8::try_from(a)?, u8::try_from(b)?);
             let app = format!("app{}", number % 7);
-            let pod = objects::pod(&space, &name).node("elsewhere").label("app", &app);
+            let pod = objects::pod(&namespace, &name).node("elsewhere").label("app", &app);
             lab.api.put(&pod.running(&[address.into()]).build())?;
         }
         let put = |number: usize| {
-            // Every hundredth speaks of the pods that are measured.
-            let speaks = number.is_multiple_of(100);
-            let space = if speaks { "bench" } else { &format!("s{}", number % SPACES) };
-            lab.api.put(&policy(space, number))
+            // Every 100th policy selects the pods that are measured.
+            let selects_servers = number.is_multiple_of(100);
+            let namespace =
+                if selects_servers { "bench" } else { &format!("s{}", number % NAMESPACES) };
+            lab.api.put(&policy(namespace, number))
         };
-        // Pods are asked for once there is a policy.
+        // The agents request pods only once a policy exists.
         if policies > 0 {
             put(0)?;
         }
         lab.converge()?;
-        let with_pods = memory(&lab)?;
+        let with_pods = agent_rss_kib(&lab)?;
         let start = Instant::now();
         for number in 1..policies {
             put(number)?;
         }
-        let wrote = start.elapsed();
-        let took = lab.converge()?;
+        let write_time = start.elapsed();
+        let converge_time = lab.converge()?;
         let table = lab.policy(2)?.table;
         println!(
             "{policies} policies: written in {:.2} s, enforced {:.2} s later; n2: {} sets, {} elements, {} chains, {} addresses",
-            wrote.as_secs_f64(),
-            took.as_secs_f64(),
+            write_time.as_secs_f64(),
+            converge_time.as_secs_f64(),
             table.sets,
             table.elements,
             table.chains,
             table.subjects
         );
-        let memory = [bare, with_pods, memory(&lab)?];
+        let memory = [bare, with_pods, agent_rss_kib(&lab)?];
         Ok(Self { lab, policies, client, servers, memory })
     }
 }
 
-/// New connections and round trips, all clusters in turn; ratios within a round.
-fn compare(labs: &[Loaded]) -> Result<()> {
+/// Measures connection rate and latency on all clusters in turn, and computes ratios within each
+/// round.
+fn compare(labs: &[LoadedLab]) -> Result<()> {
     println!(
         "\n{:>9} {:>6} {:>14} {:>22} {:>11} {:>22}",
         "policies", "path", "connections/s", "to none [half]", "RTT us", "to none [half]"
@@ -128,39 +131,45 @@ fn compare(labs: &[Loaded]) -> Result<()> {
         let mut figures: Vec<Vec<Figure>> = labs.iter().map(|_| Vec::new()).collect();
         for round in 0..ROUNDS {
             for turn in 0..labs.len() {
-                // Whoever is first in a round is another each time.
+                // Rotate which cluster goes first in each round.
                 let which = (turn + round) % labs.len();
-                let one = &labs[which];
-                figures[which].push(measure(&one.client, &one.servers[at])?);
+                let lab = &labs[which];
+                figures[which].push(measure(&lab.client, &lab.servers[at])?);
             }
         }
-        for (one, own) in labs.iter().zip(&figures) {
-            let of = |take: fn(&Figure) -> f64| {
-                let ratios = own.iter().zip(&figures[0]).map(|(own, none)| take(own) / take(none));
-                let [low, median, high] = quantiles(ratios, QUARTERS);
-                let [_, value, _] = quantiles(own.iter().map(take), QUARTERS);
+        for (lab, samples) in labs.iter().zip(&figures) {
+            let summarize = |take: fn(&Figure) -> f64| {
+                let ratios = samples
+                    .iter()
+                    .zip(&figures[0])
+                    .map(|(samples, none)| take(samples) / take(none));
+                let [low, median, high] = quantiles(ratios, QUARTILES);
+                let [_, value, _] = quantiles(samples.iter().map(take), QUARTILES);
                 (value, format!("{median:.3} [{low:.3}, {high:.3}]"))
             };
-            let ((rate, rates), (rtt, rtts)) = (of(|f| f.rate), of(|f| f.rtt_us));
+            let ((rate, rates), (rtt, rtts)) = (summarize(|f| f.rate), summarize(|f| f.rtt_us));
             println!(
                 "{:>9} {path:>6} {rate:>14.0} {rates:>22} {rtt:>11.1} {rtts:>22}",
-                one.policies
+                lab.policies
             );
         }
     }
-    println!("wanted: 0.950 to 1.050 between none and {}\n", STEPS[STEPS.len() - 1]);
+    println!(
+        "wanted: 0.950 to 1.050 between none and {}\n",
+        POLICY_COUNTS[POLICY_COUNTS.len() - 1]
+    );
     Ok(())
 }
 
-/// One of many policies; those of the measured pods let the client in.
-fn policy(space: &str, number: usize) -> serde_json::Value {
+/// Generates policy `number`. Policies that select the measured servers allow the client.
+fn policy(namespace: &str, number: usize) -> serde_json::Value {
     let team = format!("team{}", number % 10);
     let app = format!("app{}", number % 7);
     objects::network_policy(
-        space,
+        namespace,
         &format!("p{number}"),
         json!({
-            "podSelector": { "matchLabels": { "app": if space == "bench" { "server" } else { &app } } },
+            "podSelector": { "matchLabels": { "app": if namespace == "bench" { "server" } else { &app } } },
             "ingress": [{
                 "from": [
                     { "namespaceSelector": { "matchLabels": { "team": team } },
@@ -179,7 +188,7 @@ struct Figure {
     rtt_us: f64,
 }
 
-/// Accepts, closes, echoes, until dropped.
+/// A server that accepts and closes TCP connections and echoes UDP until it is dropped.
 struct Server {
     address: IpAddr,
     stop: Arc<AtomicBool>,
@@ -196,7 +205,7 @@ impl Server {
         tcp.set_nonblocking(false)?;
         std::thread::spawn(move || {
             let _ = pin_to_cpu();
-            // One answer each, so that the client never runs ahead of the queue.
+            // Reply to each connection, so that the client cannot overrun the accept queue.
             while let Ok((mut stream, _)) = tcp.accept() {
                 let _ = stream.write_all(b".");
             }
@@ -226,32 +235,32 @@ impl Drop for Server {
 fn measure(client: &LabPod, server: &Server) -> Result<Figure> {
     let netns = Netns::named(&client.plan.netns);
     let to = SocketAddr::new(server.address, PORT);
-    let rate = netns.run(|| connections(to))??;
-    let rtt_us = netns.run(|| round_trip(to))??;
+    let rate = netns.run(|| connection_rate(to))??;
+    let rtt_us = netns.run(|| median_rtt_us(to))??;
     Ok(Figure { rate, rtt_us })
 }
 
-fn connections(to: SocketAddr) -> Result<f64> {
+fn connection_rate(to: SocketAddr) -> Result<f64> {
     use nix::sys::socket::{setsockopt, sockopt};
     let start = Instant::now();
     let mut count = 0_u32;
-    while start.elapsed() < ROUND {
+    while start.elapsed() < ROUND_DURATION {
         let mut stream = TcpStream::connect(to).context("a connection that policy allows")?;
         stream.read_exact(&mut [0])?;
-        // No TIME-WAIT: source ports must not run out.
+        // Avoid TIME-WAIT, which would exhaust the source ports.
         setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
         count += 1;
     }
     Ok(f64::from(count) / start.elapsed().as_secs_f64())
 }
 
-fn round_trip(to: SocketAddr) -> Result<f64> {
+fn median_rtt_us(to: SocketAddr) -> Result<f64> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect(to)?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     let mut times = Vec::new();
     let start = Instant::now();
-    while start.elapsed() < ROUND {
+    while start.elapsed() < ROUND_DURATION {
         let sent = Instant::now();
         socket.send(b"?")?;
         socket.recv(&mut [0; 8]).context("an echo that policy allows")?;
@@ -260,22 +269,24 @@ fn round_trip(to: SocketAddr) -> Result<f64> {
     Ok(percentile(&times, 50).as_secs_f64() * 1e6)
 }
 
-fn memory(lab: &PolicyLab) -> Result<u64> {
+fn agent_rss_kib(lab: &PolicyLab) -> Result<u64> {
     lab.cluster.node(2).agent()?.rss_kib().context("no memory of n2")
 }
 
-/// From a label of the client at the API server to the first packet that gets through.
-fn changes(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
+/// Measures the time from relabeling the client at the API server until the first packet is
+/// allowed.
+fn measure_label_change(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
     let netns = Netns::named(&client.plan.netns);
     let to = SocketAddr::new(server.address, PORT);
     let mut times = Vec::new();
     let mut kernel = Vec::new();
-    // Of flows that were let through: their end is made to follow, but not waited for.
+    // Source ports of flows that were allowed. They are terminated once the policy denies them, but
+    // nothing waits for that.
     let mut used = BTreeSet::new();
     for _ in 0..CHANGES {
-        label(lab, false)?;
+        set_friend_label(lab, false)?;
         lab.converge_on(&[2])?;
-        // Each try is a flow of its own: none profits from an earlier one.
+        // Each probe is a new flow, so that it cannot match an earlier conntrack entry.
         let sockets: Vec<UdpSocket> = netns.run(|| {
             (0..2000).map(|_| UdpSocket::bind("0.0.0.0:0")).collect::<std::io::Result<_>>()
         })??;
@@ -286,7 +297,7 @@ fn changes(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
         closed.send(b"!")?;
         ensure!(closed.recv(&mut [0; 8]).is_err(), "open without the label");
         let start = Instant::now();
-        label(lab, true)?;
+        set_friend_label(lab, true)?;
         let mut through = None;
         for socket in &sockets {
             used.insert(socket.local_addr()?.port());
@@ -319,12 +330,13 @@ fn changes(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// The only policy of the cluster comes and goes, with all those pods known.
-fn first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
+/// Measures how quickly creating and deleting the cluster's only policy takes effect while all the
+/// pods exist.
+fn measure_first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()> {
     let netns = Netns::named(&client.plan.netns);
     let to = SocketAddr::new(server.address, PORT);
-    // A flow of its own each time; an answer takes microseconds.
-    let open = || -> Result<bool> {
+    // Each probe is a new flow. A reply takes only microseconds.
+    let is_allowed = || -> Result<bool> {
         let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0"))??;
         socket.connect(to)?;
         socket.set_read_timeout(Some(Duration::from_millis(5)))?;
@@ -335,18 +347,18 @@ fn first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()>
     let [mut closed, mut opened] = [Vec::new(), Vec::new()];
     for _ in 0..20 {
         lab.converge_on(&[2])?;
-        ensure!(open()?, "closed without a policy");
+        ensure!(is_allowed()?, "closed without a policy");
         let start = Instant::now();
         lab.api.put(&deny)?;
-        while open()? {
-            ensure!(start.elapsed() < PATIENCE, "the policy had no effect");
+        while is_allowed()? {
+            ensure!(start.elapsed() < ENFORCEMENT_TIMEOUT, "the policy had no effect");
         }
         closed.push(start.elapsed());
         lab.converge_on(&[2])?;
         let start = Instant::now();
         lab.api.delete("networkpolicies", "bench", "deny")?;
-        while !open()? {
-            ensure!(start.elapsed() < PATIENCE, "the policy is gone, its effect is not");
+        while !is_allowed()? {
+            ensure!(start.elapsed() < ENFORCEMENT_TIMEOUT, "the policy is gone, its effect is not");
         }
         opened.push(start.elapsed());
     }
@@ -360,15 +372,15 @@ fn first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Result<()>
     Ok(())
 }
 
-fn label(lab: &PolicyLab, friend: bool) -> Result<()> {
+fn set_friend_label(lab: &PolicyLab, friend: bool) -> Result<()> {
     lab.api.edit("pods", "bench", "client", |pod| {
         pod["metadata"]["labels"]["friend"] = json!(if friend { "yes" } else { "no" });
     })?;
     Ok(())
 }
 
-/// The table of a node is deleted: how long until it is whole again.
-fn rebuild(lab: &PolicyLab) -> Result<()> {
+/// Deletes a node's nftables table and measures the time until the agent has rebuilt it.
+fn measure_rebuild(lab: &PolicyLab) -> Result<()> {
     let before = lab.policy(2)?.table.repairs;
     let start = Instant::now();
     lab.cluster.node(2).exec(&["nft", "delete", "table", "inet", "weft-policy"])?;

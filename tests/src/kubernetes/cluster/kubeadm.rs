@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::KubeCluster;
 use crate::kubernetes::api::{PORTS, start_etcd};
 use crate::kubernetes::binaries::Binaries;
-use crate::kubernetes::family::{Family, joined};
+use crate::kubernetes::family::{Family, join_families};
 use crate::kubernetes::images;
 use crate::kubernetes::options::Options;
 
@@ -34,14 +34,14 @@ impl KubeCluster {
         pod_subnet: Option<&str>,
     ) -> Result<Self> {
         let binaries = Binaries::with_kubeadm()?;
-        let options = Options { families, ..Options::chosen(&binaries)? };
+        let options = Options { families, ..Options::from_env(&binaries)? };
         let mut cluster = Self::prepare(binaries, options, archives)?;
         let version = format!("v{}", cluster.binaries.version("kube-apiserver")?.text);
         cluster.write_component_images(&version)?;
         let files = cluster.control_plane_files()?;
         let etcd = SocketAddr::new(families[0].control_plane(), PORTS[1]);
         let process = start_etcd(&cluster.binaries, Some(&cluster.netns), &files, etcd, PORTS[2])?;
-        cluster.parts.push(process);
+        cluster.components.push(process);
         for _ in 0..nodes {
             cluster.add_node()?;
         }
@@ -69,7 +69,7 @@ impl KubeCluster {
 
     /// Writes the images that kubeadm's manifests name.
     fn write_component_images(&self, version: &str) -> Result<()> {
-        let directory = self.home.directory("images")?;
+        let directory = self.env.directory("images")?;
         let write = |name: &str, tag: &str, path: &str, mut files: Vec<(String, PathBuf)>| {
             files.push((path.to_owned(), self.binaries.path(name)));
             let reference = format!("{IMAGE_REPOSITORY}/{name}:{tag}");
@@ -103,12 +103,12 @@ impl KubeCluster {
                 "dns": {"imageTag": COREDNS_TAG},
                 "etcd": {"external": {"endpoints": [format!("http://{etcd}")]}},
                 "networking": {
-                    "serviceSubnet": joined(self.families(), Family::services),
+                    "serviceSubnet": join_families(self.families(), Family::service_cidr),
                     "podSubnet": pod_subnet.unwrap_or_default(),
                 },
             }),
-            node.kubelet(),
-            node.kube_proxy(),
+            node.kubelet_config(),
+            node.kube_proxy_config(),
         ];
         let text = documents.each_ref().map(Value::to_string).join("\n---\n");
         fs::write(node.file("etc/kubeadm.yaml"), text)?;

@@ -1,4 +1,4 @@
-//! The smallest client: one request, one connection.
+//! A minimal HTTP client that opens one connection per request.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,11 +8,11 @@ use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 use weft_tests::{ApiServer, Result};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const JSON: &str = "application/json";
 
-/// An answer that is still being read.
-pub(crate) struct Answer {
+/// An HTTP response whose body has not been read yet.
+pub(crate) struct HttpResponse {
     pub(crate) code: u16,
     pub(crate) head: String,
     pub(crate) body: BufReader<TcpStream>,
@@ -25,9 +25,9 @@ pub(crate) fn send(
     path: &str,
     headers: &str,
     body: &str,
-) -> Result<Answer> {
-    let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+) -> Result<HttpResponse> {
+    let mut stream = TcpStream::connect_timeout(&to, REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     let length = body.len();
     write!(
         stream,
@@ -41,10 +41,10 @@ pub(crate) fn send(
     }
     let code = head.split(' ').nth(1).context("no code")?.parse()?;
     let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    Ok(Answer { code, head, body: reader, chunked })
+    Ok(HttpResponse { code, head, body: reader, chunked })
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn json(mut self) -> Result<Value> {
         let mut body = String::new();
         ensure!(!self.chunked, "only watches are sent in pieces");
@@ -52,7 +52,7 @@ impl Answer {
         serde_json::from_str(&body).with_context(|| format!("no JSON: {body}"))
     }
 
-    /// The events of the next chunk of a watch; none at its end.
+    /// Reads the events in the next chunk of a watch. Returns `None` when the watch has ended.
     pub(crate) fn events(&mut self) -> Result<Option<Vec<Value>>> {
         let mut size = String::new();
         self.body.read_line(&mut size)?;
@@ -68,8 +68,8 @@ impl Answer {
         Ok((size > 0).then_some(events))
     }
 
-    /// Reads until `count` events came: type, name and version.
-    pub(crate) fn next(&mut self, count: usize) -> Result<Vec<(String, String, String)>> {
+    /// Reads at least `count` events and returns the type, name and resource version of each.
+    pub(crate) fn next_events(&mut self, count: usize) -> Result<Vec<(String, String, String)>> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut seen = Vec::new();
         while seen.len() < count {
@@ -87,10 +87,10 @@ pub(crate) fn get(server: &ApiServer, path: &str) -> Result<Value> {
     send(server.address(), "GET", path, "", "")?.json()
 }
 
-pub(crate) fn watch(server: &ApiServer, path: &str) -> Result<Answer> {
-    let answer = send(server.address(), "GET", path, "", "")?;
-    ensure!(answer.code == 200 && answer.chunked, "no watch: {}", answer.head);
-    Ok(answer)
+pub(crate) fn watch(server: &ApiServer, path: &str) -> Result<HttpResponse> {
+    let response = send(server.address(), "GET", path, "", "")?;
+    ensure!(response.code == 200 && response.chunked, "no watch: {}", response.head);
+    Ok(response)
 }
 
 pub(crate) fn names(list: &Value) -> Vec<&str> {

@@ -1,5 +1,4 @@
-//! The API server for tests, seen through plain HTTP: what it promises to the
-//! tests that stand on it.
+//! Tests of the fake API server over plain HTTP. They verify the behavior that other tests rely on.
 
 mod client;
 mod faults;

@@ -1,5 +1,5 @@
-//! The client that the agent uses, against the server: what one takes for
-//! granted, the other must do.
+//! Runs the `kube` client that the agent uses against the fake server, which must do everything
+//! that the client expects.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -18,12 +18,12 @@ use serde_json::json;
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::{ApiServer, Result};
 
-use crate::apiserver::client::PATIENCE;
+use crate::apiserver::client::REQUEST_TIMEOUT;
 
 type NodeMeta = PartialObjectMeta<Node>;
 
 async fn client(server: &ApiServer) -> Result<Client> {
-    // Another test of this process may have done it.
+    // Another test in this process may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let file = Kubeconfig::from_yaml(&server.kubeconfig())?;
     let mut config =
@@ -32,8 +32,8 @@ async fn client(server: &ApiServer) -> Result<Client> {
     Ok(Client::try_from(config)?)
 }
 
-/// Two letters and the name.
-fn told<K: ResourceExt>(event: &Event<K>) -> String {
+/// Formats an event as a short marker, followed by the object's name if it has one.
+fn describe_event<K: ResourceExt>(event: &Event<K>) -> String {
     match event {
         Event::Apply(object) => format!("+ {}", object.name_any()),
         Event::Delete(object) => format!("- {}", object.name_any()),
@@ -43,15 +43,18 @@ fn told<K: ResourceExt>(event: &Event<K>) -> String {
     }
 }
 
-type Watching<'a> = Pin<&'a mut dyn Stream<Item = watcher::Result<Event<NodeMeta>>>>;
+type WatchStream<'a> = Pin<&'a mut dyn Stream<Item = watcher::Result<Event<NodeMeta>>>>;
 
-/// The next so many events, and the errors in between.
-async fn next(events: &mut Watching<'_>, count: usize) -> Result<(Vec<String>, Vec<String>)> {
+/// Returns the next `count` events and the errors that occurred between them.
+async fn next_events(
+    events: &mut WatchStream<'_>,
+    count: usize,
+) -> Result<(Vec<String>, Vec<String>)> {
     let (mut seen, mut errors) = (Vec::new(), Vec::new());
     while seen.len() < count {
-        let event = tokio::time::timeout(PATIENCE, events.next()).await;
+        let event = tokio::time::timeout(REQUEST_TIMEOUT, events.next()).await;
         match event.with_context(|| format!("only {seen:?}, {errors:?}"))? {
-            Some(Ok(event)) => seen.push(told(&event)),
+            Some(Ok(event)) => seen.push(describe_event(&event)),
             Some(Err(error)) => errors.push(error.to_string()),
             None => bail!("the watcher has ended"),
         }
@@ -59,7 +62,7 @@ async fn next(events: &mut Watching<'_>, count: usize) -> Result<(Vec<String>, V
     Ok((seen, errors))
 }
 
-fn lists(server: &ApiServer) -> u64 {
+fn list_request_count(server: &ApiServer) -> u64 {
     server.counts().of(Verb::List, "nodes").requests
 }
 
@@ -74,61 +77,70 @@ async fn a_watcher_lists_follows_and_recovers() -> Result {
     }
     let api: Api<NodeMeta> = Api::all(client(&server).await?);
     let config = watcher::Config::default().page_size(2);
-    let mut events: Watching<'_> = pin!(watcher(api, config).default_backoff());
-    let (seen, errors) = next(&mut events, 7).await?;
+    let mut events: WatchStream<'_> = pin!(watcher(api, config).default_backoff());
+    let (seen, errors) = next_events(&mut events, 7).await?;
     ensure!(seen == ["init", "| n1", "| n2", "| n3", "| n4", "| n5", "done"] && errors.is_empty());
-    ensure!(lists(&server) == 3, "in pages: {}", server.counts());
-    let whole = |logged: &weft_tests::apiserver::Logged| !logged.accept.contains("Partial");
-    ensure!(!server.requests().iter().any(whole), "metadata alone: {:?}", server.requests());
+    ensure!(list_request_count(&server) == 3, "in pages: {}", server.counts());
+    let requests_full_object =
+        |logged: &weft_tests::apiserver::LoggedRequest| !logged.accept.contains("Partial");
+    ensure!(
+        !server.requests().iter().any(requests_full_object),
+        "metadata alone: {:?}",
+        server.requests()
+    );
 
     put(&server, "n6")?;
     server.delete("nodes", "", "n6")?;
-    ensure!(next(&mut events, 2).await?.0 == ["+ n6", "- n6"]);
+    ensure!(next_events(&mut events, 2).await?.0 == ["+ n6", "- n6"]);
 
-    // Cut: it goes on where it was.
-    let watched = server.counts().of(Verb::Watch, "nodes").requests;
-    server.cut_watches();
+    // After a disconnect, the watcher resumes from its last version.
+    let watch_count = server.counts().of(Verb::Watch, "nodes").requests;
+    server.close_watches();
     put(&server, "n7")?;
-    ensure!(next(&mut events, 1).await?.0 == ["+ n7"]);
-    // The event may have made it before the cut: then the next one comes by a new watch.
-    if server.counts().of(Verb::Watch, "nodes").requests == watched {
+    ensure!(next_events(&mut events, 1).await?.0 == ["+ n7"]);
+    // The event may have arrived before the disconnect. In that case, the next event arrives on a
+    // new watch.
+    if server.counts().of(Verb::Watch, "nodes").requests == watch_count {
         server.put(&objects::node("n7", "192.0.2.2".parse()?))?;
-        ensure!(next(&mut events, 1).await?.0 == ["+ n7"]);
+        ensure!(next_events(&mut events, 1).await?.0 == ["+ n7"]);
     }
-    ensure!(server.counts().of(Verb::Watch, "nodes").requests > watched && lists(&server) == 3);
+    ensure!(
+        server.counts().of(Verb::Watch, "nodes").requests > watch_count
+            && list_request_count(&server) == 3
+    );
 
-    // Away: the same.
+    // It also resumes after a server outage.
     server.stop()?;
     put(&server, "n8")?;
     server.resume()?;
-    ensure!(next(&mut events, 1).await?.0 == ["+ n8"] && lists(&server) == 3);
+    ensure!(next_events(&mut events, 1).await?.0 == ["+ n8"] && list_request_count(&server) == 3);
 
-    // Away for too long: a new list, once.
+    // After an outage with a compaction, it lists again, exactly once.
     server.stop()?;
     server.delete("nodes", "", "n1")?;
     server.compact();
     server.resume()?;
-    let (seen, errors) = next(&mut events, 8).await?;
+    let (seen, errors) = next_events(&mut events, 8).await?;
     ensure!(seen == ["init", "| n2", "| n3", "| n4", "| n5", "| n7", "| n8", "done"], "{seen:?}");
     ensure!(errors.iter().any(|error| error.contains("too old")), "{errors:?}");
-    ensure!(lists(&server) == 6, "{}", server.counts());
+    ensure!(list_request_count(&server) == 6, "{}", server.counts());
 
-    // A bookmark is a position that outlives compaction.
+    // A bookmark gives the watcher a version from which it can resume after a compaction.
     put(&server, "n9")?;
-    ensure!(next(&mut events, 1).await?.0 == ["+ n9"]);
+    ensure!(next_events(&mut events, 1).await?.0 == ["+ n9"]);
     let sent = || server.counts().of(Verb::Watch, "nodes").bytes;
     let before = sent();
     server.compact();
     server.bookmark();
-    let marked = async {
+    let bookmark_sent = async {
         while sent() == before {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, marked).await?;
-    server.cut_watches();
+    tokio::time::timeout(REQUEST_TIMEOUT, bookmark_sent).await?;
+    server.close_watches();
     put(&server, "n10")?;
-    ensure!(next(&mut events, 1).await?.0 == ["+ n10"] && lists(&server) == 6);
+    ensure!(next_events(&mut events, 1).await?.0 == ["+ n10"] && list_request_count(&server) == 6);
     Ok(())
 }
 
@@ -136,7 +148,7 @@ async fn a_watcher_lists_follows_and_recovers() -> Result {
 async fn one_of_many_creates_wins() -> Result {
     let server = ApiServer::start()?;
     let maps: Api<ConfigMap> = Api::namespaced(client(&server).await?, "kube-system");
-    let founder = |number: usize| {
+    let try_create = |number: usize| {
         let maps = maps.clone();
         async move {
             let map =
@@ -150,19 +162,19 @@ async fn one_of_many_creates_wins() -> Result {
         }
     };
     let mut winners = Vec::new();
-    for result in futures_util::future::join_all((0..20).map(founder)).await {
+    for result in futures_util::future::join_all((0..20).map(try_create)).await {
         winners.extend(result?);
     }
-    let kept = maps.get("weft").await?;
-    let data = kept.data.clone().unwrap_or_default();
+    let stored = maps.get("weft").await?;
+    let data = stored.data.clone().unwrap_or_default();
     ensure!(winners.len() == 1 && data["founder"] == winners[0].to_string(), "{winners:?}");
 
-    // Who is late with a replacement is told.
-    let mut first = kept.clone();
+    // An update with a stale resource version gets a conflict.
+    let mut first = stored.clone();
     first.data.get_or_insert_default().insert("founded".to_owned(), "true".to_owned());
     maps.replace("weft", &PostParams::default(), &first).await?;
-    let late = maps.replace("weft", &PostParams::default(), &kept).await;
-    let Err(kube::Error::Api(status)) = late else { bail!("a stale write was taken") };
+    let stale_write = maps.replace("weft", &PostParams::default(), &stored).await;
+    let Err(kube::Error::Api(status)) = stale_write else { bail!("a stale write was taken") };
     ensure!(status.code == 409 && status.reason == "Conflict", "{status:?}");
     Ok(())
 }
@@ -191,7 +203,7 @@ async fn conditions_and_events_arrive() -> Result {
         name: Some("n1".into()),
         ..ObjectReference::default()
     };
-    let news = News {
+    let event = News {
         type_: EventType::Warning,
         reason: "RangeOverlap".into(),
         note: Some("the range overlaps".into()),
@@ -199,12 +211,12 @@ async fn conditions_and_events_arrive() -> Result {
         secondary: None,
     };
     for _ in 0..3 {
-        recorder.publish(&news, &about).await?;
+        recorder.publish(&event, &about).await?;
     }
     let seen = server.events()?;
     ensure!(seen.len() == 1 && seen[0].count == 3, "the same again is counted: {seen:?}");
     let about = ("Node".to_owned(), "n1".to_owned());
-    ensure!(seen[0].reason == "RangeOverlap" && seen[0].about == about, "{seen:?}");
+    ensure!(seen[0].reason == "RangeOverlap" && seen[0].regarding == about, "{seen:?}");
     ensure!(seen[0].note == "the range overlaps" && seen[0].kind == "Warning", "{seen:?}");
     Ok(())
 }

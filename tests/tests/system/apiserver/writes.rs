@@ -1,4 +1,4 @@
-//! POST, PUT, PATCH, DELETE.
+//! POST, PUT, PATCH and DELETE.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -6,9 +6,9 @@ use weft_tests::{ApiServer, Result};
 
 use crate::apiserver::client::send;
 
-/// Method, path, kind of body, body => code, place in the answer, what is there.
-/// `^` stands for the path of the line before.
-const TABLE: &str = r#"
+/// One request per line: `method path content-type body => status JSON-pointer expected-value`. `^`
+/// stands for the path of the previous line.
+const WRITE_CASES: &str = r#"
 GET    /api/v1/namespaces/default/configmaps/m  -      -                                                => 404 /reason "NotFound"
 POST   /api/v1/namespaces/default/configmaps    json   {"metadata":{"name":"m"},"data":{"a":"1"}}       => 201 /kind "ConfigMap"
 POST   ^  json      {"metadata":{"name":"m"}}                                 => 409 /reason "AlreadyExists"
@@ -78,30 +78,30 @@ fn content_type(word: &str) -> &str {
 #[test]
 fn writes() -> Result {
     let server = ApiServer::start()?;
-    let mut before = String::new();
-    for line in TABLE.lines().filter(|line| !line.is_empty()) {
+    let mut previous_path = String::new();
+    for line in WRITE_CASES.lines().filter(|line| !line.is_empty()) {
         let (request, expected) = line.split_once(" => ").context("no =>")?;
         let mut words = request.split_whitespace();
         let mut word = || words.next().unwrap_or_default();
-        let (method, path, kind) = (word(), word().replace('^', &before), word());
+        let (method, path, kind) = (word(), word().replace('^', &previous_path), word());
         let body = words.collect::<Vec<_>>().join(" ");
         let body = if body == "-" { "" } else { &body };
         let mut expected = expected.splitn(3, ' ');
         let code: u16 = expected.next().unwrap_or_default().parse()?;
-        let place = expected.next().unwrap_or_default();
-        let wanted: Value = serde_json::from_str(expected.next().unwrap_or_default())?;
+        let pointer = expected.next().unwrap_or_default();
+        let expected_value: Value = serde_json::from_str(expected.next().unwrap_or_default())?;
 
         let headers = format!("Content-Type: {}\r\n", content_type(kind));
-        let answer = send(server.address(), method, &path, &headers, body)?;
-        let got = answer.code;
-        let answer = answer.json().with_context(|| line.to_owned())?;
-        ensure!(got == code, "{line}: {got}: {answer}");
+        let response = send(server.address(), method, &path, &headers, body)?;
+        let got = response.code;
+        let response = response.json().with_context(|| line.to_owned())?;
+        ensure!(got == code, "{line}: {got}: {response}");
         if code >= 400 {
-            ensure!(answer["kind"] == "Status" && answer["code"] == code, "{line}: {answer}");
+            ensure!(response["kind"] == "Status" && response["code"] == code, "{line}: {response}");
         }
-        let found = answer.pointer(place).cloned().unwrap_or_default();
-        ensure!(found == wanted, "{line}: at {place} is {found}: {answer}");
-        before = path;
+        let found = response.pointer(pointer).cloned().unwrap_or_default();
+        ensure!(found == expected_value, "{line}: at {pointer} is {found}: {response}");
+        previous_path = path;
     }
     Ok(())
 }

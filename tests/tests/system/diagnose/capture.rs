@@ -1,18 +1,20 @@
-//! `agent capture`, read by tcpdump.
+//! Tests of `agent capture`. tcpdump parses its output.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use weft_tests::stream::{self, Steady};
-use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+use weft_tests::stream::{self, SteadyStream};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{Ran, agent, command, has_tap, start, while_sending};
+use super::{
+    CommandOutput, agent_command, has_tap_table, run_agent, start_confined, while_sending,
+};
 
 const PAYLOAD: &str = "for-this-node-only";
 
-/// A line for each packet.
-fn tcpdump(ran: &Ran) -> Result<Vec<String>> {
+/// Decodes the captured file with tcpdump and returns one line per packet.
+fn tcpdump(capture_output: &CommandOutput) -> Result<Vec<String>> {
     let mut tcpdump = Command::new("tcpdump");
     tcpdump
         .args(["-nq", "-r", "-"])
@@ -20,20 +22,21 @@ fn tcpdump(ran: &Ran) -> Result<Vec<String>> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut tcpdump = tcpdump.spawn().context("tcpdump")?;
-    let (mut input, file) = (tcpdump.stdin.take().context("no input")?, ran.stdout.clone());
+    let (mut input, file) =
+        (tcpdump.stdin.take().context("no input")?, capture_output.stdout.clone());
     std::thread::spawn(move || input.write_all(&file));
     let output = tcpdump.wait_with_output()?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?.lines().map(str::to_owned).collect())
 }
 
-fn payloads(ran: &Ran) -> usize {
-    ran.text.matches(PAYLOAD).count()
+fn count_payloads(capture_output: &CommandOutput) -> usize {
+    capture_output.text.matches(PAYLOAD).count()
 }
 
 #[test]
-fn it_has_whole_packets_of_its_own_node_and_headers_of_others() -> Result {
-    let mut cluster = start(Cluster::builder().nodes(2))?;
+fn captures_full_packets_locally_and_only_headers_on_other_nodes() -> Result {
+    let mut cluster = start_confined(Cluster::builder().nodes(2))?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let (here, there) = (pods[0].address(), pods[1].address());
@@ -41,34 +44,35 @@ fn it_has_whole_packets_of_its_own_node_and_headers_of_others() -> Result {
     while_sending(&pods[0].netns(), (there, 7000).into(), PAYLOAD.as_bytes(), || {
         let sent = format!("> {there}.7000: UDP, length {}", PAYLOAD.len());
         let name = format!("lab/{}", pods[0].plan.name);
-        let own = agent(node, &format!("capture {name} --port 7000 -c 5"))?;
-        own.says(0, &["whole packets.", "5 packets captured."])?;
+        let own = run_agent(node, &format!("capture {name} --port 7000 -c 5"))?;
+        own.assert_output(0, &["whole packets.", "5 packets captured."])?;
         let lines = tcpdump(&own)?;
         ensure!(lines.len() == 5 && lines.iter().all(|line| line.ends_with(&sent)), "{lines:?}");
-        ensure!(payloads(&own) == 5);
+        ensure!(count_payloads(&own) == 5);
 
-        let other = agent(node, &format!("capture {there} {here} -c 20"))?;
-        other.says(0, &["headers only; for whole packets run this on n2"])?;
+        let other = run_agent(node, &format!("capture {there} {here} -c 20"))?;
+        other.assert_output(0, &["headers only; for whole packets run this on n2"])?;
         let lines = tcpdump(&other)?;
         ensure!(
-            payloads(&other) == 0 && lines.iter().any(|line| line.ends_with(&sent)),
+            count_payloads(&other) == 0 && lines.iter().any(|line| line.ends_with(&sent)),
             "{lines:?}"
         );
 
-        let both = agent(node, &format!("capture {here} {there} --both --port 7000 --seconds 1"))?;
+        let both =
+            run_agent(node, &format!("capture {here} {there} --both --port 7000 --seconds 1"))?;
         let lines = tcpdump(&both)?;
         println!("{}", lines[..4].join("\n"));
-        ensure!((1..lines.len()).contains(&payloads(&both)), "not from both ends: {lines:?}");
-        let nobody = agent(node, &format!("capture {here} 192.0.2.1 --seconds 1"))?;
-        nobody.says(0, &["0 packets captured"])?;
-        ensure!(tcpdump(&nobody)?.is_empty());
+        ensure!((1..lines.len()).contains(&count_payloads(&both)), "not from both ends: {lines:?}");
+        let no_match = run_agent(node, &format!("capture {here} 192.0.2.1 --seconds 1"))?;
+        no_match.assert_output(0, &["0 packets captured"])?;
+        ensure!(tcpdump(&no_match)?.is_empty());
         Ok(())
     })?;
-    agent(node, "capture 192.0.2.1")?.says(2, &["is no pod"])?;
+    run_agent(node, "capture 192.0.2.1")?.assert_output(2, &["is no pod"])?;
 
-    // More than it can take harms neither agent nor file.
+    // More traffic than the capture can handle neither harms the agent nor corrupts the file.
     let flood = std::thread::scope(|scope| {
-        let capture = scope.spawn(|| agent(node, &format!("capture {here} --seconds 2")));
+        let capture = scope.spawn(|| run_agent(node, &format!("capture {here} --seconds 2")));
         while !capture.is_finished() {
             stream::bulk(&pods[0], &pods[1], 16 << 20)?;
         }
@@ -81,36 +85,37 @@ fn it_has_whole_packets_of_its_own_node_and_headers_of_others() -> Result {
         flood.text.rsplit("Capturing").next().unwrap_or_default()
     );
 
-    // Nothing stays if the command is killed, or the agent.
+    // No rules remain if the command or the agent is killed.
     for kills_agent in [false, true] {
         let node = cluster.node(1);
-        wait_until("the last capture to end", PATIENCE, || Ok(!has_tap(node)?))?;
-        let mut capture = command(node, &format!("capture {here}"));
+        wait_until("the last capture to end", WAIT_TIMEOUT, || Ok(!has_tap_table(node)?))?;
+        let mut capture = agent_command(node, &format!("capture {here}"));
         let mut capture = node.netns().run(|| capture.stdout(Stdio::null()).spawn())??;
-        let began = wait_until("its rules", PATIENCE, || has_tap(node));
+        let started = wait_until("its rules", WAIT_TIMEOUT, || has_tap_table(node));
         if kills_agent {
             cluster.node_mut(1).kill9()?;
         }
         capture.kill()?;
         capture.wait()?;
-        began?;
-        wait_until("its rules to go", PATIENCE, || Ok(!has_tap(cluster.node(1))?))?;
+        started?;
+        wait_until("its rules to go", WAIT_TIMEOUT, || Ok(!has_tap_table(cluster.node(1))?))?;
     }
     Ok(())
 }
 
 #[test]
-fn it_sees_connections_that_take_the_fast_path() -> Result {
+fn captures_connections_on_the_fast_path() -> Result {
     let cluster = Cluster::builder().nodes(1).env("FAST_PATH", "auto").start()?;
     let (pods, node) = (cluster.add_pods(2)?, cluster.node(1));
     cluster.assert_reachable(&pods)?;
-    wait_until("the fast path", PATIENCE, || {
+    wait_until("the fast path", WAIT_TIMEOUT, || {
         Ok(node.status()?.dataplane.fast_path.starts_with("on"))
     })?;
-    let talk = Steady::start(&pods[0], &pods[1])?;
-    wait_until("some echoes", PATIENCE, || Ok(talk.echoed() > 20))?;
-    // On the fast path, rules see one packet in ten seconds.
-    let ran = agent(node, &format!("capture {} -c 20 --seconds 20", pods[0].address()))?;
-    ran.says(0, &["20 packets captured"])?;
-    talk.stop().map(drop)
+    let connection = SteadyStream::start(&pods[0], &pods[1])?;
+    wait_until("some echoes", WAIT_TIMEOUT, || Ok(connection.echoed() > 20))?;
+    // On the fast path, nftables rules see only one packet every ten seconds.
+    let capture_output =
+        run_agent(node, &format!("capture {} -c 20 --seconds 20", pods[0].address()))?;
+    capture_output.assert_output(0, &["20 packets captured"])?;
+    connection.stop().map(drop)
 }

@@ -1,4 +1,5 @@
-//! The diagnostic commands, against agents that have no more rights than the manifest gives them.
+//! Tests of the diagnostic commands, against agents that have only the capabilities that the
+//! manifest grants.
 
 mod capture;
 mod report;
@@ -17,13 +18,14 @@ use weft_lab::netns::Netns;
 use weft_tests::cluster::Builder;
 use weft_tests::{Cluster, Node, Result};
 
-/// Starts the agents again with `NET_ADMIN` and `DAC_OVERRIDE` alone; commands then have those, too.
-fn confine(cluster: &mut Cluster) -> Result {
-    let script = cluster.programs().join("confined");
+/// Restarts the agents with only `NET_ADMIN` and `DAC_OVERRIDE`. Later CLI commands are restricted
+/// in the same way.
+fn drop_capabilities(cluster: &mut Cluster) -> Result {
+    let script = cluster.exec_dir().join("confined");
     let exe = cluster.node(1).spec().exe.display().to_string();
-    let rights = "--bounding-set=-all,+net_admin,+dac_override --inh-caps=-all";
-    std::fs::create_dir_all(cluster.programs())?;
-    std::fs::write(&script, format!("#!/bin/sh\nexec setpriv {rights} '{exe}' \"$@\"\n"))?;
+    let capabilities = "--bounding-set=-all,+net_admin,+dac_override --inh-caps=-all";
+    std::fs::create_dir_all(cluster.exec_dir())?;
+    std::fs::write(&script, format!("#!/bin/sh\nexec setpriv {capabilities} '{exe}' \"$@\"\n"))?;
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
     for number in 1..=cluster.nodes().len() {
         cluster.node_mut(number).spec_mut().exe.clone_from(&script);
@@ -36,24 +38,24 @@ fn confine(cluster: &mut Cluster) -> Result {
     Ok(())
 }
 
-fn start(builder: Builder) -> Result<Cluster> {
+fn start_confined(builder: Builder) -> Result<Cluster> {
     let mut cluster = builder.stopped().start()?;
-    confine(&mut cluster)?;
+    drop_capabilities(&mut cluster)?;
     Ok(cluster)
 }
 
-/// What a command has done.
-struct Ran {
+/// The result of a CLI command.
+struct CommandOutput {
     code: Option<i32>,
     stdout: Vec<u8>,
     /// Standard output and standard error.
     text: String,
-    took: Duration,
+    elapsed: Duration,
 }
 
-impl Ran {
-    /// Fails unless it has ended so, and said all of this.
-    fn says(&self, code: i32, parts: &[&str]) -> Result {
+impl CommandOutput {
+    /// Fails unless the command exited with `code` and its output contains all of `parts`.
+    fn assert_output(&self, code: i32, parts: &[&str]) -> Result {
         let missing: Vec<_> = parts.iter().filter(|part| !self.text.contains(**part)).collect();
         let Self { code: got, text, .. } = self;
         ensure!(*got == Some(code) && missing.is_empty(), "{got:?}, without {missing:?}:\n{text}");
@@ -61,37 +63,42 @@ impl Ran {
     }
 }
 
-fn command(node: &Node, line: &str) -> Command {
+fn agent_command(node: &Node, line: &str) -> Command {
     let mut command = node.spec().command();
     command.args(line.split_whitespace());
     command
 }
 
 /// Runs `agent LINE` on a node.
-fn agent(node: &Node, line: &str) -> Result<Ran> {
+fn run_agent(node: &Node, line: &str) -> Result<CommandOutput> {
     let start = Instant::now();
-    let output = node.netns().run(|| command(node, line).output())??;
+    let output = node.netns().run(|| agent_command(node, line).output())??;
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    Ok(Ran { code: output.status.code(), stdout: output.stdout, text, took: start.elapsed() })
+    Ok(CommandOutput {
+        code: output.status.code(),
+        stdout: output.stdout,
+        text,
+        elapsed: start.elapsed(),
+    })
 }
 
-/// Runs it until it ends so, and says all of this.
-fn wait_says(node: &Node, line: &str, code: i32, parts: &[&str]) -> Result {
+/// Repeats `agent LINE` until it exits with `code` and its output contains all of `parts`.
+fn wait_for_output(node: &Node, line: &str, code: i32, parts: &[&str]) -> Result {
     weft_tests::wait_until(
         &format!("`agent {line}` to say {parts:?}"),
-        weft_tests::PATIENCE,
+        weft_tests::WAIT_TIMEOUT,
         || {
-            let ran = agent(node, line)?;
-            ran.says(code, parts)?;
-            println!("$ agent {line}      ({:.2?})\n{}", ran.took, ran.text);
+            let output = run_agent(node, line)?;
+            output.assert_output(code, parts)?;
+            println!("$ agent {line}      ({:.2?})\n{}", output.elapsed, output.text);
             Ok(true)
         },
     )
     .map(drop)
 }
 
-/// A table of somebody else's on a node, with one rule at a hook; none removes it.
-fn firewall(node: &Node, rule: Option<(&str, &str)>) -> Result {
+/// Installs a foreign nftables table with one `(hook, rule)` on a node. `None` removes the table.
+fn set_foreign_firewall(node: &Node, rule: Option<(&str, &str)>) -> Result {
     let chain = rule.map(|(hook, rule)| {
         format!(
             "table inet other {{ chain wall {{ type filter hook {hook} priority 5; {rule}; }}; }}"
@@ -101,12 +108,12 @@ fn firewall(node: &Node, rule: Option<(&str, &str)>) -> Result {
     node.exec(&["nft", &table]).map(drop)
 }
 
-/// The rules of a capture or a trace are there.
-fn has_tap(node: &Node) -> Result<bool> {
+/// Returns true if the nftables table of a capture or trace exists.
+fn has_tap_table(node: &Node) -> Result<bool> {
     Ok(node.exec(&["nft", "list", "tables"])?.contains("weft-tap-"))
 }
 
-/// Does `work` while a datagram goes out every 20 ms, each as a new connection.
+/// Runs `work` while sending a UDP datagram every 20 ms, each from a new socket.
 fn while_sending(
     from: &Netns,
     to: SocketAddr,

@@ -1,4 +1,4 @@
-//! `agent report --all`, unpacked by tar.
+//! Tests of `agent report --all`. tar unpacks the archive.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -11,17 +11,17 @@ use weft_tests::cluster::KEY;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Node, Result};
 
-use super::{Ran, agent, confine};
+use super::{CommandOutput, drop_capabilities, run_agent};
 
-/// The files of an archive, by their paths below its directory.
-fn unpack(ran: &Ran) -> Result<BTreeMap<String, String>> {
-    let home = TempDir::new();
-    std::fs::write(home.join("archive"), &ran.stdout)?;
-    let tar = Command::new("tar").args(["-xvzf", "archive"]).current_dir(&*home).output()?;
+/// Unpacks the archive and returns its files, keyed by their paths below the top-level directory.
+fn unpack(output: &CommandOutput) -> Result<BTreeMap<String, String>> {
+    let dir = TempDir::new();
+    std::fs::write(dir.join("archive"), &output.stdout)?;
+    let tar = Command::new("tar").args(["-xvzf", "archive"]).current_dir(&*dir).output()?;
     ensure!(tar.status.success() && tar.stderr.is_empty(), "{tar:?}");
     let file = |path: &str| {
         let name = path.strip_prefix("weft-report/").context("not in the directory")?;
-        Ok((name.to_owned(), std::fs::read_to_string(home.join(path))?))
+        Ok((name.to_owned(), std::fs::read_to_string(dir.join(path))?))
     };
     String::from_utf8(tar.stdout)?.lines().map(file).collect()
 }
@@ -31,9 +31,9 @@ fn token(node: &Node) -> Result<String> {
 }
 
 #[test]
-fn the_archive_has_all_nodes_and_neither_secrets_nor_unwanted_names() -> Result {
+fn archive_covers_all_nodes_omits_secrets_and_can_redact_names() -> Result {
     let mut lab = PolicyLab::start(|builder| builder)?;
-    confine(&mut lab.cluster)?;
+    drop_capabilities(&mut lab.cluster)?;
     lab.api.put(&objects::namespace("payroll", &[]))?;
     let pod = lab.add("payroll", "salaries", 2, &[])?;
     lab.api.put(&objects::network_policy("payroll", "lockdown", json!({ "podSelector": {} })))?;
@@ -42,14 +42,14 @@ fn the_archive_has_all_nodes_and_neither_secrets_nor_unwanted_names() -> Result 
         "table ip proxy { chain service-payroll-web { counter accept comment \"payroll/web\"; }; }";
     lab.cluster.node(2).exec(&["nft", proxy])?;
     let node = lab.cluster.node(1);
-    lab.cluster.node(2).wait_log(&["fingerprint"], weft_tests::PATIENCE)?;
+    lab.cluster.node(2).wait_log(&["fingerprint"], weft_tests::WAIT_TIMEOUT)?;
 
-    let ran = agent(node, "report --all")?;
-    ran.says(0, &["The archive has 3 nodes"])?;
-    println!("{} bytes in {:.2?}", ran.stdout.len(), ran.took);
-    let files = unpack(&ran)?;
+    let output = run_agent(node, "report --all")?;
+    output.assert_output(0, &["The archive has 3 nodes"])?;
+    println!("{} bytes in {:.2?}", output.stdout.len(), output.elapsed);
+    let files = unpack(&output)?;
     let (address, n1) = (pod.address, node.plan.address);
-    for (file, has) in [
+    for (file, expected) in [
         ("cluster.json", "\"name\": \"n3\""),
         ("nodes/n3/agent.log", "agent is up"),
         ("nodes/n2/leases.json", "payroll/salaries"),
@@ -68,7 +68,10 @@ fn the_archive_has_all_nodes_and_neither_secrets_nor_unwanted_names() -> Result 
         ("nodes/n2/kernel/counters.txt", "InReceives"),
     ] {
         let text = files.get(file).with_context(|| format!("no {file} in {:?}", files.keys()))?;
-        ensure!(text.contains(has) && !text.contains("# not read"), "{file} lacks {has}:\n{text}");
+        ensure!(
+            text.contains(expected) && !text.contains("# not read"),
+            "{file} lacks {expected}:\n{text}"
+        );
     }
     for secret in
         [KEY.to_owned(), token(node)?, token(lab.cluster.node(2))?, weft_config::fingerprint(KEY)]
@@ -76,10 +79,10 @@ fn the_archive_has_all_nodes_and_neither_secrets_nor_unwanted_names() -> Result 
         ensure!(!files.values().any(|text| text.contains(&secret)), "{secret}");
     }
 
-    let files = unpack(&agent(node, "report --all --no-names")?)?;
+    let files = unpack(&run_agent(node, "report --all --no-names")?)?;
     for (path, text) in &files {
         let words = || path.split('/').chain(text.split(|c: char| !c.is_alphanumeric()));
-        // The directories of the test have the nodes' names, too: they must go as well.
+        // The test's directory paths also contain the node names, which must be redacted there too.
         for name in ["payroll", "salaries", "lockdown", "n1", "n2", "n3"] {
             ensure!(!words().any(|word| word == name), "{path} has {name}:\n{text}");
         }
@@ -87,10 +90,10 @@ fn the_archive_has_all_nodes_and_neither_secrets_nor_unwanted_names() -> Result 
     ensure!(files["nodes/node-2/leases.json"].contains(&address.to_string()));
 
     lab.cluster.node_mut(3).kill9()?;
-    let ran = agent(lab.cluster.node(1), "report n2 n3")?;
-    ran.says(1, &["The archive has 1 node,", "Missing: n3"])?;
-    let files = unpack(&ran)?;
+    let output = run_agent(lab.cluster.node(1), "report n2 n3")?;
+    output.assert_output(1, &["The archive has 1 node,", "Missing: n3"])?;
+    let files = unpack(&output)?;
     ensure!(files["missing.txt"].starts_with("n3: ") && !files.contains_key("nodes/n1/agent.log"));
-    agent(lab.cluster.node(1), "report")?.says(0, &["\"Router\""])?;
-    agent(lab.cluster.node(1), "report --no-names")?.says(64, &["--all"])
+    run_agent(lab.cluster.node(1), "report")?.assert_output(0, &["\"Router\""])?;
+    run_agent(lab.cluster.node(1), "report --no-names")?.assert_output(64, &["--all"])
 }

@@ -5,14 +5,15 @@ use std::net::TcpListener;
 use anyhow::ensure;
 use serde_json::json;
 use weft_lab::netns::Netns;
-use weft_lab::pods::{Call, IFNAME};
+use weft_lab::pods::{CniCall, IFNAME};
 use weft_tests::Result;
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::policy_lab::PolicyLab;
 
-use super::{agent, wait_says, while_sending};
+use super::{run_agent, wait_for_output, while_sending};
 
-/// `shop/db` on n2 only admits `shop/web`. `shop/replica` on n3 and `shop/curl` on n1 are open.
+/// Starts a lab in which `shop/db` on n2 only allows ingress from `shop/web`. No policy selects
+/// `shop/replica` on n3 or `shop/curl` on n1.
 fn start() -> Result<PolicyLab> {
     let mut lab = PolicyLab::start(|builder| builder)?;
     lab.api.put(&objects::namespace("shop", &[]))?;
@@ -54,33 +55,41 @@ fn set_endpoints(lab: &PolicyLab, pods: &[&str]) -> Result {
 fn a_cluster_ip_is_followed_to_each_endpoint() -> Result {
     let lab = start()?;
     let node = lab.cluster.node(3);
-    let both_say = |connection: &str, code: i32, parts: &[&str]| -> Result {
-        wait_says(node, &format!("trace {connection}"), code, parts)?;
-        agent(node, &format!("policy explain {connection}"))?.says(code, parts)
+    let assert_trace_and_explain = |connection: &str, code: i32, parts: &[&str]| -> Result {
+        wait_for_output(node, &format!("trace {connection}"), code, parts)?;
+        run_agent(node, &format!("policy explain {connection}"))?.assert_output(code, parts)
     };
-    both_say("shop/web 10.96.7.12 15432", 0, &["service shop/sql", "allowed by NetworkPolicy"])?;
+    assert_trace_and_explain(
+        "shop/web 10.96.7.12 15432",
+        0,
+        &["service shop/sql", "allowed by NetworkPolicy"],
+    )?;
     let denied = ["service shop/sql", "no rule of NetworkPolicy shop/only-web"];
-    both_say("shop/curl 10.96.7.12 15432", 1, &denied)?;
+    assert_trace_and_explain("shop/curl 10.96.7.12 15432", 1, &denied)?;
 
     // No kube-proxy runs here, so a real packet is not translated.
     let web = Netns::named(&lab.pods["shop/web"].plan.netns);
     while_sending(&web, "10.96.7.12:8125".parse()?, b"x", || {
-        wait_says(node, "trace web 10.96.7.12 8125/udp --watch 10", 2, &["no DNAT was seen"])
+        wait_for_output(node, "trace web 10.96.7.12 8125/udp --watch 10", 2, &["no DNAT was seen"])
     })?;
 
     set_endpoints(&lab, &["shop/replica", "shop/db"])?;
-    both_say("shop/curl 10.96.7.12 15432", 1, &denied)?;
-    agent(node, "trace curl 10.96.7.12 15432")?.says(1, &["1 of 2 pass"])?;
+    assert_trace_and_explain("shop/curl 10.96.7.12 15432", 1, &denied)?;
+    run_agent(node, "trace curl 10.96.7.12 15432")?.assert_output(1, &["1 of 2 pass"])?;
 
     let no_endpoint = ["has no ready endpoint"];
-    agent(node, "trace web 10.96.7.12 80")?.says(1, &no_endpoint)?;
+    run_agent(node, "trace web 10.96.7.12 80")?.assert_output(1, &no_endpoint)?;
     set_endpoints(&lab, &[])?;
-    agent(node, "trace web 10.96.7.12 15432")?.says(1, &no_endpoint)?;
-    agent(node, "policy explain shop/web 10.96.7.12 15432")?.says(2, &no_endpoint)?;
+    run_agent(node, "trace web 10.96.7.12 15432")?.assert_output(1, &no_endpoint)?;
+    run_agent(node, "policy explain shop/web 10.96.7.12 15432")?.assert_output(2, &no_endpoint)?;
 
-    // An older manifest does not grant this.
+    // An older manifest does not grant this permission.
     lab.api.deny(Verb::List, "endpointslices.discovery.k8s.io");
-    both_say("shop/web 10.96.7.12 15432", 2, &["UNKNOWN", "cannot list services or endpoints"])
+    assert_trace_and_explain(
+        "shop/web 10.96.7.12 15432",
+        2,
+        &["UNKNOWN", "cannot list services or endpoints"],
+    )
 }
 
 #[test]
@@ -93,7 +102,7 @@ fn addresses_with_snat_never_get_a_false_all_clear() -> Result {
     let mut conf = shim.conf("1.0.0");
     conf["runtimeConfig"] =
         json!({ "portMappings": [{ "hostPort": 8432, "containerPort": 5432 }] });
-    let added = shim.call(&Call {
+    let added = shim.call(&CniCall {
         verb: "ADD",
         container_id: &sandbox.container_id,
         ifname: IFNAME,
@@ -111,15 +120,17 @@ fn addresses_with_snat_never_get_a_false_all_clear() -> Result {
         ("192.0.2.2 15432".to_owned(), "an external address of service shop/sql"),
         (format!("{address} 8432"), "a host port on n2"),
     ] {
-        agent(node, &format!("trace shop/curl {to}"))?.says(2, &["UNKNOWN", name])?;
-        agent(n2, &format!("policy explain shop/curl {to}"))?.says(2, &["UNKNOWN", name])?;
+        run_agent(node, &format!("trace shop/curl {to}"))?.assert_output(2, &["UNKNOWN", name])?;
+        run_agent(n2, &format!("policy explain shop/curl {to}"))?
+            .assert_output(2, &["UNKNOWN", name])?;
     }
     // No policy selects this endpoint, so the source address does not matter.
     set_endpoints(&lab, &["shop/replica"])?;
-    agent(node, &format!("policy explain shop/curl {address} 30432"))?
-        .says(0, &["shop/replica"])?;
+    run_agent(node, &format!("policy explain shop/curl {address} 30432"))?
+        .assert_output(0, &["shop/replica"])?;
     // Other ports of a node are not translated.
-    agent(node, &format!("policy explain shop/curl {address} 22"))?.says(0, &["allowed"])
+    run_agent(node, &format!("policy explain shop/curl {address} 22"))?
+        .assert_output(0, &["allowed"])
 }
 
 #[test]
@@ -130,8 +141,8 @@ fn agent_test_blames_the_policy_and_not_kube_proxy() -> Result {
         format!("ip daddr 10.96.7.12 tcp dport 15432 dnat to {}:5432", lab.pods["shop/db"].address);
     let chain = format!("chain services {{ type nat hook output priority -100; {rule}; }}");
     node.exec(&["nft", &format!("table ip proxy {{ {chain}; }}")])?;
-    let ran = agent(node, "test n1 --to 10.96.7.12:15432")?;
-    ran.says(1, &["network policy denies this from n1", "agent policy explain"])?;
-    ensure!(!ran.text.contains("masquerading"), "{}", ran.text);
+    let output = run_agent(node, "test n1 --to 10.96.7.12:15432")?;
+    output.assert_output(1, &["network policy denies this from n1", "agent policy explain"])?;
+    ensure!(!output.text.contains("masquerading"), "{}", output.text);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `agent trace` names the route, policy or rule that decides.
+//! `agent trace` reports the route, policy or rule that decides a packet's fate.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -7,15 +7,18 @@ use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{agent, confine, firewall, has_tap, start, wait_says, while_sending};
-use crate::detours::{cut, wait_detour};
+use super::{
+    drop_capabilities, has_tap_table, run_agent, set_foreign_firewall, start_confined,
+    wait_for_output, while_sending,
+};
+use crate::detours::{drop_between, wait_detour};
 
 #[test]
-fn it_names_the_policy_the_route_and_the_port() -> Result {
+fn reports_the_policy_the_route_and_the_port() -> Result {
     let mut lab = PolicyLab::start(|builder| builder)?;
-    confine(&mut lab.cluster)?;
+    drop_capabilities(&mut lab.cluster)?;
     lab.api.put(&objects::namespace("shop", &[]))?;
     let front = lab.add("shop", "front", 1, &[("app", "front")])?;
     let db = lab.add("shop", "db", 2, &[("app", "db")])?;
@@ -26,39 +29,40 @@ fn it_names_the_policy_the_route_and_the_port() -> Result {
     lab.converge()?;
     let server = Netns::named(&db.plan.netns).run(|| TcpListener::bind("0.0.0.0:5432"))??;
     std::thread::spawn(move || server.incoming().for_each(drop));
-    // On a node that has no part in it.
+    // Run the command on a node that hosts neither pod.
     let node = lab.cluster.node(3);
 
     let tunnel = format!("encap id 6784 dst {}", lab.cluster.node(2).plan.address);
     let allowed = "ingress allowed by NetworkPolicy shop/only-sql, spec.ingress[0]";
-    let way =
+    let path =
         ["egress allowed", &tunnel, "n1 ↔ n2", "round trip", allowed, "TCP 5432 is open", "back: "];
-    wait_says(node, "trace shop/front db 5432", 0, &way)?;
-    wait_says(node, "trace front db 5433", 1, &["STOPPED at n2: nothing listens at"])?;
-    let refused = "STOPPED at n2: ingress refused: no rule of NetworkPolicy shop/only-sql";
-    wait_says(node, "trace front db 80", 1, &[refused])?;
+    wait_for_output(node, "trace shop/front db 5432", 0, &path)?;
+    wait_for_output(node, "trace front db 5433", 1, &["STOPPED at n2: nothing listens at"])?;
+    let denied = "STOPPED at n2: ingress refused: no rule of NetworkPolicy shop/only-sql";
+    wait_for_output(node, "trace front db 80", 1, &[denied])?;
     while_sending(&Netns::named(&front.plan.netns), (db.address, 7000).into(), b"x", || {
-        let says = ["leaves by weft-vx", "a packet is dropped by network policy"];
-        wait_says(node, "trace front db 7000/udp --watch 10", 1, &says)
+        let expected = ["leaves by weft-vx", "a packet is dropped by network policy"];
+        wait_for_output(node, "trace front db 7000/udp --watch 10", 1, &expected)
     })?;
     let outside = format!("trace front {} 443", lab.cluster.plan.gateway);
-    wait_says(node, &outside, 0, &["dev eth0", "the edge of the pod network"])?;
+    wait_for_output(node, &outside, 0, &["dev eth0", "the edge of the pod network"])?;
     lab.remove("shop", "db", &db)?;
-    wait_says(
+    wait_for_output(
         node,
         &format!("trace front {} 80", db.address),
         1,
         &["STOPPED at n2", "no pod has this"],
     )?;
 
-    agent(node, "trace front nobody 80")?.says(2, &["no node has a pod `nobody`"])?;
-    agent(node, "trace front fd00::1 80")?.says(2, &["no addresses of the same family"])?;
-    agent(node, "trace front front 80/icmp")?.says(64, &["53/udp"])
+    run_agent(node, "trace front nobody 80")?.assert_output(2, &["no node has a pod `nobody`"])?;
+    run_agent(node, "trace front fd00::1 80")?
+        .assert_output(2, &["no addresses of the same family"])?;
+    run_agent(node, "trace front front 80/icmp")?.assert_output(64, &["53/udp"])
 }
 
 #[test]
-fn it_follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
-    let cluster = start(Cluster::builder().range("10.32.0.0/12,fd00:10::/48"))?;
+fn follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
+    let cluster = start_confined(Cluster::builder().range("10.32.0.0/12,fd00:10::/48"))?;
     let pods = cluster.add_pods_on(&[1, 2])?;
     cluster.assert_reachable(&pods)?;
     let (node, client) = (cluster.node(1), pods[0].netns());
@@ -67,14 +71,19 @@ fn it_follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
     for (from, to) in pods[0].result.addresses().iter().zip(pods[1].result.addresses()) {
         let (to, from) = (SocketAddr::new(to.addr(), 7000), from.addr());
         while_sending(&client, to, b"x", || {
-            firewall(cluster.node(2), None)?;
-            wait_says(node, &trace(to, from), 0, &[&format!("leaves by {}", pods[1].host_end())])?;
-            firewall(cluster.node(2), Some(("forward", "udp dport 7000 drop")))?;
+            set_foreign_firewall(cluster.node(2), None)?;
+            wait_for_output(
+                node,
+                &trace(to, from),
+                0,
+                &[&format!("leaves by {}", pods[1].host_veth())],
+            )?;
+            set_foreign_firewall(cluster.node(2), Some(("forward", "udp dport 7000 drop")))?;
             let dropped = ["STOPPED at n2: a packet is dropped by rule 2 of chain inet other wall"];
-            wait_says(node, &trace(to, from), 1, &dropped)
+            wait_for_output(node, &trace(to, from), 1, &dropped)
         })?;
     }
-    firewall(cluster.node(2), None)?;
+    set_foreign_firewall(cluster.node(2), None)?;
 
     let (from, to) = (pods[0].address(), pods[1].address());
     node.exec(&[
@@ -86,24 +95,24 @@ fn it_follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
     ])?;
     let service = "10.96.0.10:53".parse()?;
     while_sending(&client, service, b"x", || {
-        let becomes =
+        let dnat =
             format!("its destination becomes {to} port 7000 by rule 2 of chain ip proxy services");
-        wait_says(node, &trace(service, from), 0, &[&becomes, "leaves by weft-vx", "\nn2\n"])
+        wait_for_output(node, &trace(service, from), 0, &[&dnat, "leaves by weft-vx", "\nn2\n"])
     })?;
 
-    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
     wait_detour(&cluster, 1, 2)?;
-    wait_says(
+    wait_for_output(
         node,
         &format!("trace {from} {to} 7000/udp"),
         0,
         &["encap id 6785", "\nn3\n", "\nn2\n"],
     )?;
-    let quiet = agent(node, &format!("trace {from} {to} 7000/udp --watch 1 -o json"))?;
+    let quiet = run_agent(node, &format!("trace {from} {to} 7000/udp --watch 1 -o json"))?;
     let json: serde_json::Value = serde_json::from_slice(&quiet.stdout)?;
     ensure!(json["hops"][3]["at"] == "n2" && quiet.text.contains("no such packet came"), "{json}");
     for node in cluster.nodes() {
-        wait_until("the rules of the trace to go", PATIENCE, || Ok(!has_tap(node)?))?;
+        wait_until("the rules of the trace to go", WAIT_TIMEOUT, || Ok(!has_tap_table(node)?))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Many pods, again and again: nothing stays.
+//! Repeatedly creates and deletes many pods, and verifies that nothing leaks.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use weft_tests::kubernetes::weft;
 
 use crate::e2e::{is_short, workloads};
 
-const PODS: usize = 60;
-const ROUNDS: usize = 5;
-const PATIENCE: Duration = Duration::from_secs(240);
+const POD_COUNT: usize = 60;
+const ROUND_COUNT: usize = 5;
+const SCALE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Scales a Deployment.
 pub(crate) fn scale(cluster: &KubeCluster, name: &str, replicas: usize) -> Result {
@@ -21,26 +21,26 @@ pub(crate) fn scale(cluster: &KubeCluster, name: &str, replicas: usize) -> Resul
     cluster.kubectl().run(&["scale", "deployment", name, &replicas]).map(drop)
 }
 
-/// 0 → 60 → 0, several times, counted each time.
-pub(crate) fn rounds(cluster: &KubeCluster) -> Result<String> {
-    let before = weft::wait_counted(cluster, PATIENCE)?;
+/// Scales 0 → 60 → 0 pods several times, and counts leases, veths and sandboxes after each change.
+pub(crate) fn run_rounds(cluster: &KubeCluster) -> Result<String> {
+    let before = weft::wait_counts_match(cluster, SCALE_TIMEOUT)?;
     let mut used = BTreeSet::new();
     let mut times = Vec::new();
-    let rounds = if is_short() { 1 } else { ROUNDS };
+    let rounds = if is_short() { 1 } else { ROUND_COUNT };
     for _ in 0..rounds {
         let start = Instant::now();
-        scale(cluster, "many", PODS)?;
-        let found = pods::wait_running(cluster, "app=many", PODS, PATIENCE)?;
+        scale(cluster, "many", POD_COUNT)?;
+        let found = pods::wait_running(cluster, "app=many", POD_COUNT, SCALE_TIMEOUT)?;
         let up = start.elapsed();
-        let addresses = workloads::each_has_its_own(cluster, &found)?;
-        let counted = weft::wait_counted(cluster, PATIENCE)?;
-        ensure!(counted == before + PODS, "{counted} pods, not {before} and {PODS}");
+        let addresses = workloads::assert_unique_addresses(cluster, &found)?;
+        let counted = weft::wait_counts_match(cluster, SCALE_TIMEOUT)?;
+        ensure!(counted == before + POD_COUNT, "{counted} pods, not {before} and {POD_COUNT}");
         used.extend(addresses);
 
         let start = Instant::now();
         scale(cluster, "many", 0)?;
-        pods::wait_gone(cluster, "app=many", PATIENCE)?;
-        let after = weft::wait_counted(cluster, PATIENCE)?;
+        pods::wait_gone(cluster, "app=many", SCALE_TIMEOUT)?;
+        let after = weft::wait_counts_match(cluster, SCALE_TIMEOUT)?;
         ensure!(after == before, "{after} are left, not {before}");
         times.push(format!("{:.0}/{:.0} s", up.as_secs_f64(), start.elapsed().as_secs_f64()));
     }

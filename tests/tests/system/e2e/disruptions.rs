@@ -1,4 +1,4 @@
-//! What happens to clusters: updates, an API server that is away, power cuts.
+//! Cluster disruptions: rolling updates, API server outages and power failures.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,46 +13,48 @@ use weft_lab::probe;
 use weft_proto::api::PolicyStatus;
 use weft_tests::kubernetes::kubectl::{text, write_json};
 use weft_tests::kubernetes::pods::{self, PodNetns};
-use weft_tests::kubernetes::weft::{self, AgentOf, NAMESPACE};
+use weft_tests::kubernetes::weft::{self, NAMESPACE, NodeAgent};
 use weft_tests::kubernetes::{KubeCluster, KubeNode, cluster};
 use weft_tests::{Result, wait_until};
 
 use crate::e2e::traffic::Traffic;
-use crate::e2e::{churn, is_short, reach, workloads};
+use crate::e2e::{churn, is_short, reachability, workloads};
 
-/// How long an update of all nodes, or a boot, may take.
-const PATIENCE: Duration = Duration::from_secs(240);
-/// How long the API server is away.
-const OUTAGE: Duration = Duration::from_secs(120);
-/// The same where steps are to be brief.
-const SHORT_OUTAGE: Duration = Duration::from_secs(30);
-const NEW_PODS: usize = 6;
+/// Maximum time for a rolling update of all nodes, or for a boot.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+const API_OUTAGE_DURATION: Duration = Duration::from_secs(120);
+/// Duration of the outage with `WEFT_E2E_SHORT`.
+const SHORT_API_OUTAGE_DURATION: Duration = Duration::from_secs(30);
+const NEW_POD_COUNT: usize = 6;
 
-/// The DaemonSet's pods are replaced one after the other, under traffic, while
-/// other pods come and go.
+/// Restarts the DaemonSet's pods one at a time, under traffic, while other pods are created and
+/// deleted.
 pub(crate) fn rolling_restart(cluster: &KubeCluster) -> Result<String> {
     let kubectl = cluster.kubectl();
     let traffic = Traffic::start(cluster, &[])?;
     let start = Instant::now();
     kubectl.run(&["rollout", "restart", "daemonset/weft", "-n", NAMESPACE])?;
     let mut started = 0;
-    while !rolled_out(cluster)? {
-        ensure!(start.elapsed() < PATIENCE, "the update takes longer than {PATIENCE:?}");
-        churn::scale(cluster, "many", NEW_PODS)?;
-        started += pods::wait_running(cluster, "app=many", NEW_PODS, PATIENCE)?.len();
+    while !is_rolled_out(cluster)? {
+        ensure!(
+            start.elapsed() < RECOVERY_TIMEOUT,
+            "the update takes longer than {RECOVERY_TIMEOUT:?}"
+        );
+        churn::scale(cluster, "many", NEW_POD_COUNT)?;
+        started += pods::wait_running(cluster, "app=many", NEW_POD_COUNT, RECOVERY_TIMEOUT)?.len();
         churn::scale(cluster, "many", 0)?;
-        pods::wait_gone(cluster, "app=many", PATIENCE)?;
+        pods::wait_gone(cluster, "app=many", RECOVERY_TIMEOUT)?;
     }
-    let took = start.elapsed();
-    weft::wait_ready(cluster, PATIENCE)?;
+    let elapsed = start.elapsed();
+    weft::wait_ready(cluster, RECOVERY_TIMEOUT)?;
     let measured = traffic.stop()?;
     ensure!(started > 0, "no pod was started meanwhile");
-    weft::wait_counted(cluster, PATIENCE)?;
-    Ok(format!("{:.0} s; {measured}; {started} pods started meanwhile", took.as_secs_f64()))
+    weft::wait_counts_match(cluster, RECOVERY_TIMEOUT)?;
+    Ok(format!("{:.0} s; {measured}; {started} pods started meanwhile", elapsed.as_secs_f64()))
 }
 
-/// All nodes have the DaemonSet as it is now, and serve.
-pub(crate) fn rolled_out(cluster: &KubeCluster) -> Result<bool> {
+/// Returns true if every node runs an available pod of the DaemonSet's current generation.
+pub(crate) fn is_rolled_out(cluster: &KubeCluster) -> Result<bool> {
     let set = cluster.kubectl().get(&["daemonset", "weft", "-n", NAMESPACE])?;
     let number = |pointer: &str| set.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
     let nodes = cluster.nodes().len() as u64;
@@ -61,81 +63,84 @@ pub(crate) fn rolled_out(cluster: &KubeCluster) -> Result<bool> {
         && number("/status/numberAvailable") == nodes)
 }
 
-/// The API server is away for a while. One agent is killed meanwhile. New
-/// pods start, from files, as the kubelets' own: on the node of the killed agent,
-/// and on one whose agent goes on. Both are reached at once: the killed agent's
-/// successor knows the policies from the disk.
-pub(crate) fn without_api(cluster: &mut KubeCluster) -> Result<String> {
-    let outage = if is_short() { SHORT_OUTAGE } else { OUTAGE };
+/// Stops the API server for a while and kills one agent during the outage. Then starts static pods
+/// on the node of the killed agent and on a node whose agent kept running. Both pods must be
+/// reachable immediately, because the restarted agent loads the policies from disk.
+pub(crate) fn api_outage(cluster: &mut KubeCluster) -> Result<String> {
+    let outage = if is_short() { SHORT_API_OUTAGE_DURATION } else { API_OUTAGE_DURATION };
     let traffic = Traffic::start(cluster, &[])?;
     let pods = workloads::wait(cluster)?;
-    let far = pods.iter().find(|pod| pod.node == "n3").context("no pod on n3")?;
-    let far = PodNetns::attach(cluster, far)?;
+    let remote_pod = pods.iter().find(|pod| pod.node == "n3").context("no pod on n3")?;
+    let remote_pod = PodNetns::attach(cluster, remote_pod)?;
     let start = Instant::now();
     cluster.kill_api()?;
-    // Whatever comes of it, the steps after this one need the server.
-    let meanwhile = during_outage(cluster, &far);
+    // Defer any error until the server is restarted, because the following steps need it.
+    let result = during_outage(cluster, &remote_pod);
     wait_until("the end of the outage", outage, || Ok(start.elapsed() >= outage))?;
     cluster.restart_api()?;
-    let away = start.elapsed();
-    let (back, [reached, restarted]) = meanwhile?;
+    let downtime = start.elapsed();
+    let (restart_time, [reached, restarted]) = result?;
     for number in [1, 2] {
-        fs::remove_file(static_pod(cluster.node(number)))?;
+        fs::remove_file(static_pod_path(cluster.node(number)))?;
     }
     let measured = traffic.stop()?;
-    cluster.wait_ready(PATIENCE)?;
-    weft::wait_ready(cluster, PATIENCE)?;
-    weft::wait_counted(cluster, PATIENCE)?;
+    cluster.wait_ready(RECOVERY_TIMEOUT)?;
+    weft::wait_ready(cluster, RECOVERY_TIMEOUT)?;
+    weft::wait_counts_match(cluster, RECOVERY_TIMEOUT)?;
     Ok(format!(
         "{:.0} s away; {measured}; killed agent serves after {:.1} s; new pod reached after {:.1} s, \
          that of the killed agent after {:.1} s",
-        away.as_secs_f64(),
-        back.as_secs_f64(),
+        downtime.as_secs_f64(),
+        restart_time.as_secs_f64(),
         reached.as_secs_f64(),
         restarted.as_secs_f64()
     ))
 }
 
-fn static_pod(node: &KubeNode) -> PathBuf {
+fn static_pod_path(node: &KubeNode) -> PathBuf {
     node.file("etc/kubernetes/manifests/static.json")
 }
 
-/// How long the killed agent was away; and when each new pod was reached.
-fn during_outage(cluster: &KubeCluster, far: &PodNetns) -> Result<(Duration, [Duration; 2])> {
-    let agent = AgentOf(cluster.node(2));
+/// Kills an agent and starts the static pods. Returns the agent's downtime and the time until each
+/// pod was reachable.
+fn during_outage(
+    cluster: &KubeCluster,
+    remote_pod: &PodNetns,
+) -> Result<(Duration, [Duration; 2])> {
+    let agent = NodeAgent(cluster.node(2));
     let policy = || -> Result<PolicyStatus> { agent.request("GET", "/v1/policy", b"")?.json() };
-    let known = policy()?;
-    ensure!(known.enforced && known.remembered_ms.is_none(), "{known:?}");
-    let old = agent.process()?;
+    let policy_status = policy()?;
+    ensure!(policy_status.enforced && policy_status.remembered_ms.is_none(), "{policy_status:?}");
+    let old = agent.pid()?;
     kill(Pid::from_raw(old.cast_signed()), Signal::SIGKILL)?;
-    let back = wait_until("another agent that can serve", OUTAGE, || {
-        ensure!(agent.process()? != old, "the killed agent is still there");
+    let restart_time = wait_until("another agent that can serve", API_OUTAGE_DURATION, || {
+        ensure!(agent.pid()? != old, "the killed agent is still there");
         agent.ready()
     })?;
     let mut object = pods::pod("static", pods::spec(&pods::server()), None);
     object["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
     let start = Instant::now();
     for number in [1, 2] {
-        write_json(&static_pod(cluster.node(number)), &object)?;
+        write_json(&static_pod_path(cluster.node(number)), &object)?;
     }
     let mut reached = [Duration::ZERO; 2];
     for (number, reached) in [1, 2].into_iter().zip(&mut reached) {
-        for address in lease_of_static(cluster.node(number))? {
-            reaches(far, address, Duration::from_secs(30))?;
+        for address in static_pod_addresses(cluster.node(number))? {
+            wait_reachable(remote_pod, address, Duration::from_secs(30))?;
         }
         *reached = start.elapsed();
     }
-    // The server is still away: what the new agent knows, it remembers.
-    let known = policy()?;
-    ensure!(known.remembered_ms.is_some() && !known.synced, "{known:?}");
-    Ok((back, reached))
+    // The API server is still down, so the new agent's policies must come from its disk cache.
+    let policy_status = policy()?;
+    ensure!(policy_status.remembered_ms.is_some() && !policy_status.synced, "{policy_status:?}");
+    Ok((restart_time, reached))
 }
 
-/// The addresses of the static pod.
-fn lease_of_static(node: &KubeNode) -> Result<Vec<IpAddr>> {
+/// Waits for the static pod's lease and returns its addresses.
+fn static_pod_addresses(node: &KubeNode) -> Result<Vec<IpAddr>> {
     let mut addresses = Vec::new();
-    wait_until(&format!("a lease of the static pod on {}", node.name()), PATIENCE, || {
-        let lease = AgentOf(node).leases()?.into_iter().find(|lease| {
+    wait_until(&format!("a lease of the static pod on {}", node.name()), RECOVERY_TIMEOUT, || {
+        let lease = NodeAgent(node).leases()?.into_iter().find(|lease| {
             lease.pod.as_deref().is_some_and(|pod| pod.starts_with("default/static"))
         });
         addresses = lease.map(|lease| lease.addresses).unwrap_or_default();
@@ -144,26 +149,27 @@ fn lease_of_static(node: &KubeNode) -> Result<Vec<IpAddr>> {
     Ok(addresses)
 }
 
-fn reaches(from: &PodNetns, to: IpAddr, patience: Duration) -> Result {
-    let trip = probe::round_trip(from, to, Instant::now() + patience, &|| false)?;
+fn wait_reachable(from: &PodNetns, to: IpAddr, timeout: Duration) -> Result {
+    let trip = probe::measure_rtt(from, to, Instant::now() + timeout, &|| false)?;
     ensure!(trip.is_some(), "{to} cannot be reached from {}", from.pod.node);
     Ok(())
 }
 
-/// Power cut of one node; the others do not notice.
+/// Power-cycles one node. Traffic between the other nodes must not be affected.
 pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
     let traffic = Traffic::start(cluster, &["n3"])?;
     let old = boot_id(cluster, "n3")?;
-    let stale = AgentOf(cluster.node(3)).leases()?;
+    let stale = NodeAgent(cluster.node(3)).leases()?;
     let start = Instant::now();
     let node = cluster.node_mut(3);
     node.reboot()?;
     node.wait_booted()?;
     let node = cluster.node(3);
-    let agent = AgentOf(node);
-    // No lease may be there before an agent can serve, and none of the old ones after.
+    let agent = NodeAgent(node);
+    // No pod may be attached before the agent is ready, and no lease from before the reboot may
+    // remain.
     let mut early = None;
-    wait_until("the agent of n3", PATIENCE, || {
+    wait_until("the agent of n3", RECOVERY_TIMEOUT, || {
         let ready = agent.ready();
         if ready.is_err() && agent.veths()? > 0 && agent.ready().is_err() {
             early = Some("a pod was attached before the agent could serve");
@@ -173,49 +179,49 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
     if let Some(early) = early {
         bail!("{early}");
     }
-    let served = start.elapsed();
+    let agent_ready = start.elapsed();
     cluster
         .kubectl()
-        .wait("the new boot in the API", PATIENCE, || Ok(boot_id(cluster, "n3")? != old))?;
-    cluster.wait_ready(PATIENCE)?;
+        .wait("the new boot in the API", RECOVERY_TIMEOUT, || Ok(boot_id(cluster, "n3")? != old))?;
+    cluster.wait_ready(RECOVERY_TIMEOUT)?;
     let ready = start.elapsed();
-    weft::wait_counted(cluster, PATIENCE)?;
-    settled(cluster)?;
-    let again: Vec<_> = agent
+    weft::wait_counts_match(cluster, RECOVERY_TIMEOUT)?;
+    wait_pods_match_leases(cluster)?;
+    let leftover: Vec<_> = agent
         .leases()?
         .into_iter()
         .filter(|lease| stale.iter().any(|old| old.key == lease.key))
         .collect();
-    ensure!(again.is_empty(), "leases from before the boot: {again:?}");
+    ensure!(leftover.is_empty(), "leases from before the boot: {leftover:?}");
     let all = start.elapsed();
     let measured = traffic.stop()?;
-    let reached = reach::all(cluster)?;
+    let reached = reachability::verify_all(cluster)?;
     Ok(format!(
         "serves after {:.1} s, Ready {:.1} s, all pods {:.1} s; others: {measured}; reached: {reached}",
-        served.as_secs_f64(),
+        agent_ready.as_secs_f64(),
         ready.as_secs_f64(),
         all.as_secs_f64()
     ))
 }
 
-/// Every pod's addresses in the API are those of its lease.
-pub(crate) fn settled(cluster: &KubeCluster) -> Result {
-    cluster.kubectl().wait("pods with the addresses of their leases", PATIENCE, || {
+/// Waits until every pod is ready and its addresses in the API match its lease.
+pub(crate) fn wait_pods_match_leases(cluster: &KubeCluster) -> Result {
+    cluster.kubectl().wait("pods with the addresses of their leases", RECOVERY_TIMEOUT, || {
         let pods = cluster.kubectl().items(&["pods", "-n", "default"])?;
         for node in cluster.nodes() {
-            let leases = AgentOf(node).leases()?;
+            let leases = NodeAgent(node).leases()?;
             for pod in pods.iter().filter(|pod| {
                 text(pod, "/spec/nodeName") == node.name()
                     && pod.pointer("/spec/hostNetwork") != Some(&Value::Bool(true))
             }) {
                 let name = format!("default/{}", text(pod, "/metadata/name"));
-                let has = pods::addresses(pod)?;
-                ensure!(!has.is_empty(), "{name} has no address");
+                let addresses = pods::addresses(pod)?;
+                ensure!(!addresses.is_empty(), "{name} has no address");
                 let lease = leases.iter().find(|lease| {
                     lease.pod.as_deref() == Some(&name)
-                        && has.iter().all(|address| lease.addresses.contains(address))
+                        && addresses.iter().all(|address| lease.addresses.contains(address))
                 });
-                ensure!(lease.is_some(), "{name} has {has:?}, but no such lease");
+                ensure!(lease.is_some(), "{name} has {addresses:?}, but no such lease");
                 ensure!(cluster::condition(pod, "Ready") == "True", "{name} is not ready");
             }
         }

@@ -5,11 +5,11 @@ use weft_proto::api::Health;
 use weft_tests::kubernetes::cluster::condition;
 use weft_tests::kubernetes::kubectl::text;
 use weft_tests::kubernetes::report::Report;
-use weft_tests::kubernetes::weft::{self, AgentOf, Manifest, NAMESPACE};
+use weft_tests::kubernetes::weft::{self, Manifest, NAMESPACE, NodeAgent};
 use weft_tests::kubernetes::{Family, KubeCluster};
 use weft_tests::{Result, manifest};
 
-use super::{PATIENCE, agents_say, reach, workloads};
+use super::{CLUSTER_TIMEOUT, agent_log_tails, reachability, workloads};
 
 const DUAL_STACK: &[Family] = &[Family::V4, Family::V6];
 const DUAL_STACK_POD_SUBNET: &str = "10.244.0.0/16,fd00:10:244::/56";
@@ -45,32 +45,32 @@ fn install_and_verify(
     install: fn(&KubeCluster) -> Result,
 ) -> Result {
     let mut report = Report::new(&format!("kubeadm, podSubnet {}", pod_subnet.unwrap_or("unset")));
-    let cluster = report.must("kubeadm init and join", || {
+    let cluster = report.required_step("kubeadm init and join", || {
         let cluster = KubeCluster::start_with_kubeadm(3, &[weft::image()?], families, pod_subnet)?;
-        let made_of = cluster.made_of()?;
-        Ok((cluster, made_of))
+        let components = cluster.describe_versions()?;
+        Ok((cluster, components))
     })?;
     println!("try it: {}", cluster.kubectl().command_line());
-    report.must("install", || {
+    report.required_step("install", || {
         install(&cluster)?;
-        cluster.wait_ready(PATIENCE).with_context(|| agents_say(&cluster))?;
+        cluster.wait_ready(CLUSTER_TIMEOUT).with_context(|| agent_log_tails(&cluster))?;
         workloads::apply(&cluster)?;
         workloads::wait(&cluster)?;
         Ok(((), format!("all {} pods are ready", wait_for_all_pods(&cluster)?)))
     })?;
     report.step("pod CIDR", || {
-        let expected = pod_subnet.unwrap_or(Family::V4.pods());
+        let expected = pod_subnet.unwrap_or(Family::V4.pod_cidr());
         for node in cluster.nodes() {
-            let ranges = AgentOf(node).status()?.ipam.ranges;
+            let ranges = NodeAgent(node).status()?.ipam.ranges;
             let ranges = ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
             ensure!(ranges == expected, "{} uses {ranges}, not {expected}", node.name());
         }
         Ok(expected.to_owned())
     });
-    report.step("reachability", || reach::all(&cluster));
+    report.step("reachability", || reachability::verify_all(&cluster));
     report.step("status, and DNS through CoreDNS", || {
         for node in cluster.nodes() {
-            let status = AgentOf(node).status()?;
+            let status = NodeAgent(node).status()?;
             ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
         }
         cluster.kubectl().weft(&["status", "--all"])?;
@@ -85,7 +85,7 @@ fn install_and_verify(
 /// Waits until the pods of all namespaces are ready, and returns their number.
 fn wait_for_all_pods(cluster: &KubeCluster) -> Result<usize> {
     let mut pods = Vec::new();
-    cluster.kubectl().wait("all pods to be ready", PATIENCE, || {
+    cluster.kubectl().wait("all pods to be ready", CLUSTER_TIMEOUT, || {
         pods = cluster.kubectl().items(&["pods", "--all-namespaces"])?;
         let waiting = pods.iter().filter(|pod| condition(pod, "Ready") != "True");
         let waiting: Vec<_> = waiting.map(|pod| text(pod, "/metadata/name")).collect();

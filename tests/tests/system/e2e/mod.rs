@@ -1,19 +1,20 @@
-//! weft in a real Kubernetes, installed by its manifest. Run by `make e2e`.
+//! End-to-end tests of weft on real Kubernetes, installed from its manifest. Run them with `make
+//! e2e`.
 //!
-//! A cluster costs a minute, so the tests share one and run one after the
-//! other; each is a row of the table at the end. `WEFT_E2E_ONLY=word,word` runs
-//! only the rows whose names contain one of the words. With `WEFT_E2E_SHORT` (`make e2e SHORT=1`)
-//! each does what it does once, and briefly; what must hold is the same. On which Kubernetes, with
-//! which kube-proxy and which address families, `make e2e` is told.
+//! Starting a cluster takes a minute, so the steps share one cluster and run in sequence. Each step
+//! is a row in the final table. `WEFT_E2E_ONLY=word,word` runs only the steps whose names contain
+//! one of the words. With `WEFT_E2E_SHORT` (`make e2e SHORT=1`), each step runs once and briefly,
+//! with the same assertions. Variables of `make e2e` select the Kubernetes version, the kube-proxy
+//! mode and the address families.
 
 mod churn;
 mod disruptions;
 mod ingress;
 mod kubeadm;
 mod membership;
+mod misconfiguration;
 mod queries;
-mod reach;
-mod refusals;
+mod reachability;
 mod stopped;
 mod takeover;
 mod tools;
@@ -28,15 +29,15 @@ use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::weft::{self, Manifest, NAMESPACE};
 use weft_tests::kubernetes::{KubeCluster, pods};
 
-/// What the manifest promises, printed beside what was measured.
-const PROMISED: u64 = 30;
-/// How long a removed node's addresses rest here, instead of ten minutes.
-const QUARANTINE: Duration = Duration::from_secs(20);
-/// More environment for the agents: `NAME=VALUE;NAME=VALUE`.
-const MORE_ENV: &str = "WEFT_E2E_ENV";
-const PATIENCE: Duration = Duration::from_secs(240);
+/// Documented time from `kubectl apply` to running pods. It is printed next to the measured time.
+const INSTALL_TARGET_SECS: u64 = 30;
+/// How long a removed node's addresses are quarantined in these tests. The default is ten minutes.
+const QUARANTINE_PERIOD: Duration = Duration::from_secs(20);
+/// Environment variable with extra settings for the agents: `NAME=VALUE;NAME=VALUE`.
+const EXTRA_ENV_VAR: &str = "WEFT_E2E_ENV";
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// True if the steps are to be brief.
+/// Returns true if the steps should run in their short form.
 fn is_short() -> bool {
     std::env::var_os("WEFT_E2E_SHORT").is_some_and(|value| !value.is_empty())
 }
@@ -45,71 +46,72 @@ fn is_short() -> bool {
 #[ignore = "needs Kubernetes: make e2e"]
 fn the_manifest_on_three_nodes() -> Result {
     let mut report = Report::new("weft on Kubernetes, three nodes");
-    let mut cluster = report.must("a cluster without a network", || {
+    let mut cluster = report.required_step("a cluster without a network", || {
         let cluster = KubeCluster::start(3, &[weft::image()?])?;
-        cluster.kubectl().apply(&[workloads::dns()])?;
+        cluster.kubectl().apply(&[workloads::dns_deployment()])?;
         let ready = cluster.ready()?;
         ensure!(ready.is_empty(), "no node is ready without a network: {ready:?}");
-        let made_of = cluster.made_of()?;
-        Ok((cluster, format!("3 nodes registered, none Ready: {made_of}")))
+        let components = cluster.describe_versions()?;
+        Ok((cluster, format!("3 nodes registered, none Ready: {components}")))
     })?;
     println!("try it: {}", cluster.kubectl().command_line());
-    report.must("apply the manifest", || install(&cluster))?;
-    report.must("pods and services", || {
+    report.required_step("apply the manifest", || install(&cluster))?;
+    report.required_step("pods and services", || {
         workloads::apply(&cluster)?;
         let pods = workloads::wait(&cluster)?;
-        let counted = weft::wait_counted(&cluster, PATIENCE)?;
+        let counted = weft::wait_counts_match(&cluster, CLUSTER_TIMEOUT)?;
         Ok(((), format!("{} pods; {counted} leases, veths, sandboxes", pods.len())))
     })?;
-    report.step("reachability", || reach::all(&cluster));
-    report.step("large transfers", || reach::large(&cluster));
+    report.step("reachability", || reachability::verify_all(&cluster));
+    report.step("large transfers", || reachability::large_transfers(&cluster));
     report.step("the fast path", || tools::fast_path(&cluster));
     report.step("kubectl weft", || tools::commands(&cluster));
-    report.step("an ingress", || ingress::serves(&cluster));
+    report.step("an ingress", || ingress::verify_routing(&cluster));
     report.step("rolling restart under traffic", || disruptions::rolling_restart(&cluster));
-    report.step("0 → 60 → 0 pods", || churn::rounds(&cluster));
-    report.step("API server away", || disruptions::without_api(&mut cluster));
+    report.step("0 → 60 → 0 pods", || churn::run_rounds(&cluster));
+    report.step("API server away", || disruptions::api_outage(&mut cluster));
     if !is_short() {
-        report.step("two agents away for long", || stopped::for_long(&cluster));
+        report.step("two agents away for long", || stopped::long_outage(&cluster));
     }
     report.step("reboot of a node", || disruptions::reboot(&mut cluster));
-    report.step("Node deleted, dead, returns", || membership::dies_and_returns(&mut cluster));
-    report.step("Node deleted, alive, returns", || membership::deleted_alive(&mut cluster));
-    report.step("a fourth node joins", || membership::joins(&mut cluster));
+    report.step("Node deleted, dead, returns", || membership::delete_dead_node(&mut cluster));
+    report.step("Node deleted, alive, returns", || membership::delete_running_node(&mut cluster));
+    report.step("a fourth node joins", || membership::add_node(&mut cluster));
     report.finish()
 }
 
-/// From `kubectl apply` to pods that were there before.
+/// Applies the manifest and measures the time until the pods that were pending are running.
 fn install(cluster: &KubeCluster) -> Result<((), String)> {
     let kubectl = cluster.kubectl();
-    let quarantine = format!("{}s", QUARANTINE.as_secs());
+    let quarantine = format!("{}s", QUARANTINE_PERIOD.as_secs());
     let mut manifest =
         Manifest::load(kubectl)?.with_ranges(cluster)?.env("QUARANTINE", &quarantine)?;
-    for pair in std::env::var(MORE_ENV).unwrap_or_default().split(';') {
+    for pair in std::env::var(EXTRA_ENV_VAR).unwrap_or_default().split(';') {
         if let Some((name, value)) = pair.split_once('=') {
             manifest = manifest.env(name, value)?;
         }
     }
     manifest.apply(kubectl)?;
-    let ready = cluster.wait_ready(PATIENCE);
-    let ready = ready.map_err(|error| error.context(agents_say(cluster)))?;
+    let ready = cluster.wait_ready(CLUSTER_TIMEOUT);
+    let ready = ready.map_err(|error| error.context(agent_log_tails(cluster)))?;
     let start = std::time::Instant::now();
-    pods::wait_running(cluster, "app=dns", 2, PATIENCE)?;
+    pods::wait_running(cluster, "app=dns", 2, CLUSTER_TIMEOUT)?;
     let all = ready + start.elapsed();
-    weft::wait_ready(cluster, PATIENCE)?;
-    let verdict = if all.as_secs() < PROMISED { "promised" } else { "MORE than promised" };
+    weft::wait_ready(cluster, CLUSTER_TIMEOUT)?;
+    let verdict =
+        if all.as_secs() < INSTALL_TARGET_SECS { "promised" } else { "MORE than promised" };
     Ok((
         (),
         format!(
-            "all Ready after {:.1} s, waiting pods Running after {:.1} s ({verdict}: {PROMISED} s)",
+            "all Ready after {:.1} s, waiting pods Running after {:.1} s ({verdict}: {INSTALL_TARGET_SECS} s)",
             ready.as_secs_f64(),
             all.as_secs_f64()
         ),
     ))
 }
 
-/// The last lines of all agents' logs.
-fn agents_say(cluster: &KubeCluster) -> String {
+/// Returns the last log lines of all agents.
+fn agent_log_tails(cluster: &KubeCluster) -> String {
     let arguments = ["logs", "-n", NAMESPACE, "-l", weft::SELECTOR, "--tail=10", "--prefix"];
     cluster.kubectl().run(&arguments).unwrap_or_else(|error| format!("{error:#}"))
 }

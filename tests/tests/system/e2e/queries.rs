@@ -1,4 +1,4 @@
-//! Short questions over UDP all the time, as pods ask for names.
+//! A continuous stream of short UDP queries that resembles DNS traffic from pods.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,45 +10,52 @@ use anyhow::{anyhow, ensure};
 use weft_lab::netns::Netns;
 use weft_tests::Result;
 
-use crate::e2e::reach;
+use crate::e2e::reachability;
 
-const PERIOD: Duration = Duration::from_millis(20);
-/// A question is asked again after so long, to see when answers are back.
-const AGAIN: Duration = Duration::from_millis(200);
-/// The C library asks twice, and waits for five seconds each time. Then a pod has no name.
-const GIVES_UP: Duration = Duration::from_secs(10);
+const QUERY_INTERVAL: Duration = Duration::from_millis(20);
+/// An unanswered query is repeated after this time, to measure when responses resume.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The C library's resolver tries twice and waits five seconds each time. After that, a pod's
+/// lookup fails.
+const RESOLVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Running questions, each from a port of its own.
+/// A running stream of queries, each from its own source port.
 pub(crate) struct Queries {
     stop: Arc<AtomicBool>,
-    asker: JoinHandle<Result<(usize, Duration)>>,
+    client: JoinHandle<Result<(usize, Duration)>>,
 }
 
 impl Queries {
     pub(crate) fn start(from: &Netns, server: SocketAddr) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (from, asked_to_stop) = (from.clone(), Arc::clone(&stop));
-        let asker = std::thread::spawn(move || {
-            let (mut asked, mut longest) = (0, Duration::ZERO);
-            while !asked_to_stop.load(Ordering::Relaxed) {
-                asked += 1;
+        let (from, should_stop) = (from.clone(), Arc::clone(&stop));
+        let client = std::thread::spawn(move || {
+            let (mut query_count, mut longest) = (0, Duration::ZERO);
+            while !should_stop.load(Ordering::Relaxed) {
+                query_count += 1;
                 let start = Instant::now();
-                while let Err(error) = reach::udp_within(AGAIN, &from, server, "hostname") {
+                while let Err(error) =
+                    reachability::query_udp_within(RETRY_INTERVAL, &from, server, "hostname")
+                {
                     let waited = start.elapsed();
-                    ensure!(waited < GIVES_UP, "question {asked}, after {waited:?}: {error:#}");
+                    ensure!(
+                        waited < RESOLVER_TIMEOUT,
+                        "question {query_count}, after {waited:?}: {error:#}"
+                    );
                 }
                 longest = longest.max(start.elapsed());
-                std::thread::sleep(PERIOD);
+                std::thread::sleep(QUERY_INTERVAL);
             }
-            Ok((asked, longest))
+            Ok((query_count, longest))
         });
-        Self { stop, asker }
+        Self { stop, client }
     }
 
-    /// Stops it; fails if a question stayed without an answer.
+    /// Stops the queries. Fails if one was never answered.
     pub(crate) fn stop(self) -> Result<String> {
         self.stop.store(true, Ordering::Relaxed);
-        let (asked, longest) = self.asker.join().map_err(|_| anyhow!("the asker panicked"))??;
-        Ok(format!("{asked} questions answered, each within {:.1} s", longest.as_secs_f64()))
+        let (query_count, longest) =
+            self.client.join().map_err(|_| anyhow!("the asker panicked"))??;
+        Ok(format!("{query_count} questions answered, each within {:.1} s", longest.as_secs_f64()))
     }
 }

@@ -1,4 +1,4 @@
-//! Moving in where flannel is, as docs/moving-in.md says: the pods notice nothing.
+//! Migration from flannel, following docs/moving-in.md. Running pods must not be affected.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,23 +8,23 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_proto::api::Health;
-use weft_tests::kubernetes::family::joined;
+use weft_tests::kubernetes::family::join_families;
 use weft_tests::kubernetes::kubectl::{list, text};
-use weft_tests::kubernetes::pods::{self, HTTP, PodNetns, http};
+use weft_tests::kubernetes::pods::{self, HTTP_PORT, PodNetns, http};
 use weft_tests::kubernetes::report::Report;
-use weft_tests::kubernetes::weft::{self, AgentOf, Manifest};
+use weft_tests::kubernetes::weft::{self, Manifest, NodeAgent};
 use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel, k3s};
-use weft_tests::stream::{self, Steady};
+use weft_tests::stream::{self, SteadyStream};
 use weft_tests::{Result, manifest};
 
 use crate::e2e::queries::Queries;
-use crate::e2e::workloads::{self, BULK, Service};
-use crate::e2e::{PATIENCE, disruptions, reach};
+use crate::e2e::workloads::{self, BULK_PORT, Service};
+use crate::e2e::{CLUSTER_TIMEOUT, disruptions, reachability};
 
 /// Host port of the pod `ported`.
-const PORTED: u16 = 8089;
-/// Where a server outside of the cluster listens.
-const OUTSIDE: u16 = 9100;
+const HOST_PORT: u16 = 8089;
+/// Port of a server outside the cluster.
+const EXTERNAL_PORT: u16 = 9100;
 
 /// Where the runtime looks for CNI files, which decides how weft is installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,97 +49,102 @@ fn migrate(directories: CniDirectories) -> Result {
     let is_k3s = directories == CniDirectories::K3s;
     let mut report =
         Report::new(&format!("migration from flannel, three nodes, {directories:?} directories"));
-    let cluster = report.must("a cluster with flannel", || {
+    let cluster = report.required_step("a cluster with flannel", || {
         let cluster = KubeCluster::start(3, &[weft::image()?])?;
         let kind = flannel::install(&cluster)?;
         if is_k3s {
             cluster.nodes().iter().try_for_each(k3s::enable_flannel)?;
         }
-        cluster.wait_ready(PATIENCE)?;
+        cluster.wait_ready(CLUSTER_TIMEOUT)?;
         workloads::apply(&cluster)?;
-        ported(&cluster)?;
+        start_ported_pod(&cluster)?;
         let pods = workloads::wait(&cluster)?;
-        let made_of = cluster.made_of()?;
-        Ok((cluster, format!("{} pods, {kind}: {made_of}", pods.len() + 1)))
+        let components = cluster.describe_versions()?;
+        Ok((cluster, format!("{} pods, {kind}: {components}", pods.len() + 1)))
     })?;
     println!("try it: {}", cluster.kubectl().command_line());
-    report.must("services and host ports before", || verify_ports(&cluster))?;
-    let before = lives(&cluster)?;
-    let traffic = report.must("connections", || {
+    report.required_step("services and host ports before", || verify_ports(&cluster))?;
+    let before = pod_snapshots(&cluster)?;
+    let traffic = report.required_step("connections", || {
         let traffic = Traffic::start(&cluster)?;
         let count = traffic.flows.len();
         Ok((traffic, format!("{count}, and queries over UDP")))
     })?;
     let kubectl = cluster.kubectl();
-    report.must("takeover --check", || {
+    report.required_step("takeover --check", || {
         if is_k3s { install_for_k3s(&cluster) } else { install(&cluster) }?;
-        let mut said = String::new();
-        kubectl.wait("agents that say what would happen", PATIENCE, || {
-            said = kubectl.weft(&["takeover", "--check"])?;
-            Ok(said.matches("can change over").count() == cluster.nodes().len())
+        let mut output = String::new();
+        kubectl.wait("agents that say what would happen", CLUSTER_TIMEOUT, || {
+            output = kubectl.weft(&["takeover", "--check"])?;
+            Ok(output.matches("can change over").count() == cluster.nodes().len())
         })?;
-        let ports = bridged(&cluster)?;
+        let ports = bridge_port_counts(&cluster)?;
         ensure!(ports.iter().all(|count| *count > 0), "pods have left their bridge: {ports:?}");
         Ok(((), format!("devices on the bridges: {ports:?}")))
     })?;
     let take_over = || {
         let start = Instant::now();
         kubectl.weft(&["takeover", "--all"])?;
-        let took = start.elapsed();
-        ensure!(bridged(&cluster)? == [0; 3], "left on the bridges: {:?}", bridged(&cluster)?);
-        Ok(((), format!("all pods are weft's after {:.0} s", took.as_secs_f64())))
+        let elapsed = start.elapsed();
+        ensure!(
+            bridge_port_counts(&cluster)? == [0; 3],
+            "left on the bridges: {:?}",
+            bridge_port_counts(&cluster)?
+        );
+        Ok(((), format!("all pods are weft's after {:.0} s", elapsed.as_secs_f64())))
     };
-    report.must("takeover --all", take_over)?;
-    report.must("services and host ports after the takeover", || verify_ports(&cluster))?;
-    report.must("takeover --undo --all", || {
+    report.required_step("takeover --all", take_over)?;
+    report
+        .required_step("services and host ports after the takeover", || verify_ports(&cluster))?;
+    report.required_step("takeover --undo --all", || {
         kubectl.weft(&["takeover", "--undo", "--all"])?;
-        let ports = bridged(&cluster)?;
+        let ports = bridge_port_counts(&cluster)?;
         ensure!(ports.iter().all(|count| *count > 0), "pods are not back: {ports:?}");
         Ok(((), format!("devices on the bridges: {ports:?}")))
     })?;
-    report.must("services and host ports after the undo", || verify_ports(&cluster))?;
-    report.must("takeover --all, with a policy", || {
+    report.required_step("services and host ports after the undo", || verify_ports(&cluster))?;
+    report.required_step("takeover --all, with a policy", || {
         let pods = workloads::attach(&cluster)?;
         kubectl.apply(&[policy()])?;
-        let ((), took) = take_over()?;
-        // At once: whoever has run the command counts on it.
-        let refused = cluster.families().iter().map(|family| refused(&pods, *family));
-        let refused = refused.sum::<Result<usize>>()?;
+        let ((), elapsed) = take_over()?;
+        // Check without waiting: an operator relies on the policy as soon as the command returns.
+        let denied = cluster.families().iter().map(|family| count_denied(&pods, *family));
+        let denied = denied.sum::<Result<usize>>()?;
         kubectl.delete(&["networkpolicy", "single"])?;
-        weft::wait_counted(&cluster, PATIENCE)?;
+        weft::wait_counts_match(&cluster, CLUSTER_TIMEOUT)?;
         for node in cluster.nodes() {
-            let status = AgentOf(node).status()?;
+            let status = NodeAgent(node).status()?;
             ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
         }
-        same(&before, &cluster)?;
-        Ok(((), format!("{took}; {refused} connections are denied, the others not")))
+        assert_pods_unchanged(&before, &cluster)?;
+        Ok(((), format!("{elapsed}; {denied} connections are denied, the others not")))
     })?;
-    report.step("reachability", || reach::all(&cluster));
-    report.step("new pods", || new_pods(&cluster));
+    report.step("reachability", || reachability::verify_all(&cluster));
+    report.step("new pods", || verify_new_pods(&cluster));
     if is_k3s {
-        report.must("containerd switches to the default directories", || {
+        report.required_step("containerd switches to the default directories", || {
             cluster.nodes().iter().try_for_each(k3s::disable_flannel)?;
-            cluster.wait_ready(PATIENCE)?;
+            cluster.wait_ready(CLUSTER_TIMEOUT)?;
             verify_ports(&cluster)
         })?;
-        report.step("new pods after the switch", || new_pods(&cluster));
+        report.step("new pods after the switch", || verify_new_pods(&cluster));
     }
-    report.must("takeover --finish --all", || {
+    report.required_step("takeover --finish --all", || {
         flannel::uninstall(&cluster)?;
         kubectl.weft(&["takeover", "--finish", "--all"])?;
-        cluster.nodes().iter().try_for_each(nothing_left)?;
-        weft::wait_ready(&cluster, PATIENCE)?;
-        same(&before, &cluster)?;
+        cluster.nodes().iter().try_for_each(assert_flannel_removed)?;
+        weft::wait_ready(&cluster, CLUSTER_TIMEOUT)?;
+        assert_pods_unchanged(&before, &cluster)?;
         Ok(((), "devices, routes, rules and files are gone".to_owned()))
     })?;
-    report.step("reachability without flannel", || reach::all(&cluster));
+    report.step("reachability without flannel", || reachability::verify_all(&cluster));
     report.step("the tunnel uses flannel's interface", || verify_uplink(&cluster));
-    report.must("the connections", || Ok(((), traffic.stop()?)))?;
+    report.required_step("the connections", || Ok(((), traffic.stop()?)))?;
     report.finish()
 }
 
 fn verify_ports(cluster: &KubeCluster) -> Result<((), String)> {
-    Ok(((), reach::services_and_host_ports(cluster)?))
+    Ok(((), reachability::services_and_host_ports(cluster)?))
 }
 
 /// Verifies with packet counters that a transfer between nodes crosses the second interface.
@@ -154,35 +159,37 @@ fn verify_uplink(cluster: &KubeCluster) -> Result<String> {
     };
     for family in cluster.families() {
         let before = sent()?;
-        stream::bulk_in(from, to, to.pod.at(*family, BULK)?, None, BYTES)?;
+        stream::bulk_in(from, to, to.pod.at(*family, BULK_PORT)?, None, BYTES)?;
         let counted = sent()? - before;
         ensure!(counted >= BYTES, "{family}: only {counted} bytes left by {}", flannel::UPLINK);
     }
     Ok(format!("{} MiB of each family left by {}", BYTES >> 20, flannel::UPLINK))
 }
 
-/// A pod with a host port that a test can listen behind.
-fn ported(cluster: &KubeCluster) -> Result {
+/// Starts the pod `ported`, which has a host port and a NodePort service. Tests can listen on its
+/// container port.
+fn start_ported_pod(cluster: &KubeCluster) -> Result {
     let mut container = pods::idle();
-    container["ports"] = json!([{"containerPort": BULK, "hostPort": PORTED}]);
-    let more = json!({"type": "NodePort", "ports": [{"port": BULK, "targetPort": BULK}]});
+    container["ports"] = json!([{"containerPort": BULK_PORT, "hostPort": HOST_PORT}]);
+    let service_spec =
+        json!({"type": "NodePort", "ports": [{"port": BULK_PORT, "targetPort": BULK_PORT}]});
     let objects = [
         pods::pod("ported", pods::spec(&container), Some("n2")),
-        pods::service("ported", "ported", &more),
+        pods::service("ported", "ported", &service_spec),
     ];
     cluster.kubectl().apply(&objects)?;
-    pods::wait_running(cluster, "app=ported", 1, PATIENCE).map(drop)
+    pods::wait_running(cluster, "app=ported", 1, CLUSTER_TIMEOUT).map(drop)
 }
 
-/// Installs weft, which is to wait.
+/// Installs weft with `TAKEOVER=wait`, so that the migration does not start yet.
 fn install(cluster: &KubeCluster) -> Result {
     let kubectl = cluster.kubectl();
     Manifest::load(kubectl)?
-        .env("IPALLOC_RANGE", &joined(cluster.families(), flannel::pod_cidr))?
+        .env("IPALLOC_RANGE", &join_families(cluster.families(), flannel::pod_cidr))?
         .env("UPLINK", flannel::UPLINK)?
         .env("TAKEOVER", "wait")?
         .apply(kubectl)?;
-    kubectl.wait("the rollout", PATIENCE, || disruptions::rolled_out(cluster)).map(drop)
+    kubectl.wait("the rollout", CLUSTER_TIMEOUT, || disruptions::is_rolled_out(cluster)).map(drop)
 }
 
 /// Installs the chart as the manual does for k3s.
@@ -192,7 +199,7 @@ fn install_for_k3s(cluster: &KubeCluster) -> Result {
     }
     let kubectl = cluster.kubectl();
     let chart = manifest::path("deploy/chart/weft").display().to_string();
-    let pod_cidrs = joined(cluster.families(), flannel::pod_cidr).replace(',', "\\,");
+    let pod_cidrs = join_families(cluster.families(), flannel::pod_cidr).replace(',', "\\,");
     let values = format!(
         "env.IPALLOC_RANGE={pod_cidrs},env.UPLINK={},env.TAKEOVER=wait,cni.k3sFlannel=true",
         flannel::UPLINK
@@ -201,38 +208,42 @@ fn install_for_k3s(cluster: &KubeCluster) -> Result {
     kubectl.helm(&["install", "weft", &chart, "--namespace", namespace, "--wait", "--set", &values])
 }
 
-/// How many devices are ports of each node's bridge.
-fn bridged(cluster: &KubeCluster) -> Result<Vec<usize>> {
+/// Returns the number of interfaces attached to each node's `cni0` bridge.
+fn bridge_port_counts(cluster: &KubeCluster) -> Result<Vec<usize>> {
     let ports = |node: &KubeNode| node.exec(&["ip", "-o", "link", "show", "master", "cni0"]);
     cluster.nodes().iter().map(|node| Ok(ports(node)?.lines().count())).collect()
 }
 
-/// By name: uid, addresses, and the containers with their restarts.
-fn lives(cluster: &KubeCluster) -> Result<BTreeMap<String, String>> {
+/// Returns each pod's UID, addresses, container IDs and restart counts, keyed by pod name.
+fn pod_snapshots(cluster: &KubeCluster) -> Result<BTreeMap<String, String>> {
     let pods = cluster.kubectl().items(&["pods", "-n", "default"])?;
-    let life = |pod: &Value| {
+    let snapshot = |pod: &Value| {
         let containers = list(pod, "/status/containerStatuses").iter();
         let containers =
             containers.map(|it| format!("{} {}", it["containerID"], it["restartCount"]));
         let (uid, containers) = (text(pod, "/metadata/uid"), containers.collect::<Vec<_>>());
         Ok::<_, anyhow::Error>(format!("{uid} {:?} {containers:?}", pods::addresses(pod)?))
     };
-    pods.iter().map(|pod| Ok((text(pod, "/metadata/name").to_owned(), life(pod)?))).collect()
+    pods.iter().map(|pod| Ok((text(pod, "/metadata/name").to_owned(), snapshot(pod)?))).collect()
 }
 
-fn same(before: &BTreeMap<String, String>, cluster: &KubeCluster) -> Result {
-    let now = lives(cluster)?;
-    for (name, life) in before {
-        ensure!(now.get(name) == Some(life), "{name} was {life}, and is {:?}", now.get(name));
+fn assert_pods_unchanged(before: &BTreeMap<String, String>, cluster: &KubeCluster) -> Result {
+    let now = pod_snapshots(cluster)?;
+    for (name, snapshot) in before {
+        ensure!(
+            now.get(name) == Some(snapshot),
+            "{name} was {snapshot}, and is {:?}",
+            now.get(name)
+        );
     }
     Ok(())
 }
 
-/// Connections and queries that last from flannel's last minutes to weft's first.
+/// Connections and queries that run throughout the migration.
 struct Traffic {
-    flows: Vec<(String, Steady)>,
+    flows: Vec<(String, SteadyStream)>,
     queries: Queries,
-    // Names of the namespaces in use.
+    // Holds the network namespaces, which lose their names when dropped.
     _pods: Vec<PodNetns>,
 }
 
@@ -248,34 +259,34 @@ impl Traffic {
         let (to, near, far) = (on("n2", "ported")?, on("n2", "web-")?, on("n1", "web-")?);
         let mut flows = Vec::new();
         for &family in cluster.families() {
-            let at = to.pod.at(family, BULK)?;
-            let service = Service::of(cluster, "ported")?;
+            let at = to.pod.at(family, BULK_PORT)?;
+            let service = Service::fetch(cluster, "ported")?;
             let node =
                 |number: usize, port| SocketAddr::new(cluster.node(number).address(family), port);
             let outside = cluster.outside();
-            let cluster_ip = service.at(family, BULK)?;
-            let ways: [(&str, &Netns, SocketAddr); 8] = [
+            let cluster_ip = service.at(family, BULK_PORT)?;
+            let paths: [(&str, &Netns, SocketAddr); 8] = [
                 ("on one node", near, at),
                 ("from another node", far, at),
                 ("by cluster IP, on one node", near, cluster_ip),
                 ("by cluster IP, from another node", far, cluster_ip),
                 ("by the port of its node", outside, node(2, service.node_port()?)),
                 ("by the port of another node", outside, node(3, service.node_port()?)),
-                ("by its host port", outside, node(2, PORTED)),
+                ("by its host port", outside, node(2, HOST_PORT)),
                 ("from its own node", cluster.node(2).netns(), at),
             ];
-            for (what, from, via) in ways {
-                let flow = Steady::start_via(from, to, at, via);
+            for (what, from, via) in paths {
+                let flow = SteadyStream::start_via(from, to, at, via);
                 let what = format!("{what} ({family})");
                 flows.push((what.clone(), flow.context(what)?));
             }
-            let server = SocketAddr::new(family.control_plane(), OUTSIDE);
+            let server = SocketAddr::new(family.control_plane(), EXTERNAL_PORT);
             flows.push((
                 format!("to the outside ({family})"),
-                Steady::start_in(far, outside, server)?,
+                SteadyStream::start_in(far, outside, server)?,
             ));
         }
-        let dns = Service::of(cluster, "web")?.at(cluster.families()[0], 53)?;
+        let dns = Service::fetch(cluster, "web")?.at(cluster.families()[0], 53)?;
         let queries = Queries::start(far, dns);
         Ok(Self { flows, queries, _pods: pods })
     }
@@ -293,7 +304,7 @@ impl Traffic {
     }
 }
 
-/// Only `peer` may reach `single`, which flannel has made.
+/// Returns a policy that allows only `peer` to reach `single`, a pod that flannel set up.
 fn policy() -> Value {
     let select = |app: &str| json!({"matchLabels": {"app": app}});
     json!({
@@ -306,24 +317,25 @@ fn policy() -> Value {
     })
 }
 
-/// How many pods that policy refuses; an error unless these are all that it should.
-fn refused(pods: &[PodNetns], family: Family) -> Result<usize> {
+/// Returns the number of pods that [`policy`] denies. Fails unless it denies exactly the expected
+/// pods.
+fn count_denied(pods: &[PodNetns], family: Family) -> Result<usize> {
     let to = pods.iter().find(|it| it.pod.name.starts_with("single-")).context("no `single`")?;
-    let at = to.pod.at(family, HTTP)?;
-    let mut refused = 0;
+    let at = to.pod.at(family, HTTP_PORT)?;
+    let mut denied = 0;
     for from in pods.iter().filter(|it| it.pod.name != to.pod.name) {
-        let (allowed, answer) = (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
-        ensure!(answer.is_ok() == allowed, "{}: {answer:?}", from.pod.name);
-        refused += usize::from(!allowed);
+        let (allowed, response) = (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
+        ensure!(response.is_ok() == allowed, "{}: {response:?}", from.pod.name);
+        denied += usize::from(!allowed);
     }
-    Ok(refused)
+    Ok(denied)
 }
 
 /// New pods pass through the chained plugin, reach the old pods, and are reached by them.
-fn new_pods(cluster: &KubeCluster) -> Result<String> {
+fn verify_new_pods(cluster: &KubeCluster) -> Result<String> {
     let set = pods::workload("DaemonSet", "new", None, &pods::spec(&pods::server()));
     cluster.kubectl().apply(&[set])?;
-    let new = pods::wait_running(cluster, "app=new", cluster.nodes().len(), PATIENCE)?;
+    let new = pods::wait_running(cluster, "app=new", cluster.nodes().len(), CLUSTER_TIMEOUT)?;
     let mut count = 0;
     for (old, new) in
         workloads::attach(cluster)?.iter().flat_map(|a| new.iter().map(move |b| (a, b)))
@@ -333,27 +345,28 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
         let value = inside.exec(&["sysctl", "-n", name])?;
         ensure!(value.trim() == expected, "the chained plugin did not run for {}", new.name);
         for family in cluster.families() {
-            http(old, new.at(*family, HTTP)?, "/hostname")?;
-            http(&inside, old.pod.at(*family, HTTP)?, "/hostname")?;
+            http(old, new.at(*family, HTTP_PORT)?, "/hostname")?;
+            http(&inside, old.pod.at(*family, HTTP_PORT)?, "/hostname")?;
             count += 2;
         }
     }
     cluster.kubectl().delete(&["daemonset", "new"])?;
-    pods::wait_gone(cluster, "app=new", PATIENCE)?;
+    pods::wait_gone(cluster, "app=new", CLUSTER_TIMEOUT)?;
     Ok(format!("{count} requests answered"))
 }
 
-/// But for the empty chains that the plugin `portmap` shares among networks.
-fn nothing_left(node: &KubeNode) -> Result {
+/// Fails if anything of flannel remains on the node, except the empty chains that the `portmap`
+/// plugin shares among networks.
+fn assert_flannel_removed(node: &KubeNode) -> Result {
     let dump_state = format!(
         "ip -brief link; ls /etc/cni/net.d {} /var/lib/cni/*; ip route; ip -6 route; \
          iptables-save; ip6tables-save",
         k3s::CONF_DIR
     );
-    let said = node.exec(&["sh", "-c", &dump_state])?;
+    let state = node.exec(&["sh", "-c", &dump_state])?;
     let words = ["cni0", "cbr0", "flannel", "FLANNEL", "CNI-DN-"];
-    let left: Vec<&str> =
-        said.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
-    ensure!(left.is_empty(), "{}: {left:#?}", node.name());
+    let leftovers: Vec<&str> =
+        state.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
+    ensure!(leftovers.is_empty(), "{}: {leftovers:#?}", node.name());
     Ok(())
 }

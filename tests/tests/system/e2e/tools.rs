@@ -1,4 +1,4 @@
-//! What an operator gets with the manifest as it is: the fast path, and `kubectl weft`.
+//! Features that work with the unmodified manifest: the fast path and `kubectl weft`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -9,52 +9,54 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use weft_tests::kubernetes::KubeCluster;
-use weft_tests::kubernetes::weft::AgentOf;
-use weft_tests::{PATIENCE, Result, stream, wait_until};
+use weft_tests::kubernetes::weft::NodeAgent;
+use weft_tests::{Result, WAIT_TIMEOUT, stream, wait_until};
 
-use super::workloads::{self, BULK, Service};
+use super::workloads::{self, BULK_PORT, Service};
 
-/// The agents have no right to load programs, and kube-proxy's rules keep no pod from them.
+/// Verifies that the fast path is on, although the agents lack the capability to load eBPF
+/// programs, and that kube-proxy's rules do not disable it for any pod.
 pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
     const BYTES: usize = 64 << 20;
     let pods = workloads::attach(cluster)?;
     let to = pods.iter().find(|pod| pod.pod.name.starts_with("single-")).context("no `single`")?;
     let from = pods.iter().find(|pod| pod.pod.node != to.pod.node).context("no pod elsewhere")?;
     let family = cluster.families()[0];
-    let (at, via) = (to.pod.at(family, BULK)?, Service::of(cluster, "single")?.at(family, BULK)?);
+    let (at, via) =
+        (to.pod.at(family, BULK_PORT)?, Service::fetch(cluster, "single")?.at(family, BULK_PORT)?);
     // The client's node does the DNAT, and so keeps the connection on the slow path.
     let node = cluster.node_named(&to.pod.node)?.netns();
-    let tracked = || -> Result<usize> {
+    let conntrack_bytes = || -> Result<usize> {
         let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
         let counts = table.split_whitespace().filter_map(|word| word.strip_prefix("bytes="));
         Ok(counts.filter_map(|count| count.parse::<usize>().ok()).sum())
     };
-    wait_until("a transfer through a service to skip the stack", PATIENCE, || {
-        let before = tracked()?;
+    wait_until("a transfer through a service to skip the stack", WAIT_TIMEOUT, || {
+        let before = conntrack_bytes()?;
         stream::bulk_in(from, to, at, Some(via), BYTES)?;
-        Ok(tracked()?.checked_sub(before).is_some_and(|bytes| bytes < BYTES / 4))
+        Ok(conntrack_bytes()?.checked_sub(before).is_some_and(|bytes| bytes < BYTES / 4))
     })?;
     for node in cluster.nodes() {
-        let how = AgentOf(node).status()?.dataplane.fast_path;
-        ensure!(how == "on", "{}: {how}", node.name());
+        let state = NodeAgent(node).status()?.dataplane.fast_path;
+        ensure!(state == "on", "{}: {state}", node.name());
     }
     Ok("on, on every node; a transfer through a service takes it".to_owned())
 }
 
 pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
     let (kubectl, pods) = (cluster.kubectl(), workloads::wait(cluster)?);
-    let named = |begins: &str| {
-        let pod = pods.iter().find(|pod| pod.name.starts_with(begins));
-        pod.map(|pod| format!("default/{}", pod.name)).with_context(|| format!("no {begins}"))
+    let find_pod = |prefix: &str| {
+        let pod = pods.iter().find(|pod| pod.name.starts_with(prefix));
+        pod.map(|pod| format!("default/{}", pod.name)).with_context(|| format!("no {prefix}"))
     };
-    let (peer, single) = (named("peer-")?, named("single-")?);
+    let (peer, single) = (find_pod("peer-")?, find_pod("single-")?);
     for (command, expected) in [
         (&["test"][..], "3 agents answered"),
         (&["flows", "--all", "default/"], &single),
         (&["trace", &peer, &single, "8080"], &single),
     ] {
-        let said = kubectl.weft(command)?;
-        ensure!(said.contains(expected), "{command:?}: {said}");
+        let output = kubectl.weft(command)?;
+        ensure!(output.contains(expected), "{command:?}: {output}");
     }
     let report = kubectl.weft_command(&["report", "--all"])?.output()?;
     ensure!(report.status.success() && report.stdout.starts_with(&[0x1f, 0x8b]), "{report:?}");
@@ -68,7 +70,7 @@ pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
     Ok(format!("test, flows, trace, a report of {} kB, the page", report.stdout.len() / 1000))
 }
 
-/// From the address that `kubectl weft ui` prints.
+/// Fetches the web UI from the URL that `kubectl weft ui` prints.
 fn fetch_page(cluster: &KubeCluster, printed: &mut ChildStdout) -> Result<String> {
     let mut url = String::new();
     BufReader::new(printed).read_line(&mut url)?;
@@ -77,7 +79,7 @@ fn fetch_page(cluster: &KubeCluster, printed: &mut ChildStdout) -> Result<String
     let connect = || TcpStream::connect(host);
     let mut stream =
         cluster.kubectl().netns().map_or_else(|| Ok(connect()), |it| it.run(connect))??;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     write!(stream, "GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
     let mut page = String::new();
     stream.read_to_string(&mut page)?;

@@ -1,4 +1,4 @@
-//! Traffic between nodes that must not notice anything.
+//! Background traffic between nodes that must not be disrupted.
 
 use std::time::Duration;
 
@@ -7,36 +7,36 @@ use weft_tests::Result;
 use weft_tests::kubernetes::KubeCluster;
 use weft_tests::kubernetes::pods::PodNetns;
 use weft_tests::pinger::Pinger;
-use weft_tests::stream::Steady;
+use weft_tests::stream::SteadyStream;
 
 use crate::e2e::workloads;
 
-const PERIOD: Duration = Duration::from_millis(5);
-/// For so long the sequence numbers of echoes last, one in each period.
-const LASTS: Duration = Duration::from_secs(300);
+const PING_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the ping sequence numbers last at one ping per [`PING_INTERVAL`].
+const MAX_PING_DURATION: Duration = Duration::from_secs(300);
 
-/// An echo every five milliseconds and a TCP stream, from a pod on each node to
-/// one on the next, and from a pod on the first to another beside it; of each address family.
+/// A ping every 5 ms and a TCP stream on each of these paths, in each address family: from a pod on
+/// each node to a pod on the next node, and between two pods on the first node.
 #[derive(Debug)]
 pub(crate) struct Traffic {
-    flows: Vec<(String, Pinger, Steady)>,
-    // Names of the namespaces in use.
+    flows: Vec<(String, Pinger, SteadyStream)>,
+    // Holds the network namespaces, which lose their names when dropped.
     _pods: Vec<PodNetns>,
 }
 
 impl Traffic {
-    /// Starts it, without the nodes named in `without`.
+    /// Starts traffic on all nodes except those in `without`.
     pub(crate) fn start(cluster: &KubeCluster, without: &[&str]) -> Result<Self> {
-        Self::start_for(cluster, without, LASTS)
+        Self::start_for(cluster, without, MAX_PING_DURATION)
     }
 
-    /// The same for longer, with fewer echoes.
+    /// Like [`Self::start`], but lowers the ping rate so that the traffic can run for `time`.
     pub(crate) fn start_for(
         cluster: &KubeCluster,
         without: &[&str],
         time: Duration,
     ) -> Result<Self> {
-        let period = PERIOD.mul_f64(time.div_duration_f64(LASTS).max(1.0));
+        let period = PING_INTERVAL.mul_f64(time.div_duration_f64(MAX_PING_DURATION).max(1.0));
         let pods = workloads::attach(cluster)?;
         let nodes: Vec<_> =
             cluster.nodes().iter().filter(|node| !without.contains(&node.name())).collect();
@@ -56,13 +56,13 @@ impl Traffic {
                 let name = format!("{}→{} ({family})", from.pod.node, to.pod.node);
                 let at = to.pod.at(*family, 0)?;
                 let ping = Pinger::start_in(from, at.ip(), period)?;
-                flows.push((name, ping, Steady::start_every(period, from, to, at)?));
+                flows.push((name, ping, SteadyStream::start_every(period, from, to, at)?));
             }
         }
         Ok(Self { flows, _pods: pods })
     }
 
-    /// Stops it; fails if a packet was lost or a stream broke.
+    /// Stops the traffic. Fails if a packet was lost or a stream broke.
     pub(crate) fn stop(self) -> Result<String> {
         let (mut sent, mut echoed) = (0, 0);
         let mut lost = Vec::new();

@@ -1,24 +1,27 @@
-//! What a veth does not show: drivers that leave headers in pages, checksums of hardware, and IPsec.
+//! Cases that a veth cannot reproduce: NIC drivers that leave headers in page fragments, hardware
+//! checksums, and IPsec.
 
 use std::collections::BTreeMap;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use weft_tests::stream::{Steady, bulk};
+use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::{Cluster, Result};
 
-use super::underlay::{Flow, assert_all_pass, assert_undamaged, echoes, wait_skipped};
+use super::underlay::{
+    UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes, wait_vxlan_bypass,
+};
 
-fn run(command: &str) -> Result {
+fn run_shell(command: &str) -> Result {
     ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command}");
     Ok(())
 }
 
-/// The machine's network cards, by driver.
-fn cards() -> Result<BTreeMap<String, Vec<String>>> {
-    // Elsewhere they are somebody's way into the machine.
+/// Returns the machine's NICs, grouped by driver.
+fn nics_by_driver() -> Result<BTreeMap<String, Vec<String>>> {
+    // Only run in the test VM. On any other machine, the NICs may carry a user's access to it.
     ensure!(std::fs::read_to_string("/proc/cmdline")?.contains("weft.vm"), "run make test-cards");
-    run(
+    run_shell(
         "modprobe -abq $(cat /sys/bus/pci/devices/*/modalias /sys/bus/virtio/devices/*/modalias); true",
     )?;
     let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -33,15 +36,15 @@ fn cards() -> Result<BTreeMap<String, Vec<String>>> {
 
 #[test]
 #[ignore = "needs network cards: make test-cards"]
-fn network_cards_carry_what_skips_the_tunnels_device() -> Result {
-    let all = cards()?;
+fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
+    let all = nics_by_driver()?;
     ensure!(!all.is_empty(), "there are no cards");
     for (driver, pair) in all {
         let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
         let mut cluster = builder.stopped().start()?;
         for (number, card) in (1..).zip(&pair) {
             let node = cluster.node_mut(number);
-            run(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
+            run_shell(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
             let address = node.plan.address;
             node.netns().ip(&format!(
                 "link del eth0\naddress add {address}/24 dev card\nlink set card up\n"
@@ -57,16 +60,19 @@ fn network_cards_carry_what_skips_the_tunnels_device() -> Result {
             }
             for address in pods[1].result.addresses().iter().map(ipnet::IpNet::addr) {
                 let what = format!("{driver}, offloads {offloads}, to {address}:");
-                let flow = Flow::new(&pods[0], &pods[1], address)?;
-                wait_skipped(node, &format!("{what} UDP"), || flow.small())?;
-                let stream =
-                    Steady::start_in(&pods[0].netns(), &pods[1].netns(), (address, 0).into())?;
-                wait_skipped(node, &format!("{what} TCP"), || echoes(&stream))?;
+                let flow = UdpFlow::new(&pods[0], &pods[1], address)?;
+                wait_vxlan_bypass(node, &format!("{what} UDP"), || flow.exchange_small())?;
+                let stream = SteadyStream::start_in(
+                    &pods[0].netns(),
+                    &pods[1].netns(),
+                    (address, 0).into(),
+                )?;
+                wait_vxlan_bypass(node, &format!("{what} TCP"), || wait_for_echoes(&stream))?;
                 stream.stop()?;
             }
             bulk(&pods[0], &pods[1], 2 << 20)?;
         }
-        pods.iter().try_for_each(assert_undamaged)?;
+        pods.iter().try_for_each(assert_no_checksum_errors)?;
         println!("{driver}: well");
     }
     Ok(())
@@ -78,19 +84,19 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    let flow = Flow::new(&pods[0], &pods[1], pods[1].address())?;
-    wait_skipped(cluster.node(1), "a flow in the clear", || flow.small())?;
+    let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
+    wait_vxlan_bypass(cluster.node(1), "a flow in the clear", || flow.exchange_small())?;
     let [one, two] = [1, 2].map(|number| cluster.node(number).plan.address);
     let key = "42".repeat(20);
     for (number, own, other) in [(1, one, two), (2, two, one)] {
-        for (from, to, way) in [(own, other, "out"), (other, own, "in")] {
+        for (from, to, direction) in [(own, other, "out"), (other, own, "in")] {
             cluster.node(number).netns().ip(&format!(
                 "xfrm state add src {from} dst {to} proto esp spi 1 aead rfc4106(gcm(aes)) 0x{key} 128\n\
-                 xfrm policy add src {from} dst {to} proto udp dport 6784 dir {way} tmpl proto esp\n"
+                 xfrm policy add src {from} dst {to} proto udp dport 6784 dir {direction} tmpl proto esp\n"
             ))?;
         }
     }
-    // Long enough for what is learned to expire.
+    // Wait until the cached tunnel bypass entries expire.
     std::thread::sleep(std::time::Duration::from_millis(1100));
-    assert_all_pass(cluster.node(1), &flow, 5)
+    assert_no_bypass(cluster.node(1), &flow, 5)
 }

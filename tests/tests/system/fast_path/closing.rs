@@ -5,19 +5,19 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
 use anyhow::ensure;
 use weft_lab::netns::Netns;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
-use super::tracking::seconds_left;
+use super::tracking::conntrack_timeout_secs;
 use super::{
-    CLIENT_PORT, PORT, SERVICE, abort, dial, echo, rules, seen, serve, wait_bypassing,
-    wait_programs,
+    CLIENT_PORT, PORT, SERVICE_IP, dial, echo, install_proxy_rules, reset_on_close,
+    slow_path_packets, start_echo_server, wait_bypassing, wait_programs,
 };
 
 /// Starts two nodes whose agents correct conntrack entries every few seconds.
 fn start_cluster() -> Result<Cluster> {
     let cluster = Cluster::builder().nodes(2).start()?;
     for node in cluster.nodes() {
-        // kube-proxy sets the first.
+        // kube-proxy also sets the `close_wait` timeout.
         for timeout in ["close_wait=3600", "unacknowledged=30"] {
             node.exec(&[
                 "sysctl",
@@ -29,8 +29,8 @@ fn start_cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// A tail loss probe can repeat a FIN before its delayed ACK arrives. Conntrack takes that for the
-/// peer's FIN, with or without the fast path.
+/// A tail loss probe can retransmit a FIN before its delayed ACK arrives. Conntrack mistakes that
+/// for the peer's FIN, with or without the fast path.
 pub(super) fn disable_tail_loss_probes(pod: &Netns) -> Result {
     Ok(pod.run(|| std::fs::write("/proc/sys/net/ipv4/tcp_early_retrans", "0"))??)
 }
@@ -39,7 +39,7 @@ pub(super) fn disable_tail_loss_probes(pod: &Netns) -> Result {
 fn set_endpoint(cluster: &Cluster, server: &Pod) -> Result {
     for node in cluster.nodes() {
         node.exec(&["nft", "table ip proxy; flush table ip proxy"])?;
-        rules(node, server.address())?;
+        install_proxy_rules(node, server.address())?;
         wait_programs(node)?;
     }
     Ok(())
@@ -47,13 +47,13 @@ fn set_endpoint(cluster: &Cluster, server: &Pod) -> Result {
 
 /// Exchanges bytes until they bypass conntrack on `node`.
 pub(super) fn exchange_until_fast(node: &Node, ends: &mut [TcpStream; 2]) -> Result {
-    wait_until("packets to skip the forward hook", PATIENCE, || {
-        let before = seen(node)?;
+    wait_until("packets to skip the forward hook", WAIT_TIMEOUT, || {
+        let before = slow_path_packets(node)?;
         for sender in [0, 1].repeat(50) {
             ends[sender].write_all(b"x")?;
             ends[1 - sender].read_exact(&mut [0])?;
         }
-        Ok(seen(node)? == before)
+        Ok(slow_path_packets(node)? == before)
     })
     .map(drop)
 }
@@ -66,7 +66,7 @@ fn a_half_closed_connection_gets_the_close_wait_timeout() -> Result {
     let (node, server) = (cluster.node(2), &pods[2]);
     set_endpoint(&cluster, server)?;
     let (direct, service) =
-        (SocketAddr::new(server.address(), PORT), SocketAddr::new(SERVICE.parse()?, 80));
+        (SocketAddr::new(server.address(), PORT), SocketAddr::new(SERVICE_IP.parse()?, 80));
     let listener = server.netns().run(|| TcpListener::bind(direct))??;
     pods.iter().try_for_each(|pod| disable_tail_loss_probes(&pod.netns()))?;
     // The client half-closes, through a service and on one node; then the server does.
@@ -74,11 +74,11 @@ fn a_half_closed_connection_gets_the_close_wait_timeout() -> Result {
         [(&pods[0], service, 0), (&pods[1], direct, 0), (&pods[0], direct, 1)]
     {
         let mut ends = [dial(client, to)?, listener.accept()?.0];
-        ends[1].set_read_timeout(Some(PATIENCE))?;
+        ends[1].set_read_timeout(Some(WAIT_TIMEOUT))?;
         exchange_until_fast(node, &mut ends)?;
         ends[closer].shutdown(Shutdown::Write)?;
         ensure!(ends[1 - closer].read(&mut [0])? == 0, "no end of stream");
-        wait_until(&format!("CLOSE_WAIT for an hour, to {to}"), PATIENCE, || {
+        wait_until(&format!("CLOSE_WAIT for an hour, to {to}"), WAIT_TIMEOUT, || {
             let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
             let from = format!("CLOSE_WAIT src={} ", client.address());
             let entry = table.lines().find(|line| line.contains(&from));
@@ -88,7 +88,7 @@ fn a_half_closed_connection_gets_the_close_wait_timeout() -> Result {
         })?;
         ends[1 - closer].write_all(b"!")?;
         ends[closer].read_exact(&mut [0])?;
-        ends.iter().try_for_each(abort)?;
+        ends.iter().try_for_each(reset_on_close)?;
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ fn a_port_that_is_reused_after_a_reset_reaches_the_new_endpoint() -> Result {
     let cluster = start_cluster()?;
     let pods = cluster.add_pods_on(&[1, 2, 1, 2])?;
     cluster.assert_reachable(&pods)?;
-    let service = SocketAddr::new(SERVICE.parse()?, 80);
+    let service = SocketAddr::new(SERVICE_IP.parse()?, 80);
     // From another node to this one, back, and then within the other node.
     for server in [&pods[1], &pods[2], &pods[3], &pods[1]] {
         set_endpoint(&cluster, server)?;
@@ -106,14 +106,14 @@ fn a_port_that_is_reused_after_a_reset_reaches_the_new_endpoint() -> Result {
         let listener = server.netns().run(|| TcpListener::bind((server.address(), PORT)))??;
         let mut client = dial(&pods[0], service)?;
         let (mut accepted, _) = listener.accept()?;
-        accepted.set_read_timeout(Some(PATIENCE))?;
+        accepted.set_read_timeout(Some(WAIT_TIMEOUT))?;
         for _ in 0..2000 {
             client.write_all(b"?")?;
             accepted.read_exact(&mut [0])?;
             accepted.write_all(b"!")?;
             client.read_exact(&mut [0])?;
         }
-        abort(&client)?;
+        reset_on_close(&client)?;
         drop(client);
         ensure!(accepted.read(&mut [0]).is_err(), "no reset");
     }
@@ -125,23 +125,24 @@ fn a_connection_that_reuses_a_reset_entry_keeps_it() -> Result {
     let cluster = start_cluster()?;
     let (node, pods) = (cluster.node(1), cluster.add_pods_on(&[1, 1])?);
     set_endpoint(&cluster, &pods[1])?;
-    serve(&pods[1])?;
+    start_echo_server(&pods[1])?;
     let server = SocketAddr::new(pods[1].address(), PORT);
     let mut first = dial(&pods[0], server)?;
     wait_bypassing(node, &mut first)?;
-    abort(&first)?;
+    reset_on_close(&first)?;
     drop(first);
     let mut second = dial(&pods[0], server)?;
     echo(&mut second, 1)?;
-    // It returns to the fast path once the agent has seen that the entry is in use again.
+    // The connection returns to the fast path once the agent has seen that the entry is in use
+    // again.
     wait_bypassing(node, &mut second)?;
-    wait_until(&format!("port {CLIENT_PORT} to count as established"), PATIENCE, || {
-        Ok(seconds_left(node)? > Some(3600))
+    wait_until(&format!("port {CLIENT_PORT} to count as established"), WAIT_TIMEOUT, || {
+        Ok(conntrack_timeout_secs(node)? > Some(3600))
     })?;
-    abort(&second)?;
+    reset_on_close(&second)?;
     drop(second);
-    wait_until("the timeout of a closed connection", PATIENCE, || {
-        Ok(seconds_left(node)? <= Some(10))
+    wait_until("the timeout of a closed connection", WAIT_TIMEOUT, || {
+        Ok(conntrack_timeout_secs(node)? <= Some(10))
     })
     .map(drop)
 }

@@ -5,10 +5,13 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, ensure};
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-use super::tracking::seconds_left;
-use super::{PORT, abort, dial, echo, rules, seen, serve, wait_programs, wait_short};
+use super::tracking::conntrack_timeout_secs;
+use super::{
+    PORT, dial, echo, install_proxy_rules, reset_on_close, slow_path_packets, start_echo_server,
+    wait_new_connection_fast, wait_programs,
+};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tool {
@@ -17,7 +20,7 @@ pub(super) enum Tool {
     IptablesLegacy,
 }
 
-/// Rules of another program. None of them harms a connection on the slow path.
+/// Mark rules that other software may install. None of them harms a connection on the slow path.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MarkRules {
     /// Copies the connection mark to the packet, for [`route_by_marks`].
@@ -34,7 +37,7 @@ impl Tool {
 }
 
 impl MarkRules {
-    /// The first four leave pods' connections unmarked.
+    /// All variants. The first four leave the pods' connections unmarked.
     pub(super) const ALL: [Self; 6] = [
         Self::Restore,
         Self::SaveAndRestore,
@@ -47,18 +50,22 @@ impl MarkRules {
     /// Returns the chain of each rule, and the rule for nftables and for iptables.
     fn rules(self) -> Vec<[&'static str; 3]> {
         let restore = ["PREROUTING", "meta mark set ct mark", "-j CONNMARK --restore-mark"];
-        let after = |nft, iptables| ["POSTROUTING", nft, iptables];
+        let postrouting = |nft, iptables| ["POSTROUTING", nft, iptables];
         match self {
             Self::Restore => vec![restore],
             Self::SaveAndRestore => {
-                vec![restore, after("ct mark set meta mark", "-j CONNMARK --save-mark")]
+                vec![restore, postrouting("ct mark set meta mark", "-j CONNMARK --save-mark")]
             }
-            Self::ClearConnectionMark => vec![after("ct mark set 0", "-j CONNMARK --set-mark 0")],
+            Self::ClearConnectionMark => {
+                vec![postrouting("ct mark set 0", "-j CONNMARK --set-mark 0")]
+            }
             Self::DropMarkedPackets => {
-                vec![after("meta mark & 0x80 != 0 drop", "-m mark --mark 0x80/0x80 -j DROP")]
+                vec![postrouting("meta mark & 0x80 != 0 drop", "-m mark --mark 0x80/0x80 -j DROP")]
             }
-            Self::SetConnectionMark => vec![after("ct mark set 16", "-j CONNMARK --set-mark 16")],
-            Self::SetPacketMark => vec![after("meta mark set 16", "-j MARK --set-mark 16")],
+            Self::SetConnectionMark => {
+                vec![postrouting("ct mark set 16", "-j CONNMARK --set-mark 16")]
+            }
+            Self::SetPacketMark => vec![postrouting("meta mark set 16", "-j MARK --set-mark 16")],
         }
     }
 
@@ -110,12 +117,12 @@ fn busy_connections_work_where_the_host_routes_by_copies_or_overwrites_marks() -
         let cluster = Cluster::builder().nodes(2).start()?;
         let (node, pods) = (cluster.node(1), cluster.add_pods(1)?);
         cluster.assert_reachable(&pods)?;
-        rules(node, pods[1].address())?;
+        install_proxy_rules(node, pods[1].address())?;
         route_by_marks(node)?;
-        serve(&pods[1])?;
+        start_echo_server(&pods[1])?;
         for mark_rules in &MarkRules::ALL[..4] {
             mark_rules.install(node, tool, &(PORT..=PORT + 1))?;
-            wait_short(node, &pods[0], SocketAddr::new(pods[1].address(), PORT))
+            wait_new_connection_fast(node, &pods[0], SocketAddr::new(pods[1].address(), PORT))
                 .with_context(|| format!("{mark_rules:?} with {tool:?}"))?;
         }
     }
@@ -127,16 +134,17 @@ fn marked_traffic_stays_on_the_slow_path() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
     let server = SocketAddr::new(pods[1].address(), PORT);
-    rules(node, server.ip())?;
-    serve(&pods[1])?;
-    wait_short(node, &pods[0], server)?;
+    install_proxy_rules(node, server.ip())?;
+    start_echo_server(&pods[1])?;
+    wait_new_connection_fast(node, &pods[0], server)?;
     for mark_rules in [MarkRules::SetPacketMark, MarkRules::SetConnectionMark] {
         mark_rules.install(node, Tool::Nftables, &(PORT..=PORT + 1))?;
-        // From another port each time: a connection that reuses a conntrack entry is slow anyway.
+        // Use a new source port each time: a connection that reuses a conntrack entry takes the
+        // slow path anyway.
         let mut stream = pods[0].netns().run(|| std::net::TcpStream::connect(server))??;
-        let before = seen(node)?;
+        let before = slow_path_packets(node)?;
         (0..10).try_for_each(|_| echo(&mut stream, 200))?;
-        let packets = seen(node)? - before;
+        let packets = slow_path_packets(node)? - before;
         ensure!(packets >= 4000, "{mark_rules:?} has seen {packets} of 4000 packets");
     }
     Ok(())
@@ -147,14 +155,14 @@ fn an_idle_connection_is_kept_where_the_host_clears_connection_marks() -> Result
     let cluster = Cluster::builder().nodes(1).start()?;
     let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
     node.exec(&["sysctl", "-w", "net.netfilter.nf_conntrack_tcp_timeout_unacknowledged=30"])?;
-    rules(node, pods[1].address())?;
+    install_proxy_rules(node, pods[1].address())?;
     MarkRules::ClearConnectionMark.install(node, Tool::Nftables, &(PORT..=PORT + 1))?;
     wait_programs(node)?;
-    serve(&pods[1])?;
+    start_echo_server(&pods[1])?;
     let mut stream = dial(&pods[0], SocketAddr::new(pods[1].address(), PORT))?;
     super::wait_bypassing(node, &mut stream)?;
-    wait_until("the timeout of an established connection", PATIENCE, || {
-        Ok(seconds_left(node)? > Some(3600))
+    wait_until("the timeout of an established connection", WAIT_TIMEOUT, || {
+        Ok(conntrack_timeout_secs(node)? > Some(3600))
     })?;
-    abort(&stream)
+    reset_on_close(&stream)
 }

@@ -9,18 +9,19 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::ensure;
 use nix::libc;
 use weft_lab::netns::Netns;
-use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{PORT, count_forwarded, forwarded, wait_programs};
+use super::{PORT, forwarded_packets, install_forward_counters, wait_programs};
 
 const SMALL_MTU: &str = "1300";
 /// A UDP payload that fits the tunnel, but not a pod with [`SMALL_MTU`].
-pub(super) const OVERSIZE: usize = 1350;
+pub(super) const OVERSIZED_PAYLOAD_LEN: usize = 1350;
 
-/// Restarts an agent with a kernel release of 6.1, so that it builds the programs for Linux before 6.7.
+/// Restarts an agent with a faked kernel release of 6.1, so that it builds the programs for Linux
+/// before 6.7.
 pub(super) fn restart_as_linux_6_1(cluster: &mut Cluster, number: usize) -> Result {
     let (release, wrapper) =
-        (cluster.directory().join("osrelease"), cluster.programs().join("agent-6.1"));
+        (cluster.directory().join("osrelease"), cluster.exec_dir().join("agent-6.1"));
     std::fs::write(&release, "6.1.0\n")?;
     let node = cluster.node_mut(number);
     let script = format!(
@@ -39,9 +40,9 @@ pub(super) fn restart_as_linux_6_1(cluster: &mut Cluster, number: usize) -> Resu
 }
 
 /// Gives both ends of a pod's veth the small MTU.
-pub(super) fn shrink_mtu(node: &Node, pod: &Netns, host_end: &str) -> Result {
+pub(super) fn shrink_mtu(node: &Node, pod: &Netns, host_veth: &str) -> Result {
     pod.exec(&["ip", "link", "set", "eth0", "mtu", SMALL_MTU])?;
-    node.exec(&["ip", "link", "set", host_end, "mtu", SMALL_MTU]).map(drop)
+    node.exec(&["ip", "link", "set", host_veth, "mtu", SMALL_MTU]).map(drop)
 }
 
 /// Makes the socket ignore the pod's cached path MTU, so that sockets do not affect each other. Routers
@@ -66,8 +67,8 @@ fn a_datagram_above_the_pods_mtu_is_fragmented_or_reported() -> Result {
     let (clients, servers) = (cluster.add_pods(1)?, cluster.add_pods(1)?);
     cluster.assert_reachable(&[&clients[..], &servers[..]].concat())?;
     for (node, server) in cluster.nodes().iter().zip(&servers) {
-        shrink_mtu(node, &server.netns(), &server.host_end())?;
-        count_forwarded(node)?;
+        shrink_mtu(node, &server.netns(), &server.host_veth())?;
+        install_forward_counters(node)?;
         wait_programs(node)?;
         for client in &clients {
             for (family, dont_fragment) in [(0, false), (0, true), (1, true)] {
@@ -81,22 +82,25 @@ fn a_datagram_above_the_pods_mtu_is_fragmented_or_reported() -> Result {
                 ignore_path_mtu(&sender, dont_fragment)?;
                 [&sender, &receiver]
                     .iter()
-                    .try_for_each(|end| end.set_read_timeout(Some(PATIENCE)))?;
-                wait_until("small datagrams to skip the stack", PATIENCE, || {
-                    let before = forwarded(node, address)?;
+                    .try_for_each(|end| end.set_read_timeout(Some(WAIT_TIMEOUT)))?;
+                wait_until("small datagrams to skip the stack", WAIT_TIMEOUT, || {
+                    let before = forwarded_packets(node, address)?;
                     for (from, to) in [(&sender, &receiver), (&receiver, &sender)].repeat(50) {
                         from.send(b"x")?;
                         to.recv(&mut [0])?;
                     }
-                    Ok(forwarded(node, address)? == before)
+                    Ok(forwarded_packets(node, address)? == before)
                 })?;
-                let mut datagram = [0; OVERSIZE];
+                let mut datagram = [0; OVERSIZED_PAYLOAD_LEN];
                 sender.send(&datagram)?;
                 if dont_fragment {
                     let error = sender.recv(&mut datagram).map_err(|error| error.raw_os_error());
                     ensure!(error == Err(Some(libc::EMSGSIZE)), "{own} to {at}: {error:?}");
                 } else {
-                    ensure!(receiver.recv(&mut datagram)? == OVERSIZE, "{own} to {at}: truncated");
+                    ensure!(
+                        receiver.recv(&mut datagram)? == OVERSIZED_PAYLOAD_LEN,
+                        "{own} to {at}: truncated"
+                    );
                 }
             }
         }

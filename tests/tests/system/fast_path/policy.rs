@@ -1,4 +1,5 @@
-//! No packet is judged by an old policy, or taken for one of the pod before.
+//! The fast path never applies an outdated policy, or a flow of the pod that previously had the
+//! address.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,39 +14,43 @@ use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
 use weft_tests::policy_lab::{LabPod, PolicyLab};
-use weft_tests::stream::Steady;
-use weft_tests::{PATIENCE, Result, wait_until};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::closing::exchange_until_fast;
-use super::{CLIENT_PORT, PORT, SERVICE, abort, dial_in, rules, seen, wait_fast};
+use super::{
+    CLIENT_PORT, PORT, SERVICE_IP, dial_in, install_proxy_rules, reset_on_close, slow_path_packets,
+    wait_streams_fast,
+};
 
 #[test]
-fn a_policy_ends_what_takes_the_short_way() -> Result {
+fn a_new_policy_stops_connections_on_the_fast_path() -> Result {
     let mut lab = PolicyLab::start(|builder| builder)?;
     lab.api.put(&objects::namespace("shop", &[]))?;
     let server = lab.add("shop", "server", 1, &[("app", "server")])?;
     let clients = [lab.add("shop", "near", 1, &[])?, lab.add("shop", "far", 2, &[])?];
-    rules(lab.cluster.node(1), server.address)?;
+    install_proxy_rules(lab.cluster.node(1), server.address)?;
     let netns = |pod: &LabPod| Netns::named(&pod.plan.netns);
-    rules(lab.cluster.node(2), server.address)?;
+    install_proxy_rules(lab.cluster.node(2), server.address)?;
     let at = SocketAddr::new(server.address, 0);
-    let start = |client| Steady::start_in(&netns(client), &netns(&server), at);
+    let start = |client| SteadyStream::start_in(&netns(client), &netns(&server), at);
     let mut streams = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
     let (at, service) =
-        (SocketAddr::new(server.address, PORT), SocketAddr::new(SERVICE.parse()?, 80));
-    let via_service = |client| Steady::start_via(&netns(client), &netns(&server), at, service);
+        (SocketAddr::new(server.address, PORT), SocketAddr::new(SERVICE_IP.parse()?, 80));
+    let via_service =
+        |client| SteadyStream::start_via(&netns(client), &netns(&server), at, service);
     streams.push(via_service(&clients[1])?);
-    wait_fast(lab.cluster.node(1), &streams, "the start")?;
-    // This one has NAT on the server's node, and stays on the slow path.
+    wait_streams_fast(lab.cluster.node(1), &streams, "the start")?;
+    // This connection has DNAT on the server's node, so it stays on the slow path.
     streams.push(via_service(&clients[0])?);
-    let closed = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": []});
-    lab.api.put(&objects::network_policy("shop", "closed", closed))?;
+    let deny_all = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": []});
+    lab.api.put(&objects::network_policy("shop", "closed", deny_all))?;
     lab.converge()?;
-    // Sooner than what is noted would be void by itself.
+    // The timeout is shorter than the lifetime of a cached flow.
     for stream in &streams {
         wait_until("the stream to stand still", Duration::from_secs(9), || {
             let echoed = stream.echoed();
-            // Longer than a busy machine keeps it from a processor.
+            // Longer than any scheduling delay on a busy machine.
             std::thread::sleep(Duration::from_secs(1));
             Ok(stream.echoed() == echoed)
         })?;
@@ -53,15 +58,15 @@ fn a_policy_ends_what_takes_the_short_way() -> Result {
     Ok(())
 }
 
-/// Conntrack takes the SYN of the next connection for a packet of the reset one.
+/// Conntrack mistakes the SYN of the next connection for a packet of the one that was reset.
 #[test]
 fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Result {
     let lab = PolicyLab::start(|builder| builder.env("POLICY_ESTABLISHED", "keep"))?;
     lab.api.put(&objects::namespace("shop", &[]))?;
-    let server = join(&lab, "server", 1, "server")?;
-    let clients = [join(&lab, "near", 1, "client")?, join(&lab, "far", 2, "client")?];
+    let server = start_pod(&lab, "server", 1, "server")?;
+    let clients = [start_pod(&lab, "near", 1, "client")?, start_pod(&lab, "far", 2, "client")?];
     let (node, at) = (lab.cluster.node(1), SocketAddr::new(server.address, PORT));
-    rules(node, server.address)?;
+    install_proxy_rules(node, server.address)?;
     let listener = Netns::named(&server.plan.netns).run(|| TcpListener::bind(at))??;
     let set_ingress = |rules| {
         let spec = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": rules});
@@ -74,11 +79,11 @@ fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Res
         set_ingress(json!([{"ports": [{"port": PORT}]}]))?;
         let mut ends = [dial_in(&netns, client.address, at)?, listener.accept()?.0];
         exchange_until_fast(node, &mut ends)?;
-        abort(&ends[resetter])?;
+        reset_on_close(&ends[resetter])?;
         ends.rotate_left(resetter);
         let [reset, peer] = ends;
         drop(reset);
-        wait_until("the reset", PATIENCE, || Ok(peer.take_error()?.is_some()))?;
+        wait_until("the reset", WAIT_TIMEOUT, || Ok(peer.take_error()?.is_some()))?;
         drop(peer);
         set_ingress(json!([]))?;
         netns.run(|| std::fs::write("/proc/sys/net/ipv4/tcp_syn_retries", "1"))??;
@@ -89,21 +94,24 @@ fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Res
     Ok(())
 }
 
-/// The client is on another node, behind that node's DNAT, and neither end sends anything more.
+/// The client is on another node, behind that node's DNAT, and both ends are idle when the policy
+/// arrives.
 #[test]
 fn a_policy_resets_both_ends_of_a_connection_through_a_service() -> Result {
     let mut lab = PolicyLab::start(|builder| builder)?;
     lab.api.put(&objects::namespace("shop", &[]))?;
     let server = lab.add("shop", "server", 1, &[("app", "server")])?;
     let client = lab.add("shop", "client", 2, &[("app", "client")])?;
-    rules(lab.cluster.node(2), server.address)?;
+    install_proxy_rules(lab.cluster.node(2), server.address)?;
     let at = SocketAddr::new(server.address, PORT);
     let listener = Netns::named(&server.plan.netns).run(|| TcpListener::bind(at))??;
-    let service = SocketAddr::new(SERVICE.parse()?, 80);
+    let service = SocketAddr::new(SERVICE_IP.parse()?, 80);
     for (app, direction) in [("server", "Ingress"), ("client", "Egress")] {
         let netns = Netns::named(&client.plan.netns);
-        let mut ends =
-            [netns.run(|| TcpStream::connect_timeout(&service, PATIENCE))??, listener.accept()?.0];
+        let mut ends = [
+            netns.run(|| TcpStream::connect_timeout(&service, WAIT_TIMEOUT))??,
+            listener.accept()?.0,
+        ];
         // Enough packets for the fast path.
         for turn in 0..400 {
             ends[turn % 2].write_all(b"x")?;
@@ -113,7 +121,7 @@ fn a_policy_resets_both_ends_of_a_connection_through_a_service() -> Result {
             json!({"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]});
         lab.api.put(&objects::network_policy("shop", "closed", spec))?;
         for end in &mut ends {
-            end.set_read_timeout(Some(PATIENCE))?;
+            end.set_read_timeout(Some(WAIT_TIMEOUT))?;
             let read = end.read(&mut [0]).map_err(|error| error.kind());
             ensure!(read == Err(ErrorKind::ConnectionReset), "{direction}, {end:?}: {read:?}");
         }
@@ -123,54 +131,56 @@ fn a_policy_resets_both_ends_of_a_connection_through_a_service() -> Result {
     Ok(())
 }
 
-/// One flow from a port of its own, to whoever has that address.
-struct Caller {
+/// A continuous UDP flow from a fixed source port to whichever pod has the destination address.
+struct UdpClient {
     sent: Arc<AtomicU64>,
-    answered: Arc<AtomicU64>,
+    replies: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
-impl Caller {
+impl UdpClient {
     fn start(pod: &LabPod, to: SocketAddr) -> Result<Self> {
         let netns = Netns::named(&pod.plan.netns);
         let socket = netns.run(|| UdpSocket::bind((pod.address, CLIENT_PORT)))??;
         socket.connect(to)?;
         socket.set_read_timeout(Some(Duration::from_millis(1)))?;
-        let caller = Self { sent: Arc::default(), answered: Arc::default(), stop: Arc::default() };
-        let (sent, answered) = (Arc::clone(&caller.sent), Arc::clone(&caller.answered));
-        let stop = Arc::clone(&caller.stop);
+        let udp_client =
+            Self { sent: Arc::default(), replies: Arc::default(), stop: Arc::default() };
+        let (sent, replies) = (Arc::clone(&udp_client.sent), Arc::clone(&udp_client.replies));
+        let stop = Arc::clone(&udp_client.stop);
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 sent.fetch_add(u64::from(socket.send(b"?").is_ok()), Ordering::Relaxed);
-                answered.fetch_add(u64::from(socket.recv(&mut [0]).is_ok()), Ordering::Relaxed);
+                replies.fetch_add(u64::from(socket.recv(&mut [0]).is_ok()), Ordering::Relaxed);
             }
         });
-        Ok(caller)
+        Ok(udp_client)
     }
 
-    fn wait(&self, what: &str, count: &AtomicU64, more: u64) -> Result {
+    fn wait(&self, what: &str, count: &AtomicU64, increase: u64) -> Result {
         let before = count.load(Ordering::Relaxed);
-        wait_until(what, PATIENCE, || Ok(count.load(Ordering::Relaxed) >= before + more)).map(drop)
+        wait_until(what, WAIT_TIMEOUT, || Ok(count.load(Ordering::Relaxed) >= before + increase))
+            .map(drop)
     }
 }
 
-impl Drop for Caller {
+impl Drop for UdpClient {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
-/// Answers datagrams until its pod goes; how many came.
-fn answer(pod: &LabPod) -> Result<Arc<AtomicU64>> {
+/// Replies to datagrams in `pod` until the returned counter of received datagrams is dropped.
+fn start_udp_server(pod: &LabPod) -> Result<Arc<AtomicU64>> {
     let netns = Netns::named(&pod.plan.netns);
     let socket = netns.run(|| UdpSocket::bind((pod.address, PORT)))??;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
     let count = Arc::new(AtomicU64::new(0));
-    let came = Arc::downgrade(&count);
+    let received = Arc::downgrade(&count);
     std::thread::spawn(move || {
-        while let Some(came) = came.upgrade() {
+        while let Some(received) = received.upgrade() {
             if let Ok((_, from)) = socket.recv_from(&mut [0]) {
-                came.fetch_add(1, Ordering::Relaxed);
+                received.fetch_add(1, Ordering::Relaxed);
                 let _ = socket.send_to(b"!", from);
             }
         }
@@ -178,72 +188,72 @@ fn answer(pod: &LabPod) -> Result<Arc<AtomicU64>> {
     Ok(count)
 }
 
-/// Flows that never pause meet another pod behind the same address: they must reach it, not
-/// the port of the one before; and not even that if a policy says so.
+/// Continuous flows must reach the new pod that gets their destination address, not the previous
+/// pod's veth. If a policy isolates the new pod, they must not reach it either.
 #[test]
-fn an_address_that_changes_hands_takes_no_flow_along() -> Result {
+fn a_reassigned_address_inherits_no_cached_flow() -> Result {
     let small = |b: Builder| b.range("10.32.1.0/27").env("LEASE_COOLDOWN", "20ms");
     let lab = PolicyLab::start(small)?;
     lab.api.put(&objects::namespace("shop", &[]))?;
-    let closed = json!({"podSelector": {"matchLabels": {"app": "closed"}}, "ingress": []});
-    lab.api.put(&objects::network_policy("shop", "closed", closed))?;
+    let deny_all = json!({"podSelector": {"matchLabels": {"app": "closed"}}, "ingress": []});
+    lab.api.put(&objects::network_policy("shop", "closed", deny_all))?;
     lab.converge()?;
-    let clients = [join(&lab, "near", 1, "client")?, join(&lab, "far", 2, "client")?];
-    let mut server = join(&lab, "server", 1, "open")?;
+    let clients = [start_pod(&lab, "near", 1, "client")?, start_pod(&lab, "far", 2, "client")?];
+    let mut server = start_pod(&lab, "server", 1, "open")?;
     let at = SocketAddr::new(server.address, PORT);
-    rules(lab.cluster.node(1), at.ip())?;
-    let start = |client| Caller::start(client, at);
-    let callers = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
+    install_proxy_rules(lab.cluster.node(1), at.ip())?;
+    let start = |client| UdpClient::start(client, at);
+    let udp_clients = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
     for app in ["open", "open", "closed", "open", "closed"] {
-        let came = answer(&server)?;
-        for caller in &callers {
-            caller.wait("answers", &caller.answered, 50)?;
+        let received = start_udp_server(&server)?;
+        for udp_client in &udp_clients {
+            udp_client.wait("answers", &udp_client.replies, 50)?;
         }
-        wait_until("flows to skip the forward hook", PATIENCE, || {
-            let packets = seen(lab.cluster.node(1))?;
-            for caller in &callers {
-                caller.wait("answers", &caller.answered, 100)?;
+        wait_until("flows to skip the forward hook", WAIT_TIMEOUT, || {
+            let packets = slow_path_packets(lab.cluster.node(1))?;
+            for udp_client in &udp_clients {
+                udp_client.wait("answers", &udp_client.replies, 100)?;
             }
-            Ok(seen(lab.cluster.node(1))? < packets + 40)
+            Ok(slow_path_packets(lab.cluster.node(1))? < packets + 40)
         })?;
-        drop(came);
-        server = successor(&lab, &server, app)?;
+        drop(received);
+        server = replace_server(&lab, &server, app)?;
         if app == "closed" {
-            let came = answer(&server)?;
-            for caller in &callers {
-                caller.wait("datagrams", &caller.sent, 500)?;
+            let received = start_udp_server(&server)?;
+            for udp_client in &udp_clients {
+                udp_client.wait("datagrams", &udp_client.sent, 500)?;
             }
-            let came = came.load(Ordering::Relaxed);
-            ensure!(came == 0, "{came} datagrams reached a pod that nobody may reach");
-            server = successor(&lab, &server, "open")?;
+            let received = received.load(Ordering::Relaxed);
+            ensure!(received == 0, "{received} datagrams reached a pod that nobody may reach");
+            server = replace_server(&lab, &server, "open")?;
         }
     }
     Ok(())
 }
 
-/// A pod that is in no matrix.
-fn join(lab: &PolicyLab, name: &str, node: usize, app: &str) -> Result<LabPod> {
+/// Starts a pod that is not part of the lab's reachability matrix.
+fn start_pod(lab: &PolicyLab, name: &str, node: usize, app: &str) -> Result<LabPod> {
     let uid = lab.bind("shop", name, node, &[("app", app)])?;
     let pod = lab.attach("shop", name, node, &uid)?;
-    lab.running("shop", name, &pod)?;
+    lab.mark_running("shop", name, &pod)?;
     Ok(pod)
 }
 
-/// Removes a server, and adds others until one has its address: not before the connections
-/// of the old one have ended, for which an address usually rests much longer.
-fn successor(lab: &PolicyLab, old: &LabPod, app: &str) -> Result<LabPod> {
+/// Removes the server and starts pods until one gets its address. First waits for the old pod's
+/// conntrack entries to be deleted, which the much longer default lease cooldown normally ensures.
+fn replace_server(lab: &PolicyLab, old: &LabPod, app: &str) -> Result<LabPod> {
     lab.remove("shop", "server", old)?;
-    wait_until("the connections of a pod to end with it", PATIENCE, || {
+    wait_until("the connections of a pod to end with it", WAIT_TIMEOUT, || {
         let table = lab.cluster.node(old.node).exec(&["cat", "/proc/net/nf_conntrack"])?;
         let to = format!("dst={} ", old.address);
-        // Whoever went on sending until the pod's route was gone may have begun another, which
-        // nobody answers: to the rules, all its packets are new.
+        // A client that kept sending until the pod's route was removed may have created another
+        // entry. That entry is unreplied, so the rules treat all its packets as new.
         Ok(!table.lines().any(|line| line.contains(&to) && !line.contains("[UNREPLIED]")))
     })?;
     let mut others = Vec::new();
     let found = loop {
         ensure!(others.len() < 32, "{} is not given out again", old.address);
-        let pod = join(lab, "server", old.node, app)?;
+        let pod = start_pod(lab, "server", old.node, app)?;
         if pod.address == old.address {
             break pod;
         }

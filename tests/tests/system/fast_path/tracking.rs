@@ -1,19 +1,20 @@
-//! Connection tracking sees few packets of a busy connection, and is right about it all the same.
+//! Conntrack sees few packets of a busy connection, but its entry must still be correct.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, ensure};
 use weft_proto::api::flows::Flows;
-use weft_tests::stream::Steady;
-use weft_tests::{Cluster, Node, PATIENCE, Result, binaries, wait_until};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, binaries, wait_until};
 
 use super::{
-    CLIENT_PORT, PORT, abort, dial, forwarded_of_200, rules, seen, wait_fast, wait_programs,
+    CLIENT_PORT, PORT, dial, install_proxy_rules, reset_on_close, slow_packets_per_200_echoes,
+    slow_path_packets, wait_programs, wait_streams_fast,
 };
 
-/// The seconds for which the client's connection is still tracked.
-pub(super) fn seconds_left(node: &Node) -> Result<Option<u32>> {
+/// Returns the remaining timeout of the client's conntrack entry, in seconds.
+pub(super) fn conntrack_timeout_secs(node: &Node) -> Result<Option<u32>> {
     let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
     let entry = table.lines().find(|line| line.contains(&format!("sport={CLIENT_PORT} ")));
     entry
@@ -22,30 +23,31 @@ pub(super) fn seconds_left(node: &Node) -> Result<Option<u32>> {
 }
 
 #[test]
-fn an_idle_connection_is_kept_a_reset_one_goes_and_all_bytes_are_counted() -> Result {
-    const MEGABYTES: u64 = 2200;
+fn an_idle_connection_is_kept_a_reset_one_expires_and_all_bytes_are_counted() -> Result {
+    const TRANSFER_MEGABYTES: u64 = 2200;
     let cluster = Cluster::builder().nodes(1).start()?;
     let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
-    // The agent goes by these: it corrects every three seconds.
-    let short = ["unacknowledged", "max_retrans"]
+    // The agent derives its interval from these timeouts, and now corrects entries every three
+    // seconds.
+    let timeouts = ["unacknowledged", "max_retrans"]
         .map(|name| format!("net.netfilter.nf_conntrack_tcp_timeout_{name}=30"));
-    node.exec(&["sysctl", "-w", &short[0], &short[1]])?;
-    rules(node, pods[1].address())?;
+    node.exec(&["sysctl", "-w", &timeouts[0], &timeouts[1]])?;
+    install_proxy_rules(node, pods[1].address())?;
     wait_programs(node)?;
     let listener = pods[1].netns().run(|| TcpListener::bind((pods[1].address(), PORT)))??;
     let mut client = dial(&pods[0], SocketAddr::new(pods[1].address(), PORT))?;
     let (mut server, _) = listener.accept()?;
-    server.set_read_timeout(Some(PATIENCE))?;
-    // More than half of all sequence numbers.
+    server.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    // The transfer covers more than half of the TCP sequence number space.
     let sender = std::thread::spawn(move || {
         let megabyte = vec![0; 1 << 20];
-        (0..MEGABYTES).try_for_each(|_| client.write_all(&megabyte)).map(|()| client)
+        (0..TRANSFER_MEGABYTES).try_for_each(|_| client.write_all(&megabyte)).map(|()| client)
     });
     let mut megabyte = vec![0; 1 << 20];
-    (0..MEGABYTES).try_for_each(|_| server.read_exact(&mut megabyte))?;
+    (0..TRANSFER_MEGABYTES).try_for_each(|_| server.read_exact(&mut megabyte))?;
     let client = sender.join().ok().context("the sender panicked")??;
-    let packets = seen(node)?;
-    ensure!(packets < MEGABYTES * 8, "{packets} took the ordinary way");
+    let packets = slow_path_packets(node)?;
+    ensure!(packets < TRANSFER_MEGABYTES * 8, "{packets} took the ordinary way");
 
     let (agent, run_dir) = (binaries::agent()?, node.spec().run_dir());
     let listed = node.exec(&[
@@ -58,34 +60,36 @@ fn an_idle_connection_is_kept_a_reset_one_goes_and_all_bytes_are_counted() -> Re
     ])?;
     let sent: u64 =
         serde_json::from_str::<Flows>(&listed)?.flows.iter().map(|flow| flow.bytes[0]).sum();
-    ensure!((MEGABYTES..MEGABYTES * 11 / 10).contains(&(sent >> 20)), "{listed}");
-    // What the kubelet reports.
+    ensure!((TRANSFER_MEGABYTES..TRANSFER_MEGABYTES * 11 / 10).contains(&(sent >> 20)), "{listed}");
+    // The kubelet reports these interface counters.
     let devices =
         pods[1].netns().run(|| std::fs::read_to_string("/proc/thread-self/net/dev"))??;
     let counters = devices.split_once("eth0:").and_then(|(_, rest)| rest.split_whitespace().next());
-    ensure!(counters.context("no eth0")?.parse::<u64>()? >> 20 >= MEGABYTES, "{devices}");
+    ensure!(counters.context("no eth0")?.parse::<u64>()? >> 20 >= TRANSFER_MEGABYTES, "{devices}");
 
-    wait_until("the time-out of an established connection", PATIENCE, || {
-        Ok(seconds_left(node)? > Some(3600))
+    wait_until("the time-out of an established connection", WAIT_TIMEOUT, || {
+        Ok(conntrack_timeout_secs(node)? > Some(3600))
     })?;
-    abort(&client)?;
+    reset_on_close(&client)?;
     drop(client);
-    let told = server.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(told == Err(std::io::ErrorKind::ConnectionReset), "{told:?}");
-    wait_until("that of a closed one", PATIENCE / 2, || Ok(seconds_left(node)? <= Some(10)))
-        .map(drop)
+    let read_result = server.read(&mut [0]).map_err(|error| error.kind());
+    ensure!(read_result == Err(std::io::ErrorKind::ConnectionReset), "{read_result:?}");
+    wait_until("that of a closed one", WAIT_TIMEOUT / 2, || {
+        Ok(conntrack_timeout_secs(node)? <= Some(10))
+    })
+    .map(drop)
 }
 
-/// Nobody would keep tracking right, or notice a capture.
+/// Without an agent, nothing would correct conntrack entries or detect a capture.
 #[test]
-fn without_an_agent_the_programs_stand_back() -> Result {
+fn fast_path_turns_off_without_an_agent() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let pods = cluster.add_pods(2)?;
-    rules(cluster.node(1), pods[0].address())?;
-    let streams = [Steady::start(&pods[0], &pods[1])?];
-    wait_fast(cluster.node(1), &streams, "the start")?;
+    install_proxy_rules(cluster.node(1), pods[0].address())?;
+    let streams = [SteadyStream::start(&pods[0], &pods[1])?];
+    wait_streams_fast(cluster.node(1), &streams, "the start")?;
     cluster.node_mut(1).kill9()?;
-    let ordinary = || Ok(forwarded_of_200(cluster.node(1), &streams)? >= 390);
-    wait_until("the ordinary way", 2 * PATIENCE, ordinary)?;
+    let is_slow_path = || Ok(slow_packets_per_200_echoes(cluster.node(1), &streams)? >= 390);
+    wait_until("the ordinary way", 2 * WAIT_TIMEOUT, is_slow_path)?;
     streams.into_iter().try_for_each(|stream| stream.stop().map(drop))
 }

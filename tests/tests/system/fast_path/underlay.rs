@@ -1,4 +1,5 @@
-//! Small packets between nodes skip the tunnel's device as well, unless somebody needs them to pass it.
+//! Small packets between nodes also bypass the VXLAN device, unless other software needs them to
+//! pass through it.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -6,47 +7,47 @@ use anyhow::{Context, bail, ensure};
 use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{VNI, VXLAN, VXLAN_PORT, vxlan_mac};
-use weft_tests::stream::{Steady, bulk};
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, wait_until};
+use weft_tests::stream::{SteadyStream, bulk};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
-use super::others::capture_at;
-use crate::detours::{cut, wait_detour};
+use super::observers::open_capture_socket;
+use crate::detours::{drop_between, wait_detour};
 
-/// Of a flow in each direction, for one look at the counters.
-const PACKETS: u64 = 200;
+/// Packets per direction of a flow between two readings of the counters.
+const PACKETS_PER_SAMPLE: u64 = 200;
 
-/// With pods of both families: the kernel has taken the programs for the device between the nodes.
-pub(super) fn wait_attached(node: &Node) -> Result {
-    wait_until("programs on the device between the nodes", PATIENCE, || {
+/// Waits until the tcx programs are attached to the uplink. Expects a dual-stack pod network.
+pub(super) fn wait_uplink_programs(node: &Node) -> Result {
+    wait_until("programs on the device between the nodes", WAIT_TIMEOUT, || {
         let open = std::fs::read_dir(format!("/proc/{}/fd", node.agent()?.pid()))?;
         let targets = open.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
         let links = targets.filter(|target| target.to_string_lossy().ends_with("link"));
-        // Older kernels have no tcx, and so no programs there.
+        // Kernels before 6.6 have no tcx, and therefore no programs on the uplink.
         Ok(links.count() == 4 || weft_host::linux::version() < [6, 6, 0])
     })
     .map(drop)
 }
 
-/// A flow of UDP.
-pub(super) struct Flow {
+/// Both sockets of a UDP flow.
+pub(super) struct UdpFlow {
     client: UdpSocket,
     server: UdpSocket,
 }
 
-impl Flow {
+impl UdpFlow {
     pub(super) fn new(from: &Pod, to: &Pod, address: IpAddr) -> Result<Self> {
         let any = if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
         let client = from.netns().run(|| UdpSocket::bind(any))??;
         let server = to.netns().run(|| UdpSocket::bind((address, 0)))??;
         client.connect(server.local_addr()?)?;
-        [&client, &server].iter().try_for_each(|end| end.set_read_timeout(Some(PATIENCE)))?;
+        [&client, &server].iter().try_for_each(|end| end.set_read_timeout(Some(WAIT_TIMEOUT)))?;
         Ok(Self { client, server })
     }
 
-    /// Datagrams of these lengths in turn, each there and back unchanged.
+    /// Sends datagrams, cycling through `lengths`, and verifies that each is echoed unchanged.
     fn exchange(&self, lengths: impl Iterator<Item = usize> + Clone) -> Result {
         let mut got = [0; 1500];
-        for length in lengths.cycle().take(PACKETS as usize) {
+        for length in lengths.cycle().take(PACKETS_PER_SAMPLE as usize) {
             let sent: Vec<u8> = (0..length).map(|at| (at * length) as u8).collect();
             self.client.send(&sent)?;
             let (length, from) = self.server.recv_from(&mut got).context("lost on the way")?;
@@ -57,54 +58,55 @@ impl Flow {
         Ok(())
     }
 
-    pub(super) fn small(&self) -> Result {
+    pub(super) fn exchange_small(&self) -> Result {
         self.exchange((0..900).step_by(7))
     }
 }
 
-/// What the tunnel's device sends and receives meanwhile.
-fn passing(node: &Node, traffic: impl Fn() -> Result) -> Result<[u64; 2]> {
-    let before = node.tunnelled()?;
+/// Returns the number of packets that the VXLAN device sends and receives while `traffic` runs.
+fn count_vxlan_packets(node: &Node, traffic: impl Fn() -> Result) -> Result<[u64; 2]> {
+    let before = node.vxlan_packets()?;
     traffic()?;
-    let after = node.tunnelled()?;
-    Ok([0, 1].map(|way| after[way] - before[way]))
+    let after = node.vxlan_packets()?;
+    Ok([0, 1].map(|direction| after[direction] - before[direction]))
 }
 
-pub(super) fn assert_all_pass(node: &Node, flow: &Flow, looks: usize) -> Result {
-    for _ in 0..looks {
-        let packets = passing(node, || flow.small())?;
-        ensure!(packets.iter().all(|packets| *packets >= PACKETS), "{packets:?}");
+pub(super) fn assert_no_bypass(node: &Node, flow: &UdpFlow, samples: usize) -> Result {
+    for _ in 0..samples {
+        let packets = count_vxlan_packets(node, || flow.exchange_small())?;
+        ensure!(packets.iter().all(|packets| *packets >= PACKETS_PER_SAMPLE), "{packets:?}");
     }
     Ok(())
 }
 
-pub(super) fn wait_skipped(node: &Node, what: &str, traffic: impl Fn() -> Result) -> Result {
-    // An error of the traffic is no reason to try again.
+pub(super) fn wait_vxlan_bypass(node: &Node, what: &str, traffic: impl Fn() -> Result) -> Result {
+    // A traffic error ends the wait and fails it, instead of being retried.
     let mut failed = None;
-    wait_until(&format!("{what} to skip the tunnel's device"), PATIENCE, || {
-        match passing(node, &traffic) {
-            Ok(packets) => Ok(packets.iter().all(|packets| *packets < PACKETS / 4)),
+    wait_until(&format!("{what} to skip the tunnel's device"), WAIT_TIMEOUT, || {
+        match count_vxlan_packets(node, &traffic) {
+            Ok(packets) => Ok(packets.iter().all(|packets| *packets < PACKETS_PER_SAMPLE / 4)),
             Err(error) => Ok(failed.replace(error).is_none()),
         }
     })?;
     failed.map_or(Ok(()), Err)
 }
 
-pub(super) fn echoes(stream: &Steady) -> Result {
+pub(super) fn wait_for_echoes(stream: &SteadyStream) -> Result {
     let echoed = stream.echoed();
-    wait_until("echoes", PATIENCE, || Ok(stream.echoed() > echoed + PACKETS)).map(drop)
+    wait_until("echoes", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + PACKETS_PER_SAMPLE))
+        .map(drop)
 }
 
-pub(super) fn assert_undamaged(pod: &Pod) -> Result {
+pub(super) fn assert_no_checksum_errors(pod: &Pod) -> Result {
     let errors = pod.netns().exec(&["nstat", "-asz", "*CsumErrors", "*InHdrErrors"])?;
     let mut counters = errors.lines().filter_map(|line| line.split_whitespace().nth(1));
     ensure!(errors.contains("TcpInCsumErrors") && counters.all(|count| count == "0"), "{errors}");
     Ok(())
 }
 
-/// The third node has no programs: its kernel checks the outer headers.
+/// The fast path is off on the third node, so its kernel validates the outer headers.
 #[test]
-fn small_packets_of_both_families_skip_the_device() -> Result {
+fn small_packets_of_both_families_bypass_the_vxlan_device() -> Result {
     let builder = Cluster::builder().range("10.32.0.0/12,fd00:10::/48");
     let cluster = builder.node_env(3, "FAST_PATH", "off").start()?;
     let pods = cluster.add_pods(1)?;
@@ -113,75 +115,82 @@ fn small_packets_of_both_families_skip_the_device() -> Result {
     for offloaded in [true, false] {
         for server in &pods[1..] {
             for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
-                let flow = Flow::new(client, server, address)?;
-                wait_skipped(node, &format!("UDP to {address}"), || flow.small())?;
+                let flow = UdpFlow::new(client, server, address)?;
+                wait_vxlan_bypass(node, &format!("UDP to {address}"), || flow.exchange_small())?;
                 let at = SocketAddr::new(address, 0);
-                let stream = Steady::start_in(&client.netns(), &server.netns(), at)?;
-                wait_skipped(node, &format!("TCP to {address}"), || echoes(&stream))?;
+                let stream = SteadyStream::start_in(&client.netns(), &server.netns(), at)?;
+                wait_vxlan_bypass(node, &format!("TCP to {address}"), || wait_for_echoes(&stream))?;
                 stream.stop()?;
             }
             bulk(client, server, 4 << 20)?;
         }
-        // From now on every checksum is computed, and verified.
+        // Disable offloads, so that every checksum is computed and verified from now on.
         for node in cluster.nodes().iter().filter(|_| offloaded) {
             node.exec(&["ethtool", "-K", "eth0", "tx", "off", "rx", "off"])?;
         }
         for pod in &pods {
             pod.netns().exec(&["ethtool", "-K", "eth0", "rx", "off"])?;
-            assert_undamaged(pod)?;
+            assert_no_checksum_errors(pod)?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn whoever_needs_packets_to_pass_the_device_gets_them_all() -> Result {
+fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
     let mut cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    let (node, flow) = (cluster.node(1), Flow::new(&pods[0], &pods[1], pods[1].address())?);
-    let all_pass = |who: &str| {
-        wait_until(&format!("all packets to pass for {who}"), PATIENCE, || {
-            // Until the flow is learned anew, they would pass anyway.
-            assert_all_pass(node, &flow, 10)?;
+    let (node, flow) = (cluster.node(1), UdpFlow::new(&pods[0], &pods[1], pods[1].address())?);
+    let wait_no_bypass = |cause: &str| {
+        wait_until(&format!("all packets to pass for {cause}"), WAIT_TIMEOUT, || {
+            // Take several samples: until the flow is relearned, its packets pass the device
+            // anyway.
+            assert_no_bypass(node, &flow, 10)?;
             Ok(true)
         })
     };
     let run = |command: &str| node.exec(&command.split(' ').collect::<Vec<_>>());
-    wait_skipped(node, "a flow", || flow.small())?;
+    wait_vxlan_bypass(node, "a flow", || flow.exchange_small())?;
 
-    let capture = node.netns().run(|| capture_at(VXLAN))??;
-    all_pass("a capture")?;
+    let capture = node.netns().run(|| open_capture_socket(VXLAN))??;
+    wait_no_bypass("a capture")?;
     drop(capture);
-    wait_skipped(node, "a flow after the capture", || flow.small())?;
+    wait_vxlan_bypass(node, "a flow after the capture", || flow.exchange_small())?;
 
     let rule = "nft table ip host { chain c { type filter hook output priority 0; udp dport 6784";
-    for (who, begin, end) in [
+    for (cause, setup, teardown) in [
         ("a filter", "tc qdisc add dev eth0 ingress", "tc qdisc del dev eth0 ingress"),
         ("a checksum", "ethtool -K weft-vx tx off", "ethtool -K weft-vx tx on"),
         ("a traffic class", &format!("{rule} ip dscp set cs1; }}; }}"), "nft delete table ip host"),
         ("a mark", &format!("{rule} meta mark set 1; }}; }}"), "nft delete table ip host"),
     ] {
-        run(begin)?;
-        all_pass(who)?;
-        run(end)?;
-        wait_skipped(node, &format!("a flow after {who}"), || flow.small())?;
+        run(setup)?;
+        wait_no_bypass(cause)?;
+        run(teardown)?;
+        wait_vxlan_bypass(node, &format!("a flow after {cause}"), || flow.exchange_small())?;
     }
 
-    // Small ones must not overtake large ones.
-    let [_, received] = passing(node, || flow.exchange([1300, 10].into_iter()))?;
-    ensure!(received >= PACKETS, "{received}");
+    // Small packets must not overtake large ones.
+    let [_, received] = count_vxlan_packets(node, || flow.exchange([1300, 10].into_iter()))?;
+    ensure!(received >= PACKETS_PER_SAMPLE, "{received}");
 
-    // Nothing stays on the host's device.
-    wait_skipped(node, "a flow of small packets again", || flow.small())?;
+    // No program remains on the uplink when the agent exits.
+    wait_vxlan_bypass(node, "a flow of small packets again", || flow.exchange_small())?;
     cluster.node_mut(1).kill9()?;
-    let [_, received] = passing(cluster.node(1), || flow.small())?;
-    ensure!(received >= PACKETS, "{received}");
+    let [_, received] = count_vxlan_packets(cluster.node(1), || flow.exchange_small())?;
+    ensure!(received >= PACKETS_PER_SAMPLE, "{received}");
     Ok(())
 }
 
-/// What follows the outer header of UDP, for a datagram of IPv4 without a checksum.
-fn in_tunnel(from: SocketAddr, to: SocketAddr, mac: [u8; 6], content: &[u8]) -> Result<Vec<u8>> {
+/// Builds the payload of the outer UDP datagram: a VXLAN frame that carries an IPv4 UDP datagram
+/// without a checksum.
+fn vxlan_payload(
+    from: SocketAddr,
+    to: SocketAddr,
+    mac: [u8; 6],
+    content: &[u8],
+) -> Result<Vec<u8>> {
     let (SocketAddr::V4(from), SocketAddr::V4(to)) = (from, to) else { bail!("no IPv4") };
     let length = u8::try_from(content.len())?;
     let mut ip = vec![0x45, 0, 0, 28 + length, 0, 0, 0, 0, 64, 17, 0, 0];
@@ -195,20 +204,21 @@ fn in_tunnel(from: SocketAddr, to: SocketAddr, mac: [u8; 6], content: &[u8]) -> 
 }
 
 #[test]
-fn the_hosts_firewall_holds_for_a_stranger_who_knows_a_flow() -> Result {
+fn host_firewall_blocks_forged_packets_of_a_known_flow() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    let (node, flow) = (cluster.node(2), Flow::new(&pods[0], &pods[1], pods[1].address())?);
-    // As in the packets of nodes.
+    let (node, flow) = (cluster.node(2), UdpFlow::new(&pods[0], &pods[1], pods[1].address())?);
+    // Clear the UDP checksum, as in the nodes' own VXLAN packets.
     let chain = "chain c { type filter hook output priority 0; udp checksum set 0; }";
     cluster.underlay().exec(&["nft", &format!("table ip bare {{ {chain}; }}")])?;
-    let stranger = cluster.underlay().run(|| UdpSocket::bind("0.0.0.0:0"))??;
+    let forger = cluster.underlay().run(|| UdpSocket::bind("0.0.0.0:0"))??;
     let mac = vxlan_mac(&node.status()?.node.id.parse::<NodeId>()?.0);
-    let packet = in_tunnel(flow.client.local_addr()?, flow.server.local_addr()?, mac, b"forged")?;
-    let forge = || stranger.send_to(&packet, (node.plan.address, VXLAN_PORT));
+    let packet =
+        vxlan_payload(flow.client.local_addr()?, flow.server.local_addr()?, mac, b"forged")?;
+    let forge = || forger.send_to(&packet, (node.plan.address, VXLAN_PORT));
 
-    flow.small()?;
+    flow.exchange_small()?;
     forge()?;
     let mut got = [0; 8];
     let length = flow.server.recv(&mut got)?;
@@ -217,27 +227,27 @@ fn the_hosts_firewall_holds_for_a_stranger_who_knows_a_flow() -> Result {
     let rule = format!("udp dport {VXLAN_PORT} ip saddr != {} drop", cluster.node(1).plan.address);
     let chain = format!("chain c {{ type filter hook input priority 0; {rule}; }}");
     node.exec(&["nft", &format!("table ip host {{ {chain}; }}")])?;
-    wait_skipped(node, "a flow that others send to", || {
+    wait_vxlan_bypass(node, "a flow that others send to", || {
         flow.exchange([1].into_iter().inspect(|_| drop(forge())))
     })
 }
 
-/// The rules that note which tunnels are in use see few of these packets.
+/// The nftables rules that record which tunnels are in use see few of the bypassing packets.
 #[test]
-fn a_tunnel_that_fails_under_them_is_noticed() -> Result {
+fn a_tunnel_failure_is_detected_while_packets_bypass_the_device() -> Result {
     let cluster = Cluster::builder().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    let stream = Steady::start(&pods[0], &pods[1])?;
+    let stream = SteadyStream::start(&pods[0], &pods[1])?;
     for number in [1, 2] {
-        wait_skipped(cluster.node(number), "a stream", || echoes(&stream))?;
+        wait_vxlan_bypass(cluster.node(number), "a stream", || wait_for_echoes(&stream))?;
     }
     let peer = cluster.node(2).plan.address.to_string();
-    wait_until("the tunnel to count as in use", PATIENCE, || {
+    wait_until("the tunnel to count as in use", WAIT_TIMEOUT, || {
         Ok(cluster.node(1).exec(&["nft", "list set inet weft sent4"])?.contains(&peer))
     })?;
-    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
     wait_detour(&cluster, 1, 2)?;
-    echoes(&stream)?;
+    wait_for_echoes(&stream)?;
     stream.stop().map(drop)
 }

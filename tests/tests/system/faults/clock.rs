@@ -1,28 +1,31 @@
-//! Clocks that are set back. The clock of a machine cannot be changed for one process: what an
-//! earlier life with another clock has left is written, and a virtual machine has a clock to spare.
+//! Clocks that are set back. The wall clock cannot be changed for a single process, so one test
+//! writes the files that an earlier run with another clock would have left, and the other sets the
+//! clock of a virtual machine.
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::ensure;
-use weft_tests::captured_log::{record_fault, took};
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::pinger::Pinger;
 use weft_tests::{Cluster, Result};
 
-use crate::faults::common::{SMALL, audit_all, until_new_block, wait_all_alive, wait_reachable};
+use crate::faults::common::{
+    SMALL_POD_RANGE, add_pods_until_new_block, audit_all, wait_all_alive, wait_reachable,
+};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// What the kernel of the virtual machine was told (`tests/vm/run.sh`).
-const VIRTUAL: &str = "weft.vm";
-/// Until an agent is ready there, where the processor is emulated.
-const SLOW: Duration = Duration::from_secs(180);
+/// Kernel command-line parameter that identifies the test VM (`tests/vm/run.sh`).
+const VM_CMDLINE_MARKER: &str = "weft.vm";
+/// Maximum time for an agent to become ready in the VM, whose CPU is emulated.
+const VM_READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[test]
 fn a_clock_set_back_across_a_restart() -> Result {
-    let mut cluster = Cluster::builder().range(SMALL).start()?;
+    let mut cluster = Cluster::builder().range(SMALL_POD_RANGE).start()?;
     let mut pods = cluster.add_pods(1)?;
     cluster.wait_one_ledger()?;
-    // The last life of node 1 had a clock ten years ahead.
+    // Pretend that the clock was ten years ahead during node 1's previous run.
     let session = cluster.node(1).spec().state_dir().join("session");
     let future = (SystemTime::now().duration_since(UNIX_EPOCH)? + 10 * YEAR).as_millis();
     cluster.node_mut(1).kill9()?;
@@ -31,15 +34,15 @@ fn a_clock_set_back_across_a_restart() -> Result {
     let text = std::fs::read_to_string(&session)?;
     let now: u128 = text.split_whitespace().next().unwrap_or_default().parse()?;
     ensure!(now > future, "a life is numbered higher than every earlier one: {now}");
-    pods.extend(until_new_block(cluster.node(1))?);
+    pods.extend(add_pods_until_new_block(cluster.node(1))?);
     wait_all_alive(&cluster)?;
 
-    // And now even that number is lost: only the clock is left, ten years earlier.
+    // Now the session file is lost too. Only the clock remains, and it is ten years behind.
     cluster.node_mut(1).kill9()?;
     std::fs::remove_file(&session)?;
     let ready = cluster.node_mut(1).restart()?;
     let alive = wait_all_alive(&cluster)?;
-    pods.extend(until_new_block(cluster.node(1))?);
+    pods.extend(add_pods_until_new_block(cluster.node(1))?);
     pods.push(cluster.node(2).add_pod()?);
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
@@ -47,7 +50,11 @@ fn a_clock_set_back_across_a_restart() -> Result {
     record_fault(
         "clock set back ten years across a restart, then the life counter lost as well",
         "requests of the new life count, new blocks are owned, no address twice",
-        &format!("ready after {}, alive for all {} later", took(ready), took(alive)),
+        &format!(
+            "ready after {}, alive for all {} later",
+            human_duration(ready),
+            human_duration(alive)
+        ),
     );
     Ok(())
 }
@@ -64,10 +71,10 @@ fn set_clock(since_epoch: Duration) -> Result {
 #[ignore = "sets the machine's clock: make test-encryption ARGS=a_clock_set_back_under_agents"]
 fn a_clock_set_back_under_agents() -> Result {
     let kernel = std::fs::read_to_string("/proc/cmdline")?;
-    ensure!(kernel.contains(VIRTUAL), "this sets the clock: run it by tests/vm/run.sh");
-    let mut cluster = Cluster::builder().range(SMALL).no_wait().start()?;
+    ensure!(kernel.contains(VM_CMDLINE_MARKER), "this sets the clock: run it by tests/vm/run.sh");
+    let mut cluster = Cluster::builder().range(SMALL_POD_RANGE).no_wait().start()?;
     for number in 1..=3 {
-        cluster.node_mut(number).wait_ready(SLOW)?;
+        cluster.node_mut(number).wait_ready(VM_READY_TIMEOUT)?;
     }
     let mut pods = cluster.add_pods(1)?;
     wait_reachable(&cluster, &pods)?;
@@ -76,15 +83,15 @@ fn a_clock_set_back_under_agents() -> Result {
     set_clock(SystemTime::now().duration_since(UNIX_EPOCH)? - YEAR)?;
     let start = Instant::now();
     for node in cluster.nodes() {
-        pods.extend(until_new_block(node)?);
+        pods.extend(add_pods_until_new_block(node)?);
     }
-    let worked = start.elapsed();
-    // Its new life begins before the last one did.
+    let allocation_time = start.elapsed();
+    // By the clock, the new run starts before the previous one did.
     let node = cluster.node_mut(1);
     node.start()?;
-    let ready = node.wait_ready(SLOW)?;
+    let ready = node.wait_ready(VM_READY_TIMEOUT)?;
     let alive = wait_all_alive(&cluster)?;
-    pods.extend(until_new_block(cluster.node(1))?);
+    pods.extend(add_pods_until_new_block(cluster.node(1))?);
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
     wait_reachable(&cluster, &pods)?;
@@ -92,8 +99,16 @@ fn a_clock_set_back_under_agents() -> Result {
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
     record_fault(
         "clock of all nodes set back a year while agents run, then one agent killed and started",
-        &format!("0 of {} packets lost; 3 new blocks in {}", tally.sent, took(worked)),
-        &format!("ready after {}, alive for all {} later", took(ready), took(alive)),
+        &format!(
+            "0 of {} packets lost; 3 new blocks in {}",
+            tally.sent,
+            human_duration(allocation_time)
+        ),
+        &format!(
+            "ready after {}, alive for all {} later",
+            human_duration(ready),
+            human_duration(alive)
+        ),
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What these tests share.
+//! Helpers shared by the fault tests.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use weft_proto::api::Reason;
 use weft_tests::pod::wait_all_reach;
 use weft_tests::{Cluster, Node, Pod, Result, audit, wait_until};
 
-/// Bound of waits; the figures printed are what counts.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// More pods than any node can own addresses for, in a small range.
-pub(crate) const TOO_MANY: usize = 300;
+/// A generous upper bound for waits. The tests print the actual recovery times.
+pub(crate) const FAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// More pods than any node can own addresses for in [`SMALL_POD_RANGE`].
+pub(crate) const MAX_FILLER_PODS: usize = 300;
 
-/// A range with blocks that a few pods use up.
-pub(crate) const SMALL: &str = "10.32.0.0/22";
+/// A range whose blocks a few pods can exhaust.
+pub(crate) const SMALL_POD_RANGE: &str = "10.32.0.0/22";
 
-/// Waits until the node tells of it, in words that contain all of `parts`.
+/// Waits until `node` reports a condition with `reason` whose message contains all of `parts`.
 pub(crate) fn wait_condition(node: &Node, reason: &Reason, parts: &[&str]) -> Result<Duration> {
     let what = format!("{reason} {parts:?} on {}", node.plan.name);
-    wait_until(&what, PATIENCE, || {
+    wait_until(&what, FAULT_WAIT_TIMEOUT, || {
         let conditions = node.status()?.conditions;
         let found = conditions
             .iter()
@@ -29,8 +29,8 @@ pub(crate) fn wait_condition(node: &Node, reason: &Reason, parts: &[&str]) -> Re
 }
 
 /// Waits until the node has none of these conditions.
-pub(crate) fn wait_without(node: &Node, reasons: &[Reason]) -> Result<Duration> {
-    wait_until(&format!("{} without {reasons:?}", node.plan.name), PATIENCE, || {
+pub(crate) fn wait_conditions_cleared(node: &Node, reasons: &[Reason]) -> Result<Duration> {
+    wait_until(&format!("{} without {reasons:?}", node.plan.name), FAULT_WAIT_TIMEOUT, || {
         let mut conditions = node.status()?.conditions;
         conditions.retain(|c| reasons.contains(&c.reason));
         ensure!(conditions.is_empty(), "there are {conditions:?}");
@@ -38,16 +38,16 @@ pub(crate) fn wait_without(node: &Node, reasons: &[Reason]) -> Result<Duration> 
     })
 }
 
-/// What a node thinks of another.
-pub(crate) fn opinion(node: &Node, of: &str) -> Result<String> {
+/// Returns the membership state that `node` has for the member `name`.
+pub(crate) fn member_state(node: &Node, name: &str) -> Result<String> {
     let members = node.status()?.mesh.members;
-    let member = members.into_iter().find(|m| m.name == of);
-    Ok(member.with_context(|| format!("{} does not know {of}", node.plan.name))?.state)
+    let member = members.into_iter().find(|m| m.name == name);
+    Ok(member.with_context(|| format!("{} does not know {name}", node.plan.name))?.state)
 }
 
-/// Waits until all think that all are alive.
+/// Waits until every node considers every member alive.
 pub(crate) fn wait_all_alive(cluster: &Cluster) -> Result<Duration> {
-    wait_until("all members alive for all", PATIENCE, || {
+    wait_until("all members alive for all", FAULT_WAIT_TIMEOUT, || {
         for node in cluster.nodes() {
             for member in node.status()?.mesh.members {
                 if member.state != "alive" {
@@ -59,18 +59,19 @@ pub(crate) fn wait_all_alive(cluster: &Cluster) -> Result<Duration> {
     })
 }
 
-/// Attaches pods until the node owns more than before: a decision of the voters.
-pub(crate) fn until_new_block(node: &Node) -> Result<Vec<Pod>> {
+/// Attaches pods until the node is granted another block, which requires a consensus decision.
+pub(crate) fn add_pods_until_new_block(node: &Node) -> Result<Vec<Pod>> {
     let owned = node.status()?.ipam.owned;
     let mut pods = Vec::new();
     while node.status()?.ipam.owned <= owned {
-        ensure!(pods.len() < TOO_MANY, "{} pods, and no new block", pods.len());
+        ensure!(pods.len() < MAX_FILLER_PODS, "{} pods, and no new block", pods.len());
         pods.push(node.add_pod()?);
     }
     Ok(pods)
 }
 
-/// Every pod has all that belongs to it, and no address is anywhere twice.
+/// Verifies that each node has the resources of exactly these pods, that no agent panicked, and
+/// that no address is assigned twice.
 pub(crate) fn audit_all(cluster: &Cluster, pods: &[Pod]) -> Result {
     for node in cluster.nodes() {
         let own: Vec<&Pod> = pods.iter().filter(|pod| pod.shim.netns == node.netns()).collect();
@@ -82,9 +83,9 @@ pub(crate) fn audit_all(cluster: &Cluster, pods: &[Pod]) -> Result {
     cluster.assert_unique(pods)
 }
 
-/// The last pod of every node reaches that of every other.
+/// Waits until the newest pod of every node reaches the newest pod of every other node.
 pub(crate) fn wait_reachable(cluster: &Cluster, pods: &[Pod]) -> Result<Duration> {
     let last = |node: &Node| pods.iter().rfind(|pod| pod.shim.netns == node.netns());
     let ends: Vec<Pod> = cluster.nodes().iter().filter_map(last).cloned().collect();
-    wait_all_reach(&ends, PATIENCE)
+    wait_all_reach(&ends, FAULT_WAIT_TIMEOUT)
 }

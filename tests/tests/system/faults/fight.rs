@@ -1,4 +1,4 @@
-//! Another program that keeps deleting what is ours, or adds to it.
+//! Another process keeps deleting, changing or adding to weft's kernel state.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -8,16 +8,16 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{record_fault, took};
-use weft_tests::stats::ticks;
+use weft_tests::fault_log::{human_duration, record_fault};
+use weft_tests::stats::process_cpu_ticks;
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
-use crate::faults::common::{PATIENCE, audit_all, wait_condition};
+use crate::faults::common::{FAULT_WAIT_TIMEOUT, audit_all, wait_condition};
 
-/// A shell that does the same again and again inside a node, until dropped.
-struct Loop(Child);
+/// A shell that repeats a command in a node's network namespace until it is dropped.
+struct ShellLoop(Child);
 
-impl Loop {
+impl ShellLoop {
     fn start(node: &Node, command: &str) -> Result<Self> {
         let script = format!("while :; do {command}; sleep 0.01; done >/dev/null 2>&1");
         let mut shell = Command::new("sh");
@@ -26,17 +26,18 @@ impl Loop {
     }
 }
 
-impl Drop for Loop {
+impl Drop for ShellLoop {
     fn drop(&mut self) {
-        // The whole group: `sleep` or `ip` may be what runs at the moment.
+        // Kill the whole process group, because `sleep` or `ip` may be running.
         let _ = killpg(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGKILL);
         let _ = self.0.wait();
     }
 }
 
-/// What the other program does, and what weft will be seen doing against it. `HOST` is the host end
-/// of a pod, and `POD` the pod's address; `BLOCK` is a block of the other node.
-const HABITS: [(&str, &str, &str); 20] = [
+/// For each case: a description, the other process's command, and the repair that the `KernelFight`
+/// condition must name. `HOST` stands for a pod's host-side veth, `POD` for the pod's address, and
+/// `BLOCK` for a block of the other node.
+const INTERFERENCE_CASES: [(&str, &str, &str); 20] = [
     ("deletes a route", "ip route del BLOCK", "set route"),
     (
         "adds a route of ours",
@@ -75,8 +76,8 @@ const HABITS: [(&str, &str, &str); 20] = [
     ("adds an address", "ip addr replace 10.32.200.200/32 dev weft", "delete address"),
 ];
 
-/// Everything is as it was, and stays so.
-fn healed(node: &Node, pods: &[Pod]) -> Result<bool> {
+/// Fails unless the pods reach each other and the node's data plane is in sync.
+fn check_recovered(node: &Node, pods: &[Pod]) -> Result<bool> {
     for (from, to) in [(0, 2), (2, 0), (0, 1), (3, 1)] {
         ensure!(pods[from].ping(pods[to].address())?.is_some(), "{from} does not reach {to}");
     }
@@ -86,43 +87,45 @@ fn healed(node: &Node, pods: &[Pod]) -> Result<bool> {
 }
 
 #[test]
-fn another_program_fights_weft() -> Result {
+fn repeated_interference_is_reported_and_repaired() -> Result {
     let mut cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(2)?;
     cluster.assert_reachable(&pods)?;
     let block = cluster.node(2).status()?.ipam.blocks.first().context("a block")?.to_string();
     let mut worst = 0.0_f64;
-    for (what, command, answer) in HABITS {
-        // A new life: it remembers no earlier fight.
+    for (what, command, repair) in INTERFERENCE_CASES {
+        // Restart the agent, so that it has no record of the previous case.
         cluster.node_mut(1).restart()?;
         let node = cluster.node(1);
         let command = command
-            .replace("HOST", &pods[0].host_end())
+            .replace("HOST", &pods[0].host_veth())
             .replace("POD", &pods[0].address().to_string())
             .replace("BLOCK", &block);
-        wait_until("a quiet node", PATIENCE, || healed(node, &pods))?;
+        wait_until("a quiet node", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))?;
         let pid = node.agent()?.pid();
-        let (start, before, used) = (Instant::now(), node.status()?.dataplane.repairs, ticks(pid)?);
-        let fight = Loop::start(node, &command)?;
-        let named = wait_condition(node, &Reason::KernelFight, &[answer])
+        let (start, before, ticks_before) =
+            (Instant::now(), node.status()?.dataplane.repairs, process_cpu_ticks(pid)?);
+        let fight = ShellLoop::start(node, &command)?;
+        let time_to_report = wait_condition(node, &Reason::KernelFight, &[repair])
             .with_context(|| format!("a program that {what}: `{command}`"))?;
         let seconds = start.elapsed().as_secs_f64();
         let repairs = node.status()?.dataplane.repairs - before;
-        let share = (ticks(pid)? - used) as f64 / seconds;
-        worst = worst.max(share);
+        let cpu_percent = (process_cpu_ticks(pid)? - ticks_before) as f64 / seconds;
+        worst = worst.max(cpu_percent);
         drop(fight);
         let start = Instant::now();
-        wait_until("everything back", PATIENCE, || healed(node, &pods)).context(what)?;
-        let back = start.elapsed();
-        ensure!(share < 50.0, "{what}: {share:.0} % of a processor");
+        wait_until("everything back", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))
+            .context(what)?;
+        let recovery_time = start.elapsed();
+        ensure!(cpu_percent < 50.0, "{what}: {cpu_percent:.0} % of a processor");
         record_fault(
             &format!("another program {what} in a loop"),
             &format!(
-                "`KernelFight` after {}; {:.1} repairs/s, {share:.0} % of a processor",
-                took(named),
+                "`KernelFight` after {}; {:.1} repairs/s, {cpu_percent:.0} % of a processor",
+                human_duration(time_to_report),
                 repairs as f64 / seconds
             ),
-            &format!("{} after it stopped", took(back)),
+            &format!("{} after it stopped", human_duration(recovery_time)),
         );
     }
     println!("at most {worst:.0} % of a processor");

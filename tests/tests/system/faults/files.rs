@@ -1,5 +1,5 @@
-//! Every file an agent keeps, spoilt in every way: it serves as before, or it says which file
-//! is wrong and what to do. Never an address twice.
+//! Corrupts every state file of an agent in several ways. The agent must either work as before, or
+//! exit and say which file is damaged and what to do. It must never assign an address twice.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,50 +8,57 @@ use anyhow::{Context, ensure};
 use ipnet::IpNet;
 use ring::digest::{SHA256, digest};
 use weft_proto::names;
-use weft_tests::captured_log::{record_fault, took};
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Cluster, Node, Pod, Result, audit, wait_until};
 
-use crate::faults::common::{PATIENCE, audit_all, wait_reachable};
+use crate::faults::common::{FAULT_WAIT_TIMEOUT, audit_all, wait_reachable};
 
-/// How a file is spoilt.
+/// A way to corrupt a file.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Spoil {
+enum Corruption {
     Empty,
     Half,
-    /// Ends where a line does: nothing about it looks wrong.
+    /// Truncated at the end of the first line, so the file looks intact.
     FirstLine,
-    Flip,
+    BitFlip,
     Noise,
 }
 
-const SPOILS: [Spoil; 6] =
-    [Spoil::Empty, Spoil::Half, Spoil::FirstLine, Spoil::Flip, Spoil::Flip, Spoil::Noise];
+const CORRUPTIONS: [Corruption; 6] = [
+    Corruption::Empty,
+    Corruption::Half,
+    Corruption::FirstLine,
+    Corruption::BitFlip,
+    Corruption::BitFlip,
+    Corruption::Noise,
+];
 
-impl Spoil {
-    fn of(self, whole: &[u8], rng: &mut SeededRng) -> Vec<u8> {
+impl Corruption {
+    fn apply(self, original: &[u8], rng: &mut SeededRng) -> Vec<u8> {
         match self {
             Self::Empty => Vec::new(),
-            Self::Half => whole[..whole.len() / 2].to_vec(),
+            Self::Half => original[..original.len() / 2].to_vec(),
             Self::FirstLine => {
-                let end = whole.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
-                whole[..end].to_vec()
+                let end = original.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
+                original[..end].to_vec()
             }
-            Self::Flip => {
-                let mut bytes = whole.to_vec();
-                // Where there is something; most of a database is empty space.
+            Self::BitFlip => {
+                let mut bytes = original.to_vec();
+                // Choose a nonzero byte, because most of a database file is empty space.
                 let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
                 let at = used[rng.below(used.len())];
                 bytes[at] ^= 1 << rng.below(8);
                 bytes
             }
-            Self::Noise => whole.iter().map(|_| rng.word() as u8).collect(),
+            Self::Noise => original.iter().map(|_| rng.next_u64() as u8).collect(),
         }
     }
 }
 
-/// A promise to another node in the form the agent keeps it: of addresses here that nobody has.
-fn promise(node: &Node, to: &Node) -> Result<Vec<u8>> {
+/// Builds a `promises.json`, in the agent's on-disk format, in which `node` promises some of its
+/// free addresses to `to`.
+fn build_promises_file(node: &Node, to: &Node) -> Result<Vec<u8>> {
     let used: Vec<_> = audit::leases(node)?.into_values().flat_map(|l| l.addresses).collect();
     let own = node.status()?.node.overlay;
     let block = *node.status()?.ipam.blocks.first().context("a block")?;
@@ -64,24 +71,30 @@ fn promise(node: &Node, to: &Node) -> Result<Vec<u8>> {
     let json = serde_json::to_vec(&serde_json::json!([{ "prefix": prefix, "to": to }]))?;
     let hash = digest(&SHA256, &json);
     let bits = hash.as_ref()[..4].iter().flat_map(|byte| (0..8).map(move |n| byte >> n & 1));
-    let seal: Vec<u8> = bits.map(|bit| if bit == 0 { b' ' } else { b'\t' }).collect();
-    Ok([&json[..], &seal, b"\n"].concat())
+    let checksum: Vec<u8> = bits.map(|bit| if bit == 0 { b' ' } else { b'\t' }).collect();
+    Ok([&json[..], &checksum, b"\n"].concat())
 }
 
-/// What must be the same in every life of a node.
-fn self_of(node: &Node) -> Result<(String, String, Vec<IpNet>)> {
+/// Returns the node's ID, cluster ID and blocks.
+fn identity_of(node: &Node) -> Result<(String, String, Vec<IpNet>)> {
     let status = node.status()?;
     let mut blocks = status.ipam.blocks;
     blocks.sort();
     Ok((status.node.id, status.node.cluster, blocks))
 }
 
-/// One life of an agent with spoilt files: true if it served.
-fn one_life(node: &mut Node, what: &str, names: &[&str], pods: &mut Vec<Pod>) -> Result<bool> {
+/// Starts an agent with corrupted files and verifies the outcome. Returns true if it became ready,
+/// false if it exited.
+fn start_with_corrupt_files(
+    node: &mut Node,
+    what: &str,
+    names: &[&str],
+    pods: &mut Vec<Pod>,
+) -> Result<bool> {
     std::fs::write(&node.spec().log, "")?;
     node.start()?;
     let mut ready = false;
-    wait_until(&format!("a word of the agent: {what}"), PATIENCE, || {
+    wait_until(&format!("a word of the agent: {what}"), FAULT_WAIT_TIMEOUT, || {
         ready = node.is_running() && node.agent()?.readiness().is_ok_and(|r| r.ready);
         Ok(ready || !node.is_running())
     })
@@ -104,98 +117,104 @@ fn one_life(node: &mut Node, what: &str, names: &[&str], pods: &mut Vec<Pod>) ->
 }
 
 #[test]
-fn every_file_spoilt_in_every_way() -> Result {
+fn corrupt_state_files_are_tolerated_or_reported() -> Result {
     let mut rng = SeededRng::new("files");
     let mut cluster = Cluster::builder().kubernetes().nodes(2).start()?;
     let mut pods = cluster.add_pods(2)?;
     cluster.wait_one_ledger()?;
     let (run, state) = (cluster.node(1).spec().run_dir(), cluster.node(1).spec().state_dir());
     let kubernetes = state.join("kubernetes.json");
-    wait_until("all files", PATIENCE, || {
+    wait_until("all files", FAULT_WAIT_TIMEOUT, || {
         let others = ["peers.json", "overlay.json"];
         Ok(kubernetes.exists() && others.iter().all(|name| state.join(name).exists()))
     })?;
-    let before = self_of(cluster.node(1))?;
-    let told_to = promise(cluster.node(1), cluster.node(2))?;
+    let before = identity_of(cluster.node(1))?;
+    let promises_content = build_promises_file(cluster.node(1), cluster.node(2))?;
     let promises = state.join("promises.json");
 
-    let together = ["session", "peers.json", "overlay.json", "kubernetes.json", "policy.json"];
-    let together = together.iter().map(|name| state.join(name)).filter(|path| path.exists());
-    // Together those without which an agent can do, then one by one those it needs.
+    let optional = ["session", "peers.json", "overlay.json", "kubernetes.json", "policy.json"];
+    let optional = optional.iter().map(|name| state.join(name)).filter(|path| path.exists());
+    // First corrupt all files that the agent can do without, together. Then corrupt each file that
+    // it needs.
     let sets: [(Vec<PathBuf>, bool); 4] = [
-        (together.chain([run.join("leases.json")]).collect(), true),
+        (optional.chain([run.join("leases.json")]).collect(), true),
         (vec![promises.clone()], false),
         (vec![state.join("identity.key")], false),
         (vec![state.join("consensus.redb")], false),
     ];
-    for (files, serves) in &sets {
+    for (files, must_start) in &sets {
         let mut names: Vec<&str> = Vec::new();
         for file in files {
             names.push(file.file_name().and_then(|name| name.to_str()).context("a name")?);
         }
-        let (mut served, mut refused) = (0, 0);
+        let (mut started, mut rejected) = (0, 0);
         let (mut slowest, mut restored) = (Duration::ZERO, Duration::ZERO);
-        for spoil in SPOILS {
-            // What counted as lost is written anew.
-            wait_until(&format!("{names:?} to be there"), PATIENCE, || {
-                let there = |file: &PathBuf| std::fs::metadata(file).is_ok_and(|m| m.len() > 0);
-                Ok(names == ["promises.json"] || files.iter().all(there))
+        for corruption in CORRUPTIONS {
+            // The agent rewrites the files that it has treated as lost.
+            wait_until(&format!("{names:?} to be there"), FAULT_WAIT_TIMEOUT, || {
+                let has_content =
+                    |file: &PathBuf| std::fs::metadata(file).is_ok_and(|m| m.len() > 0);
+                Ok(names == ["promises.json"] || files.iter().all(has_content))
             })?;
             let node = cluster.node_mut(1);
             node.kill9()?;
             if names == ["promises.json"] {
-                std::fs::write(&promises, &told_to)?;
+                std::fs::write(&promises, &promises_content)?;
             }
-            let mut whole = Vec::new();
+            let mut original = Vec::new();
             for file in files {
                 let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
-                std::fs::write(file, spoil.of(&bytes, &mut rng))?;
-                whole.push((file.clone(), bytes));
+                std::fs::write(file, corruption.apply(&bytes, &mut rng))?;
+                original.push((file.clone(), bytes));
             }
-            let what = format!("{names:?} spoilt: {spoil:?}");
+            let what = format!("{names:?} spoilt: {corruption:?}");
             let start = Instant::now();
-            let ready = one_life(node, &what, &names, &mut pods).context(what.clone())?;
+            let ready =
+                start_with_corrupt_files(node, &what, &names, &mut pods).context(what.clone())?;
             if ready {
-                served += 1;
+                started += 1;
                 slowest = slowest.max(start.elapsed());
             } else {
-                refused += 1;
-                ensure!(!serves, "{what}: it refuses to start");
-                for (file, bytes) in &whole {
+                rejected += 1;
+                ensure!(!must_start, "{what}: it refuses to start");
+                for (file, bytes) in &original {
                     std::fs::write(file, bytes)?;
                 }
                 restored = restored.max(node.restart()?);
             }
-            ensure!(self_of(cluster.node(1))?.0 == before.0, "{what}: another identity");
-            ensure!(self_of(cluster.node(1))?.1 == before.1, "{what}: another cluster");
+            ensure!(identity_of(cluster.node(1))?.0 == before.0, "{what}: another identity");
+            ensure!(identity_of(cluster.node(1))?.1 == before.1, "{what}: another cluster");
             cluster.assert_unique(&pods)?;
         }
         cluster.wait_one_ledger()?;
         audit_all(&cluster, &pods)?;
         record_fault(
             &format!("{} empty, cut, one bit flipped, random", names.join(", ")),
-            &format!("{served} times served as before, {refused} times refused by name"),
-            &match refused {
-                0 => format!("by itself, at most {}", took(slowest)),
-                _ => format!("ready at most {} after the file was restored", took(restored)),
+            &format!("{started} times served as before, {rejected} times refused by name"),
+            &match rejected {
+                0 => format!("by itself, at most {}", human_duration(slowest)),
+                _ => format!(
+                    "ready at most {} after the file was restored",
+                    human_duration(restored)
+                ),
             },
         );
     }
-    // The promise was kept all the same: the other node has the addresses.
+    // The promise was still honored: the other node owns the addresses.
     wait_reachable(&cluster, &pods).map(drop)
 }
 
 #[test]
-fn a_run_directory_removed_under_its_agent() -> Result {
+fn a_deleted_run_directory_is_recreated() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let mut pods = cluster.add_pods(1)?;
     let node = cluster.node(1);
-    // A lease that no interface tells of.
+    // Create a lease that cannot be recovered from any interface.
     let leased = node.request("POST", "/ip/somebody", b"")?.text();
     let run = node.spec().run_dir();
     std::fs::remove_dir_all(&run)?;
     let files = [names::TOKEN_FILE, names::LEASES_FILE, names::SOCKET_FILE];
-    let back = wait_until("the files of the run directory", PATIENCE, || {
+    let recovery_time = wait_until("the files of the run directory", FAULT_WAIT_TIMEOUT, || {
         Ok(files.iter().all(|name| run.join(name).exists()))
     })?;
     pods.push(node.add_pod()?);
@@ -207,7 +226,7 @@ fn a_run_directory_removed_under_its_agent() -> Result {
     record_fault(
         "the run directory removed while the agent runs",
         "pods start again, and a restart knows every lease",
-        &format!("token, socket and leases back after {}", took(back)),
+        &format!("token, socket and leases back after {}", human_duration(recovery_time)),
     );
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What happens to real machines, done on purpose to real agents: each test says what was
-//! broken, what held, and how long the repair took (see `docs/faults.md`).
+//! Fault injection against real agents. Each test records the fault, what kept working, and how
+//! long recovery took (see `docs/faults.md`).
 
 mod clock;
 pub(crate) mod common;
@@ -7,5 +7,5 @@ mod fight;
 mod files;
 mod frozen;
 mod links;
-mod moved;
 mod power;
+mod underlay_address;

@@ -1,4 +1,4 @@
-//! Everything at once: all agents, a whole node, all nodes.
+//! Simultaneous failures: of all agents, of a whole node, and of all nodes.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,10 @@ use anyhow::{Context, ensure};
 use ipnet::IpNet;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
-use weft_tests::captured_log::{record_fault, took};
+use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::pinger::Pinger;
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, audit};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, audit};
 
 use crate::faults::common::{audit_all, wait_all_alive, wait_reachable};
 
@@ -22,7 +22,7 @@ fn all_agents_killed_at_once() -> Result {
     for number in 1..=3 {
         cluster.node_mut(number).kill9()?;
     }
-    // A pod goes while nobody is there to hear of it.
+    // Delete a pod while no agent is running.
     pods.remove(1).detach()?;
     let start = Instant::now();
     for number in 1..=3 {
@@ -41,36 +41,41 @@ fn all_agents_killed_at_once() -> Result {
     record_fault(
         "all agents killed at once, a pod deleted meanwhile",
         &format!("0 of {} packets lost, leases as before, no address twice", tally.sent),
-        &format!("all ready {} after the start, pods added after {}", took(ready), took(added)),
+        &format!(
+            "all ready {} after the start, pods added after {}",
+            human_duration(ready),
+            human_duration(added)
+        ),
     );
     Ok(())
 }
 
-/// A power cut and what follows: the kernel's state, `/run` and all pods are gone.
+/// Simulates a power failure: the kernel's state, `/run` and all pods of the node are lost.
 fn power_cut(cluster: &mut Cluster, number: usize, pods: &[Pod]) -> Result {
     let host = cluster.node(number).netns();
     let here = pods.iter().filter(|pod| pod.shim.netns == host);
     cluster.power_cut(number, &here.map(Pod::netns).collect::<Vec<_>>())
 }
 
-/// What it owned it still owns; there may be more by now.
-fn kept(node: &Node, blocks: &[IpNet]) -> Result {
+/// Fails unless `node` still owns all of `blocks`. It may own more.
+fn assert_owns_blocks(node: &Node, blocks: &[IpNet]) -> Result {
     let now = node.status()?.ipam.blocks;
     let all = blocks.iter().all(|block| now.contains(block));
     ensure!(all, "{} had {blocks:?}, and has {now:?}", node.plan.name);
     Ok(())
 }
 
-/// Other nodes know the pods of before by their addresses, until the API server tells of new ones.
+/// Other nodes associate the old addresses with the old pods until the API server reports the new
+/// ones.
 #[test]
-fn after_a_reboot_pods_get_addresses_that_nobody_had() -> Result {
+fn pods_get_previously_unused_addresses_after_a_reboot() -> Result {
     let mut lab = PolicyLab::start(|b| b)?;
     lab.api.put(&objects::namespace("x", &[]))?;
     let mut before = Vec::new();
     for name in ["a", "b", "c"] {
         let uid = lab.bind("x", name, 1, &[])?;
         let pod = lab.attach("x", name, 1, &uid)?;
-        lab.running("x", name, &pod)?;
+        lab.mark_running("x", name, &pod)?;
         before.push(pod);
     }
     lab.converge()?;
@@ -87,29 +92,30 @@ fn after_a_reboot_pods_get_addresses_that_nobody_had() -> Result {
 }
 
 #[test]
-fn nodes_that_reboot() -> Result {
+fn rebooted_nodes_keep_their_blocks_and_drop_their_leases() -> Result {
     let mut cluster = Cluster::builder().start()?;
     let mut pods = cluster.add_pods(3)?;
     wait_reachable(&cluster, &pods)?;
     let blocks: Vec<_> =
         cluster.nodes().iter().map(|n| Ok(n.status()?.ipam.blocks)).collect::<Result<_>>()?;
-    let of = |cluster: &Cluster, number: usize| cluster.node(number).netns();
+    let netns_of = |cluster: &Cluster, number: usize| cluster.node(number).netns();
 
     power_cut(&mut cluster, 1, &pods)?;
-    let gone: Vec<Pod> = pods.extract_if(.., |pod| pod.shim.netns == of(&cluster, 1)).collect();
+    let gone: Vec<Pod> =
+        pods.extract_if(.., |pod| pod.shim.netns == netns_of(&cluster, 1)).collect();
     let ready = cluster.node_mut(1).restart()?;
     let node = cluster.node(1);
     audit::wait_exactly(node, &[])?;
-    kept(node, &blocks[0])?;
+    assert_owns_blocks(node, &blocks[0])?;
     let new = node.add_pod()?;
     let start = Instant::now();
     for other in &pods {
-        other.wait_ping(new.address(), PATIENCE)?;
-        new.wait_ping(other.address(), PATIENCE)?;
+        other.wait_ping(new.address(), WAIT_TIMEOUT)?;
+        new.wait_ping(other.address(), WAIT_TIMEOUT)?;
     }
-    let back = start.elapsed();
+    let time_to_reach = start.elapsed();
     pods.push(new);
-    // The runtime tidies up what it remembers from before.
+    // The runtime cleans up the sandboxes that it recorded before the reboot.
     for pod in &gone {
         pod.shim.pod("DEL", &pod.plan)?.ok("a late DEL")?;
     }
@@ -117,7 +123,11 @@ fn nodes_that_reboot() -> Result {
     record_fault(
         "a node reboots: kernel, /run and pods gone",
         "no lease of before is left, its blocks are, late DELs succeed",
-        &format!("ready after {}, new pods reached by all after {}", took(ready), took(back)),
+        &format!(
+            "ready after {}, new pods reached by all after {}",
+            human_duration(ready),
+            human_duration(time_to_reach)
+        ),
     );
 
     for number in 1..=3 {
@@ -132,7 +142,7 @@ fn nodes_that_reboot() -> Result {
     let ready = start.elapsed();
     cluster.wait_one_ledger()?;
     for (node, blocks) in cluster.nodes().iter().zip(&blocks) {
-        kept(node, blocks)?;
+        assert_owns_blocks(node, blocks)?;
     }
     pods.extend(cluster.add_pods(2)?);
     wait_reachable(&cluster, &pods)?;
@@ -142,7 +152,7 @@ fn nodes_that_reboot() -> Result {
     record_fault(
         "all nodes lose power at once",
         "cluster, blocks and identities as before, no stale lease, no address twice",
-        &format!("all ready {} after the start", took(ready)),
+        &format!("all ready {} after the start", human_duration(ready)),
     );
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! Policies by chance, out of every field the API has.
+//! Generates random policies that use every field of the API.
 
 use serde_json::{Value, json};
 use weft_tests::apiserver::objects;
 use weft_tests::seeded_rng::SeededRng;
 
-const SPACES: [&str; 3] = ["x", "y", "z"];
+const NAMESPACES: [&str; 3] = ["x", "y", "z"];
 const PODS: [&str; 3] = ["a", "b", "c"];
 
 fn pick<'a, T>(rng: &mut SeededRng, from: &'a [T]) -> &'a T {
@@ -15,7 +15,7 @@ fn one_in(rng: &mut SeededRng, n: usize) -> bool {
     rng.below(n) == 0
 }
 
-/// A label selector over `key`, whose values are `values`.
+/// Returns a random label selector for `key`, whose possible values are `values`.
 fn selector(rng: &mut SeededRng, key: &str, values: &[&str]) -> Value {
     match rng.below(8) {
         0 => json!({}),
@@ -37,16 +37,16 @@ fn selector(rng: &mut SeededRng, key: &str, values: &[&str]) -> Value {
     }
 }
 
-fn spaces(rng: &mut SeededRng) -> Value {
-    selector(rng, "ns", &SPACES)
+fn namespace_selector(rng: &mut SeededRng) -> Value {
+    selector(rng, "ns", &NAMESPACES)
 }
 
-fn pods(rng: &mut SeededRng) -> Value {
+fn pod_selector(rng: &mut SeededRng) -> Value {
     selector(rng, "pod", &PODS)
 }
 
-/// A block, with or without exceptions; `addresses` are those of pods.
-fn block(rng: &mut SeededRng, addresses: &[String]) -> Value {
+/// Returns a random `ipBlock`, with or without exceptions. `addresses` are the pods' addresses.
+fn ip_block(rng: &mut SeededRng, addresses: &[String]) -> Value {
     let own = pick(rng, addresses);
     let v6 = own.contains(':');
     let of_family: Vec<&String> = addresses.iter().filter(|a| a.contains(':') == v6).collect();
@@ -68,10 +68,12 @@ fn block(rng: &mut SeededRng, addresses: &[String]) -> Value {
 
 fn peer(rng: &mut SeededRng, addresses: &[String]) -> Value {
     match rng.below(4) {
-        0 => json!({ "podSelector": pods(rng) }),
-        1 => json!({ "namespaceSelector": spaces(rng) }),
-        2 => json!({ "namespaceSelector": spaces(rng), "podSelector": pods(rng) }),
-        _ => json!({ "ipBlock": block(rng, addresses) }),
+        0 => json!({ "podSelector": pod_selector(rng) }),
+        1 => json!({ "namespaceSelector": namespace_selector(rng) }),
+        2 => {
+            json!({ "namespaceSelector": namespace_selector(rng), "podSelector": pod_selector(rng) })
+        }
+        _ => json!({ "ipBlock": ip_block(rng, addresses) }),
     }
 }
 
@@ -87,7 +89,7 @@ fn port(rng: &mut SeededRng) -> Value {
         }
     };
     match port["port"].as_str() {
-        // A name is looked for with its protocol.
+        // A named port only matches together with its protocol.
         Some(name) if name.starts_with("serve") => {
             let protocol = name.rsplit('-').next().unwrap_or_default().to_uppercase();
             port["protocol"] = json!(protocol);
@@ -98,29 +100,33 @@ fn port(rng: &mut SeededRng) -> Value {
     port
 }
 
-fn list(rng: &mut SeededRng, most: usize, mut item: impl FnMut(&mut SeededRng) -> Value) -> Value {
-    (0..=rng.below(most)).map(|_| item(rng)).collect()
+fn random_list(
+    rng: &mut SeededRng,
+    max_len: usize,
+    mut item: impl FnMut(&mut SeededRng) -> Value,
+) -> Value {
+    (0..=rng.below(max_len)).map(|_| item(rng)).collect()
 }
 
 fn rules(rng: &mut SeededRng, side: &str, addresses: &[String]) -> Value {
     if one_in(rng, 5) {
         return json!([]);
     }
-    list(rng, 2, |rng| {
+    random_list(rng, 2, |rng| {
         let mut rule = json!({});
         if !one_in(rng, 4) {
-            rule[side] = list(rng, 2, |rng| peer(rng, addresses));
+            rule[side] = random_list(rng, 2, |rng| peer(rng, addresses));
         }
         if !one_in(rng, 3) {
-            rule["ports"] = list(rng, 2, port);
+            rule["ports"] = random_list(rng, 2, port);
         }
         rule
     })
 }
 
-/// A NetworkPolicy in one of the three namespaces.
+/// Returns a random NetworkPolicy in one of the three namespaces.
 pub(crate) fn network_policy(rng: &mut SeededRng, name: &str, addresses: &[String]) -> Value {
-    let mut spec = json!({ "podSelector": pods(rng) });
+    let mut spec = json!({ "podSelector": pod_selector(rng) });
     match rng.below(4) {
         0 => {}
         1 => spec["policyTypes"] = json!(["Ingress"]),
@@ -133,13 +139,13 @@ pub(crate) fn network_policy(rng: &mut SeededRng, name: &str, addresses: &[Strin
     if !one_in(rng, 3) {
         spec["egress"] = rules(rng, "to", addresses);
     }
-    objects::network_policy(SPACES[rng.below(SPACES.len())], name, spec)
+    objects::network_policy(NAMESPACES[rng.below(NAMESPACES.len())], name, spec)
 }
 
 fn cluster_peer(rng: &mut SeededRng, egress: bool, addresses: &[String]) -> Value {
-    let pods_of = |rng: &mut SeededRng| json!({ "pods": { "namespaceSelector": spaces(rng), "podSelector": pods(rng) } });
+    let pods_of = |rng: &mut SeededRng| json!({ "pods": { "namespaceSelector": namespace_selector(rng), "podSelector": pod_selector(rng) } });
     match rng.below(if egress { 4 } else { 2 }) {
-        0 => json!({ "namespaces": spaces(rng) }),
+        0 => json!({ "namespaces": namespace_selector(rng) }),
         1 => pods_of(rng),
         2 => {
             let own = pick(rng, addresses);
@@ -151,7 +157,8 @@ fn cluster_peer(rng: &mut SeededRng, egress: bool, addresses: &[String]) -> Valu
     }
 }
 
-/// Names belong to pods: they are not taken together with blocks and nodes.
+/// Returns a random port. Named ports belong to pods, so `named` must be false for rules with
+/// network or node peers.
 fn cluster_port(rng: &mut SeededRng, named: bool) -> Value {
     let protocol = *pick(rng, &["tcp", "udp", "sctp"]);
     match rng.below(4) {
@@ -162,27 +169,27 @@ fn cluster_port(rng: &mut SeededRng, named: bool) -> Value {
 }
 
 fn cluster_rules(rng: &mut SeededRng, side: &str, tier: &str, addresses: &[String]) -> Value {
-    list(rng, 2, |rng| {
+    random_list(rng, 2, |rng| {
         let actions: &[&str] =
             if tier == "Admin" { &["Accept", "Deny", "Pass"] } else { &["Accept", "Deny"] };
         let mut rule = json!({ "action": pick(rng, actions) });
-        rule[side] = list(rng, 2, |rng| cluster_peer(rng, side == "to", addresses));
+        rule[side] = random_list(rng, 2, |rng| cluster_peer(rng, side == "to", addresses));
         if !one_in(rng, 2) {
             let peers = rule[side].as_array().map_or(&[][..], Vec::as_slice);
-            let pods = peers.iter().all(|p| p["networks"].is_null() && p["nodes"].is_null());
-            rule["protocols"] = list(rng, 2, |rng| cluster_port(rng, pods));
+            let only_pods = peers.iter().all(|p| p["networks"].is_null() && p["nodes"].is_null());
+            rule["protocols"] = random_list(rng, 2, |rng| cluster_port(rng, only_pods));
         }
         rule
     })
 }
 
-/// A ClusterNetworkPolicy.
+/// Returns a random ClusterNetworkPolicy.
 pub(crate) fn cluster_policy(rng: &mut SeededRng, name: &str, addresses: &[String]) -> Value {
     let tier = *pick(rng, &["Admin", "Baseline"]);
     let subject = if one_in(rng, 2) {
-        json!({ "namespaces": spaces(rng) })
+        json!({ "namespaces": namespace_selector(rng) })
     } else {
-        json!({ "pods": { "namespaceSelector": spaces(rng), "podSelector": pods(rng) } })
+        json!({ "pods": { "namespaceSelector": namespace_selector(rng), "podSelector": pod_selector(rng) } })
     };
     let mut spec = json!({ "tier": tier, "priority": rng.below(5), "subject": subject });
     if !one_in(rng, 3) {

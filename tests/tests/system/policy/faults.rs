@@ -1,4 +1,4 @@
-//! What breaks must not open anything.
+//! No failure may allow traffic that a policy denies.
 
 use std::time::{Duration, Instant};
 
@@ -6,36 +6,38 @@ use serde_json::json;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::seeded_rng::SeededRng;
-use weft_tests::{PATIENCE, Result, env, wait_until};
+use weft_tests::{Result, WAIT_TIMEOUT, env, wait_until};
 
-use crate::policy::{addresses, cases, half_open, lab, lab_with, world};
+use crate::policy::{
+    apply_mixed_policies, cases, oracle, pod_addresses, start_lab, start_lab_with,
+};
 
-const TABLE: [&str; 3] = ["table", "inet", "weft-policy"];
+const NFT_TABLE_ARGS: [&str; 3] = ["table", "inet", "weft-policy"];
 
-fn some_policies(lab: &PolicyLab) -> Result {
-    half_open(lab, &json!([{ "port": 80 }, { "port": "web" }]))
+fn apply_test_policies(lab: &PolicyLab) -> Result {
+    apply_mixed_policies(lab, &json!([{ "port": 80 }, { "port": "web" }]))
 }
 
 #[test]
-fn a_flushed_table_comes_back() -> Result {
-    let mut lab = lab()?;
-    some_policies(&lab)?;
-    world::check(&mut lab, "before")?;
+fn a_flushed_table_is_restored() -> Result {
+    let mut lab = start_lab()?;
+    apply_test_policies(&lab)?;
+    oracle::check(&mut lab, "before")?;
     let mut longest = Duration::ZERO;
-    for how in ["delete", "flush"] {
+    for command in ["delete", "flush"] {
         for node in 1..=3 {
             let before = lab.policy(node)?.table.repairs;
-            let mut argv = vec!["nft", how];
-            argv.extend(TABLE);
+            let mut argv = vec!["nft", command];
+            argv.extend(NFT_TABLE_ARGS);
             lab.cluster.node(node).exec(&argv)?;
             let start = Instant::now();
-            wait_until("the table is back", PATIENCE, || {
+            wait_until("the table is back", WAIT_TIMEOUT, || {
                 let table = lab.policy(node)?.table;
                 Ok(table.in_sync && table.repairs > before)
             })?;
             longest = longest.max(start.elapsed());
         }
-        world::compare(&mut lab, &format!("after {how} of the table"))?;
+        oracle::compare(&mut lab, &format!("after {command} of the table"))?;
     }
     println!("the table was back after {} ms at the latest", longest.as_millis());
     Ok(())
@@ -43,31 +45,31 @@ fn a_flushed_table_comes_back() -> Result {
 
 #[test]
 fn policy_outlives_the_agent() -> Result {
-    let mut lab = lab()?;
-    some_policies(&lab)?;
-    world::check(&mut lab, "before")?;
+    let mut lab = start_lab()?;
+    apply_test_policies(&lab)?;
+    oracle::check(&mut lab, "before")?;
     for node in 1..=3 {
         lab.cluster.node_mut(node).kill9()?;
     }
-    world::compare(&mut lab, "without agents")?;
+    oracle::compare(&mut lab, "without agents")?;
     for node in 1..=3 {
         lab.cluster.node_mut(node).start()?;
     }
-    // While they start, nothing changes either.
+    // Enforcement must not change while the agents start, either.
     let mut during = 0;
     let done = |lab: &PolicyLab| (1..=3).all(|n| lab.policy(n).is_ok_and(|p| p.enforced));
     while !done(&lab) {
-        world::compare(&mut lab, "while agents start")?;
+        oracle::compare(&mut lab, "while agents start")?;
         during += 1;
     }
     lab.cluster.wait_ready()?;
-    world::check(&mut lab, "after the agents' start")?;
+    oracle::check(&mut lab, "after the agents' start")?;
     println!("{during} matrices while the agents started");
     Ok(())
 }
 
-/// The agent of a node goes on with what it knew: waits until it says so.
-fn remembers(lab: &PolicyLab, node: usize) -> Result {
+/// Waits until a node's agent reports that it enforces the policies from its disk cache.
+fn wait_enforcing_from_cache(lab: &PolicyLab, node: usize) -> Result {
     wait_until("policy from memory", Duration::from_secs(30), || {
         let policy = lab.policy(node)?;
         Ok(policy.remembered_ms.is_some() && !policy.busy && !policy.synced)
@@ -75,9 +77,9 @@ fn remembers(lab: &PolicyLab, node: usize) -> Result {
     Ok(())
 }
 
-/// What is known now is on the disks of the nodes: an object of this name is
-/// made, and waited for.
-fn wait_kept(lab: &PolicyLab) -> Result {
+/// Waits until all nodes have written their current state to `policy.json`, by creating a marker
+/// object and waiting for it to appear there.
+fn wait_cache_written(lab: &PolicyLab) -> Result {
     lab.api.put(&objects::namespace("last-of-all", &[]))?;
     for node in 1..=3 {
         let file = lab.cluster.node(node).spec().state_dir().join("policy.json");
@@ -89,79 +91,80 @@ fn wait_kept(lab: &PolicyLab) -> Result {
 }
 
 #[test]
-fn without_the_api_server_nothing_changes_and_strangers_are_closed() -> Result {
-    let mut lab = lab()?;
-    some_policies(&lab)?;
-    // Selects nobody yet: but who knows what labels a stranger has?
+fn api_outage_keeps_policies_enforced_and_isolates_unknown_pods() -> Result {
+    let mut lab = start_lab()?;
+    apply_test_policies(&lab)?;
+    // This policy selects no pod yet, but it might select a pod whose labels are unknown.
     lab.api.put(&objects::network_policy(
         "y",
         "someday",
         json!({ "podSelector": { "matchLabels": { "who": "knows" } },
                 "policyTypes": ["Ingress", "Egress"] }),
     ))?;
-    world::check(&mut lab, "before")?;
-    wait_kept(&lab)?;
+    oracle::check(&mut lab, "before")?;
+    wait_cache_written(&lab)?;
     lab.api.stop()?;
-    world::compare(&mut lab, "without the API server")?;
-    // A pod that no node has heard of: its own node lets nothing through.
-    let mut known = world::objects(&lab)?;
-    world::close(&mut known, "nowhere", &["Ingress", "Egress"]);
+    oracle::compare(&mut lab, "without the API server")?;
+    // Attach a pod that no node knows. Its own node must deny all its traffic.
+    let mut known = oracle::list_objects(&lab)?;
+    oracle::isolate_namespace(&mut known, "nowhere", &["Ingress", "Egress"]);
     let uid = lab.bind("y", "new", 2, &[("pod", "c")])?;
     let first = lab.attach("y", "new", 2, &uid)?;
-    let first = lab.enter("y", "new", first)?;
-    world::stranger(&mut known, "nowhere", &first);
-    world::compare_with(&mut lab, "with a pod that nobody knows", &known)?;
+    let first = lab.add_to_matrix("y", "new", first)?;
+    oracle::add_unknown_pod(&mut known, "nowhere", &first);
+    oracle::compare_with(&mut lab, "with a pod that nobody knows", &known)?;
 
-    // One of the agents starts without it: pods of before keep what they have.
+    // Restart one agent without the API server. Enforcement for the existing pods must not change.
     lab.cluster.node_mut(2).restart()?;
-    world::compare_with(&mut lab, "after a start without the API server", &known)?;
-    remembers(&lab, 2)?;
-    world::compare_with(&mut lab, "from memory", &known)?;
-    // Another stranger, one where there are no policies, and a new sandbox of a pod
-    // that was known: as on the nodes whose agents go on.
+    oracle::compare_with(&mut lab, "after a start without the API server", &known)?;
+    wait_enforcing_from_cache(&lab, 2)?;
+    oracle::compare_with(&mut lab, "from memory", &known)?;
+    // Attach another unknown pod, an unknown pod in a namespace without policies, and a new sandbox
+    // of a known pod. The restarted agent must treat them as an agent that kept running would.
     let second = lab.attach("y", "newer", 2, "u-newer")?;
-    let second = lab.enter("y", "newer", second)?;
-    world::stranger(&mut known, "nowhere", &second);
+    let second = lab.add_to_matrix("y", "newer", second)?;
+    oracle::add_unknown_pod(&mut known, "nowhere", &second);
     let free = lab.attach("free", "any", 2, "u-free")?;
-    let free = lab.enter("free", "any", free)?;
-    world::stranger(&mut known, "free", &free);
+    let free = lab.add_to_matrix("free", "any", free)?;
+    oracle::add_unknown_pod(&mut known, "free", &free);
     let old = lab.pods["y/a"].clone();
     assert_eq!(old.node, 2);
     lab.detach("y", "a", &old)?;
-    let again = lab.attach("y", "a", 2, &old.uid)?;
-    let again = lab.enter("y", "a", again)?;
-    world::moved(&mut known, "y", "a", &again);
-    world::compare_with(&mut lab, "with pods that come from memory", &known)?;
+    let reattached = lab.attach("y", "a", 2, &old.uid)?;
+    let reattached = lab.add_to_matrix("y", "a", reattached)?;
+    oracle::update_pod_status(&mut known, "y", "a", &reattached);
+    oracle::compare_with(&mut lab, "with pods that come from memory", &known)?;
     let text = weft_agent::status::policy::render(Some(&lab.policy(2)?));
     assert!(text.starts_with("policy     ENFORCED FROM MEMORY"), "{text}");
 
-    // Flushed meanwhile: what is remembered is made again.
+    // If the table is deleted meanwhile, the agent rebuilds it from the cache.
     let before = lab.policy(2)?.table.repairs;
     lab.cluster.node(2).exec(&["nft", "delete", "table", "inet", "weft-policy"])?;
-    wait_until("the table is back", PATIENCE, || Ok(lab.policy(2)?.table.repairs > before))?;
-    world::compare_with(&mut lab, "after the table was lost", &known)?;
+    wait_until("the table is back", WAIT_TIMEOUT, || Ok(lab.policy(2)?.table.repairs > before))?;
+    oracle::compare_with(&mut lab, "after the table was lost", &known)?;
 
-    // Back, and all is as it says: also what was deleted meanwhile.
+    // When the API server returns, its state applies, including deletions made during the outage.
     for name in ["y/newer", "free/any"] {
-        let (space, pod) = name.split_once('/').unwrap_or_default();
-        let stranger = lab.pods.remove(name).ok_or_else(|| anyhow::anyhow!("no {name}"))?;
-        lab.detach(space, pod, &stranger)?;
+        let (namespace, pod) = name.split_once('/').unwrap_or_default();
+        let unknown_pod = lab.pods.remove(name).ok_or_else(|| anyhow::anyhow!("no {name}"))?;
+        lab.detach(namespace, pod, &unknown_pod)?;
     }
     lab.api.delete("networkpolicies", "x", "rules")?;
     lab.api.resume()?;
-    lab.running("y", "new", &first)?;
-    lab.running("y", "a", &again)?;
-    world::check(&mut lab, "with the API server again")?;
+    lab.mark_running("y", "new", &first)?;
+    lab.mark_running("y", "a", &reattached)?;
+    oracle::check(&mut lab, "with the API server again")?;
     assert!((1..=3).all(|n| lab.policy(n).is_ok_and(|p| p.remembered_ms.is_none())));
     Ok(())
 }
 
-/// The agents know a future that is not to be, of higher versions than the server has now.
+/// After the restore, the agents' resource versions are higher than the server's, and their state
+/// is obsolete.
 #[test]
-fn a_server_restored_from_a_backup_is_believed() -> Result {
-    let mut lab = lab()?;
-    some_policies(&lab)?;
-    world::check(&mut lab, "before")?;
+fn agents_follow_an_api_server_restored_from_a_backup() -> Result {
+    let mut lab = start_lab()?;
+    apply_test_policies(&lab)?;
+    oracle::check(&mut lab, "before")?;
     let backup = lab.api.backup();
     let closed = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
     lab.api.delete("networkpolicies", "x", "rules")?;
@@ -170,31 +173,31 @@ fn a_server_restored_from_a_backup_is_believed() -> Result {
     for n in 0..100 {
         lab.api.put(&objects::namespace("later", &[("n", &n.to_string())]))?;
     }
-    world::check(&mut lab, "later")?;
+    oracle::check(&mut lab, "later")?;
     lab.api.stop()?;
     lab.api.restore(backup);
     let restored = lab.api.revision();
     lab.api.resume()?;
     for node in 1..=3 {
         wait_until("what the server has now", Duration::from_secs(60), || {
-            // Others write there as well.
+            // Allow a margin, because the agents also write to the server.
             Ok(lab.policy(node)?.sources.iter().all(|s| s.version < restored + 50))
         })?;
     }
-    world::check(&mut lab, "as in the backup")?;
+    oracle::check(&mut lab, "as in the backup")?;
     Ok(())
 }
 
-/// What cannot be used counts as absent, by name, and stops nobody.
+/// An unusable cache file is reported by name and ignored. It does not stop the agent.
 #[test]
-fn a_bad_memory_is_no_memory() -> Result {
-    let mut lab = lab()?;
-    some_policies(&lab)?;
-    world::check(&mut lab, "before")?;
-    wait_kept(&lab)?;
+fn an_unusable_policy_cache_is_ignored() -> Result {
+    let mut lab = start_lab()?;
+    apply_test_policies(&lab)?;
+    oracle::check(&mut lab, "before")?;
+    wait_cache_written(&lab)?;
     lab.api.stop()?;
-    let mut known = world::objects(&lab)?;
-    world::close(&mut known, "nowhere", &["Ingress", "Egress"]);
+    let mut known = oracle::list_objects(&lab)?;
+    oracle::isolate_namespace(&mut known, "nowhere", &["Ingress", "Egress"]);
     let file =
         |lab: &PolicyLab, n: usize| lab.cluster.node(n).spec().state_dir().join("policy.json");
     let mut content = std::fs::read(file(&lab, 1))?;
@@ -207,36 +210,36 @@ fn a_bad_memory_is_no_memory() -> Result {
     for (node, word) in [(1, "is damaged"), (2, "is of another cluster")] {
         lab.cluster.node_mut(node).restart()?;
         lab.cluster.node(node).wait_log(&["policy.json", word], Duration::from_secs(30))?;
-        // Without any policy in its namespace: but who knows that now?
+        // The pod's namespace has no policy, but without a cache the agent cannot know that.
         let name = format!("new{node}");
-        let stranger = lab.attach("free", &name, node, "u")?;
-        let stranger = lab.enter("free", &name, stranger)?;
-        world::stranger(&mut known, "nowhere", &stranger);
+        let unknown_pod = lab.attach("free", &name, node, "u")?;
+        let unknown_pod = lab.add_to_matrix("free", &name, unknown_pod)?;
+        oracle::add_unknown_pod(&mut known, "nowhere", &unknown_pod);
     }
-    world::compare_with(&mut lab, "without memory", &known)?;
+    oracle::compare_with(&mut lab, "without memory", &known)?;
     Ok(())
 }
 
-/// A pod that the API server does not know, under both settings, where a policy of
-/// its namespace is about ingress alone.
+/// Tests both values of `POLICY_UNKNOWN` with a pod that the API server does not know, in a
+/// namespace whose only policy covers ingress.
 #[test]
-fn unknown_pods_are_open_or_closed_as_set() -> Result {
+fn unknown_pods_are_allowed_or_denied_as_configured() -> Result {
     for setting in ["allow", "deny"] {
-        let mut lab = lab_with(|b| b.env("POLICY_UNKNOWN", setting))?;
+        let mut lab = start_lab_with(|b| b.env("POLICY_UNKNOWN", setting))?;
         lab.api.put(&objects::network_policy(
             "y",
             "someday",
             json!({ "podSelector": { "matchLabels": { "who": "knows" } } }),
         ))?;
-        world::check(&mut lab, "before")?;
-        let stranger = lab.attach("y", "new", 2, "u-new")?;
-        let stranger = lab.enter("y", "new", stranger)?;
-        let mut known = world::objects(&lab)?;
-        world::stranger(&mut known, "nowhere", &stranger);
+        oracle::check(&mut lab, "before")?;
+        let unknown_pod = lab.attach("y", "new", 2, "u-new")?;
+        let unknown_pod = lab.add_to_matrix("y", "new", unknown_pod)?;
+        let mut known = oracle::list_objects(&lab)?;
+        oracle::add_unknown_pod(&mut known, "nowhere", &unknown_pod);
         if setting == "deny" {
-            world::close(&mut known, "nowhere", &["Ingress"]);
+            oracle::isolate_namespace(&mut known, "nowhere", &["Ingress"]);
         }
-        let tally = world::compare_with(&mut lab, setting, &known)?;
+        let tally = oracle::compare_with(&mut lab, setting, &known)?;
         assert_eq!(tally.open == tally.cells, setting == "allow", "{tally:?}");
     }
     Ok(())
@@ -246,8 +249,8 @@ fn unknown_pods_are_open_or_closed_as_set() -> Result {
 fn pods_come_and_go_while_policies_change() -> Result {
     let rounds: usize = env::number("WEFT_POLICY_CHURN").unwrap_or(24);
     let mut rng = SeededRng::new("churn");
-    let mut lab = lab()?;
-    // Whoever has the label may reach x/a; nobody else, and nobody at all the others of x.
+    let mut lab = start_lab()?;
+    // The pods of namespace `x` only accept connections from pods with the label `friend=yes`.
     lab.api.put(&objects::network_policy(
         "x",
         "friends",
@@ -255,8 +258,8 @@ fn pods_come_and_go_while_policies_change() -> Result {
             { "from": [{ "namespaceSelector": {},
                          "podSelector": { "matchLabels": { "friend": "yes" } } }] }] }),
     ))?;
-    world::check(&mut lab, "before")?;
-    let ips = addresses(&lab);
+    oracle::check(&mut lab, "before")?;
+    let ips = pod_addresses(&lab);
     let (mut seen, mut inherited) = (std::collections::BTreeSet::new(), 0);
     for round in 0..rounds {
         let node = 1 + rng.below(3);
@@ -267,22 +270,22 @@ fn pods_come_and_go_while_policies_change() -> Result {
         let pod = lab.attach("y", &name, node, &uid)?;
         inherited += usize::from(!seen.insert(pod.address));
         let old = pod.clone();
-        // Always at the same place of the matrix.
-        lab.enter("y", "guest", pod)?;
+        // Every guest takes the same position in the matrix.
+        lab.add_to_matrix("y", "guest", pod)?;
         let mut noise = cases::network_policy(&mut rng, "noise", &ips);
         noise["metadata"]["namespace"] = json!("z");
         lab.api.put(&noise)?;
-        lab.running("y", &name, &old)?;
+        lab.mark_running("y", &name, &old)?;
         let what = format!("round {round}: just attached");
-        world::not_more_open(&mut lab, "y/guest", Some("z"), &what)?;
+        oracle::assert_no_forbidden_traffic(&mut lab, "y/guest", Some("z"), &what)?;
         if round % 4 == 0 {
-            world::check(&mut lab, &format!("round {round}: at rest"))?;
+            oracle::check(&mut lab, &format!("round {round}: at rest"))?;
         }
         lab.remove("y", &name, &old)?;
         lab.converge()?;
     }
     lab.pods.remove("y/guest");
-    world::check(&mut lab, "in the end")?;
+    oracle::check(&mut lab, "in the end")?;
     println!("{rounds} pods, {inherited} of them with the address of an earlier one");
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! NetworkPolicy, proved with packets: objects of an API server in, connections
-//! between pods of three nodes out, every cell compared with the API read word by
-//! word. `WEFT_POLICY_CASES=200` says how many cases; without, as many as fit into
-//! [`BUDGET`].
+//! Tests of network policy with real packets. They store objects in an API server, try connections
+//! between the pods of three nodes, and compare every cell of the resulting matrix with a literal
+//! reading of the API specification. `WEFT_POLICY_CASES=200` sets the number of cases. By default,
+//! as many run as fit into [`TIME_BUDGET`].
 
 mod cases;
 mod faults;
-mod names;
+mod long_names;
+pub(crate) mod oracle;
 mod own_node;
-mod seen;
-pub(crate) mod world;
+mod visibility;
 
 use std::time::{Duration, Instant};
 
@@ -20,22 +20,23 @@ use weft_tests::policy_lab::{LabPod, PolicyLab};
 use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Result, env};
 
-/// For the cases of an ordinary run.
-const BUDGET: Duration = Duration::from_secs(15);
-/// Cases where pods have IPv6, beside IPv4 or alone.
-const WITH_IPV6: usize = 12;
-/// A run goes on, up to this many cases, while its random policies have denied no connection.
+/// Time to spend on cases when their number is not set.
+const TIME_BUDGET: Duration = Duration::from_secs(15);
+/// Number of cases in the dual-stack and IPv6-only runs.
+const IPV6_CASE_COUNT: usize = 12;
+/// A run continues, up to this many cases, while its random policies have denied no connection.
 const MAX_CASES_WITHOUT_DENIAL: usize = 100;
-/// Tries to get an address again.
-const AGAIN: usize = 24;
+/// Maximum number of extra attachments while trying to get a pod's previous address.
+const MAX_ADDRESS_REUSE_ATTEMPTS: usize = 24;
 
-fn addresses(lab: &PolicyLab) -> Vec<String> {
+fn pod_addresses(lab: &PolicyLab) -> Vec<String> {
     lab.pods.values().flat_map(LabPod::addresses).map(|ip| ip.to_string()).collect()
 }
 
-/// Closes some pods, and opens some half: at these ports.
-pub(crate) fn half_open(lab: &PolicyLab, ports: &Value) -> Result {
-    for (space, spec) in [
+/// Stores policies that isolate some pods completely and others in part. `y/a` accepts only
+/// `ports`, from namespace `z`.
+pub(crate) fn apply_mixed_policies(lab: &PolicyLab, ports: &Value) -> Result {
+    for (namespace, spec) in [
         ("x", json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] })),
         (
             "y",
@@ -49,32 +50,32 @@ pub(crate) fn half_open(lab: &PolicyLab, ports: &Value) -> Result {
                 "egress": [{ "to": [{ "podSelector": {} }] }] }),
         ),
     ] {
-        lab.api.put(&objects::network_policy(space, "rules", spec))?;
+        lab.api.put(&objects::network_policy(namespace, "rules", spec))?;
     }
     Ok(())
 }
 
-/// Small, so that addresses come back soon.
-fn lab() -> Result<PolicyLab> {
-    lab_with(|b| b)
+/// Starts a lab with nine pods. Its range is small, so that addresses are reused soon.
+fn start_lab() -> Result<PolicyLab> {
+    start_lab_with(|b| b)
 }
 
-fn lab_of(ranges: &str) -> Result<PolicyLab> {
-    lab_with(|b| b.range(ranges))
+fn start_lab_with_ranges(ranges: &str) -> Result<PolicyLab> {
+    start_lab_with(|b| b.range(ranges))
 }
 
-fn lab_with(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
+fn start_lab_with(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
     let small = |b: Builder| b.range("10.32.1.0/25").env("LEASE_COOLDOWN", "20ms");
     let mut lab = PolicyLab::start(|b| change(small(b)))?;
-    lab.nine()?;
+    lab.add_nine_pods()?;
     Ok(lab)
 }
 
-fn meta(object: &Value, field: &str) -> String {
+fn metadata_field(object: &Value, field: &str) -> String {
     object["metadata"][field].as_str().unwrap_or_default().to_owned()
 }
 
-fn policies(lab: &PolicyLab) -> Result<Vec<(&'static str, Value)>> {
+fn list_policies(lab: &PolicyLab) -> Result<Vec<(&'static str, Value)>> {
     let mut all = Vec::new();
     for kind in ["networkpolicies", "clusternetworkpolicies"] {
         all.extend(lab.api.list(kind, "")?.into_iter().map(|object| (kind, object)));
@@ -83,13 +84,13 @@ fn policies(lab: &PolicyLab) -> Result<Vec<(&'static str, Value)>> {
 }
 
 fn remove_policy(lab: &PolicyLab, (kind, object): &(&str, Value)) -> Result {
-    lab.api.delete(kind, &meta(object, "namespace"), &meta(object, "name"))
+    lab.api.delete(kind, &metadata_field(object, "namespace"), &metadata_field(object, "name"))
 }
 
-/// One change of what the API server holds; what it was.
-fn change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) -> Result<String> {
-    let known = policies(lab)?;
-    let ips = addresses(lab);
+/// Makes one random change in the API server and returns its description.
+fn apply_random_change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) -> Result<String> {
+    let known = list_policies(lab)?;
+    let ips = pod_addresses(lab);
     match rng.below(10) {
         0..=3 => {
             for policy in &known {
@@ -111,11 +112,11 @@ fn change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) -> Result<Strin
         5 if !known.is_empty() => {
             let policy = &known[rng.below(known.len())];
             remove_policy(lab, policy)?;
-            Ok(format!("{} deleted", meta(&policy.1, "name")))
+            Ok(format!("{} deleted", metadata_field(&policy.1, "name")))
         }
         6 if !known.is_empty() => {
             let (kind, old) = &known[rng.below(known.len())];
-            let name = meta(old, "name");
+            let name = metadata_field(old, "name");
             let new = match *kind {
                 "networkpolicies" => {
                     let mut new = cases::network_policy(rng, &name, &ips);
@@ -128,22 +129,24 @@ fn change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) -> Result<Strin
             Ok(format!("{name} updated"))
         }
         7 => {
-            let space = ["x", "y", "z"][rng.below(3)];
-            lab.api.edit("namespaces", "", space, |object| relabel(object, "ns", space, rng))?;
-            Ok(format!("namespace {space} relabelled"))
+            let namespace = ["x", "y", "z"][rng.below(3)];
+            lab.api.edit("namespaces", "", namespace, |object| {
+                relabel(object, "ns", namespace, rng)
+            })?;
+            Ok(format!("namespace {namespace} relabelled"))
         }
         8 => {
             let names: Vec<String> = lab.pods.keys().cloned().collect();
             let name = &names[rng.below(names.len())];
-            let (space, pod) = name.split_once('/').unwrap_or_default();
-            lab.api.edit("pods", space, pod, |object| relabel(object, "pod", pod, rng))?;
+            let (namespace, pod) = name.split_once('/').unwrap_or_default();
+            lab.api.edit("pods", namespace, pod, |object| relabel(object, "pod", pod, rng))?;
             Ok(format!("pod {name} relabelled"))
         }
-        _ => recreate(lab, rng),
+        _ => recreate_pod(lab, rng),
     }
 }
 
-/// Toggles the label `extra`, or lets the name's label tell another name, or the right one.
+/// Toggles the label `extra`, or sets the label `key` to `name` or to another value.
 fn relabel(object: &mut Value, key: &str, name: &str, rng: &mut SeededRng) {
     let labels = &mut object["metadata"]["labels"];
     match rng.below(3) {
@@ -159,45 +162,46 @@ fn relabel(object: &mut Value, key: &str, name: &str, rng: &mut SeededRng) {
     }
 }
 
-/// A pod goes, and comes again with other labels: policies are there before it.
-/// When its ADD answers, it may do nothing that it must not.
-fn recreate(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
+/// Deletes a pod and recreates it with other labels, so the policies exist before the pod does.
+/// From the moment its ADD returns, no forbidden connection may pass.
+fn recreate_pod(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
     let names: Vec<String> = lab.pods.keys().cloned().collect();
     let name = names[rng.below(names.len())].clone();
-    let (space, pod) = name.split_once('/').unwrap_or_default();
+    let (namespace, pod) = name.split_once('/').unwrap_or_default();
     let old = lab.pods[&name].clone();
-    lab.remove(space, pod, &old)?;
+    lab.remove(namespace, pod, &old)?;
     lab.converge()?;
     let value = ["a", "b", "c"][rng.below(3)];
     let mut labels = vec![("pod", value)];
     if rng.below(2) == 0 {
         labels.push(("extra", "yes"));
     }
-    let (new, reused) = again(lab, space, pod, &old, &labels)?;
-    let new = lab.enter(space, pod, new)?;
-    // Nobody has told the others its address yet; its own node knows its labels.
-    lab.running(space, pod, &new)?;
-    world::not_more_open(lab, &name, None, &format!("{name} just attached"))?;
+    let (new, reused) = attach_replacement(lab, namespace, pod, &old, &labels)?;
+    let new = lab.add_to_matrix(namespace, pod, new)?;
+    // The other nodes may not know the pod's address yet, but its own node knows its labels.
+    lab.mark_running(namespace, pod, &new)?;
+    oracle::assert_no_forbidden_traffic(lab, &name, None, &format!("{name} just attached"))?;
     Ok(format!("{name} made again{}", if reused { " with its old address" } else { "" }))
 }
 
-/// A new pod of the name, if possible with the address of the old one.
-fn again(
+/// Creates a pod with the same name as `old`, with the same address if possible. Also returns
+/// whether the address was reused.
+fn attach_replacement(
     lab: &PolicyLab,
-    space: &str,
+    namespace: &str,
     pod: &str,
     old: &LabPod,
     labels: &[(&str, &str)],
 ) -> Result<(LabPod, bool)> {
-    let uid = lab.bind(space, pod, old.node, labels)?;
+    let uid = lab.bind(namespace, pod, old.node, labels)?;
     let mut others = Vec::new();
-    let mut found = lab.attach(space, pod, old.node, &uid)?;
-    while found.address != old.address && others.len() < AGAIN {
+    let mut found = lab.attach(namespace, pod, old.node, &uid)?;
+    while found.address != old.address && others.len() < MAX_ADDRESS_REUSE_ATTEMPTS {
         others.push(found);
-        found = lab.attach(space, pod, old.node, &uid)?;
+        found = lab.attach(namespace, pod, old.node, &uid)?;
     }
     for other in others {
-        lab.detach(space, pod, &other)?;
+        lab.detach(namespace, pod, &other)?;
     }
     let reused = found.address == old.address;
     Ok((found, reused))
@@ -205,33 +209,37 @@ fn again(
 
 #[test]
 fn truth_table() -> Result {
-    table(lab()?, SeededRng::new("truth table"), env::number("WEFT_POLICY_CASES"))
+    run_truth_table(start_lab()?, SeededRng::new("truth table"), env::number("WEFT_POLICY_CASES"))
 }
 
-/// The same where every pod has an address of each family: cells of both.
+/// The truth table with dual-stack pods. The matrix has cells for both families.
 #[test]
 fn truth_table_of_both_families() -> Result {
-    table(lab_of("10.32.1.0/25,fd00:77::/48")?, SeededRng::new("both families"), Some(WITH_IPV6))
+    run_truth_table(
+        start_lab_with_ranges("10.32.1.0/25,fd00:77::/48")?,
+        SeededRng::new("both families"),
+        Some(IPV6_CASE_COUNT),
+    )
 }
 
 #[test]
 fn truth_table_of_ipv6_alone() -> Result {
-    let lab = lab_with(|b| b.without_ipv4().range("fd00:77::/121"))?;
-    table(lab, SeededRng::new("IPv6 alone"), Some(WITH_IPV6))
+    let lab = start_lab_with(|b| b.without_ipv4().range("fd00:77::/121"))?;
+    run_truth_table(lab, SeededRng::new("IPv6 alone"), Some(IPV6_CASE_COUNT))
 }
 
-fn table(mut lab: PolicyLab, mut rng: SeededRng, wanted: Option<usize>) -> Result {
+fn run_truth_table(mut lab: PolicyLab, mut rng: SeededRng, case_count: Option<usize>) -> Result {
     let start = Instant::now();
-    let first = world::check(&mut lab, "without policies")?;
+    let first = oracle::check(&mut lab, "without policies")?;
     assert_eq!(first.cells, first.open, "without policies everything is open");
     let (mut cells, mut open, mut case, mut reused) = (0, 0, 0, 0);
-    while wanted.map_or(start.elapsed() < BUDGET, |wanted| case < wanted)
+    while case_count.map_or(start.elapsed() < TIME_BUDGET, |case_count| case < case_count)
         || (open == cells && case < MAX_CASES_WITHOUT_DENIAL)
     {
         case += 1;
-        let what = change(&mut lab, &mut rng, case)?;
+        let what = apply_random_change(&mut lab, &mut rng, case)?;
         reused += usize::from(what.contains("old address"));
-        let tally = world::check(&mut lab, &format!("case {case}: {what}"))?;
+        let tally = oracle::check(&mut lab, &format!("case {case}: {what}"))?;
         cells += tally.cells;
         open += tally.open;
     }
@@ -245,11 +253,11 @@ fn table(mut lab: PolicyLab, mut rng: SeededRng, wanted: Option<usize>) -> Resul
     Ok(())
 }
 
-/// The fields that users get wrong: each enforced more strictly than written, all
-/// others as written, and the object has an Event.
+/// Fields that users often get wrong. Each invalid part fails closed, the other parts are enforced
+/// as written, and the policy gets an Event.
 #[test]
-fn bad_policies_are_closed_and_told() -> Result {
-    let mut lab = lab()?;
+fn invalid_policies_fail_closed_and_get_an_event() -> Result {
+    let mut lab = start_lab()?;
     lab.api.put(&objects::network_policy(
         "x",
         "odd",
@@ -262,14 +270,15 @@ fn bad_policies_are_closed_and_told() -> Result {
             ],
         }),
     ))?;
-    let tally = world::check(&mut lab, "a policy with odd parts")?;
+    let tally = oracle::check(&mut lab, "a policy with odd parts")?;
     println!("{} of {} cells are open", tally.open, tally.cells);
     let policy = lab.policy(1)?;
     assert!(!policy.problems.is_empty(), "nothing is said of the odd parts");
     weft_tests::wait_until("an Event on the policy", Duration::from_secs(30), || {
         let events = lab.api.events()?;
         Ok(events.iter().any(|event| {
-            event.about == ("NetworkPolicy".to_owned(), "odd".to_owned()) && event.kind == "Warning"
+            event.regarding == ("NetworkPolicy".to_owned(), "odd".to_owned())
+                && event.kind == "Warning"
         }))
     })?;
     lab.api.put(&objects::network_policy(
@@ -277,46 +286,46 @@ fn bad_policies_are_closed_and_told() -> Result {
         "odd",
         json!({ "podSelector": {}, "ingress": [{ "ports": [{ "port": 80 }] }] }),
     ))?;
-    world::check(&mut lab, "the policy is mended")?;
+    oracle::check(&mut lab, "the policy is mended")?;
     weft_tests::wait_until("the Event that it is resolved", Duration::from_secs(30), || {
         let events = lab.api.events()?;
         Ok(events.iter().any(|event| {
-            event.about == ("NetworkPolicy".to_owned(), "odd".to_owned()) && event.kind == "Normal"
+            event.regarding == ("NetworkPolicy".to_owned(), "odd".to_owned())
+                && event.kind == "Normal"
         }))
     })?;
     Ok(())
 }
 
-/// What a node asks of the API server: pods of others only where there is a
-/// policy, and everything once.
+/// A node lists the pods of other nodes only once a policy exists, and lists everything only once.
 #[test]
-fn the_api_server_is_asked_little() -> Result {
+fn pods_are_listed_once_and_remote_pods_only_with_a_policy() -> Result {
     use weft_tests::apiserver::Verb;
-    let mut lab = lab()?;
+    let mut lab = start_lab()?;
     lab.converge()?;
-    let lists = |lab: &PolicyLab, all: bool| {
-        let asked = lab.api.requests();
-        let of_pods = asked.iter().filter(|r| r.verb == Verb::List && r.resource == "pods");
-        of_pods.filter(|r| r.query.contains("nodeName%21%3D") == all).count()
+    let lists = |lab: &PolicyLab, remote: bool| {
+        let requests = lab.api.requests();
+        let of_pods = requests.iter().filter(|r| r.verb == Verb::List && r.resource == "pods");
+        of_pods.filter(|r| r.query.contains("nodeName%21%3D") == remote).count()
     };
     assert_eq!((lists(&lab, false), lists(&lab, true)), (3, 0), "before the first policy");
     lab.api.put(&objects::network_policy("x", "closed", json!({ "podSelector": {} })))?;
-    world::check(&mut lab, "the first policy")?;
+    oracle::check(&mut lab, "the first policy")?;
     assert_eq!((lists(&lab, false), lists(&lab, true)), (3, 3), "with a policy");
-    // Watches that end are taken up where they were.
-    lab.api.cut_watches();
+    // Watches that end resume from their last version.
+    lab.api.close_watches();
     lab.api.put(&objects::network_policy("y", "closed", json!({ "podSelector": {} })))?;
-    world::check(&mut lab, "after the watches were cut")?;
+    oracle::check(&mut lab, "after the watches were cut")?;
     assert_eq!((lists(&lab, false), lists(&lab, true)), (3, 3), "after the watches were cut");
-    // What is not kept any more is listed again.
+    // After a compaction, the agents list again.
     lab.api.compact();
-    lab.api.cut_watches();
+    lab.api.close_watches();
     lab.api.put(&objects::network_policy("z", "closed", json!({ "podSelector": {} })))?;
-    world::check(&mut lab, "after versions expired")?;
+    oracle::check(&mut lab, "after versions expired")?;
     Ok(())
 }
 
-/// Where the pods of the matrix are.
+/// Describes the pods and nodes of the matrix.
 fn plan(lab: &PolicyLab) -> Plan {
     let pods = lab.pods.iter().filter_map(|(name, pod)| {
         let (namespace, name) = name.split_once('/')?;
@@ -339,26 +348,30 @@ fn plan(lab: &PolicyLab) -> Plan {
     }
 }
 
-/// Every value of every field of a NetworkPolicy with every value of every other:
-/// all of them with `WEFT_POLICY_CASES=all`, else as many as fit into the time,
-/// evenly spread.
+/// Pairwise test of all values of all NetworkPolicy fields. `WEFT_POLICY_CASES=all` runs every
+/// case. By default, a random sample runs for [`TIME_BUDGET`].
 #[test]
 fn every_field_and_every_pair() -> Result {
     let every = std::env::var("WEFT_POLICY_CASES").is_ok_and(|text| text == "all");
     let mut rng = SeededRng::new("pairs of fields");
-    let mut lab = lab()?;
+    let mut lab = start_lab()?;
     let (world, mut cases) = weft_tests::policy::cases(&plan(&lab));
-    for space in &world.namespaces {
-        let labels = space["metadata"]["labels"].clone();
-        lab.api.edit("namespaces", "", &meta(space, "name"), |object| {
+    for namespace in &world.namespaces {
+        let labels = namespace["metadata"]["labels"].clone();
+        lab.api.edit("namespaces", "", &metadata_field(namespace, "name"), |object| {
             object["metadata"]["labels"] = labels;
         })?;
     }
     for pod in &world.pods {
-        lab.api.edit("pods", &meta(pod, "namespace"), &meta(pod, "name"), |object| {
-            object["metadata"]["labels"] = pod["metadata"]["labels"].clone();
-            object["spec"]["containers"] = pod["spec"]["containers"].clone();
-        })?;
+        lab.api.edit(
+            "pods",
+            &metadata_field(pod, "namespace"),
+            &metadata_field(pod, "name"),
+            |object| {
+                object["metadata"]["labels"] = pod["metadata"]["labels"].clone();
+                object["spec"]["containers"] = pod["spec"]["containers"].clone();
+            },
+        )?;
     }
     for at in (1..cases.len()).rev() {
         cases.swap(at, rng.below(at + 1));
@@ -366,11 +379,11 @@ fn every_field_and_every_pair() -> Result {
     let start = Instant::now();
     let (mut done, mut cells, mut open) = (0, 0, 0);
     for case in &cases {
-        if !every && start.elapsed() > BUDGET && open < cells {
+        if !every && start.elapsed() > TIME_BUDGET && open < cells {
             break;
         }
         lab.api.put(&case.policy)?;
-        let tally = world::check(&mut lab, &case.name)?;
+        let tally = oracle::check(&mut lab, &case.name)?;
         done += 1;
         cells += tally.cells;
         open += tally.open;

@@ -1,4 +1,4 @@
-//! The page with 5,000 nodes, whose records are made up.
+//! Tests the web UI with synthetic data for 5,000 nodes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -12,13 +12,13 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_tests::browser::Browser;
 use weft_tests::{Cluster, Result};
 
-const NODES: u32 = 5000;
-/// As an agent among so many.
-const ROUND: Duration = Duration::from_secs(5);
+const NODE_COUNT: u32 = 5000;
+/// Interval between updates, as from a real agent in a cluster of this size.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
-fn made_up() -> Result<Network> {
+fn synthetic_network() -> Result<Network> {
     let mut nodes = Vec::new();
-    for n in 0..NODES {
+    for n in 0..NODE_COUNT {
         let block = IpNet::new(Ipv4Addr::from(0x0a20_0000 + n * 128).into(), 25)?;
         let mut node = NetworkNode {
             name: format!("worker-{n}"),
@@ -62,7 +62,7 @@ fn made_up() -> Result<Network> {
     })
 }
 
-fn answer(stream: &TcpStream, network: &str) -> Result {
+fn serve_request(stream: &TcpStream, network: &str) -> Result {
     let head: Vec<_> = BufReader::new(stream)
         .lines()
         .map_while(std::io::Result::ok)
@@ -76,24 +76,25 @@ fn answer(stream: &TcpStream, network: &str) -> Result {
         _ => (404, "text/plain", "not made up"),
     };
     if path.contains("after=") {
-        std::thread::sleep(ROUND);
+        std::thread::sleep(UPDATE_INTERVAL);
     }
     let head =
         format!("HTTP/1.0 {code} \r\nContent-Type: {kind}\r\nContent-Security-Policy: {policy}");
     Ok((&mut &*stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes())?)
 }
 
-/// The page in a browser, and the namespace of both.
-pub(super) fn open() -> Result<(Browser, Cluster)> {
+/// Opens the web UI in a browser. Also returns the cluster, whose network namespace the browser and
+/// the fake server use.
+pub(super) fn open_synthetic_ui() -> Result<(Browser, Cluster)> {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
     let netns = cluster.node(1).netns();
     let listener = netns.run(|| TcpListener::bind("127.0.0.1:0"))??;
     let url = format!("http://{}/ui", listener.local_addr()?);
-    let network: Arc<str> = serde_json::to_string(&made_up()?)?.into();
+    let network: Arc<str> = serde_json::to_string(&synthetic_network()?)?.into();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(std::io::Result::ok) {
             let network = Arc::clone(&network);
-            std::thread::spawn(move || answer(&stream, &network));
+            std::thread::spawn(move || serve_request(&stream, &network));
         }
     });
     let mut page = Browser::start(&netns)?;
@@ -104,34 +105,34 @@ pub(super) fn open() -> Result<(Browser, Cluster)> {
 
 #[test]
 fn five_thousand_nodes_stay_readable() -> Result {
-    const FRAMES: u32 = 90;
-    const PIXELS: &str =
+    const FRAME_COUNT: u32 = 90;
+    const CANVAS_SNAPSHOT_JS: &str =
         "new Promise(done => requestAnimationFrame(() => done(canvas.toDataURL())))";
-    let (mut page, _cluster) = open()?;
-    let whole = page.eval(PIXELS)?;
+    let (mut page, _cluster) = open_synthetic_ui()?;
+    let whole = page.eval(CANVAS_SNAPSHOT_JS)?;
     let first = page.eval("performance.getEntriesByName('drawn')[0].startTime")?;
     println!("first picture after {:.0} ms", first.as_f64().context("nothing was drawn")?);
     page.wait_text("[aria-label=Nodes] tbody tr:first-child", &["worker-500 ✕ silent"])?;
     page.wait_text("#summary", &["1 path not encrypted"])?;
     page.wait_text("[aria-label=Paths] tr", &["worker-100 worker-2560 ✕ failing not encrypted"])?;
 
-    // A little zoom is the most work: nearly all nodes are drawn anew in each frame.
+    // A low zoom level is the worst case: nearly all nodes are redrawn in each frame.
     page.click("#zoom-in", "+")?;
-    let zoomed = page.eval(PIXELS)?;
+    let zoomed = page.eval(CANVAS_SNAPSHOT_JS)?;
     page.mouse("mousePressed", (500.0, 300.0))?;
     page.mouse("mouseMoved", (560.0, 320.0))?;
     page.mouse("mouseReleased", (560.0, 320.0))?;
-    ensure!(whole != zoomed && zoomed != page.eval(PIXELS)?, "the map zooms and moves");
+    ensure!(whole != zoomed && zoomed != page.eval(CANVAS_SNAPSHOT_JS)?, "the map zooms and moves");
     let start = Instant::now();
     page.eval(&format!(
-        "(async () => {{ for (let n = 0; n < {FRAMES}; n++) {{
+        "(async () => {{ for (let n = 0; n < {FRAME_COUNT}; n++) {{
             canvas.dispatchEvent(new PointerEvent('pointermove', {{ buttons: 1, movementX: n % 20 < 10 ? 5 : -5 }}));
             await new Promise(requestAnimationFrame);
         }} }})()"
     ))?;
     println!(
         "it moves at {:.0} frames a second",
-        f64::from(FRAMES) / start.elapsed().as_secs_f64()
+        f64::from(FRAME_COUNT) / start.elapsed().as_secs_f64()
     );
     page.click_at((500.0, 300.0))?;
     page.wait_text("h2", &["Node worker-"])?;

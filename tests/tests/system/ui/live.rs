@@ -1,42 +1,43 @@
-//! What happens in a cluster shows on the page, without a reload.
+//! Changes in a cluster appear in the web UI without a reload.
 
 use anyhow::ensure;
 use serde_json::json;
 use weft_proto::api::flows::Flows;
 use weft_proto::api::network::Network;
-use weft_tests::old_network::{self, OldNetwork};
-use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+use weft_tests::previous_cni::{self, PreviousCni};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{Ui, intrude, query_database, shop};
-use crate::datapath::wait_well;
-use crate::detours::{cut, wait_detour};
+use super::{UiProcess, query_database, start_shop_lab, try_denied_connection};
+use crate::datapath::wait_paths_healthy;
+use crate::detours::{drop_between, wait_detour};
 
-const FAULTS: &str = "[aria-label=Paths] tr";
-const FLOWS: &str = "[aria-label=Flows] tr";
-/// From n1 to n2.
-const CELL: &str = ".matrix tbody tr:nth-child(1) td:nth-child(3)";
+const PATH_ROWS: &str = "[aria-label=Paths] tr";
+const FLOW_ROWS: &str = "[aria-label=Flows] tr";
+/// Selector of the matrix cell for the path from n1 to n2.
+const N1_TO_N2_CELL: &str = ".matrix tbody tr:nth-child(1) td:nth-child(3)";
 
 #[test]
-fn a_tunnel_fails_and_a_node_dies() -> Result {
+fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
     let mut cluster = Cluster::builder().nodes(4).start()?;
     cluster.add_pods(1)?;
-    wait_well(&cluster, &[1, 2, 3, 4], false)?;
-    // Asked on a node that has no part in it.
-    let ui = Ui::start(cluster.node(3))?;
+    wait_paths_healthy(&cluster, &[1, 2, 3, 4], false)?;
+    // Serve the UI from a node that is not on the failing path.
+    let ui = UiProcess::start(cluster.node(3))?;
     let mut page = ui.browser()?;
     page.wait_text("#summary", &["4 nodes", "seen from n3"])?;
     page.click("nav a", "Matrix")?;
-    page.wait_text(CELL, &["OK", " ms, 0 % lost"])?;
+    page.wait_text(N1_TO_N2_CELL, &["OK", " ms, 0 % lost"])?;
 
-    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
-    let seen =
-        wait_until("the cell to change", PATIENCE, || Ok(!page.texts(CELL)?[0].contains("OK")))?;
-    let failing = seen + page.wait_text(CELL, &["✕ failing"])?;
+    drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
+    let seen = wait_until("the cell to change", WAIT_TIMEOUT, || {
+        Ok(!page.texts(N1_TO_N2_CELL)?[0].contains("OK"))
+    })?;
+    let failing = seen + page.wait_text(N1_TO_N2_CELL, &["✕ failing"])?;
     println!("a tunnel fails: loss after {seen:.1?}, `failing` after {failing:.1?}");
     let via = format!("via n{}", wait_detour(&cluster, 1, 2)?);
-    println!("a detour: {:.1?}", page.wait_text(CELL, &[&via])?);
+    println!("a detour: {:.1?}", page.wait_text(N1_TO_N2_CELL, &[&via])?);
     page.click("nav a", "Map")?;
-    page.wait_text(FAULTS, &["n1 n2", &via])?;
+    page.wait_text(PATH_ROWS, &["n1 n2", &via])?;
 
     cluster.node_mut(4).kill9()?;
     println!("a node dies: {:.1?}", page.wait_text("[aria-label=Nodes] tr", &["n4 ✕ silent"])?);
@@ -44,42 +45,47 @@ fn a_tunnel_fails_and_a_node_dies() -> Result {
     page.wait_text("article:first-of-type", &["AgentSilent", "n4", "To do:"])?;
     page.click("summary", "What it means")?;
     page.wait_text("details[open] pre", &["agent"])?;
-    // It stays open while the page goes on.
+    // The explanation stays open while the page updates.
     page.wait_text("article", &["note Detour"])?;
     cluster.node_mut(4).start()?;
-    wait_until("n4 to be back", PATIENCE, || Ok(!page.texts("#summary")?[0].contains("silent")))?;
+    wait_until("n4 to be back", WAIT_TIMEOUT, || {
+        Ok(!page.texts("#summary")?[0].contains("silent"))
+    })?;
 
-    // The page says when it has no news, and goes on by itself.
+    // The page reports when it gets no updates, and recovers by itself.
     cluster.node_mut(3).kill9()?;
     page.wait_text("#trouble", &["No news", "does not answer"])?;
     cluster.node_mut(3).start()?;
-    wait_until("news", PATIENCE, || Ok(page.texts("#trouble")? == [""])).map(drop)
+    wait_until("news", WAIT_TIMEOUT, || Ok(page.texts("#trouble")? == [""])).map(drop)
 }
 
 #[test]
-fn a_policy_refuses() -> Result {
-    let lab = shop(|builder| builder)?;
+fn shows_a_policy_denial() -> Result {
+    let lab = start_shop_lab(|builder| builder)?;
     let stream = query_database(&lab)?;
-    let ui = Ui::start(lab.cluster.node(1))?;
+    let ui = UiProcess::start(lab.cluster.node(1))?;
     let mut page = ui.browser()?;
     page.click("nav a", "Flows")?;
-    page.wait_text(FLOWS, &["shop/web", "shop/db", "5432/tcp", "shop/postgres", "1 open", "kB/s"])?;
-    intrude(&lab)?;
-    let refusal = ["test/curl", "shop/db", "refused", "NetworkPolicy shop/only-web"];
-    println!("a policy refuses: {:.1?}", page.wait_text(FLOWS, &refusal)?);
+    page.wait_text(
+        FLOW_ROWS,
+        &["shop/web", "shop/db", "5432/tcp", "shop/postgres", "1 open", "kB/s"],
+    )?;
+    try_denied_connection(&lab)?;
+    let denial = ["test/curl", "shop/db", "refused", "NetworkPolicy shop/only-web"];
+    println!("a policy refuses: {:.1?}", page.wait_text(FLOW_ROWS, &denial)?);
 
     page.click("[aria-label=Flows] a", "n2")?;
     page.wait_text("[aria-label=Pods] tr", &["shop/db", "isolated", "refused", "shop/only-web"])?;
-    page.wait_text(FLOWS, &refusal)?;
+    page.wait_text(FLOW_ROWS, &denial)?;
     page.click("nav a", "Flows")?;
     page.wait_text("h2", &["Who talks to whom"])?;
     page.search("shop/we")?;
-    wait_until("only the flow of that pod", PATIENCE, || {
+    wait_until("only the flow of that pod", WAIT_TIMEOUT, || {
         let rows = page.texts("[aria-label=Flows] tbody tr")?;
         Ok(rows.len() == 1 && rows[0].contains("shop/web"))
     })?;
 
-    // The runtime passes on whatever name it is given.
+    // The runtime passes on any pod name, so the UI must escape markup.
     let markup = "<img/src=x><b>bold</b>";
     lab.attach("test", markup, 3, "")?;
     page.open(&format!("{}#node/n3", ui.url))?;
@@ -89,12 +95,12 @@ fn a_policy_refuses() -> Result {
 }
 
 #[test]
-fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
+fn shows_a_full_range_on_a_phone_screen_with_keyboard_navigation() -> Result {
     let cluster = Cluster::builder().nodes(2).range("10.32.1.0/29").start()?;
-    let ui = Ui::start(cluster.node(1))?;
+    let ui = UiProcess::start(cluster.node(1))?;
     let mut page = ui.browser()?;
-    page.screen(360, 700, "dark")?;
-    // Past the button for a pause, to the third view.
+    page.set_screen(360, 700, "dark")?;
+    // Tab past the pause button to the third view.
     ["Tab", "Tab", "Tab", "Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
     page.wait_text("main", &["10.32.1.0/29", "2 of 6 addresses in use"])?;
     let _pods = (0..4).map(|_| cluster.node(2).add_pod()).collect::<Result<Vec<_>>>()?;
@@ -108,11 +114,11 @@ fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
 
     for view in ["conditions", "matrix", "addresses", "flows", "node/n2", "map"] {
         page.open(&format!("{}#{view}", ui.url))?;
-        wait_until(view, PATIENCE, || Ok(!page.texts("#view")?[0].contains("Asking…")))?;
+        wait_until(view, WAIT_TIMEOUT, || Ok(!page.texts("#view")?[0].contains("Asking…")))?;
         let width = page.eval("document.documentElement.scrollWidth")?;
         ensure!(width.as_u64() <= Some(360), "{view} is {width} pixels wide");
     }
-    wait_until("the map to have the focus", PATIENCE, || {
+    wait_until("the map to have the focus", WAIT_TIMEOUT, || {
         page.press("Tab")?;
         Ok(page.eval("document.activeElement.id")? == json!("canvas"))
     })?;
@@ -120,18 +126,18 @@ fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
     page.wait_text("h2", &["Node n2"]).map(drop)
 }
 
-/// It does not know the page's questions, as the version before does not.
+/// Like an agent of the previous version, such a node does not support the web UI's requests.
 #[test]
 fn a_node_that_waits_for_a_takeover_shows_its_conditions() -> Result {
-    let network = OldNetwork::Flannel;
+    let network = PreviousCni::Flannel;
     let builder = Cluster::builder().nodes(2).range(network.range()).kubernetes();
     let mut cluster =
         builder.node_env(1, "TAKEOVER", "on").node_env(2, "TAKEOVER", "wait").stopped().start()?;
-    let _old = old_network::wire(&mut cluster, network, 1)?;
+    let _old = previous_cni::set_up(&mut cluster, network, 1)?;
     (1..=2).try_for_each(|number| cluster.node_mut(number).start())?;
-    cluster.node_mut(1).wait_ready(PATIENCE)?;
-    let ui = Ui::start(cluster.node(1))?;
-    wait_until("what n2 says of itself", PATIENCE, || {
+    cluster.node_mut(1).wait_ready(WAIT_TIMEOUT)?;
+    let ui = UiProcess::start(cluster.node(1))?;
+    wait_until("what n2 says of itself", WAIT_TIMEOUT, || {
         let own: Vec<_> =
             cluster.node(2).status()?.conditions.into_iter().map(|it| it.reason).collect();
         let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;

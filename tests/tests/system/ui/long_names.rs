@@ -5,9 +5,9 @@ use weft_proto::api::flows::Flows;
 use weft_tests::browser::Browser;
 use weft_tests::{Cluster, Result};
 
-use super::Ui;
+use super::UiProcess;
 
-/// Returns true if the first element that matches is wider than its box.
+/// Returns true if the first element that matches `selector` is wider than its box.
 fn overflows(page: &mut Browser, selector: &str) -> Result<bool> {
     let check = "(it => it.scrollWidth > it.clientWidth)";
     Ok(page.eval(&format!("{check}(document.querySelector('{selector}'))"))? == true)
@@ -22,14 +22,14 @@ fn the_domain_is_left_out_and_the_matrix_fits() -> Result {
         node.start()?;
     }
     cluster.wait_ready()?;
-    let ui = Ui::start(cluster.node(1))?;
+    let ui = UiProcess::start(cluster.node(1))?;
     let mut page = ui.browser()?;
     page.wait_text("#summary", &["Cluster ", " · 5 nodes", "seen from k8s-worker-01"])?;
     page.click("nav a", "Matrix")?;
     page.wait_text(".matrix", &["k8s-worker-05", " ms, 0 % lost"])?;
     ensure!(!page.texts(".matrix")?[0].contains("fra1"));
     ensure!(!overflows(&mut page, ".scroll")?, "the matrix does not fit a desktop");
-    page.screen(390, 700, "light")?;
+    page.set_screen(390, 700, "light")?;
     page.wait_text(".matrix.dense", &["k8s-worker-05"])?;
     ensure!(!overflows(&mut page, ".scroll")?, "the matrix does not fit a phone");
     page.click(".matrix a", "k8s-worker-02")?;
@@ -46,12 +46,12 @@ fn the_domain_is_left_out_and_the_matrix_fits() -> Result {
 
 #[test]
 fn a_denial_is_visible_on_a_phone() -> Result {
-    let lab = super::shop(|builder| builder)?;
-    let ui = Ui::start(lab.cluster.node(1))?;
+    let lab = super::start_shop_lab(|builder| builder)?;
+    let ui = UiProcess::start(lab.cluster.node(1))?;
     let mut page = ui.browser()?;
-    page.screen(360, 700, "light")?;
+    page.set_screen(360, 700, "light")?;
     page.click("nav a", "Flows")?;
-    super::intrude(&lab)?;
+    super::try_denied_connection(&lab)?;
     page.wait_text("[aria-label=Flows] tr", &["test/curl", "refused", "shop/only-web"])?;
     ensure!(!overflows(&mut page, "[aria-label=Flows]")?, "the flows do not fit");
     Ok(())

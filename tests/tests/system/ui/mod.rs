@@ -1,4 +1,4 @@
-//! The page in a browser, and `agent flows`.
+//! Tests of the web UI in a browser, and of `agent flows`.
 
 mod access;
 mod costs;
@@ -20,17 +20,17 @@ use weft_tests::apiserver::objects;
 use weft_tests::browser::Browser;
 use weft_tests::cluster::Builder;
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::stream::Steady;
+use weft_tests::stream::SteadyStream;
 use weft_tests::{Node, Result, binaries};
 
-/// `agent ui` on a node. It ends on drop.
-struct Ui {
+/// An `agent ui` process on a node. It is killed on drop.
+struct UiProcess {
     process: Child,
     netns: Netns,
     url: String,
 }
 
-impl Ui {
+impl UiProcess {
     fn start(node: &Node) -> Result<Self> {
         let mut command = Command::new(binaries::agent()?);
         command.args(["ui", "--until-eof"]).env("RUN_DIR", node.spec().run_dir());
@@ -43,7 +43,7 @@ impl Ui {
         Ok(ui)
     }
 
-    /// A browser that shows the page.
+    /// Opens the web UI in a new browser.
     fn browser(&self) -> Result<Browser> {
         let mut browser = Browser::start(&self.netns)?;
         browser.open(&self.url)?;
@@ -51,36 +51,36 @@ impl Ui {
         Ok(browser)
     }
 
-    /// Where it listens, and its key.
-    fn place(&self) -> Result<(SocketAddr, &str)> {
+    /// Returns the listen address and the access key from the URL.
+    fn address_and_key(&self) -> Result<(SocketAddr, &str)> {
         let parts: Vec<_> = self.url.split('/').collect();
         Ok((parts.get(2).context("no address")?.parse()?, parts.get(3).context("no key")?))
     }
 
-    /// What the page would get.
+    /// Sends a GET request with the access key, as the web UI does.
     fn get(&self, path: &str) -> Result<Response> {
-        let (address, key) = self.place()?;
-        get(&self.netns, address, &format!("/{key}{path}"))
+        let (address, key) = self.address_and_key()?;
+        get_without_token(&self.netns, address, &format!("/{key}{path}"))
     }
 }
 
-impl Drop for Ui {
+impl Drop for UiProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Without the token.
-fn get(netns: &Netns, address: SocketAddr, path: &str) -> Result<Response> {
+/// Sends a GET request without the API token.
+fn get_without_token(netns: &Netns, address: SocketAddr, path: &str) -> Result<Response> {
     netns.run(|| http::request(address, "GET", path, None, b""))?
 }
 
-const SERVICE: &str = "10.96.0.10:5432";
+const SERVICE_ADDR: &str = "10.96.0.10:5432";
 
-/// `shop/web` on n1, `shop/db` on n2, which lets in nobody else, and `test/curl` on n3. On n1 the
-/// service `shop/postgres` leads to the database.
-fn shop(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
+/// Starts a lab with `shop/web` on n1, `shop/db` on n2 and `test/curl` on n3. A policy allows only
+/// `shop/web` to reach `shop/db`. On n1, the service `shop/postgres` leads to the database.
+fn start_shop_lab(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
     let mut lab = PolicyLab::start(change)?;
     for (namespace, name, node) in [("shop", "web", 1), ("shop", "db", 2), ("test", "curl", 3)] {
         lab.api.put(&objects::namespace(namespace, &[]))?;
@@ -89,7 +89,7 @@ fn shop(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
     let app = |name: &str| json!({ "matchLabels": { "app": name } });
     let spec = json!({ "podSelector": app("db"), "ingress": [{ "from": [{ "podSelector": app("web") }] }] });
     lab.api.put(&objects::network_policy("shop", "only-web", spec))?;
-    let service: SocketAddr = SERVICE.parse()?;
+    let service: SocketAddr = SERVICE_ADDR.parse()?;
     lab.api.put(&json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": { "namespace": "shop", "name": "postgres" },
@@ -106,19 +106,24 @@ fn netns_of(lab: &PolicyLab, pod: &str) -> Netns {
     Netns::named(&lab.pods[pod].plan.netns)
 }
 
-/// `shop/web` talks to the service.
-fn query_database(lab: &PolicyLab) -> Result<Steady> {
+/// Starts a stream from `shop/web` to the service.
+fn query_database(lab: &PolicyLab) -> Result<SteadyStream> {
     let (web, db) = (netns_of(lab, "shop/web"), netns_of(lab, "shop/db"));
-    let service: SocketAddr = SERVICE.parse()?;
-    Steady::start_via(&web, &db, (lab.pods["shop/db"].address, service.port()).into(), service)
+    let service: SocketAddr = SERVICE_ADDR.parse()?;
+    SteadyStream::start_via(
+        &web,
+        &db,
+        (lab.pods["shop/db"].address, service.port()).into(),
+        service,
+    )
 }
 
-/// `test/curl` tries the database once, which policy refuses.
-fn intrude(lab: &PolicyLab) -> Result {
+/// Tries one connection from `test/curl` to the database, which the policy must deny.
+fn try_denied_connection(lab: &PolicyLab) -> Result {
     let to = SocketAddr::new(lab.pods["shop/db"].address, 5432);
-    let briefly = std::time::Duration::from_millis(100);
-    let tried =
-        netns_of(lab, "test/curl").run(|| std::net::TcpStream::connect_timeout(&to, briefly))?;
-    anyhow::ensure!(tried.is_err(), "it was let in");
+    let timeout = std::time::Duration::from_millis(100);
+    let attempt =
+        netns_of(lab, "test/curl").run(|| std::net::TcpStream::connect_timeout(&to, timeout))?;
+    anyhow::ensure!(attempt.is_err(), "it was let in");
     Ok(())
 }

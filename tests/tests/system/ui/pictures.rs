@@ -1,41 +1,41 @@
-//! The pictures of docs/ui.md: `make pictures`.
+//! Generates the screenshots of docs/ui.md: `make pictures`.
 
 use weft_tests::browser::Browser;
 use weft_tests::{Result, manifest};
 
-use super::{Ui, intrude, large, query_database, shop};
-use crate::detours::{cut, wait_detour};
+use super::{UiProcess, large, query_database, start_shop_lab, try_denied_connection};
+use crate::detours::{drop_between, wait_detour};
 
-fn keep(page: &mut Browser, name: &str) -> Result {
-    Ok(std::fs::write(manifest::path(&format!("docs/ui/{name}.png")), page.picture()?)?)
+fn save_screenshot(page: &mut Browser, name: &str) -> Result {
+    Ok(std::fs::write(manifest::path(&format!("docs/ui/{name}.png")), page.screenshot()?)?)
 }
 
 #[test]
 #[ignore = "writes into docs: make pictures"]
-fn of_the_manual() -> Result {
-    let mut lab = shop(|builder| builder.nodes(6))?;
+fn generate_screenshots() -> Result {
+    let mut lab = start_shop_lab(|builder| builder.nodes(6))?;
     let stream = query_database(&lab)?;
-    let ui = Ui::start(lab.cluster.node(1))?;
+    let ui = UiProcess::start(lab.cluster.node(1))?;
     let mut page = ui.browser()?;
-    cut(&lab.cluster, &[(1, 3, "udp dport 6784")])?;
+    drop_between(&lab.cluster, &[(1, 3, "udp dport 6784")])?;
     let relay = wait_detour(&lab.cluster, 1, 3)?;
     let dead = if relay == 5 { 6 } else { 5 };
     lab.cluster.node_mut(dead).kill9()?;
     page.wait_text("[aria-label=Paths] tr", &["n1 n3 ↷", " 0 % lost"])?;
     page.wait_text("#summary", &["1 silent"])?;
-    keep(&mut page, "map")?;
-    page.screen(380, 760, "dark")?;
-    keep(&mut page, "phone")?;
-    page.screen(1100, 520, "dark")?;
+    save_screenshot(&mut page, "map")?;
+    page.set_screen(380, 760, "dark")?;
+    save_screenshot(&mut page, "phone")?;
+    page.set_screen(1100, 520, "dark")?;
     page.click("nav a", "Matrix")?;
     page.wait_text(".matrix", &["via"])?;
-    keep(&mut page, "matrix")?;
-    intrude(&lab)?;
-    page.screen(1100, 760, "light")?;
+    save_screenshot(&mut page, "matrix")?;
+    try_denied_connection(&lab)?;
+    page.set_screen(1100, 760, "light")?;
     page.open(&format!("{}#node/n2", ui.url))?;
     page.wait_text("[aria-label=Pods]", &["refused"])?;
     page.wait_text("[aria-label=Flows]", &["refused", "shop/web"])?;
-    keep(&mut page, "node")?;
+    save_screenshot(&mut page, "node")?;
     stream.stop()?;
-    keep(&mut large::open()?.0, "large")
+    save_screenshot(&mut large::open_synthetic_ui()?.0, "large")
 }

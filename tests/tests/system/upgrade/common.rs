@@ -1,4 +1,4 @@
-//! A cluster of nodes of two versions, with pods and traffic.
+//! A cluster with nodes of two versions, pods and background traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use weft_lab::pods::{Call, IFNAME, Shim};
+use weft_lab::pods::{CniCall, IFNAME, Shim};
 use weft_proto::attachment::AttachmentKey;
 use weft_tests::datagrams::Datagrams;
 use weft_tests::pinger::{PingStats, Pinger};
-use weft_tests::stream::Steady;
-use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, audit, binaries, wait_until};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, audit, binaries, wait_until};
 
-/// Between two packets of a flow.
-const PERIOD: Duration = Duration::from_millis(5);
+/// Interval between the packets of a flow.
+const PACKET_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Where the programs are.
+/// The directories that contain the binaries of each version.
 pub(crate) struct Versions {
     pub(crate) old: PathBuf,
     pub(crate) new: PathBuf,
@@ -28,67 +28,68 @@ impl Versions {
     }
 }
 
-/// Cluster and pods, those of node 1 first.
-pub(crate) struct World {
+/// A cluster and its pods, grouped by node.
+pub(crate) struct UpgradeLab {
     pub(crate) cluster: Cluster,
     pub(crate) pods: Vec<Vec<Pod>>,
 }
 
-impl World {
-    /// A pod on every node.
-    pub(crate) fn of(cluster: Cluster) -> Result<Self> {
-        let mut world = Self { cluster, pods: Vec::new() };
-        for _ in 0..world.cluster.nodes().len() {
-            world.joined()?;
+impl UpgradeLab {
+    /// Adds a pod on every node of `cluster`.
+    pub(crate) fn new(cluster: Cluster) -> Result<Self> {
+        let mut lab = Self { cluster, pods: Vec::new() };
+        for _ in 0..lab.cluster.nodes().len() {
+            lab.include_next_node()?;
         }
-        Ok(world)
+        Ok(lab)
     }
 
-    /// Nodes so far: the first ones of the cluster.
+    /// Returns the nodes that have joined so far, which are the first ones of the cluster.
     pub(crate) fn nodes(&self) -> &[Node] {
         &self.cluster.nodes()[..self.pods.len()]
     }
 
-    /// The next node takes part; it gets a pod.
-    pub(crate) fn joined(&mut self) -> Result {
+    /// Records that the next node has joined, and adds a pod on it.
+    pub(crate) fn include_next_node(&mut self) -> Result {
         self.pods.push(Vec::new());
-        self.add(self.pods.len())
+        self.add_pod(self.pods.len())
     }
 
-    /// One more pod on a node, which can be reached from a pod of every node.
-    pub(crate) fn add(&mut self, number: usize) -> Result {
+    /// Adds a pod on a node, and waits until a pod of every node reaches it.
+    pub(crate) fn add_pod(&mut self, number: usize) -> Result {
         let pod = self.cluster.node(number).add_pod()?;
         self.pods[number - 1].push(pod.clone());
         self.cluster.assert_unique(&self.pods.concat())?;
         for from in self.pods.iter().filter_map(|pods| pods.first()) {
             if from.address() != pod.address() {
-                from.wait_ping(pod.address(), PATIENCE)?;
+                from.wait_ping(pod.address(), WAIT_TIMEOUT)?;
             }
         }
         Ok(())
     }
 
-    /// A pod less.
-    pub(crate) fn remove(&mut self, number: usize) -> Result {
+    /// Removes the node's newest pod.
+    pub(crate) fn remove_pod(&mut self, number: usize) -> Result {
         let mut pod = self.pods[number - 1].pop().context("a pod to remove")?;
         pod.shim = self.cluster.node(number).shim();
         pod.detach().map(drop)
     }
 
-    /// SIGTERM, then the agent of this directory with the files of the one before. What the
-    /// node holds is the same afterwards.
-    pub(crate) fn replace(&mut self, number: usize, with: &Path) -> Result<Duration> {
-        let before = Held::of(self.cluster.node(number))?;
+    /// Stops a node's agent with SIGTERM and starts the agent from the directory `with` on the same
+    /// files. Verifies that the node's state is preserved, and returns the time until it was ready.
+    pub(crate) fn replace_agent(&mut self, number: usize, with: &Path) -> Result<Duration> {
+        let before = NodeSnapshot::of(self.cluster.node(number))?;
         let node = self.cluster.node_mut(number);
         node.terminate()?;
         node.use_binaries(with);
-        let took = node.restart()?;
-        Held::of(self.cluster.node(number))?.has_all_of(&before)?;
-        Ok(took)
+        let elapsed = node.restart()?;
+        NodeSnapshot::of(self.cluster.node(number))?.assert_preserves(&before)?;
+        Ok(elapsed)
     }
 
-    /// All agents agree, every pod has what belongs to it, and nobody complains.
-    pub(crate) fn judge(&mut self, when: &str) -> Result {
+    /// Verifies that all agents have the same ledger and see each other, that every pod is fully
+    /// set up, and that no agent had an error.
+    pub(crate) fn verify(&mut self, when: &str) -> Result {
         self.cluster.wait_ready()?;
         self.cluster.wait_one_ledger().with_context(|| when.to_owned())?;
         self.cluster.assert_unique(&self.pods.concat())?;
@@ -96,9 +97,9 @@ impl World {
             audit::wait_exactly(node, &pods.iter().collect::<Vec<_>>())
                 .with_context(|| when.to_owned())?;
             for pod in pods {
-                check(&node.shim(), pod).with_context(|| when.to_owned())?;
+                check_pod(&node.shim(), pod).with_context(|| when.to_owned())?;
             }
-            quiet(node).with_context(|| when.to_owned())?;
+            assert_no_errors(node).with_context(|| when.to_owned())?;
         }
         let expected = self.pods.len() - 1;
         wait_until("everybody alive for everybody", Duration::from_secs(30), || {
@@ -113,7 +114,7 @@ impl World {
         .map(drop)
     }
 
-    /// Who leads.
+    /// Waits until there is exactly one Raft leader, and returns its node number.
     pub(crate) fn leader(&self) -> Result<usize> {
         let mut found = None;
         wait_until("one leader", Duration::from_secs(30), || {
@@ -133,11 +134,11 @@ impl World {
     }
 }
 
-/// CHECK of a pod by this plugin.
-pub(crate) fn check(shim: &Shim, pod: &Pod) -> Result {
+/// Runs CNI CHECK for `pod` with the plugin `shim`.
+pub(crate) fn check_pod(shim: &Shim, pod: &Pod) -> Result {
     let mut conf = shim.conf("1.0.0");
     conf["prevResult"] = pod.result.json.clone();
-    let answer = shim.call(&Call {
+    let response = shim.call(&CniCall {
         verb: "CHECK",
         container_id: &pod.plan.container_id,
         ifname: IFNAME,
@@ -145,11 +146,12 @@ pub(crate) fn check(shim: &Shim, pod: &Pod) -> Result {
         args: "",
         conf,
     })?;
-    answer.ok(&format!("CHECK of {}", pod.plan.name)).map(drop)
+    response.ok(&format!("CHECK of {}", pod.plan.name)).map(drop)
 }
 
-/// No agent of the node ever panicked or got a message it could not read.
-fn quiet(node: &Node) -> Result {
+/// Fails if an agent of the node has panicked, or the current one has received a message that it
+/// could not decode.
+fn assert_no_errors(node: &Node) -> Result {
     let log = node.log();
     if let Some(line) = log.lines().find(|line| line.contains("panicked")) {
         bail!("{} panicked: {line}", node.plan.name);
@@ -161,16 +163,16 @@ fn quiet(node: &Node) -> Result {
     Ok(())
 }
 
-/// What must outlive a change of version: leases by key, blocks, identity, cluster.
+/// The state that must survive a version change: leases, blocks, node ID and cluster ID.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct NodeSnapshot {
     pub(crate) leases: BTreeMap<AttachmentKey, Vec<IpAddr>>,
     blocks: BTreeSet<ipnet::IpNet>,
     node: String,
     cluster: String,
 }
 
-impl Held {
+impl NodeSnapshot {
     pub(crate) fn of(node: &Node) -> Result<Self> {
         let leases: Vec<weft_proto::api::LeaseInfo> =
             node.request("GET", "/v1/attachments", b"")?.json()?;
@@ -184,9 +186,10 @@ impl Held {
     }
 }
 
-impl Held {
-    /// The same leases, and all blocks of `before`: one that was asked for may have come.
-    pub(crate) fn has_all_of(&self, before: &Self) -> Result {
+impl NodeSnapshot {
+    /// Fails unless the leases and IDs equal those of `before` and all its blocks remain. A block
+    /// that was requested earlier may have been added.
+    pub(crate) fn assert_preserves(&self, before: &Self) -> Result {
         let same = (&self.leases, &self.node, &self.cluster)
             == (&before.leases, &before.node, &before.cluster);
         ensure!(same && self.blocks.is_superset(&before.blocks), "{before:?} became {self:?}");
@@ -194,12 +197,12 @@ impl Held {
     }
 }
 
-/// Echo requests from every pod to every other, UDP there and back between neighbours, and
-/// a TCP stream.
+/// Background traffic: pings between all pods, UDP echoes between neighbors in a ring, and a TCP
+/// stream.
 pub(crate) struct Traffic {
     pings: Vec<Pinger>,
     flows: Vec<Datagrams>,
-    stream: Steady,
+    stream: SteadyStream,
 }
 
 impl Traffic {
@@ -212,16 +215,16 @@ impl Traffic {
         let ring = pods.iter().zip(pods.iter().cycle().skip(1));
         Ok(Self {
             pings: pairs()
-                .map(|(from, to)| Pinger::start(from, to.address(), PERIOD))
+                .map(|(from, to)| Pinger::start(from, to.address(), PACKET_INTERVAL))
                 .collect::<Result<_>>()?,
             flows: ring
-                .map(|(from, to)| Datagrams::start(from, to, PERIOD))
+                .map(|(from, to)| Datagrams::start(from, to, PACKET_INTERVAL))
                 .collect::<Result<_>>()?,
-            stream: Steady::start(&pods[0], &pods[pods.len() - 1])?,
+            stream: SteadyStream::start(&pods[0], &pods[pods.len() - 1])?,
         })
     }
 
-    /// Nothing was lost; how much was sent.
+    /// Stops the traffic and returns a summary. Fails if a packet was lost.
     pub(crate) fn stop(self) -> Result<String> {
         let tallies = |all: Vec<Result<PingStats>>| -> Result<(usize, usize)> {
             let all = all.into_iter().collect::<Result<Vec<_>>>()?;

@@ -1,5 +1,5 @@
-//! An earlier version beside this one. `make test-upgrade` gets its programs and runs
-//! these; what needs no programs of another version is in `upgrade_state`.
+//! Tests that run an earlier version together with this one. `make test-upgrade` builds the earlier
+//! binaries and runs the tests. Tests that need no other binaries are in `upgrade_state`.
 
 mod common;
 mod mixed;

@@ -1,4 +1,5 @@
-//! Network policy while agents change: what is forbidden stays so, what is allowed too.
+//! Network policy during upgrades and downgrades: denied traffic stays denied, and allowed traffic
+//! stays allowed.
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -6,73 +7,74 @@ use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Result, wait_until};
 
-use crate::policy::{half_open, world};
+use crate::policy::{apply_mixed_policies, oracle};
 use crate::upgrade::common::Versions;
 
-fn policies(lab: &PolicyLab) -> Result {
-    // So many that the kernel has a set of them, and not a rule for each.
+fn apply_policies(lab: &PolicyLab) -> Result {
+    // Enough ports that the agent uses an nftables set instead of one rule per port.
     let ports: Vec<Value> = (0..20).map(|n| json!({ "port": 80 + 2 * n })).collect();
-    half_open(lab, &ports.into())
+    apply_mixed_policies(lab, &ports.into())
 }
 
-/// The agent of a node changes; matrices are right all the while. How many there were.
-fn replace(lab: &mut PolicyLab, number: usize, with: &std::path::Path) -> Result<usize> {
+/// Replaces a node's agent and verifies the connectivity matrix throughout. Returns how many times
+/// it was verified.
+fn replace_agent(lab: &mut PolicyLab, number: usize, with: &std::path::Path) -> Result<usize> {
     let node = lab.cluster.node_mut(number);
     node.terminate()?;
-    world::compare(lab, "without the agent")?;
+    oracle::compare(lab, "without the agent")?;
     let node = lab.cluster.node_mut(number);
     node.use_binaries(with);
     node.start()?;
     let mut matrices = 1;
     while !lab.cluster.node(number).agent()?.readiness().is_ok_and(|now| now.ready) {
-        world::compare(lab, "while it starts")?;
+        oracle::compare(lab, "while it starts")?;
         matrices += 1;
     }
     lab.cluster.wait_ready()?;
-    world::compare(lab, "with the other agent")?;
+    oracle::compare(lab, "with the other agent")?;
     Ok(matrices + 1)
 }
 
 #[test]
 #[ignore = "needs programs of an earlier version: make test-upgrade"]
-fn policy_is_kept_up_and_down() -> Result {
+fn policy_is_enforced_across_upgrades_and_downgrades() -> Result {
     let Versions { old, new } = Versions::find()?;
     let mut lab = PolicyLab::start(|b| b.binaries(&old).range("10.32.1.0/25"))?;
-    lab.nine()?;
-    policies(&lab)?;
-    let tally = world::check(&mut lab, "before")?;
+    lab.add_nine_pods()?;
+    apply_policies(&lab)?;
+    let tally = oracle::check(&mut lab, "before")?;
     ensure!(tally.open > 0 && tally.open < tally.cells, "something is forbidden: {tally:?}");
 
-    let mut matrices = replace(&mut lab, 1, &new)?;
-    world::check(&mut lab, "one is new")?;
-    // Versions must not differ in what they make of a change either.
+    let mut matrices = replace_agent(&mut lab, 1, &new)?;
+    oracle::check(&mut lab, "one is new")?;
+    // Both versions must also apply a change in the same way.
     lab.api.put(&objects::network_policy(
         "y",
         "more",
         json!({ "podSelector": { "matchLabels": { "pod": "b" } }, "policyTypes": ["Ingress"] }),
     ))?;
-    world::check(&mut lab, "a policy for both versions")?;
+    oracle::check(&mut lab, "a policy for both versions")?;
     lab.add("y", "late", 1, &[("pod", "b")])?;
     lab.add("y", "later", 2, &[("pod", "b")])?;
-    world::check(&mut lab, "pods at both versions")?;
+    oracle::check(&mut lab, "pods at both versions")?;
 
     lab.api.stop()?;
-    matrices += replace(&mut lab, 2, &new)?;
+    matrices += replace_agent(&mut lab, 2, &new)?;
     lab.api.resume()?;
-    matrices += replace(&mut lab, 3, &new)?;
-    world::check(&mut lab, "all are new")?;
+    matrices += replace_agent(&mut lab, 3, &new)?;
+    oracle::check(&mut lab, "all are new")?;
 
-    // What the new one remembers is on disk, for the old one, too.
+    // The old version must cope with the policy cache that the new version writes.
     let file = lab.cluster.node(1).spec().state_dir().join("policy.json");
     wait_until(
         "a file of what is known",
         std::time::Duration::from_secs(30),
         || Ok(file.exists()),
     )?;
-    matrices += replace(&mut lab, 1, &old)?;
-    world::check(&mut lab, "one is old again")?;
-    matrices += replace(&mut lab, 1, &new)?;
-    world::check(&mut lab, "and new")?;
+    matrices += replace_agent(&mut lab, 1, &old)?;
+    oracle::check(&mut lab, "one is old again")?;
+    matrices += replace_agent(&mut lab, 1, &new)?;
+    oracle::check(&mut lab, "and new")?;
     println!("{matrices} matrices of {} cells while agents changed", tally.cells);
     Ok(())
 }

@@ -1,42 +1,42 @@
-//! All nodes, one after another, under traffic: not a packet is lost.
+//! Rolling upgrades of all nodes under traffic. No packet may be lost.
 
 use std::path::Path;
 
 use anyhow::ensure;
 use weft_tests::{Cluster, Result};
 
-use crate::upgrade::common::{Traffic, Versions, World};
+use crate::upgrade::common::{Traffic, UpgradeLab, Versions};
 
-/// Replaces agents in an order that a leader is given to. After every step pods are added and
-/// removed on every node.
-fn roll(from: &Path, to: &Path, order: impl Fn(usize) -> [usize; 3]) -> Result {
-    // Small blocks, so that new ones are needed on the way.
+/// Replaces the agents in the order that `order` returns for the leader's node number. After every
+/// step, adds and removes pods on every node.
+fn rolling_upgrade(from: &Path, to: &Path, order: impl Fn(usize) -> [usize; 3]) -> Result {
+    // Use small blocks, so that the nodes need new ones during the upgrade.
     let cluster = Cluster::builder().range("10.32.0.0/23").binaries(from).start()?;
-    let mut world = World::of(cluster)?;
-    world.judge("before")?;
-    let traffic = Traffic::start(&world.pods.concat())?;
-    let leader = world.leader()?;
-    let owned: u64 = owned(&world)?;
+    let mut lab = UpgradeLab::new(cluster)?;
+    lab.verify("before")?;
+    let traffic = Traffic::start(&lab.pods.concat())?;
+    let leader = lab.leader()?;
+    let owned: u64 = total_owned_addresses(&lab)?;
     for number in order(leader) {
-        let took = world.replace(number, to)?;
-        println!("n{number} replaced (leader was n{leader}), ready after {took:?}");
+        let elapsed = lab.replace_agent(number, to)?;
+        println!("n{number} replaced (leader was n{leader}), ready after {elapsed:?}");
         for number in 1..=3 {
             for _ in 0..3 {
-                world.add(number)?;
+                lab.add_pod(number)?;
             }
-            world.remove(number)?;
+            lab.remove_pod(number)?;
         }
-        world.judge(&format!("after n{number}"))?;
+        lab.verify(&format!("after n{number}"))?;
     }
-    let now = self::owned(&world)?;
+    let now = total_owned_addresses(&lab)?;
     ensure!(now > owned, "blocks were granted on the way: {owned} addresses, then {now}");
     println!("{}", traffic.stop()?);
-    world.cluster.assert_reachable(&world.pods.concat()).map(drop)
+    lab.cluster.assert_reachable(&lab.pods.concat()).map(drop)
 }
 
-fn owned(world: &World) -> Result<u64> {
+fn total_owned_addresses(lab: &UpgradeLab) -> Result<u64> {
     let mut sum = 0;
-    for node in world.cluster.nodes() {
+    for node in lab.cluster.nodes() {
         sum += node.status()?.ipam.owned;
     }
     Ok(sum)
@@ -54,19 +54,19 @@ fn leader_last(leader: usize) -> [usize; 3] {
 #[ignore = "needs programs of an earlier version: make test-upgrade"]
 fn upgrade_leader_first() -> Result {
     let Versions { old, new } = Versions::find()?;
-    roll(&old, &new, leader_first)
+    rolling_upgrade(&old, &new, leader_first)
 }
 
 #[test]
 #[ignore = "needs programs of an earlier version: make test-upgrade"]
 fn upgrade_leader_last() -> Result {
     let Versions { old, new } = Versions::find()?;
-    roll(&old, &new, leader_last)
+    rolling_upgrade(&old, &new, leader_last)
 }
 
-/// To the same version: what a change of the manifest does.
+/// A rollout to the same version, as a change of the manifest causes.
 #[test]
 fn restart_of_all_nodes() -> Result {
     let new = weft_tests::binaries::directory()?;
-    roll(&new, &new, leader_first)
+    rolling_upgrade(&new, &new, leader_first)
 }

@@ -1,4 +1,4 @@
-//! Nodes that hear each other's exchange directly, but for messages that are lost.
+//! Tests key exchanges that are wired directly to each other, with simulated message loss.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -14,13 +14,12 @@ const PORT: u16 = 6786;
 struct Cluster {
     view: watch::Sender<Arc<MeshView>>,
     links: BTreeMap<NodeId, Vec<NodeId>>,
-    /// Who is not here is just starting.
-    exchanges: Mutex<BTreeMap<NodeId, Arc<Exchange>>>,
-    /// Nobody is connected yet.
-    apart: AtomicBool,
-    /// Of a hundred messages.
-    lost: AtomicU32,
-    /// To each node.
+    /// A node without an entry is still starting.
+    exchanges: Mutex<BTreeMap<NodeId, Arc<KeyExchange>>>,
+    /// Whether all nodes are still disconnected.
+    disconnected: AtomicBool,
+    loss_percent: AtomicU32,
+    /// Number of messages sent to each node.
     sent: Mutex<BTreeMap<NodeId, u32>>,
 }
 
@@ -30,10 +29,10 @@ struct Net {
 }
 
 impl Net {
-    /// A message goes to that node; false: it is lost.
+    /// Counts a message to `to`. Returns false if it is lost.
     fn send(&self, to: NodeId) -> bool {
         *lock(&self.cluster.sent).entry(to).or_default() += 1;
-        machine::rng().random_range(0..100) >= self.cluster.lost.load(Ordering::Relaxed)
+        machine::rng().random_range(0..100) >= self.cluster.loss_percent.load(Ordering::Relaxed)
     }
 }
 
@@ -50,29 +49,29 @@ impl PeerNet for Net {
         self.cluster.view.subscribe()
     }
 
-    fn neighbours(&self) -> Vec<NodeId> {
-        let apart = self.cluster.apart.load(Ordering::Relaxed);
-        if apart { Vec::new() } else { self.cluster.links[&self.me].clone() }
+    fn neighbors(&self) -> Vec<NodeId> {
+        let disconnected = self.cluster.disconnected.load(Ordering::Relaxed);
+        if disconnected { Vec::new() } else { self.cluster.links[&self.me].clone() }
     }
 
     fn call(
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>> {
         Box::pin(async move {
             if !self.send(to) {
-                sleep(patience).await;
-                return Err(CallError::Timeout { node: to, after: patience });
+                sleep(timeout).await;
+                return Err(CallError::Timeout { node: to, after: timeout });
             }
             sleep(Duration::from_millis(1)).await;
             let Some(exchange) = self.cluster.exchange(to) else {
                 let failure = Failure { code: Failure::UNKNOWN_KIND, message: "later".into() };
-                return Err(CallError::Refused(failure));
+                return Err(CallError::Rejected(failure));
             };
-            let answer = exchange.handle(self.me, request).await.map_err(CallError::Refused)?;
-            Ok(answer.unwrap())
+            let response = exchange.handle(self.me, request).await.map_err(CallError::Rejected)?;
+            Ok(response.unwrap())
         })
     }
 
@@ -89,7 +88,7 @@ impl PeerNet for Net {
 }
 
 impl Cluster {
-    /// So many nodes in a ring, each with some more links.
+    /// Creates a ring of `count` nodes, each with `more` additional links.
     fn new(count: usize, more: usize) -> (Arc<Self>, Vec<Identity>) {
         let identities: Vec<_> = (0..count).map(|_| Identity::generate().unwrap()).collect();
         let mut links: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
@@ -110,24 +109,24 @@ impl Cluster {
             view: watch::Sender::new(Arc::default()),
             links,
             exchanges: Mutex::default(),
-            apart: AtomicBool::new(false),
-            lost: AtomicU32::new(0),
+            disconnected: AtomicBool::new(false),
+            loss_percent: AtomicU32::new(0),
             sent: Mutex::default(),
         });
-        identities.iter().for_each(|identity| cluster.begin(identity.node(), 1));
+        identities.iter().for_each(|identity| cluster.publish_record(identity.node(), 1));
         (cluster, identities)
     }
 
-    /// A life of a node, as its record tells.
-    fn begin(&self, node: NodeId, life: u64) {
-        let record = Arc::new(NodeRecord::new(node, "n", life));
+    /// Publishes a gossip record for an incarnation of a node.
+    fn publish_record(&self, node: NodeId, incarnation: u64) {
+        let record = Arc::new(NodeRecord::new(node, "n", incarnation));
         self.view.send_modify(|view| {
             let member = Member { record, liveness: Liveness::Alive };
             Arc::make_mut(view).members.insert(node, member);
         });
     }
 
-    fn exchange(&self, node: NodeId) -> Option<Arc<Exchange>> {
+    fn exchange(&self, node: NodeId) -> Option<Arc<KeyExchange>> {
         lock(&self.exchanges).get(&node).cloned()
     }
 
@@ -135,13 +134,13 @@ impl Cluster {
         self: &Arc<Self>,
         identity: &Identity,
         is_member: impl Fn(NodeId) -> bool + Send + Sync + 'static,
-    ) -> Arc<Exchange> {
+    ) -> Arc<KeyExchange> {
         let net = Arc::new(Net { me: identity.node(), cluster: Arc::clone(self) });
-        let exchange = Exchange::new(net, identity.clone(), 1, Path::new("/nonexistent"));
+        let exchange = KeyExchange::new(net, identity.clone(), 1, Path::new("/nonexistent"));
         lock(&self.exchanges).insert(identity.node(), Arc::clone(&exchange));
-        // All of it but the disk.
-        let here = Arc::clone(&exchange);
-        tokio::spawn(async move { tokio::join!(here.pass_on(), here.fetch(is_member)) });
+        // Run everything except the disk writer.
+        let local = Arc::clone(&exchange);
+        tokio::spawn(async move { tokio::join!(local.forward(), local.fetch(is_member)) });
         exchange
     }
 }
@@ -155,44 +154,44 @@ async fn until(limit: Duration, what: impl Fn() -> bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hundreds_of_nodes_know_all_soon() {
+async fn keys_reach_hundreds_of_nodes_quickly() {
     let (cluster, identities) = Cluster::new(300, 3);
-    // Each signature is checked on each node: if all spoke, the test would take long.
-    let speakers: Vec<NodeId> = identities.iter().take(12).map(Identity::node).collect();
+    // Every node verifies every signature, so the test would be slow if all nodes announced keys.
+    let announcers: Vec<NodeId> = identities.iter().take(12).map(Identity::node).collect();
     let mut exchanges = Vec::new();
     for identity in &identities {
-        let (me, members) = (identity.node(), speakers.clone());
+        let (me, members) = (identity.node(), announcers.clone());
         let is_member = move |node| node == me || members.contains(&node);
         let exchange = cluster.start(identity, is_member);
-        // Who has no key does not ask.
-        lock(&exchange.book).set_own(statement::sign(identity, 1, 1, Some([1; 32]), PORT));
+        // A node without a key sends no requests.
+        lock(&exchange.store).set_own(statement::sign(identity, 1, 1, Some([1; 32]), PORT));
         exchanges.push(exchange);
     }
-    let (speaking, hearing) = exchanges.split_at(speakers.len());
+    let (announcing, listening) = exchanges.split_at(announcers.len());
     let all_know = |key: Option<([u8; 32], u16)>| {
-        hearing.iter().all(|here| speakers.iter().all(|node| here.key_of(*node) == key))
+        listening.iter().all(|local| announcers.iter().all(|node| local.key_of(*node) == key))
     };
-    speaking.iter().for_each(|speaker| speaker.announce(Some([2; 32]), PORT));
+    announcing.iter().for_each(|announcer| announcer.announce(Some([2; 32]), PORT));
     until(Duration::from_secs(30), || all_know(Some(([2; 32], PORT)))).await;
 
-    // They change their minds, and of that two messages of five are lost.
-    cluster.lost.store(40, Ordering::Relaxed);
-    speaking.iter().for_each(|speaker| speaker.announce(None, PORT));
+    // The announcers withdraw their keys, with 40% message loss.
+    cluster.loss_percent.store(40, Ordering::Relaxed);
+    announcing.iter().for_each(|announcer| announcer.announce(None, PORT));
     until(Duration::from_secs(3600), || all_know(None)).await;
 
-    // A new life, of which at first only the record tells.
-    cluster.lost.store(100, Ordering::Relaxed);
-    cluster.begin(speakers[0], 2);
-    speaking[0].announce(Some([3; 32]), PORT);
+    // A new incarnation, at first visible only in the gossip record.
+    cluster.loss_percent.store(100, Ordering::Relaxed);
+    cluster.publish_record(announcers[0], 2);
+    announcing[0].announce(Some([3; 32]), PORT);
     sleep(Duration::from_secs(1)).await;
-    cluster.lost.store(0, Ordering::Relaxed);
+    cluster.loss_percent.store(0, Ordering::Relaxed);
     let key = Some(([3; 32], PORT));
-    let all_know = || hearing.iter().all(|here| here.key_of(speakers[0]) == key);
+    let all_know = || listening.iter().all(|local| local.key_of(announcers[0]) == key);
     until(Duration::from_secs(120), all_know).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_nobody_encrypts_nothing_is_sent() {
+async fn nothing_is_sent_if_no_node_encrypts() {
     let (cluster, identities) = Cluster::new(3, 0);
     let [one, two] = [0, 1].map(|at| cluster.start(&identities[at], |_| true));
     let [a, b, third] = [0, 1, 2].map(|at: usize| identities[at].node());
@@ -201,61 +200,65 @@ async fn where_nobody_encrypts_nothing_is_sent() {
     sleep(Duration::from_secs(600)).await;
     assert!(lock(&cluster.sent).is_empty());
 
-    let news = one.watch();
+    let updates = one.watch();
     two.announce(Some([2; 32]), PORT);
     until(Duration::from_secs(1), || one.key_of(b) == Some(([2; 32], PORT))).await;
-    assert!(news.has_changed().unwrap());
-    until(Duration::from_secs(10), || lock(&two.book).of(a).is_some()).await;
+    assert!(updates.has_changed().unwrap());
+    until(Duration::from_secs(10), || lock(&two.store).get(a).is_some()).await;
     assert_eq!(two.key_of(a), None, "it says that it has none");
-    // The third was asked in vain. Once it is there, it is heard.
+    // Requests to the third node went unanswered. Once it starts, its statement arrives.
     assert!(lock(&cluster.sent)[&third] > 0);
     cluster.start(&identities[2], |_| true).announce(Some([3; 32]), PORT);
     until(Duration::from_secs(1), || two.key_of(third).is_some()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_said_before_anybody_is_connected_is_told_later() {
+async fn a_key_announced_while_disconnected_is_sent_later() {
     let (cluster, identities) = Cluster::new(2, 0);
     let [one, two] = [0, 1].map(|at| cluster.start(&identities[at], |_| true));
-    cluster.apart.store(true, Ordering::Relaxed);
+    cluster.disconnected.store(true, Ordering::Relaxed);
     one.announce(Some([1; 32]), PORT);
     sleep(Duration::from_secs(10)).await;
-    cluster.apart.store(false, Ordering::Relaxed);
-    // The other has no key of its own, so it does not ask.
+    cluster.disconnected.store(false, Ordering::Relaxed);
+    // The other node has no key of its own, so it sends no requests.
     until(Duration::from_secs(2), || two.key_of(identities[0].node()).is_some()).await;
 }
 
-/// News as they come from a neighbour.
-async fn tell(here: &Exchange, from: NodeId, keys: Vec<TunnelKey>) -> Result<Option<Frame>, u16> {
+/// Delivers statements as gossip from a neighbor.
+async fn deliver(
+    local: &KeyExchange,
+    from: NodeId,
+    keys: Vec<TunnelKey>,
+) -> Result<Option<Frame>, u16> {
     let frame = Frame::new(&TunnelKeys { keys }).unwrap();
-    here.handle(from, frame).await.map_err(|failure| failure.code)
+    local.handle(from, frame).await.map_err(|failure| failure.code)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_lies_is_not_believed() {
+async fn forged_and_unauthorized_statements_are_rejected() {
     let (cluster, identities) = Cluster::new(3, 0);
-    let here = cluster.start(&identities[0], |_| true);
-    let [member, liar] = [1, 2].map(|at| identities[at].node());
-    let stranger = Identity::generate().unwrap();
-    let said = statement::sign(&identities[1], 1, 1, Some([1; 32]), PORT);
-    let of_stranger = statement::sign(&stranger, 1, 1, Some([2; 32]), PORT);
+    let local = cluster.start(&identities[0], |_| true);
+    let [member, attacker] = [1, 2].map(|at| identities[at].node());
+    let outsider = Identity::generate().unwrap();
+    let statement = statement::sign(&identities[1], 1, 1, Some([1; 32]), PORT);
+    let of_outsider = statement::sign(&outsider, 1, 1, Some([2; 32]), PORT);
     let of_this = statement::sign(&identities[0], 9, 9, None, PORT);
-    let forged = TunnelKey { key: None, ..said.clone() };
-    // What comes after a forged one is not even looked at.
-    let lies = vec![of_stranger.clone(), of_this, forged, said.clone()];
-    assert_eq!(tell(&here, liar, lies).await, Ok(None));
-    assert_eq!(*here.watch().borrow(), 0);
-    // Another's statement may come from anybody, and a node's own before its record.
-    assert_eq!(tell(&here, liar, vec![said.clone()]).await, Ok(None));
-    assert_eq!(tell(&here, stranger.node(), vec![of_stranger]).await, Ok(None));
-    assert!(here.key_of(member).is_some() && here.key_of(stranger.node()).is_some());
+    let forged = TunnelKey { key: None, ..statement.clone() };
+    // Statements after a forged one are skipped.
+    let invalid = vec![of_outsider.clone(), of_this, forged, statement.clone()];
+    assert_eq!(deliver(&local, attacker, invalid).await, Ok(None));
+    assert_eq!(*local.watch().borrow(), 0);
+    // Any peer may relay a statement, and a node's own may arrive before its gossip record.
+    assert_eq!(deliver(&local, attacker, vec![statement.clone()]).await, Ok(None));
+    assert_eq!(deliver(&local, outsider.node(), vec![of_outsider]).await, Ok(None));
+    assert!(local.key_of(member).is_some() && local.key_of(outsider.node()).is_some());
 
-    let many = vec![said; TunnelKeys::MOST + 1];
-    assert_eq!(tell(&here, liar, many).await, Err(Failure::BAD_REQUEST));
+    let many = vec![statement; TunnelKeys::MAX_KEYS + 1];
+    assert_eq!(deliver(&local, attacker, many).await, Err(Failure::BAD_REQUEST));
 }
 
 #[test]
-fn there_is_always_room_for_news() {
+fn a_full_gossip_message_fits_in_64_kib() {
     let longest = TunnelKey {
         identity: [0; 32],
         session: u64::MAX,
@@ -264,31 +267,33 @@ fn there_is_always_room_for_news() {
         port: u16::MAX,
         signature: [[0; 32]; 2],
     };
-    let news = Frame::new(&TunnelKeys { keys: vec![longest; NEWS] }).unwrap();
-    assert!(news.payload.len() <= 64 << 10);
+    let frame =
+        Frame::new(&TunnelKeys { keys: vec![longest; MAX_STATEMENTS_PER_MESSAGE] }).unwrap();
+    assert!(frame.payload.len() <= 64 << 10);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_keys_of_many_wear_out_no_disk() {
+async fn disk_writes_of_a_large_key_store_are_rate_limited() {
     const HOUR: u64 = 3600;
     let (cluster, identities) = Cluster::new(1, 0);
     let dir = TempDir::new();
     let me = identities[0].clone();
     let net = Arc::new(Net { me: me.node(), cluster });
-    let exchange = Exchange::new(net, me, 1, &dir);
+    let exchange = KeyExchange::new(net, me, 1, &dir);
     for _ in 0..1000 {
-        let said = statement::sign(&Identity::generate().unwrap(), 1, 1, Some([200; 32]), PORT);
-        assert!(lock(&exchange.book).offer(said, |_| true));
+        let statement =
+            statement::sign(&Identity::generate().unwrap(), 1, 1, Some([200; 32]), PORT);
+        assert!(lock(&exchange.store).try_insert(statement, |_| true));
     }
-    let here = Arc::clone(&exchange);
-    tokio::spawn(async move { here.write().await });
+    let local = Arc::clone(&exchange);
+    tokio::spawn(async move { local.write().await });
     let (mut times, mut bytes) = (0, 0);
-    // Somebody comes or goes all the time.
+    // Nodes join and leave constantly.
     for _ in 0..HOUR {
-        exchange.news.send_modify(|count| *count += 1);
+        exchange.generation.send_modify(|count| *count += 1);
         sleep(Duration::from_secs(1)).await;
-        if let Ok(text) = std::fs::read(dir.join(FILE)) {
-            std::fs::remove_file(dir.join(FILE)).unwrap();
+        if let Ok(text) = std::fs::read(dir.join(KEYS_FILE)) {
+            std::fs::remove_file(dir.join(KEYS_FILE)).unwrap();
             (times, bytes) = (times + 1, bytes + text.len() as u64);
         }
     }

@@ -1,27 +1,27 @@
-//! The database on the system's disk, or on a simulated one.
+//! Opens the database on the real disk or on a simulated one.
 
 use std::io;
 use std::path::Path;
 
 use redb::{Database, DatabaseError, StorageBackend};
-use weft_host::fs::{Handle, simulated};
+use weft_host::fs::{Handle, open_simulated};
 
-/// Bytes of the file that redb may keep in memory, where it otherwise keeps all of it: what
-/// is read again is in memory already, as the ledger.
-const CACHE: usize = 1 << 20;
+/// Size of redb's page cache, which would otherwise hold the whole file. Data that is read
+/// repeatedly is already in memory as the ledger.
+const CACHE_SIZE_BYTES: usize = 1 << 20;
 
 /// See [`Database::create`].
 pub(super) fn create_database(path: &Path) -> Result<Database, DatabaseError> {
-    match simulated(path, true) {
+    match open_simulated(path, true) {
         Some(file) => Database::builder().create_with_backend(Backend(file?)),
-        None => Database::builder().set_cache_size(CACHE).create(path),
+        None => Database::builder().set_cache_size(CACHE_SIZE_BYTES).create(path),
     }
 }
 
 /// See [`Database::open`].
 pub(super) fn open_database(path: &Path) -> Result<Database, DatabaseError> {
-    let Some(file) = simulated(path, false) else {
-        return Database::builder().set_cache_size(CACHE).open(path);
+    let Some(file) = open_simulated(path, false) else {
+        return Database::builder().set_cache_size(CACHE_SIZE_BYTES).open(path);
     };
     let file = file?;
     if file.len() == 0 {

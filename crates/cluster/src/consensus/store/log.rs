@@ -1,4 +1,4 @@
-//! The consensus log and vote.
+//! Storage for the Raft log and vote.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -15,28 +15,28 @@ use crate::consensus::error::StoreError;
 use crate::consensus::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use weft_host::lock;
 
-/// [`RaftLogStorage`] on the common file.
+/// Implements [`RaftLogStorage`] on the shared redb file.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     db: Db,
-    recent: Arc<Mutex<Recent>>,
+    recent: Arc<Mutex<TailCache>>,
 }
 
 impl LogStore {
-    /// The log in this file. Nobody else writes to it.
+    /// Creates the log store for `db`. It must be the only writer of the log.
     pub(crate) fn new(db: Db) -> Self {
         Self { db, recent: Arc::default() }
     }
 }
 
-/// The end of the log, as it is on disk. The engine asks for every entry right after it was
-/// written: to apply it, and once more for each voter that it is sent to.
+/// Cache of the last entries of the on-disk log. The engine reads every entry right after writing
+/// it: once to apply it, and once for each voter that it is sent to.
 #[derive(Default)]
-struct Recent(VecDeque<Entry>);
+struct TailCache(VecDeque<Entry>);
 
-impl Recent {
-    /// A batch for a voter is no longer than this.
-    const MOST: usize = 64;
+impl TailCache {
+    /// Matches the maximum size of a replication batch.
+    const MAX_ENTRIES: usize = 64;
 
     fn append(&mut self, entries: Vec<Entry>) {
         let next = self.0.back().map(|last| last.log_id.index + 1);
@@ -44,16 +44,16 @@ impl Recent {
             self.0.clear();
         }
         self.0.extend(entries);
-        self.0.drain(..self.0.len().saturating_sub(Self::MOST));
+        self.0.drain(..self.0.len().saturating_sub(Self::MAX_ENTRIES));
     }
 
-    /// These entries, if all of them are here.
+    /// Returns the entries in the range if all of them are cached.
     fn range(&self, from: Bound<u64>, to: Bound<u64>) -> Option<Vec<Entry>> {
         let (Bound::Included(from), Bound::Excluded(to)) = (from, to) else { return None };
         let (first, last) = (self.0.front()?.log_id.index, self.0.back()?.log_id.index);
-        let here = first <= from && from < to && to <= last + 1;
-        let wanted = |entry: &&Entry| (from..to).contains(&entry.log_id.index);
-        here.then(|| self.0.iter().filter(wanted).cloned().collect())
+        let cached = first <= from && from < to && to <= last + 1;
+        let in_range = |entry: &&Entry| (from..to).contains(&entry.log_id.index);
+        cached.then(|| self.0.iter().filter(in_range).cloned().collect())
     }
 }
 
@@ -70,17 +70,18 @@ fn owned(bound: Bound<&u64>) -> Bound<u64> {
 }
 
 impl Db {
-    /// The vote of this seat.
+    /// Returns this seat's persisted vote.
     pub(crate) fn vote(&self) -> Result<Option<Vote>, StoreError> {
         self.get_meta(VOTE)
     }
 
-    /// True if this seat has neither voted nor stored anything: nobody counts on it.
+    /// Returns true if this seat has neither voted nor stored an entry, so that no other node
+    /// relies on it.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         Ok(self.vote()?.is_none() && self.log_state()?.last_log_id.is_none())
     }
 
-    /// Entries of the log, by index.
+    /// Returns the log entries in an index range.
     pub(crate) fn log_range(
         &self,
         from: Bound<u64>,
@@ -94,7 +95,7 @@ impl Db {
             }
             Ok(rows)
         };
-        let rows = step().map_err(|e| self.refused("read the log", &e))?;
+        let rows = step().map_err(|e| self.record_failure("read the log", &e))?;
         rows.iter().map(|bytes| self.decode("log entry", bytes)).collect()
     }
 
@@ -105,7 +106,7 @@ impl Db {
             let last = table.last()?.map(|(_, bytes)| bytes.value().to_vec());
             Ok(last)
         };
-        let last = step().map_err(|e| self.refused("read the log", &e))?;
+        let last = step().map_err(|e| self.record_failure("read the log", &e))?;
         let last = match last {
             None => purged,
             Some(bytes) => Some(self.decode::<Entry>("log entry", &bytes)?.log_id),
@@ -177,8 +178,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(|e| StorageIOError::read_vote(AnyError::error(&e)).into())
     }
 
-    /// No commit of its own: it goes to the disk with the next one, mostly that of the ledger these
-    /// entries make. Losing it only means that entries are applied again.
+    /// Defers the write to the next transaction, usually the one that saves these entries to the
+    /// replica. Losing the commit index only means that entries are applied again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         *self.db.committed() = committed;
         Ok(())

@@ -1,9 +1,9 @@
-//! The replicated state machine: a ledger of its own, exactly at the engine's
-//! applied position.
+//! The Raft state machine: a separate copy of the ledger that is exactly at the engine's applied
+//! position.
 //!
-//! What is applied goes on to the [`Replica`], which may already be further
-//! (entries reach it by gossip too) and never goes back. The machine itself is
-//! rebuilt at start from the last snapshot and the committed log.
+//! Applied entries are passed on to the [`Replica`], which never moves back and may already be
+//! ahead, because it also receives entries by gossip. At startup, the state machine is rebuilt from
+//! the last snapshot and the committed log.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::consensus::types::{
     Applied, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, position,
 };
 
-/// [`RaftStateMachine`] over the ledger.
+/// Implements [`RaftStateMachine`] for the ledger.
 pub(crate) struct Machine {
     db: Db,
     replica: Arc<Replica>,
@@ -45,10 +45,10 @@ impl Machine {
         if ledger.head().index != position(meta.last_log_id.as_ref()) {
             return Err(db.damaged("the snapshot is not at the position it claims"));
         }
-        // Stopped between saving a snapshot and publishing it.
+        // The last run stopped between saving a snapshot and publishing it.
         if ledger.head().index > replica.head().index {
             replica
-                .take_snapshot(ledger.clone(), ledger.encode())
+                .apply_snapshot(ledger.clone(), ledger.encode())
                 .await
                 .map_err(|e| db.damaged(format!("snapshot of the ledger: {e}")))?;
         }
@@ -87,12 +87,12 @@ fn snapshot_error(e: impl std::fmt::Display) -> StorageError {
 }
 
 /// Writes a snapshot to disk.
-async fn keep(db: &Db, meta: &SnapshotMeta, data: &[u8]) -> Result<(), StorageError> {
+async fn persist_snapshot(db: &Db, meta: &SnapshotMeta, data: &[u8]) -> Result<(), StorageError> {
     let (meta, data) = (meta.clone(), data.to_vec());
     db.run(move |db| db.save_snapshot(&meta, &data)).await.map_err(snapshot_error)
 }
 
-/// Makes a snapshot of the ledger as it was when the builder was made.
+/// Builds a snapshot of the ledger as it was when the builder was created.
 pub(crate) struct Builder {
     db: Db,
     ledger: Ledger,
@@ -110,7 +110,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             last_membership: self.membership.clone(),
             snapshot_id: format!("{term}-{at}"),
         };
-        keep(&self.db, &meta, &data).await?;
+        persist_snapshot(&self.db, &meta, &data).await?;
         Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
     }
 }
@@ -129,7 +129,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let first = self.ledger.head().index + 1;
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut outcomes = Vec::with_capacity(entries.len());
         let mut commands: Vec<Option<Command>> = Vec::with_capacity(entries.len());
         for entry in entries {
             let fail = |why: String| -> StorageError {
@@ -148,14 +148,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 .apply(position(Some(&entry.log_id)), command.as_ref())
                 .map_err(|gap| fail(gap.to_string()))?;
             self.applied = Some(entry.log_id);
-            answers.push(Applied(command.is_some().then_some(outcome)));
+            outcomes.push(Applied(command.is_some().then_some(outcome)));
             commands.push(command);
         }
         self.replica
-            .take_entries(self.ledger.cluster(), first, commands)
+            .apply_entries(self.ledger.cluster(), first, commands)
             .await
             .map_err(|e| StorageIOError::<RaftId>::write_state_machine(AnyError::error(e)))?;
-        Ok(answers)
+        Ok(outcomes)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -181,8 +181,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         if ledger.head().index != position(meta.last_log_id.as_ref()) {
             return Err(snapshot_error("the snapshot is not at the position it claims"));
         }
-        keep(&self.db, meta, &data).await?;
-        self.replica.take_snapshot(ledger.clone(), data).await.map_err(snapshot_error)?;
+        persist_snapshot(&self.db, meta, &data).await?;
+        self.replica.apply_snapshot(ledger.clone(), data).await.map_err(snapshot_error)?;
         self.ledger = ledger;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

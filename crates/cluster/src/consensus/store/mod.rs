@@ -1,7 +1,7 @@
-//! Everything consensus keeps on disk: one redb file.
+//! The on-disk state of consensus, in a single redb file.
 //!
-//! redb blocks; every access goes through [`Db::run`], off the reactor. All
-//! commits are durable (fsync).
+//! redb calls block, so every access goes through [`Db::run`], which keeps them off the async
+//! worker. All commits are durable (fsync).
 
 mod backend;
 mod log;
@@ -18,7 +18,7 @@ use nix::libc;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
-use weft_proto::id::{FoundingId, NodeId, RaftId};
+use weft_proto::id::{BootstrapId, NodeId, RaftId};
 use weft_proto::ledger::Command;
 use weft_proto::wire::v1::LedgerHead;
 
@@ -51,46 +51,45 @@ const REPLICA: &str = "replica";
 /// Name of the file in the state directory.
 pub(crate) const FILE: &str = "consensus.redb";
 
-/// Handle to the file, cheap to clone.
+/// Handle to the store, cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Db {
     db: Arc<Database>,
     path: Arc<PathBuf>,
-    /// How far the log is committed, where the file does not say so yet: the next commit takes it
-    /// along.
+    /// The Raft commit index, if it is not persisted yet. The next transaction writes it.
     committed: Arc<Mutex<Option<LogId>>>,
-    /// The first access that the disk refused: redb takes no more after it.
+    /// The first failed access. redb rejects all further accesses after it.
     failed: Arc<OnceLock<StoreError>>,
     writes: Arc<WriteTimes>,
 }
 
 thread_local! {
-    /// The access under way on this thread has written something.
+    /// True if the access in progress on this thread has written something.
     static WROTE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The replica as it was last saved: a snapshot and what follows it.
+/// The replica as it was last saved: a snapshot and the entries after it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SavedReplica {
     /// Snapshot of the ledger, encoded by `weft-ipam`.
     pub snapshot: Option<Vec<u8>>,
-    /// (position, entry), in order; may begin before the snapshot.
+    /// Positions and entries, in order. They may start before the snapshot.
     pub tail: Vec<(u64, Option<Command>)>,
 }
 
-/// Seat and founding of this node, once it has one.
+/// This node's seat, and the bootstrap that it belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Seated {
-    /// Its seat.
+pub(crate) struct SeatAssignment {
+    /// The Raft ID of the seat.
     pub raft_id: RaftId,
-    /// The founding it takes part in.
-    pub founding: FoundingId,
+    /// ID of the bootstrap.
+    pub bootstrap_id: BootstrapId,
 }
 
-/// What a store holds after a recovery.
+/// The contents of the store after a recovery.
 pub(crate) struct Reset {
-    /// New seat and founding.
-    pub seated: Seated,
+    /// The new seat and bootstrap ID.
+    pub seated: SeatAssignment,
     /// Vote to start with.
     pub vote: Option<Vote>,
     /// Snapshot to start from.
@@ -98,17 +97,17 @@ pub(crate) struct Reset {
 }
 
 impl Db {
-    /// Opens the store in `state_dir`, or makes it. Blocking.
+    /// Opens the store in `state_dir`, creating it if necessary. Blocks the calling thread.
     pub(crate) fn open(state_dir: &Path, me: NodeId) -> Result<Self, StoreError> {
         let path = state_dir.join(FILE);
         match fs::exists(&path) {
             Ok(true) => {}
             Ok(false) => create(state_dir, &path, me)?,
-            // There may be one, and a new one in its place would know of no vote.
+            // A store may exist, and a new one in its place would lose the vote.
             Err(e) => return Err(StoreError::Io { what: "open", path, why: e.to_string() }),
         }
-        // A damaged file must end as an error of ours, even where redb asserts.
-        let opened = panics::caught(|| -> Result<Database, redb::Error> {
+        // A corrupt file must produce a `StoreError`, even where redb panics on an assertion.
+        let opened = panics::catch_panic(|| -> Result<Database, redb::Error> {
             let mut db = open_database(&path)?;
             if !db.check_integrity()? {
                 return Err(redb::Error::Corrupted("integrity check failed".to_owned()));
@@ -117,7 +116,7 @@ impl Db {
         });
         let db = match opened {
             Some(Ok(db)) => db,
-            Some(Err(e)) => return Err(not_opened(path, &e)),
+            Some(Err(e)) => return Err(classify_open_error(path, &e)),
             None => {
                 return Err(StoreError::Damaged { path, why: "unreadable structure".to_owned() });
             }
@@ -155,15 +154,15 @@ impl Db {
         match weft_host::machine::blocking(access).await {
             Ok((result, wrote)) => {
                 if wrote {
-                    self.writes.note(start.elapsed());
+                    self.writes.record(start.elapsed());
                 }
                 result
             }
-            Err(e) => Err(self.refused("access", &e)),
+            Err(e) => Err(self.record_failure("access", &e)),
         }
     }
 
-    /// How long writes take.
+    /// Returns the recent write latencies.
     pub(crate) fn writes(&self) -> &Arc<WriteTimes> {
         &self.writes
     }
@@ -172,15 +171,15 @@ impl Db {
         StoreError::Io { what, path: (*self.path).clone(), why: why.to_string() }
     }
 
-    /// Why the store takes no more accesses, if so: it has to be opened again.
+    /// Returns the error that made the store unusable, if any. The store must then be reopened.
     pub(crate) fn failed(&self) -> Option<&StoreError> {
         self.failed.get()
     }
 
-    /// An access that redb refused.
-    fn refused(&self, what: &'static str, why: &dyn std::fmt::Display) -> StoreError {
+    /// Records and returns the error of an access that failed in redb.
+    fn record_failure(&self, what: &'static str, why: &dyn std::fmt::Display) -> StoreError {
         let error = self.io(what, why);
-        // Only the first says what happened; the others that it did.
+        // Keep the first error, which has the cause. Later ones only report a previous failure.
         let _known = self.failed.set(error.clone());
         error
     }
@@ -204,10 +203,10 @@ impl Db {
     ) -> Result<T, StoreError> {
         let step = || -> Result<T, redb::Error> {
             let mut txn = self.db.begin_write()?;
-            // With one phase, a newest commit that does not verify counts as torn, and the one
-            // before it as the truth: a spoilt byte would take back a vote.
+            // With one-phase commits, redb treats a latest commit that fails verification as torn
+            // and falls back to the previous one. A corrupt byte could then undo a vote.
             txn.set_two_phase_commit(true);
-            // First, so that a change which empties the log takes this away, too.
+            // Write the commit index first, so that a change that clears the log also removes it.
             let committed = self.committed().take();
             if let Some(committed) = committed {
                 let bytes = encode(&Some(committed)).map_err(std::io::Error::other)?;
@@ -218,7 +217,7 @@ impl Db {
             WROTE.set(true);
             Ok(out)
         };
-        step().map_err(|e| self.refused(what, &e))
+        step().map_err(|e| self.record_failure(what, &e))
     }
 
     fn committed(&self) -> MutexGuard<'_, Option<LogId>> {
@@ -230,7 +229,7 @@ impl Db {
             let table = self.db.begin_read()?.open_table(META)?;
             Ok(table.get(key)?.map(|v| v.value().to_vec()))
         };
-        step().map_err(|e| self.refused(key, &e))
+        step().map_err(|e| self.record_failure(key, &e))
     }
 
     fn get_meta<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
@@ -245,21 +244,23 @@ impl Db {
         })
     }
 
-    /// Seat and founding of this node, if it took one.
-    pub(crate) fn seated(&self) -> Result<Option<Seated>, StoreError> {
+    /// Returns this node's seat assignment, if it has one.
+    pub(crate) fn stored_seat(&self) -> Result<Option<SeatAssignment>, StoreError> {
         let raft_id: Option<RaftId> = self.get_meta(RAFT_ID)?;
-        let founding: Option<FoundingId> = self.get_meta(FOUNDING)?;
+        let founding: Option<BootstrapId> = self.get_meta(FOUNDING)?;
         match (raft_id, founding) {
-            (Some(raft_id), Some(founding)) => Ok(Some(Seated { raft_id, founding })),
+            (Some(raft_id), Some(founding)) => {
+                Ok(Some(SeatAssignment { raft_id, bootstrap_id: founding }))
+            }
             (None, None) => Ok(None),
             _ => Err(self.damaged("a seat without its founding")),
         }
     }
 
-    /// Takes a seat, for good.
-    pub(crate) fn take_seat(&self, seated: Seated) -> Result<(), StoreError> {
+    /// Persists this node's seat.
+    pub(crate) fn take_seat(&self, seated: SeatAssignment) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &seated.raft_id)?;
-        let founding = self.encode(FOUNDING, &seated.founding)?;
+        let founding = self.encode(FOUNDING, &seated.bootstrap_id)?;
         self.write("take a seat", |txn| {
             let mut meta = txn.open_table(META)?;
             meta.insert(RAFT_ID, raft_id.as_slice())?;
@@ -268,8 +269,8 @@ impl Db {
         })
     }
 
-    /// Gives the seat up. Only if it [is unused](Self::is_unused).
-    pub(crate) fn leave_seat(&self) -> Result<(), StoreError> {
+    /// Releases the seat. Only allowed if it [is unused](Self::is_unused).
+    pub(crate) fn release_seat(&self) -> Result<(), StoreError> {
         self.write("give up a seat", |txn| {
             let mut meta = txn.open_table(META)?;
             meta.remove(RAFT_ID)?;
@@ -278,10 +279,10 @@ impl Db {
         })
     }
 
-    /// Puts another life into the store: new seat, no log.
+    /// Resets the store to a new seat with an empty log.
     pub(crate) fn reset(&self, reset: &Reset) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &reset.seated.raft_id)?;
-        let founding = self.encode(FOUNDING, &reset.seated.founding)?;
+        let founding = self.encode(FOUNDING, &reset.seated.bootstrap_id)?;
         let vote = reset.vote.map(|vote| self.encode(VOTE, &vote)).transpose()?;
         let snapshot = match &reset.snapshot {
             None => None,
@@ -299,15 +300,15 @@ impl Db {
             if let Some(vote) = &vote {
                 meta.insert(VOTE, vote.as_slice())?;
             }
-            if let Some((about, data)) = &snapshot {
-                meta.insert(SNAPSHOT_META, about.as_slice())?;
+            if let Some((snapshot_meta, data)) = &snapshot {
+                meta.insert(SNAPSHOT_META, snapshot_meta.as_slice())?;
                 meta.insert(SNAPSHOT_DATA, data.as_slice())?;
             }
             Ok(())
         })
     }
 
-    /// Who was first heard in each seat.
+    /// Returns the node that each bootstrap seat is bound to.
     pub(crate) fn bindings(&self) -> Result<Vec<(RaftId, NodeId)>, StoreError> {
         let step = || -> Result<Vec<(RaftId, NodeId)>, redb::Error> {
             let table = self.db.begin_read()?.open_table(SEATS)?;
@@ -318,10 +319,10 @@ impl Db {
             }
             Ok(out)
         };
-        step().map_err(|e| self.refused("read seats", &e))
+        step().map_err(|e| self.record_failure("read seats", &e))
     }
 
-    /// Binds seats to nodes, for good.
+    /// Persists the bindings of seats to nodes.
     pub(crate) fn bind(&self, pairs: &[(RaftId, NodeId)]) -> Result<(), StoreError> {
         self.write("bind a seat", |txn| {
             let mut seats = txn.open_table(SEATS)?;
@@ -332,16 +333,16 @@ impl Db {
         })
     }
 
-    /// Saves entries the replica is about to publish; entries up to `forget` are dropped.
-    /// This is the second time that a voter writes an entry: the first was to the Raft log. Only when a
-    /// majority has the entry is it known to be committed, and a node that restarts without a quorum must
-    /// still know that of every entry it has acted on. To write only the position would need a sync as
-    /// well.
+    /// Saves entries that the replica is about to publish, and drops those up to `prune_to`. On a
+    /// voter this is the second write of an entry, after the Raft log. An entry is known to be
+    /// committed only once a majority has it, and a node that restarts without a quorum must still
+    /// know that for every entry that it has acted on. Writing only the position would need an
+    /// fsync too.
     pub(crate) fn save_tail(
         &self,
         first: u64,
         entries: &[Option<Command>],
-        forget: u64,
+        prune_to: u64,
         snapshot: Option<&[u8]>,
     ) -> Result<(), StoreError> {
         let rows: Vec<Vec<u8>> =
@@ -351,7 +352,7 @@ impl Db {
             for (at, row) in (first..).zip(&rows) {
                 tail.insert(at, row.as_slice())?;
             }
-            tail.retain_in(..=forget, |_, _| false)?;
+            tail.retain_in(..=prune_to, |_, _| false)?;
             if let Some(snapshot) = snapshot {
                 txn.open_table(META)?.insert(REPLICA, snapshot)?;
             }
@@ -359,7 +360,7 @@ impl Db {
         })
     }
 
-    /// Replaces the replica by a snapshot.
+    /// Replaces the saved replica with a snapshot.
     pub(crate) fn save_replica(&self, snapshot: &[u8]) -> Result<(), StoreError> {
         self.write("save the ledger", |txn| {
             txn.open_table(TAIL)?.retain(|_, _| false)?;
@@ -368,7 +369,7 @@ impl Db {
         })
     }
 
-    /// The replica as it was saved.
+    /// Loads the saved replica.
     pub(crate) fn load_replica(&self) -> Result<SavedReplica, StoreError> {
         let snapshot = self.get_bytes(REPLICA)?;
         let step = || -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
@@ -380,7 +381,7 @@ impl Db {
             }
             Ok(out)
         };
-        let rows = step().map_err(|e| self.refused("read the ledger", &e))?;
+        let rows = step().map_err(|e| self.record_failure("read the ledger", &e))?;
         let tail = rows
             .into_iter()
             .map(|(at, bytes)| Ok((at, self.decode("ledger entry", &bytes)?)))
@@ -388,14 +389,18 @@ impl Db {
         Ok(SavedReplica { snapshot, tail })
     }
 
-    /// An error for a saved ledger that does not fit together.
-    pub(crate) fn bad_replica(&self, head: LedgerHead, why: impl std::fmt::Display) -> StoreError {
+    /// Builds the error for a saved ledger that is inconsistent.
+    pub(crate) fn corrupt_replica(
+        &self,
+        head: LedgerHead,
+        why: impl std::fmt::Display,
+    ) -> StoreError {
         self.damaged(format!("ledger at position {}: {why}", head.index))
     }
 }
 
-/// What the system says of a disk or of this process, and not of what is in a file.
-const NO_DAMAGE: [i32; 9] = [
+/// Error codes that indicate a problem with the disk or this process, not a corrupt file.
+const ENVIRONMENT_ERRNOS: [i32; 9] = [
     libc::EACCES,
     libc::EDQUOT,
     libc::EIO,
@@ -407,21 +412,23 @@ const NO_DAMAGE: [i32; 9] = [
     libc::ESTALE,
 ];
 
-/// Why the file is not open. A full disk is no damage: for that the advice is to give the node's
-/// state up.
-fn not_opened(path: PathBuf, error: &redb::Error) -> StoreError {
+/// Classifies an error from opening the store. A full disk must not count as corruption, because
+/// the advice for corruption is to discard the node's state.
+fn classify_open_error(path: PathBuf, error: &redb::Error) -> StoreError {
     let why = error.to_string();
     match error {
         redb::Error::DatabaseAlreadyOpen => StoreError::InUse(path),
-        redb::Error::Io(e) if e.raw_os_error().is_some_and(|errno| NO_DAMAGE.contains(&errno)) => {
+        redb::Error::Io(e)
+            if e.raw_os_error().is_some_and(|errno| ENVIRONMENT_ERRNOS.contains(&errno)) =>
+        {
             StoreError::Io { what: "open", path, why }
         }
         _ => StoreError::Damaged { path, why },
     }
 }
 
-/// Makes a complete store under another name first: a file under the real name
-/// is always one that was once complete, so an empty one is damage.
+/// Creates the store under a temporary name and then renames it. A file with the final name was
+/// therefore once complete, so an empty one is corrupt.
 fn create(state_dir: &Path, path: &Path, me: NodeId) -> Result<(), StoreError> {
     let fail =
         |what: &'static str, why: String| StoreError::Io { what, path: path.to_owned(), why };

@@ -1,7 +1,7 @@
-//! How long this node's disk takes to write a change of the ledger.
+//! Tracks the write latency of the consensus store.
 //!
-//! SD cards, and disks under load, take seconds for what others do in milliseconds. Whoever waits
-//! for votes and entries has to wait longer on such a machine, or nothing is ever decided.
+//! SD cards and loaded disks take seconds for writes that others complete in milliseconds. On such
+//! a machine the timeouts for votes and entries must be longer, or nothing is ever committed.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,38 +9,39 @@ use std::time::Duration;
 
 use weft_host::lock;
 
-/// The last writes that count: one that took long alone says nothing of the disk.
-const KEPT: usize = 7;
-/// A write is synced, and mostly waits for one before it. So does whoever waits for its answer.
-const WRITES: u32 = 3;
-/// However slow the disk, a leader that is gone must be missed some time.
-const MOST: Duration = Duration::from_secs(30);
+/// Number of recent writes that are sampled. A single slow write says nothing about the disk.
+const MAX_SAMPLES: usize = 7;
+/// Number of write latencies added to a timeout. A write is synced and usually queues behind an
+/// earlier one, and the same applies to the node that waits for the response.
+const LATENCY_MULTIPLIER: u32 = 3;
+/// Cap on the extra timeout. However slow the disk is, a dead leader must eventually be detected.
+const MAX_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// Latencies of the most recent writes.
 #[derive(Debug, Default)]
 pub(crate) struct WriteTimes(Mutex<VecDeque<Duration>>);
 
 impl WriteTimes {
-    /// A write took so long, from when it was asked for.
-    pub(crate) fn note(&self, took: Duration) {
+    /// Records the latency of a write, measured from when it was requested.
+    pub(crate) fn record(&self, took: Duration) {
         let mut last = lock(&self.0);
         last.push_back(took);
-        if last.len() > KEPT {
+        if last.len() > MAX_SAMPLES {
             last.pop_front();
         }
     }
 
-    /// What a write usually takes: the median of the last ones.
-    pub(crate) fn usual(&self) -> Duration {
+    /// Returns the median latency of the recent writes.
+    pub(crate) fn median(&self) -> Duration {
         let mut last: Vec<_> = lock(&self.0).iter().copied().collect();
         last.sort_unstable();
         last.get(last.len() / 2).copied().unwrap_or_default()
     }
 
-    /// How much longer than `usual` others have to be waited for, since their disks are probably
-    /// like this one.
-    pub(crate) fn extra(&self) -> Duration {
-        self.usual().saturating_mul(WRITES).min(MOST)
+    /// Returns the time to add to timeouts for peers, assuming that their disks are as slow as this
+    /// one.
+    pub(crate) fn extra_timeout(&self) -> Duration {
+        self.median().saturating_mul(LATENCY_MULTIPLIER).min(MAX_EXTRA_TIMEOUT)
     }
 }
 
@@ -49,20 +50,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_slow_write_makes_no_slow_disk() {
+    fn median_ignores_isolated_slow_writes() {
         let times = WriteTimes::default();
-        assert_eq!(times.extra(), Duration::ZERO);
+        assert_eq!(times.extra_timeout(), Duration::ZERO);
         let [quick, slow] = [Duration::from_millis(4), Duration::from_secs(2)];
         for took in [quick, quick, slow, quick, slow, quick, quick] {
-            times.note(took);
+            times.record(took);
         }
-        assert_eq!(times.usual(), quick);
-        (0..4).for_each(|_| times.note(slow));
-        assert_eq!((times.usual(), times.extra()), (slow, slow * WRITES));
-        (0..4).for_each(|_| times.note(slow * 100));
-        assert_eq!(times.extra(), MOST);
-        // It is quick again once the load is over.
-        (0..4).for_each(|_| times.note(quick));
-        assert_eq!(times.usual(), quick);
+        assert_eq!(times.median(), quick);
+        (0..4).for_each(|_| times.record(slow));
+        assert_eq!((times.median(), times.extra_timeout()), (slow, slow * LATENCY_MULTIPLIER));
+        (0..4).for_each(|_| times.record(slow * 100));
+        assert_eq!(times.extra_timeout(), MAX_EXTRA_TIMEOUT);
+        // The median recovers once the load is over.
+        (0..4).for_each(|_| times.record(quick));
+        assert_eq!(times.median(), quick);
     }
 }

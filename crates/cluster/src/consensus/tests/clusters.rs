@@ -1,14 +1,14 @@
-//! Founding, joining, following, replays.
+//! Tests of bootstrapping, joining, following and replayed requests.
 
 use std::time::Duration;
 
 use weft_proto::id::NodeId;
-use weft_proto::ledger::{Op, Outcome, Refusal};
+use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::wire::v1::NodeRecord;
 
-use super::super::Founding;
+use super::super::BootstrapMode;
 use super::super::seats::{SeatError, Seats};
-use super::super::store::{Db, Seated};
+use super::super::store::{Db, SeatAssignment};
 use super::super::types::Seat;
 use super::world::{Node, World, all_joined, seats, until};
 use weft_mesh::net::{Liveness, Member, MeshView};
@@ -17,7 +17,7 @@ use weft_testkit::TempDir;
 const ABC: &[&str] = &["a", "b", "c"];
 
 #[tokio::test]
-async fn three_found_one_cluster_and_a_fourth_follows() {
+async fn three_nodes_bootstrap_one_cluster_and_a_fourth_follows() {
     let world = World::default();
     let mut nodes = world.cluster(ABC).await;
     all_joined(&nodes).await;
@@ -25,23 +25,23 @@ async fn three_found_one_cluster_and_a_fourth_follows() {
     assert!(nodes.iter().all(|n| n.h().ledger().cluster() == cluster));
     assert_eq!(nodes[0].h().status().voters.len(), 3);
 
-    nodes.push(world.started(4, Founding::Observer).await);
+    nodes.push(world.started(4, BootstrapMode::Observer).await);
     all_joined(&nodes).await;
     let blocks = nodes[3].acquire().await;
     assert_eq!(blocks[0].owner, nodes[3].id);
-    // At once in its own ledger, soon in everybody's.
+    // The block appears immediately in the node's own replica, and soon in all others.
     assert_eq!(nodes[3].h().ledger().blocks_of(nodes[3].id).count(), 1);
     until("all know the block", || {
         nodes.iter().all(|n| n.h().ledger().owner_of(blocks[0].prefix.addr()) == Some(blocks[0]))
     })
     .await;
     assert_eq!(nodes[3].h().status().role, "follower");
-    assert!(nodes.iter().all(|n| n.h().refused() == 0));
+    assert!(nodes.iter().all(|n| n.h().rejected_count() == 0));
 }
 
-/// As over a satellite: farther than a heartbeat.
+/// The latency exceeds the heartbeat interval, as on a satellite link.
 #[tokio::test(start_paused = true)]
-async fn voters_that_are_far_apart_agree() {
+async fn voters_commit_over_high_latency_links() {
     let world = World::default();
     world.set_lag(Duration::from_millis(700));
     let nodes = world.cluster(ABC).await;
@@ -49,37 +49,37 @@ async fn voters_that_are_far_apart_agree() {
     assert_eq!(nodes[0].acquire().await.len(), 1);
 }
 
-/// The first that a newcomer is told is not answered in time, nor is the heartbeat after it.
+/// The first RPC to a new learner times out, and so does the heartbeat after it.
 #[tokio::test(start_paused = true)]
-async fn voters_that_are_far_away_are_added() {
+async fn voters_are_added_over_high_latency_links() {
     let world = World::default();
     world.set_lag(Duration::from_millis(700));
     let nodes = three_voters(&world).await;
     assert_eq!(nodes[2].acquire().await.len(), 1);
 }
 
-/// A founder and two that came later, which all vote.
+/// Starts a bootstrap node and two more nodes, and waits until all three are voters.
 async fn three_voters(world: &World) -> Vec<Node> {
     let nodes = world.grown(3).await;
-    // In the middle of the change the founder is still needed.
-    until("three voters", || nodes.iter().all(|n| n.settled_voters() == 3)).await;
+    // Wait for the change to complete: until then the bootstrap node is still needed.
+    until("three voters", || nodes.iter().all(|n| n.committed_voters() == 3)).await;
     nodes
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_founder_grows_to_three_voters() {
+async fn single_bootstrap_node_grows_to_three_voters() {
     let world = World::default();
     let mut nodes = three_voters(&world).await;
-    // The founder is now dispensable.
-    let mut founder = nodes.remove(0);
-    world.stop(&mut founder).await;
+    // The bootstrap node is no longer needed.
+    let mut bootstrapper = nodes.remove(0);
+    world.stop(&mut bootstrapper).await;
     for node in &nodes {
         assert_eq!(node.acquire().await.len(), 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_before_a_majority_and_the_missing_are_named() {
+async fn bootstrap_waits_for_a_majority_and_names_missing_nodes() {
     let world = World::default();
     let a = world.started(1, seats(ABC, "a")).await;
     until("waits", || a.waiting().contains("1 of 3 founders reached, 2 are needed; missing b, c"))
@@ -90,7 +90,7 @@ async fn nothing_before_a_majority_and_the_missing_are_named() {
     let b = world.started(2, seats(ABC, "b")).await;
     let mut nodes = vec![a, b];
     all_joined(&nodes).await;
-    // The late founder joins, and soon votes in a seat of its own.
+    // The late bootstrap node joins, and soon votes in a seat of its own.
     nodes.push(world.started(3, seats(ABC, "c")).await);
     all_joined(&nodes).await;
     until("the late founder votes", || {
@@ -104,7 +104,7 @@ async fn nothing_before_a_majority_and_the_missing_are_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_of_a_thousand_members_founds() {
+async fn list_of_a_thousand_members_bootstraps() {
     let world = World::default();
     let members: Vec<String> =
         (0..1000).map(|n| format!("192.0.{}.{}", n / 250, n % 250)).collect();
@@ -118,7 +118,7 @@ async fn a_list_of_a_thousand_members_founds() {
 }
 
 #[tokio::test]
-async fn another_founding_list_is_refused_by_name() {
+async fn mismatched_member_lists_are_both_reported() {
     let world = World::default();
     let mut a = world.node(1, seats(&["a", "b", "c"], "a"));
     let mut b = world.node(2, seats(&["a", "b", "x"], "b"));
@@ -135,10 +135,10 @@ async fn another_founding_list_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn other_ranges_are_refused_with_both_values() {
+async fn mismatched_ranges_are_rejected_with_both_values() {
     let world = World::default();
-    let _a = world.started(1, Founding::Single).await;
-    let mut b = world.node(2, Founding::Observer);
+    let _a = world.started(1, BootstrapMode::Single).await;
+    let mut b = world.node(2, BootstrapMode::Observer);
     b.ranges = "10.99.0.0/16";
     world.start(&mut b).await.unwrap();
     until("the difference is named", || {
@@ -146,16 +146,16 @@ async fn other_ranges_are_refused_with_both_values() {
         why.contains("10.32.0.0/16") && why.contains("10.99.0.0/16")
     })
     .await;
-    assert!(!b.h().joined());
+    assert!(!b.h().has_joined());
 }
 
-/// A node with another range asks for as long as it runs.
+/// A node with a different range retries for as long as it runs.
 #[tokio::test(start_paused = true)]
-async fn what_is_refused_again_and_again_does_not_fill_the_log() {
+async fn repeatedly_rejected_join_does_not_grow_the_log() {
     let world = World::default();
-    let a = world.started(1, Founding::Single).await;
-    until("it has joined", || a.h().joined()).await;
-    let mut b = world.node(2, Founding::Observer);
+    let a = world.started(1, BootstrapMode::Single).await;
+    until("it has joined", || a.h().has_joined()).await;
+    let mut b = world.node(2, BootstrapMode::Observer);
     b.ranges = "10.99.0.0/16";
     world.start(&mut b).await.unwrap();
     until("it is refused", || b.waiting().contains("10.99.0.0/16")).await;
@@ -164,14 +164,14 @@ async fn what_is_refused_again_and_again_does_not_fill_the_log() {
     assert_eq!(a.h().ledger().head().index, before);
 }
 
-/// Every pod that cannot start for want of an address makes its node ask.
+/// Every pod that cannot start for lack of an address makes its node request a block.
 #[tokio::test(start_paused = true)]
-async fn asking_for_addresses_that_are_not_there_does_not_fill_the_log() {
+async fn requests_for_an_exhausted_range_do_not_grow_the_log() {
     let world = World::default();
-    let mut node = world.node(1, Founding::Single);
+    let mut node = world.node(1, BootstrapMode::Single);
     node.ranges = "10.32.1.0/28";
     world.start(&mut node).await.unwrap();
-    until("it has joined", || node.h().joined()).await;
+    until("it has joined", || node.h().has_joined()).await;
     let all = Op::Acquire { node: node.id, ipv6: false, count: 256 };
     let (request, wait) = (node.h().next_request(), Duration::from_secs(60));
     let first = node.h().propose_as(request, all.clone(), wait).await.unwrap();
@@ -179,33 +179,33 @@ async fn asking_for_addresses_that_are_not_there_does_not_fill_the_log() {
     let before = node.h().ledger().head().index;
     for _ in 0..10 {
         let (_, more) = node.h().propose(all.clone(), wait).await.unwrap();
-        assert!(matches!(more, Outcome::Refused(Refusal::Exhausted { .. })), "{more:?}");
+        assert!(matches!(more, Outcome::Rejected(Rejection::Exhausted { .. })), "{more:?}");
     }
     assert_eq!(node.h().ledger().head().index, before);
-    // An answer that was lost is had again.
+    // Replaying a request whose response was lost returns the same outcome.
     assert_eq!(node.h().propose_as(request, all, wait).await.unwrap().1, first.1);
 }
 
 #[tokio::test]
-async fn ranges_that_no_cluster_can_have_are_named() {
+async fn invalid_range_is_reported_at_bootstrap() {
     let world = World::default();
-    let mut node = world.node(1, Founding::Single);
+    let mut node = world.node(1, BootstrapMode::Single);
     node.ranges = "32.0.0.0/3";
     world.start(&mut node).await.unwrap();
     until("it is named", || node.waiting().contains("no cluster can be founded: ")).await;
     assert!(node.waiting().contains("32.0.0.0/3"));
 }
 
-/// The power failed after it had taken its seat; by the time it is back, another has founded.
+/// The node lost power after taking its seat, and another node bootstrapped before it came back.
 #[tokio::test]
-async fn a_founder_that_did_not_come_to_found_joins_the_others() {
+async fn interrupted_bootstrap_node_joins_the_other_cluster() {
     let world = World::default();
-    let mut late = world.node(1, Founding::Single);
-    let plan = late.founding.plan(late.id, &late.name).unwrap();
-    let seated = Seated { raft_id: plan.mine.unwrap(), founding: plan.id };
+    let mut late = world.node(1, BootstrapMode::Single);
+    let plan = late.bootstrap.plan(late.id, &late.name).unwrap();
+    let seated = SeatAssignment { raft_id: plan.own_seat.unwrap(), bootstrap_id: plan.id };
     Db::open(&late.dir, late.id).unwrap().take_seat(seated).unwrap();
-    late.founding = Founding::Observer;
-    let mut other = world.node(2, Founding::Single);
+    late.bootstrap = BootstrapMode::Observer;
+    let mut other = world.node(2, BootstrapMode::Single);
     world.start(&mut other).await.unwrap();
     world.start(&mut late).await.unwrap();
     all_joined(&[late, other]).await;
@@ -228,8 +228,8 @@ async fn a_replay_has_the_same_outcome() {
 #[tokio::test]
 async fn two_clusters_that_meet_stay_apart() {
     let world = World::default();
-    let mut a = world.node(1, Founding::Single);
-    let mut b = world.node(2, Founding::Single);
+    let mut a = world.node(1, BootstrapMode::Single);
+    let mut b = world.node(2, BootstrapMode::Single);
     world.group(&[&a], 1);
     world.start(&mut a).await.unwrap();
     world.start(&mut b).await.unwrap();
@@ -239,17 +239,17 @@ async fn two_clusters_that_meet_stay_apart() {
     assert_ne!(mine.cluster(), theirs.cluster());
     world.group(&[&nodes[0]], 0);
     nodes[0].h().on_head(nodes[1].id, theirs.head());
-    assert_eq!(nodes[0].h().refused(), 1);
-    // Work goes on in both; heads told by notify are refused and counted.
+    assert_eq!(nodes[0].h().rejected_count(), 1);
+    // Both clusters keep working. Heads sent with `notify` are rejected and counted.
     nodes[0].acquire().await;
     nodes[1].acquire().await;
-    until("both refuse", || nodes.iter().all(|n| n.h().refused() > 0)).await;
+    until("both refuse", || nodes.iter().all(|n| n.h().rejected_count() > 0)).await;
     assert_eq!(nodes[0].h().ledger().members().count(), 1);
     assert_eq!(nodes[1].h().ledger().cluster(), theirs.cluster());
 }
 
 #[tokio::test]
-async fn a_seat_belongs_to_the_first_node_heard_in_it() {
+async fn seat_is_bound_to_the_first_node_that_uses_it() {
     let dir = TempDir::new();
     let (me, first, second) = (NodeId([1; 16]), NodeId([2; 16]), NodeId([3; 16]));
     let seat = weft_proto::id::RaftId([9; 16]);
@@ -260,15 +260,15 @@ async fn a_seat_belongs_to_the_first_node_heard_in_it() {
     let seats = Seats::load(Db::open(&dir, me).unwrap()).await.unwrap();
     seats.check_binding(seat, first).await.unwrap();
     assert!(matches!(seats.check_binding(seat, second).await, Err(SeatError::Taken { .. })));
-    // Of the seats in which nobody was heard, the nodes themselves say where they sit.
-    let (unheard, founding) = (weft_proto::id::RaftId([8; 16]), Seat::default());
-    let resolved = |sits: Option<weft_proto::id::RaftId>| {
-        let record = NodeRecord { raft_id: sits, ..NodeRecord::new(second, "n3", 1) };
+    // An unbound seat resolves to the node that advertises it.
+    let (unbound, founding) = (weft_proto::id::RaftId([8; 16]), Seat::default());
+    let resolved = |advertised: Option<weft_proto::id::RaftId>| {
+        let record = NodeRecord { raft_id: advertised, ..NodeRecord::new(second, "n3", 1) };
         let member = Member { record: record.into(), liveness: Liveness::Alive };
-        seats.resolve(unheard, &founding, &MeshView { members: [(second, member)].into() })
+        seats.resolve(unbound, &founding, &MeshView { members: [(second, member)].into() })
     };
     assert_eq!(resolved(None), None);
-    assert_eq!(resolved(Some(unheard)), Some(second));
+    assert_eq!(resolved(Some(unbound)), Some(second));
     assert_eq!(resolved(None), Some(second), "it has fallen behind, and has a vote");
     assert_eq!(resolved(Some(seat)), None, "it sits elsewhere");
     // A seat that is the node's own id needs no binding.

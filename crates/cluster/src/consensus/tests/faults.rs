@@ -1,39 +1,39 @@
-//! Crashes, partitions, restarts, lost disks.
+//! Tests of crashes, partitions, restarts and lost disks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_proto::id::{FoundingId, NodeId, RaftId};
+use weft_proto::id::{BootstrapId, NodeId, RaftId};
 use weft_proto::ledger::Op;
 
-use super::super::driver::Memory;
-use super::super::running::WAITING;
-use super::super::store::Seated;
-use super::super::{Founding, ProposeError, RecoverError};
+use super::super::driver::LeaderState;
+use super::super::running::MAX_UNCOMMITTED_ENTRIES;
+use super::super::store::SeatAssignment;
+use super::super::{BootstrapMode, ProposeError, RecoverError};
 use super::world::{Node, World, all_joined, leader_of, seats, until};
 use weft_testkit::TempDir;
 
 const ABC: &[&str] = &["a", "b", "c"];
 
-pub(super) async fn founded(world: &World) -> Vec<Node> {
-    world.founded(ABC).await
+pub(super) async fn bootstrapped(world: &World) -> Vec<Node> {
+    world.bootstrapped(ABC).await
 }
 
-/// The founders and who came later, so many in all.
+/// Starts three bootstrap nodes, and adds nodes until there are `count`.
 async fn grown_to(world: &World, count: u8) -> Vec<Node> {
-    let mut nodes = founded(world).await;
+    let mut nodes = bootstrapped(world).await;
     for n in 4..=count {
-        nodes.push(world.started(n, Founding::Observer).await);
+        nodes.push(world.started(n, BootstrapMode::Observer).await);
     }
     all_joined(&nodes).await;
     nodes
 }
 
-/// Voters that have known each other for a while: their leader, which is about to be lost, is
-/// apart.
-async fn about_to_lose_their_leader(world: &World) -> (Vec<Node>, Node) {
-    let mut nodes = founded(world).await;
+/// Starts three voters and lets them run for a while. Returns the followers and, separately, the
+/// leader.
+async fn followers_and_leader(world: &World) -> (Vec<Node>, Node) {
+    let mut nodes = bootstrapped(world).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     let leader = nodes.remove(leader_of(&nodes));
     (nodes, leader)
@@ -41,14 +41,14 @@ async fn about_to_lose_their_leader(world: &World) -> (Vec<Node>, Node) {
 
 async fn five_voters(world: &World) -> Vec<Node> {
     let nodes = grown_to(world, 5).await;
-    until("five voters", || nodes.iter().all(|n| n.settled_voters() == 5)).await;
+    until("five voters", || nodes.iter().all(|n| n.committed_voters() == 5)).await;
     nodes
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_loss_of_the_leader_is_survived() {
+async fn cluster_survives_the_loss_of_its_leader() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let mut leader = nodes.remove(leader_of(&nodes));
     world.stop(&mut leader).await;
     assert_eq!(nodes[0].acquire().await.len(), 1);
@@ -56,9 +56,9 @@ async fn the_loss_of_the_leader_is_survived() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_the_reason_is_named_and_healing_helps() {
+async fn lost_quorum_is_reported_and_returns_with_the_voters() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let (one, rest) = nodes.split_first_mut().unwrap();
     for node in rest.iter_mut() {
         world.stop(node).await;
@@ -80,7 +80,7 @@ async fn without_a_majority_the_reason_is_named_and_healing_helps() {
 #[tokio::test(start_paused = true)]
 async fn a_minority_leader_commits_nothing() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     let at = leader_of(&nodes);
     let leader = &nodes[at];
     let others: Vec<&Node> = nodes.iter().filter(|n| n.id != leader.id).collect();
@@ -105,53 +105,53 @@ async fn a_minority_leader_commits_nothing() {
     assert!(nodes.iter().all(|n| *n.h().ledger() == *ledger));
 }
 
-/// Whoever has no answer asks again, for days if nobody comes by.
+/// Proposers keep retrying, possibly for days if the outage is unattended.
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_a_majority_fills_no_disk() {
+async fn uncommitted_entries_are_bounded_without_a_quorum() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     let leader = &nodes[leader_of(&nodes)];
     world.group(&[leader], 1);
     tokio::time::sleep(Duration::from_secs(60)).await;
     let logged = || leader.h().core.running().unwrap().metrics().last_log_index.unwrap();
     let before = logged();
-    let mut asking = tokio::task::JoinSet::new();
+    let mut proposals = tokio::task::JoinSet::new();
     for _ in 0..32 {
         let (handle, node) = (leader.h().clone(), leader.id);
         let op = Op::Acquire { node, ipv6: false, count: 1 };
-        asking.spawn(async move { handle.propose(op, Duration::from_secs(120)).await });
+        proposals.spawn(async move { handle.propose(op, Duration::from_secs(120)).await });
     }
-    assert!(asking.join_all().await.iter().all(Result::is_err));
+    assert!(proposals.join_all().await.iter().all(Result::is_err));
     let written = logged() - before;
-    assert!((1..=WAITING + 32).contains(&written), "{written} entries");
+    assert!((1..=MAX_UNCOMMITTED_ENTRIES + 32).contains(&written), "{written} entries");
     world.group(&[leader], 0);
     assert_eq!(leader.acquire().await.len(), 1);
 }
 
-/// An agent on an SD card, whose link is down for as long as nobody comes by.
+/// Models an agent on an SD card whose link stays down unattended.
 #[tokio::test(start_paused = true)]
-async fn a_voter_that_was_cut_off_deposes_nobody() {
+async fn partitioned_voter_does_not_depose_the_leader() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     let leader = leader_of(&nodes);
-    let apart = &nodes[(leader + 1) % 3];
+    let isolated = &nodes[(leader + 1) % 3];
     tokio::time::sleep(Duration::from_secs(60)).await;
     let term = nodes[leader].h().status().term;
-    world.group(&[apart], 1);
+    world.group(&[isolated], 1);
     tokio::time::sleep(Duration::from_secs(3600)).await;
-    assert_eq!(apart.h().status().term, term, "each election is written to the disk");
-    assert!(!apart.h().status().quorum);
-    world.group(&[apart], 0);
-    assert_eq!(apart.acquire().await.len(), 1);
+    assert_eq!(isolated.h().status().term, term, "each election is written to the disk");
+    assert!(!isolated.h().status().quorum);
+    world.group(&[isolated], 0);
+    assert_eq!(isolated.acquire().await.len(), 1);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!((leader_of(&nodes), nodes[leader].h().status().term), (leader, term));
 }
 
-/// The other one has missed the last entry.
+/// The other surviving voter has missed the last entry.
 #[tokio::test(start_paused = true)]
 async fn the_only_voter_that_can_win_is_elected() {
     let world = World::default();
-    let (nodes, mut leader) = about_to_lose_their_leader(&world).await;
+    let (nodes, mut leader) = followers_and_leader(&world).await;
     world.group(&[&nodes[0]], 1);
     assert_eq!(nodes[1].acquire().await.len(), 1);
     world.stop(&mut leader).await;
@@ -161,11 +161,11 @@ async fn the_only_voter_that_can_win_is_elected() {
     assert_eq!(nodes[1].h().status().role, "leader");
 }
 
-/// The leader is lost while nobody reaches anybody.
+/// The leader is lost while all nodes are isolated from each other.
 #[tokio::test(start_paused = true)]
 async fn voters_that_were_all_cut_off_elect_again() {
     let world = World::default();
-    let (nodes, mut leader) = about_to_lose_their_leader(&world).await;
+    let (nodes, mut leader) = followers_and_leader(&world).await;
     for (node, group) in nodes.iter().chain([&leader]).zip(1..) {
         world.group(&[node], group);
     }
@@ -175,11 +175,11 @@ async fn voters_that_were_all_cut_off_elect_again() {
     assert_eq!(nodes[0].acquire().await.len(), 1);
 }
 
-/// The leader is lost, and those who are left lose each other again and again.
+/// The leader is lost, and the link between the remaining voters flaps.
 #[tokio::test(start_paused = true)]
-async fn voters_elect_over_a_link_that_comes_and_goes() {
+async fn voters_elect_a_leader_over_a_flapping_link() {
     let world = World::default();
-    let (nodes, mut leader) = about_to_lose_their_leader(&world).await;
+    let (nodes, mut leader) = followers_and_leader(&world).await;
     world.stop(&mut leader).await;
     let flapping = async {
         for _ in 0..100 {
@@ -195,46 +195,46 @@ async fn voters_elect_over_a_link_that_comes_and_goes() {
     }
 }
 
-/// One of them was just removed from the ledger by force: the mesh has no record of it.
+/// The mesh has no record of a voter that was just evicted from the ledger.
 #[tokio::test(start_paused = true)]
-async fn a_voter_without_a_record_is_there() {
+async fn voters_without_mesh_records_elect_a_leader() {
     let world = World::default();
-    let (nodes, mut leader) = about_to_lose_their_leader(&world).await;
+    let (nodes, mut leader) = followers_and_leader(&world).await;
     nodes.iter().for_each(|node| world.forget(node.id));
     world.stop(&mut leader).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(nodes.iter().any(Node::leads));
+    assert!(nodes.iter().any(Node::is_leader));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mesh_that_is_wrong_leaves_nobody_without_a_leader_for_long() {
+async fn leader_is_elected_despite_a_wrong_mesh_view() {
     let world = World::default();
-    let (nodes, mut leader) = about_to_lose_their_leader(&world).await;
-    world.blind();
+    let (nodes, mut leader) = followers_and_leader(&world).await;
+    world.report_peers_dead();
     world.stop(&mut leader).await;
     tokio::time::sleep(Duration::from_secs(300)).await;
-    assert!(nodes.iter().any(Node::leads));
+    assert!(nodes.iter().any(Node::is_leader));
 }
 
-/// Its higher term would depose the leader that gives it a seat again.
+/// Its higher term would depose the leader that later gives it a seat again.
 #[tokio::test(start_paused = true)]
-async fn who_was_replaced_while_away_calls_for_no_votes() {
+async fn voter_replaced_while_down_starts_no_elections() {
     let world = World::default();
     let mut nodes = grown_to(&world, 4).await;
-    let mut away = nodes.remove((leader_of(&nodes) + 1) % 3);
-    world.stop(&mut away).await;
+    let mut replaced = nodes.remove((leader_of(&nodes) + 1) % 3);
+    world.stop(&mut replaced).await;
     until("the spare votes", || nodes.iter().all(|n| n.h().status().role != "follower")).await;
-    world.start(&mut away).await.unwrap();
+    world.start(&mut replaced).await.unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let term = away.h().status().term;
+    let term = replaced.h().status().term;
     tokio::time::sleep(Duration::from_secs(7200)).await;
-    assert_eq!(away.h().status().term, term);
+    assert_eq!(replaced.h().status().term, term);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_without_anybody_keeps_the_ledger() {
+async fn restart_without_peers_keeps_the_ledger() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let blocks = nodes[2].acquire().await;
     for node in &mut nodes {
         world.stop(node).await;
@@ -242,7 +242,7 @@ async fn a_restart_without_anybody_keeps_the_ledger() {
     let last = &mut nodes[2];
     world.start(last).await.unwrap();
     assert_eq!(last.h().ledger().blocks_of(last.id).collect::<Vec<_>>(), blocks);
-    assert!(last.h().joined());
+    assert!(last.h().has_joined());
     world.start(&mut nodes[0]).await.unwrap();
     assert_eq!(nodes[2].acquire().await.len(), 1);
 }
@@ -250,14 +250,14 @@ async fn a_restart_without_anybody_keeps_the_ledger() {
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_lost_its_disk_follows_as_a_new_node() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let cluster = nodes[0].h().ledger().cluster();
     let lost = &mut nodes[1];
     world.stop(lost).await;
-    // Same machine, same address, same name, no disk: a new identity.
+    // The same machine, address and name, but an empty disk and so a new identity.
     lost.dir = TempDir::new();
     lost.id = NodeId([77; 16]);
-    lost.founding = seats(ABC, "b");
+    lost.bootstrap = seats(ABC, "b");
     world.start(lost).await.unwrap();
     all_joined(&nodes).await;
     assert_eq!(nodes[1].h().ledger().cluster(), cluster);
@@ -270,9 +270,9 @@ async fn a_voter_that_lost_its_disk_follows_as_a_new_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_founders_without_disks_wait_for_the_third() {
+async fn two_wiped_bootstrap_nodes_do_not_create_a_second_cluster() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let mut survivor = nodes.remove(0);
     for node in &mut nodes {
         world.stop(node).await;
@@ -283,7 +283,7 @@ async fn two_founders_without_disks_wait_for_the_third() {
         node.name = format!("n{n}");
         world.start(node).await.unwrap();
     }
-    // The survivor knows a cluster: nobody founds a second one.
+    // The survivor knows a cluster, so no second one is bootstrapped.
     until("the ledger is fetched", || {
         nodes.iter().all(|n| n.h().ledger().cluster() == survivor.h().ledger().cluster())
     })
@@ -300,15 +300,15 @@ async fn two_founders_without_disks_wait_for_the_third() {
 #[tokio::test(start_paused = true)]
 async fn a_former_voter_does_not_count_the_evicted_one() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let mut gone = nodes.remove((leader_of(&nodes) + 1) % 3);
     world.stop(&mut gone).await;
     let op = Op::Evict { node: gone.id };
     nodes[0].h().propose(op, Duration::from_secs(60)).await.unwrap();
-    until("one voter", || nodes.iter().any(|n| n.settled_voters() == 1)).await;
+    until("one voter", || nodes.iter().any(|n| n.committed_voters() == 1)).await;
     let leader = leader_of(&nodes);
     assert!(nodes[leader].h().status().quorum);
-    // The mesh still tells of the dead one, and of the seat it had.
+    // The mesh still lists the dead node and the seat that it had.
     let former = &nodes[1 - leader];
     let view = former.h().core.net.view();
     assert!(!view.is_alive(gone.id) && view.members[&gone.id].record.raft_id.is_some());
@@ -324,23 +324,23 @@ async fn a_former_voter_does_not_count_the_evicted_one() {
 #[tokio::test]
 async fn an_evicted_node_joins_once_more() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     let victim = &nodes[2];
     let before = victim.acquire().await;
     let op = Op::Evict { node: victim.id };
     nodes[0].h().propose(op, Duration::from_secs(60)).await.unwrap();
     until("it is back, without its blocks", || {
-        victim.h().joined() && victim.h().ledger().blocks_of(victim.id).count() == 0
+        victim.h().has_joined() && victim.h().ledger().blocks_of(victim.id).count() == 0
     })
     .await;
     assert_ne!(victim.acquire().await[0].prefix, before[0].prefix);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_a_vote_does_not_take_rumors_for_a_quorum() {
+async fn non_voter_does_not_trust_gossip_about_the_quorum() {
     let world = World::default();
     let mut nodes = grown_to(&world, 4).await;
-    // There is a quorum, and it shows.
+    // There is a quorum, and the test proposal confirms it.
     assert!(matches!(nodes[3].h().recover().await, Err(RecoverError::Healthy(_))));
     for node in &mut nodes[1..3] {
         world.stop(node).await;
@@ -352,15 +352,15 @@ async fn a_node_without_a_vote_does_not_take_rumors_for_a_quorum() {
     })
     .await;
     let error = nodes[3].h().recover().await.unwrap_err();
-    assert!(matches!(error, RecoverError::Hearsay { .. }), "{error}");
+    assert!(matches!(error, RecoverError::QuorumUnknown { .. }), "{error}");
     assert!(error.to_string().contains("run `agent recover` on one of them"), "{error}");
-    // There the truth is known.
+    // The remaining voter knows that the quorum is lost.
     until("no quorum is noticed", || !nodes[0].h().status().quorum).await;
     nodes[0].h().recover().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_survivor_founds_again_with_every_block() {
+async fn survivor_recovers_the_cluster_with_every_block() {
     let world = World::default();
     let mut nodes = five_voters(&world).await;
     assert!(matches!(nodes[4].h().recover().await, Err(RecoverError::Healthy(_))));
@@ -377,7 +377,7 @@ async fn a_survivor_founds_again_with_every_block() {
         assert_eq!(node.h().ledger().blocks_of(left[1].id).collect::<Vec<_>>(), blocks);
     }
     assert_eq!(left[0].acquire().await.len(), 1);
-    // The lost voters come back one by one, in their old seats' stead as followers.
+    // The lost voters return one by one, as followers instead of in their old seats.
     world.start(&mut lost[0]).await.unwrap();
     until("voters again", || {
         let all = [&lost[0], &left[0], &left[1]];
@@ -390,15 +390,15 @@ async fn a_survivor_founds_again_with_every_block() {
     assert_eq!(lost[0].acquire().await.len(), 1);
 }
 
-/// Who invites it waits for a moment, and no longer.
+/// The inviting leader waits only briefly.
 #[tokio::test]
-async fn a_former_voter_changes_seats_though_nobody_waits_for_it() {
+async fn seat_change_completes_after_the_caller_is_canceled() {
     let world = World::default();
-    let node = world.started(1, Founding::Single).await;
+    let node = world.started(1, BootstrapMode::Single).await;
     let core = &node.h().core;
     until("it has a seat", || core.running().is_some()).await;
     let old = core.running().unwrap().seated;
-    let new = Seated { founding: FoundingId([9; 16]), ..old };
+    let new = SeatAssignment { bootstrap_id: BootstrapId([9; 16]), ..old };
     let left = async {
         while core.running().is_some_and(|running| running.seated == old) {
             tokio::task::yield_now().await;
@@ -412,80 +412,82 @@ async fn a_former_voter_changes_seats_though_nobody_waits_for_it() {
     until("it sits in the new seat", || core.running().is_some_and(|r| r.seated == new)).await;
 }
 
-/// The mesh takes them for alive, as it does for some seconds after a death.
+/// The mesh still considers them alive, as it does for a few seconds after a node dies.
 #[tokio::test(start_paused = true)]
-async fn voters_that_do_not_answer_are_not_counted_on() {
+async fn unresponsive_voters_count_as_down() {
     let world = World::default();
     let mut nodes = five_voters(&world).await;
     let leader = nodes.remove(leader_of(&nodes));
     let core = &leader.h().core;
     let seat = |n: &Node| n.h().seat().unwrap();
-    nodes[..2].iter().for_each(|n| n.h().set_silent(true));
-    until("they are silent", || !nodes[..2].iter().any(|n| core.voting.seats.answers(seat(n))))
-        .await;
+    nodes[..2].iter().for_each(|n| n.h().set_suspended(true));
+    until("they are silent", || {
+        !nodes[..2].iter().any(|n| core.voting.seats.is_responsive(seat(n)))
+    })
+    .await;
     assert!(nodes[..2].iter().all(|n| core.net.view().is_alive(n.id)));
     let running = core.running().unwrap();
-    let situation = core.situation(&running, &mut Memory::default()).unwrap();
-    for (place, node) in nodes.iter().enumerate() {
-        let dead_for = situation.seats[&seat(node)].dead_for;
-        assert_eq!(dead_for.is_some(), place < 2);
-        assert!(dead_for.is_none_or(|silent| silent < Duration::from_secs(1)), "not lost yet");
+    let view = core.membership_view(&running, &mut LeaderState::default()).unwrap();
+    for (index, node) in nodes.iter().enumerate() {
+        let dead_for = view.seats[&seat(node)].dead_for;
+        assert_eq!(dead_for.is_some(), index < 2);
+        assert!(dead_for.is_none_or(|outage| outage < Duration::from_secs(1)), "not lost yet");
     }
 }
 
-/// It was removed from the ledger by force a moment ago.
+/// The voter was evicted from the ledger a moment ago.
 #[tokio::test(start_paused = true)]
-async fn a_voter_without_a_record_is_counted_on() {
+async fn voter_without_a_mesh_record_counts_as_alive() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     let leader = leader_of(&nodes);
     let (core, other) = (&nodes[leader].h().core, &nodes[(leader + 1) % 3]);
     world.forget(other.id);
-    let situation = core.situation(&core.running().unwrap(), &mut Memory::default()).unwrap();
-    assert_eq!(situation.seats[&other.h().seat().unwrap()].dead_for, None);
+    let view = core.membership_view(&core.running().unwrap(), &mut LeaderState::default()).unwrap();
+    assert_eq!(view.seats[&other.h().seat().unwrap()].dead_for, None);
     assert!(core.status().voters.iter().all(|voter| voter.alive));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_take_the_log_keeps_no_other_from_it() {
+async fn failing_learner_does_not_block_other_candidates() {
     let world = World::default();
     let mut nodes = world.grown(2).await;
-    // Alive, and first in line.
-    nodes[1].h().set_silent(true);
+    // This node is alive and is the first candidate.
+    nodes[1].h().set_suspended(true);
     for n in 3..=4 {
-        nodes.push(world.started(n, Founding::Observer).await);
+        nodes.push(world.started(n, BootstrapMode::Observer).await);
         all_joined(&nodes).await;
     }
-    until("the others vote", || nodes[0].settled_voters() == 3).await;
+    until("the others vote", || nodes[0].committed_voters() == 3).await;
 }
 
 #[tokio::test]
-async fn a_seat_given_again_has_all_the_time_again() {
+async fn removed_seat_loses_its_unresponsive_timer() {
     let world = World::default();
-    let nodes = founded(&world).await;
+    let nodes = bootstrapped(&world).await;
     let core = &nodes[leader_of(&nodes)].h().core;
-    let mut memory = Memory::default();
-    memory.unanswered.insert(RaftId([99; 16]), Instant::now());
-    core.situation(&core.running().unwrap(), &mut memory).unwrap();
-    assert!(!memory.unanswered.contains_key(&RaftId([99; 16])));
+    let mut state = LeaderState::default();
+    state.unresponsive.insert(RaftId([99; 16]), Instant::now());
+    core.membership_view(&core.running().unwrap(), &mut state).unwrap();
+    assert!(!state.unresponsive.contains_key(&RaftId([99; 16])));
 }
 
-/// It was away when it was to vote, again and again.
+/// The node was repeatedly down when it was about to become a voter.
 #[tokio::test(start_paused = true)]
-async fn who_votes_was_not_given_up() {
+async fn becoming_a_voter_clears_learner_failures() {
     let world = World::default();
     let nodes = five_voters(&world).await;
     let core = &nodes[leader_of(&nodes)].h().core;
-    let mut memory = Memory::default();
-    memory.given_up.insert(nodes[4].id, (Instant::now(), 9));
-    core.situation(&core.running().unwrap(), &mut memory).unwrap();
-    assert!(memory.given_up.is_empty());
+    let mut state = LeaderState::default();
+    state.failed_learners.insert(nodes[4].id, (Instant::now(), 9));
+    core.membership_view(&core.running().unwrap(), &mut state).unwrap();
+    assert!(state.failed_learners.is_empty());
 }
 
-/// Their Nodes were deleted, and Kubernetes ends their agents at once.
+/// Their Nodes were deleted, and Kubernetes terminates their agents immediately.
 #[tokio::test(start_paused = true)]
-async fn votes_move_before_most_voters_go() {
+async fn votes_move_before_a_majority_of_voters_leaves() {
     let world = World::default();
     let mut nodes = grown_to(&world, 4).await;
     until("three voters", || nodes[3].h().status().voters.len() == 3).await;
@@ -497,7 +499,7 @@ async fn votes_move_before_most_voters_go() {
     assert_eq!(seats.len(), 2);
     nodes.iter().chain(&leave).for_each(|n| n.h().set_leaving(ids.clone()));
     until("at most one of them votes", || {
-        nodes.iter().filter(|n| n.settled_voters() == 3).any(|n| {
+        nodes.iter().filter(|n| n.committed_voters() == 3).any(|n| {
             let metrics = n.h().core.running().unwrap().metrics();
             metrics.membership_config.voter_ids().filter(|id| seats.contains(id)).count() <= 1
         })
@@ -517,7 +519,7 @@ async fn the_only_vote_is_handed_over_and_may_return() {
     for (from, to) in [(0, 1), (1, 0)] {
         let ids = BTreeSet::from([nodes[from].id]);
         nodes.iter().for_each(|n| n.h().set_leaving(ids.clone()));
-        until("the other leads", || nodes[to].leads()).await;
+        until("the other leads", || nodes[to].is_leader()).await;
         until("it follows", || nodes[from].h().status().role == "follower").await;
         assert_eq!(nodes[from].acquire().await.len(), 1);
         assert_eq!(nodes[to].acquire().await.len(), 1);
@@ -528,12 +530,12 @@ async fn the_only_vote_is_handed_over_and_may_return() {
 }
 
 #[tokio::test]
-async fn who_was_removed_is_forgotten() {
+async fn evicted_node_is_no_longer_tracked_as_down() {
     let world = World::default();
-    let mut nodes = founded(&world).await;
+    let mut nodes = bootstrapped(&world).await;
     let mut gone = nodes.remove((leader_of(&nodes) + 1) % 3);
     world.stop(&mut gone).await;
-    let absent = |n: &Node| n.h().core.electorate.gone_since.lock().unwrap().contains_key(&gone.id);
+    let absent = |n: &Node| n.h().core.selection.down_since.lock().unwrap().contains_key(&gone.id);
     until("its absence is noted", || nodes.iter().all(absent)).await;
     nodes[0].h().propose(Op::Evict { node: gone.id }, Duration::from_secs(60)).await.unwrap();
     until("all know", || nodes.iter().all(|n| n.h().ledger().member(gone.id).is_none())).await;

@@ -1,5 +1,5 @@
-//! The log on disk and the engine's messages, byte for byte. Their types are partly the
-//! library's: an update of it must not change them.
+//! Golden test for the exact bytes of the on-disk log and the Raft messages. Some of the types
+//! belong to openraft, and upgrading it must not change their encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use openraft::raft::{
 };
 use openraft::{CommittedLeaderId, EntryPayload, Membership};
 use serde::{Serialize, de::DeserializeOwned};
-use weft_proto::id::{ClusterId, FoundingId, NodeId, RaftId, RequestId};
+use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Command, Op, Outcome};
 
 use crate::consensus::types::{
@@ -18,7 +18,7 @@ use crate::consensus::types::{
 };
 
 const FILE: &str = include_str!("golden.txt");
-const WHAT_TO_DO: &str = "the log of every voter and its messages to voters of the version before \
+const FAILURE_HINT: &str = "the log of every voter and its messages to voters of the version before \
     have these bytes. Do not change the line: keep reading and writing them, or, for a form of \
     its own, see ARCHITECTURE.md, Versions";
 
@@ -26,7 +26,7 @@ const NODE: NodeId = NodeId([0x11; 16]);
 const SEAT: RaftId = RaftId([0x55; 16]);
 const OTHER: RaftId = RaftId([0x77; 16]);
 
-type Answer<T> = Result<T, openraft::error::RaftError<RaftId>>;
+type Response<T> = Result<T, openraft::error::RaftError<RaftId>>;
 
 fn line<T: Serialize + DeserializeOwned>(name: &str, value: &T) -> String {
     let bytes = encode(value).unwrap();
@@ -70,7 +70,7 @@ fn all() -> Vec<String> {
     let mut lines = vec![
         line("owner", &NODE),
         line("raft-id", &SEAT),
-        line("founding", &FoundingId([0x44; 16])),
+        line("founding", &BootstrapId([0x44; 16])),
         line("vote", &Vote::new_committed(3, SEAT)),
         line("vote-open", &Vote::new(4, OTHER)),
         line("committed", &Some(id(9))),
@@ -93,20 +93,20 @@ fn all() -> Vec<String> {
             leader_commit: Some(id(7)),
         },
     ));
-    for (name, answer) in [
+    for (name, response) in [
         ("appended", AppendEntriesResponse::Success),
         ("appended-part", AppendEntriesResponse::PartialSuccess(Some(id(10)))),
         ("append-conflict", AppendEntriesResponse::Conflict),
         ("append-higher", AppendEntriesResponse::HigherVote(Vote::new(5, OTHER))),
     ] {
-        lines.push(line::<Answer<AppendEntriesResponse<RaftId>>>(name, &Ok(answer)));
+        lines.push(line::<Response<AppendEntriesResponse<RaftId>>>(name, &Ok(response)));
     }
     lines.push(line(
         "ask-vote",
         &VoteRequest { vote: Vote::new(4, OTHER), last_log_id: Some(id(9)) },
     ));
     let given = VoteResponse { vote, vote_granted: true, last_log_id: Some(id(9)) };
-    lines.push(line::<Answer<VoteResponse<RaftId>>>("voted", &Ok(given)));
+    lines.push(line::<Response<VoteResponse<RaftId>>>("voted", &Ok(given)));
     lines.push(line(
         "install",
         &InstallSnapshotRequest::<TypeConfig> {
@@ -117,7 +117,7 @@ fn all() -> Vec<String> {
             done: true,
         },
     ));
-    lines.push(line::<Answer<InstallSnapshotResponse<RaftId>>>(
+    lines.push(line::<Response<InstallSnapshotResponse<RaftId>>>(
         "installed",
         &Ok(InstallSnapshotResponse { vote }),
     ));
@@ -126,10 +126,10 @@ fn all() -> Vec<String> {
 
 #[test]
 fn the_log_and_its_messages_are_frozen() {
-    let kept: Vec<_> = FILE.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
+    let golden: Vec<_> = FILE.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
     let all = all();
-    for (now, then) in all.iter().zip(&kept) {
-        assert_eq!(now, then, "{WHAT_TO_DO}\nall lines of now:\n{}", all.join("\n"));
+    for (actual, expected) in all.iter().zip(&golden) {
+        assert_eq!(actual, expected, "{FAILURE_HINT}\nall lines of now:\n{}", all.join("\n"));
     }
-    assert_eq!(all.len(), kept.len(), "a line for each\n{}", all.join("\n"));
+    assert_eq!(all.len(), golden.len(), "a line for each\n{}", all.join("\n"));
 }

@@ -1,9 +1,9 @@
-//! Whole nodes over a mesh in memory.
+//! Tests of complete consensus nodes over an in-memory mesh.
 
 mod clusters;
 mod faults;
 mod golden;
-mod predating_recovery;
+mod lagging;
 mod removed;
 mod world;
 

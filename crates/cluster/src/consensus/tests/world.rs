@@ -1,4 +1,4 @@
-//! Nodes over a mesh in memory, with partitions, crashes and lost disks.
+//! Test harness: nodes over an in-memory mesh, with partitions, crashes and lost disks.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
 use super::super::{
-    Consensus, ConsensusConfig, ConsensusError, ConsensusHandle, Founding, StoreError,
+    BootstrapMode, Consensus, ConsensusConfig, ConsensusError, ConsensusHandle, StoreError,
 };
 use weft_testkit::TempDir;
 use weft_testkit::mesh::MemoryMesh;
 
-/// See the module. Clones are the same.
+/// The in-memory network of a test. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct World(MemoryMesh);
 
@@ -25,39 +25,39 @@ impl Deref for World {
     }
 }
 
-/// One node of the world.
+/// A test node.
 pub(crate) struct Node {
     pub id: NodeId,
     pub name: String,
     pub dir: TempDir,
-    pub founding: Founding,
+    pub bootstrap: BootstrapMode,
     pub ranges: &'static str,
     pub handle: Option<ConsensusHandle>,
     session: u64,
 }
 
-pub(crate) fn seats(members: &[&str], mine: &str) -> Founding {
-    Founding::Seats {
+pub(crate) fn seats(members: &[&str], mine: &str) -> BootstrapMode {
+    BootstrapMode::MemberList {
         members: members.iter().map(|m| (*m).to_owned()).collect(),
         mine: members.contains(&mine).then(|| mine.to_owned()),
     }
 }
 
 impl World {
-    /// A node that is not started yet.
-    pub(crate) fn node(&self, n: u8, founding: Founding) -> Node {
+    /// Creates a node without starting it.
+    pub(crate) fn node(&self, n: u8, bootstrap: BootstrapMode) -> Node {
         Node {
             id: NodeId([n; 16]),
             name: format!("n{n}"),
             dir: TempDir::new(),
-            founding,
+            bootstrap,
             ranges: "10.32.0.0/16",
             handle: None,
             session: 1,
         }
     }
 
-    /// Started nodes of one list.
+    /// Starts one node for each entry of a member list.
     pub(crate) async fn cluster(&self, members: &[&str]) -> Vec<Node> {
         let mut nodes = Vec::new();
         for (n, address) in (1..).zip(members) {
@@ -66,33 +66,34 @@ impl World {
         nodes
     }
 
-    /// The same; they have joined, and one of them leads.
-    pub(crate) async fn founded(&self, members: &[&str]) -> Vec<Node> {
+    /// Like `cluster`, but waits until all nodes have joined and one is the leader.
+    pub(crate) async fn bootstrapped(&self, members: &[&str]) -> Vec<Node> {
         let nodes = self.cluster(members).await;
         all_joined(&nodes).await;
-        until("a leader", || nodes.iter().any(Node::leads)).await;
+        until("a leader", || nodes.iter().any(Node::is_leader)).await;
         nodes
     }
 
-    /// A founder and who came later, so many in all; they have joined.
+    /// Starts a bootstrap node, adds nodes until there are `count`, and waits until all have
+    /// joined.
     pub(crate) async fn grown(&self, count: u8) -> Vec<Node> {
-        let mut nodes = vec![self.started(1, Founding::Single).await];
+        let mut nodes = vec![self.started(1, BootstrapMode::Single).await];
         for n in 2..=count {
-            nodes.push(self.started(n, Founding::Observer).await);
+            nodes.push(self.started(n, BootstrapMode::Observer).await);
         }
         all_joined(&nodes).await;
         nodes
     }
 
-    /// A node that runs.
-    pub(crate) async fn started(&self, n: u8, founding: Founding) -> Node {
-        let mut node = self.node(n, founding);
+    /// Creates and starts a node.
+    pub(crate) async fn started(&self, n: u8, bootstrap: BootstrapMode) -> Node {
+        let mut node = self.node(n, bootstrap);
         self.start(&mut node).await.unwrap();
         node
     }
 
     pub(crate) async fn start(&self, node: &mut Node) -> Result<(), ConsensusError> {
-        let net = self.enter(node.id, &node.name, node.session);
+        let net = self.add_node(node.id, &node.name, node.session);
         node.session += 1;
         let limit = Instant::now() + Duration::from_secs(20);
         let (handle, service) = loop {
@@ -102,13 +103,13 @@ impl World {
                 name: node.name.clone(),
                 ranges: vec![node.ranges.parse().unwrap()],
                 session: node.session,
-                founding: node.founding.clone(),
+                bootstrap: node.bootstrap.clone(),
                 quarantine: Duration::from_secs(60),
                 voter_dead_after: Duration::from_secs(3),
-                ask_first: false,
+                start_suspended: false,
             };
             match Consensus::start(config, Arc::clone(&net)).await {
-                // A life before this one is still letting go of the file.
+                // The previous run has not released the file yet.
                 Err(ConsensusError::Store(StoreError::InUse(_))) if Instant::now() < limit => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -120,17 +121,17 @@ impl World {
         Ok(())
     }
 
-    /// Stops a node; its disk stays.
+    /// Stops a node and keeps its disk.
     pub(crate) async fn stop(&self, node: &mut Node) {
-        self.leave(node.id);
+        self.stop_serving(node.id);
         if let Some(handle) = node.handle.take() {
             handle.shutdown().await;
         }
     }
 
-    /// Puts nodes into a group; only nodes of a group reach each other.
+    /// Moves nodes into a network partition. Only nodes in the same group reach each other.
     pub(crate) fn group(&self, nodes: &[&Node], group: u8) {
-        self.0.group(nodes.iter().map(|node| node.id), group);
+        self.0.set_partition(nodes.iter().map(|node| node.id), group);
     }
 }
 
@@ -139,12 +140,12 @@ impl Node {
         self.handle.as_ref().unwrap()
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.h().status().role == "leader"
     }
 
-    /// Voters of a membership that is committed and not joint; else none.
-    pub(crate) fn settled_voters(&self) -> usize {
+    /// Returns the number of voters if the membership is committed and not joint, otherwise 0.
+    pub(crate) fn committed_voters(&self) -> usize {
         let Some(running) = self.h().core.running() else { return 0 };
         let metrics = running.metrics();
         let config = &metrics.membership_config;
@@ -168,7 +169,7 @@ impl Node {
     }
 }
 
-/// Waits for a condition; a minute is for overloaded machines only.
+/// Waits for a condition. The timeout is this long only for overloaded machines.
 pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let limit = Instant::now() + Duration::from_secs(90);
     while !condition() {
@@ -177,11 +178,11 @@ pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// The place of the one that leads.
+/// Returns the index of the leader.
 pub(crate) fn leader_of(nodes: &[Node]) -> usize {
-    nodes.iter().position(Node::leads).unwrap()
+    nodes.iter().position(Node::is_leader).unwrap()
 }
 
 pub(crate) async fn all_joined(nodes: &[Node]) {
-    until("all joined", || nodes.iter().all(|n| n.h().joined())).await;
+    until("all joined", || nodes.iter().all(|n| n.h().has_joined())).await;
 }

@@ -1,4 +1,4 @@
-//! Several nodes: a small range used to the last address, and the log away.
+//! Multi-node tests: exhausting a small range, and losing the quorum.
 
 use super::*;
 use crate::leases::BackendError;
@@ -8,33 +8,30 @@ fn hosts(range: &str) -> BTreeSet<IpAddr> {
 }
 
 #[tokio::test]
-async fn a_tiny_range_to_the_last_address() {
+async fn tiny_range_is_used_up_to_the_last_address() {
     const RANGE: &str = "10.32.1.0/28";
     let (_shared, nodes, _dir) = cluster(RANGE, 3);
-    // All at once, from everywhere.
+    // Allocate concurrently on all nodes.
     let mut tasks = tokio::task::JoinSet::new();
     for at in 0..14usize {
         let service = Arc::clone(&nodes[at % 3].service);
         tasks.spawn(async move {
             let key = key(&format!("p{at}"));
-            service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
+            service.allocate(&key, Family::V4, None, &metadata(&key), ALLOCATE_TIMEOUT).await
         });
     }
-    while let Some(answer) = tasks.join_next().await {
-        answer.unwrap().unwrap();
+    while let Some(result) = tasks.join_next().await {
+        result.unwrap().unwrap();
     }
     assert_eq!(check_unique(&nodes), hosts(RANGE));
 
     for (at, node) in nodes.iter().enumerate() {
-        let refused = node.add(&format!("late{at}")).await.unwrap_err();
-        assert!(
-            matches!(&refused, BackendError::Exhausted(why) if why.contains(RANGE)),
-            "{refused}"
-        );
+        let error = node.add(&format!("late{at}")).await.unwrap_err();
+        assert!(matches!(&error, BackendError::Exhausted(why) if why.contains(RANGE)), "{error}");
         assert!(node.service.stats().exhausted.is_some());
         assert!(node.service.stats().waiting.is_empty());
     }
-    // One comes free: here at once, and over there for whoever asks.
+    // A released address is available immediately on its node, and on request to any other.
     let freed = nodes[0].service.release(&key("p0")).unwrap();
     assert!(nodes[0].service.stats().exhausted.is_none());
     assert_eq!(nodes[1].add("again").await.unwrap(), freed[0]);
@@ -44,7 +41,7 @@ async fn a_tiny_range_to_the_last_address() {
 }
 
 #[tokio::test]
-async fn one_family_used_up_is_told_until_it_has_a_free_address() {
+async fn exhausted_family_is_reported_until_it_has_a_free_address() {
     let (_shared, nodes, _dir) = cluster("10.32.1.0/29,fd00::/120", 1);
     let service = &nodes[0].service;
     for at in 0..6 {
@@ -53,15 +50,15 @@ async fn one_family_used_up_is_told_until_it_has_a_free_address() {
     until("a spare of the other family", || service.stats().free6 > 0).await;
     nodes[0].add("late").await.unwrap_err();
     assert!(service.stats().exhausted.is_some_and(|why| why.contains("10.32.1.0/29")));
-    // An address whose rest ends is free without anybody being told.
-    let verdict = service.lock().families[0].verdict.clone();
+    // An address becomes free without any notification when its cooldown expires.
+    let failure = service.lock().families[0].failure.clone();
     service.release(&key("p0")).unwrap();
-    service.lock().families[0].verdict = verdict;
+    service.lock().families[0].failure = failure;
     assert!(service.stats().free4 > 0 && service.stats().exhausted.is_none());
 }
 
 #[tokio::test]
-async fn one_node_can_have_everything() {
+async fn one_node_can_use_the_whole_range() {
     const RANGE: &str = "10.32.1.0/28";
     let (_shared, nodes, _dir) = cluster(RANGE, 3);
     until("spares everywhere", || nodes.iter().all(|n| n.service.stats().owned4 > 0)).await;
@@ -78,11 +75,11 @@ async fn a_waiter_is_served_by_a_release() {
         nodes[0].add(&format!("p{at}")).await.unwrap();
     }
     assert!(matches!(nodes[0].add("late").await, Err(BackendError::Exhausted(_))));
-    nodes[0].seat.shared.set(Fate::NoQuorum);
+    nodes[0].env.shared.set(LogBehavior::NoQuorum);
     let service = Arc::clone(&nodes[0].service);
     let waits = tokio::spawn(async move {
         let key = key("waits");
-        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &metadata(&key), ALLOCATE_TIMEOUT).await
     });
     until("it waits", || !nodes[0].service.stats().waiting.is_empty()).await;
     let freed = nodes[0].service.release(&key("p3")).unwrap();
@@ -91,9 +88,9 @@ async fn a_waiter_is_served_by_a_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_quorum_requests_wait_and_are_told_why() {
-    let (shared, dir) = (Shared::founded("10.32.0.0/24", 1), TempDir::new());
-    shared.set(Fate::NoQuorum);
+async fn requests_wait_without_a_quorum_and_report_why() {
+    let (shared, dir) = (Shared::bootstrapped("10.32.0.0/24", 1), TempDir::new());
+    shared.set(LogBehavior::NoQuorum);
     let node = Node::run(&shared, 1, &dir);
     let late = node.add_within("a", Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(&late, BackendError::NotReady(why) if why.contains("n2, n3")), "{late}");
@@ -102,24 +99,24 @@ async fn without_quorum_requests_wait_and_are_told_why() {
     let service = Arc::clone(&node.service);
     let waits = tokio::spawn(async move {
         let key = key("a");
-        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &metadata(&key), ALLOCATE_TIMEOUT).await
     });
     until("status says why", || node.service.stats().blocked.is_some()).await;
-    shared.set(Fate::Works);
+    shared.set(LogBehavior::Commit);
     waits.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_quorum_hoards_no_blocks() {
-    let (shared, dir) = (Shared::founded("10.32.0.0/16", 1), TempDir::new());
-    // Every try is committed; none is heard of.
-    shared.set(Fate::AnswerLost);
+    let (shared, dir) = (Shared::bootstrapped("10.32.0.0/16", 1), TempDir::new());
+    // Every attempt is committed, but every response is lost.
+    shared.set(LogBehavior::ResponseLost);
     let node = Node::start(&shared, 1, &dir);
-    node.seat.held.lock().unwrap().replace(Arc::clone(&shared.lock().ledger));
+    node.env.frozen.lock().unwrap().replace(Arc::clone(&shared.lock().ledger));
     let supplier = Supplier::new(
         Arc::clone(&node.service),
-        Arc::clone(&node.seat) as Arc<dyn Registry>,
-        Arc::clone(&node.seat) as Arc<dyn PeerNet>,
+        Arc::clone(&node.env) as Arc<dyn LedgerClient>,
+        Arc::clone(&node.env) as Arc<dyn PeerNet>,
     );
     node.supplier.set(tokio::spawn(supplier.run())).unwrap();
     let tries = |shared: &Shared| {
@@ -128,40 +125,40 @@ async fn a_lost_quorum_hoards_no_blocks() {
     };
     let _ = node.add_within("a", Duration::from_millis(1_200)).await;
     assert!(tries(&shared) > 1, "it kept trying");
-    assert_eq!(shared.lock().ledger.blocks_of(node.seat.me).count(), 1);
+    assert_eq!(shared.lock().ledger.blocks_of(node.env.me).count(), 1);
 }
 
 #[tokio::test]
-async fn who_hangs_up_is_forgotten() {
-    let (shared, dir) = (Shared::founded("10.32.0.0/24", 1), TempDir::new());
-    shared.set(Fate::NoQuorum);
+async fn canceled_request_leaves_the_wait_queue() {
+    let (shared, dir) = (Shared::bootstrapped("10.32.0.0/24", 1), TempDir::new());
+    shared.set(LogBehavior::NoQuorum);
     let node = Node::run(&shared, 1, &dir);
     let service = Arc::clone(&node.service);
     let waits = tokio::spawn(async move {
         let key = key("a");
-        let _busy = IpamService::begin(&service, &key).unwrap();
-        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
+        let _busy = IpamService::lock_attachment(&service, &key).unwrap();
+        service.allocate(&key, Family::V4, None, &metadata(&key), ALLOCATE_TIMEOUT).await
     });
     until("it waits", || !node.service.stats().waiting.is_empty()).await;
     waits.abort();
     assert!(waits.await.is_err());
     assert!(node.service.stats().waiting.is_empty());
-    drop(IpamService::begin(&node.service, &key("a")).unwrap());
-    shared.set(Fate::Works);
+    drop(IpamService::lock_attachment(&node.service, &key("a")).unwrap());
+    shared.set(LogBehavior::Commit);
     node.add("b").await.unwrap();
     assert!(node.service.lease(&key("a")).is_none());
 }
 
-/// Each takes half of the time that there is.
+/// Each unresponsive donor uses up half of the round timeout.
 #[tokio::test(start_paused = true)]
-async fn who_did_not_answer_is_asked_last_the_next_time() {
-    let (shared, dir) = (Shared::founded("10.32.1.0/28", 5), TempDir::new());
+async fn unresponsive_donor_is_tried_last_next_time() {
+    let (shared, dir) = (Shared::bootstrapped("10.32.1.0/28", 5), TempDir::new());
     for owner in 2..=5 {
         let request = RequestId { node: node(201), session: 1, seq: u64::from(owner) };
         shared.apply(request, Op::Acquire { node: node(owner), ipv6: false, count: 2 });
     }
     let others: Vec<_> = (2..=5).map(|n| Node::start(&shared, n, &dir)).collect();
-    shared.lock().silent = [2, 3, 4].map(node).into();
+    shared.lock().unresponsive = [2, 3, 4].map(node).into();
     let first = Node::run(&shared, 1, &dir);
     let late = first.add("a").await.unwrap_err();
     assert!(late.to_string().contains("want of time"), "{late}");
@@ -169,10 +166,10 @@ async fn who_did_not_answer_is_asked_last_the_next_time() {
     check_unique(others.iter().chain([&first]));
 }
 
-/// Runtimes and Events show the beginning of an error only.
+/// Runtimes and Events show only the beginning of an error.
 #[tokio::test]
-async fn of_many_owners_a_few_are_named_before_what_helps() {
-    let (shared, dir) = (Shared::founded("10.32.1.0/28", 7), TempDir::new());
+async fn exhaustion_error_lists_few_owners_before_the_hint() {
+    let (shared, dir) = (Shared::bootstrapped("10.32.1.0/28", 7), TempDir::new());
     for (owner, seq) in [1, 2, 3, 4, 5, 6, 7, 1].into_iter().zip(1..) {
         let request = RequestId { node: node(201), session: 1, seq };
         shared.apply(request, Op::Acquire { node: node(owner), ipv6: false, count: 1 });
@@ -184,10 +181,10 @@ async fn of_many_owners_a_few_are_named_before_what_helps() {
         }
     }
     assert_eq!(check_unique(&nodes), hosts("10.32.1.0/28"));
-    let first = nodes.remove(0).supplied();
-    let refused = first.add("late").await.unwrap_err().to_string();
-    assert!(refused.contains("(n2: none free, ") && refused.contains(" and 1 more)"), "{refused}");
-    assert!(refused.ends_with("`agent grow`") && !refused.contains("n7"), "{refused}");
+    let first = nodes.remove(0).with_supplier();
+    let error = first.add("late").await.unwrap_err().to_string();
+    assert!(error.contains("(n2: none free, ") && error.contains(" and 1 more)"), "{error}");
+    assert!(error.ends_with("`agent grow`") && !error.contains("n7"), "{error}");
 }
 
 #[tokio::test]
@@ -202,13 +199,13 @@ async fn dead_owners_are_named() {
         world.view = Arc::new(view);
     }
     let mut at = 0;
-    let refused = loop {
+    let error = loop {
         at += 1;
         match nodes[0].add(&format!("p{at}")).await {
             Ok(_) => assert!(at < 7),
             Err(e) => break e.to_string(),
         }
     };
-    assert!(refused.contains("n2") && refused.contains("rmpeer"), "{refused}");
+    assert!(error.contains("n2") && error.contains("rmpeer"), "{error}");
     check_unique(&nodes);
 }

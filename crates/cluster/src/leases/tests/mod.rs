@@ -1,10 +1,10 @@
-//! Many nodes' real IPAM parts over one real ledger, with a registry and a
-//! network that can be told to misbehave.
+//! Test harness: the real IPAM components of several nodes over one real ledger, with a ledger
+//! client and a network that can inject faults.
 
 mod cluster;
 mod leases;
-mod promises;
 mod schedules;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,14 +23,14 @@ use weft_proto::ledger::{Command, Op, Outcome};
 use weft_proto::wire::v1::NodeRecord;
 
 use super::journal::Journal;
-use super::{IpamService, LeaseFacts, Registry, Supplier};
+use super::{IpamService, LeaseMetadata, LedgerClient, Supplier};
 use crate::leases::pending_transfers::PendingTransfers;
 use crate::leases::transfers::Donations;
 use futures_util::future::BoxFuture;
 use weft_mesh::net::{CallError, Liveness, Member, MeshView, PeerNet, Service};
 use weft_testkit::TempDir;
 
-const LONG: Duration = Duration::from_secs(20);
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 16])
@@ -40,35 +40,35 @@ fn key(id: &str) -> AttachmentKey {
     AttachmentKey { container_id: id.to_owned(), ifname: "eth0".to_owned() }
 }
 
-fn facts(key: &AttachmentKey) -> LeaseFacts {
-    LeaseFacts { host_ifname: format!("weft{}", key.container_id), ..LeaseFacts::default() }
+fn metadata(key: &AttachmentKey) -> LeaseMetadata {
+    LeaseMetadata { host_ifname: format!("weft{}", key.container_id), ..LeaseMetadata::default() }
 }
 
-/// What the log does with a command.
+/// How the fake log handles a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Works,
+enum LogBehavior {
+    Commit,
     /// Nothing is committed.
     NoQuorum,
-    /// Committed; the one who asked never hears of it.
-    AnswerLost,
+    /// The command is committed, but the proposer gets no response.
+    ResponseLost,
 }
 
 struct World {
     ledger: Arc<Ledger>,
     clock: u64,
-    fate: Fate,
-    /// Fates of the next commands, before `fate` counts again.
-    script: Vec<Fate>,
+    behavior: LogBehavior,
+    /// Behaviors for the next commands, before `behavior` applies again.
+    script: Vec<LogBehavior>,
     services: BTreeMap<NodeId, Weak<Donations>>,
-    /// Nodes that seem to live and never answer.
-    silent: BTreeSet<NodeId>,
+    /// Nodes that appear alive but never respond.
+    unresponsive: BTreeSet<NodeId>,
     view: Arc<MeshView>,
-    /// Commands applied.
+    /// The commands that were applied.
     log: Vec<Op>,
 }
 
-/// One log for all.
+/// The log shared by all nodes.
 struct Shared(Mutex<World>);
 
 impl Shared {
@@ -76,29 +76,29 @@ impl Shared {
         self.0.lock().unwrap()
     }
 
-    /// `ranges`: one, or one of each family with a comma between.
-    fn founded(ranges: &str, nodes: u8) -> Arc<Self> {
+    /// Bootstraps a ledger. `ranges` is one CIDR, or one per family separated by a comma.
+    fn bootstrapped(ranges: &str, nodes: u8) -> Arc<Self> {
         let members = (1..=nodes).map(|n| (node(n), member(n))).collect();
         let world = World {
             ledger: Arc::new(Ledger::new()),
             clock: 1_000,
-            fate: Fate::Works,
+            behavior: LogBehavior::Commit,
             script: Vec::new(),
             services: BTreeMap::new(),
-            silent: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
             view: Arc::new(MeshView { members }),
             log: Vec::new(),
         };
         let shared = Arc::new(Self(Mutex::new(world)));
         let ranges: Vec<ipnet::IpNet> = ranges.split(',').map(|r| r.parse().unwrap()).collect();
-        let found =
-            Op::Found { cluster: ClusterId([7; 16]), ranges: ranges.clone(), quarantine_ms: 1 };
+        let bootstrap =
+            Op::Bootstrap { cluster: ClusterId([7; 16]), ranges: ranges.clone(), quarantine_ms: 1 };
         let mut seq = 0;
         let mut apply = |op| {
             seq += 1;
             shared.apply(RequestId { node: node(200), session: 1, seq }, op)
         };
-        assert_eq!(apply(found).1, Outcome::Done);
+        assert_eq!(apply(bootstrap).1, Outcome::Done);
         for n in 1..=nodes {
             let (name, ranges) = (format!("n{n}"), ranges.clone());
             let joined = apply(Op::Join { node: node(n), name, ranges, replace: false });
@@ -118,8 +118,8 @@ impl Shared {
         (at, outcome)
     }
 
-    fn set(&self, fate: Fate) {
-        self.lock().fate = fate;
+    fn set(&self, behavior: LogBehavior) {
+        self.lock().behavior = behavior;
     }
 }
 
@@ -128,20 +128,20 @@ fn member(number: u8) -> Member {
     Member { record: record.into(), liveness: Liveness::Alive }
 }
 
-/// One life of one node, as its parts see the world.
-struct Seat {
+/// Fake ledger client and network for one run of one node.
+struct NodeEnv {
     shared: Arc<Shared>,
     me: NodeId,
     session: u64,
     seq: AtomicU64,
-    /// The ledger as it was when this replica was held back.
-    held: Mutex<Option<Arc<Ledger>>>,
+    /// If set, the replica is frozen at this ledger.
+    frozen: Mutex<Option<Arc<Ledger>>>,
     views: watch::Sender<Arc<MeshView>>,
 }
 
-impl Registry for Seat {
+impl LedgerClient for NodeEnv {
     fn ledger(&self) -> Arc<Ledger> {
-        let held = self.held.lock().unwrap().clone();
+        let held = self.frozen.lock().unwrap().clone();
         held.unwrap_or_else(|| Arc::clone(&self.shared.lock().ledger))
     }
 
@@ -149,25 +149,25 @@ impl Registry for Seat {
         &self,
         request: RequestId,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<(u64, Outcome), String>> {
         Box::pin(async move {
             tokio::task::yield_now().await;
-            let fate = {
+            let behavior = {
                 let mut world = self.shared.lock();
-                let fate = world.fate;
-                if world.script.is_empty() { fate } else { world.script.remove(0) }
+                let behavior = world.behavior;
+                if world.script.is_empty() { behavior } else { world.script.remove(0) }
             };
-            let pause = patience.min(Duration::from_millis(20));
-            match fate {
-                Fate::Works => Ok(self.shared.apply(request, op)),
-                Fate::NoQuorum => {
-                    tokio::time::sleep(pause).await;
+            let delay = timeout.min(Duration::from_millis(20));
+            match behavior {
+                LogBehavior::Commit => Ok(self.shared.apply(request, op)),
+                LogBehavior::NoQuorum => {
+                    tokio::time::sleep(delay).await;
                     Err("no quorum: voters not reachable: n2, n3".to_owned())
                 }
-                Fate::AnswerLost => {
+                LogBehavior::ResponseLost => {
                     let _ = self.shared.apply(request, op);
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                     Err("no quorum: the answer was lost".to_owned())
                 }
             }
@@ -180,7 +180,7 @@ impl Registry for Seat {
     }
 }
 
-impl PeerNet for Seat {
+impl PeerNet for NodeEnv {
     fn me(&self) -> NodeId {
         self.me
     }
@@ -193,7 +193,7 @@ impl PeerNet for Seat {
         self.views.subscribe()
     }
 
-    fn neighbours(&self) -> Vec<NodeId> {
+    fn neighbors(&self) -> Vec<NodeId> {
         Vec::new()
     }
 
@@ -201,20 +201,20 @@ impl PeerNet for Seat {
         &self,
         to: NodeId,
         request: Frame,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, CallError>> {
-        let (silent, donor) = {
+        let (unresponsive, donor) = {
             let world = self.shared.lock();
-            (world.silent.contains(&to), world.services.get(&to).and_then(Weak::upgrade))
+            (world.unresponsive.contains(&to), world.services.get(&to).and_then(Weak::upgrade))
         };
         Box::pin(async move {
-            if silent {
-                tokio::time::sleep(patience).await;
-                return Err(CallError::Timeout { node: to, after: patience });
+            if unresponsive {
+                tokio::time::sleep(timeout).await;
+                return Err(CallError::Timeout { node: to, after: timeout });
             }
             let gone = || CallError::Unreachable { node: to, why: "nobody there".into() };
-            let answer = donor.ok_or_else(gone)?.handle(self.me, request).await;
-            answer.map_err(CallError::Refused)?.ok_or_else(gone)
+            let response = donor.ok_or_else(gone)?.handle(self.me, request).await;
+            response.map_err(CallError::Rejected)?.ok_or_else(gone)
         })
     }
 
@@ -223,72 +223,69 @@ impl PeerNet for Seat {
     fn update_record(&self, _change: Box<dyn FnOnce(&mut NodeRecord) + Send>) {}
 }
 
-/// One life of a node.
+/// One run of a node.
 struct Node {
     service: Arc<IpamService>,
     donations: Arc<Donations>,
-    seat: Arc<Seat>,
+    env: Arc<NodeEnv>,
     supplier: OnceLock<tokio::task::JoinHandle<()>>,
 }
 
 impl Node {
-    /// Reads what earlier lives left in `dir`, as the agent does.
+    /// Loads the state that earlier runs left in `dir`, as the agent does.
     fn open(shared: &Arc<Shared>, number: u8, dir: &Path) -> Self {
         static SESSION: AtomicU64 = AtomicU64::new(10);
         let me = node(number);
-        let seat = Arc::new(Seat {
+        let env = Arc::new(NodeEnv {
             shared: Arc::clone(shared),
             me,
             session: SESSION.fetch_add(1, Ordering::Relaxed),
             seq: AtomicU64::new(1),
-            held: Mutex::default(),
+            frozen: Mutex::default(),
             views: watch::Sender::new(Arc::default()),
         });
-        let (journal, found) = Journal::open(&dir.join(format!("leases{number}.json"))).unwrap();
-        let service = IpamService::new(me, Duration::ZERO, journal, &found);
-        service.rebuilt().unwrap();
-        let promises = PendingTransfers::open(&dir.join(format!("promises{number}.json"))).unwrap();
-        let registry: Arc<dyn Registry> = Arc::clone(&seat) as Arc<dyn Registry>;
-        let donations = Donations::new(Arc::clone(&service), registry, promises);
+        let (journal, contents) = Journal::open(&dir.join(format!("leases{number}.json"))).unwrap();
+        let service = IpamService::new(me, Duration::ZERO, journal, &contents);
+        service.finish_rebuild().unwrap();
+        let pending = PendingTransfers::open(&dir.join(format!("promises{number}.json"))).unwrap();
+        let client: Arc<dyn LedgerClient> = Arc::clone(&env) as Arc<dyn LedgerClient>;
+        let donations = Donations::new(Arc::clone(&service), client, pending);
         shared.lock().services.insert(me, Arc::downgrade(&donations));
-        Self { service, donations, seat, supplier: OnceLock::new() }
+        Self { service, donations, env, supplier: OnceLock::new() }
     }
 
-    /// The same, and it has heard of the ledger.
+    /// Like `open`, but also syncs with the ledger.
     fn start(shared: &Arc<Shared>, number: u8, dir: &Path) -> Self {
         let node = Self::open(shared, number, dir);
-        node.service.follow(&node.seat.ledger());
+        node.service.sync_with_ledger(&node.env.ledger());
         node
     }
 
-    /// The same with its supplier running.
+    /// Like `start`, but also runs the supplier.
     fn run(shared: &Arc<Shared>, number: u8, dir: &Path) -> Self {
-        Self::start(shared, number, dir).supplied()
+        Self::start(shared, number, dir).with_supplier()
     }
 
-    fn supplied(self) -> Self {
+    fn with_supplier(self) -> Self {
         let node = self;
         let supplier = Supplier::new(
             Arc::clone(&node.service),
-            Arc::clone(&node.seat) as Arc<dyn Registry>,
-            Arc::clone(&node.seat) as Arc<dyn PeerNet>,
+            Arc::clone(&node.env) as Arc<dyn LedgerClient>,
+            Arc::clone(&node.env) as Arc<dyn PeerNet>,
         );
         node.supplier.set(tokio::spawn(supplier.run())).unwrap();
         node
     }
 
     async fn add(&self, id: &str) -> Result<IpAddr, super::BackendError> {
-        self.add_within(id, LONG).await
+        self.add_within(id, ALLOCATE_TIMEOUT).await
     }
 
-    async fn add_within(
-        &self,
-        id: &str,
-        patience: Duration,
-    ) -> Result<IpAddr, super::BackendError> {
+    async fn add_within(&self, id: &str, timeout: Duration) -> Result<IpAddr, super::BackendError> {
         let key = key(id);
-        let answer = self.service.allocate(&key, Family::V4, None, &facts(&key), patience).await;
-        answer.map(|(address, _)| address)
+        let response =
+            self.service.allocate(&key, Family::V4, None, &metadata(&key), timeout).await;
+        response.map(|(address, _)| address)
     }
 }
 
@@ -301,31 +298,32 @@ impl Drop for Node {
 }
 
 fn cluster(range: &str, nodes: u8) -> (Arc<Shared>, Vec<Node>, TempDir) {
-    let (shared, dir) = (Shared::founded(range, nodes), TempDir::new());
+    let (shared, dir) = (Shared::bootstrapped(range, nodes), TempDir::new());
     let nodes = (1..=nodes).map(|n| Node::run(&shared, n, &dir)).collect();
     (shared, nodes, dir)
 }
 
-/// No address is leased twice, none is leased by a node that does not own it.
+/// Asserts that no address is leased twice or by a node that does not own it. Returns the leased
+/// addresses.
 fn check_unique<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> BTreeSet<IpAddr> {
     let mut held = BTreeSet::new();
     for node in nodes {
-        let ledger = Arc::clone(&node.seat.shared.lock().ledger);
+        let ledger = Arc::clone(&node.env.shared.lock().ledger);
         for lease in node.service.leases() {
             for address in lease.addresses {
                 assert!(held.insert(address), "{address} is leased twice");
                 let owner = ledger.owner_of(address).map(|b| b.owner);
-                assert_eq!(owner, Some(node.seat.me), "{address} is leased by a stranger");
+                assert_eq!(owner, Some(node.env.me), "{address} is leased by a stranger");
             }
         }
     }
     held
 }
 
-/// Waits for something that must come.
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Waits for a condition, and panics on timeout.
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..5_000 {
-        if is_so() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,5 +1,5 @@
-//! Random work under random losses of answers: no address is ever shared, and
-//! when the log works again none is lost.
+//! Property test with random operations and randomly lost responses: no address is ever leased
+//! twice, and none is leaked once the log works again.
 
 use super::*;
 use proptest::prelude::*;
@@ -10,21 +10,25 @@ const RANGE: &str = "10.32.1.0/28";
 enum Step {
     Add(usize),
     Del(usize),
-    /// What happens to the next commands.
-    Fates(Vec<Fate>),
+    /// Sets how the log handles the next commands.
+    Script(Vec<LogBehavior>),
     Restart(usize),
-    /// An idle fragment goes back to the ledger.
-    GiveBack(usize),
+    /// Returns an idle fragment to the ledger.
+    ReturnFragment(usize),
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let fate = prop_oneof![Just(Fate::AnswerLost), Just(Fate::NoQuorum), Just(Fate::Works)];
+    let behavior = prop_oneof![
+        Just(LogBehavior::ResponseLost),
+        Just(LogBehavior::NoQuorum),
+        Just(LogBehavior::Commit)
+    ];
     prop_oneof![
         6 => (0..3usize).prop_map(Step::Add),
         3 => (0..64usize).prop_map(Step::Del),
-        3 => proptest::collection::vec(fate, 1..4).prop_map(Step::Fates),
+        3 => proptest::collection::vec(behavior, 1..4).prop_map(Step::Script),
         1 => (0..3usize).prop_map(Step::Restart),
-        2 => (0..3usize).prop_map(Step::GiveBack),
+        2 => (0..3usize).prop_map(Step::ReturnFragment),
     ]
 }
 
@@ -44,15 +48,15 @@ async fn play(steps: Vec<Step>) {
                 nodes[on].service.release(&key(&id)).unwrap();
             }
             Step::Del(_) => {}
-            Step::Fates(fates) => shared.lock().script = fates,
-            Step::GiveBack(on) => {
-                nodes[on].donations.settle_open().await;
-                nodes[on].donations.give_back().await;
+            Step::Script(script) => shared.lock().script = script,
+            Step::ReturnFragment(on) => {
+                nodes[on].donations.retry_pending().await;
+                nodes[on].donations.return_idle_fragments().await;
             }
             Step::Restart(on) => {
                 let number = u8::try_from(on + 1).unwrap();
                 let old = nodes.remove(on);
-                // The task holds the parts until it is really gone.
+                // The supplier task keeps the service alive until it has actually stopped.
                 let (supplier, service) =
                     (old.supplier.get().unwrap().abort_handle(), Arc::downgrade(&old.service));
                 supplier.abort();
@@ -65,18 +69,18 @@ async fn play(steps: Vec<Step>) {
     }
     shared.lock().script.clear();
     for node in &nodes {
-        // What was on its way when the losses ended fails once more.
+        // A proposal that was in flight when the faults ended may fail once more.
         for _ in 0..1_000 {
-            node.donations.settle_open().await;
-            if node.donations.open().is_empty() {
+            node.donations.retry_pending().await;
+            if node.donations.pending_prefixes().is_empty() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        node.service.follow(&node.seat.ledger());
+        node.service.sync_with_ledger(&node.env.ledger());
     }
     check_unique(&nodes);
-    // Everything that is left can be had from one node.
+    // A single node can allocate all remaining addresses.
     let held = check_unique(&nodes).len();
     for at in held..14 {
         nodes[0].add(&format!("rest{at}")).await.unwrap();
@@ -88,7 +92,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn never_shared_never_lost(steps in proptest::collection::vec(step(), 1..30)) {
+    fn no_address_is_duplicated_or_leaked(steps in proptest::collection::vec(step(), 1..30)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(play(steps));
     }

@@ -1,143 +1,170 @@
-//! The program for packets that come in by the device between the nodes: small ones of a known flow lose
-//! their outer headers here, and go straight to their pod.
+//! The ingress program on the uplink. It decapsulates small packets of known flows and redirects
+//! them to their pod.
 //!
-//! They pass neither the host's firewall nor its IPsec. So a packet of the flow must just have come
-//! through both, and this one must come from where the flow's answers go in the clear.
+//! These packets bypass the host's firewall and IPsec. So another packet of the flow must just have
+//! passed both, and the packet must come from the node to which the flow's replies are sent
+//! unencrypted.
 
 use std::time::Duration;
 
 use weft_proto::Family;
 
 use super::encapsulate::{
-    DESTINATION, IP_LENGTH, OUTER_SOURCE, SOURCE, TOS, UDP_AT, UDP_CHECKSUM, UDP_LENGTH,
-    length_behind, marks_of_tunnel, read_outer, unless_fields, unless_remote,
+    DADDR_OFFSET, IP_LEN_OFFSET, IP_TOS_OFFSET, OUTER_SOURCE, SADDR_OFFSET, UDP_CSUM_OFFSET,
+    UDP_LEN_OFFSET, UDP_OFFSET, load_length_from, read_outer, require_fields, require_remote,
+    tunnel_fields,
 };
-use super::take::{deliver, forward, read_entry, store};
+use super::forward::{count_and_rewrite, deliver_to_pod, read_entry, store_bytes};
 use super::{
-    AT, AT_NOW, AT_REST, BEHIND_MACS, CHANGE_ROOM, HAS_VLAN, LENGTH, MARK, MORE_OR_OFFSET, Maps,
-    NEXT, PACKET_TYPE, SEGMENT, UDP_HEADER, copy, copy_reversed, copy_words, find_frame,
-    find_place, jump_by_age, read_tuple, unless_equal,
+    BPF_ADJ_ROOM_MAC, BPF_SKB_ADJUST_ROOM, IP_MF_OR_OFFSET, Maps, SKB_GSO_SIZE, SKB_LEN, SKB_MARK,
+    SKB_PKT_TYPE, SKB_VLAN_PRESENT, STACK_ENTRY, STACK_NOW, STACK_SCRATCH, TC_ACT_UNSPEC, UDP_HLEN,
+    copy, copy_reversed, copy_words, jump_by_age, load_frame_bounds, lookup_slot, read_tuple,
+    require_equal,
 };
 use crate::fastpath::asm::Size::{B1, B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
 use crate::fastpath::layout::{
-    ETHERTYPE, FRAGMENT, IP, Layout, OUTER, OUTER_FRESH, SMALL, State, UDP_BIT, Way, ethertype,
+    ETHERTYPE_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, MAX_BYPASS_LEN, NextHop, OUTER_LEN,
+    StateField, TUNNEL_BYPASS_TTL, UDP_BIT, ethertype,
 };
 
-/// After a packet that needs the tunnel's device, all of its flow pass that for so long: they would
-/// overtake those that wait there.
-const HOLD: Duration = Duration::from_secs(1);
-/// The flow's answers have been seen to leave within this time.
-const ANSWERED: Duration = Duration::from_secs(1);
+/// After a packet that needs the VXLAN device, the whole flow uses the device for this long.
+/// Otherwise small packets would overtake those that are queued there.
+const REORDER_HOLDOFF: Duration = Duration::from_secs(1);
+/// Maximum time since a reply of the flow was last seen leaving on the uplink.
+const MAX_REPLY_AGE: Duration = Duration::from_secs(1);
 
-/// On the stack: the outer source and destination; not 0 if the packet needs the tunnel's device; that
-/// device; where the flow's entry is; and the key of its answers.
-const AT_ENDS: i16 = AT_REST - 8;
-const AT_NEEDS_DEVICE: i16 = AT_ENDS - 8;
-const AT_TUNNEL: i16 = AT_NEEDS_DEVICE - 8;
-const AT_PLACE: i16 = AT_TUNNEL - 8;
-const AT_ANSWERS: i16 = AT_PLACE - Layout::of(Family::V6).tuple();
+/// Additional stack slots: the outer source and destination; a value that is nonzero if the packet
+/// needs the VXLAN device; that device's ifindex; the address of the flow's entry; and the key of
+/// the reply flow.
+const STACK_OUTER_ADDRS: i16 = STACK_SCRATCH - 8;
+const STACK_NEEDS_DEVICE: i16 = STACK_OUTER_ADDRS - 8;
+const STACK_TUNNEL: i16 = STACK_NEEDS_DEVICE - 8;
+const STACK_SLOT: i16 = STACK_TUNNEL - 8;
+const STACK_REPLY_KEY: i16 = STACK_SLOT - Layout::of(Family::V6).tuple_len();
 
-const PULL: i32 = 39;
-const DROP: i32 = 2;
+const BPF_SKB_PULL_DATA: i32 = 39;
+const TC_ACT_SHOT: i32 = 2;
 
-/// The program.
+/// Generates the program.
 pub(in crate::fastpath) fn decapsulate(
     maps: Maps,
     layout: Layout,
     vxlan_port: u16,
 ) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
-    asm.mov(R6, R1).map_value(R1, maps.state).load(B8, R1, R1, State::Tunnel as i16);
-    asm.jump(If::Equal, R1, 0, "ordinary").store(B4, R10, AT_TUNNEL, R1);
-    find_headers(asm, layout, vxlan_port);
-    judge_outer(asm);
-    asm.alu(Alu::Add, R7, i32::from(OUTER));
-    read_tuple(asm, layout, AT, (R10, AT_TUNNEL));
-    asm.jump(If::Not, R9, 0, "ordinary");
-    find_place(asm, maps, layout, AT);
-    unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "ordinary");
+    asm.mov(R6, R1).map_value(R1, maps.state).load(B8, R1, R1, StateField::TunnelIfindex as i16);
+    asm.jump(If::Equal, R1, 0, "ordinary").store(B4, R10, STACK_TUNNEL, R1);
+    require_tunnel_packet(asm, layout, vxlan_port);
+    inspect_outer(asm);
+    asm.alu(Alu::Add, R7, i32::from(OUTER_LEN));
+    read_tuple(asm, layout, STACK_ENTRY, (R10, STACK_TUNNEL));
+    asm.jump(If::NotEqual, R9, 0, "ordinary");
+    lookup_slot(asm, maps, layout, STACK_ENTRY);
+    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "ordinary");
     read_entry(asm, maps, layout);
-    asm.load(B4, R1, R10, AT + layout.way()).jump(If::Not, R1, Way::Pod as i32, "ordinary");
-    asm.load(B8, R1, R10, AT_NEEDS_DEVICE).jump(If::Not, R1, 0, "hold");
+    asm.load(B4, R1, R10, STACK_ENTRY + layout.next_hop()).jump(
+        If::NotEqual,
+        R1,
+        NextHop::Pod as i32,
+        "ordinary",
+    );
+    asm.load(B8, R1, R10, STACK_NEEDS_DEVICE).jump(If::NotEqual, R1, 0, "hold");
     asm.load(B8, R0, R8, layout.outer());
-    jump_by_age(asm, If::Less, HOLD, "ordinary");
-    asm.load(B8, R0, R8, layout.passed());
-    jump_by_age(asm, If::Greater, OUTER_FRESH, "ordinary");
+    jump_by_age(asm, If::Less, REORDER_HOLDOFF, "ordinary");
+    asm.load(B8, R0, R8, layout.vxlan_seen_at());
+    jump_by_age(asm, If::Greater, TUNNEL_BYPASS_TTL, "ordinary");
     asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "ordinary");
-    asm.store(B8, R10, AT_PLACE, R8);
-    unless_answered_there(asm, maps, layout);
+    asm.store(B8, R10, STACK_SLOT, R8);
+    require_symmetric_replies(asm, maps, layout);
     remove_outer(asm, layout);
-    asm.load(B8, R8, R10, AT_PLACE);
-    forward(asm, layout);
-    deliver(asm, layout);
-    asm.label("hold").load(B8, R1, R10, AT_NOW).store(B8, R8, layout.outer(), R1);
-    asm.label("other").label("ordinary").exit(NEXT);
-    asm.label("broken").exit(DROP).build()
+    asm.load(B8, R8, R10, STACK_SLOT);
+    count_and_rewrite(asm, layout);
+    deliver_to_pod(asm, layout);
+    asm.label("hold").load(B8, R1, R10, STACK_NOW).store(B8, R8, layout.outer(), R1);
+    asm.label("other").label("ordinary").exit(TC_ACT_UNSPEC);
+    asm.label("broken").exit(TC_ACT_SHOT).build()
 }
 
-/// `R7` and `R8` become the bounds of a packet of our tunnels, with the inner headers between them.
-/// All others go to "ordinary", and most after a few instructions: these are all that the host gets.
-fn find_headers(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
-    let inner = (OUTER + ETHERTYPE, B2, ethertype(layout.family).to_be().into());
-    let ours = || marks_of_tunnel(vxlan_port).into_iter().chain([inner]);
-    let [least, most] = [layout.ports() + UDP_HEADER, layout.tcp_flags() + 1].map(|at| OUTER + at);
-    asm.load(B4, R9, R6, LENGTH).jump(If::Less, R9, i32::from(least), "ordinary");
-    find_frame(asm, UDP_LENGTH, "pull");
-    unless_fields(asm, ours().take(2), "ordinary");
-    asm.address(R1, R7, most).jump(If::Greater, R1, R8, "pull").go("pulled");
-    // Many drivers leave all but the first headers where programs cannot read.
-    asm.label("pull").jump(If::Less, R9, i32::from(most), "all").mov(R9, i32::from(most));
-    asm.label("all").mov(R1, R6).mov(R2, R9).call(PULL).label("pulled");
-    find_frame(asm, least, "ordinary");
-    unless_fields(asm, ours(), "ordinary");
+/// Sets `R7` and `R8` to the bounds of a packet of weft's tunnel, including its inner headers. All
+/// other packets jump to "slow_path", most within a few instructions, because this runs for
+/// everything that the host receives.
+fn require_tunnel_packet(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
+    let inner = (OUTER_LEN + ETHERTYPE_OFFSET, B2, ethertype(layout.family).to_be().into());
+    let fields = || tunnel_fields(vxlan_port).into_iter().chain([inner]);
+    let [min_len, max_len] =
+        [layout.ports() + UDP_HLEN, layout.tcp_flags() + 1].map(|at| OUTER_LEN + at);
+    asm.load(B4, R9, R6, SKB_LEN).jump(If::Less, R9, i32::from(min_len), "ordinary");
+    load_frame_bounds(asm, UDP_LEN_OFFSET, "pull");
+    require_fields(asm, fields().take(2), "ordinary");
+    asm.address(R1, R7, max_len).jump(If::Greater, R1, R8, "pull").goto("pulled");
+    // Many drivers put only the first headers in the linear data, which is all that programs can
+    // read.
+    asm.label("pull").jump(If::Less, R9, i32::from(max_len), "all").mov(R9, i32::from(max_len));
+    asm.label("all").mov(R1, R6).mov(R2, R9).call(BPF_SKB_PULL_DATA).label("pulled");
+    load_frame_bounds(asm, min_len, "ordinary");
+    require_fields(asm, fields(), "ordinary");
 }
 
-/// Notes the outer addresses, and whether there is anything to the packet that the host's stack or the
-/// tunnel's device would act upon.
-fn judge_outer(asm: &mut Asm) {
-    const ECN: i32 = 3;
-    copy(asm, (R10, AT_ENDS), (R7, SOURCE), 8);
-    asm.load(B2, R0, R7, UDP_CHECKSUM);
-    for field in [PACKET_TYPE, MARK, HAS_VLAN, SEGMENT] {
+/// Saves the outer addresses, and whether the packet has any property that the host's stack or the
+/// VXLAN device would act on.
+fn inspect_outer(asm: &mut Asm) {
+    const ECN_MASK: i32 = 3;
+    copy(asm, (R10, STACK_OUTER_ADDRS), (R7, SADDR_OFFSET), 8);
+    asm.load(B2, R0, R7, UDP_CSUM_OFFSET);
+    for field in [SKB_PKT_TYPE, SKB_MARK, SKB_VLAN_PRESENT, SKB_GSO_SIZE] {
         asm.load(B4, R1, R6, field).alu(Alu::Or, R0, R1);
     }
-    for (at, size, bits) in [(TOS, B1, ECN), (FRAGMENT, B2, MORE_OR_OFFSET.to_be().into())] {
+    for (at, size, bits) in
+        [(IP_TOS_OFFSET, B1, ECN_MASK), (IP_FRAG_OFFSET, B2, IP_MF_OR_OFFSET.to_be().into())]
+    {
         asm.load(size, R1, R7, at).alu(Alu::And, R1, bits).alu(Alu::Or, R0, R1);
     }
-    for (at, before) in [(IP_LENGTH, IP), (UDP_LENGTH, UDP_AT)] {
-        length_behind(asm, R1, before);
+    for (at, before) in [(IP_LEN_OFFSET, IP_OFFSET), (UDP_LEN_OFFSET, UDP_OFFSET)] {
+        load_length_from(asm, R1, before);
         asm.load(B2, R2, R7, at).alu(Alu::Xor, R1, R2).alu(Alu::Or, R0, R1);
     }
-    asm.load(B4, R1, R6, LENGTH).jump(If::Less, R1, SMALL + i32::from(OUTER) + 1, "small");
-    asm.mov(R0, 1).label("small").store(B8, R10, AT_NEEDS_DEVICE, R0);
+    asm.load(B4, R1, R6, SKB_LEN).jump(
+        If::Less,
+        R1,
+        MAX_BYPASS_LEN + i32::from(OUTER_LEN) + 1,
+        "small",
+    );
+    asm.mov(R0, 1).label("small").store(B8, R10, STACK_NEEDS_DEVICE, R0);
 }
 
-/// Goes to "ordinary" unless the flow's answers go to the outer source, from the outer destination.
-fn unless_answered_there(asm: &mut Asm, maps: Maps, layout: Layout) {
-    let leaving = AT + layout.tuple();
-    copy_reversed(asm, layout, AT_ANSWERS, leaving);
-    asm.load(B4, R1, R10, AT + layout.device()).alu(Alu::And, R1, UDP_BIT);
-    asm.load(B4, R2, R10, leaving + layout.device()).alu(Alu::Or, R1, R2);
-    asm.store(B4, R10, AT_ANSWERS + layout.device(), R1);
-    find_place(asm, maps, layout, AT_ANSWERS);
-    unless_equal(asm, (R10, AT_ANSWERS), (R8, 0), layout.tuple(), "ordinary");
-    copy_words(asm, (R10, AT_REST), (R8, layout.check()), 8);
-    read_outer(asm, layout, AT_REST);
-    jump_by_age(asm, If::Greater, ANSWERED, "ordinary");
-    unless_remote(asm, layout, (R10, AT_ENDS), "ordinary");
-    let own = (R10, AT_REST + 8 + OUTER_SOURCE);
-    unless_equal(asm, own, (R10, AT_ENDS + DESTINATION - SOURCE), 4, "ordinary");
+/// Jumps to "slow_path" unless the flow's replies are sent to this packet's outer source, from its
+/// outer destination.
+fn require_symmetric_replies(asm: &mut Asm, maps: Maps, layout: Layout) {
+    let egress_tuple = STACK_ENTRY + layout.tuple_len();
+    copy_reversed(asm, layout, STACK_REPLY_KEY, egress_tuple);
+    asm.load(B4, R1, R10, STACK_ENTRY + layout.ifindex()).alu(Alu::And, R1, UDP_BIT);
+    asm.load(B4, R2, R10, egress_tuple + layout.ifindex()).alu(Alu::Or, R1, R2);
+    asm.store(B4, R10, STACK_REPLY_KEY + layout.ifindex(), R1);
+    lookup_slot(asm, maps, layout, STACK_REPLY_KEY);
+    require_equal(asm, (R10, STACK_REPLY_KEY), (R8, 0), layout.tuple_len(), "ordinary");
+    copy_words(asm, (R10, STACK_SCRATCH), (R8, layout.entry_hash()), 8);
+    read_outer(asm, layout, STACK_SCRATCH);
+    jump_by_age(asm, If::Greater, MAX_REPLY_AGE, "ordinary");
+    require_remote(asm, layout, (R10, STACK_OUTER_ADDRS), "ordinary");
+    let local_addr = (R10, STACK_SCRATCH + 8 + OUTER_SOURCE);
+    require_equal(
+        asm,
+        local_addr,
+        (R10, STACK_OUTER_ADDRS + DADDR_OFFSET - SADDR_OFFSET),
+        4,
+        "ordinary",
+    );
 }
 
-/// `R7` becomes the first byte of what is left.
+/// Strips the outer headers, and sets `R7` to the start of the remaining frame.
 fn remove_outer(asm: &mut Asm, layout: Layout) {
-    let inner = if layout.family == Family::V4 { 1 << 7 } else { 1 << 8 };
-    asm.mov(R1, R6).mov(R2, -i32::from(OUTER)).mov(R3, BEHIND_MACS).mov(R4, inner);
-    asm.call(CHANGE_ROOM).jump(If::Not, R0, 0, "ordinary");
+    let decap_flags = if layout.family == Family::V4 { 1 << 7 } else { 1 << 8 };
+    asm.mov(R1, R6).mov(R2, -i32::from(OUTER_LEN)).mov(R3, BPF_ADJ_ROOM_MAC).mov(R4, decap_flags);
+    asm.call(BPF_SKB_ADJUST_ROOM).jump(If::NotEqual, R0, 0, "ordinary");
     if layout.family == Family::V6 {
-        asm.store_number(B2, R10, AT_REST, ethertype(layout.family).to_be().into());
-        store(asm, ETHERTYPE, AT_REST, 2, 0);
+        asm.store_imm(B2, R10, STACK_SCRATCH, ethertype(layout.family).to_be().into());
+        store_bytes(asm, ETHERTYPE_OFFSET, STACK_SCRATCH, 2, 0);
     }
-    find_frame(asm, layout.ports(), "broken");
+    load_frame_bounds(asm, layout.ports(), "broken");
 }

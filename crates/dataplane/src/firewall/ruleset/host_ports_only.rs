@@ -1,31 +1,37 @@
-//! The table that stays after an undone takeover: only the host ports that `portmap` has no rules
-//! for, such as those of pods that weft created.
+//! The table that remains after a migration is rolled back. It has only the host ports that
+//! `portmap` has no rules for, such as those of pods that weft created.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_netlink::codec::ip;
 use weft_netlink::nft::types::{Chain, Hook};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-use super::{CHAINS, ElementKey, Elements, HOST_PORTS, RuleSpec, Ruleset, dnat, host_port};
+use super::{
+    CHAINS, ElementKey, Elements, HOST_PORT_CHAINS, RuleSpec, Ruleset, add_host_port_rules,
+    parse_host_port,
+};
 use crate::firewall::transaction;
 
 /// Reduces the table to the host ports of the pods at `addresses`, in one transaction. Removes the
 /// table if these pods have none.
-pub(crate) fn reduce(socket: &mut Requests, addresses: &BTreeSet<IpAddr>) -> Result<(), Refused> {
+pub(crate) fn reduce(
+    socket: &mut NetlinkSocket,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<(), NetlinkError> {
     let mut elements = transaction::observe(socket)?.elements;
     elements.retain(|key, value| pod_of(key, value).is_some_and(|pod| addresses.contains(&pod)));
     if elements.is_empty() {
         return transaction::remove(socket);
     }
-    transaction::replace(socket, &ruleset(), &elements)
+    transaction::replace(socket, &reduced_ruleset(), &elements)
 }
 
 /// Returns the addresses that a reduced table forwards to. The full table yields none.
-pub(crate) fn targets(socket: &mut Requests) -> Result<BTreeSet<IpAddr>, Refused> {
+pub(crate) fn targets(socket: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, NetlinkError> {
     let found = transaction::observe(socket)?;
-    let reduced = found.table.chains.keys().eq(ruleset().table.chains.keys());
+    let reduced = found.table.chains.keys().eq(reduced_ruleset().table.chains.keys());
     let elements = if reduced { found.elements } else { Elements::new() };
     Ok(elements.iter().filter_map(|(key, value)| pod_of(key, value)).collect())
 }
@@ -36,18 +42,18 @@ fn pod_of(element: &ElementKey, value: &[u8]) -> Option<IpAddr> {
     if set.starts_with("hairpin") {
         return ip(key.get(..key.len() / 2)?);
     }
-    host_port(element, value).map(|port| port.pod)
+    parse_host_port(element, value).map(|port| port.pod)
 }
 
-fn ruleset() -> Ruleset {
+fn reduced_ruleset() -> Ruleset {
     let mut out = Ruleset::default();
     let postrouting = CHAINS.iter().filter(|(name, _)| *name == "postrouting");
-    for (name, hook) in HOST_PORTS.iter().chain(postrouting) {
+    for (name, hook) in HOST_PORT_CHAINS.iter().chain(postrouting) {
         let hook =
             hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
         out.table.chains.insert((*name).to_owned(), Chain { hook, rules: Vec::new() });
     }
-    dnat(None, None, &mut |chain, rule| {
+    add_host_port_rules(None, None, &mut |chain, rule| {
         out.rules.push(RuleSpec { chain, expressions: rule.build() });
     });
     out

@@ -1,4 +1,4 @@
-//! Which chains there are, and what their rules begin with.
+//! Tests of which chains exist and of the first match in each rule.
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::id::NodeId;
@@ -9,7 +9,7 @@ use crate::foreign::forward_chains::expressions;
 use crate::tests::ns::{pod, web_port};
 use weft_netlink::codec::{attr, be32};
 use weft_netlink::nft::fib::PRETENDED;
-use weft_netlink::socket::Requests;
+use weft_netlink::socket::NetlinkSocket;
 use weft_testkit::Ns;
 
 fn rules(host_ports: bool, encryption: EncryptionMode) -> Ruleset {
@@ -19,10 +19,10 @@ fn rules(host_ports: bool, encryption: EncryptionMode) -> Ruleset {
 fn rules_for(own: Option<&[IpNet]>, host_ports: bool, encryption: EncryptionMode) -> Ruleset {
     let ranges = ["10.32.0.0/12".parse().unwrap()];
     let underlay = ["192.0.2.1".parse().unwrap()];
-    let wanted = Wanted {
+    let params = RulesetParams {
         ranges: &ranges,
         host_ports,
-        own,
+        node_addresses: own,
         overlay: Some([10, 32, 0, 1].into()),
         underlay: &underlay,
         config: &DataplaneConfig {
@@ -31,7 +31,7 @@ fn rules_for(own: Option<&[IpNet]>, host_ports: bool, encryption: EncryptionMode
             ..DataplaneConfig::new("n1", NodeId([1; 16]))
         },
     };
-    ruleset(wanted)
+    build_ruleset(params)
 }
 
 fn base_chains(host_ports: bool, encryption: EncryptionMode) -> Vec<String> {
@@ -39,7 +39,7 @@ fn base_chains(host_ports: bool, encryption: EncryptionMode) -> Vec<String> {
     chains.filter(|(_, chain)| chain.hook.is_some()).map(|(name, _)| name).collect()
 }
 
-/// By these an agent sees at its start that the chains for host ports are still needed.
+/// A starting agent uses these elements to tell that the host port chains are still needed.
 #[test]
 fn only_a_pod_with_host_ports_has_elements_for_them() {
     let (_, mut pod) = pod("c1", "10.32.0.2");
@@ -50,18 +50,18 @@ fn only_a_pod_with_host_ports_has_elements_for_them() {
 }
 
 #[test]
-fn packets_pass_only_the_chains_that_something_needs() {
-    let least = ["arriving", "forward", "guard", "local", "marked", "postrouting"];
+fn only_required_base_chains_exist() {
+    let minimal = ["arriving", "forward", "guard", "local", "marked", "postrouting"];
     for encryption in [EncryptionMode::Off, EncryptionMode::Prefer, EncryptionMode::Require] {
-        assert_eq!(base_chains(false, encryption), least);
-        let all = [&least[..5], &["output", "postrouting", "prerouting"]].concat();
+        assert_eq!(base_chains(false, encryption), minimal);
+        let all = [&minimal[..5], &["output", "postrouting", "prerouting"]].concat();
         assert_eq!(base_chains(true, encryption), all);
     }
 }
 
-/// Most packets fail at the first comparison of the rule, and the kernel calls no function up to
-/// there (`expr.rs` says what it calls one for).
-fn costs_little(rule: &RuleSpec) -> bool {
+/// Returns true if the rule's first comparison rejects most packets and the kernel evaluates
+/// everything up to it inline (`expr.rs` lists what needs a function call).
+fn is_cheap(rule: &RuleSpec) -> bool {
     let all: Vec<_> = expressions(&rule.expressions).collect();
     let first = all.iter().position(|(name, _)| name == "cmp").unwrap();
     all[..=first].iter().all(|(name, data)| {
@@ -76,24 +76,25 @@ fn costs_little(rule: &RuleSpec) -> bool {
 }
 
 #[test]
-fn most_rules_cost_the_packets_of_others_little() {
+fn most_rules_are_cheap_for_non_matching_packets() {
     for encryption in [EncryptionMode::Off, EncryptionMode::Prefer, EncryptionMode::Require] {
         let all = rules(true, encryption).rules;
         let costly = |chain: &str| {
             let of_chain = all.iter().filter(|rule| rule.chain == chain);
-            of_chain.filter(|rule| !costs_little(rule)).count()
+            of_chain.filter(|rule| !is_cheap(rule)).count()
         };
-        // Only for the mark of a detour, the way through two tunnels, and busy connections.
+        // The only expensive rules match the relay mark, tunnel-to-tunnel forwarding, and busy
+        // connections.
         assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 2]);
     }
 }
 
-/// People save all rules of a host into one file, and load that at the next boot.
+/// Administrators save a host's ruleset to a file and load it at the next boot.
 #[test]
-fn nft_reads_what_it_lists() {
+fn nft_can_reload_the_listed_ruleset() {
     let ns = Ns::new("listed");
     ns.run(|| {
-        let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
+        let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
         let rules = rules(true, EncryptionMode::Require);
         transaction::replace(&mut socket, &rules, &Elements::new()).unwrap();
     });
@@ -108,7 +109,7 @@ fn a_kernel_without_fib_gets_no_rule_that_needs_it() {
     let put = |missing| {
         ns.run(|| {
             PRETENDED.set(missing);
-            let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
+            let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let rules = rules_for(missing.then_some(&own[..]), true, EncryptionMode::Prefer);
             transaction::replace(&mut socket, &rules, &Elements::new()).unwrap();
         });

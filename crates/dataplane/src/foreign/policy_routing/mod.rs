@@ -1,15 +1,15 @@
-//! Rules of policy routing that lead packets for pods past weft's routes.
+//! Handles policy routing rules of other software that divert pod traffic from weft's routes.
 //!
-//! Those are in table `main`, and the kernel asks the tables of others before: set-up tools of clouds
-//! give each address of a node a table of its own (`from ADDRESS lookup TABLE`), and clients of VPNs
-//! have one for everything. If such a table has only a way out, what a node answers to its own pods
-//! leaves by the wire.
+//! weft's routes are in table `main`, which the kernel consults after other software's tables.
+//! Cloud setup tools give each node address its own table (`from ADDRESS lookup TABLE`), and VPN
+//! clients have one for all traffic. If such a table has only a default route, a node's replies to
+//! its own pods leave through the uplink.
 //!
-//! There weft puts a rule of its own before that of the other program: `to RANGE lookup main`. It
-//! changes nobody's rules, and they decide about everything else. Elsewhere there is none, since the
-//! kernel finds routes faster as long as it has no other rules than its own.
+//! In that case weft adds its own rule, `to RANGE lookup main`, before the foreign rule. It never
+//! changes foreign rules, which still apply to all other traffic. Otherwise weft adds no rule,
+//! because route lookups are faster while the kernel has only its default rules.
 
-pub mod question;
+pub mod route_probe;
 pub mod rule;
 
 use std::collections::BTreeSet;
@@ -20,24 +20,28 @@ use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 
-use self::question::{Past, Surroundings};
-use self::rule::{Own, Rule};
-use crate::cleanup::failed;
+use self::route_probe::{Diversion, RouteProber};
+use self::rule::{Rule, WeftRule};
+use crate::cleanup::netlink_error;
 use crate::desired::{Desired, condition};
 use crate::model::Observed;
-use crate::{DataplaneError, refusal};
-use weft_netlink::socket::{Refused, Requests};
+use crate::{DataplaneError, hints};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// What a look has found and done.
+/// The result of one [`reconcile`] pass.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) conditions: Vec<Condition>,
-    /// Rules that were put in place, in words.
+    /// Descriptions of the rules that were added.
     pub(crate) repaired: Vec<String>,
 }
 
-/// Sees to it that packets for pods go by weft's routes.
-pub(crate) fn reconcile(kernel: &mut Requests, desired: &Desired, observed: &Observed) -> Outcome {
+/// Adds and removes weft's routing rules so that pod traffic uses weft's routes.
+pub(crate) fn reconcile(
+    kernel: &mut NetlinkSocket,
+    desired: &Desired,
+    observed: &Observed,
+) -> Outcome {
     let mut out = Outcome::default();
     for family in Family::ALL {
         let of_family = |range: &&IpNet| Family::of_net(range) == family;
@@ -45,21 +49,21 @@ pub(crate) fn reconcile(kernel: &mut Requests, desired: &Desired, observed: &Obs
         if ranges.is_empty() {
             continue;
         }
-        // A kernel without such rules has none in the way.
+        // A kernel without policy routing has no rules that could interfere.
         let Ok(rules) = rule::read(kernel, family) else { continue };
-        let own: BTreeSet<Own> = rules.iter().filter_map(Rule::own).collect_tree();
-        // Mostly nobody has such rules, and there may be thousands of peers.
-        let mut found = None;
-        let past = |rule: &Rule| {
-            let found = found.get_or_insert_with(|| Surroundings::new(family, desired, observed));
-            found.past(kernel, rule, &ranges)
+        let own: BTreeSet<WeftRule> = rules.iter().filter_map(Rule::as_weft_rule).collect_tree();
+        // Built lazily, because foreign rules are rare and there may be thousands of peers.
+        let mut prober = None;
+        let find_diversion = |rule: &Rule| {
+            let prober = prober.get_or_insert_with(|| RouteProber::new(family, desired, observed));
+            prober.find_diversion(kernel, rule, &ranges)
         };
-        let (wanted, named) = wanted(&ranges, &rules, &own, past);
-        out.conditions.extend(named);
+        let (wanted, condition) = desired_rules(&ranges, &rules, &own, find_diversion);
+        out.conditions.extend(condition);
         for new in wanted.difference(&own) {
             match rule::add(kernel, *new) {
                 Ok(()) => out.repaired.push(format!("set routing rule {new}")),
-                Err(why) => out.conditions.push(not_added(*new, &why)),
+                Err(why) => out.conditions.push(add_failed_condition(*new, &why)),
             }
         }
         for old in own.difference(&wanted) {
@@ -71,59 +75,62 @@ pub(crate) fn reconcile(kernel: &mut Requests, desired: &Desired, observed: &Obs
     out
 }
 
-/// Removes every rule of ours.
-pub(crate) fn remove(kernel: &mut Requests) -> Result<(), DataplaneError> {
+/// Removes all of weft's `to RANGE lookup main` rules.
+pub(crate) fn remove(kernel: &mut NetlinkSocket) -> Result<(), DataplaneError> {
     for family in Family::ALL {
-        let failed = |why: Refused| failed("remove routing rules", &why);
+        let failed = |error: NetlinkError| netlink_error("remove routing rules", &error);
         let rules = match rule::read(kernel, family) {
-            Err(why) if why.errno == EOPNOTSUPP => continue,
+            Err(error) if error.errno == EOPNOTSUPP => continue,
             read => read.map_err(failed)?,
         };
-        for own in rules.iter().filter_map(Rule::own) {
+        for own in rules.iter().filter_map(Rule::as_weft_rule) {
             rule::remove(kernel, own).map_err(failed)?;
         }
     }
     Ok(())
 }
 
-/// The rules that there should be, and what stands in the way all the same. `past` says whether
-/// another's rule leads packets past weft's routes.
+/// Returns the rules that weft should have, and a condition for a diversion that they do not fix.
+/// `find_diversion` checks whether a foreign rule diverts pod traffic.
 ///
-/// One that was needed once stays as long as another's rule comes after it: only without it could be
-/// said whether it is needed still, and packets would be lost meanwhile.
-fn wanted(
+/// Once added, a rule stays as long as any foreign rule comes after it. Only removing it would show
+/// whether it is still needed, and packets would be lost in the meantime.
+fn desired_rules(
     ranges: &[IpNet],
     rules: &[Rule],
-    own: &BTreeSet<Own>,
-    mut past: impl FnMut(&Rule) -> Option<Past>,
-) -> (BTreeSet<Own>, Option<Condition>) {
-    let at = |priority: u32| -> BTreeSet<Own> {
-        ranges.iter().map(|range| Own { priority, range: *range }).collect_tree()
+    own: &BTreeSet<WeftRule>,
+    mut find_diversion: impl FnMut(&Rule) -> Option<Diversion>,
+) -> (BTreeSet<WeftRule>, Option<Condition>) {
+    let at = |priority: u32| -> BTreeSet<WeftRule> {
+        ranges.iter().map(|range| WeftRule { priority, range: *range }).collect_tree()
     };
     let main = rules.iter().filter(|rule| rule.is_main()).map(|rule| rule.priority).min();
-    let others =
-        |rule: &&Rule| rule.may_lead_past() && main.is_none_or(|main| rule.priority < main);
-    let mut others: Vec<_> = rules.iter().filter(others).collect();
-    others.sort_by_key(|rule| rule.priority);
-    let last = others.last().map(|rule| rule.priority);
-    // Every range has a rule there, so what comes after it need not be looked at.
+    let foreign = |rule: &&Rule| rule.may_divert() && main.is_none_or(|main| rule.priority < main);
+    let mut foreign: Vec<_> = rules.iter().filter(foreign).collect();
+    foreign.sort_by_key(|rule| rule.priority);
+    let last = foreign.last().map(|rule| rule.priority);
+    // Every range has a rule at this priority, so later foreign rules need not be checked.
     let has_all = |priority: &u32| at(*priority).is_subset(own);
-    let there = own.iter().map(|own| own.priority).filter(has_all).min();
-    let there = there.filter(|there| last.is_some_and(|last| *there < last));
-    let mut named = None;
-    for rule in others.into_iter().filter(|rule| there.is_none_or(|there| rule.priority <= there)) {
-        match past(rule) {
-            Some(Past { meant: false, .. }) if rule.priority > 1 => {
-                return (at(rule.priority - 1), named);
+    let current = own.iter().map(|own| own.priority).filter(has_all).min();
+    let current = current.filter(|current| last.is_some_and(|last| *current < last));
+    let mut unfixed = None;
+    for rule in
+        foreign.into_iter().filter(|rule| current.is_none_or(|current| rule.priority <= current))
+    {
+        match find_diversion(rule) {
+            Some(Diversion { deliberate: false, .. }) if rule.priority > 1 => {
+                return (at(rule.priority - 1), unfixed);
             }
-            Some(found) => named = named.or_else(|| Some(led_past(rule, &found, ranges))),
+            Some(found) => {
+                unfixed = unfixed.or_else(|| Some(diversion_condition(rule, &found, ranges)))
+            }
             None => {}
         }
     }
-    (there.map(at).unwrap_or_default(), named)
+    (current.map(at).unwrap_or_default(), unfixed)
 }
 
-fn led_past(rule: &Rule, found: &Past, ranges: &[IpNet]) -> Condition {
+fn diversion_condition(rule: &Rule, found: &Diversion, ranges: &[IpNet]) -> Condition {
     let ip = if found.to.is_ipv6() { "ip -6" } else { "ip" };
     let range = ranges.iter().find(|range| range.contains(&found.to)).map(ToString::to_string);
     let priority = rule.priority.saturating_sub(1).clamp(1, 100);
@@ -132,9 +139,9 @@ fn led_past(rule: &Rule, found: &Past, ranges: &[IpNet]) -> Condition {
         format!(
             "packets to pods {}: because of a rule (`{ip} rule`, priority {}), the kernel asks {} \
              before table main, where weft's routes are",
-            found.what,
+            found.outcome,
             rule.priority,
-            rule.place()
+            rule.describe_target()
         ),
         &format!(
             "keep the pod network out of that table (Tailscale: `tailscale set \
@@ -145,13 +152,13 @@ fn led_past(rule: &Rule, found: &Past, ranges: &[IpNet]) -> Condition {
     )
 }
 
-fn not_added(own: Own, why: &Refused) -> Condition {
-    let hint = refusal::of_netlink(why.errno).unwrap_or(refusal::AGAIN);
+fn add_failed_condition(own: WeftRule, error: &NetlinkError) -> Condition {
+    let hint = hints::netlink_hint(error.errno).unwrap_or(hints::RETRY_HINT);
     condition(
         Reason::RouteOverlap,
         format!(
             "another program's routing rule leads packets for pods past weft's routes, and the \
-             kernel refuses the rule `{own}`, which would help: {why}"
+             kernel refuses the rule `{own}`, which would help: {error}"
         ),
         hint,
     )

@@ -6,7 +6,9 @@ use weft_netlink::codec::{text, u16_at};
 use weft_proto::Family;
 
 use super::{Action, EgressNat, Matches, Rule, cidr};
-use crate::foreign::iptables_legacy::{entries, is_name, table_at, target, target_offset, verdict};
+use crate::foreign::iptables_legacy::{
+    entries, is_chain_header, read_table_for_hook, target, target_offset, verdict,
+};
 
 const NF_INET_POST_ROUTING: usize = 4;
 const XT_ACCEPT: i32 = -2;
@@ -31,11 +33,13 @@ const IP6T_ENTRY: EntryLayout = EntryLayout { flags: 131, goto_flag: 0x04, match
 /// Evaluates POSTROUTING, if the table is in use. Chains are identified by their offset.
 pub(super) fn evaluate(pod: IpAddr, found: &mut EgressNat) {
     let family = Family::of(pod);
-    let Some(((start, _), table)) = table_at(family, "nat", NF_INET_POST_ROUTING) else { return };
+    let Some(((start, _), table)) = read_table_for_hook(family, "nat", NF_INET_POST_ROUTING) else {
+        return;
+    };
     found.evaluate(pod, &start, &mut |offset: &usize| {
         let mut next = *offset;
         let chain = entries(table.get(next..).unwrap_or_default(), family);
-        let rules = chain.take_while(|entry| !is_name(entry, family)).filter_map(|entry| {
+        let rules = chain.take_while(|entry| !is_chain_header(entry, family)).filter_map(|entry| {
             next += entry.len();
             parse_rule(entry, family, next)
         });

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::{GETCHAIN, GETRULE, INET, gone_is_empty, header};
-use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::nft::batch::{GETCHAIN, GETRULE, NFPROTO_INET, ignore_enoent, nfgen_header};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 use weft_proto::names::NFT_TABLE;
 
 use super::{Action, EgressNat, Matches, Rule, cidr};
-use crate::foreign::forward_chains::{compared, expressions};
+use crate::foreign::forward_chains::{cmp_value, expressions};
 
 const NF_INET_POST_ROUTING: u32 = 4;
 const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
@@ -24,13 +24,13 @@ const NFT_RETURN: i32 = -5;
 
 /// Evaluates every NAT base chain on the postrouting hook except weft's own.
 pub(super) fn evaluate(
-    socket: &mut Requests,
+    socket: &mut NetlinkSocket,
     pod: IpAddr,
     found: &mut EgressNat,
-) -> Result<(), Refused> {
+) -> Result<(), NetlinkError> {
     let family = Family::of(pod);
     let mut base_chains = Vec::new();
-    let all = |w: &mut Writer| header(w, 0, 0);
+    let all = |w: &mut Writer| nfgen_header(w, 0, 0);
     socket
         .dump(GETCHAIN, all, |_, payload| base_chains.extend(parse_base_chain(payload, family)))?;
     let mut result = Ok(());
@@ -38,7 +38,7 @@ pub(super) fn evaluate(
         // Chains are read one by one, because the table may hold thousands of kube-proxy's.
         found.evaluate(pod, &start, &mut |chain: &String| {
             let request = |w: &mut Writer| {
-                header(w, table_family, 0);
+                nfgen_header(w, table_family, 0);
                 w.attr_str(1, &table);
                 w.attr_str(2, chain);
             };
@@ -47,7 +47,7 @@ pub(super) fn evaluate(
                 let body = payload.get(4..).unwrap_or_default();
                 rules.extend(attr(body, 4).and_then(|rule| parse_rule(rule, family)));
             });
-            if let Err(error) = gone_is_empty(dumped) {
+            if let Err(error) = ignore_enoent(dumped) {
                 result = Err(error);
             }
             rules
@@ -62,7 +62,8 @@ fn parse_base_chain(payload: &[u8], family: Family) -> Option<(u8, String, Strin
     let (table, name) = (text(attr(body, 1)?), text(attr(body, 3)?));
     let is_snat =
         number(attr(body, 4)?, 1)? == NF_INET_POST_ROUTING && text(attr(body, 7)?) == "nat";
-    let applies = table_family == family.number() || table_family == INET && table != NFT_TABLE;
+    let applies =
+        table_family == family.af_number() || table_family == NFPROTO_INET && table != NFT_TABLE;
     (is_snat && applies).then_some((table_family, table, name))
 }
 
@@ -121,14 +122,14 @@ fn add_comparison(
     data: &[u8],
     family: Family,
 ) -> Option<()> {
-    let (operator, value) = (number(data, 2)?, compared(data));
+    let (operator, value) = (number(data, 2)?, cmp_value(data));
     let negated = operator == NFT_CMP_NEQ;
     let prefix = || cidr(family, value, mask.unwrap_or(&vec![0xff; value.len()]));
     match if negated || operator == NFT_CMP_EQ { loaded } else { Loaded::Other } {
         Loaded::Source => matches.source.push((prefix()?, negated)),
         Loaded::Destination => matches.destination.push((prefix()?, negated)),
         Loaded::Mark if value.iter().all(|byte| *byte == 0) == negated => return None,
-        Loaded::Family if (value.first() == Some(&family.number())) == negated => return None,
+        Loaded::Family if (value.first() == Some(&family.af_number())) == negated => return None,
         Loaded::Mark | Loaded::Family => {}
         Loaded::Other => matches.unknown = true,
     }

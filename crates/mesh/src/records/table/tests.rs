@@ -8,20 +8,20 @@ fn record(node: u8, incarnation: u64, version: u64) -> NodeRecord {
 }
 
 proptest! {
-    /// Kept up to date change by change, and made of everything: the same.
+    /// Incrementally updated checksums equal those computed from scratch.
     #[test]
-    fn sums_follow_what_changes(
+    fn incremental_checksums_match_recomputed_ones(
         steps in proptest::collection::vec((0..6u8, 1..9u8, 1..4u64, 0..5u64), 0..60),
     ) {
         let mut store = Records::new(record(1, 1, 0));
         for (what, n, i, v) in steps {
             let node = NodeId([n; 16]);
             match what {
-                0 => drop(store.told_by_itself(record(n, i, v))),
+                0 => drop(store.offer_first_hand(record(n, i, v))),
                 1 => store.remove(node, i),
                 2 => store.expire(node),
                 3 => drop(store.update(|own| own.leases = u32::from(n))),
-                4 => store.stand((n..9).map(|n| MemberState {
+                4 => store.set_member_states((n..9).map(|n| MemberState {
                     node: NodeId([n; 16]),
                     session: i,
                     rejoins: 0,
@@ -38,7 +38,7 @@ proptest! {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_records_are_rejected() {
     let mut store = Records::new(record(1, 1, 0));
     let broken: [fn(&mut NodeRecord); 6] = [
         |r| r.name.clear(),
@@ -48,17 +48,17 @@ fn nonsense_is_refused() {
         |r| r.underlay = vec!["0.0.0.0".parse().unwrap()],
         |r| r.mesh_port = 0,
     ];
-    for spoil in broken {
+    for corrupt in broken {
         let mut bad = record(2, 1, 1);
-        spoil(&mut bad);
-        assert!(matches!(store.offer(bad), Offer::Refused(_)));
-        assert!(!store.update(spoil));
+        corrupt(&mut bad);
+        assert!(matches!(store.offer(bad), OfferResult::Rejected(_)));
+        assert!(!store.update(corrupt));
     }
     assert_eq!(store.len(), 1);
 }
 
 #[test]
-fn standings_of_nodes_that_never_were_are_nothing() {
+fn member_states_of_unknown_nodes_are_dropped() {
     let store = Records::new(record(1, 1, 0));
     let member_state = |n: u8, incarnation| MemberState {
         node: NodeId([n; 16]),
@@ -67,112 +67,116 @@ fn standings_of_nodes_that_never_were_are_nothing() {
         incarnation,
         down: false,
     };
-    let told = vec![member_state(4, 0), member_state(3, 0), member_state(1, 0), member_state(1, 1)];
-    let kept = store.of_known(told, &[NodeId([3; 16])]);
+    let states =
+        vec![member_state(4, 0), member_state(3, 0), member_state(1, 0), member_state(1, 1)];
+    let kept = store.filter_known(states, &[NodeId([3; 16])]);
     assert_eq!(kept.iter().map(|s| s.node.0[0]).collect::<Vec<_>>(), [1, 3]);
 }
 
 #[test]
-fn a_removed_node_stays_away_until_a_later_life() {
+fn removed_node_is_rejected_until_a_much_later_session() {
     let mut store = Records::new(record(1, 1, 0));
     let two = NodeId([2; 16]);
-    assert_eq!(store.offer(record(2, 5, 1)), Offer::Fresh);
+    assert_eq!(store.offer(record(2, 5, 1)), OfferResult::Accepted);
     store.remove(two, 0);
-    assert!(store.removed(two));
-    assert_eq!(store.removed_of([NodeId([1; 16]), two, NodeId([3; 16])]), [two]);
-    assert!(matches!(store.offer(record(2, 5, 9)), Offer::Refused(_)));
+    assert!(store.is_removed(two));
+    assert_eq!(store.filter_removed([NodeId([1; 16]), two, NodeId([3; 16])]), [two]);
+    assert!(matches!(store.offer(record(2, 5, 9)), OfferResult::Rejected(_)));
     assert!(store.compare(store.iter(), &[(two, 5, 9)]).1.is_empty());
-    assert_eq!(store.offer(record(2, 5 + RETURN_AFTER_MS + 1, 0)), Offer::Fresh);
+    assert_eq!(store.offer(record(2, 5 + READMIT_AFTER_MS + 1, 0)), OfferResult::Accepted);
     store.remove(two, 0);
-    store.unremove(two);
-    assert_eq!(store.offer(record(2, 5, 1)), Offer::Fresh);
+    store.readmit(two);
+    assert_eq!(store.offer(record(2, 5, 1)), OfferResult::Accepted);
     store.expire(two);
-    assert!(matches!(store.offer(record(2, 5, 2)), Offer::Refused(_)));
-    assert_eq!(store.offer(record(2, 6, 0)), Offer::Fresh);
+    assert!(matches!(store.offer(record(2, 5, 2)), OfferResult::Rejected(_)));
+    assert_eq!(store.offer(record(2, 6, 0)), OfferResult::Accepted);
     store.remove(NodeId([1; 16]), 0);
     assert!(store.own().is_some());
 }
 
 #[test]
-fn who_was_forgotten_for_dead_and_speaks_is_back() {
+fn expired_node_returns_by_sending_its_own_record() {
     let mut store = Records::new(record(1, 1, 0));
     let two = NodeId([2; 16]);
-    assert_eq!(store.offer(record(2, 5, 1)), Offer::Fresh);
+    assert_eq!(store.offer(record(2, 5, 1)), OfferResult::Accepted);
     store.expire(two);
-    assert!(matches!(store.offer(record(2, 5, 2)), Offer::Refused(_)), "hearsay");
-    assert_eq!(store.told_by_itself(record(2, 5, 2)), Offer::Fresh);
-    assert!(!store.removed(two));
-    // Forgotten first, removed then: the same as only removed.
+    assert!(matches!(store.offer(record(2, 5, 2)), OfferResult::Rejected(_)), "hearsay");
+    assert_eq!(store.offer_first_hand(record(2, 5, 2)), OfferResult::Accepted);
+    assert!(!store.is_removed(two));
+    // Expiring and then removing a node is equivalent to only removing it.
     store.expire(two);
-    store.remove(two, 10 * RETURN_AFTER_MS);
-    assert!(matches!(store.told_by_itself(record(2, 5, 3)), Offer::Refused(_)));
-    assert_eq!(store.offer(record(2, 5 + RETURN_AFTER_MS + 1, 0)), Offer::Fresh);
+    store.remove(two, 10 * READMIT_AFTER_MS);
+    assert!(matches!(store.offer_first_hand(record(2, 5, 3)), OfferResult::Rejected(_)));
+    assert_eq!(store.offer(record(2, 5 + READMIT_AFTER_MS + 1, 0)), OfferResult::Accepted);
 }
 
-/// Nodes have come and gone for months.
+/// Simulates months of node churn.
 #[test]
-fn who_went_last_is_not_taken_back() {
+fn oldest_tombstones_are_dropped_first() {
     let mut store = Records::new(record(1, 1, 0));
     let node = |n: usize| {
         let mut id = [0; 16];
-        // Each comes before all that went earlier.
+        // Each id sorts before those of all nodes that left earlier.
         id[..8].copy_from_slice(&(usize::MAX - n).to_be_bytes());
         NodeId(id)
     };
     let all = MAX_TOMBSTONES + 50;
     for n in 0..all {
-        assert_eq!(store.offer(NodeRecord::new(node(n), "n", 5)), Offer::Fresh);
+        assert_eq!(store.offer(NodeRecord::new(node(n), "n", 5)), OfferResult::Accepted);
         store.expire(node(n));
     }
     assert_eq!(store.tombstones.len(), MAX_TOMBSTONES);
-    assert!((0..all).all(|n| store.removed(node(n)) == (n >= 50)));
+    assert!((0..all).all(|n| store.is_removed(node(n)) == (n >= 50)));
 }
 
 #[test]
-fn what_a_node_says_itself_stands_against_hearsay() {
+fn first_hand_record_overrides_secondhand_records() {
     let mut store = Records::new(record(1, 1, 0));
     let two = NodeId([2; 16]);
-    // A lie came first, of a stamp that nothing can overtake but itself.
-    assert_eq!(store.offer(record(2, NO_STAMP - 1, NO_STAMP - 1)), Offer::Fresh);
-    assert_eq!(store.told_by_itself(record(2, 5, 1)), Offer::Fresh);
+    // A forged record arrives first, with a stamp that only a first-hand record can override.
+    assert_eq!(store.offer(record(2, STAMP_LIMIT - 1, STAMP_LIMIT - 1)), OfferResult::Accepted);
+    assert_eq!(store.offer_first_hand(record(2, 5, 1)), OfferResult::Accepted);
     assert_eq!(store.get(two).map(stamp), Some((5, 1)));
-    assert!(store.is_hearsay(&record(2, 6, 0)) && !store.is_hearsay(&record(2, 5, 0)));
-    // On one connection, what comes late does not turn time back.
-    assert_eq!(store.told_by_itself(record(2, 5, 3)), Offer::Fresh);
-    assert_eq!(store.told_by_itself(record(2, 5, 2)), Offer::Old);
-    // A new connection may be of a life whose clock is behind.
-    store.connected(two);
-    assert_eq!(store.told_by_itself(record(2, 4, 9)), Offer::Fresh);
-    // What makes no sense changes nothing, and a removed node stays removed.
-    store.connected(two);
+    assert!(
+        store.is_newer_than_stored(&record(2, 6, 0))
+            && !store.is_newer_than_stored(&record(2, 5, 0))
+    );
+    // Within one connection, a late record does not replace a newer one.
+    assert_eq!(store.offer_first_hand(record(2, 5, 3)), OfferResult::Accepted);
+    assert_eq!(store.offer_first_hand(record(2, 5, 2)), OfferResult::Stale);
+    // A new connection may come from a run whose clock is behind.
+    store.on_connected(two);
+    assert_eq!(store.offer_first_hand(record(2, 4, 9)), OfferResult::Accepted);
+    // An invalid record changes nothing, and a removed node stays removed.
+    store.on_connected(two);
     let bad = NodeRecord { mesh_port: 0, ..record(2, 1, 1) };
-    assert!(matches!(store.told_by_itself(bad), Offer::Refused(_)));
+    assert!(matches!(store.offer_first_hand(bad), OfferResult::Rejected(_)));
     assert_eq!(store.get(two).map(stamp), Some((4, 9)));
     store.remove(two, 0);
-    assert!(matches!(store.told_by_itself(record(2, 4, 10)), Offer::Refused(_)));
-    assert!(matches!(store.told_by_itself(record(1, 9, 9)), Offer::Refused(_)));
+    assert!(matches!(store.offer_first_hand(record(2, 4, 10)), OfferResult::Rejected(_)));
+    assert!(matches!(store.offer_first_hand(record(1, 9, 9)), OfferResult::Rejected(_)));
 }
 
 #[test]
-fn stamps_that_nothing_could_overtake_are_refused() {
+fn stamps_that_could_never_be_superseded_are_rejected() {
     let mut store = Records::new(record(1, 10, 3));
-    for (i, v) in [(u64::MAX, 0), (0, u64::MAX), (NO_STAMP, 1), (1, NO_STAMP)] {
-        assert_eq!(store.offer(record(2, i, v)), Offer::Refused("stamp"));
+    for (i, v) in [(u64::MAX, 0), (0, u64::MAX), (STAMP_LIMIT, 1), (1, STAMP_LIMIT)] {
+        assert_eq!(store.offer(record(2, i, v)), OfferResult::Rejected("stamp"));
     }
-    let last = NodeRecord { incarnation: NO_STAMP - 1, ..record(1, 1, 1) };
-    assert!(matches!(store.offer(last), Offer::Refused(_)));
+    let last = NodeRecord { incarnation: STAMP_LIMIT - 1, ..record(1, 1, 1) };
+    assert!(matches!(store.offer(last), OfferResult::Rejected(_)));
     assert_eq!(store.own().map(stamp), Some((10, 3)));
-    // Whoever believes otherwise is told.
+    // A peer with a different record of this node gets the correct one.
     let me = NodeId([1; 16]);
-    let (told, _) = store.compare(store.iter(), &[(me, NO_STAMP - 1, 1)]);
-    assert_eq!(told, [Arc::new(record(1, 10, 3))]);
+    let (to_send, _) = store.compare(store.iter(), &[(me, STAMP_LIMIT - 1, 1)]);
+    assert_eq!(to_send, [Arc::new(record(1, 10, 3))]);
 }
 
 #[test]
-fn the_own_record_overtakes_a_former_life() {
+fn own_record_supersedes_that_of_an_earlier_run() {
     let mut store = Records::new(record(1, 10, 3));
-    assert_eq!(store.offer(record(1, 10, 2)), Offer::Old);
-    assert_eq!(store.offer(record(1, 99, 0)), Offer::Overtaken);
+    assert_eq!(store.offer(record(1, 10, 2)), OfferResult::Stale);
+    assert_eq!(store.offer(record(1, 99, 0)), OfferResult::OwnSuperseded);
     assert_eq!(store.own().map(|r| r.incarnation), Some(100));
     assert!(store.update(|r| r.leases = 4));
     assert!(!store.update(|r| r.leases = 4));

@@ -1,4 +1,4 @@
-//! What others tell the thread: pods, policies and questions.
+//! Processes the policy thread's inbox: leases, cluster changes and commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,11 +8,11 @@ use std::time::Instant;
 use super::super::PolicyError;
 use super::super::handle::{Applied, Command};
 use super::{Driver, Stage};
-use crate::conntrack::{Entry, Job};
+use crate::conntrack::{Entry, ScanRequest};
 use crate::nft::ended_flows::block_replies;
-use crate::nft::hold::Held;
 use crate::nft::layout::Families;
 use crate::nft::model::Observed;
+use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::objects::{LocalPod, PodRef, Text};
 use crate::state::Delta;
@@ -23,46 +23,47 @@ use weft_netlink::thread;
 use weft_proto::settings::UnknownPods;
 
 impl Driver {
-    pub(crate) fn inbox(&mut self) {
-        thread::drain(&self.sockets.woken);
-        let (families, changes, earlier, local, synced, remembered, generation, commands) = {
+    pub(crate) fn process_inbox(&mut self) {
+        thread::drain(&self.sockets.wakeup);
+        let (families, changes, initial_local, local, synced, from_cache, generation, commands) = {
             let mut inbox = lock(&self.shared.inbox);
             (
                 inbox.families.take(),
                 std::mem::take(&mut inbox.changes),
-                inbox.earlier.take(),
+                inbox.initial_local.take(),
                 inbox.local.take(),
                 inbox.synced.take(),
-                inbox.remembered,
+                inbox.from_cache,
                 inbox.generation,
                 std::mem::take(&mut inbox.commands),
             )
         };
         if let Some(families) = families {
-            self.knowledge.world.set_families(families.v4, families.v6);
-            self.knowledge.seen_world = None;
-            self.widen(families);
+            self.inputs.world.set_families(families.v4, families.v6);
+            self.inputs.report_cache = None;
+            self.add_families(families);
         }
-        if generation != self.knowledge.generation {
-            self.knowledge.generation = generation;
-            self.knowledge.remembered = remembered;
-            let gone = earlier.map(|pods| self.take_local(&pods)).unwrap_or_default();
-            if let Err(error) = self.take(changes, local, synced, gone) {
-                self.failed(error);
+        if generation != self.inputs.generation {
+            self.inputs.generation = generation;
+            self.inputs.from_cache = from_cache;
+            let gone = initial_local.map(|pods| self.update_local_pods(&pods)).unwrap_or_default();
+            if let Err(error) = self.apply_changes(changes, local, synced, gone) {
+                self.record_failure(error);
             }
             self.publish_applied();
         }
         for command in commands {
             match command {
-                Command::Explain(question, tell) => {
-                    let _ = tell.send(self.knowledge.world.explain(&question));
+                Command::Explain(query, reply) => {
+                    let _ = reply.send(self.inputs.world.explain(&query));
                 }
-                Command::Refusals(tell) => {
-                    let world = &self.knowledge.world;
-                    let _ = tell.send(self.findings.drop_counters.recent(world, Instant::now()));
+                Command::RecentDenials(reply) => {
+                    let world = &self.inputs.world;
+                    let _ =
+                        reply.send(self.diagnostics.drop_counters.recent(world, Instant::now()));
                 }
-                Command::Judge(entries, tell) => {
-                    let _ = tell.send(self.deny_established(entries));
+                Command::FilterDenied(entries, reply) => {
+                    let _ = reply.send(self.deny_established(entries));
                 }
                 Command::Stop => self.stop = true,
             }
@@ -71,10 +72,10 @@ impl Driver {
 
     /// Returns the connections that policy now denies, after blocking the replies of their flows.
     fn deny_established(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
-        if !matches!(self.rules.stage, Stage::Following(_)) {
+        if !matches!(self.rules.stage, Stage::Synced(_)) {
             return Vec::new();
         }
-        let state = self.knowledge.world.state();
+        let state = self.inputs.world.state();
         entries.retain_mut(|entry| {
             if entry.to_node {
                 return !state.verdict_to_node(entry.from, entry.to, entry.flow).allowed();
@@ -92,45 +93,48 @@ impl Driver {
         entries
     }
 
-    /// There are addresses of these families: what there is counts for them as well.
-    fn widen(&mut self, more: Families) {
-        let families = self.rules.families.with(more);
+    /// Extends the table to additional address families, so that the existing policies apply to
+    /// them too.
+    fn add_families(&mut self, more: Families) {
+        let families = self.rules.families.union(more);
         if families == self.rules.families {
             return;
         }
         self.rules.families = families;
-        if let Stage::Following(tracker) = &mut self.rules.stage {
-            *tracker = Tracker::of(self.knowledge.world.state());
-            // No delta leads there, and nobody else is to blame for the difference.
-            (self.rules.table.in_sync, self.rules.settled) = (false, false);
-            self.schedule.look_at = Instant::now();
+        if let Stage::Synced(tracker) = &mut self.rules.stage {
+            *tracker = Tracker::from_state(self.inputs.world.state());
+            // No delta describes this change, so reconcile. The difference must not count as a
+            // repair.
+            (self.rules.table.in_sync, self.rules.converged) = (false, false);
+            self.schedule.reconcile_at = Instant::now();
         }
     }
 
     pub(crate) fn publish_applied(&self) {
         let mut unknown = BTreeMap::<Text, PodRef>::new();
-        let state = self.knowledge.world.state();
-        let judged = self.knowledge.remembered || matches!(self.rules.stage, Stage::Following(_));
-        for (id, pod) in &self.knowledge.local {
+        let state = self.inputs.world.state();
+        let policies_loaded =
+            self.inputs.from_cache || matches!(self.rules.stage, Stage::Synced(_));
+        for (id, pod) in &self.inputs.local {
             let Some(name) = &pod.pod else { continue };
-            // What no policy could touch need not be known.
-            let open = self.config.settings.unknown == UnknownPods::Allow;
-            let closed = || pod.addresses.iter().any(|ip| state.subjects.contains_key(ip));
-            let unknown_yet = !self.knowledge.world.is_known(id) && (open || closed());
-            if unknown_yet || !judged && self.knowledge.new.contains(id) {
+            // A pod that no policy could apply to does not need to be looked up.
+            let allow_unknown = self.config.settings.unknown == UnknownPods::Allow;
+            let is_restricted = || pod.addresses.iter().any(|ip| state.subjects.contains_key(ip));
+            let unknown_yet = !self.inputs.world.is_known(id) && (allow_unknown || is_restricted());
+            if unknown_yet || !policies_loaded && self.inputs.new_leases.contains(id) {
                 unknown.insert(id.clone(), name.clone());
             }
         }
         self.shared.applied.send_replace(Applied {
-            generation: self.knowledge.generation,
-            error: self.findings.error.clone(),
+            generation: self.inputs.generation,
+            error: self.diagnostics.error.clone(),
             unknown: Arc::new(unknown),
-            judged,
+            policies_loaded,
         });
     }
 
-    /// The quick way: no look at the kernel.
-    fn take(
+    /// Applies changes incrementally, normally without reading the table from the kernel.
+    fn apply_changes(
         &mut self,
         mut changes: Vec<Change>,
         local: Option<Vec<LocalPod>>,
@@ -139,67 +143,67 @@ impl Driver {
     ) -> Result<(), PolicyError> {
         self.report_soon();
         if let Some(pods) = local {
-            gone.extend(self.take_local(&pods));
+            gone.extend(self.update_local_pods(&pods));
             changes.insert(0, Change::AllLocal(pods));
         }
-        self.knowledge.synced = synced.unwrap_or(self.knowledge.synced);
-        self.place_new();
-        self.knowledge.seen_world = None;
+        self.inputs.synced = synced.unwrap_or(self.inputs.synced);
+        self.restrict_new_pods();
+        self.inputs.report_cache = None;
         let delta = if changes.is_empty() {
             Delta::default()
         } else {
-            self.knowledge.world.apply_all(changes)
+            self.inputs.world.apply_all(changes)
         };
-        let mut job = Job { gone, ..Job::default() };
-        let known = self.knowledge.synced && matches!(self.rules.stage, Stage::Holding(_));
+        let mut request = ScanRequest { gone, ..ScanRequest::default() };
+        let first_sync = self.inputs.synced && matches!(self.rules.stage, Stage::Retaining(_));
         let result = match &mut self.rules.stage {
-            Stage::Following(tracker) => {
+            Stage::Synced(tracker) => {
                 let edit = tracker.edit(&delta, self.rules.families);
                 if self.config.drop_established {
-                    job.changed = tracker.affected(&delta);
+                    request.changed = tracker.affected(&delta);
                 }
                 if self.rules.table.in_sync { self.write(&edit) } else { self.reconcile_full() }
             }
-            _ if known => {
-                self.rules.stage = Stage::Following(Tracker::of(self.knowledge.world.state()));
+            _ if first_sync => {
+                self.rules.stage = Stage::Synced(Tracker::from_state(self.inputs.world.state()));
                 if self.config.drop_established {
-                    job.changed =
-                        self.knowledge.world.state().subjects.keys().copied().collect_tree();
+                    request.changed =
+                        self.inputs.world.state().subjects.keys().copied().collect_tree();
                 }
-                self.ask_for_strangers();
+                self.look_up_unknown_addresses();
                 self.rules.observed = Observed::default();
-                self.rules.settled = false;
+                self.rules.converged = false;
                 tracing::info!(
-                    restricted = self.knowledge.world.state().subjects.len(),
+                    restricted = self.inputs.world.state().subjects.len(),
                     "initial policy sync complete"
                 );
                 self.reconcile_full()
             }
-            Stage::Holding(_) => self.hold(),
+            Stage::Retaining(_) => self.apply_retained(),
             Stage::Waiting => Ok(()),
         };
-        if let (false, Some(established)) = (job.is_empty(), &self.connections.established) {
-            let _ = established.send(job);
+        if let (false, Some(scanner)) = (request.is_empty(), &self.conntrack.requests) {
+            let _ = scanner.send(request);
         }
         result
     }
 
-    /// Notes the leases; yields addresses that are no pod's any more.
-    fn take_local(&mut self, pods: &[LocalPod]) -> BTreeSet<IpAddr> {
+    /// Records the local leases. Returns the addresses that pods have released.
+    fn update_local_pods(&mut self, pods: &[LocalPod]) -> BTreeSet<IpAddr> {
         let new: BTreeMap<Text, LocalPod> =
             pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect_tree();
-        let old = std::mem::replace(&mut self.knowledge.local, new);
+        let old = std::mem::replace(&mut self.inputs.local, new);
         let families =
-            Families::of(self.knowledge.local.values().flat_map(|pod| pod.addresses.iter()));
-        self.widen(families);
+            Families::of(self.inputs.local.values().flat_map(|pod| pod.addresses.iter()));
+        self.add_families(families);
         let holder = |of: &BTreeMap<Text, LocalPod>| -> BTreeMap<IpAddr, Text> {
             let each = |(id, pod): (&Text, &LocalPod)| {
                 pod.addresses.iter().map(|ip| (*ip, id.clone())).collect::<Vec<_>>()
             };
             of.iter().flat_map(each).collect_tree()
         };
-        let holders = holder(&self.knowledge.local);
-        // Also one that another pod got in the meantime.
+        let holders = holder(&self.inputs.local);
+        // This includes addresses that have been reassigned to another pod in the meantime.
         let mut gone: BTreeSet<IpAddr> = holder(&old)
             .into_iter()
             .filter(|(ip, id)| holders.get(ip) != Some(id))
@@ -207,32 +211,32 @@ impl Driver {
             .collect_tree();
         let now: BTreeSet<IpAddr> = holders.into_keys().collect_tree();
         if matches!(self.rules.stage, Stage::Waiting) {
-            // Leases of an earlier life keep what they have, also if that is nothing.
-            let mut held = Held::of(&self.rules.observed);
-            gone.extend(held.keep(&now));
-            self.rules.stage = Stage::Holding(held);
+            // Leases from the previous run keep their rules, even if they have none.
+            let mut retained = RetainedRules::from_observed(&self.rules.observed);
+            gone.extend(retained.prune(&now));
+            self.rules.stage = Stage::Retaining(retained);
         } else {
-            let ids = self.knowledge.local.iter().filter(|(id, pod)| old.get(*id) != Some(*pod));
-            self.knowledge.new.extend(ids.map(|(id, _)| id.clone()));
+            let ids = self.inputs.local.iter().filter(|(id, pod)| old.get(*id) != Some(*pod));
+            self.inputs.new_leases.extend(ids.map(|(id, _)| id.clone()));
         }
-        self.knowledge.new.retain(|id| self.knowledge.local.contains_key(id));
-        if let Stage::Holding(held) = &mut self.rules.stage {
-            gone.iter().for_each(|ip| held.renew(*ip));
-            gone.extend(held.keep(&now));
+        self.inputs.new_leases.retain(|id| self.inputs.local.contains_key(id));
+        if let Stage::Retaining(retained) = &mut self.rules.stage {
+            gone.iter().for_each(|ip| retained.mark_reassigned(*ip));
+            gone.extend(retained.prune(&now));
         }
         gone
     }
 
-    /// What pods that came in this life may do, while holding.
-    fn place_new(&mut self) {
-        let Stage::Holding(held) = &mut self.rules.stage else { return };
-        let closed = self.config.settings.unknown == UnknownPods::Deny;
-        for pod in self.knowledge.new.iter().filter_map(|id| self.knowledge.local.get(id)) {
+    /// Decides how pods that were added during this run are treated in `Stage::Retaining`.
+    fn restrict_new_pods(&mut self) {
+        let Stage::Retaining(retained) = &mut self.rules.stage else { return };
+        let deny_unknown = self.config.settings.unknown == UnknownPods::Deny;
+        for pod in self.inputs.new_leases.iter().filter_map(|id| self.inputs.local.get(id)) {
             for ip in &pod.addresses {
-                if self.knowledge.remembered {
-                    held.renew(*ip);
-                } else if closed && pod.pod.is_some() && !held.contains(*ip) {
-                    held.close(*ip);
+                if self.inputs.from_cache {
+                    retained.mark_reassigned(*ip);
+                } else if deny_unknown && pod.pod.is_some() && !retained.contains(*ip) {
+                    retained.isolate(*ip);
                 }
             }
         }

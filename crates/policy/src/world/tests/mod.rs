@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::explain::{End, Explanation, Question, Reason};
+use crate::explain::{Endpoint, ExplainQuery, Explanation, Reason};
 use crate::state::{Action, Element, Peers, Ports, Protocol, SetKind};
 use crate::verdict::Flow;
 
@@ -34,10 +34,10 @@ fn put_pod(pod: &Value) -> Change {
     Change::Pod(serde_json::from_value(pod.clone()).unwrap())
 }
 
-fn space(name: &str) -> Change {
+fn namespace(name: &str) -> Change {
     let labels = json!({ "kubernetes.io/metadata.name": name });
-    let space = json!({ "metadata": { "name": name, "labels": labels } });
-    Change::Namespace(serde_json::from_value(space).unwrap())
+    let object = json!({ "metadata": { "name": name, "labels": labels } });
+    Change::Namespace(serde_json::from_value(object).unwrap())
 }
 
 fn policy(name: &str, spec: Value) -> Change {
@@ -46,7 +46,7 @@ fn policy(name: &str, spec: Value) -> Change {
     Change::Policy(serde_json::from_value(object).unwrap())
 }
 
-/// For all pods of the cluster.
+/// Returns a ClusterNetworkPolicy that selects all pods.
 fn cluster_policy(tier: &str, priority: i32, rules: Value) -> Change {
     let mut spec = json!({ "tier": tier, "priority": priority, "subject": { "namespaces": {} } });
     let Value::Object(rules) = rules else { panic!("no object: {rules}") };
@@ -70,9 +70,9 @@ fn tcp(world: &World, from: &str, to: &str, port: u16) -> bool {
     world.state().verdict(ip(from), ip(to), flow).allowed()
 }
 
-fn ask(world: &World, from: &str, to: &str, port: u16) -> Explanation {
-    let end = |text: &str| text.parse::<End>().unwrap();
-    world.explain(&Question::new(end(from), end(to), Protocol::Tcp, port)).unwrap()
+fn explain(world: &World, from: &str, to: &str, port: u16) -> Explanation {
+    let end = |text: &str| text.parse::<Endpoint>().unwrap();
+    world.explain(&ExplainQuery::new(end(from), end(to), Protocol::Tcp, port)).unwrap()
 }
 
 fn addresses(world: &World) -> BTreeSet<IpAddr> {
@@ -80,11 +80,12 @@ fn addresses(world: &World) -> BTreeSet<IpAddr> {
     sets.filter_map(Element::address).collect()
 }
 
-/// Pod `web` here, and a policy by which pods with `role=client` may reach it.
+/// Returns a world with the local pod `web`, and a policy that allows ingress to it from pods with
+/// `role=client`.
 fn shop() -> World {
     let mut world = world(UnknownPods::Deny);
     world.apply_all(vec![
-        space("shop"),
+        namespace("shop"),
         put_pod(&pod("web", &json!({ "app": "web" }), A)),
         lease("web", Some("uid-web"), A),
         policy(
@@ -96,9 +97,10 @@ fn shop() -> World {
     world
 }
 
-/// A lease that was read from its interface, which has no room for a long name.
+/// A lease that was recovered from its interface has a truncated pod name, because the alias is too
+/// short for a long one.
 #[test]
-fn the_beginning_of_a_long_name_is_enough() {
+fn a_truncated_pod_name_is_resolved() {
     let client = |name: &str| pod(name, &json!({ "role": "client" }), B);
     for uid in [None, Some("uid-orders-of-today")] {
         let mut world = shop();
@@ -112,9 +114,9 @@ fn the_beginning_of_a_long_name_is_enough() {
         assert!(!tcp(&world, A, B, 80));
         world.apply(put_pod(&client("orders-of-today")));
         assert!(tcp(&world, A, B, 80) && tcp(&world, B, A, 80), "{uid:?}");
-        let pods = ask(&world, "shop/orders-of-today", "shop/web", 80);
+        let pods = explain(&world, "shop/orders-of-today", "shop/web", 80);
         assert!(pods.ingress.here, "{pods:?}");
-        // The same list of leases again.
+        // The same lease is submitted again.
         assert!(world.apply(lease("orders-…", uid, B)).is_empty());
         world.apply(Change::PodGone(PodRef::new("shop", "orders-of-today")));
         assert!(!tcp(&world, A, B, 80));
@@ -122,7 +124,7 @@ fn the_beginning_of_a_long_name_is_enough() {
 }
 
 #[test]
-fn one_label_is_one_element() {
+fn a_label_change_adds_one_set_element() {
     let mut world = shop();
     world.apply(put_pod(&pod("job", &json!({}), B)));
     assert!(!tcp(&world, B, A, 80));
@@ -132,7 +134,7 @@ fn one_label_is_one_element() {
     assert_eq!(*kind, SetKind::Addresses);
     let element = BTreeSet::from([Element::Address(ip(B))]);
     assert_eq!(delta, Delta { add: [(id.clone(), element)].into(), ..Delta::default() });
-    // What is known already changes nothing, nor does what no policy asks for.
+    // Neither a repeated update nor a label that no policy uses changes anything.
     assert!(world.apply(put_pod(&pod("job", &json!({ "role": "client" }), B))).is_empty());
     let more = json!({ "role": "client", "colour": "green" });
     assert!(world.apply(put_pod(&pod("job", &more, B))).is_empty());
@@ -147,7 +149,7 @@ fn a_pod_may_talk_to_itself() {
 }
 
 #[test]
-fn unknown_pods_are_closed_or_open_as_set() {
+fn unknown_pods_are_denied_or_allowed_as_configured() {
     let db = json!({ "podSelector": { "matchLabels": { "app": "db" } } });
     for (unknown, open) in [(UnknownPods::Deny, false), (UnknownPods::Allow, true)] {
         let mut world = world(unknown);
@@ -157,17 +159,17 @@ fn unknown_pods_are_closed_or_open_as_set() {
         assert!(!world.is_known("lease-web-10.32.0.1"));
         assert_eq!(tcp(&world, B, A, 80), open);
         assert!(tcp(&world, A, B, 80), "no policy could isolate it for egress");
-        assert_eq!(world.locals()[0].missing.as_deref(), Some("Pod"));
-        assert_eq!(world.locals()[0].ingress.isolated, !open);
-        let told = ask(&world, B, "shop/web", 80);
-        assert_eq!(told.allowed, open);
-        assert_eq!(told.ingress.reason, Reason::Unknown { missing: Missing::Pod });
+        assert_eq!(world.local_pod_statuses()[0].missing.as_deref(), Some("Pod"));
+        assert_eq!(world.local_pod_statuses()[0].ingress.isolated, !open);
+        let explanation = explain(&world, B, "shop/web", 80);
+        assert_eq!(explanation.allowed, open);
+        assert_eq!(explanation.ingress.reason, Reason::Unknown { missing: Missing::Pod });
         let set = format!("POLICY_UNKNOWN={}", if open { "allow" } else { "deny" });
-        assert!(told.to_string().contains(&set), "{told}");
+        assert!(explanation.to_string().contains(&set), "{explanation}");
         world.apply(put_pod(&pod("web", &json!({}), A)));
-        assert_eq!(world.locals()[0].missing.as_deref(), Some("Namespace"));
+        assert_eq!(world.local_pod_statuses()[0].missing.as_deref(), Some("Namespace"));
         assert_eq!(tcp(&world, B, A, 80), open);
-        world.apply(space("shop"));
+        world.apply(namespace("shop"));
         assert!(world.is_known("lease-web-10.32.0.1"));
         assert!(tcp(&world, B, A, 80), "no policy selects it");
         assert_eq!(*world.state(), PolicyState::default());
@@ -175,7 +177,7 @@ fn unknown_pods_are_closed_or_open_as_set() {
 }
 
 #[test]
-fn an_unknown_pod_is_free_where_no_policy_could_apply() {
+fn an_unknown_pod_is_unrestricted_where_no_policy_could_apply() {
     let mut world = world(UnknownPods::Deny);
     let delta = world.apply(lease("web", None, A));
     assert!(delta.is_empty() && tcp(&world, B, A, 80));
@@ -195,12 +197,12 @@ fn an_unknown_pod_is_free_where_no_policy_could_apply() {
 #[test]
 fn another_uid_is_another_pod() {
     let mut world = shop();
-    // The same name again, with rights of its own; the object is still the old one's.
+    // A new pod has the same name, while the Pod object still describes the old one.
     world.apply_all(vec![
         Change::LocalGone("lease-web-10.32.0.1".into()),
         lease("web", Some("uid-new"), A),
     ]);
-    assert_eq!(world.locals()[0].missing.as_deref(), Some("OtherUid"));
+    assert_eq!(world.local_pod_statuses()[0].missing.as_deref(), Some("OtherUid"));
     let client = pod("job", &json!({ "role": "client" }), B);
     world.apply(put_pod(&client));
     assert!(!tcp(&world, B, A, 80));
@@ -218,15 +220,15 @@ fn a_static_pod_has_the_uid_of_its_manifest() {
     world.apply_all(vec![put_pod(&mirror), lease("job-n1", Some("5f2c"), B)]);
     assert!(world.is_known("lease-job-n1-10.32.0.2"));
     assert!(tcp(&world, B, A, 80), "it has its labels");
-    // The manifest changed: the copy is still of the pod before.
+    // The manifest changed, and the mirror pod still describes the previous pod.
     world.apply(lease("job-n1", Some("77aa"), B));
     assert!(!world.is_known("lease-job-n1-10.32.0.2") && !tcp(&world, B, A, 80));
 }
 
 #[test]
-fn the_lease_decides_whose_an_address_is() {
+fn the_lease_determines_the_owner_of_an_address() {
     let mut world = shop();
-    // An old object still names the address that a local pod has now.
+    // A stale Pod object still claims the address that a local pod has now.
     let stale = pod("old", &json!({ "role": "client" }), B);
     world.apply_all(vec![
         put_pod(&stale),
@@ -235,7 +237,7 @@ fn the_lease_decides_whose_an_address_is() {
     ]);
     assert!(!tcp(&world, B, A, 80), "the rights of the pod before it are not its own");
     assert_eq!(world.pod_at(ip(B)), Some(PodRef::new("shop", "db")));
-    // It is in the sets before its object has an address.
+    // The pod is added to the sets before its object has an address.
     world.apply(put_pod(&pod("db", &json!({ "app": "db", "role": "client" }), "")));
     assert!(tcp(&world, B, A, 80));
     world.apply_all(vec![
@@ -248,16 +250,16 @@ fn the_lease_decides_whose_an_address_is() {
 }
 
 #[test]
-fn of_two_claims_the_newest_that_stays_counts() {
+fn the_newest_non_terminating_pod_owns_a_contested_address() {
     let mut world = shop();
     let old = pod("old", &json!({ "role": "client" }), B);
     let mut new = pod("new", &json!({}), B);
     new["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:05Z");
     world.apply_all(vec![put_pod(&new), put_pod(&old)]);
     assert!(!tcp(&world, B, A, 80));
-    let mut going = new.clone();
-    going["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:01:00Z");
-    world.apply(put_pod(&going));
+    let mut terminating = new.clone();
+    terminating["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:01:00Z");
+    world.apply(put_pod(&terminating));
     assert!(tcp(&world, B, A, 80));
     world.apply(put_pod(&new));
     let mut finished = old.clone();
@@ -267,7 +269,7 @@ fn of_two_claims_the_newest_that_stays_counts() {
 }
 
 #[test]
-fn pods_of_the_host_network_are_nobody() {
+fn host_network_pods_are_in_no_set() {
     let mut world = shop();
     let mut host = pod("host", &json!({ "role": "client" }), B);
     host["spec"] = json!({ "hostNetwork": true });
@@ -276,7 +278,7 @@ fn pods_of_the_host_network_are_nobody() {
 }
 
 #[test]
-fn containers_outside_of_kubernetes_are_free() {
+fn containers_outside_of_kubernetes_are_unrestricted() {
     let mut world = shop();
     world.apply(Change::Local(LocalPod {
         id: "podman".into(),
@@ -285,7 +287,7 @@ fn containers_outside_of_kubernetes_are_free() {
         uid: None,
     }));
     assert!(!world.state().subjects.contains_key(&ip(B)));
-    assert_eq!(world.locals().len(), 1);
+    assert_eq!(world.local_pod_statuses().len(), 1);
 }
 
 #[test]
@@ -311,8 +313,8 @@ fn chains_stay_short() {
     assert_eq!(chain.main.len(), 2, "what all may do needs no rule for some: {chain:?}");
     world.apply(policy("all", json!({ "podSelector": {}, "ingress": [{}] })));
     assert_eq!(*world.state(), PolicyState::default(), "what refuses nothing needs no chain");
-    assert!(world.locals()[0].ingress.isolated);
-    assert_eq!(world.locals()[0].ingress.policies.len(), 103);
+    assert!(world.local_pod_statuses()[0].ingress.isolated);
+    assert_eq!(world.local_pod_statuses()[0].ingress.policies.len(), 103);
 }
 
 #[test]
@@ -333,14 +335,14 @@ fn ten_thousand_peers_in_one_rule() {
         == BTreeSet::from([Element::Range(ip("192.0.0.0"), ip("192.0.255.255"))])));
 }
 
-/// Nodes 192.0.2.N speak to pods of others from 10.32.9.N.
+/// Returns the change that gives each node 192.0.2.N the overlay address 10.32.9.N.
 fn overlay(nodes: &[u8]) -> Change {
     let each = nodes.iter().map(|n| (IpAddr::from([10, 32, 9, *n]), IpAddr::from([192, 0, 2, *n])));
     Change::Overlay(each.map(|(overlay, own)| (overlay, vec![own, ip("fd00::1")])).collect())
 }
 
 #[test]
-fn a_block_with_a_node_in_it_holds_for_its_overlay_address() {
+fn an_ingress_ip_block_with_a_node_matches_its_overlay_address() {
     let mut world = shop();
     let block = json!({ "cidr": "192.0.2.0/24", "except": ["192.0.2.3/32"] });
     let spec = json!({ "policyTypes": ["Ingress", "Egress"],
@@ -351,27 +353,27 @@ fn a_block_with_a_node_in_it_holds_for_its_overlay_address() {
     assert!(tcp(&world, n1, A, 80) && tcp(&world, "192.0.2.1", A, 80));
     assert!(!tcp(&world, n1, A, 81) && !tcp(&world, n2, A, 80) && !tcp(&world, n3, A, 80));
     assert!(!tcp(&world, A, n1, 80), "who opens connections there does not mean the node");
-    // One more is one element; one that is gone as well.
+    // Adding or removing a node changes one element.
     let delta = world.apply(overlay(&[1, 2, 3]));
     assert_eq!(delta.add.values().flatten().collect::<Vec<_>>(), [&Element::Address(ip(n2))]);
     assert!(tcp(&world, n2, A, 80) && delta.remove.is_empty());
     assert!(world.apply(overlay(&[1, 2, 3])).is_empty());
     world.apply(overlay(&[2]));
     assert!(!tcp(&world, n1, A, 80) && tcp(&world, n2, A, 80));
-    // Whichever of its addresses is asked about.
+    // The explanation is the same for either address of a node.
     for (from, allowed) in [(n2, true), ("192.0.2.2", true), (n1, false), ("192.0.2.3", false)] {
-        let told = ask(&world, from, A, 80);
-        assert_eq!(told.allowed, allowed, "{told}");
+        let explanation = explain(&world, from, A, 80);
+        assert_eq!(explanation.allowed, allowed, "{explanation}");
     }
-    // Written with the overlay address, which needs no other.
+    // An `ipBlock` can also contain the overlay address itself.
     let named = json!({ "ingress": [{ "from": [{ "ipBlock": { "cidr": "10.32.9.1/32" } }] }] });
     world.apply_all(vec![policy("nodes", named), overlay(&[1])]);
     assert!(tcp(&world, n1, A, 80));
-    assert!(ask(&world, "192.0.2.1", A, 80).allowed);
+    assert!(explain(&world, "192.0.2.1", A, 80).allowed);
 }
 
 #[test]
-fn who_may_not_reach_a_node_does_not_reach_it_through_the_pod_network() {
+fn a_denied_node_is_also_denied_at_its_overlay_address() {
     let mut world = shop();
     let node = |n: u8, role: &str| {
         let node = json!({ "metadata": { "name": format!("n{n}"), "labels": { "role": role } },
@@ -385,34 +387,36 @@ fn who_may_not_reach_a_node_does_not_reach_it_through_the_pod_network() {
     world.apply_all(vec![node(1, "control"), node(2, "worker"), guard, overlay(&[2])]);
     let [n1, n2] = ["10.32.9.1", "10.32.9.2"];
     assert!(!tcp(&world, A, "192.0.2.1", 443) && tcp(&world, A, "192.0.2.2", 443));
-    // Its address there becomes known later.
+    // The node's overlay address becomes known later.
     world.apply(overlay(&[1, 2]));
     assert!(!tcp(&world, A, n1, 443) && tcp(&world, A, n2, 443));
     for (to, allowed) in [(n1, false), (n2, true)] {
-        let told = ask(&world, A, to, 443);
-        assert_eq!(told.allowed, allowed, "{told}");
+        let explanation = explain(&world, A, to, 443);
+        assert_eq!(explanation.allowed, allowed, "{explanation}");
     }
     world.apply(node(1, "worker"));
     assert!(tcp(&world, A, n1, 443));
 }
 
 #[test]
-fn a_pod_in_its_nodes_network_is_judged_as_the_node() {
+fn a_host_network_pod_is_treated_as_its_node() {
     let mut world = shop();
     let mut agent = pod("agent", &json!({ "role": "client" }), "192.0.2.1");
     agent["spec"] = json!({ "hostNetwork": true });
     world.apply_all(vec![put_pod(&agent), overlay(&[1])]);
-    // Although it has the label that the policy asks for.
-    let told = ask(&world, "shop/agent", "shop/web", 80);
-    let text = told.to_string();
-    assert!(!told.allowed && text.contains("shop/agent uses its node's network"), "{text}");
+    // The pod is denied although it has the label that the policy requires.
+    let explanation = explain(&world, "shop/agent", "shop/web", 80);
+    let text = explanation.to_string();
+    assert!(!explanation.allowed && text.contains("shop/agent uses its node's network"), "{text}");
     let block = json!({ "cidr": "192.0.2.0/24" });
     world.apply(policy("nodes", json!({ "ingress": [{ "from": [{ "ipBlock": block }] }] })));
-    assert!(ask(&world, "shop/agent", "shop/web", 80).allowed && tcp(&world, "10.32.9.1", A, 80));
+    assert!(
+        explain(&world, "shop/agent", "shop/web", 80).allowed && tcp(&world, "10.32.9.1", A, 80)
+    );
 }
 
 #[test]
-fn a_block_of_everything_needs_no_nodes() {
+fn a_default_route_ip_block_needs_no_overlay_elements() {
     let mut world = shop();
     let all = json!({ "ingress": [{ "from": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] }] });
     world.apply_all(vec![policy("all", all), overlay(&[1, 2, 3])]);
@@ -457,7 +461,7 @@ fn problems_name_the_policy_and_the_field() {
     world.apply(policy(
         "v6",
         json!({ "ingress": [
-        // As for any cluster.
+        // A dual-stack rule is valid in any cluster.
         { "from": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }, { "ipBlock": { "cidr": "::/0" } }] },
         { "from": [{ "ipBlock": { "cidr": "fd00::/8" } }] }] }),
     ));
@@ -470,14 +474,14 @@ fn problems_name_the_policy_and_the_field() {
 }
 
 #[test]
-fn a_node_vouches_for_its_pods_until_the_api_server_tells() {
+fn node_reports_apply_until_the_api_server_has_the_address() {
     let mut world = shop();
     let job = |address: &str| {
         let mut pod = pod("job", &json!({ "role": "client" }), address);
         pod["spec"] = json!({ "nodeName": "n2" });
         put_pod(&pod)
     };
-    let word = |node: &str, uid: &str, address: &str| {
+    let report = |node: &str, uid: &str, address: &str| {
         let holder = Some((PodRef::new("shop", "job"), Some(uid.into())));
         Change::PodAddressReport(PodAddressReport {
             address: ip(address),
@@ -485,36 +489,37 @@ fn a_node_vouches_for_its_pods_until_the_api_server_tells() {
             holder,
         })
     };
-    // Nobody knows its labels.
-    assert!(world.apply(word("n2", "uid-job", B)).is_empty());
+    // The pod's labels are unknown.
+    assert!(world.apply(report("n2", "uid-job", B)).is_empty());
     world.apply(job(""));
     assert!(!tcp(&world, B, A, 80));
-    // A node speaks for its own pods, and of those that there are.
-    assert!(world.apply(word("n3", "uid-job", B)).is_empty());
-    assert!(world.apply(word("n2", "another", B)).is_empty());
-    world.apply(word("n2", "uid-job", B));
-    assert!(tcp(&world, B, A, 80) && world.reported().eq([ip(B)]));
-    // The API server says something else of it, and still nothing of the address.
+    // A report is accepted only for an existing pod on the reporting node.
+    assert!(world.apply(report("n3", "uid-job", B)).is_empty());
+    assert!(world.apply(report("n2", "another", B)).is_empty());
+    world.apply(report("n2", "uid-job", B));
+    assert!(tcp(&world, B, A, 80) && world.node_reported_addresses().eq([ip(B)]));
+    // The API server updates the pod, but still reports no address.
     assert!(world.apply(job("")).is_empty());
-    let nobody = PodAddressReport { address: ip(B), node: "n2".into(), holder: None };
-    world.apply(Change::PodAddressReport(nobody.clone()));
-    assert!(!tcp(&world, B, A, 80) && world.reported().next().is_none());
-    // Now it does.
-    world.apply(word("n2", "uid-job", B));
+    let no_pod = PodAddressReport { address: ip(B), node: "n2".into(), holder: None };
+    world.apply(Change::PodAddressReport(no_pod.clone()));
+    assert!(!tcp(&world, B, A, 80) && world.node_reported_addresses().next().is_none());
+    // Now the API server reports the address.
+    world.apply(report("n2", "uid-job", B));
     assert!(world.apply(job(B)).is_empty());
     assert!(
-        world.apply(Change::PodAddressReport(nobody)).is_empty()
-            && world.reported().next().is_none()
+        world.apply(Change::PodAddressReport(no_pod)).is_empty()
+            && world.node_reported_addresses().next().is_none()
     );
-    // A new sandbox: the old address is told until the new one is.
+    // The pod gets a new sandbox. The API server reports the old address until it learns the new
+    // one.
     let other = "10.32.0.3";
-    world.apply(word("n2", "uid-job", other));
+    world.apply(report("n2", "uid-job", other));
     assert!(tcp(&world, other, A, 80));
     world.apply(job(other));
     assert!(tcp(&world, other, A, 80) && !tcp(&world, B, A, 80));
-    world.apply(word("n2", "uid-job", B));
+    world.apply(report("n2", "uid-job", B));
     world.apply(Change::PodGone(PodRef::new("shop", "job")));
-    assert!(!tcp(&world, B, A, 80) && world.reported().next().is_none());
+    assert!(!tcp(&world, B, A, 80) && world.node_reported_addresses().next().is_none());
 }
 
 #[test]
@@ -527,9 +532,9 @@ fn lists_replace_what_was_known() {
     world.apply(Change::AllPolicies(Vec::new()));
     assert_eq!(*world.state(), PolicyState::default());
     world.apply(Change::AllNamespaces(Vec::new()));
-    assert_eq!(world.locals()[0].missing.as_deref(), Some("Namespace"));
+    assert_eq!(world.local_pod_statuses()[0].missing.as_deref(), Some("Namespace"));
     world.apply(Change::AllLocal(Vec::new()));
     assert_eq!(*world.state(), PolicyState::default());
     world.apply_all(vec![Change::AllPods(Vec::new()), Change::AllNodes(Vec::new())]);
-    assert!(world.known.holders.is_empty() && world.known.spaces.is_empty());
+    assert!(world.known.addresses.is_empty() && world.known.namespaces.is_empty());
 }

@@ -1,6 +1,6 @@
-//! The kernel's share of an attach: a bare netlink program that makes the same pair,
-//! address, neighbours and routes with as few messages as there are, and decides, checks
-//! and stores nothing.
+//! The kernel floor, a lower bound for the time of an ADD. It creates the same veth pair, address,
+//! neighbor entries and routes with the fewest possible netlink messages, and has no allocation,
+//! validation or persistence.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -15,26 +15,26 @@ use weft_lab::netns::Netns;
 
 use super::plugins::Sandbox;
 
-const POD: &str = "eth0";
+const POD_IFNAME: &str = "eth0";
 const GATEWAY: [u8; 4] = [169, 254, 1, 1];
 
-const NEWLINK: u16 = 16;
-const DELLINK: u16 = 17;
-const GETLINK: u16 = 18;
-const SETLINK: u16 = 19;
-const NEWADDR: u16 = 20;
-const NEWROUTE: u16 = 24;
-const DELROUTE: u16 = 25;
-const NEWNEIGH: u16 = 28;
-const CREATE: u16 = 0x600;
-const UP: u32 = 1;
-/// Of host ends.
+const RTM_NEWLINK: u16 = 16;
+const RTM_DELLINK: u16 = 17;
+const RTM_GETLINK: u16 = 18;
+const RTM_SETLINK: u16 = 19;
+const RTM_NEWADDR: u16 = 20;
+const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
+const RTM_NEWNEIGH: u16 = 28;
+const NLM_F_CREATE_EXCL: u16 = 0x600;
+const IFF_UP: u32 = 1;
+/// Interface group of the host-side veths.
 const GROUP: [u8; 4] = *b"flor";
-const INET: u8 = 2;
-/// struct rtmsg: a /32 of the main table, straight on a link.
-const ON_LINK: [u8; 12] = [INET, 32, 0, 0, 254, 117, 253, 1, 0, 0, 0, 0];
+const AF_INET: u8 = 2;
+/// `struct rtmsg` for a link-scope /32 route in the main table.
+const ON_LINK: [u8; 12] = [AF_INET, 32, 0, 0, 254, 117, 253, 1, 0, 0, 0, 0];
 
-/// What is different from pod to pod.
+/// Per-pod parameters.
 struct Pod {
     host: String,
     mac: [u8; 6],
@@ -52,7 +52,7 @@ impl Pod {
     }
 }
 
-/// A node of its own: a namespace that has no network of ours.
+/// A dedicated node namespace in which weft does not run.
 pub(crate) struct Floor(pub(crate) Netns);
 
 #[derive(Default)]
@@ -74,20 +74,20 @@ fn attributes(list: &[(u16, &[u8])]) -> Vec<u8> {
     out
 }
 
-fn text(value: &str) -> Vec<u8> {
+fn c_string(value: &str) -> Vec<u8> {
     [value.as_bytes(), &[0]].concat()
 }
 
-/// struct ifinfomsg.
-fn link(index: u32, flags: u32) -> Vec<u8> {
+/// Builds a `struct ifinfomsg`.
+fn ifinfomsg(index: u32, flags: u32) -> Vec<u8> {
     let mut out = vec![0; 4];
     [index, flags, flags].iter().for_each(|word| out.extend(word.to_ne_bytes()));
     out
 }
 
-/// struct ndmsg: a permanent one.
-fn neighbour(index: u32) -> Vec<u8> {
-    let mut out = vec![INET, 0, 0, 0];
+/// Builds a `struct ndmsg` for a permanent entry.
+fn ndmsg(index: u32) -> Vec<u8> {
+    let mut out = vec![AF_INET, 0, 0, 0];
     out.extend(index.to_ne_bytes());
     out.extend(0x80_u16.to_ne_bytes());
     out.extend([0; 2]);
@@ -100,7 +100,7 @@ impl Batch {
         self.count += 1;
         self.bytes.extend(((16 + body.len()) as u32).to_ne_bytes());
         self.bytes.extend(kind.to_ne_bytes());
-        // A request, to be acknowledged.
+        // 5 is `NLM_F_REQUEST | NLM_F_ACK`.
         self.bytes.extend((5 | flags).to_ne_bytes());
         self.bytes.extend((self.count as u32).to_ne_bytes());
         self.bytes.extend([0; 4]);
@@ -111,30 +111,30 @@ impl Batch {
     fn run(&self, socket: &OwnedFd) -> Result<Vec<u8>> {
         let kernel = NetlinkAddr::new(0, 0);
         sendto(socket.as_raw_fd(), &self.bytes, &kernel, MsgFlags::empty())?;
-        let (mut open, mut buffer, mut answer) = (self.count, vec![0; 32 << 10], Vec::new());
-        while open > 0 {
+        let (mut pending_acks, mut buffer, mut reply) = (self.count, vec![0; 32 << 10], Vec::new());
+        while pending_acks > 0 {
             let got = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
             let message = &buffer[..got];
             if message.get(4..6) != Some(&[2, 0]) {
-                answer = message.to_vec();
+                reply = message.to_vec();
                 continue;
             }
-            open -= 1;
+            pending_acks -= 1;
             let code = message.get(16..20).and_then(|b| b.try_into().ok()).map(i32::from_ne_bytes);
             if code != Some(0) {
                 bail!("the kernel refused the floor's work: {code:?}");
             }
         }
-        Ok(answer)
+        Ok(reply)
     }
 }
 
-fn open() -> Result<OwnedFd> {
+fn open_socket() -> Result<OwnedFd> {
     let route = SockProtocol::NetlinkRoute;
     Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, route)?)
 }
 
-/// Own index and that of the other end, from RTM_NEWLINK.
+/// Parses the ifindex of a veth and of its peer from an `RTM_NEWLINK` message.
 fn indexes(message: &[u8]) -> Option<(u32, u32)> {
     let word = |at: usize| Some(u32::from_ne_bytes(message.get(at..at + 4)?.try_into().ok()?));
     let (own, mut at) = (word(20)?, 32);
@@ -149,70 +149,98 @@ fn indexes(message: &[u8]) -> Option<(u32, u32)> {
 }
 
 impl Floor {
-    /// Makes an attachment; how long it took.
+    /// Attaches a sandbox and returns the time it took.
     pub(crate) fn add(&self, sandbox: &Sandbox) -> Result<Duration> {
         self.0.run(|| Self::attach(sandbox))?
     }
 
-    /// Removes attachments; nobody measures that.
+    /// Removes attachments. This is not measured.
     pub(crate) fn del(&self, sandboxes: &[Sandbox]) -> Result<()> {
         self.0.run(|| {
-            let socket = open()?;
+            let socket = open_socket()?;
             for sandbox in sandboxes {
                 let Pod { address, .. } = Pod::new(sandbox.number);
-                Batch::default().add(DELROUTE, 0, &ON_LINK, &[(1, &address)]).run(&socket)?;
+                Batch::default().add(RTM_DELROUTE, 0, &ON_LINK, &[(1, &address)]).run(&socket)?;
             }
-            // All at once: each by itself waits for a grace period.
-            Batch::default().add(DELLINK, 0, &link(0, 0), &[(27, &GROUP)]).run(&socket).map(drop)
+            // Delete the whole group at once, because each separate deletion waits for an RCU grace
+            // period.
+            Batch::default()
+                .add(RTM_DELLINK, 0, &ifinfomsg(0, 0), &[(27, &GROUP)])
+                .run(&socket)
+                .map(drop)
         })?
     }
 
     fn attach(sandbox: &Sandbox) -> Result<Duration> {
         let Pod { host: name, mac, address: ip } = Pod::new(sandbox.number);
-        let home = File::open("/proc/thread-self/ns/net")?;
+        let host_netns = File::open("/proc/thread-self/ns/net")?;
         let start = Instant::now();
-        let inside = File::open(sandbox.netns.path())?;
-        let host = open()?;
+        let pod_netns = File::open(sandbox.netns.path())?;
+        let host = open_socket()?;
         let (one, mtu) = (1_u32.to_ne_bytes(), 1450_u32.to_ne_bytes());
-        let namespace = inside.as_raw_fd().to_ne_bytes();
-        let mut peer = link(0, 0);
-        let list: [(u16, &[u8]); 6] =
-            [(3, &text(POD)), (1, &mac), (4, &mtu), (31, &one), (32, &one), (28, &namespace)];
+        let namespace = pod_netns.as_raw_fd().to_ne_bytes();
+        let mut peer = ifinfomsg(0, 0);
+        let list: [(u16, &[u8]); 6] = [
+            (3, &c_string(POD_IFNAME)),
+            (1, &mac),
+            (4, &mtu),
+            (31, &one),
+            (32, &one),
+            (28, &namespace),
+        ];
         peer.extend(attributes(&list));
-        let veth = attributes(&[(1, &text("veth")), (2, &attributes(&[(1, &peer)]))]);
-        // IPv4 is forwarded, IPv6 makes no address of its own. Linux 7.1 wants the former marked as
-        // nested.
+        let veth = attributes(&[(1, &c_string("veth")), (2, &attributes(&[(1, &peer)]))]);
+        // Enable IPv4 forwarding and disable IPv6 address generation. Linux 7.1 requires
+        // `NLA_F_NESTED` on the IPv4 attribute.
         let inet = attributes(&[(0x8001, &attributes(&[(1, &one)]))]);
         let families = attributes(&[(2, &inet), (10, &attributes(&[(8, &[1])]))]);
-        let made = Batch::default()
+        let reply = Batch::default()
             .add(
-                NEWLINK,
-                CREATE,
-                &link(0, 0),
-                &[(3, &text(&name)), (4, &mtu), (27, &GROUP), (31, &one), (32, &one), (18, &veth)],
+                RTM_NEWLINK,
+                NLM_F_CREATE_EXCL,
+                &ifinfomsg(0, 0),
+                &[
+                    (3, &c_string(&name)),
+                    (4, &mtu),
+                    (27, &GROUP),
+                    (31, &one),
+                    (32, &one),
+                    (18, &veth),
+                ],
             )
-            .add(SETLINK, 0, &link(0, UP), &[(3, &text(&name)), (20, b"floor"), (26, &families)])
-            .add(GETLINK, 0, &link(0, 0), &[(3, &text(&name))])
+            .add(
+                RTM_SETLINK,
+                0,
+                &ifinfomsg(0, IFF_UP),
+                &[(3, &c_string(&name)), (20, b"floor"), (26, &families)],
+            )
+            .add(RTM_GETLINK, 0, &ifinfomsg(0, 0), &[(3, &c_string(&name))])
             .run(&host)?;
-        let (own, other) = indexes(&made).context("the kernel does not show the pair")?;
+        let (host_index, pod_index) =
+            indexes(&reply).context("the kernel does not show the pair")?;
         Batch::default()
-            .add(NEWNEIGH, CREATE, &neighbour(own), &[(1, &ip), (2, &mac)])
-            .add(NEWROUTE, CREATE, &ON_LINK, &[(1, &ip), (4, &own.to_ne_bytes())])
+            .add(RTM_NEWNEIGH, NLM_F_CREATE_EXCL, &ndmsg(host_index), &[(1, &ip), (2, &mac)])
+            .add(
+                RTM_NEWROUTE,
+                NLM_F_CREATE_EXCL,
+                &ON_LINK,
+                &[(1, &ip), (4, &host_index.to_ne_bytes())],
+            )
             .run(&host)?;
-        setns(&inside, CloneFlags::CLONE_NEWNET)?;
-        let pod = open()?;
-        setns(&home, CloneFlags::CLONE_NEWNET)?;
-        let index = other.to_ne_bytes();
-        let address = [[INET, 32, 0, 0], index].concat();
-        // The default route, through a gateway that no route leads to.
-        let default = [INET, 0, 0, 0, 254, 117, 0, 1, 4, 0, 0, 0];
+        setns(&pod_netns, CloneFlags::CLONE_NEWNET)?;
+        let pod = open_socket()?;
+        setns(&host_netns, CloneFlags::CLONE_NEWNET)?;
+        let index = pod_index.to_ne_bytes();
+        let address = [[AF_INET, 32, 0, 0], index].concat();
+        // The default route uses `RTNH_F_ONLINK`, so it needs no route to the gateway.
+        let default = [AF_INET, 0, 0, 0, 254, 117, 0, 1, 4, 0, 0, 0];
         Batch::default()
-            .add(NEWLINK, 0, &link(1, UP), &[])
-            .add(NEWLINK, 0, &link(other, UP), &[])
-            .add(NEWADDR, CREATE, &address, &[(2, &ip), (1, &ip)])
-            .add(NEWNEIGH, CREATE, &neighbour(other), &[(1, &GATEWAY), (2, &mac)])
-            .add(NEWROUTE, CREATE, &ON_LINK, &[(1, &GATEWAY), (4, &index)])
-            .add(NEWROUTE, CREATE, &default, &[(5, &GATEWAY), (4, &index)])
+            .add(RTM_NEWLINK, 0, &ifinfomsg(1, IFF_UP), &[])
+            .add(RTM_NEWLINK, 0, &ifinfomsg(pod_index, IFF_UP), &[])
+            .add(RTM_NEWADDR, NLM_F_CREATE_EXCL, &address, &[(2, &ip), (1, &ip)])
+            .add(RTM_NEWNEIGH, NLM_F_CREATE_EXCL, &ndmsg(pod_index), &[(1, &GATEWAY), (2, &mac)])
+            .add(RTM_NEWROUTE, NLM_F_CREATE_EXCL, &ON_LINK, &[(1, &GATEWAY), (4, &index)])
+            .add(RTM_NEWROUTE, NLM_F_CREATE_EXCL, &default, &[(5, &GATEWAY), (4, &index)])
             .run(&pod)?;
         Ok(start.elapsed())
     }

@@ -1,8 +1,8 @@
-//! Attaching pods: weft against the kernel floor, `bridge` + `host-local`, and
-//! `bridge` (masquerading) + `portmap`, side by side in one run.
+//! Benchmarks attaching pods. Compares weft in one run with the kernel floor (raw netlink),
+//! `bridge` + `host-local`, and `bridge` (masquerading) + `portmap`.
 //!
-//! Every figure is a ratio within one round; what is printed is the median of the
-//! rounds, with the smallest and the largest. `WEFT_BENCH_ROUNDS=9` so many rounds.
+//! Each ratio is computed within one round. The output shows the median, minimum and maximum over
+//! all rounds. Set the number of rounds with, for example, `WEFT_BENCH_ROUNDS=9`.
 
 mod floor;
 mod plugins;
@@ -12,33 +12,38 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
 use weft_lab::netns::{Netns, ip};
-use weft_lab::pods::{Call, Shim};
-use weft_tests::ratios::{self, Ratio, Wanted};
+use weft_lab::pods::{CniCall, Shim};
+use weft_tests::ratios::{self, Ratio, Threshold};
 use weft_tests::reference::Reference;
 use weft_tests::stats::{ms, percentile};
 use weft_tests::{Cluster, Node};
 
 use self::floor::Floor;
-use self::plugins::{Plugin, Ports, Sandbox, Weft};
+use self::plugins::{Plugin, Portmap, Sandbox, Weft};
 
-/// One after the other, per round.
-const SINGLE: usize = 30;
-/// The same with host ports.
-const WITH_PORTS: usize = 5;
-const AT_ONCE: usize = 32;
-/// Pods of one node, and how many make its beginning and its end.
-const MANY: usize = 500;
-const EDGE: usize = 50;
-/// Others' load moves ratios; an accident moves them further.
+/// Number of sequential attachments per round.
+const SEQUENTIAL_PODS: usize = 30;
+/// Number of sequential attachments with a host port per round.
+const HOST_PORT_PODS: usize = 5;
+const CONCURRENT_PODS: usize = 32;
+/// Number of pods on a full node. The first and last `EDGE_PODS` of them are timed.
+const FULL_NODE_PODS: usize = 500;
+const EDGE_PODS: usize = 50;
+/// Tolerance for background load, which shifts the ratios less than a real regression does.
 const SLACK: f64 = 0.4;
-/// The slowest of a few: whoever something else got in the way of.
+/// With few samples, p99 is the slowest one, which is dominated by interference.
 const SLACK_P99: f64 = 1.0;
 
-/// Namespaces, by `ip` in one go.
-fn sandboxes(cluster: &Cluster, whose: &str, first: usize, count: usize) -> Result<Vec<Sandbox>> {
+/// Creates `count` namespaces with a single `ip` invocation.
+fn create_sandboxes(
+    cluster: &Cluster,
+    prefix: &str,
+    first: usize,
+    count: usize,
+) -> Result<Vec<Sandbox>> {
     let all: Vec<Sandbox> = (first..first + count)
         .map(|number| Sandbox {
-            netns: Netns::named(format!("weftlab-{}-{whose}{number}", cluster.plan.name)),
+            netns: Netns::named(format!("weftlab-{}-{prefix}{number}", cluster.plan.name)),
             number: u16::try_from(number).unwrap_or(u16::MAX),
         })
         .collect();
@@ -47,8 +52,8 @@ fn sandboxes(cluster: &Cluster, whose: &str, first: usize, count: usize) -> Resu
     Ok(all)
 }
 
-/// Time of one verb on each of the sandboxes at once, and of all.
-fn at_once(
+/// Runs `call` on all sandboxes concurrently. Returns the individual times and the total wall time.
+fn run_concurrently(
     sandboxes: &[Sandbox],
     call: impl Fn(&Sandbox) -> Result<Duration> + Sync,
 ) -> Result<(Vec<Duration>, Duration)> {
@@ -65,7 +70,7 @@ fn at_once(
     Ok((times, start.elapsed()))
 }
 
-/// What one round measured, by what was measured; milliseconds.
+/// Results of one round in milliseconds, keyed by measurement name.
 type Round = std::collections::BTreeMap<&'static str, f64>;
 
 fn p50(times: &[Duration]) -> f64 {
@@ -74,18 +79,18 @@ fn p50(times: &[Duration]) -> f64 {
 
 struct Bench {
     cluster: Cluster,
-    start: Shim,
+    noop_plugin: Shim,
     floor: Floor,
     bridge: Reference,
-    portmap: Ports,
+    portmap: Portmap,
     weft: Weft,
     weft_ports: Weft,
-    /// A node with few pods.
-    beside: Weft,
-    /// Leases of the two nodes before anything.
-    before: [usize; 2],
+    /// A control node that has few pods.
+    control: Weft,
+    /// Initial lease counts of the two nodes.
+    initial_leases: [usize; 2],
     singles: [Vec<Sandbox>; 3],
-    /// Of the full node, of the one beside it, and of the kernel floor.
+    /// Sandboxes for the full node, the control node and the kernel floor.
     many: [Vec<Sandbox>; 3],
 }
 
@@ -98,38 +103,42 @@ impl Bench {
         };
         let (theirs, bare) = (node("theirs")?, node("floor")?);
         let shim = |node: &Node, ports| Weft { shim: node.shim(), ports };
-        let own = std::env::current_exe()?;
+        let current_exe = std::env::current_exe()?;
         Ok(Self {
-            start: Shim { exe: own, ..cluster.node(1).shim() },
+            noop_plugin: Shim { exe: current_exe, ..cluster.node(1).shim() },
             floor: Floor(bare),
             bridge: Reference::new(theirs.clone(), cluster.directory())?,
-            portmap: Ports::new(theirs, cluster.directory())?,
+            portmap: Portmap::new(theirs, cluster.directory())?,
             weft: shim(cluster.node(1), false),
             weft_ports: shim(cluster.node(1), true),
-            beside: shim(cluster.node(2), false),
-            before: [cluster.node(1).status()?.ipam.leases, cluster.node(2).status()?.ipam.leases],
+            control: shim(cluster.node(2), false),
+            initial_leases: [
+                cluster.node(1).status()?.ipam.leases,
+                cluster.node(2).status()?.ipam.leases,
+            ],
             singles: [
-                sandboxes(&cluster, "b", 0, AT_ONCE)?,
-                sandboxes(&cluster, "w", 100, AT_ONCE)?,
-                sandboxes(&cluster, "f", 200, 1)?,
+                create_sandboxes(&cluster, "b", 0, CONCURRENT_PODS)?,
+                create_sandboxes(&cluster, "w", 100, CONCURRENT_PODS)?,
+                create_sandboxes(&cluster, "f", 200, 1)?,
             ],
             many: [
-                sandboxes(&cluster, "m", 1000, MANY)?,
-                sandboxes(&cluster, "e", 2000, EDGE)?,
-                sandboxes(&cluster, "g", 3000, MANY)?,
+                create_sandboxes(&cluster, "m", 1000, FULL_NODE_PODS)?,
+                create_sandboxes(&cluster, "e", 2000, EDGE_PODS)?,
+                create_sandboxes(&cluster, "g", 3000, FULL_NODE_PODS)?,
             ],
             cluster,
         })
     }
 
-    /// What DEL leaves to the kernel must not slow down the next one.
-    fn settle(&self) -> Result<()> {
-        self.cluster.node(1).wait_clean(self.before[0], 0).map(drop)
+    /// Waits for the deferred cleanup after DEL, so that it does not slow down the next
+    /// measurement.
+    fn wait_for_cleanup(&self) -> Result<()> {
+        self.cluster.node(1).wait_clean(self.initial_leases[0], 0).map(drop)
     }
 
-    /// A process that does nothing.
+    /// Measures the run time of a process that does nothing.
     fn start_process(&self) -> Result<Duration> {
-        let call = Call {
+        let call = CniCall {
             verb: "NOTHING",
             container_id: "",
             ifname: "",
@@ -137,25 +146,25 @@ impl Bench {
             args: "",
             conf: Value::Null,
         };
-        Ok(self.start.call(&call)?.ok("starting a process")?.took)
+        Ok(self.noop_plugin.call(&call)?.ok("starting a process")?.elapsed)
     }
 
-    fn singles(&self, out: &mut Round) -> Result<()> {
+    fn measure_sequential(&self, out: &mut Round) -> Result<()> {
         let [theirs, ours, bare] = &self.singles;
         let (mut start, mut floor) = (Vec::new(), Vec::new());
         let mut plugins: [(&dyn Plugin, _, _, _); 2] = [
             (&self.bridge, theirs, Vec::new(), Vec::new()),
             (&self.weft, ours, Vec::new(), Vec::new()),
         ];
-        for turn in 0..SINGLE {
+        for turn in 0..SEQUENTIAL_PODS {
             start.push(self.start_process()?);
             floor.push(self.floor.add(&bare[0])?);
             self.floor.del(bare)?;
             for (plugin, sandboxes, add, del) in &mut plugins {
-                let sandbox = &sandboxes[turn % AT_ONCE];
+                let sandbox = &sandboxes[turn % CONCURRENT_PODS];
                 add.push(plugin.add(sandbox)?);
                 del.push(plugin.del(sandbox)?);
-                self.settle()?;
+                self.wait_for_cleanup()?;
             }
         }
         out.extend([("process start", p50(&start)), ("kernel floor ADD", p50(&floor))]);
@@ -169,16 +178,16 @@ impl Bench {
         Ok(())
     }
 
-    fn ports(&self, out: &mut Round) -> Result<()> {
+    fn measure_host_ports(&self, out: &mut Round) -> Result<()> {
         let mut plugins: [(&dyn Plugin, _, _, _); 2] = [
             (&self.portmap, &self.singles[0], Vec::new(), Vec::new()),
             (&self.weft_ports, &self.singles[1], Vec::new(), Vec::new()),
         ];
-        for turn in 0..WITH_PORTS {
+        for turn in 0..HOST_PORT_PODS {
             for (plugin, sandboxes, add, del) in &mut plugins {
                 add.push(plugin.add(&sandboxes[turn])?);
                 del.push(plugin.del(&sandboxes[turn])?);
-                self.settle()?;
+                self.wait_for_cleanup()?;
             }
         }
         let [(.., add, del), (.., our_add, our_del)] = &plugins;
@@ -187,7 +196,7 @@ impl Bench {
         Ok(())
     }
 
-    fn parallel(&self, out: &mut Round) -> Result<()> {
+    fn measure_concurrent(&self, out: &mut Round) -> Result<()> {
         let names = [
             ["bridge 32 ADD wall", "bridge 32 ADD p99", "bridge 32 DEL wall"],
             ["weft 32 ADD wall", "weft 32 ADD p99", "weft 32 DEL wall"],
@@ -195,21 +204,25 @@ impl Bench {
         let plugins: [(&dyn Plugin, _); 2] =
             [(&self.bridge, &self.singles[0]), (&self.weft, &self.singles[1])];
         for ((plugin, sandboxes), [wall, p99, del]) in plugins.iter().zip(names) {
-            let (times, took) = at_once(sandboxes, |sandbox| plugin.add(sandbox))?;
-            out.extend([(wall, ms(took)), (p99, ms(percentile(&times, 99)))]);
-            out.insert(del, ms(at_once(sandboxes, |sandbox| plugin.del(sandbox))?.1));
-            self.settle()?;
+            let (times, elapsed) = run_concurrently(sandboxes, |sandbox| plugin.add(sandbox))?;
+            out.extend([(wall, ms(elapsed)), (p99, ms(percentile(&times, 99)))]);
+            out.insert(del, ms(run_concurrently(sandboxes, |sandbox| plugin.del(sandbox))?.1));
+            self.wait_for_cleanup()?;
         }
         Ok(())
     }
 
-    /// Many pods on one node. In turn with the first and the last ones, a pod comes to
-    /// another node that has at most `EDGE`, a process starts, and the kernel floor makes
-    /// the same pod on a node as full: the machine's own ups and downs are in all.
-    fn many(&self, out: &mut Round) -> Result<()> {
+    /// Fills one node with pods. Each of the first and last `EDGE_PODS` ADDs is interleaved with an
+    /// ADD on the control node (which has at most `EDGE_PODS` pods), a process start, and a kernel
+    /// floor ADD on an equally full node. Variations in machine load therefore affect all four
+    /// alike.
+    fn measure_full_node(&self, out: &mut Round) -> Result<()> {
         let edges = [
-            (0..EDGE, ["first 50", "beside the first", "floor first 50", "process first 50"]),
-            (MANY - EDGE..MANY, ["last 50", "beside the last", "floor last 50", "process last 50"]),
+            (0..EDGE_PODS, ["first 50", "beside the first", "floor first 50", "process first 50"]),
+            (
+                FULL_NODE_PODS - EDGE_PODS..FULL_NODE_PODS,
+                ["last 50", "beside the last", "floor last 50", "process last 50"],
+            ),
         ];
         let [many, few, bare] = &self.many;
         let mut added = 0;
@@ -220,53 +233,54 @@ impl Bench {
                 self.weft.add(sandbox)?;
             }
             let mut times: [Vec<Duration>; 4] = Default::default();
-            for (number, beside) in edge.clone().zip(few) {
-                let took = [
+            for (number, control) in edge.clone().zip(few) {
+                let elapsed = [
                     self.weft.add(&many[number])?,
-                    self.beside.add(beside)?,
+                    self.control.add(control)?,
                     self.floor.add(&bare[number])?,
                     self.start_process()?,
                 ];
-                times.iter_mut().zip(took).for_each(|(all, one)| all.push(one));
+                times.iter_mut().zip(elapsed).for_each(|(all, one)| all.push(one));
             }
             added = edge.end;
             out.extend(names.into_iter().zip(times.iter().map(|all| p50(all))));
-            // None may find what another of its name has left behind.
-            for beside in few {
-                self.beside.del(beside)?;
+            // The control sandboxes are reused, so the next ADD must not find leftovers under the
+            // same name.
+            for control in few {
+                self.control.del(control)?;
             }
-            self.cluster.node(2).wait_clean(self.before[1], 0)?;
+            self.cluster.node(2).wait_clean(self.initial_leases[1], 0)?;
         }
         self.floor.del(bare)?;
         for sandbox in many {
             self.weft.del(sandbox)?;
         }
-        self.settle()
+        self.wait_for_cleanup()
     }
 
     fn round(&self) -> Result<Round> {
         let mut out = Round::new();
-        self.singles(&mut out)?;
-        self.ports(&mut out)?;
-        self.parallel(&mut out)?;
-        self.many(&mut out)?;
+        self.measure_sequential(&mut out)?;
+        self.measure_host_ports(&mut out)?;
+        self.measure_concurrent(&mut out)?;
+        self.measure_full_node(&mut out)?;
         Ok(out)
     }
 }
 
-/// A figure of one round, by its name.
+/// Looks up a result of one round by name.
 type Figure<'a> = &'a dyn Fn(&str) -> f64;
 
-fn judge(rounds: &[Round]) -> Vec<Ratio> {
-    use Wanted::{AtLeast, AtMost};
-    let line = |name: &str, what: &str, wanted, of: &dyn Fn(Figure<'_>) -> f64| Ratio {
+fn compute_ratios(rounds: &[Round]) -> Vec<Ratio> {
+    use Threshold::{AtLeast, AtMost};
+    let line = |name: &str, what: &str, threshold, of: &dyn Fn(Figure<'_>) -> f64| Ratio {
         name: name.to_owned(),
         what: what.to_owned(),
         rounds: rounds
             .iter()
             .map(|round| of(&|key| round.get(key).copied().unwrap_or(f64::NAN)))
             .collect(),
-        wanted,
+        threshold,
         slack: if name.ends_with("p99") { SLACK_P99 } else { SLACK },
     };
     vec![
@@ -324,18 +338,23 @@ pub(crate) fn run() -> Result<()> {
         rounds.push(bench.round()?);
         println!("round {number} of {count}: {:.0} s", start.elapsed().as_secs_f64());
     }
-    bench.settle()?;
+    bench.wait_for_cleanup()?;
     println!("no address and no device left behind\n");
     println!("{:<22} {:>9} {:>20}", "ms", "median", "[min, max]");
     let mut figures = serde_json::Map::new();
     for key in rounds.first().into_iter().flat_map(Round::keys) {
-        let of: Vec<f64> = rounds.iter().filter_map(|round| round.get(key).copied()).collect();
-        let (min, max) = of.iter().fold((f64::MAX, 0.0_f64), |(a, b), x| (a.min(*x), b.max(*x)));
-        println!("{key:<22} {:>9.2} {:>20}", ratios::median(&of), format!("[{min:.2}, {max:.2}]"));
-        figures.insert((*key).to_owned(), json!(of));
+        let values: Vec<f64> = rounds.iter().filter_map(|round| round.get(key).copied()).collect();
+        let (min, max) =
+            values.iter().fold((f64::MAX, 0.0_f64), |(a, b), x| (a.min(*x), b.max(*x)));
+        println!(
+            "{key:<22} {:>9.2} {:>20}",
+            ratios::median(&values),
+            format!("[{min:.2}, {max:.2}]")
+        );
+        figures.insert((*key).to_owned(), json!(values));
     }
     println!();
-    let ratios = judge(&rounds);
+    let ratios = compute_ratios(&rounds);
     ratios::print(&ratios);
     ratios::write(&ratios::path("attach"), &ratios, &Value::Object(figures))
 }

@@ -1,4 +1,4 @@
-//! Who is measured: weft, with and without host ports, and the reference plugins.
+//! The plugins under test: weft with and without host ports, and the reference plugins.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,18 +8,18 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
-use weft_lab::pods::{Call, IFNAME, Shim};
+use weft_lab::pods::{CniCall, IFNAME, Shim};
 use weft_tests::reference::{PortChain, Reference, port_mappings};
 
-/// A pod without a network; its number is nobody else's.
+/// An unattached pod namespace with a unique number.
 pub(crate) struct Sandbox {
     pub(crate) netns: Netns,
     pub(crate) number: u16,
 }
 
-/// One way to attach.
+/// A CNI plugin or plugin chain to benchmark.
 pub(crate) trait Plugin: Sync {
-    /// How long it took, from the start of the process to its end.
+    /// Runs ADD and returns the time from process start to exit.
     fn add(&self, sandbox: &Sandbox) -> Result<Duration>;
     fn del(&self, sandbox: &Sandbox) -> Result<Duration>;
 }
@@ -34,10 +34,10 @@ impl Plugin for Reference {
     }
 }
 
-/// The plugin of a node.
+/// The weft plugin of one node.
 pub(crate) struct Weft {
     pub(crate) shim: Shim,
-    /// Every pod gets a host port.
+    /// Whether each pod gets a host port.
     pub(crate) ports: bool,
 }
 
@@ -52,7 +52,7 @@ impl Weft {
             conf["runtimeConfig"] = json!({ "portMappings": port_mappings(host_port(sandbox)) });
         }
         let name = sandbox.netns.name();
-        let answer = self.shim.call(&Call {
+        let output = self.shim.call(&CniCall {
             verb,
             container_id: name,
             ifname: IFNAME,
@@ -60,7 +60,7 @@ impl Weft {
             args: &format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=bench;K8S_POD_NAME={name}"),
             conf,
         })?;
-        Ok(answer.ok(&format!("{verb} of {name}"))?.took)
+        Ok(output.ok(&format!("{verb} of {name}"))?.elapsed)
     }
 }
 
@@ -74,24 +74,24 @@ impl Plugin for Weft {
     }
 }
 
-/// The reference chain for host ports, with what it wants to be told at DEL.
-pub(crate) struct Ports {
+/// The reference chain for host ports, with the ADD results that it needs for DEL.
+pub(crate) struct Portmap {
     chain: PortChain,
     results: Mutex<BTreeMap<u16, Value>>,
 }
 
-impl Ports {
+impl Portmap {
     pub(crate) fn new(netns: Netns, directory: &Path) -> Result<Self> {
         Ok(Self { chain: PortChain::new(netns, directory)?, results: Mutex::default() })
     }
 }
 
-impl Plugin for Ports {
+impl Plugin for Portmap {
     fn add(&self, sandbox: &Sandbox) -> Result<Duration> {
-        let (took, result) = self.chain.add(&sandbox.netns, host_port(sandbox))?;
+        let (elapsed, result) = self.chain.add(&sandbox.netns, host_port(sandbox))?;
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         results.insert(sandbox.number, result);
-        Ok(took)
+        Ok(elapsed)
     }
 
     fn del(&self, sandbox: &Sandbox) -> Result<Duration> {

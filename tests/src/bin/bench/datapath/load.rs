@@ -1,4 +1,4 @@
-//! What is sent over a path, and how it is counted.
+//! The workloads that run over a path, and how they are measured.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,33 +13,33 @@ use nix::unistd::Pid;
 use weft_tests::cpu_pin::pin_to_cpu;
 use weft_tests::stats::percentile;
 
-use super::arrangements::Path;
+use super::setups::Path;
 
 const PORT: u16 = 9100;
-const CHUNK: usize = 128 * 1024;
-const SHORT: Duration = Duration::from_millis(50);
-const LONG: Duration = Duration::from_millis(200);
-const STUCK: Duration = Duration::from_secs(10);
+const CHUNK_BYTES: usize = 128 * 1024;
+const LATENCY_ROUND_DURATION: Duration = Duration::from_millis(50);
+const THROUGHPUT_ROUND_DURATION: Duration = Duration::from_millis(200);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One line of the table.
+/// A workload, which is one row of the result table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Load {
-    /// A byte there and back over one connection.
+    /// One-byte request and response on a persistent TCP connection.
     TcpRr,
-    /// The same in datagrams.
+    /// One-byte request and response over UDP.
     UdpRr,
-    /// A connection, a byte there and back, and its end.
+    /// TCP connect, one-byte request and response, and close.
     TcpCrr,
-    /// As much as goes, over so many connections at once.
+    /// Bulk throughput over this many parallel TCP connections.
     Streams(usize),
 }
 
 impl Load {
-    /// All of them.
+    /// All workloads.
     pub(crate) const ALL: [Self; 5] =
         [Self::TcpRr, Self::UdpRr, Self::TcpCrr, Self::Streams(1), Self::Streams(4)];
 
-    /// As the table calls it, and its unit.
+    /// Returns the workload's name in the result table and its unit.
     pub(crate) fn name(self) -> (&'static str, &'static str) {
         match self {
             Self::TcpRr => ("TCP_RR", "us"),
@@ -50,17 +50,18 @@ impl Load {
         }
     }
 
-    /// Whether more is better.
+    /// Returns true if higher values are better.
     pub(crate) fn is_rate(self) -> bool {
         matches!(self, Self::Streams(_))
     }
 
-    /// By how much the medians of two equal arrangements differ, and those of two runs.
+    /// Returns the relative noise between the medians of two identical setups, and between two
+    /// runs.
     pub(crate) fn noise(self) -> (f64, f64) {
         if self.is_rate() { (0.25, 0.8) } else { (0.05, 0.3) }
     }
 
-    /// One round over `path`, to its [`Server`].
+    /// Runs one round over `path` against its [`Server`].
     pub(crate) fn run(self, path: &Path) -> Result<f64> {
         let to = SocketAddr::new(path.address, PORT);
         match self {
@@ -73,17 +74,18 @@ impl Load {
     }
 }
 
-/// The same congestion control for all, whatever the machine prefers.
-fn plain(stream: &TcpStream) -> Result<()> {
+/// Sets the socket options. All setups use the same congestion control, regardless of the machine's
+/// default.
+fn configure_stream(stream: &TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(STUCK))?;
-    stream.set_write_timeout(Some(STUCK))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(setsockopt(stream, sockopt::TcpCongestion, &"cubic".into())?)
 }
 
 fn connect(to: SocketAddr) -> Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&to, STUCK)?;
-    plain(&stream)?;
+    let stream = TcpStream::connect_timeout(&to, IO_TIMEOUT)?;
+    configure_stream(&stream)?;
     Ok(stream)
 }
 
@@ -91,11 +93,11 @@ fn us(time: Duration) -> f64 {
     time.as_secs_f64() * 1e6
 }
 
-/// Median of the round trips within a round.
-fn trips(mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
+/// Repeats `trip` for one round and returns the median time in microseconds.
+fn median_latency(mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
     let mut times = Vec::new();
     let start = Instant::now();
-    while start.elapsed() < SHORT {
+    while start.elapsed() < LATENCY_ROUND_DURATION {
         let sent = Instant::now();
         trip()?;
         times.push(sent.elapsed());
@@ -106,7 +108,7 @@ fn trips(mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
 fn tcp_rr(to: SocketAddr) -> Result<f64> {
     let mut stream = connect(to)?;
     stream.write_all(b"e")?;
-    trips(|| {
+    median_latency(|| {
         stream.write_all(b"?")?;
         Ok(stream.read_exact(&mut [0])?)
     })
@@ -115,8 +117,8 @@ fn tcp_rr(to: SocketAddr) -> Result<f64> {
 fn udp_rr(to: SocketAddr) -> Result<f64> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect(to)?;
-    socket.set_read_timeout(Some(STUCK))?;
-    trips(|| {
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    median_latency(|| {
         socket.send(b"?")?;
         socket.recv(&mut [0; 8])?;
         Ok(())
@@ -124,16 +126,16 @@ fn udp_rr(to: SocketAddr) -> Result<f64> {
 }
 
 fn tcp_crr(to: SocketAddr) -> Result<f64> {
-    trips(|| {
+    median_latency(|| {
         let mut stream = connect(to)?;
         stream.write_all(b"c")?;
         stream.read_exact(&mut [0])?;
-        // No TIME-WAIT: source ports must not run out.
+        // Avoid TIME-WAIT, which would exhaust the source ports.
         Ok(setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?)
     })
 }
 
-/// Bits that arrived, until the last one did.
+/// Returns the throughput in Gbit/s, measured until the last byte has been received.
 fn streams(path: &Path, to: SocketAddr, count: usize) -> Result<f64> {
     let open: Vec<TcpStream> =
         path.from.run(|| (0..count).map(|_| connect(to)).collect::<Result<_>>())??;
@@ -148,37 +150,37 @@ fn streams(path: &Path, to: SocketAddr, count: usize) -> Result<f64> {
 }
 
 fn send(mut stream: TcpStream, start: Instant) -> Result<u64> {
-    let chunk = vec![0x5a; CHUNK];
+    let chunk = vec![0x5a; CHUNK_BYTES];
     stream.write_all(b"s")?;
     let mut bytes = 0;
-    while start.elapsed() < LONG {
+    while start.elapsed() < THROUGHPUT_ROUND_DURATION {
         stream.write_all(&chunk)?;
-        bytes += CHUNK as u64;
+        bytes += CHUNK_BYTES as u64;
     }
     stream.shutdown(std::net::Shutdown::Write)?;
-    // Its end follows the last byte that arrived.
+    // The server closes the connection after it has received the last byte.
     stream.read_to_end(&mut Vec::new())?;
     Ok(bytes)
 }
 
-/// Answers at the end of a path, until dropped.
+/// The server side of a path. Runs until it is dropped.
 pub(crate) struct Server {
     stop: Arc<AtomicBool>,
 }
 
 impl Server {
-    /// Serves all loads.
+    /// Starts a server that handles all workloads.
     pub(crate) fn start(path: &Path) -> Result<Self> {
         let at = SocketAddr::new(path.address, PORT);
         let (tcp, udp) = path.to.run(|| (TcpListener::bind(at), UdpSocket::bind(at)))?;
         let (tcp, udp) = (tcp?, udp?);
         let stop = Arc::new(AtomicBool::new(false));
-        let all = sched_getaffinity(Pid::from_raw(0))?;
-        // Both threads wait in the kernel and end with the program.
+        let all_cpus = sched_getaffinity(Pid::from_raw(0))?;
+        // Both threads block in the kernel, and exit with the process at the latest.
         std::thread::spawn(move || {
             let _ = pin_to_cpu();
             while let Ok((stream, _)) = tcp.accept() {
-                let _ = serve(stream, all);
+                let _ = serve(stream, all_cpus);
             }
         });
         udp.set_read_timeout(Some(Duration::from_millis(100)))?;
@@ -209,8 +211,8 @@ fn echo(udp: &UdpSocket, stopped: &AtomicBool) -> Result<()> {
     Ok(())
 }
 
-fn serve(mut stream: TcpStream, all: CpuSet) -> Result<()> {
-    plain(&stream)?;
+fn serve(mut stream: TcpStream, all_cpus: CpuSet) -> Result<()> {
+    configure_stream(&stream)?;
     let mut kind = [0];
     stream.read_exact(&mut kind)?;
     match &kind {
@@ -220,8 +222,8 @@ fn serve(mut stream: TcpStream, all: CpuSet) -> Result<()> {
             while stream.read_exact(&mut byte).is_ok() && stream.write_all(&byte).is_ok() {}
         })),
         _ => drop(std::thread::spawn(move || {
-            let _ = sched_setaffinity(Pid::from_raw(0), &all);
-            let mut chunk = vec![0; CHUNK];
+            let _ = sched_setaffinity(Pid::from_raw(0), &all_cpus);
+            let mut chunk = vec![0; CHUNK_BYTES];
             while stream.read(&mut chunk).is_ok_and(|n| n > 0) {}
         })),
     }

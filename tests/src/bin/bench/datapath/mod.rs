@@ -1,31 +1,33 @@
-//! Packets between pods: weft with its fast path and without, the bare network, and what
-//! others make of the same two nodes, in turn and in one run: a bridge with VXLAN as flannel,
-//! routed veths with VXLAN as Calico, each with the masquerading (and so the connection
-//! tracking) that clusters have, and without it. `ROUNDS` rounds, 21 unless told otherwise.
+//! Benchmarks pod-to-pod traffic on two nodes. One run interleaves weft with and without its fast
+//! path, the bare underlay, a flannel-style bridge with VXLAN, and Calico-style routed veths with
+//! VXLAN. The last two run both with masquerading (and therefore conntrack), as in real clusters,
+//! and without it. `ROUNDS` sets the number of rounds, 21 by default.
 
-mod arrangements;
 mod load;
+mod setups;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weft_tests::ratios::{self, Ratio, Wanted};
+use weft_tests::ratios::{self, Ratio, Threshold};
 
-use self::arrangements::{Arrangement, Outside, Path, UNDERLAY};
 use self::load::{Load, Server};
+use self::setups::{Egress, Path, Setup, UNDERLAY};
 
-/// Least, median, greatest.
+/// Minimum, median and maximum.
 type Spread = [f64; 3];
 
-/// weft as it is installed, and with `FAST_PATH=off`.
-const OWN: [&str; 2] = ["weft", "weft, off"];
-/// As others are in clusters whose pods reach the outside: weft is to be no slower than the best.
-const OTHERS: [&str; 2] = ["bridge, masq", "routed, masq"];
+/// weft with its defaults, and with `FAST_PATH=off`.
+const WEFT_SETUPS: [&str; 2] = ["weft", "weft, off"];
+/// The alternatives, configured with egress masquerading as in real clusters. weft must be no
+/// slower than the best of them.
+const RIVAL_SETUPS: [&str; 2] = ["bridge, masq", "routed, masq"];
 
 struct Column {
     name: &'static str,
     figure: Spread,
-    /// Of each of [`OWN`], its share of this in the same round, above 1 where weft is better.
-    shares: [Vec<f64>; 2],
+    /// For each of [`WEFT_SETUPS`], its speedup over this setup in each round. Above 1 means that
+    /// weft is better.
+    speedups: [Vec<f64>; 2],
 }
 
 struct Line {
@@ -40,35 +42,35 @@ pub(crate) fn run() -> Result<()> {
         Err(_) => 21,
     };
     ensure!(rounds > 0, "ROUNDS=0 measures nothing");
-    // weft first: its shares are counted against each of the others.
+    // The weft setups must come first, because `measure` compares indices 0 and 1 with all setups.
     let all = [
-        arrangements::weft(OWN[0], true)?,
-        arrangements::weft(OWN[1], false)?,
-        arrangements::bridged(OTHERS[0], Outside::Masqueraded)?,
-        arrangements::routed(OTHERS[1], Outside::Masqueraded)?,
-        arrangements::bridged("bridge", Outside::Closed)?,
-        arrangements::routed("routed", Outside::Closed)?,
-        arrangements::underlay()?,
+        setups::weft(WEFT_SETUPS[0], true)?,
+        setups::weft(WEFT_SETUPS[1], false)?,
+        setups::bridged(RIVAL_SETUPS[0], Egress::Masqueraded)?,
+        setups::routed(RIVAL_SETUPS[1], Egress::Masqueraded)?,
+        setups::bridged("bridge", Egress::Closed)?,
+        setups::routed("routed", Egress::Closed)?,
+        setups::underlay()?,
     ];
     let mut lines = Vec::new();
-    for (path, of) in [
-        ("one node", near as fn(&Arrangement) -> Option<&Path>),
-        ("two nodes", |a: &Arrangement| Some(&a.far)),
+    for (path, select_path) in [
+        ("one node", same_node_path as fn(&Setup) -> Option<&Path>),
+        ("two nodes", |a: &Setup| Some(&a.cross_node)),
     ] {
-        let paths: Vec<_> = all.iter().filter_map(|a| Some((a.name, of(a)?))).collect();
+        let paths: Vec<_> = all.iter().filter_map(|a| Some((a.name, select_path(a)?))).collect();
         let _servers = paths.iter().map(|(_, p)| Server::start(p)).collect::<Result<Vec<_>>>()?;
         for load in Load::ALL {
             lines.push(measure(path, load, &paths, rounds)?);
         }
     }
     print(&lines, rounds);
-    let ratios = judge(&lines);
+    let ratios = compute_ratios(&lines);
     ratios::print(&ratios);
     write(&lines, &ratios, rounds)
 }
 
-fn near(arrangement: &Arrangement) -> Option<&Path> {
-    arrangement.near.as_ref()
+fn same_node_path(arrangement: &Setup) -> Option<&Path> {
+    arrangement.same_node.as_ref()
 }
 
 fn measure(
@@ -79,24 +81,26 @@ fn measure(
 ) -> Result<Line> {
     let mut figures = vec![Vec::new(); paths.len()];
     for (_, path) in paths {
-        // Neighbours, routes and caches are warm from here on.
+        // Warm up neighbor entries, routes and caches.
         load.run(path)?;
     }
     for round in 0..rounds {
         for turn in 0..paths.len() {
-            // Whoever is first in a round is another each time.
+            // Rotate which setup goes first in each round.
             let which = (turn + round) % paths.len();
             figures[which].push(load.run(paths[which].1)?);
         }
     }
-    let share = |(own, other): (&f64, &f64)| if load.is_rate() { own / other } else { other / own };
+    let speedup =
+        |(own, other): (&f64, &f64)| if load.is_rate() { own / other } else { other / own };
     let columns = paths
         .iter()
         .zip(&figures)
         .map(|(&(name, _), theirs)| Column {
             name,
             figure: spread(theirs),
-            shares: [0, 1].map(|own: usize| figures[own].iter().zip(theirs).map(share).collect()),
+            speedups: [0, 1]
+                .map(|own: usize| figures[own].iter().zip(theirs).map(speedup).collect()),
         })
         .collect();
     Ok(Line { path, load, columns })
@@ -106,13 +110,13 @@ fn spread(values: &[f64]) -> Spread {
     ratios::quantiles(values.iter().copied(), [0.0, 0.5, 1.0])
 }
 
-/// Each of [`OWN`] over the fastest of [`OTHERS`].
-fn judge(lines: &[Line]) -> Vec<Ratio> {
+/// Compares each of [`WEFT_SETUPS`] with the fastest of [`RIVAL_SETUPS`].
+fn compute_ratios(lines: &[Line]) -> Vec<Ratio> {
     let mut all = Vec::new();
-    for (own, name) in OWN.into_iter().enumerate() {
+    for (own, name) in WEFT_SETUPS.into_iter().enumerate() {
         for Line { path, load, columns } in lines {
-            let median = |column: &&Column| ratios::median(&column.shares[own]);
-            let others = columns.iter().filter(|column| OTHERS.contains(&column.name));
+            let median = |column: &&Column| ratios::median(&column.speedups[own]);
+            let others = columns.iter().filter(|column| RIVAL_SETUPS.contains(&column.name));
             let best = others.min_by(|a, b| median(a).total_cmp(&median(b)));
             let Some(best) = best else { continue };
             let what = format!("{path}, {}", load.name().0);
@@ -120,24 +124,24 @@ fn judge(lines: &[Line]) -> Vec<Ratio> {
             all.push(Ratio {
                 name: format!("{name} {what}").replace(',', "").replace(' ', "_").to_lowercase(),
                 what: format!("{what}: {name} / {}", best.name),
-                rounds: best.shares[own].clone(),
-                wanted: Wanted::AtLeast(1.0 - noise),
+                rounds: best.speedups[own].clone(),
+                threshold: Threshold::AtLeast(1.0 - noise),
                 slack,
             });
         }
     }
-    all.extend(lines.iter().filter_map(of_underlay));
+    all.extend(lines.iter().filter_map(underlay_ratio));
     all
 }
 
-/// Round trips between nodes over those without a pod network.
-fn of_underlay(Line { load, columns, .. }: &Line) -> Option<Ratio> {
+/// Compares cross-node latency with that of the bare underlay.
+fn underlay_ratio(Line { load, columns, .. }: &Line) -> Option<Ratio> {
     let underlay = columns.iter().find(|column| column.name == UNDERLAY)?;
     matches!(load, Load::TcpRr | Load::UdpRr).then(|| Ratio {
         name: format!("weft_over_underlay_{}", load.name().0.to_lowercase()),
         what: format!("two nodes, {}: weft / {UNDERLAY}", load.name().0),
-        rounds: underlay.shares[0].clone(),
-        wanted: Wanted::AtLeast(0.65),
+        rounds: underlay.speedups[0].clone(),
+        threshold: Threshold::AtLeast(0.65),
         slack: load.noise().1,
     })
 }
@@ -149,14 +153,14 @@ fn print(lines: &[Line], rounds: usize) {
     );
     println!(
         "{:<10} {:<10} {:<15} {:>26} {:>20} {:>20}",
-        "pods of", "load", "", "figure", OWN[0], OWN[1]
+        "pods of", "load", "", "figure", WEFT_SETUPS[0], WEFT_SETUPS[1]
     );
     for line in lines {
         let (load, unit) = line.load.name();
-        for Column { name, figure: [low, median, high], shares } in &line.columns {
-            let [fast, off] = shares.each_ref().map(|shares| {
-                let [less, share, more] = spread(shares);
-                format!("{share:.2} [{less:.2}, {more:.2}]")
+        for Column { name, figure: [low, median, high], speedups } in &line.columns {
+            let [fast, off] = speedups.each_ref().map(|speedups| {
+                let [less, speedup, more] = spread(speedups);
+                format!("{speedup:.2} [{less:.2}, {more:.2}]")
             });
             let figure = format!("{median:.1} [{low:.1}, {high:.1}] {unit:<4}");
             println!("{:<10} {load:<10} {name:<15} {figure:>26} {fast:>20} {off:>20}", line.path);
@@ -170,11 +174,11 @@ fn write(lines: &[Line], ratios: &[Ratio], rounds: usize) -> Result<()> {
         .iter()
         .flat_map(|line| {
             let (load, unit) = line.load.name();
-            line.columns.iter().map(move |Column { name, figure, shares }| {
+            line.columns.iter().map(move |Column { name, figure, speedups }| {
                 json!({
                     "path": line.path, "load": load, "unit": unit, "arrangement": name,
-                    "min_median_max": figure, "weft_over_it": spread(&shares[0]),
-                    "weft_off_over_it": spread(&shares[1]),
+                    "min_median_max": figure, "weft_over_it": spread(&speedups[0]),
+                    "weft_off_over_it": spread(&speedups[1]),
                 })
             })
         })

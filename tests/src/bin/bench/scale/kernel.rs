@@ -1,5 +1,6 @@
-//! The real data plane in a namespace of its own, with thousands of peers: what it costs
-//! to put all of them into the kernel, to change one, and to look without a difference.
+//! Runs the real data plane with thousands of peers in its own namespace. Measures the cost of
+//! programming all peers into the kernel, of changing one peer, and of a reconciliation that finds
+//! no differences.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use weft_dataplane::desired::{DesiredPods, desired};
 use weft_dataplane::intent::{Intent, PeerIntent};
 use weft_dataplane::model::Observed;
-use weft_dataplane::peers::{change, differing};
+use weft_dataplane::peers::{apply_changes, diff_peers};
 use weft_dataplane::plan::plan;
 use weft_dataplane::{Dataplane, DataplaneConfig, DataplaneHandle};
 use weft_lab::netns::Netns;
@@ -25,38 +26,39 @@ use crate::allocations;
 use crate::hot_paths::facts;
 
 const ROUNDS: usize = 20;
-/// Three of the looks that nothing has caused.
-const REST: Duration = Duration::from_secs(90);
+/// Idle measurement window, which covers three periodic resyncs.
+const IDLE_WINDOW: Duration = Duration::from_secs(90);
 
-/// Milliseconds, unless named otherwise.
+/// Results for one peer count. Values are in milliseconds unless the name says otherwise.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Kernel {
+pub(crate) struct KernelRow {
     pub(crate) peers: usize,
-    /// From the intent to the last object in the kernel, nothing there before.
+    /// Time from setting the intent until all objects are programmed into an empty kernel.
     pub(crate) cold_ms: f64,
-    /// The agent's part of that: time of its thread on a processor.
+    /// CPU time of the data plane thread during the cold start.
     pub(crate) cold_cpu_ms: f64,
-    /// One peer has another address, is gone, is there again: until it is in the kernel;
-    /// medians, and the worst of all.
+    /// Time until the kernel is updated after one peer changes its address, leaves or rejoins: the
+    /// medians, then the overall maximum.
     pub(crate) change_ms: f64,
     pub(crate) leave_ms: f64,
     pub(crate) join_ms: f64,
     pub(crate) change_worst_ms: f64,
-    /// Of that, to find out what is to be done: from this peer alone, and as if all
-    /// had changed.
+    /// The part of that time spent planning: incrementally for the one peer, and from scratch for
+    /// all peers.
     pub(crate) few_ms: f64,
     pub(crate) anew_ms: f64,
-    /// Start with all of it in the kernel already, and the same intent.
+    /// Startup time when the kernel already matches the intent.
     pub(crate) warm_ms: f64,
-    /// Looking at the kernel, planning, finding nothing: time of the thread.
+    /// CPU time of the thread for a reconciliation that reads the kernel and finds no differences.
     pub(crate) look_cpu_ms: f64,
-    /// How often that asks for memory; some hundred times are of those who wait for it.
+    /// Allocations during such a reconciliation. A few hundred of them come from the code that
+    /// waits for it.
     pub(crate) look_allocations: Option<f64>,
-    /// Share of one processor while nothing happens, percent.
+    /// Idle CPU usage, in percent of one core.
     pub(crate) rest_cpu_percent: Option<f64>,
 }
 
-/// Gone when dropped.
+/// A network namespace that is deleted on drop.
 pub(super) struct Namespace(pub(super) Netns);
 
 impl Namespace {
@@ -86,78 +88,80 @@ fn peer(number: usize) -> Result<(NodeId, PeerIntent)> {
 fn intent(peers: usize) -> Result<Intent> {
     Ok(Intent {
         ranges: vec!["10.32.0.0/12".parse()?],
-        own: vec!["10.32.0.1".parse()?],
+        own_addresses: vec!["10.32.0.1".parse()?],
         peers: Arc::new((0..peers).map(peer).collect::<Result<_>>()?),
         ..Intent::default()
     })
 }
 
-/// Time on a processor of the thread that `/proc` has there.
-pub(super) fn ran(thread: &Path) -> Result<Duration> {
+/// Returns the CPU time of the thread whose `/proc` directory is `thread`.
+pub(super) fn thread_cpu_time(thread: &Path) -> Result<Duration> {
     let stat = std::fs::read_to_string(thread.join("schedstat"))?;
     Ok(Duration::from_nanos(stat.split(' ').next().context("schedstat")?.parse()?))
 }
 
-/// The same of this process's threads of that name.
-fn cpu(name: &str) -> Result<Duration> {
-    cpu_of(std::process::id(), name)
+/// Returns the total CPU time of this process's threads named `name`.
+fn own_cpu_time(name: &str) -> Result<Duration> {
+    cpu_time_of(std::process::id(), name)
 }
 
-/// And of any other process's.
-pub(super) fn cpu_of(process: u32, name: &str) -> Result<Duration> {
+/// Returns the total CPU time of the threads named `name` in any process.
+pub(super) fn cpu_time_of(process: u32, name: &str) -> Result<Duration> {
     let mut sum = Duration::ZERO;
     for task in std::fs::read_dir(format!("/proc/{process}/task"))? {
         let path = task?.path();
         let Ok(comm) = std::fs::read_to_string(path.join("comm")) else { continue };
         if comm.trim() == name {
-            sum += ran(&path)?;
+            sum += thread_cpu_time(&path)?;
         }
     }
     Ok(sum)
 }
 
-fn settle(runtime: &tokio::runtime::Runtime, plane: &DataplaneHandle) -> Result<()> {
-    let settled = async { tokio::time::timeout(Duration::from_secs(60), plane.settled()).await };
+fn wait_settled(runtime: &tokio::runtime::Runtime, plane: &DataplaneHandle) -> Result<()> {
+    let settled =
+        async { tokio::time::timeout(Duration::from_secs(60), plane.wait_applied()).await };
     Ok(runtime.block_on(settled)??)
 }
 
-/// What it takes to find out what one peer's new address changes, without a kernel: from
-/// this peer alone, and from all of them.
-fn computing(intent: &Intent) -> Result<(Duration, Duration)> {
+/// Measures the planning time for one peer's address change, without a kernel. Returns the medians
+/// for incremental and for full planning.
+fn measure_planning(intent: &Intent) -> Result<(Duration, Duration)> {
     let facts = facts(NodeId([1; 16]), "172.16.0.1/12".parse()?);
     let no_pods = DesiredPods::default();
-    let mut wanted = desired(intent, &facts);
-    let mut there = Observed::default();
-    for op in plan(&wanted, &no_pods, &there, false).ops {
-        there.apply(&op);
+    let mut desired_state = desired(intent, &facts);
+    let mut observed = Observed::default();
+    for op in plan(&desired_state, &no_pods, &observed, false).ops {
+        observed.apply(&op);
     }
-    let (mut few, mut anew) = (Vec::new(), Vec::new());
+    let (mut incremental, mut full) = (Vec::new(), Vec::new());
     let mut now = intent.clone();
     for round in 0..ROUNDS {
         let before = Arc::clone(&now.peers);
         let (node, peer) = peer(round * before.len() / ROUNDS)?;
         Arc::make_mut(&mut now.peers).insert(node, peer);
-        let begun = Instant::now();
-        let all = plan(&desired(&now, &facts), &no_pods, &there, false);
-        anew.push(begun.elapsed());
-        let begun = Instant::now();
-        let changes = differing(&before, &now.peers).context("more than a few differ")?;
-        let plan = change(&changes, &facts, &mut wanted, &there, false).context("unusual")?;
-        few.push(begun.elapsed());
+        let started = Instant::now();
+        let all = plan(&desired(&now, &facts), &no_pods, &observed, false);
+        full.push(started.elapsed());
+        let started = Instant::now();
+        let changes = diff_peers(&before, &now.peers).context("more than a few differ")?;
+        let plan = apply_changes(&changes, &facts, &mut desired_state, &observed, false)
+            .context("unusual")?;
+        incremental.push(started.elapsed());
         ensure!(plan == all, "{plan:?} is not {all:?}");
-        plan.ops.iter().for_each(|op| there.apply(op));
+        plan.ops.iter().for_each(|op| observed.apply(op));
     }
-    Ok((percentile(&few, 50), percentile(&anew, 50)))
+    Ok((percentile(&incremental, 50), percentile(&full, 50)))
 }
 
-pub(crate) fn measure(peers: usize) -> Result<Kernel> {
-    let space = Namespace::new()?;
+pub(crate) fn measure(peers: usize) -> Result<KernelRow> {
+    let namespace = Namespace::new()?;
     let ip = |line: &str| {
         let argv: Vec<&str> = ["ip"].into_iter().chain(line.split(' ')).collect();
-        space.0.exec(&argv)
+        namespace.0.exec(&argv)
     };
     ip("link set lo up")?;
-    // Not every kernel has dummy devices; the other end swallows all.
+    // Not every kernel has dummy devices, so use a veth whose peer discards everything.
     ip("link add eth0 type veth peer name peer0")?;
     ip("link set peer0 up")?;
     ip("addr add 172.16.0.1/12 dev eth0")?;
@@ -166,14 +170,14 @@ pub(crate) fn measure(peers: usize) -> Result<Kernel> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = || -> Result<DataplaneHandle> {
         let config = DataplaneConfig::new("n1", NodeId([1; 16]));
-        Ok(space.0.run(|| Dataplane::start(config))??)
+        Ok(namespace.0.run(|| Dataplane::start(config))??)
     };
-    let mut wanted = intent(peers)?;
+    let mut current_intent = intent(peers)?;
     let plane = start()?;
-    let begun = (Instant::now(), cpu("dataplane")?);
-    plane.set_intent(wanted.clone());
-    settle(&runtime, &plane)?;
-    let (cold, cold_cpu) = (begun.0.elapsed(), cpu("dataplane")? - begun.1);
+    let started = (Instant::now(), own_cpu_time("dataplane")?);
+    plane.set_intent(current_intent.clone());
+    wait_settled(&runtime, &plane)?;
+    let (cold, cold_cpu) = (started.0.elapsed(), own_cpu_time("dataplane")? - started.1);
     let routes = ip("route show proto 117")?.lines().count();
     ensure!(routes >= peers, "{routes} routes of {peers} are in the kernel");
 
@@ -183,57 +187,59 @@ pub(crate) fn measure(peers: usize) -> Result<Kernel> {
         peer.underlay = IpAddr::V4(Ipv4Addr::from(0xac1e_0000 + u32::try_from(round)?));
         let steps = [(&mut moves, Some(&peer)), (&mut leaves, None), (&mut joins, Some(&peer))];
         for (times, now) in steps {
-            // The list of peers is made by others, for every change anew.
-            let peers = Arc::make_mut(&mut wanted.peers);
+            // Not timed: the caller builds a new peer list for every change.
+            let peers = Arc::make_mut(&mut current_intent.peers);
             match now {
                 Some(peer) => drop(peers.insert(node, peer.clone())),
                 None => drop(peers.remove(&node)),
             }
-            let begun = Instant::now();
-            plane.set_intent(wanted.clone());
-            settle(&runtime, &plane)?;
-            times.push(begun.elapsed());
+            let started = Instant::now();
+            plane.set_intent(current_intent.clone());
+            wait_settled(&runtime, &plane)?;
+            times.push(started.elapsed());
         }
     }
     let all: Vec<Duration> = [&moves, &leaves, &joins].into_iter().flatten().copied().collect();
-    let (few, anew) = computing(&wanted)?;
+    let (incremental, full) = measure_planning(&current_intent)?;
 
-    // A device of somebody else: it is looked at everything, and nothing differs.
-    let (mut looks, mut allocated) = (Vec::new(), Vec::new());
+    // An unrelated address change on the uplink triggers a full reconciliation that finds no
+    // differences.
+    let (mut reconciles, mut allocated) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS / 4 {
-        let quiet = || -> Result<Duration> {
-            let mut last = cpu("dataplane")?;
+        let wait_idle = || -> Result<Duration> {
+            let mut last = own_cpu_time("dataplane")?;
             wait_until("the data plane is at rest", Duration::from_secs(30), || {
                 std::thread::sleep(Duration::from_millis(700));
-                let now = cpu("dataplane")?;
+                let now = own_cpu_time("dataplane")?;
                 Ok(std::mem::replace(&mut last, now) == now)
             })?;
             Ok(last)
         };
-        let before = quiet()?;
-        let (after, count) = allocations::during(|| -> Result<Duration> {
+        let before = wait_idle()?;
+        let (after, count) = allocations::count_during(|| -> Result<Duration> {
             ip(&format!("addr add 192.0.2.{}/32 dev eth0", round + 1))?;
-            let looked = || -> Result<bool> { Ok(cpu("dataplane")? > before) };
-            wait_until("it has looked", Duration::from_secs(10), looked)?;
-            quiet()
+            let has_run = || -> Result<bool> { Ok(own_cpu_time("dataplane")? > before) };
+            wait_until("it has looked", Duration::from_secs(10), has_run)?;
+            wait_idle()
         });
-        looks.push(after? - before);
+        reconciles.push(after? - before);
         allocated.push(count as f64);
     }
-    let (before, from) = (cpu("dataplane")?, Instant::now());
-    std::thread::sleep(REST);
-    let rest = (cpu("dataplane")? - before).as_secs_f64() / from.elapsed().as_secs_f64();
+    let (before, from) = (own_cpu_time("dataplane")?, Instant::now());
+    std::thread::sleep(IDLE_WINDOW);
+    let idle_cpu =
+        (own_cpu_time("dataplane")? - before).as_secs_f64() / from.elapsed().as_secs_f64();
 
     drop(plane);
     wait_until("its thread has ended", Duration::from_secs(10), || {
-        Ok(cpu("dataplane")? == Duration::ZERO)
+        Ok(own_cpu_time("dataplane")? == Duration::ZERO)
     })?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let plane = start()?;
-    plane.set_intent(wanted);
-    settle(&runtime, &plane)?;
-    let warm = begun.elapsed();
-    Ok(Kernel {
+    plane.set_intent(current_intent);
+    wait_settled(&runtime, &plane)?;
+    let warm = started.elapsed();
+    Ok(KernelRow {
         peers,
         cold_ms: ms(cold),
         cold_cpu_ms: ms(cold_cpu),
@@ -241,11 +247,11 @@ pub(crate) fn measure(peers: usize) -> Result<Kernel> {
         leave_ms: ms(percentile(&leaves, 50)),
         join_ms: ms(percentile(&joins, 50)),
         change_worst_ms: ms(percentile(&all, 100)),
-        few_ms: ms(few),
-        anew_ms: ms(anew),
+        few_ms: ms(incremental),
+        anew_ms: ms(full),
         warm_ms: ms(warm),
-        look_cpu_ms: ms(percentile(&looks, 50)),
+        look_cpu_ms: ms(percentile(&reconciles, 50)),
         look_allocations: Some(median(&allocated)),
-        rest_cpu_percent: Some(rest * 100.0),
+        rest_cpu_percent: Some(idle_cpu * 100.0),
     })
 }

@@ -1,4 +1,5 @@
-//! Real agents that all exist: as many as two processors carry, each in a namespace.
+//! Runs a cluster of only real agents, each in its own namespace, up to the number that two cores
+//! can handle.
 
 use std::time::{Duration, Instant};
 
@@ -6,56 +7,63 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use weft_tests::{Cluster, wait_until};
 
-use super::agents::{Usage, field, leader, routed, sent, usage};
-use super::kernel::cpu_of;
+use super::agents::{Usage, leader, memory_mib, remote_routes, tx_bytes, usage};
+use super::kernel::cpu_time_of;
 
-/// For the processors: all agents share them, and start at the same moment.
-pub(super) const PATIENCE: Duration = Duration::from_secs(180);
-/// Nodes that the others are told to begin with, and who found the cluster.
-pub(super) const CONTACTS: usize = 5;
-const SETTLE: Duration = Duration::from_secs(15);
-/// And for each agent: the first full-size probe of every path is part of a start.
-const SETTLE_EACH: Duration = Duration::from_millis(500);
-const WINDOW: Duration = Duration::from_secs(20);
+/// Long, because all agents start at the same time and share the CPUs.
+pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Number of seed nodes, which the others connect to first and which bootstrap the cluster.
+pub(super) const SEED_NODES: usize = 5;
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+/// Additional settle time per agent, because startup includes the first full-size probe of every
+/// path.
+const SETTLE_TIME_PER_AGENT: Duration = Duration::from_millis(500);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 
-/// Times in seconds; what is of an agent is the average over all.
+/// Results for one cluster size. Times are in seconds, and per-agent values are averages over all
+/// agents.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Living {
+pub(crate) struct LivingRow {
     pub(crate) nodes: usize,
-    /// From the first process to the last that can start pods.
+    /// Time from starting the first agent until the last one can start pods.
     pub(crate) ready_s: f64,
-    /// Until each routes to all.
+    /// Time until every node has routes to all others.
     pub(crate) routed_s: f64,
     pub(crate) rss_mib: f64,
-    /// Share of one processor at rest, percent.
+    /// Idle CPU usage, in percent of one core.
     pub(crate) cpu_percent: f64,
-    /// Of that, the thread of the data plane.
+    /// The data plane thread's part of that.
     pub(crate) plane_cpu_percent: Option<f64>,
-    /// Bytes per second on the underlay at rest, counted by the kernel: mesh and probes.
+    /// Bytes per second sent on the underlay while idle (mesh and probes), from the kernel's
+    /// counters.
     pub(crate) sent: f64,
-    /// The same of the one that sends most.
+    /// The same for the agent that sends the most.
     #[serde(default)]
     pub(crate) most_sent: f64,
-    /// Both of the ledger's leader.
+    /// CPU usage and bytes per second of the ledger leader.
     pub(crate) leader_cpu_percent: Option<f64>,
     pub(crate) leader_sent: Option<f64>,
-    /// One more starts: until it is ready, and until all route to it.
+    /// After one more agent starts: time until it is ready, and until all nodes have a route to it.
     pub(crate) own_join_s: f64,
     pub(crate) join_s: f64,
-    /// One is killed: until all take it for dead.
+    /// After one agent is killed: time until all others consider it dead.
     pub(crate) death_s: f64,
-    /// All agents end and start again at once: until each is ready and takes all for alive.
+    /// After all agents restart at once: time until each is ready and considers all others alive.
     pub(crate) storm_s: Option<f64>,
-    /// Bytes per second of one meanwhile, and of the one that sends most.
+    /// Bytes per second sent during that restart: the average and the maximum per agent.
     pub(crate) storm_sent: Option<f64>,
     pub(crate) storm_most_sent: Option<f64>,
 }
 
-/// Waits until so many of the nodes, one after the other, say yes.
-pub(super) fn all(what: &str, count: usize, yes: impl Fn(usize) -> Result<bool>) -> Result<()> {
+/// Waits until `check` has returned true for each of the nodes 1 to `count`, in order.
+pub(super) fn wait_for_all(
+    what: &str,
+    count: usize,
+    check: impl Fn(usize) -> Result<bool>,
+) -> Result<()> {
     let mut done = 0;
-    wait_until(what, PATIENCE, || {
-        while done < count && yes(done + 1)? {
+    wait_until(what, CONVERGENCE_TIMEOUT, || {
+        while done < count && check(done + 1)? {
             done += 1;
         }
         ensure!(done == count, "{done} of {count}");
@@ -64,97 +72,102 @@ pub(super) fn all(what: &str, count: usize, yes: impl Fn(usize) -> Result<bool>)
     Ok(())
 }
 
-fn routes(cluster: &Cluster, nodes: usize, others: usize) -> Result<()> {
-    all("routes to all", nodes, |number| Ok(routed(cluster.node(number))? >= others))
+fn wait_for_routes(cluster: &Cluster, nodes: usize, others: usize) -> Result<()> {
+    wait_for_all(
+        "routes to all",
+        nodes,
+        |number| Ok(remote_routes(cluster.node(number))? >= others),
+    )
 }
 
 fn mean(values: impl Iterator<Item = f64>, count: usize) -> f64 {
     values.sum::<f64>() / f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// As after a power cut, but that nodes and their routes stay: how long it takes, and bytes per
-/// second of each agent.
-fn storm(cluster: &mut Cluster, nodes: usize) -> Result<(f64, Vec<f64>)> {
+/// Restarts all agents at once, as after a power outage except that the nodes and their routes
+/// remain. Returns the recovery time and each agent's bytes sent per second.
+fn restart_all(cluster: &mut Cluster, nodes: usize) -> Result<(f64, Vec<f64>)> {
     for number in 1..=nodes {
         cluster.node_mut(number).kill9()?;
     }
-    let look = |cluster: &Cluster| -> Result<Vec<u64>> {
+    let sample = |cluster: &Cluster| -> Result<Vec<u64>> {
         let counters = |number| cluster.node(number).exec(&["cat", "/proc/net/dev"]);
-        (1..=nodes).map(|number| sent(&counters(number)?, "eth0")).collect()
+        (1..=nodes).map(|number| tx_bytes(&counters(number)?, "eth0")).collect()
     };
-    let (before, begun) = (look(cluster)?, Instant::now());
+    let (before, start) = (sample(cluster)?, Instant::now());
     for number in 1..=nodes {
         cluster.node_mut(number).start()?;
     }
     for number in 1..=nodes {
-        cluster.node_mut(number).wait_ready(PATIENCE)?;
+        cluster.node_mut(number).wait_ready(CONVERGENCE_TIMEOUT)?;
     }
-    all("agents that take all for alive", nodes, |number| {
+    wait_for_all("agents that take all for alive", nodes, |number| {
         let members = cluster.node(number).status()?.mesh.members;
         Ok(members.iter().filter(|other| other.state == "alive").count() + 1 >= nodes)
     })?;
-    let took = begun.elapsed().as_secs_f64();
-    let after = look(cluster)?;
-    Ok((took, after.iter().zip(&before).map(|(a, b)| (a - b) as f64 / took).collect()))
+    let elapsed = start.elapsed().as_secs_f64();
+    let after = sample(cluster)?;
+    Ok((elapsed, after.iter().zip(&before).map(|(a, b)| (a - b) as f64 / elapsed).collect()))
 }
 
-pub(crate) fn measure(nodes: usize) -> Result<Living> {
-    let few = Cluster::builder().nodes(nodes + 1).peers(CONTACTS).stopped();
-    let all_others = CONTACTS + 1..=nodes + 1;
-    let mut cluster =
-        all_others.fold(few, |few, n| few.node_env(n, "IPALLOC_INIT", "observer")).start()?;
-    let begun = Instant::now();
+pub(crate) fn measure(nodes: usize) -> Result<LivingRow> {
+    let builder = Cluster::builder().nodes(nodes + 1).peers(SEED_NODES).stopped();
+    let all_others = SEED_NODES + 1..=nodes + 1;
+    let mut cluster = all_others
+        .fold(builder, |builder, n| builder.node_env(n, "IPALLOC_INIT", "observer"))
+        .start()?;
+    let start = Instant::now();
     for number in 1..=nodes {
         cluster.node_mut(number).start()?;
     }
     for number in 1..=nodes {
-        cluster.node_mut(number).wait_ready(PATIENCE)?;
+        cluster.node_mut(number).wait_ready(CONVERGENCE_TIMEOUT)?;
     }
-    let ready_s = begun.elapsed().as_secs_f64();
-    routes(&cluster, nodes, nodes - 1)?;
-    let routed_s = begun.elapsed().as_secs_f64();
-    // Nothing to wait for: what is measured is what goes on while nothing happens.
-    std::thread::sleep(SETTLE + SETTLE_EACH * u32::try_from(nodes)?);
-    let look = || (1..=nodes).map(|number| usage(&cluster, number)).collect::<Result<Vec<_>>>();
+    let ready_s = start.elapsed().as_secs_f64();
+    wait_for_routes(&cluster, nodes, nodes - 1)?;
+    let routed_s = start.elapsed().as_secs_f64();
+    // Sleep instead of polling, because this measures the idle state.
+    std::thread::sleep(SETTLE_TIME + SETTLE_TIME_PER_AGENT * u32::try_from(nodes)?);
+    let sample = || (1..=nodes).map(|number| usage(&cluster, number)).collect::<Result<Vec<_>>>();
     let planes = || -> Result<Duration> {
         let pid = |number| -> Result<i32> { Ok(cluster.node(number).agent()?.pid()) };
-        (1..=nodes).map(|number| cpu_of(pid(number)?.unsigned_abs(), "dataplane")).sum()
+        (1..=nodes).map(|number| cpu_time_of(pid(number)?.unsigned_abs(), "dataplane")).sum()
     };
-    let (planes_before, before, from) = (planes()?, look()?, Instant::now());
-    std::thread::sleep(WINDOW);
-    let (after, window) = (look()?, from.elapsed().as_secs_f64());
+    let (planes_before, before, from) = (planes()?, sample()?, Instant::now());
+    std::thread::sleep(MEASUREMENT_WINDOW);
+    let (after, window) = (sample()?, from.elapsed().as_secs_f64());
     let planes = (planes()? - planes_before).as_secs_f64() / window;
-    let rises = |of: fn(&Usage) -> u64| {
+    let rates = |of: fn(&Usage) -> u64| {
         let of = move |usage| f64::from(u32::try_from(of(usage)).unwrap_or(u32::MAX));
         after.iter().zip(&before).map(move |(a, b)| (of(a) - of(b)) / window)
     };
-    // 100 ticks a second, on every Linux there is.
-    let cpu_percent = mean(rises(|usage| usage.ticks), nodes);
-    let sent = mean(rises(|usage| usage.sent), nodes);
-    let most_sent = rises(|usage| usage.sent).fold(0.0, f64::max);
-    let leads = leader(&cluster);
-    let of_leader = |of: fn(&Usage) -> u64| leads.and_then(|at| rises(of).nth(at));
+    // Linux always reports 100 ticks per second, so ticks per second equal percent.
+    let cpu_percent = mean(rates(|usage| usage.ticks), nodes);
+    let sent = mean(rates(|usage| usage.sent), nodes);
+    let most_sent = rates(|usage| usage.sent).fold(0.0, f64::max);
+    let leader_index = leader(&cluster);
+    let of_leader = |of: fn(&Usage) -> u64| leader_index.and_then(|at| rates(of).nth(at));
     let (leader_cpu_percent, leader_sent) = (of_leader(|u| u.ticks), of_leader(|u| u.sent));
-    let rss = (1..=nodes).map(|n| field(cluster.node(n).agent()?.pid(), "VmRSS"));
+    let rss = (1..=nodes).map(|n| memory_mib(cluster.node(n).agent()?.pid(), "VmRSS"));
     let rss_mib = mean(rss.collect::<Result<Vec<_>>>()?.into_iter(), nodes);
 
-    let begun = Instant::now();
+    let start = Instant::now();
     cluster.node_mut(nodes + 1).start()?;
-    cluster.node_mut(nodes + 1).wait_ready(PATIENCE)?;
-    let own_join_s = begun.elapsed().as_secs_f64();
-    routes(&cluster, nodes, nodes)?;
-    let join_s = begun.elapsed().as_secs_f64();
+    cluster.node_mut(nodes + 1).wait_ready(CONVERGENCE_TIMEOUT)?;
+    let own_join_s = start.elapsed().as_secs_f64();
+    wait_for_routes(&cluster, nodes, nodes)?;
+    let join_s = start.elapsed().as_secs_f64();
 
     let name = cluster.node(nodes + 1).plan.name.clone();
     cluster.node_mut(nodes + 1).kill9()?;
-    let begun = Instant::now();
-    all("all have noticed", nodes, |number| {
+    let start = Instant::now();
+    wait_for_all("all have noticed", nodes, |number| {
         let members = cluster.node(number).status()?.mesh.members;
         Ok(members.iter().any(|member| member.name == name && member.state == "dead"))
     })?;
-    let death_s = begun.elapsed().as_secs_f64();
-    let (storm_s, stormed) = storm(&mut cluster, nodes)?;
-    Ok(Living {
+    let death_s = start.elapsed().as_secs_f64();
+    let (storm_s, storm_rates) = restart_all(&mut cluster, nodes)?;
+    Ok(LivingRow {
         nodes,
         ready_s,
         routed_s,
@@ -169,7 +182,7 @@ pub(crate) fn measure(nodes: usize) -> Result<Living> {
         join_s,
         death_s,
         storm_s: Some(storm_s),
-        storm_sent: Some(mean(stormed.iter().copied(), nodes)),
-        storm_most_sent: Some(stormed.iter().copied().fold(0.0, f64::max)),
+        storm_sent: Some(mean(storm_rates.iter().copied(), nodes)),
+        storm_most_sent: Some(storm_rates.iter().copied().fold(0.0, f64::max)),
     })
 }

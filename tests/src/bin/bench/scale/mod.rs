@@ -1,11 +1,15 @@
-//! Ready for thousands of nodes? The mesh, simulated by its real state machines; the real
-//! data plane against a real kernel; real agents that know thousands of members, and as many
-//! as this machine carries that all live; and as many real meshes in one process.
+//! Scalability benchmarks for up to thousands of nodes:
 //!
-//! `bench scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]`; without
-//! words, all. `plots` measures nothing, and draws what was measured before.
-//! Of the mesh only some scenes: `--scenes rest,join,death,heal,cold`.
-//! Figures are printed, and written as JSON and SVG; never judged.
+//! - `mesh`: a simulated mesh that runs the real state machines.
+//! - `kernel`: the real data plane against a real kernel.
+//! - `agents`: real agents in a cluster with thousands of mostly fake members.
+//! - `living`: as many real agents as this machine can run.
+//! - `quic`: as many real meshes as one process can run.
+//!
+//! Run with `bench scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]`. By
+//! default, all parts run. `plots` measures nothing and redraws earlier results. `--scenes
+//! rest,join,death,heal,cold` selects the scenarios of `mesh`. Results are printed and written as
+//! JSON and SVG, but not checked against thresholds.
 
 mod agents;
 mod kernel;
@@ -20,57 +24,57 @@ use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weft_sim::scale::{self, Figures};
-use weft_tests::plot::short;
+use weft_sim::scale::{self, ScenarioResult};
+use weft_tests::plot::format_compact;
 
-/// What can be measured, and `plots`.
+/// The benchmarks, plus `plots`.
 const PARTS: [&str; 6] = ["mesh", "kernel", "agents", "living", "quic", "plots"];
-/// More agents than that are not started on one machine.
-const MOST_LIVING: usize = 200;
-/// From so many members on, most of them need not exist.
-const LEAST_ABSENT: usize = 100;
-/// Where all figures are kept, in the directory of the plots.
-const FILE: &str = "scale.json";
-/// What happens to the simulated mesh, in this order.
+/// Maximum number of real agents to start on one machine.
+const MAX_REAL_AGENTS: usize = 200;
+/// Minimum cluster size for `agents`, in which most members are fake.
+const MIN_AGENTS_MEMBERS: usize = 100;
+/// File with all results, in the same directory as the plots.
+const RESULTS_FILE: &str = "scale.json";
+/// Scenarios of the simulated mesh, in the order in which they run.
 const SCENES: [&str; 5] = ["rest", "join", "death", "heal", "cold"];
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Mesh {
+struct MeshRow {
     nodes: usize,
-    rest: Option<Figures>,
-    /// What the simulation of one node takes of a processor while it rests, percent.
+    rest: Option<ScenarioResult>,
+    /// CPU time to simulate one idle node, in percent of one core.
     rest_cpu_percent: Option<f64>,
-    join: Option<Figures>,
-    death: Option<Figures>,
-    heal: Option<Figures>,
-    cold: Option<Figures>,
+    join: Option<ScenarioResult>,
+    death: Option<ScenarioResult>,
+    heal: Option<ScenarioResult>,
+    cold: Option<ScenarioResult>,
 }
 
 struct Options {
-    what: Vec<String>,
+    parts: Vec<String>,
     nodes: Vec<usize>,
-    /// The same for `quic`, where all share the processors: two carry two hundred.
+    /// Node counts for `quic`, in which all meshes share the CPUs. Two cores can run 200.
     quic: Vec<usize>,
-    /// The slow scenes (partition, cold start) only up to this size.
+    /// Maximum node count for the slow scenarios (partition and cold start).
     slow: usize,
     scenes: Vec<String>,
     out: PathBuf,
 }
 
-fn options(arguments: &[String]) -> Result<Options> {
+fn parse_options(arguments: &[String]) -> Result<Options> {
     let mut options = Options {
-        what: Vec::new(),
+        parts: Vec::new(),
         nodes: vec![10, 100, 1000, 5000],
         quic: vec![100, 200],
         slow: 1000,
         scenes: SCENES.map(str::to_owned).to_vec(),
         out: PathBuf::from("docs/scale"),
     };
-    let mut words = arguments.iter().cloned();
-    while let Some(word) = words.next() {
-        let mut value = || words.next().with_context(|| format!("{word} wants a value"));
-        match word.as_str() {
-            part if PARTS.contains(&part) => options.what.push(word),
+    let mut args = arguments.iter().cloned();
+    while let Some(arg) = args.next() {
+        let mut value = || args.next().with_context(|| format!("{arg} wants a value"));
+        match arg.as_str() {
+            part if PARTS.contains(&part) => options.parts.push(arg),
             "--nodes" => {
                 options.nodes = value()?
                     .split(',')
@@ -90,39 +94,39 @@ fn options(arguments: &[String]) -> Result<Options> {
             other => bail!("`{other}` is no option, and none of {}", PARTS.join(", ")),
         }
     }
-    if options.what.is_empty() {
-        options.what = PARTS.map(str::to_owned).to_vec();
+    if options.parts.is_empty() {
+        options.parts = PARTS.map(str::to_owned).to_vec();
     }
     Ok(options)
 }
 
-fn seconds(value: Option<f64>) -> String {
+fn format_seconds(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), |s| format!("{s:.2}"))
 }
 
-fn figure(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), short)
+fn format_figure(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".to_owned(), format_compact)
 }
 
-/// Puts a row in the place of what was measured before for so many nodes.
-fn replace<T>(rows: &mut Vec<T>, row: T, nodes: fn(&T) -> usize) {
+/// Inserts `row`, replacing any earlier result for the same node count.
+fn upsert_row<T>(rows: &mut Vec<T>, row: T, nodes: fn(&T) -> usize) {
     rows.retain(|other| nodes(other) != nodes(&row));
     rows.push(row);
     rows.sort_by_key(nodes);
 }
 
-fn mesh(
+fn run_mesh(
     options: &Options,
-    mut rows: Vec<Mesh>,
-    mut keep: impl FnMut(&[Mesh]) -> Result<()>,
+    mut rows: Vec<MeshRow>,
+    mut save_rows: impl FnMut(&[MeshRow]) -> Result<()>,
 ) -> Result<()> {
     println!(
         "\n  NODES  REST B/s   MOST  CPU %  CONNS  JOIN s  OWN s  JOIN kB  DEATH s  DEATH kB  APART s  HEAL s  HEAL kB  COLD s  COLD kB  CONTACT MB"
     );
     for nodes in &options.nodes {
-        let begun = Instant::now();
+        let start = Instant::now();
         let known = rows.iter().find(|row| row.nodes == *nodes).cloned();
-        let mut row = known.unwrap_or_else(|| Mesh { nodes: *nodes, ..Mesh::default() });
+        let mut row = known.unwrap_or_else(|| MeshRow { nodes: *nodes, ..MeshRow::default() });
         let mut world = None;
         for scene in SCENES.iter().filter(|scene| options.scenes.iter().any(|s| s == *scene)) {
             if matches!(*scene, "heal" | "cold") && *nodes > options.slow {
@@ -130,64 +134,64 @@ fn mesh(
             }
             if *scene == "cold" {
                 world = None;
-                row.cold = Some(scale::cold(*nodes));
+                row.cold = Some(scale::measure_cold_start(*nodes));
             } else {
-                let world = world.get_or_insert_with(|| scale::settled(*nodes));
+                let world = world.get_or_insert_with(|| scale::converged_cluster(*nodes));
                 match *scene {
                     "rest" => {
                         let thread = Path::new("/proc/thread-self");
-                        let before = kernel::ran(thread)?;
-                        let rest = scale::rest(world);
-                        let took = (kernel::ran(thread)? - before).as_secs_f64();
-                        let each = took / *nodes as f64 * 100.0;
+                        let before = kernel::thread_cpu_time(thread)?;
+                        let rest = scale::measure_idle(world);
+                        let cpu_seconds = (kernel::thread_cpu_time(thread)? - before).as_secs_f64();
+                        let each = cpu_seconds / *nodes as f64 * 100.0;
                         row.rest_cpu_percent = rest.seconds.map(|seconds| each / seconds);
                         row.rest = Some(rest);
                     }
-                    "join" => row.join = Some(scale::join(world)),
-                    "death" => row.death = Some(scale::death(world)),
-                    _ => row.heal = Some(scale::heal(world)),
+                    "join" => row.join = Some(scale::measure_join(world)),
+                    "death" => row.death = Some(scale::measure_crash(world)),
+                    _ => row.heal = Some(scale::measure_heal(world)),
                 }
             }
             eprintln!(
                 "{nodes} nodes, {scene}: {:.0} s since the start",
-                begun.elapsed().as_secs_f64()
+                start.elapsed().as_secs_f64()
             );
-            // What takes longest comes last, and may be stopped.
-            replace(&mut rows, row.clone(), |r| r.nodes);
-            keep(&rows)?;
+            // Save after each scenario, because the slowest ones come last and may be interrupted.
+            upsert_row(&mut rows, row.clone(), |r| r.nodes);
+            save_rows(&rows)?;
         }
-        let Mesh { rest, join, death, heal, cold, .. } = &row;
-        let some = |f: &Option<Figures>, show: &dyn Fn(&Figures) -> String| {
+        let MeshRow { rest, join, death, heal, cold, .. } = &row;
+        let some = |f: &Option<ScenarioResult>, show: &dyn Fn(&ScenarioResult) -> String| {
             f.as_ref().map_or_else(|| "-".to_owned(), show)
         };
-        let kb = |f: &Option<Figures>| some(f, &|f| short(f.bytes / 1e3));
+        let kb = |f: &Option<ScenarioResult>| some(f, &|f| format_compact(f.bytes / 1e3));
         println!(
             "{nodes:>7} {:>9} {:>6} {:>6} {:>6} {:>7} {:>6} {:>8} {:>8} {:>9} {:>8} {:>7} {:>8} {:>7} {:>8} {:>11}",
-            some(rest, &|f| short(f.bytes)),
-            some(rest, &|f| short(f.most_bytes)),
-            figure(row.rest_cpu_percent),
-            some(rest, &|f| short(f.connections)),
-            some(join, &|f| seconds(f.seconds)),
-            some(join, &|f| seconds(f.own_seconds)),
+            some(rest, &|f| format_compact(f.bytes)),
+            some(rest, &|f| format_compact(f.most_bytes)),
+            format_figure(row.rest_cpu_percent),
+            some(rest, &|f| format_compact(f.connections)),
+            some(join, &|f| format_seconds(f.seconds)),
+            some(join, &|f| format_seconds(f.own_seconds)),
             kb(join),
-            some(death, &|f| seconds(f.seconds)),
+            some(death, &|f| format_seconds(f.seconds)),
             kb(death),
-            some(heal, &|f| seconds(f.own_seconds)),
-            some(heal, &|f| seconds(f.seconds)),
+            some(heal, &|f| format_seconds(f.own_seconds)),
+            some(heal, &|f| format_seconds(f.seconds)),
             kb(heal),
-            some(cold, &|f| seconds(f.seconds)),
+            some(cold, &|f| format_seconds(f.seconds)),
             kb(cold),
-            some(cold, &|f| short(f.most_bytes / 1e6)),
+            some(cold, &|f| format_compact(f.most_bytes / 1e6)),
         );
     }
-    growth(&rows);
+    print_growth(&rows);
     Ok(())
 }
 
-/// How many times a figure of one node is larger in the largest cluster than in the smallest, beside
-/// the same of the logarithm of their sizes.
-fn growth(rows: &[Mesh]) {
-    type Pick = fn(&Mesh) -> Option<f64>;
+/// Prints how much each per-node figure grows from the smallest to the largest cluster, next to the
+/// ratio of the logarithms of their sizes.
+fn print_growth(rows: &[MeshRow]) {
+    type Pick = fn(&MeshRow) -> Option<f64>;
     let figures: [(&str, Pick); 9] = [
         ("at rest, bytes", |row| Some(row.rest.as_ref()?.bytes)),
         ("a node joins, seconds", |row| row.join.as_ref()?.seconds),
@@ -210,17 +214,17 @@ fn growth(rows: &[Mesh]) {
 }
 
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
-    let options = options(arguments)?;
+    let options = parse_options(arguments)?;
     std::fs::create_dir_all(&options.out)?;
     let out = &options.out;
-    // What is not measured now stays as it was.
-    let mut all: Value = std::fs::read_to_string(out.join(FILE))
+    // Keep the earlier results of the parts that are not measured in this run.
+    let mut all: Value = std::fs::read_to_string(out.join(RESULTS_FILE))
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_else(|| json!({}));
-    for what in &options.what {
-        match what.as_str() {
-            "mesh" => mesh(&options, known(&all["mesh"]), |rows| {
+    for part in &options.parts {
+        match part.as_str() {
+            "mesh" => run_mesh(&options, saved_rows(&all["mesh"]), |rows| {
                 all["mesh"] = serde_json::to_value(rows)?;
                 save(out, &all)
             })?,
@@ -228,7 +232,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                 println!(
                     "\n  PEERS  COLD ms  CPU ms  MOVE ms  LEAVE  JOIN  WORST  OF THAT PLAN  (ANEW)  RESTART ms  LOOK ms CPU  ALLOCATIONS  REST CPU %"
                 );
-                let mut rows: Vec<kernel::Kernel> = known(&all["kernel"]);
+                let mut rows: Vec<kernel::KernelRow> = saved_rows(&all["kernel"]);
                 for peers in options.nodes.iter().filter(|n| **n >= 100) {
                     let k = kernel::measure(*peers)?;
                     println!(
@@ -244,10 +248,10 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                         k.anew_ms,
                         k.warm_ms,
                         k.look_cpu_ms,
-                        figure(k.look_allocations),
-                        figure(k.rest_cpu_percent),
+                        format_figure(k.look_allocations),
+                        format_figure(k.rest_cpu_percent),
                     );
-                    replace(&mut rows, k, |row| row.peers);
+                    upsert_row(&mut rows, k, |row| row.peers);
                     all["kernel"] = serde_json::to_value(&rows)?;
                     save(out, &all)?;
                 }
@@ -256,8 +260,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                 println!(
                     "\n  AGENTS  READY s  ROUTED s  RSS MiB  CPU %  DATA PLANE  SENT B/s   MOST  LEADER CPU %  SENT B/s  JOIN s  (ITSELF)  DEATH s  STORM s  SENT B/s    MOST"
                 );
-                let mut rows: Vec<living::Living> = known(&all["living"]);
-                for nodes in options.nodes.iter().filter(|n| **n <= MOST_LIVING) {
+                let mut rows: Vec<living::LivingRow> = saved_rows(&all["living"]);
+                for nodes in options.nodes.iter().filter(|n| **n <= MAX_REAL_AGENTS) {
                     let l = living::measure(*nodes)?;
                     println!(
                         "{:>8} {:>8.1} {:>9.1} {:>8.1} {:>6.2} {:>11} {:>9.0} {:>6.0} {:>13} {:>9} {:>7.1} {:>9.1} {:>8.1} {:>8} {:>9} {:>7}",
@@ -266,19 +270,19 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                         l.routed_s,
                         l.rss_mib,
                         l.cpu_percent,
-                        figure(l.plane_cpu_percent),
+                        format_figure(l.plane_cpu_percent),
                         l.sent,
                         l.most_sent,
-                        figure(l.leader_cpu_percent),
-                        figure(l.leader_sent),
+                        format_figure(l.leader_cpu_percent),
+                        format_figure(l.leader_sent),
                         l.join_s,
                         l.own_join_s,
                         l.death_s,
-                        figure(l.storm_s),
-                        figure(l.storm_sent),
-                        figure(l.storm_most_sent),
+                        format_figure(l.storm_s),
+                        format_figure(l.storm_sent),
+                        format_figure(l.storm_most_sent),
                     );
-                    replace(&mut rows, l, |row| row.nodes);
+                    upsert_row(&mut rows, l, |row| row.nodes);
                     all["living"] = serde_json::to_value(&rows)?;
                     save(out, &all)?;
                 }
@@ -287,24 +291,24 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                 println!(
                     "\n  MESHES  KNOWN s  RSS MiB  CPU %  SENT B/s  JOIN s  (ITSELF)  DEATH s"
                 );
-                let mut rows: Vec<quic::Quic> = known(&all["quic"]);
+                let mut rows: Vec<quic::QuicRow> = saved_rows(&all["quic"]);
                 for nodes in &options.quic {
                     let q = quic::measure(*nodes)?;
                     println!(
                         "{:>8} {:>8} {:>8} {:>6} {:>9} {:>7} {:>9} {:>8}",
                         q.nodes,
-                        seconds(q.known_s),
-                        figure(q.rss_mib),
-                        figure(q.cpu_percent),
-                        figure(q.sent),
-                        seconds(q.join_s),
-                        seconds(q.own_join_s),
-                        seconds(q.death_s),
+                        format_seconds(q.known_s),
+                        format_figure(q.rss_mib),
+                        format_figure(q.cpu_percent),
+                        format_figure(q.sent),
+                        format_seconds(q.join_s),
+                        format_seconds(q.own_join_s),
+                        format_seconds(q.death_s),
                     );
                     if let Some(why) = &q.gave_out {
                         println!("         the machine gave out: {why}");
                     }
-                    replace(&mut rows, q, |row| row.nodes);
+                    upsert_row(&mut rows, q, |row| row.nodes);
                     all["quic"] = serde_json::to_value(&rows)?;
                     save(out, &all)?;
                 }
@@ -313,8 +317,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                 println!(
                     "\n  MEMBERS  RSS MiB  (OF 9: )  HEAP MiB  CPU %  SENT B/s  ALL OWN A BLOCK s  LEADER CPU %  SENT B/s  ROUTES"
                 );
-                let mut rows: Vec<agents::Agents> = known(&all["agents"]);
-                for members in options.nodes.iter().filter(|n| **n >= LEAST_ABSENT) {
+                let mut rows: Vec<agents::AgentsRow> = saved_rows(&all["agents"]);
+                for members in options.nodes.iter().filter(|n| **n >= MIN_AGENTS_MEMBERS) {
                     let a = agents::measure(*members)?;
                     println!(
                         "{:>9} {:>8.1} {:>9.1} {:>9.1} {:>6.2} {:>9.0} {:>18.1} {:>13} {:>9} {:>7}",
@@ -325,11 +329,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                         a.cpu_percent,
                         a.sent,
                         a.ledger_s,
-                        figure(a.leader_cpu_percent),
-                        figure(a.leader_sent),
+                        format_figure(a.leader_cpu_percent),
+                        format_figure(a.leader_sent),
                         a.routes,
                     );
-                    replace(&mut rows, a, |row| row.members);
+                    upsert_row(&mut rows, a, |row| row.members);
                     all["agents"] = serde_json::to_value(&rows)?;
                     save(out, &all)?;
                 }
@@ -341,14 +345,14 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Rows as an earlier run wrote them; none, if it was of another form.
-fn known<T: DeserializeOwned>(rows: &Value) -> Vec<T> {
+/// Parses the rows that an earlier run saved. Returns no rows if their format differs.
+fn saved_rows<T: DeserializeOwned>(rows: &Value) -> Vec<T> {
     serde_json::from_value(rows.clone()).unwrap_or_default()
 }
 
-/// Keeps the figures, and draws them.
+/// Saves the results and draws the plots.
 fn save(out: &Path, all: &Value) -> Result<()> {
-    let file = out.join(FILE);
+    let file = out.join(RESULTS_FILE);
     std::fs::write(&file, serde_json::to_string_pretty(all)? + "\n")
         .with_context(|| format!("cannot write {}", file.display()))?;
     plots::draw(out, all)

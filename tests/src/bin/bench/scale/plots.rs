@@ -1,40 +1,40 @@
-//! The curves of `docs/scale`, drawn of what `scale.json` holds.
+//! Draws the plots in `docs/scale` from the data in `scale.json`.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use weft_sim::scale::Figures;
+use weft_sim::scale::ScenarioResult;
 use weft_tests::plot::{Curve, Plot};
 
-use super::agents::Agents;
-use super::kernel::Kernel;
-use super::living::Living;
-use super::quic::Quic;
-use super::{Mesh, known};
+use super::agents::AgentsRow;
+use super::kernel::KernelRow;
+use super::living::LivingRow;
+use super::quic::QuicRow;
+use super::{MeshRow, saved_rows};
 
-/// A curve over the number of nodes, of those rows that have the figure.
+/// Builds a curve against the node count from the rows that have a value.
 fn curve<T>(name: &'static str, rows: &[T], point: impl Fn(&T) -> (usize, Option<f64>)) -> Curve {
     let points = rows.iter().map(point).filter_map(|(nodes, value)| Some((nodes as f64, value?)));
     Curve { name, points: points.collect() }
 }
 
-/// Of the simulated mesh, one of its scenes.
+/// Builds a curve from one scenario of the simulated mesh.
 fn scene(
     name: &'static str,
-    rows: &[Mesh],
-    scene: fn(&Mesh) -> Option<&Figures>,
-    value: fn(&Figures) -> Option<f64>,
+    rows: &[MeshRow],
+    scene: fn(&MeshRow) -> Option<&ScenarioResult>,
+    value: fn(&ScenarioResult) -> Option<f64>,
 ) -> Curve {
     curve(name, rows, |row| (row.nodes, scene(row).and_then(value)))
 }
 
-/// Bytes per second, of what was sent until a scene was over.
-fn rate(bytes: f64, scene: &Figures) -> Option<f64> {
+/// Converts the bytes sent during a scenario to bytes per second.
+fn rate(bytes: f64, scene: &ScenarioResult) -> Option<f64> {
     scene.seconds.filter(|seconds| *seconds > 0.0).map(|seconds| bytes / seconds)
 }
 
-fn of_the_mesh(mesh: &[Mesh]) -> [(&'static str, Plot); 2] {
+fn convergence_plots(mesh: &[MeshRow]) -> [(&'static str, Plot); 2] {
     let times = Plot {
         title: "Until all know it",
         value: "seconds",
@@ -61,7 +61,7 @@ fn of_the_mesh(mesh: &[Mesh]) -> [(&'static str, Plot); 2] {
     [("times.svg", times), ("events.svg", events)]
 }
 
-fn of_traffic(mesh: &[Mesh], living: &[Living]) -> [(&'static str, Plot); 2] {
+fn traffic_plots(mesh: &[MeshRow], living: &[LivingRow]) -> [(&'static str, Plot); 2] {
     let rest = Plot {
         title: "Sent by one node at rest",
         value: "bytes per second",
@@ -87,12 +87,12 @@ fn of_traffic(mesh: &[Mesh], living: &[Living]) -> [(&'static str, Plot); 2] {
     [("rest.svg", rest), ("storm.svg", storm)]
 }
 
-fn of_one_agent(
-    living: &[Living],
-    agents: &[Agents],
-    mesh: &[Mesh],
-    kernel: &[Kernel],
-    quic: &[Quic],
+fn resource_plots(
+    living: &[LivingRow],
+    agents: &[AgentsRow],
+    mesh: &[MeshRow],
+    kernel: &[KernelRow],
+    quic: &[QuicRow],
 ) -> [(&'static str, Plot); 2] {
     let memory = Plot {
         title: "Memory of one agent",
@@ -104,7 +104,7 @@ fn of_one_agent(
         ],
         limit: Some((64.0, "64 MiB")),
     };
-    let processor = Plot {
+    let cpu = Plot {
         title: "Processor time of one node at rest",
         value: "percent of a processor",
         curves: vec![
@@ -116,18 +116,18 @@ fn of_one_agent(
         ],
         limit: Some((0.5, "0.5 %")),
     };
-    [("memory.svg", memory), ("processor.svg", processor)]
+    [("memory.svg", memory), ("processor.svg", cpu)]
 }
 
-/// Writes all pictures of which there are figures.
+/// Writes all plots for which there is data.
 pub(super) fn draw(out: &Path, all: &Value) -> Result<()> {
-    let mesh: Vec<Mesh> = known(&all["mesh"]);
-    let living: Vec<Living> = known(&all["living"]);
-    let agents: Vec<Agents> = known(&all["agents"]);
-    let kernel: Vec<Kernel> = known(&all["kernel"]);
-    let quic: Vec<Quic> = known(&all["quic"]);
-    let plots = of_the_mesh(&mesh).into_iter().chain(of_traffic(&mesh, &living));
-    for (name, mut plot) in plots.chain(of_one_agent(&living, &agents, &mesh, &kernel, &quic)) {
+    let mesh: Vec<MeshRow> = saved_rows(&all["mesh"]);
+    let living: Vec<LivingRow> = saved_rows(&all["living"]);
+    let agents: Vec<AgentsRow> = saved_rows(&all["agents"]);
+    let kernel: Vec<KernelRow> = saved_rows(&all["kernel"]);
+    let quic: Vec<QuicRow> = saved_rows(&all["quic"]);
+    let plots = convergence_plots(&mesh).into_iter().chain(traffic_plots(&mesh, &living));
+    for (name, mut plot) in plots.chain(resource_plots(&living, &agents, &mesh, &kernel, &quic)) {
         plot.curves.retain(|curve| !curve.points.is_empty());
         if !plot.curves.is_empty() {
             let path = out.join(name);

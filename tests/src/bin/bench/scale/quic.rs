@@ -1,5 +1,5 @@
-//! Real meshes with real QUIC: as many in one process as the machine carries, each at an address
-//! of its own on loopback. Consensus, ledger and data plane are not in it.
+//! Runs as many real meshes over real QUIC in one process as the machine can handle, each on its
+//! own loopback address. Consensus, the ledger and the data plane are not included.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,66 +14,72 @@ use weft_mesh::{Identity, Mesh, MeshConfig, MeshHandle};
 use weft_proto::names::MESH_PORT;
 use weft_tests::wait_until;
 
-use super::agents::{SESSION, Usage, field};
+use super::agents::{SESSION, Usage, memory_mib};
 use super::kernel::Namespace;
-use super::living::{CONTACTS, all};
+use super::living::{SEED_NODES, wait_for_all};
 
-/// So many start at the same moment.
-const AT_ONCE: usize = 100;
-/// And then more at a time: so many beside a hundred, half of that beside two hundred. Every piece
-/// of news costs each mesh time. Too many at once would keep the processors busy for longer than a
-/// mesh waits for a neighbour that is silent; and whom it then suspects is news again.
-const MORE: usize = 25;
-/// Spreads the contacts of newcomers over all that are there: a prime that is larger than their
+/// Number of meshes that start together in the first batch.
+const FIRST_BATCH_SIZE: usize = 100;
+/// Size of the next batch when 100 meshes are running. Batches shrink in inverse proportion (to
+/// half at 200), because every membership update costs CPU time in every mesh. A larger batch would
+/// keep the CPUs busy for longer than the failure detector's timeout, and the resulting suspicions
+/// would cause yet more updates.
+const NEXT_BATCH_SIZE: usize = 25;
+/// Spreads the seed nodes of new meshes over all existing meshes. Must be a prime larger than their
 /// number.
 const STRIDE: usize = 7919;
-/// How long the processors may take to make up for what is late, before the next ones start.
-const CATCH_UP: Duration = Duration::from_secs(10);
-/// As before the rest of the simulated mesh: connections that nobody needs are closed.
-const SETTLE: Duration = Duration::from_secs(45);
-const WINDOW: Duration = Duration::from_secs(20);
-/// Beyond this share of all processors, times say how long they take.
-const BUSY: f64 = 0.9;
+/// Maximum wait for the CPUs to work off their backlog before the next batch starts.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before the idle measurement, so that unused connections are closed. The simulated mesh
+/// does the same.
+const SETTLE_TIME: Duration = Duration::from_secs(45);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
+/// Above this utilization of all CPUs, timings reflect CPU contention rather than the protocol.
+const MAX_CPU_UTILIZATION: f64 = 0.9;
 
-/// Times in seconds; what is of a mesh is the average over all. Nothing, where the machine did
-/// not get so far.
+/// Results for one cluster size. Times are in seconds, and per-mesh values are averages over all
+/// meshes. A value is `None` if the run did not get that far.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Quic {
+pub(crate) struct QuicRow {
     pub(crate) nodes: usize,
-    /// From the first start until each takes all for alive; beyond a hundred they start by and by.
+    /// Time from the first start until every mesh considers all others alive. Beyond 100, meshes
+    /// start in batches.
     pub(crate) known_s: Option<f64>,
-    /// Bytes per second at rest, with the headers of IP and UDP.
+    /// Bytes per second sent while idle, including IP and UDP headers.
     pub(crate) sent: Option<f64>,
-    /// Share of one processor at rest, percent.
+    /// Idle CPU usage, in percent of one core.
     pub(crate) cpu_percent: Option<f64>,
     pub(crate) rss_mib: Option<f64>,
-    /// One more starts: until it knows all, and until all know it.
+    /// After one more mesh starts: time until it knows all others, and until all others know it.
     pub(crate) own_join_s: Option<f64>,
     pub(crate) join_s: Option<f64>,
-    /// It falls silent: until all take it for dead.
+    /// After that mesh stops responding: time until all others consider it dead.
     pub(crate) death_s: Option<f64>,
-    /// Why the machine did not get further.
+    /// The error that ended the run early, if any.
     pub(crate) gave_out: Option<String>,
 }
 
-/// In a process of its own, whose memory is that of the meshes, and in its own network.
-pub(crate) fn measure(nodes: usize) -> Result<Quic> {
-    let space = Namespace::new()?;
+/// Runs the benchmark in its own network namespace and in a child process, so that the RSS reflects
+/// only the meshes.
+pub(crate) fn measure(nodes: usize) -> Result<QuicRow> {
+    let namespace = Namespace::new()?;
     let program = std::env::current_exe()?;
     let program = program.to_str().context("this program has an odd path")?;
-    match space.0.exec(&[program, "meshes", &nodes.to_string()]) {
+    match namespace.0.exec(&[program, "meshes", &nodes.to_string()]) {
         Ok(row) => Ok(serde_json::from_str(&row)?),
-        Err(why) => Ok(Quic { nodes, gave_out: Some(format!("{why:#}")), ..Quic::default() }),
+        Err(error) => {
+            Ok(QuicRow { nodes, gave_out: Some(format!("{error:#}")), ..QuicRow::default() })
+        }
     }
 }
 
-/// `bench meshes COUNT`: that process.
-pub(crate) fn inside(arguments: &[String]) -> Result<()> {
+/// Entry point of that child process, `bench meshes COUNT`.
+pub(crate) fn run_child(arguments: &[String]) -> Result<()> {
     let [nodes] = arguments else { bail!("usage: bench meshes COUNT") };
-    let mut row = Quic { nodes: nodes.parse()?, ..Quic::default() };
+    let mut row = QuicRow { nodes: nodes.parse()?, ..QuicRow::default() };
     ensure!(row.nodes > 0, "no mesh is nothing to measure");
-    if let Err(why) = fill(&mut row) {
-        row.gave_out = Some(format!("{why:#}"));
+    if let Err(error) = run_scenarios(&mut row) {
+        row.gave_out = Some(format!("{error:#}"));
     }
     println!("{}", serde_json::to_string(&row)?);
     Ok(())
@@ -83,8 +89,8 @@ fn address(number: usize) -> Result<Ipv4Addr> {
     Ok(Ipv4Addr::from(0x7f01_0000 + u32::try_from(number)?))
 }
 
-fn start(runtime: &Handle, number: usize, contacts: &[usize]) -> Result<MeshHandle> {
-    let _inside = runtime.enter();
+fn start(runtime: &Handle, number: usize, seeds: &[usize]) -> Result<MeshHandle> {
+    let _guard = runtime.enter();
     let target = |number: &usize| -> Result<String> { Ok(address(*number)?.to_string()) };
     Ok(Mesh::start(MeshConfig {
         bind: (address(number)?, MESH_PORT).into(),
@@ -94,25 +100,25 @@ fn start(runtime: &Handle, number: usize, contacts: &[usize]) -> Result<MeshHand
         session: SESSION,
         keys: vec!["a key for benchmarks only".to_owned()],
         member_only_key: None,
-        targets: contacts.iter().map(target).collect::<Result<_>>()?,
+        targets: seeds.iter().map(target).collect::<Result<_>>()?,
         conn_limit: 0,
         underlay: Vec::new(),
         software: "bench".to_owned(),
         mtu: 1450,
         quarantine: Duration::from_secs(600),
         duplicate: None,
-        places: BTreeMap::new(),
+        saved_addresses: BTreeMap::new(),
     })?)
 }
 
-/// How many a mesh takes for alive, itself among them.
-fn alive(mesh: &MeshHandle) -> usize {
+/// Returns the number of members that a mesh considers alive, including itself.
+fn count_alive(mesh: &MeshHandle) -> usize {
     let view = mesh.view();
     view.members.values().filter(|member| member.liveness != Liveness::Dead).count()
 }
 
-/// One thread for each processor: meshes share nothing but the network, so none of their tasks has
-/// to move, and nobody is woken on another processor. They end with the process.
+/// Starts one single-threaded runtime per CPU. The meshes share only the network, so tasks never
+/// need to migrate and there are no cross-CPU wakeups. The threads run until the process exits.
 fn runtimes() -> Result<Vec<Handle>> {
     let one = |_| -> Result<Handle> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -123,110 +129,114 @@ fn runtimes() -> Result<Vec<Handle>> {
     (0..std::thread::available_parallelism()?.get()).map(one).collect()
 }
 
-/// What this process does in a second: processors that it keeps busy, and bytes that it sends.
-fn load(time: Duration) -> Result<(f64, f64)> {
-    let look = || -> Result<Usage> {
+/// Measures this process for `time`. Returns the number of busy CPUs and the bytes sent per second.
+fn measure_load(time: Duration) -> Result<(f64, f64)> {
+    let sample = || -> Result<Usage> {
         let counters = std::fs::read_to_string("/proc/self/net/dev")?;
-        Usage::of(std::process::id().cast_signed(), &counters, "lo")
+        Usage::read(std::process::id().cast_signed(), &counters, "lo")
     };
-    let (before, from) = (look()?, Instant::now());
+    let (before, from) = (sample()?, Instant::now());
     std::thread::sleep(time);
-    let (after, window) = (look()?, from.elapsed().as_secs_f64());
-    // 100 ticks a second, on every Linux there is.
+    let (after, window) = (sample()?, from.elapsed().as_secs_f64());
+    // Linux always reports 100 ticks per second.
     let busy = (after.ticks - before.ticks) as f64 / window / 100.0;
     Ok((busy, (after.sent - before.sent) as f64 / window))
 }
 
-/// What is wrong where not all know all. If no processor has time to spare, it says nothing of a
-/// cluster.
-fn lack(meshes: &[MeshHandle], processors: usize) -> Result<String> {
-    let (busy, _) = load(Duration::from_secs(1))?;
+/// Describes why membership has not converged. If all CPUs are saturated, the failure says nothing
+/// about a real cluster.
+fn describe_failure(meshes: &[MeshHandle], cpus: usize) -> Result<String> {
+    let (busy, _) = measure_load(Duration::from_secs(1))?;
     let (mut unknown, mut dead) = (0, 0);
     let mut counters: BTreeMap<String, u64> = BTreeMap::new();
     for mesh in meshes {
         let known = mesh.view().members.len();
         unknown += meshes.len().saturating_sub(known);
-        dead += known.saturating_sub(alive(mesh));
+        dead += known.saturating_sub(count_alive(mesh));
         for (name, count) in mesh.status().counters {
             *counters.entry(name).or_default() += count;
         }
     }
     Ok(format!(
-        "{busy:.1} of {processors} processors busy; in all views together {unknown} without a \
+        "{busy:.1} of {cpus} processors busy; in all views together {unknown} without a \
          record and {dead} not alive; counted by all since they started: {counters:?}"
     ))
 }
 
-/// Starts them, never more at a time than the machine can bear.
-fn grow(runtimes: &[Handle], nodes: usize) -> Result<Vec<MeshHandle>> {
+/// Starts the meshes in batches that are small enough for the machine.
+fn start_in_batches(runtimes: &[Handle], nodes: usize) -> Result<Vec<MeshHandle>> {
     let mut meshes: Vec<MeshHandle> = Vec::new();
     while meshes.len() < nodes {
-        let there = meshes.len();
-        let more = (MORE * AT_ONCE).checked_div(there).map_or(AT_ONCE, |more| more.max(1));
-        let now = nodes.min(there + more);
-        for number in there + 1..=now {
-            // The first know the same few; who comes later knows others each time, as the load of
-            // a newcomer is that of its contacts.
-            let other = |n: usize| (number * CONTACTS + n) * STRIDE % there + 1;
-            let contact = |n: usize| if there == 0 { n + 1 } else { other(n) };
-            let contacts: Vec<usize> = (0..CONTACTS.min(nodes)).map(contact).collect();
-            meshes.push(start(&runtimes[number % runtimes.len()], number, &contacts)?);
+        let running = meshes.len();
+        let more = (NEXT_BATCH_SIZE * FIRST_BATCH_SIZE)
+            .checked_div(running)
+            .map_or(FIRST_BATCH_SIZE, |more| more.max(1));
+        let now = nodes.min(running + more);
+        for number in running + 1..=now {
+            // The first batch shares a few seed nodes. Later meshes each use different ones,
+            // because a joining mesh puts load on its seeds.
+            let other = |n: usize| (number * SEED_NODES + n) * STRIDE % running + 1;
+            let seed = |n: usize| if running == 0 { n + 1 } else { other(n) };
+            let seeds: Vec<usize> = (0..SEED_NODES.min(nodes)).map(seed).collect();
+            meshes.push(start(&runtimes[number % runtimes.len()], number, &seeds)?);
         }
-        let known = |number: usize| Ok(alive(&meshes[number - 1]) == now);
-        if let Err(why) = all("meshes that know all", now, known) {
-            return Err(why.context(format!("{now} meshes, {}", lack(&meshes, runtimes.len())?)));
+        let known = |number: usize| Ok(count_alive(&meshes[number - 1]) == now);
+        if let Err(error) = wait_for_all("meshes that know all", now, known) {
+            return Err(error
+                .context(format!("{now} meshes, {}", describe_failure(&meshes, runtimes.len())?)));
         }
         if now < nodes {
-            // If they do not catch up, the next ones show how far it goes.
-            let _ = wait_until("time to spare", CATCH_UP, || {
-                Ok(load(Duration::from_millis(500))?.0 < BUSY * runtimes.len() as f64)
+            // Ignore a timeout: the next batch shows how far the machine can go.
+            let _ = wait_until("time to spare", CATCH_UP_TIMEOUT, || {
+                Ok(measure_load(Duration::from_millis(500))?.0
+                    < MAX_CPU_UTILIZATION * runtimes.len() as f64)
             });
         }
     }
     Ok(meshes)
 }
 
-fn fill(row: &mut Quic) -> Result<()> {
+fn run_scenarios(row: &mut QuicRow) -> Result<()> {
     let nodes = row.nodes;
-    // A socket for each.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
-    // Where memory runs out, it is this process that has to go.
+    // Each mesh needs a socket.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+    // If memory runs out, the OOM killer should pick this process.
     std::fs::write("/proc/self/oom_score_adj", "1000")?;
-    let memory = || field(std::process::id().cast_signed(), "VmRSS");
+    let memory = || memory_mib(std::process::id().cast_signed(), "VmRSS");
     let empty = memory()?;
 
     let runtimes = runtimes()?;
-    let begun = Instant::now();
-    let meshes = grow(&runtimes, nodes)?;
-    row.known_s = Some(begun.elapsed().as_secs_f64());
+    let started = Instant::now();
+    let meshes = start_in_batches(&runtimes, nodes)?;
+    row.known_s = Some(started.elapsed().as_secs_f64());
 
-    // Nothing to wait for: what is measured is what goes on while nothing happens.
-    std::thread::sleep(SETTLE);
-    let (busy, sent) = load(WINDOW)?;
+    // Sleep instead of polling, because this measures the idle state.
+    std::thread::sleep(SETTLE_TIME);
+    let (busy, sent) = measure_load(MEASUREMENT_WINDOW)?;
     row.sent = Some(sent / nodes as f64);
     row.cpu_percent = Some(busy * 100.0 / nodes as f64);
     row.rss_mib = Some((memory()? - empty) / nodes as f64);
-    let processors = runtimes.len();
+    let cpus = runtimes.len();
     ensure!(
-        busy < BUSY * processors as f64,
-        "{busy:.1} of {processors} processors are busy at rest: further times would be theirs"
+        busy < MAX_CPU_UTILIZATION * cpus as f64,
+        "{busy:.1} of {cpus} processors are busy at rest: further times would be theirs"
     );
 
-    // With a runtime of its own it can end without a farewell.
-    let mortal = Runtime::new()?;
-    let begun = Instant::now();
-    let contacts: Vec<usize> = (1..=CONTACTS.min(nodes)).collect();
-    let last = start(mortal.handle(), nodes + 1, &contacts)?;
-    all("a new one that knows all", 1, |_| Ok(alive(&last) > nodes))?;
-    row.own_join_s = Some(begun.elapsed().as_secs_f64());
+    // A separate runtime lets this mesh stop abruptly, without notifying its peers.
+    let victim_runtime = Runtime::new()?;
+    let started = Instant::now();
+    let seeds: Vec<usize> = (1..=SEED_NODES.min(nodes)).collect();
+    let last = start(victim_runtime.handle(), nodes + 1, &seeds)?;
+    wait_for_all("a new one that knows all", 1, |_| Ok(count_alive(&last) > nodes))?;
+    row.own_join_s = Some(started.elapsed().as_secs_f64());
     let knows = |number: usize| meshes[number - 1].view().is_alive(last.me());
-    all("meshes that know the new one", nodes, |number| Ok(knows(number)))?;
-    row.join_s = Some(begun.elapsed().as_secs_f64());
+    wait_for_all("meshes that know the new one", nodes, |number| Ok(knows(number)))?;
+    row.join_s = Some(started.elapsed().as_secs_f64());
 
-    mortal.shutdown_background();
-    let begun = Instant::now();
-    all("meshes that miss the dead one", nodes, |number| Ok(!knows(number)))?;
-    row.death_s = Some(begun.elapsed().as_secs_f64());
+    victim_runtime.shutdown_background();
+    let started = Instant::now();
+    wait_for_all("meshes that miss the dead one", nodes, |number| Ok(!knows(number)))?;
+    row.death_s = Some(started.elapsed().as_secs_f64());
     Ok(())
 }

@@ -13,7 +13,7 @@ use nix::sys::socket::{
 };
 use weft_lab::netns::Netns;
 use weft_tests::policy_lab::LabPod;
-use weft_tests::{PATIENCE, Result, wait_until};
+use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::connection::{Connection, wait_readable};
 use super::plan::{Action, HistoryPlan, Side};
@@ -36,7 +36,7 @@ pub(super) struct Record {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Observation {
     Done,
-    /// Which of the history's servers has accepted, and the client port that it sees.
+    /// The index of the server that accepted the connection, and the client port that it sees.
     Connected {
         server: usize,
         client_port: u16,
@@ -107,14 +107,14 @@ impl<'a> History<'a> {
                 }
             }
             (_, Some(connection)) => {
-                act(connection, action, self.records.len(), timeout).map(|connection| {
+                perform_action(connection, action, self.records.len(), timeout).map(|connection| {
                     self.connection = connection;
                     Observation::Done
                 })
             }
             (_, None) => Err(ErrorKind::NotConnected.into()),
         };
-        // What conntrack retains of a broken connection depends on timing, so its port is not reused.
+        // The conntrack state of a broken connection depends on timing, so its port is not reused.
         if outcome.is_err() || action == Action::AwaitDenial {
             let port = self.client.1.port();
             self.client.1.set_port(port + 1);
@@ -135,7 +135,7 @@ impl<'a> History<'a> {
         let client = TcpStream::from(netns.run(|| socket(family, SockType::Stream, flags, None))??);
         setsockopt(&client, sockopt::ReuseAddr, &true)?;
         bind(client.as_raw_fd(), &SockaddrStorage::from(*own))?;
-        wait_until("the previous connection to release its port", PATIENCE, || {
+        wait_until("the previous connection to release its port", WAIT_TIMEOUT, || {
             let started = connect(client.as_raw_fd(), &SockaddrStorage::from(self.target));
             Ok(started != Err(Errno::EADDRNOTAVAIL))
         })?;
@@ -159,7 +159,7 @@ impl<'a> History<'a> {
         let open = |(netns, address): &(Netns, SocketAddr)| -> Result<UdpSocket> {
             // A process that another thread is starting holds the previous socket until its exec.
             let mut socket = None;
-            wait_until("the previous socket to release its port", PATIENCE, || {
+            wait_until("the previous socket to release its port", WAIT_TIMEOUT, || {
                 socket = Some(netns.run(|| UdpSocket::bind(address))??);
                 Ok(true)
             })?;
@@ -184,7 +184,7 @@ impl<'a> History<'a> {
 }
 
 /// Performs an action. Returns the connection unless the action has ended it.
-fn act(
+fn perform_action(
     connection: Connection,
     action: Action,
     salt: usize,
@@ -203,7 +203,7 @@ fn act(
         Action::Shutdown(side) => return connection.shutdown(side, timeout),
         Action::Reset(side) => return connection.reset(side, timeout).map(|()| None),
         Action::AwaitDenial => {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + WAIT_TIMEOUT;
             while Instant::now() < deadline {
                 let exchange = |from| connection.transfer(from, b"?", timeout);
                 if [Side::Client, Side::Server].into_iter().try_for_each(exchange).is_err() {

@@ -20,15 +20,15 @@ use self::testbed::Testbed;
 
 const DEFAULT_SEED: u64 = 1;
 
-/// What one cluster has made of a batch.
-struct Run {
-    /// For each history.
+/// The results of a batch on one cluster.
+struct BatchResult {
+    /// The records of each history.
     records: Vec<Vec<Record>>,
     /// Packets on the slow path, for each node and IP family.
     forwarded: Vec<u64>,
 }
 
-/// Calls `work` for all items at once, each on its own thread.
+/// Calls `work` for all items concurrently, each on its own thread.
 fn in_parallel<T: Send, R: Send>(
     items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
@@ -44,7 +44,7 @@ fn in_parallel<T: Send, R: Send>(
     })
 }
 
-fn run_batch(testbed: &Testbed, batch: &Batch) -> Result<Run> {
+fn run_batch(testbed: &Testbed, batch: &Batch) -> Result<BatchResult> {
     let histories = batch.histories.iter().map(|plan| History::new(plan, testbed));
     let mut histories = histories.collect::<Result<Vec<_>>>()?;
     let mut denied = None;
@@ -54,13 +54,13 @@ fn run_batch(testbed: &Testbed, batch: &Batch) -> Result<Run> {
         in_parallel(&mut histories, |history| history.run_round(round, denied))?;
     }
     let records = histories.into_iter().map(History::into_records).collect();
-    Ok(Run { records, forwarded: testbed.forwarded()? })
+    Ok(BatchResult { records, forwarded: testbed.forwarded()? })
 }
 
 /// Runs a batch on both clusters. Prints the histories that differ, and returns their number.
 fn count_differences(seed: u64, size: usize) -> Result<usize> {
     let batch = Batch::generate(seed, size);
-    // On this thread: agents exit with the thread that started them.
+    // Start the clusters on this thread, because agents exit with the thread that started them.
     let testbeds = [Testbed::start("auto")?, Testbed::start("off")?];
     let runs = in_parallel(&testbeds, |testbed| run_batch(testbed, &batch))?;
     let (auto, off) = (&runs[0], &runs[1]);
@@ -99,8 +99,8 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
 
 #[test]
 fn applications_see_the_same_with_and_without_the_fast_path() -> Result {
-    let (_, most_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most_files, most_files)?;
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let total = env::number("WEFT_HISTORIES").unwrap_or(BATCH_SIZE);
     let seeds = env::number("WEFT_SEED").unwrap_or(DEFAULT_SEED)..;
     let mut differences = 0;

@@ -5,12 +5,12 @@ use std::ops::RangeInclusive;
 use weft_tests::seeded_rng::SeededRng;
 
 use crate::fast_path::marks::{MarkRules, Tool};
-use crate::fast_path::mtu::OVERSIZE;
+use crate::fast_path::mtu::OVERSIZED_PAYLOAD_LEN;
 
 pub(super) const BATCH_SIZE: usize = 100;
-/// Each history has its own server port, from this one on.
+/// Server port of the first history. Each further history uses the next port.
 pub(super) const FIRST_PORT: u16 = 7000;
-/// The pods: their node, and whether they have a smaller MTU than the tunnel.
+/// For each pod: its node, and whether its MTU is smaller than the tunnel's.
 pub(super) const CLIENTS: [(usize, bool); 3] = [(1, false), (2, false), (1, true)];
 pub(super) const SERVERS: [(usize, bool); 4] = [(1, false), (2, false), (1, true), (2, true)];
 
@@ -30,7 +30,7 @@ impl Side {
 pub(super) enum Action {
     /// Connects from the same port as before. Precedes any other action if there is no connection.
     Connect,
-    /// Sends messages in turn, in the directions that are still open.
+    /// Sends messages from alternating sides, in the directions that are still open.
     Exchange {
         first: Side,
         count: usize,
@@ -40,7 +40,7 @@ pub(super) enum Action {
         from: Side,
         bytes: usize,
     },
-    /// Closes one direction of TCP. The second one ends the connection.
+    /// Closes one direction of a TCP connection. A second shutdown ends the connection.
     Shutdown(Side),
     Reset(Side),
     /// Keeps sending until a policy ends the connection.
@@ -52,7 +52,7 @@ pub(super) enum Action {
 pub(super) enum Event {
     /// Points every service at the first, or the second, server of its history.
     SetEndpoints(usize),
-    /// Outlasts the shortened conntrack timeouts.
+    /// Stays idle for longer than the shortened conntrack timeouts.
     Idle,
     /// Replaces the network policy with one that denies these server ports.
     Deny(RangeInclusive<u16>),
@@ -139,7 +139,8 @@ fn generate_setup(rng: &mut SeededRng, port: u16) -> Setup {
     }
 }
 
-/// A round is a series of exchanges that make the connection busy, each followed by something else.
+/// Generates one round: exchanges that make the connection busy, each usually followed by another
+/// action.
 fn generate_round(rng: &mut SeededRng, udp: bool) -> Vec<Action> {
     let sides = [Side::Client, Side::Server];
     let sizes: &[usize] = if udp { &[1, 100, 1200] } else { &[1, 100, 1200, 9000] };
@@ -152,7 +153,7 @@ fn generate_round(rng: &mut SeededRng, udp: bool) -> Vec<Action> {
             (0 | 1, false) => Some(Action::Shutdown(side)),
             (2, false) => Some(Action::Reset(side)),
             (0, true) => Some(Action::Connect),
-            (1..=3, _) => Some(Action::Send { from: side, bytes: OVERSIZE }),
+            (1..=3, _) => Some(Action::Send { from: side, bytes: OVERSIZED_PAYLOAD_LEN }),
             _ => None,
         });
     }

@@ -16,15 +16,15 @@ use super::plan::{Batch, CLIENTS, Event, SERVERS};
 use crate::fast_path::closing::disable_tail_loss_probes;
 use crate::fast_path::marks::route_by_marks;
 use crate::fast_path::mtu::{restart_as_linux_6_1, shrink_mtu};
-use crate::fast_path::{SERVICE, count_forwarded, forwarded, wait_programs};
+use crate::fast_path::{SERVICE_IP, forwarded_packets, install_forward_counters, wait_programs};
 
 const NAMESPACE: &str = "histories";
 const IDLE_PERIOD: Duration = Duration::from_secs(9);
-/// The conntrack timeouts that a correct entry of an idle connection never has. They expire during
+/// Conntrack timeouts that never apply to a correct entry of an idle connection. They expire during
 /// [`IDLE_PERIOD`].
 const SHORT_TIMEOUTS: [&str; 3] =
     ["tcp_timeout_fin_wait=8", "tcp_timeout_unacknowledged=8", "tcp_timeout_max_retrans=8"];
-/// These outlast a batch, so that no result depends on the speed of the machine.
+/// Conntrack timeouts that outlast a batch, so that no result depends on the speed of the machine.
 const LONG_TIMEOUTS: [&str; 4] = [
     "tcp_timeout_close_wait=3600",
     "tcp_timeout_close=600",
@@ -39,7 +39,7 @@ pub(super) struct Testbed {
 }
 
 pub(super) fn service_address(ipv6: bool) -> Result<IpAddr> {
-    Ok(if ipv6 { "fd00:96::a" } else { SERVICE }.parse()?)
+    Ok(if ipv6 { "fd00:96::a" } else { SERVICE_IP }.parse()?)
 }
 
 impl Testbed {
@@ -59,7 +59,7 @@ impl Testbed {
             }
         }
         let testbed = Self { lab, clients, servers };
-        // Replies pass only as long as conntrack knows their connection.
+        // With isolated pods, replies pass only while their connection has a conntrack entry.
         let isolated = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
         testbed.lab.api.put(&objects::network_policy(NAMESPACE, "isolated", isolated))?;
         let clients = json!({"matchLabels": {"role": "client"}});
@@ -91,11 +91,13 @@ impl Testbed {
     pub(super) fn forwarded(&self) -> Result<Vec<u64>> {
         let nodes = self.lab.cluster.nodes().iter();
         nodes
-            .flat_map(|node| [false, true].map(|ipv6| forwarded(node, service_address(ipv6)?)))
+            .flat_map(|node| {
+                [false, true].map(|ipv6| forwarded_packets(node, service_address(ipv6)?))
+            })
             .collect()
     }
 
-    /// Opens all ports of the servers except these.
+    /// Allows ingress to all ports of the servers except `ports`.
     fn deny(&self, ports: &RangeInclusive<u16>) -> Result {
         let allowed = ["TCP", "UDP"].map(|protocol| {
             [(1, ports.start() - 1), (ports.end() + 1, u16::MAX)]
@@ -129,7 +131,7 @@ fn add_pods(lab: &PolicyLab, role: &str, pods: &[(usize, bool)]) -> Result<Vec<L
         let name = format!("{role}{index}");
         let uid = lab.bind(NAMESPACE, &name, node, &[("role", role)])?;
         let pod = lab.attach(NAMESPACE, &name, node, &uid)?;
-        lab.running(NAMESPACE, &name, &pod)?;
+        lab.mark_running(NAMESPACE, &name, &pod)?;
         let netns = Netns::named(&pod.plan.netns);
         // Without TIME_WAIT, a port can be reused at once.
         netns.run(|| std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0"))??;
@@ -156,5 +158,5 @@ fn prepare_node(node: &Node) -> Result {
     }";
     node.exec(&["nft", kube_proxy])?;
     route_by_marks(node)?;
-    count_forwarded(node)
+    install_forward_counters(node)
 }

@@ -1,0 +1,242 @@
+//! Turns rejected connections into conditions that say which node's settings need correcting.
+//!
+//! A member of a cluster with a quorum is assumed to be configured correctly, no matter which
+//! machine connects. Advice to change its settings would break a healthy node, and in fact all of
+//! them, because each sees the same machine. So the hint refers only to that machine, and the
+//! members stay healthy.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::wire::v1::Failure;
+
+use super::{MAX_LISTED_NODES, NodeContext};
+use weft_host::text::{join_first, sanitize};
+use weft_mesh::PeerRejection;
+
+/// How long a rejection stays relevant: the peer that rejected this node counts as alive and may
+/// reject it again. This is long because a member may be dialed less often than an unknown peer
+/// redials.
+pub(crate) const REJECTION_TTL: Duration = Duration::from_secs(300);
+/// How long a rejected non-member is still reported. One that is running redials every few seconds.
+const FOREIGN_REJECTION_TTL: Duration = Duration::from_secs(60);
+
+/// Which side is responsible for a rejection, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Culprit {
+    /// Another node rejects this one, so this node may be misconfigured.
+    ThisNode,
+    /// This node rejects another one, and either may be misconfigured.
+    Unknown,
+    /// A member of this cluster is rejected because of its settings.
+    Member,
+    /// A machine outside the cluster is misconfigured.
+    Foreign,
+}
+
+/// Returns the rejections that need an operator. `BUSY` is excluded because it clears by itself.
+fn persistent(rejections: &[PeerRejection]) -> impl Iterator<Item = &PeerRejection> {
+    rejections.iter().filter(|r| r.code != Failure::BUSY)
+}
+
+/// Returns a recent rejection of this node. The rejecting peer is alive, even if the mesh considers
+/// it dead.
+pub(crate) fn recent_rejection(rejections: &[PeerRejection]) -> Option<&PeerRejection> {
+    persistent(rejections).find(|r| !r.by_us && r.last.elapsed() <= REJECTION_TTL)
+}
+
+/// Returns one condition for each group of machines that are rejected for the same reason.
+///
+/// `duplicate` means that another condition already reports this node as a clone.
+pub(crate) fn conditions(
+    rejections: &[PeerRejection],
+    context: &NodeContext<'_>,
+    has_quorum: bool,
+    duplicate: bool,
+) -> Vec<Condition> {
+    let mut all: Vec<(Culprit, &PeerRejection)> = persistent(rejections)
+        .filter(|r| !(duplicate && r.code == Failure::CLONE && !r.by_us))
+        .map(|r| (culprit(r, context, has_quorum), r))
+        .filter(|(culprit, r)| {
+            r.last.elapsed()
+                <= if *culprit == Culprit::Foreign { FOREIGN_REJECTION_TTL } else { REJECTION_TTL }
+        })
+        .collect();
+    // Rejections by this node come first: they are more informative than those it received.
+    all.sort_by_key(|(culprit, r)| (*culprit, !r.by_us));
+    let mut named: BTreeMap<IpAddr, u16> = BTreeMap::new();
+    let mut groups: BTreeMap<(Culprit, u16), Vec<&PeerRejection>> = BTreeMap::new();
+    for (culprit, rejection) in all {
+        // Usually both ends reject each other.
+        if named.insert(rejection.address.ip(), rejection.code) != Some(rejection.code) {
+            groups.entry((culprit, rejection.code)).or_default().push(rejection);
+        }
+    }
+    // Only this node's own rejection distinguishes a missing key from a different one. The peer's
+    // rejection just says that the keys differ.
+    let keyless = |group: &[&PeerRejection]| {
+        let at = group.first().map(|first| first.address.ip());
+        rejections.iter().any(|r| r.keyless && Some(r.address.ip()) == at)
+    };
+    let each = groups.into_iter();
+    each.filter_map(|((culprit, _), group)| {
+        group_condition(culprit, &group, keyless(&group), context)
+    })
+    .collect()
+}
+
+fn culprit(rejection: &PeerRejection, context: &NodeContext<'_>, has_quorum: bool) -> Culprit {
+    // A node that bootstrapped its own cluster, separate from its peers' cluster, also has a
+    // quorum.
+    let inbound = rejection.by_us && rejection.code != Failure::CLUSTER;
+    if !(context.joined && has_quorum && (context.members > 1 || inbound)) {
+        return if rejection.by_us { Culprit::Unknown } else { Culprit::ThisNode };
+    }
+    match member_name(rejection, context) {
+        Some(_) => Culprit::Member,
+        None => Culprit::Foreign,
+    }
+}
+
+/// Returns the name of the cluster member on the other end. A clone of a member does not count.
+fn member_name(rejection: &PeerRejection, context: &NodeContext<'_>) -> Option<String> {
+    rejection.node.filter(|_| rejection.code != Failure::CLONE).and_then(context.member_name)
+}
+
+fn group_condition(
+    culprit: Culprit,
+    group: &[&PeerRejection],
+    keyless: bool,
+    context: &NodeContext<'_>,
+) -> Option<Condition> {
+    let first = group.first()?;
+    let names: Vec<String> =
+        group.iter().map(|rejection| display_name(rejection, context)).collect();
+    let about: Vec<String> = match culprit {
+        Culprit::Member => names.clone(),
+        _ => group.iter().map(|rejection| rejection.address.ip().to_string()).collect(),
+    };
+    let names = join_first(names.iter(), MAX_LISTED_NODES);
+    let why = describe_cause(first, keyless, context);
+    let (health, reason, message) = match culprit {
+        Culprit::ThisNode => {
+            let health = if context.joined { Health::Degraded } else { Health::Broken };
+            (health, Reason::RefusedByPeer, format!("{names} refused this node: {why}"))
+        }
+        Culprit::Unknown => {
+            (Health::Degraded, Reason::PeerRefused, format!("this node refused {names}: {why}"))
+        }
+        Culprit::Member => (
+            Health::Degraded,
+            Reason::PeerRefused,
+            format!("{names} of this cluster cannot talk to the other nodes: {why}"),
+        ),
+        Culprit::Foreign => {
+            let tried = match (first.code, keyless) {
+                (Failure::WRONG_KEY, true) => "tried to join without a cluster key".to_owned(),
+                (Failure::WRONG_KEY, false) => "tried to join with another cluster key".to_owned(),
+                _ => format!("tried to join, and was refused: {why}"),
+            };
+            (Health::Ok, Reason::PeerRefused, format!("{names} {tried}"))
+        }
+    };
+    Some(Condition::new(health, reason, message, hint(culprit, first, context)).about(about))
+}
+
+/// Returns the name to show for the peer. A non-member is identified by its address, because it may
+/// claim the name of a healthy node.
+fn display_name(rejection: &PeerRejection, context: &NodeContext<'_>) -> String {
+    let address = rejection.address.ip();
+    match member_name(rejection, context) {
+        Some(name) => sanitize(&name),
+        None if rejection.name.is_empty() => address.to_string(),
+        None => format!("{address} (calls itself {})", sanitize(&rejection.name)),
+    }
+}
+
+/// Describes the cause from this node's point of view. The remedy goes into the hint.
+fn describe_cause(rejection: &PeerRejection, keyless: bool, context: &NodeContext<'_>) -> String {
+    if rejection.code != Failure::WRONG_KEY {
+        return rejection.message.clone();
+    }
+    if !context.has_key {
+        return "this node has no cluster key, and that one has".to_owned();
+    }
+    if keyless {
+        return "that one has no cluster key, and this node has".to_owned();
+    }
+    let own = context.fingerprint.as_ref();
+    let own = own.map(|own| format!("; the fingerprint of this node's is {own}"));
+    format!("the cluster key differs{}", own.unwrap_or_default())
+}
+
+fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> String {
+    let key = "`agent config` on each node shows the fingerprint of its key";
+    let secret = "on Kubernetes set no PASSWORD at all: the agents share the Secret `weft`";
+    match (culprit, first.code) {
+        (Culprit::ThisNode | Culprit::Unknown, Failure::WRONG_KEY) if context.joined => format!(
+            "{key}: where it is not that of most nodes, set their PASSWORD (or PASSWORD_FILE), and \
+             restart the agent; {secret}"
+        ),
+        (Culprit::ThisNode | Culprit::Unknown, Failure::WRONG_KEY) => format!(
+            "set the cluster's PASSWORD (or PASSWORD_FILE) on this node, and restart its agent; \
+             {secret}; {key}"
+        ),
+        (Culprit::ThisNode | Culprit::Unknown, Failure::RANGE) => {
+            "set IPALLOC_RANGE on this node to what the message says, and restart its agent"
+                .to_owned()
+        }
+        (Culprit::ThisNode | Culprit::Unknown, Failure::NAME) => {
+            "if this node is in the place of a former one of that name, wait a minute: it is let in \
+             once that one counts as dead. Else give it another NODE_NAME, and restart its agent"
+                .to_owned()
+        }
+        (Culprit::ThisNode | Culprit::Unknown, Failure::CLUSTER) => {
+            "if the two are to stay apart, take that address out of KUBE_PEERS. If this node is to \
+             change over: delete its pods, stop its agent, empty its STATE_DIR, and start the agent"
+                .to_owned()
+        }
+        (Culprit::ThisNode | Culprit::Unknown, _) => {
+            "the message says what to correct; then restart the agent of that node".to_owned()
+        }
+        (Culprit::Member, Failure::WRONG_KEY) => {
+            let own = context.fingerprint.as_ref();
+            let own = own.map(|own| format!(", here it is {own}")).unwrap_or_default();
+            format!(
+                "on that node, set the PASSWORD (or PASSWORD_FILE) that the others have, and restart \
+                 its agent; `agent config` there shows the fingerprint of its key{own}"
+            )
+        }
+        (Culprit::Member, _) => {
+            "correct that node as the message says, and restart its agent; change nothing on this one"
+                .to_owned()
+        }
+        (Culprit::Foreign, Failure::CLONE) => {
+            "nothing is wrong here. Find that machine, and stop it; or empty its STATE_DIR, and start \
+             it under its own NODE_NAME. It gives out no addresses meanwhile"
+                .to_owned()
+        }
+        (Culprit::Foreign, Failure::CLUSTER) => {
+            "nothing is wrong here. If the two clusters are to stay apart, take that address out of \
+             KUBE_PEERS"
+                .to_owned()
+        }
+        (Culprit::Foreign, Failure::WRONG_KEY) => {
+            let own = context.fingerprint.as_ref();
+            let own = own.map(|own| format!(", this cluster's is {own}")).unwrap_or_default();
+            format!(
+                "nothing is wrong here. If that machine is to be a node, give it this cluster's key; \
+                 `agent config` there shows the fingerprint of its own{own}. If it is not yours, close \
+                 UDP {} to it",
+                context.port
+            )
+        }
+        (Culprit::Foreign, _) => format!(
+            "nothing is wrong here. If that machine is to be a node, correct it as the message says; \
+             if it is not yours, close UDP {} to it",
+            context.port
+        ),
+    }
+}

@@ -1,0 +1,155 @@
+//! Sends a request to every node in the mesh, whether its agent is fully up or still waiting next
+//! to the previous CNI plugin.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
+use weft_host::collections::CollectTree;
+use weft_host::machine::spawn_in;
+use weft_ipam::Ledger;
+use weft_proto::frame::{Frame, Message};
+use weft_proto::id::NodeId;
+use weft_proto::wire::v1::Failure;
+
+use crate::api::backend::Backend;
+use crate::daemon::App;
+use weft_config::Config;
+use weft_kube::Kube;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::{CallError, PeerNet};
+
+/// Limits concurrency, because each request may need a handshake first.
+const MAX_CONCURRENT_QUERIES: usize = 64;
+
+/// An agent that can query other nodes and respond to their queries.
+pub(crate) trait MeshAgent: Backend {
+    fn settings(&self) -> &Config;
+    /// Returns the mesh, or `None` if the agent has not connected to any peer yet.
+    fn mesh(&self) -> Option<&MeshHandle>;
+    /// Returns the ledger, which is empty if the agent is not in a cluster.
+    fn ledger(&self) -> Arc<Ledger>;
+    fn kube(&self) -> Option<&Kube>;
+    /// Restarts the agent, because something that only takes effect at startup has changed.
+    fn request_restart(&self, why: String);
+    /// Returns true if `peer` has answered small and full-size probes through weft's tunnel.
+    fn tunnel_verified(&self, _peer: NodeId) -> bool {
+        false
+    }
+}
+
+impl MeshAgent for App {
+    fn settings(&self) -> &Config {
+        &self.config
+    }
+
+    fn mesh(&self) -> Option<&MeshHandle> {
+        Some(&self.mesh)
+    }
+
+    fn ledger(&self) -> Arc<Ledger> {
+        self.consensus.ledger()
+    }
+
+    fn kube(&self) -> Option<&Kube> {
+        self.kubernetes.as_ref().map(|wired| &wired.kube)
+    }
+
+    fn request_restart(&self, why: String) {
+        self.schedule_restart(why);
+    }
+
+    fn tunnel_verified(&self, peer: NodeId) -> bool {
+        self.verify_tunnel(peer)
+    }
+}
+
+/// The outcome of a request to one node.
+pub(crate) struct PeerResponse {
+    /// The node's name in the cluster.
+    pub(crate) name: String,
+    /// `None` if the node is known to be down and was not queried.
+    pub(crate) result: Option<Result<Frame, CallError>>,
+}
+
+/// Returns all other nodes: cluster members, and live nodes that have not joined yet.
+pub(crate) fn other_nodes(agent: &dyn MeshAgent) -> BTreeMap<NodeId, String> {
+    let ledger = agent.ledger();
+    let mut others: BTreeMap<NodeId, String> =
+        ledger.members().map(|(node, member)| (node, member.name.clone())).collect_tree();
+    let Some(mesh) = agent.mesh() else { return others };
+    let view = mesh.view();
+    // Include nodes that have not joined: they are the most likely to need troubleshooting.
+    for (node, member) in &view.members {
+        if view.is_alive(*node) {
+            others.entry(*node).or_insert_with(|| member.record.name.clone());
+        }
+    }
+    others.remove(&mesh.me());
+    others
+}
+
+/// Sends `request` to all live `nodes`. `timeout` applies to each node separately.
+pub(crate) async fn query_all<M: Message>(
+    mesh: &MeshHandle,
+    nodes: BTreeMap<NodeId, String>,
+    request: &M,
+    timeout: Duration,
+) -> Vec<PeerResponse> {
+    let view = mesh.view();
+    let (mut responses, mut pending) = (Vec::new(), JoinSet::new());
+    for (node, name) in nodes {
+        if !view.is_alive(node) {
+            responses.push(PeerResponse { name, result: None });
+            continue;
+        }
+        if pending.len() >= MAX_CONCURRENT_QUERIES {
+            responses.extend(pending.join_next().await.and_then(Result::ok));
+        }
+        let (mesh, request) = (mesh.clone(), Frame::new(request));
+        spawn_in(&mut pending, async move {
+            let result = match request {
+                Ok(request) => mesh.call(node, request, timeout).await,
+                Err(error) => Err(CallError::Frame(error)),
+            };
+            PeerResponse { name, result: Some(result) }
+        });
+    }
+    responses.extend(pending.join_all().await);
+    responses
+}
+
+/// Rejects a members-only request if there is no cluster key, because any machine that reaches the
+/// mesh port can then be a member.
+pub(crate) fn require_key(mesh: &MeshHandle) -> Result<(), Failure> {
+    const NO_KEY: &str = "it has no cluster key, and so does this for no other node: set PASSWORD on \
+                          all nodes, or run the command there";
+    match mesh.key() {
+        Some(_) => Ok(()),
+        None => Err(Failure { code: Failure::BAD_REQUEST, message: NO_KEY.to_owned() }),
+    }
+}
+
+/// Why a node gave no usable response.
+pub(crate) enum QueryError {
+    /// The agent's version does not support the request.
+    OlderVersion,
+    Failed(String),
+}
+
+/// Decodes a response whose message contains JSON.
+pub(crate) fn read_json<M: Message, T: DeserializeOwned>(
+    response: Result<Frame, CallError>,
+    json: impl FnOnce(M) -> Vec<u8>,
+) -> Result<T, QueryError> {
+    let frame = response.map_err(|error| match error {
+        CallError::Rejected(failure) if failure.code == Failure::UNKNOWN_KIND => {
+            QueryError::OlderVersion
+        }
+        error => QueryError::Failed(error.to_string()),
+    })?;
+    let message = frame.decode().map_err(|error| QueryError::Failed(error.to_string()))?;
+    serde_json::from_slice(&json(message)).map_err(|error| QueryError::Failed(error.to_string()))
+}

@@ -1,0 +1,295 @@
+//! Pure logic that decides which nodes may bootstrap a cluster, and when.
+//!
+//! A static member list defines the bootstrap seats, always an odd number: in sorted order, the
+//! first 1 of 1–2 members, the first 3 of 3–4, or the first 5 of 5 or more. A bootstrap node
+//! initializes its log only when a majority of the seats (including its own) has responded, none
+//! knows of a cluster, and all use the same list. A node that discovers a cluster, or a bootstrap
+//! that excludes it, never bootstraps. It follows, and may later become a voter in a seat of its
+//! own.
+//!
+//! An initialized node reports itself as uninitialized to the nodes that it counted in its own
+//! bootstrap, so that they complete it, and as initialized to all others. A node ID is lost
+//! together with the disk, so a node that was not counted may have held the same seat under an
+//! earlier ID and must not take it again.
+//!
+//! Two nodes may initialize at the same time, each counting different peers. Every node is then
+//! excluded by one of the two, and no majority forms. An excluded node may therefore still take its
+//! seat once *every* bootstrap seat has responded. This is safe: if an earlier holder of the seat
+//! cast a vote or stored an entry, another node counted it and persisted the binding of the seat to
+//! that holder. That node withholds its own seat from any later holder ([`check_seat_claim`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ring::digest;
+use weft_host::collections::CollectTree;
+use weft_proto::frame::Message;
+use weft_proto::id::{BootstrapId, NodeId, RaftId};
+use weft_proto::wire::v1::BootstrapState;
+
+use super::error::ConsensusError;
+use super::types::{Seat, seat_of_node};
+use super::voters::desired_voters;
+use super::wait_reasons::{self, QueryRound, WaitReason};
+
+/// This node's role in bootstrapping the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BootstrapMode {
+    /// The node bootstraps alone, because an external rule designated it as the bootstrap node.
+    Single,
+    /// The cluster is bootstrapped from a member list that is identical on every node.
+    MemberList {
+        /// Addresses of all members.
+        members: Vec<String>,
+        /// This node's entry in `members`, or `None` if it is not listed.
+        mine: Option<String>,
+    },
+    /// The node never bootstraps.
+    Observer,
+}
+
+/// The seats and the ID derived from a [`BootstrapMode`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BootstrapPlan {
+    /// ID of the bootstrap.
+    pub id: BootstrapId,
+    /// All members, sorted.
+    pub members: Vec<String>,
+    /// The seats and their labels.
+    pub seats: BTreeMap<RaftId, Seat>,
+    /// This node's bootstrap seat.
+    pub own_seat: Option<RaftId>,
+    /// This node's entry in the list, whether or not it has a seat.
+    pub own_entry: Option<String>,
+}
+
+fn hash(parts: &[&[u8]]) -> [u8; 16] {
+    let mut context = digest::Context::new(&digest::SHA256);
+    for part in parts {
+        context.update(part);
+    }
+    let mut out = [0; 16];
+    out.copy_from_slice(&context.finish().as_ref()[..16]);
+    out
+}
+
+/// Returns the bootstrap seat for an address in the member list.
+pub(crate) fn seat_of_address(address: &str) -> RaftId {
+    RaftId(hash(&[b"weft seat", address.as_bytes()]))
+}
+
+impl BootstrapMode {
+    /// Computes the seats and the bootstrap ID.
+    pub fn plan(&self, me: NodeId, name: &str) -> Result<BootstrapPlan, ConsensusError> {
+        match self {
+            Self::Single => Ok(BootstrapPlan {
+                id: BootstrapId(hash(&[b"weft single founder", &me.0])),
+                members: vec![name.to_owned()],
+                seats: BTreeMap::from([(
+                    seat_of_node(me),
+                    Seat { label: name.to_owned(), node: Some(me) },
+                )]),
+                own_seat: Some(seat_of_node(me)),
+                own_entry: Some(name.to_owned()),
+            }),
+            Self::Observer => Ok(BootstrapPlan {
+                id: BootstrapId::default(),
+                members: Vec::new(),
+                seats: BTreeMap::new(),
+                own_seat: None,
+                own_entry: None,
+            }),
+            Self::MemberList { members, mine: own } => {
+                let sorted: BTreeSet<&String> = members.iter().collect_tree();
+                if let Some(own) = own.as_ref().filter(|own| !sorted.contains(own)) {
+                    return Err(ConsensusError::Bootstrap(format!(
+                        "this node's address {own} is not in the list {}",
+                        members.join(",")
+                    )));
+                }
+                if sorted.is_empty() || sorted.contains(&String::new()) {
+                    return Err(ConsensusError::Bootstrap(
+                        "the list is empty or has an empty entry; name every member".to_owned(),
+                    ));
+                }
+                let seats: BTreeMap<RaftId, Seat> = sorted
+                    .iter()
+                    .take(desired_voters(sorted.len()))
+                    .map(|a| (seat_of_address(a), Seat { label: (*a).clone(), node: None }))
+                    .collect_tree();
+                let mut parts: Vec<&[u8]> = vec![b"weft founding"];
+                for member in &sorted {
+                    parts.extend([member.as_bytes(), b"\n"]);
+                }
+                let mine =
+                    own.as_ref().map(|a| seat_of_address(a)).filter(|s| seats.contains_key(s));
+                Ok(BootstrapPlan {
+                    id: BootstrapId(hash(&parts)),
+                    members: sorted.into_iter().cloned().collect(),
+                    seats,
+                    own_seat: mine,
+                    own_entry: own.clone(),
+                })
+            }
+        }
+    }
+}
+
+/// Bytes available for member names in a bootstrap message, after its other fields.
+const MAX_MEMBER_LIST_BYTES: usize = BootstrapState::LIMIT - 128;
+
+/// Returns as many members as fit in a bootstrap message, followed by the number of omitted ones.
+/// The result is only displayed: lists are compared by bootstrap ID.
+pub(crate) fn truncate_members(members: &[String]) -> Vec<String> {
+    let mut size = 0;
+    let fits = |member: &&String| {
+        // The length prefix of a name takes at most three bytes.
+        size += member.len() + 3;
+        size <= MAX_MEMBER_LIST_BYTES
+    };
+    let mut listed: Vec<String> = members.iter().take_while(fits).cloned().collect();
+    if listed.len() < members.len() {
+        listed.push(format!("and {} more", members.len() - listed.len()));
+    }
+    listed
+}
+
+/// A peer's response to a bootstrap query.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PeerResponse {
+    /// ID of the peer.
+    pub node: NodeId,
+    /// Name of the peer.
+    pub name: String,
+    /// The bootstrap state that the peer reported.
+    pub state: BootstrapState,
+}
+
+/// Checks whether the node in seat `mine` may reveal that seat to a peer that it has not counted
+/// and that claims the seat `claims`. `holder` returns the node that a seat is bound to. The error
+/// is a human-readable reason.
+pub(crate) fn check_seat_claim(
+    mine: RaftId,
+    claims: Option<RaftId>,
+    holder: impl Fn(RaftId) -> Option<NodeId>,
+) -> Result<(), String> {
+    let Some(seat) = claims else {
+        return Err("it is not known yet which founding seat you claim".to_owned());
+    };
+    if seat == mine {
+        return Err(format!("founding seat {} is this node's own", seat.short()));
+    }
+    match holder(seat) {
+        None => Ok(()),
+        Some(holder) => Err(format!(
+            "founding seat {} belongs to node {}: who lost its disk joins once the cluster is founded",
+            seat.short(),
+            holder.short()
+        )),
+    }
+}
+
+/// The next action of a bootstrap node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Initialize the log with all seats.
+    Initialize {
+        /// The counted seats, each with the node that responded for it.
+        bind: Vec<(RaftId, NodeId)>,
+    },
+    /// A peer knows of a cluster: follow it.
+    Follow,
+    /// Keep waiting, for the given reason.
+    Wait(WaitReason),
+}
+
+/// Decides the next step from one round of responses.
+pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
+    let QueryRound { me, responses, grace_expired, seen_member, .. } = *round;
+    if responses.iter().any(|a| a.state.cluster.is_some()) {
+        return Step::Follow;
+    }
+    if let Some(seen_member) = seen_member {
+        return Step::Wait(WaitReason::new(
+            format!("{seen_member} belongs to a cluster that has not let this node in yet"),
+            "wait a few seconds: this node joins it by itself; if it stays so, `agent status \
+             connections` says why connections are refused",
+        ));
+    }
+    let missing = |counted: &dyn Fn(&RaftId) -> bool| -> Vec<&str> {
+        let seats = plan.seats.iter().filter(|(seat, _)| !counted(seat));
+        seats.map(|(_, seat)| seat.label.as_str()).collect()
+    };
+    let other =
+        responses.iter().find(|a| a.state.bootstrap_id != plan.id && !a.state.members.is_empty());
+    let Some(mine) = plan.own_seat else {
+        if plan.members.is_empty() {
+            return Step::Wait(WaitReason::without_hint(
+                "no cluster found yet; this node does not found one (observer): waiting for a member that knows it",
+            ));
+        }
+        let claims = |seat: &RaftId| responses.iter().any(|a| a.state.raft_id == Some(*seat));
+        let missing = missing(&claims);
+        let reason = round.explain_misnamed(&missing);
+        let reason =
+            reason.or_else(|| other.map(|other| wait_reasons::explain_list_mismatch(plan, other)));
+        return Step::Wait(match reason {
+            Some(reason) => reason,
+            None if missing.is_empty() => {
+                WaitReason::without_hint("waiting for the founders to form the cluster")
+            }
+            None => round.explain_missing(plan.seats.len(), &missing, None),
+        });
+    };
+    if let Some(other) = other {
+        return Step::Wait(wait_reasons::explain_list_mismatch(plan, other));
+    }
+    let mut counted = BTreeMap::from([(mine, me)]);
+    for response in responses {
+        let Some(seat) = response.state.raft_id.filter(|seat| plan.seats.contains_key(seat)) else {
+            continue;
+        };
+        if counted.insert(seat, response.node).is_some_and(|before| before != response.node) {
+            return Step::Wait(wait_reasons::explain_seat_conflict(plan, seat, response));
+        }
+    }
+    let missing = missing(&|seat| counted.contains_key(seat));
+    if let Some(started) = responses.iter().find(|a| a.state.initialized) {
+        if !missing.is_empty() || !grace_expired {
+            let all = wait_reasons::format_names(missing.iter().copied());
+            return Step::Wait(WaitReason::new(
+                format!("{} has begun a founding without this node (missing: {all})", started.name),
+                format!(
+                    "wait: once it is complete, this node joins by itself. If it does not complete, all \
+                     founders have to answer: start the agents of {all}"
+                ),
+            ));
+        }
+        // Do not bind other excluded nodes: each must pass this check itself.
+        let initialized: BTreeSet<NodeId> =
+            responses.iter().filter(|a| a.state.initialized).map(|a| a.node).collect_tree();
+        counted.retain(|_, node| *node == me || initialized.contains(node));
+        return Step::Initialize { bind: counted.into_iter().collect() };
+    }
+    let quorum = plan.seats.len() / 2 + 1;
+    if counted.len() < quorum {
+        let reason = round.explain_misnamed(&missing);
+        let reached = Some((counted.len(), quorum));
+        let too_few = || round.explain_missing(plan.seats.len(), &missing, reached);
+        return Step::Wait(reason.unwrap_or_else(too_few));
+    }
+    if !grace_expired && responses.len() + 1 < plan.members.len() {
+        return Step::Wait(WaitReason::without_hint(
+            "asking the other members whether there is a cluster already",
+        ));
+    }
+    Step::Initialize { bind: counted.into_iter().collect() }
+}
+
+/// For this long after startup, a missing response may only mean that the peer is not connected
+/// yet.
+pub(crate) const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+#[path = "bootstrap_tests.rs"]
+mod tests;

@@ -1,0 +1,194 @@
+//! Asks the kernel, like `ip route get`, how it would route packets from various senders to pods.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use nix::libc::{EACCES, EHOSTUNREACH, ENETUNREACH, RTM_GETROUTE};
+use weft_host::collections::CollectTree;
+use weft_proto::Family;
+
+use super::rule::Rule;
+use crate::apply::address_family;
+use crate::desired::{Desired, host_net};
+use crate::facts::{addresses, is_weft_device};
+use crate::model::Observed;
+use weft_netlink::codec::{Writer, attr, u16_at, u32_at};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+
+const RTA_DST: u16 = 1;
+const RTA_SRC: u16 = 2;
+const RTA_IIF: u16 = 3;
+const RTA_OIF: u16 = 4;
+const RTA_MULTIPATH: u16 = 9;
+const RTA_TABLE: u16 = 15;
+/// `RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH`: the reply is the matching route, with its table.
+const LOOKUP_FLAGS: u32 = 0x1000 | 0x2000;
+
+/// Pod traffic that a foreign rule diverts from weft's routes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Diversion {
+    /// The destination pod.
+    pub(crate) to: IpAddr,
+    /// What happens to the packets, as a phrase for the condition message.
+    pub(crate) outcome: String,
+    /// Whether the route is more specific than the pod CIDR, which suggests that it is intentional.
+    /// Service meshes have intercepted pod traffic this way.
+    pub(crate) deliberate: bool,
+}
+
+/// The source address of a probe, if known, and its input ifindex, unless this host is the sender.
+type Sender = (Option<IpAddr>, Option<u32>);
+
+/// Probes routes with sample senders and destination pods of one IP family.
+pub(crate) struct RouteProber<'a> {
+    observed: &'a Observed,
+    /// The node's addresses, starting with the one in the pod CIDR.
+    node: Vec<IpAddr>,
+    /// The local pods, each with the ifindex of its veth.
+    pods: BTreeMap<IpAddr, u32>,
+    /// The probe destinations: one local pod, and one address on another node.
+    targets: Vec<IpAddr>,
+}
+
+pub struct MatchedRoute {
+    table: u32,
+    prefix_len: u8,
+    device: Option<u32>,
+}
+
+impl<'a> RouteProber<'a> {
+    pub(crate) fn new(family: Family, desired: &Desired, observed: &'a Observed) -> Self {
+        let of_family = |ip: &IpAddr| Family::of(*ip) == family;
+        let host = addresses(&observed.host).filter(of_family);
+        let index = |dev: &String| observed.links.get(dev).map(|link| link.index);
+        let pods = observed.pod_routes.iter().filter(|(net, _)| of_family(&net.addr()));
+        let pods = pods.filter_map(|(net, route)| Some((net.addr(), index(&route.dev)?)));
+        let pods: BTreeMap<_, _> = pods.collect_tree();
+        let peers = observed.routes.iter().filter(|(_, route)| route.is_to_peer());
+        let remote = peers.map(|((net, _), _)| net.addr()).find(of_family);
+        Self {
+            observed,
+            node: desired.source(family).into_iter().chain(host).collect(),
+            targets: pods.keys().next().copied().into_iter().chain(remote).collect(),
+            pods,
+        }
+    }
+
+    /// Returns the pod traffic that this rule diverts from weft's routes, if any.
+    pub(crate) fn find_diversion(
+        &self,
+        kernel: &mut NetlinkSocket,
+        rule: &Rule,
+        ranges: &[IpNet],
+    ) -> Option<Diversion> {
+        let is_covered = |to: &&IpAddr| rule.to.is_none_or(|net| net.contains(*to));
+        self.targets.iter().filter(is_covered).find_map(|to| {
+            let range = ranges.iter().find(|range| range.contains(to))?;
+            let mut senders = self.senders(rule, *to).into_iter();
+            senders.find_map(|sender| {
+                self.classify(&lookup_route(kernel, sender, *to), rule, *to, range)
+            })
+        })
+    }
+
+    /// Returns one sender of each kind that the rule applies to.
+    fn senders(&self, rule: &Rule, to: IpAddr) -> Vec<Sender> {
+        let applies = |ip: &IpAddr| rule.from.is_none_or(|net| net.contains(ip));
+        let pod = self.pods.iter().find(|(ip, _)| applies(ip) && **ip != to);
+        let pod = pod.map(|(ip, device)| (Some(*ip), Some(*device)));
+        let node = self.node.iter().copied().find(applies).map(|ip| (Some(ip), None));
+        match rule.iif.as_deref() {
+            Some("lo") => node.into_iter().collect(),
+            Some(device) if !is_weft_device(device) => {
+                self.sender_on_link(device, applies).into_iter().collect()
+            }
+            Some(device) => {
+                let index = self.observed.links.get(device).map(|link| link.index);
+                pod.into_iter().filter(|(_, iif)| *iif == index).collect()
+            }
+            None => node.into_iter().chain(pod).collect(),
+        }
+    }
+
+    /// Returns a sender on the subnet of `device`.
+    fn sender_on_link(&self, device: &str, applies: impl Fn(&IpAddr) -> bool) -> Option<Sender> {
+        let index = self.observed.links.get(device)?.index;
+        let nets = self.observed.host.addrs.iter().filter(|(dev, ..)| dev == device);
+        let mut hosts = nets.flat_map(|(_, net, _)| net.hosts().take(4));
+        let host = hosts.find(|ip| applies(ip) && !self.node.contains(ip))?;
+        Some((Some(host), Some(index)))
+    }
+
+    fn classify(
+        &self,
+        reply: &Result<Option<MatchedRoute>, NetlinkError>,
+        rule: &Rule,
+        to: IpAddr,
+        range: &IpNet,
+    ) -> Option<Diversion> {
+        let route = match reply {
+            Ok(route) => route.as_ref()?,
+            Err(error) if [ENETUNREACH, EHOSTUNREACH, EACCES].contains(&error.errno) => {
+                return Some(Diversion {
+                    to,
+                    outcome: "are refused".to_owned(),
+                    deliberate: false,
+                });
+            }
+            Err(_) => return None,
+        };
+        let name_of = |index| {
+            let link = self.observed.links.iter().find(|(_, link)| link.index == index);
+            link.map(|(name, _)| name.as_str())
+        };
+        let device = route.device.and_then(name_of)?;
+        let is_diverted = rule.table == Some(route.table) && !is_weft_device(device);
+        let (outcome, deliberate) =
+            (format!("leave by {device}"), route.prefix_len > range.prefix_len());
+        is_diverted.then_some(Diversion { to, outcome, deliberate })
+    }
+}
+
+/// Looks up the route that a packet would take, if there is one.
+fn lookup_route(
+    kernel: &mut NetlinkSocket,
+    (from, iif): Sender,
+    to: IpAddr,
+) -> Result<Option<MatchedRoute>, NetlinkError> {
+    let length = host_net(to).prefix_len();
+    let request = |w: &mut Writer| {
+        w.raw(&[
+            address_family(to),
+            length,
+            if from.is_some() { length } else { 0 },
+            0,
+            0,
+            0,
+            0,
+            0,
+        ]);
+        w.raw(&LOOKUP_FLAGS.to_ne_bytes());
+        w.attr_ip(RTA_DST, to);
+        from.into_iter().for_each(|from| w.attr_ip(RTA_SRC, from));
+        iif.into_iter().for_each(|device| w.attr_u32(RTA_IIF, device));
+    };
+    let mut found = None;
+    kernel.request(RTM_GETROUTE, request, |_, payload| found = parse(payload))?;
+    Ok(found)
+}
+
+pub fn parse(payload: &[u8]) -> Option<MatchedRoute> {
+    let body = payload.get(12..)?;
+    let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
+    // For a multipath route, use the first `struct rtnexthop`: length, flags, weight, ifindex.
+    let first = || {
+        let hops = attr(body, RTA_MULTIPATH).filter(|hops| u16_at(hops, 0) >= Some(8))?;
+        u32_at(hops, 4)
+    };
+    Some(MatchedRoute {
+        table: number(RTA_TABLE)?,
+        prefix_len: *payload.get(1)?,
+        device: number(RTA_OIF).or_else(first),
+    })
+}

@@ -1,0 +1,162 @@
+//! Remediation hints for kernel errors, by operation and errno.
+
+use nix::libc::{
+    EACCES, EADDRINUSE, EAFNOSUPPORT, EEXIST, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM, EOPNOTSUPP,
+    EPERM, EPROTONOSUPPORT,
+};
+use weft_proto::api::{Condition, Health, Reason};
+
+use super::DataplaneError;
+use super::apply::OpError;
+use super::model::Op;
+use super::tunnels::is_tunnel;
+use weft_netlink::socket::NetlinkError;
+
+/// Hint for an error whose message already explains the problem.
+pub const RETRY_HINT: &str = "see the message; weft tries again by itself";
+
+/// Returns a hint that applies to any operation.
+fn generic_hint(errno: i32) -> Option<&'static str> {
+    Some(match errno {
+        EPERM | EACCES => {
+            "the agent needs root, CAP_NET_ADMIN and the host's network namespace (on Kubernetes \
+             `hostNetwork: true`)"
+        }
+        EMFILE | ENFILE => {
+            "too many files are open: raise the limit of the agent (`LimitNOFILE`) or of the host \
+             (`sysctl fs.file-max`)"
+        }
+        ENOMEM | ENOBUFS => "this machine has no memory left for it: see `free -m` and `dmesg`",
+        _ => return None,
+    })
+}
+
+/// Returns the hint for a netlink error.
+pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
+    match errno {
+        EAFNOSUPPORT | EPROTONOSUPPORT => {
+            Some("something keeps netlink from the agent: a seccomp profile, or gVisor")
+        }
+        _ => generic_hint(errno),
+    }
+}
+
+/// Returns the hint for an nftables error. A missing kernel module yields ENOENT, like any missing
+/// object.
+pub(crate) fn nftables_hint(errno: i32) -> Option<&'static str> {
+    match errno {
+        ENOENT | EOPNOTSUPP | EAFNOSUPPORT | EPROTONOSUPPORT => Some(
+            "this kernel lacks a part of nftables. On the host, `modprobe -a nf_tables \
+             nft_chain_nat nft_ct nft_nat nft_masq nft_fib_inet` names the one that is missing. After \
+             an update of the kernel, reboot; else install its package of extra modules, or take a \
+             kernel that was built with it",
+        ),
+        _ => generic_hint(errno),
+    }
+}
+
+/// Returns the condition for a failed operation.
+pub(crate) fn op_condition(error: &OpError) -> Condition {
+    let errno = error.why.errno;
+    let in_use = [EADDRINUSE, EEXIST].contains(&errno);
+    let hint = match &error.op {
+        Op::AddLink(name, _) | Op::SetLink(name, _) if is_tunnel(name) && in_use => {
+            "another VXLAN device or program uses the port: find it with `ip -d link show type \
+             vxlan` and `ss -ulnp`, or set VXLAN_PORT on every node"
+        }
+        Op::AddLink(..) if generic_hint(errno).is_none() => {
+            "load the modules bridge and vxlan (`modprobe vxlan`). If there are none for the kernel \
+             that runs: after an update of the kernel, reboot; else install its package of extra \
+             modules (Debian, Ubuntu: linux-modules-extra-$(uname -r); Fedora and its kin: \
+             kernel-modules-extra)"
+        }
+        Op::AddAddr(_, net) if net.addr().is_ipv6() && errno == EOPNOTSUPP => {
+            "this kernel was started without IPv6, which the pod network has: take ipv6.disable=1 from \
+             its command line (/proc/cmdline), and reboot"
+        }
+        Op::SetNexthop(..) if errno == EOPNOTSUPP => {
+            "this kernel has neither lightweight tunnels (CONFIG_LWTUNNEL) nor nexthop objects: take \
+             Linux 5.15 or later"
+        }
+        _ => generic_hint(errno).unwrap_or(RETRY_HINT),
+    };
+    kernel_refused(error.to_string(), hint)
+}
+
+/// Returns the condition for any other data plane error.
+pub(crate) fn error_condition(error: &DataplaneError) -> Condition {
+    let (message, hint) = match error {
+        DataplaneError::Netlink { what, why } => {
+            (format!("netlink: {what}: {why}"), netlink_hint(why.errno))
+        }
+        DataplaneError::Nftables { what, why } => {
+            (format!("nftables: {what}: {why}"), nftables_hint(why.errno))
+        }
+        other => (other.to_string(), None),
+    };
+    kernel_refused(message, hint.unwrap_or(RETRY_HINT))
+}
+
+fn kernel_refused(message: String, hint: &str) -> Condition {
+    Condition::new(Health::Broken, Reason::KernelRefused, message, hint)
+}
+
+/// Formats a kernel error, followed by its hint if there is one.
+pub(crate) fn with_hint(why: &NetlinkError, hint: Option<&str>) -> String {
+    hint.map_or_else(|| why.to_string(), |hint| format!("{why}; {hint}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::Family;
+
+    use std::net::Ipv4Addr;
+
+    use weft_proto::names::VXLAN;
+
+    use super::super::model::{LinkKind, LinkSpec, Nexthop, Via};
+    use super::*;
+
+    #[test]
+    fn hint_names_the_missing_kernel_feature() {
+        let hint = |op: Op, errno| {
+            let why = NetlinkError { seq: 0, errno, text: String::new() };
+            op_condition(&OpError { op, why }).hint
+        };
+        let kind = LinkKind::Vxlan { port: 6784, external: true };
+        let tunnel = Op::AddLink(VXLAN.to_owned(), LinkSpec { kind, mac: [2; 6], mtu: 1450 });
+        assert!(hint(tunnel.clone(), EOPNOTSUPP).contains("modprobe vxlan"));
+        assert!(hint(tunnel.clone(), EADDRINUSE).contains("ss -ulnp"));
+        assert!(hint(tunnel, EPERM).contains("CAP_NET_ADMIN"));
+        let address = |net: &str| Op::AddAddr("weft".to_owned(), net.parse().unwrap());
+        let no_ipv6 = hint(address("fd00:32::1/64"), EOPNOTSUPP);
+        assert!(no_ipv6.contains("ipv6.disable=1"), "{no_ipv6}");
+        assert!(hint(address("fd00:32::1/64"), ENOMEM).contains("memory"));
+        assert_eq!(hint(address("10.32.0.1/12"), EOPNOTSUPP), RETRY_HINT);
+        let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
+        let nexthop = Op::SetNexthop(1, Nexthop { family: Family::V4, via });
+        assert!(hint(nexthop, EOPNOTSUPP).contains("CONFIG_LWTUNNEL"));
+    }
+
+    /// Running out of file descriptors or an interrupted dump must not produce the hint about
+    /// privileges.
+    #[test]
+    fn each_errno_has_its_own_hint() {
+        let messages = |errno| {
+            let why = NetlinkError { seq: 0, errno, text: String::new() };
+            let what = || "read links".to_owned();
+            let netlink = DataplaneError::Netlink { what: what(), why: why.clone() };
+            (netlink.to_string(), DataplaneError::Nftables { what: what(), why }.to_string())
+        };
+        let (netlink, nftables) = messages(EPERM);
+        assert!(netlink.contains("CAP_NET_ADMIN") && nftables.contains("CAP_NET_ADMIN"));
+        let (netlink, nftables) = messages(ENOENT);
+        assert!(netlink.ends_with("No such file or directory (os error 2)"), "{netlink}");
+        assert!(nftables.contains("nft_fib_inet"), "{nftables}");
+        let (netlink, _) = messages(EMFILE);
+        assert!(netlink.contains("LimitNOFILE") && !netlink.contains("CAP_NET_ADMIN"), "{netlink}");
+        let interrupted = NetlinkError::interrupted();
+        let why = DataplaneError::Netlink { what: "read links".to_owned(), why: interrupted };
+        assert!(why.to_string().ends_with("the list changed while it was read"), "{why}");
+    }
+}

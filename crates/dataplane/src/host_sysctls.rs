@@ -1,0 +1,104 @@
+//! Records the original values of the host sysctls that weft changes, for use when weft is
+//! uninstalled.
+//!
+//! The file is in `RUN_DIR`, so like the sysctl changes it does not survive a reboot.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use weft_proto::names::BRIDGE;
+
+use super::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use super::facts::is_weft_device;
+use super::model::{Link, LinkKind, Observed, Op};
+use super::{DataplaneError, observe};
+use weft_host::files;
+
+const FILE_NAME: &str = "parameters.json";
+
+/// Original sysctl values by path below `/proc/sys/`. Includes sysctls that already had the desired
+/// value and so need no restoring.
+pub type OriginalSysctls = BTreeMap<String, String>;
+
+/// Reads the recorded values from `run_dir`. Returns `None` if an older release made the changes
+/// without recording them.
+pub fn read(run_dir: &Path) -> Option<OriginalSysctls> {
+    files::read_json_or_none(
+        &run_dir.join(FILE_NAME),
+        "what parameters were before weft is not known",
+    )
+}
+
+/// Returns the foreign devices that depend on IP forwarding: container and VM bridges, and tunnels.
+pub fn devices_needing_forwarding() -> Result<Vec<String>, DataplaneError> {
+    let read =
+        || observe::all_links(&mut open_kernel()?.raw).map_err(|e| netlink_error("read links", &e));
+    let needs_forwarding = |(name, link): &(String, Link)| {
+        let kind = match &link.kind {
+            LinkKind::Other(kind) => ["tun", "wireguard"].contains(&kind.as_str()),
+            LinkKind::Bridge | LinkKind::Vxlan { .. } => true,
+        };
+        kind && !is_weft_device(name)
+    };
+    Ok(run_off_runtime(read)??.into_iter().filter(needs_forwarding).map(|(name, _)| name).collect())
+}
+
+/// Records the original sysctl values. Must be called before `ops` are applied.
+pub(crate) fn record_originals(run_dir: Option<&Path>, ops: &[Op], observed: &Observed) {
+    let Some(run_dir) = run_dir else { return };
+    let is_first_start = ops.iter().any(|op| matches!(op, Op::AddLink(name, _) if name == BRIDGE));
+    let changes = ops.iter().any(|op| matches!(op, Op::SetSysctl(path, _) if is_host_sysctl(path)));
+    if !is_first_start && !changes {
+        return;
+    }
+    let known = read(run_dir);
+    let Some(originals) = merge_originals(known.clone(), is_first_start, &observed.sysctls) else {
+        return;
+    };
+    if known.as_ref() != Some(&originals)
+        && let Err(error) = files::replace_json(&run_dir.join(FILE_NAME), &originals)
+    {
+        tracing::warn!(%error, "`agent cleanup` will not know what the host's parameters were");
+    }
+}
+
+/// Returns true if the sysctl is host-wide or belongs to a foreign device.
+fn is_host_sysctl(path: &str) -> bool {
+    !path.split('/').any(is_weft_device)
+}
+
+/// Adds the sysctls that are observed for the first time to `known`. Returns `None` if nothing is
+/// recorded although weft has run before (`is_first_start` is false).
+fn merge_originals(
+    known: Option<OriginalSysctls>,
+    is_first_start: bool,
+    observed: &OriginalSysctls,
+) -> Option<OriginalSysctls> {
+    let mut originals = known.or_else(|| is_first_start.then(OriginalSysctls::new))?;
+    for (path, value) in observed.iter().filter(|(path, _)| is_host_sysctl(path)) {
+        originals.entry(path.clone()).or_insert_with(|| value.clone());
+    }
+    Some(originals)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_first_value_and_records_only_from_first_start() {
+        let sysctls = |all: &[(&str, &str)]| -> OriginalSysctls {
+            all.iter().map(|(path, value)| ((*path).to_owned(), (*value).to_owned())).collect()
+        };
+        let first =
+            sysctls(&[("net/ipv4/ip_forward", "0"), ("net/ipv4/conf/weft-vx/rp_filter", "1")]);
+        assert_eq!(merge_originals(None, false, &first), None, "an earlier version was here");
+        let known = merge_originals(None, true, &first).unwrap();
+        assert_eq!(known, sysctls(&[("net/ipv4/ip_forward", "0")]));
+        let later =
+            sysctls(&[("net/ipv4/ip_forward", "1"), ("net/ipv6/conf/eth0.7/accept_ra", "1")]);
+        let both =
+            sysctls(&[("net/ipv4/ip_forward", "0"), ("net/ipv6/conf/eth0.7/accept_ra", "1")]);
+        assert_eq!(merge_originals(Some(known), false, &later), Some(both));
+    }
+}

@@ -1,0 +1,127 @@
+//! Accepts frames that migrated pods send to MACs cached under the previous CNI plugin.
+//!
+//! A pod that was on a bridge still sends to the bridge's MAC, and to the MACs of its former
+//! neighbors. The kernel drops a frame whose destination MAC differs from that of the ingress
+//! device. So a `netdev` ingress chain on each of these devices marks all frames as `PACKET_HOST`,
+//! as early as possible.
+//!
+//! Such a pod also keeps resolving addresses. For IPv4, the kernel replies (proxy ARP); for IPv6, a
+//! rule does.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_proto::attachment::Alias;
+
+use crate::model::Mac;
+use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32, text};
+use weft_netlink::nft::batch::{
+    Batch, DELCHAIN, DELTABLE, GETCHAIN, NEWCHAIN, NEWRULE, NEWTABLE, attrs_for_table,
+    ignore_enoent, nfgen_header,
+};
+use weft_netlink::nft::expr::Rule;
+use weft_netlink::nft::fib::supports_rule;
+use weft_netlink::nft::ndp::Advertisement;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+
+/// weft's table in the `netdev` family, whose chains are attached to devices.
+const TABLE: &str = "weft-adopted";
+const NFPROTO_NETDEV: u8 = 5;
+/// Chain priority that runs before all other ingress chains.
+const CHAIN_PRIORITY: i32 = -500;
+
+/// Devices by name, each with its reply to neighbor solicitations if its pods have IPv6.
+pub(crate) type Devices<'a> = BTreeMap<&'a str, Option<Advertisement>>;
+
+/// Returns the reply to a pod's neighbor solicitations, if it has IPv6: the node's `mac`.
+pub(crate) fn advertisement_for(pod: &Alias, mac: Mac) -> Option<Advertisement> {
+    pod.addresses.iter().any(IpAddr::is_ipv6).then_some(Advertisement { mac, overrides: true })
+}
+
+/// Returns a kernel config option that migrated pods need and that this kernel lacks. `ipv6` says
+/// whether the pods have IPv6.
+pub fn missing_kernel_option(ipv6: bool) -> Option<&'static str> {
+    // Success is cached, because a waiting node checks every few seconds, and each probe is an
+    // nftables transaction that other programs see.
+    static SUPPORTED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+    let supported = &SUPPORTED[usize::from(ipv6)];
+    if supported.load(Ordering::Relaxed) {
+        return None;
+    }
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).ok()?;
+    if !supports_rule(&mut socket, NFPROTO_NETDEV, Rule::default().set_pkttype_host()) {
+        return Some("CONFIG_NF_TABLES_NETDEV");
+    }
+    let advertise = Rule::default().advertise(Advertisement { mac: [0; 6], overrides: true });
+    if ipv6 && !supports_rule(&mut socket, NFPROTO_NETDEV, advertise) {
+        return Some("CONFIG_NFT_FWD_NETDEV");
+    }
+    supported.store(true, Ordering::Relaxed);
+    None
+}
+
+/// Makes the kernel accept frames for any MAC on exactly these devices. Returns true if something
+/// had to be changed.
+pub(crate) fn sync_ingress_chains(
+    socket: &mut NetlinkSocket,
+    devices: &Devices<'_>,
+) -> Result<bool, NetlinkError> {
+    let existing = read_chains(socket)?;
+    let stale =
+        existing.iter().filter(|(name, hooked)| !**hooked || !devices.contains_key(name.as_str()));
+    let stale: Vec<&String> = stale.map(|(name, _)| name).collect();
+    let new: Vec<_> =
+        devices.iter().filter(|(name, _)| existing.get(**name) != Some(&true)).collect();
+    if stale.is_empty() && new.is_empty() {
+        return Ok(false);
+    }
+    let mut batch = Batch::new(socket, TABLE);
+    batch.add_in_family(NEWTABLE, NLM_F_CREATE, NFPROTO_NETDEV, |_| {});
+    for name in stale {
+        batch.add_in_family(DELCHAIN, 0, NFPROTO_NETDEV, |w| w.attr_str(3, name));
+    }
+    for (name, advertisement) in new {
+        batch.add_in_family(NEWCHAIN, NLM_F_CREATE, NFPROTO_NETDEV, |w| {
+            w.attr_str(3, name);
+            w.nest(4, |w| {
+                w.attr_be32(1, 0);
+                w.attr_be32(2, CHAIN_PRIORITY.cast_unsigned());
+                w.attr_str(3, name);
+            });
+            w.attr_str(7, "filter");
+        });
+        let advertisement =
+            advertisement.map(|advertisement| Rule::default().advertise(advertisement));
+        for rule in advertisement.into_iter().chain([Rule::default().set_pkttype_host()]) {
+            batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, NFPROTO_NETDEV, |w| {
+                w.attr_str(2, name);
+                w.nest(4, |w| w.raw(&rule.build()));
+            });
+        }
+    }
+    batch.commit()?;
+    Ok(true)
+}
+
+/// Removes the table. Errors are ignored, because it usually does not exist.
+pub(crate) fn remove_ingress_chains(socket: &mut NetlinkSocket) {
+    let mut batch = Batch::new(socket, TABLE);
+    batch.add_in_family(DELTABLE, 0, NFPROTO_NETDEV, |_| {});
+    let _ = batch.commit();
+}
+
+/// Returns the existing chains, and whether each is still attached to a device.
+fn read_chains(socket: &mut NetlinkSocket) -> Result<BTreeMap<String, bool>, NetlinkError> {
+    let mut found = BTreeMap::new();
+    let all = |w: &mut Writer| nfgen_header(w, NFPROTO_NETDEV, 0);
+    ignore_enoent(socket.dump(GETCHAIN, all, |_, payload| {
+        let Some(body) = attrs_for_table(payload, TABLE) else { return };
+        let Some(name) = attr(body, 3).map(text) else { return };
+        let hook = attr(body, 4).unwrap_or_default();
+        let hooked = attr(hook, 1).and_then(be32).is_some() && attr(hook, 3).is_some();
+        found.insert(name, hooked);
+    }))?;
+    Ok(found)
+}

@@ -1,0 +1,162 @@
+//! Tests with other host software that changes devices, addresses and routes concurrently.
+
+use super::ns::Start as _;
+use std::fmt::Write;
+use std::process::{Child, Command, Stdio};
+
+use weft_proto::api::Reason;
+use weft_proto::id::NodeId;
+
+use super::node::{intent, node};
+use super::ns::{apply_intent, attach, pod, stop};
+use crate::DataplaneConfig;
+use weft_testkit::{Ns, TempDir, eventually};
+
+fn config() -> DataplaneConfig {
+    DataplaneConfig::new("n1", NodeId([1; 16]))
+}
+
+/// Runs `lines` with `ip -batch`.
+fn batch(ns: &Ns, lines: &str) {
+    let dir = TempDir::new();
+    let path = dir.join("batch");
+    std::fs::write(&path, lines).unwrap();
+    ns.sh(&format!("ip -batch {}", path.display()));
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Repeatedly adds and removes an address on `dev` as fast as possible, for at most 20 seconds.
+fn change_addresses(ns: &Ns, dev: &str) -> KillOnDrop {
+    let script = format!(
+        "timeout 20 yes 'addr add 10.97.0.1/32 dev {dev}\naddr del 10.97.0.1/32 dev {dev}' | \
+         ip -force -batch -"
+    );
+    // The timeout applies to the process that feeds the pipe, so it works even if only the shell is
+    // killed.
+    let args = ["netns", "exec", &ns.name, "sh", "-c", &script];
+    let null = || Stdio::null();
+    KillOnDrop(Command::new("ip").args(args).stdout(null()).stderr(null()).spawn().unwrap())
+}
+
+/// Models kube-proxy in IPVS mode with thousands of services.
+#[test]
+fn constant_address_churn_does_not_block_the_data_plane() {
+    let ns = node("busy");
+    let mut lines = "link add kube-ipvs0 type bridge\n".to_owned();
+    for n in 0..4000 {
+        writeln!(lines, "addr add 10.96.{}.{}/32 dev kube-ipvs0", n / 250, n % 250 + 1).unwrap();
+    }
+    batch(&ns, &lines);
+    let _busy = change_addresses(&ns, "kube-ipvs0");
+    // Check startup, repair at run time, and the reported host facts.
+    for _ in 0..3 {
+        let handle = ns.start(config());
+        apply_intent(&handle, &intent());
+        eventually("in sync", || handle.status().in_sync);
+        assert_eq!(handle.conditions(), Vec::new());
+        assert_eq!(handle.underlay(), ["192.0.2.1".parse::<std::net::IpAddr>().unwrap()]);
+        ns.sh("ip link del weft-vx");
+        eventually("the tunnel is back", || ns.try_sh("ip link show weft-vx").0);
+        assert_eq!(handle.status().errors, Vec::<String>::new());
+        stop(handle);
+    }
+}
+
+/// The deletion can happen at any point during a reconcile.
+#[test]
+fn concurrently_deleted_tunnel_is_not_a_kernel_error() {
+    let ns = node("deleted");
+    let handle = ns.start(config());
+    apply_intent(&handle, &intent());
+    for delay in 0..40 {
+        eventually("the tunnel", || ns.try_sh("ip link show weft-vx").0);
+        // A new address triggers a reconcile.
+        ns.sh(&format!(
+            "ip addr add 203.0.113.{delay}/32 dev lo; sleep 0.0{delay:02};
+                        ip link del weft-vx 2>/dev/null; true"
+        ));
+        let refused = |c: &weft_proto::api::Condition| c.reason == Reason::KernelRefused;
+        let conditions = handle.conditions();
+        assert!(!conditions.iter().any(refused), "{conditions:?}");
+    }
+    eventually("all is back", || {
+        handle.status().in_sync && ns.sh("ip route").contains("10.32.2.0/26 nhid")
+    });
+}
+
+/// The port is in use, so the tunnel device cannot be created and its sysctls cannot be set.
+#[test]
+fn failed_operations_do_not_count_as_repairs() {
+    let ns = node("taken");
+    ns.sh("ip link add vx9 type vxlan external dstport 6784 && ip link set vx9 up");
+    let handle = ns.start(config());
+    apply_intent(&handle, &intent());
+    let refused = || handle.conditions().iter().any(|c| c.reason == Reason::KernelRefused);
+    eventually("refused", refused);
+    eventually("the bridge is there", || ns.try_sh("ip addr show weft | grep -q 10.32.0.1").0);
+    let repairs = handle.status().repairs;
+    for n in 0..8 {
+        // A new address triggers a reconcile.
+        ns.sh(&format!("ip addr add 203.0.113.{n}/32 dev lo"));
+        eventually("a look", || {
+            handle.addresses().contains(&format!("203.0.113.{n}").parse().unwrap())
+        });
+    }
+    let conditions = handle.conditions();
+    assert!(conditions.iter().all(|c| c.reason != Reason::KernelFight), "{conditions:?}");
+    assert_eq!(handle.status().repairs, repairs);
+}
+
+/// Models dhcpcd, which treats every new device as a NIC.
+#[test]
+fn dhcp_addresses_and_default_routes_on_weft_devices_are_removed() {
+    let ns = node("dhcp");
+    let handle = ns.start(config());
+    let mut intent = intent();
+    let (key, p) = pod("c1", "10.32.0.2");
+    let pod_ns = attach(&ns, &handle, &mut intent, &key, &p);
+    let host = &p.host_ifname;
+    // User-defined routes must stay: one to a network behind a pod, and a default route through a
+    // pod.
+    ns.sh(&format!(
+        "ip route add 198.51.100.0/24 via 10.32.0.2 dev {host} onlink &&
+         ip route add default via 10.32.0.2 dev {host} onlink metric 9000"
+    ));
+    let routes = || ns.sh("ip route show; ip -6 route show default");
+    let before = routes();
+    let reached = || pod_ns.try_sh("ping -q -c1 -W1 10.32.0.1").0;
+    assert!(reached());
+    for tamper in [
+        // No DHCP server replied.
+        "ip addr add 169.254.33.3/16 dev DEV noprefixroute &&
+         ip route add default dev DEV scope link src 169.254.33.3 metric 205 &&
+         ip route add 169.254.0.0/16 dev DEV scope link src 169.254.33.3 metric 205",
+        // A pod replied.
+        "ip addr add 192.168.7.7/24 dev DEV valid_lft 600 preferred_lft 600 &&
+         ip route add default via 192.168.7.1 dev DEV proto dhcp metric 205",
+        "ip addr add 2001:db8:7::7/64 dev DEV nodad valid_lft 600 preferred_lft 600 &&
+         ip route add default via fe80::1 dev DEV proto ra metric 205",
+    ] {
+        for dev in [host.as_str(), "weft-vx"] {
+            let tamper = tamper.replace("DEV", dev);
+            ns.sh(&tamper);
+            eventually(&tamper, || {
+                let addresses = ns.sh(&format!("ip addr show dev {dev}"));
+                let gone = ["169.254.", "192.168.7.", "2001:db8:7:"];
+                gone.iter().all(|part| !addresses.contains(part)) && routes() == before
+            });
+            assert!(reached());
+        }
+    }
+    // The pod never lost its route, not even briefly.
+    let repaired = handle.status().last_repair.unwrap_or_default();
+    assert!(repaired.starts_with("delete address 2001:db8:7::7/64 from weft-vx"), "{repaired}");
+}

@@ -1,0 +1,84 @@
+//! Expressions for a packet's conntrack entry: its packet count, status, mark and labels.
+
+use super::expr::{BASE_TRANSPORT, NFT_CMP_GTE, REG, Rule};
+
+pub(super) const NFT_CT_STATE: u32 = 0;
+const NFT_CT_DIRECTION: u32 = 1;
+pub(super) const NFT_CT_STATUS: u32 = 2;
+const NFT_CT_MARK: u32 = 3;
+const NFT_CT_LABELS: u32 = 13;
+const NFT_CT_PKTS: u32 = 14;
+
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+/// Source and destination NAT.
+const IPS_NAT_MASK: u32 = 1 << 4 | 1 << 5;
+/// The `IPS_*` bits `SEQ_ADJUST`, `DYING`, `TEMPLATE`, `NAT_CLASH`, `HELPER`, `OFFLOAD` and
+/// `HW_OFFLOAD`.
+const SPECIAL_STATUS_BITS: u32 = 1 << 6 | 1 << 9 | 1 << 11 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 15;
+
+impl Rule {
+    /// Loads the conntrack field `key`.
+    pub(super) fn load_ct(self, key: u32) -> Self {
+        self.expr("ct", |w| {
+            w.attr_be32(1, REG);
+            w.attr_be32(2, key);
+        })
+    }
+
+    /// Matches if the connection has had at least `min` packets, counting both directions.
+    pub fn min_ct_packets(self, min: u64) -> Self {
+        self.load_ct(NFT_CT_PKTS).network_order(8).compare(REG, NFT_CMP_GTE, &min.to_be_bytes())
+    }
+
+    /// Matches a connection that has seen a reply and has no NAT, helper or offload.
+    pub fn plain_connection(self) -> Self {
+        let mask = IPS_SEEN_REPLY | SPECIAL_STATUS_BITS | IPS_NAT_MASK;
+        let status = self.load_ct(NFT_CT_STATUS).mask(REG, &mask.to_ne_bytes());
+        status.equals(REG, &IPS_SEEN_REPLY.to_ne_bytes())
+    }
+
+    /// Matches packets in the reply direction, or in the original direction.
+    pub fn in_direction(self, reply: bool) -> Self {
+        self.load_ct(NFT_CT_DIRECTION).equals(REG, &[u8::from(reply)])
+    }
+
+    /// Matches if the connection has this conntrack label. `nft` can display only one bit per
+    /// match.
+    pub fn has_label(self, label: u128) -> Self {
+        self.load_ct(NFT_CT_LABELS).mask(REG, &label.to_ne_bytes()).differs(REG, &[0; 16])
+    }
+
+    /// Adds a conntrack label; a rule cannot remove one. Has no effect on a connection that began
+    /// while no rule used labels.
+    pub fn add_label(self, label: u128) -> Self {
+        self.load_immediate(REG, &label.to_ne_bytes()).expr("ct", |w| {
+            w.attr_be32(2, NFT_CT_LABELS);
+            w.attr_be32(4, REG);
+        })
+    }
+
+    /// Matches if the connection's mark is zero.
+    pub fn unmarked_connection(self) -> Self {
+        self.load_ct(NFT_CT_MARK).equals(REG, &[0; 4])
+    }
+
+    /// Matches a client's SYN that conntrack attributes to an established connection. That happens
+    /// if the entry of an earlier connection between the same ports has outlived its RST.
+    pub fn tcp_reopening(self) -> Self {
+        const SYN_RST_ACK: u8 = 0x16;
+        const SYN: u8 = 0x02;
+        const CT_STATE_ESTABLISHED: u32 = 1 << 1;
+        // Four bytes around the flags, which the kernel compares without a function call.
+        let flags = self.payload(BASE_TRANSPORT, 12, 4, REG).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
+        let syn = flags.equals(REG, &[0, SYN, 0, 0]).l4proto(6).in_direction(false);
+        syn.load_ct(NFT_CT_STATE)
+            .mask(REG, &CT_STATE_ESTABLISHED.to_ne_bytes())
+            .differs(REG, &[0; 4])
+    }
+
+    /// Matches a TCP packet with RST.
+    pub fn tcp_reset(self) -> Self {
+        const RST: u8 = 0x04;
+        self.l4proto(6).payload(BASE_TRANSPORT, 13, 1, REG).mask(REG, &[RST]).differs(REG, &[0])
+    }
+}

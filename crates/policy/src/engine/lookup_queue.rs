@@ -1,0 +1,58 @@
+//! A queue of addresses whose pods must be looked up at the nodes that own the addresses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Mutex;
+
+use rand::seq::IteratorRandom;
+use tokio::sync::Notify;
+
+use weft_host::lock;
+
+/// Excess addresses are discarded, because a denied client retries. They are chosen at random, so
+/// that no address starves.
+const MAX_QUEUED_ADDRESSES: usize = 256;
+
+#[derive(Default)]
+pub(super) struct LookupQueue {
+    addresses: Mutex<BTreeSet<IpAddr>>,
+    notify: Notify,
+}
+
+impl LookupQueue {
+    pub(super) fn add(&self, more: impl IntoIterator<Item = IpAddr>) {
+        let mut addresses = lock(&self.addresses);
+        let capacity = MAX_QUEUED_ADDRESSES.saturating_sub(addresses.len());
+        addresses.extend(more.into_iter().choose_multiple(&mut rand::rng(), capacity));
+        if !addresses.is_empty() {
+            self.notify.notify_one();
+        }
+    }
+
+    /// Waits until the queue is not empty, then drains it.
+    pub(super) async fn take(&self) -> BTreeSet<IpAddr> {
+        loop {
+            let addresses = std::mem::take(&mut *lock(&self.addresses));
+            if !addresses.is_empty() {
+                return addresses;
+            }
+            self.notify.notified().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_address_starves_when_the_queue_overflows() {
+        let (queue, mut taken) = (LookupQueue::default(), BTreeSet::new());
+        for _ in 0..1000 {
+            queue.add((0..1000_u32).map(|n| IpAddr::from(n.to_be_bytes())));
+            assert_eq!(lock(&queue.addresses).len(), MAX_QUEUED_ADDRESSES);
+            taken.append(&mut lock(&queue.addresses));
+        }
+        assert_eq!(taken.len(), 1000);
+    }
+}

@@ -1,0 +1,115 @@
+//! Publishes the driver's report and conditions to the rest of the agent.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use weft_proto::api::{Condition, Health, PolicyProblem, PolicyStatus, Reason};
+
+use super::driver::{Driver, Stage};
+use super::report::PolicyReport;
+use crate::nft::LOG_GROUP;
+use crate::objects::Problem;
+use crate::state::Direction;
+use weft_host::lock;
+
+/// Interval at which the counters are read and the report is refreshed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay between a change and the next report.
+const REPORT_DELAY: Duration = Duration::from_millis(50);
+
+impl Driver {
+    pub(super) fn report_soon(&mut self) {
+        let soon = Instant::now() + REPORT_DELAY;
+        self.schedule.report_at = Some(self.schedule.report_at.map_or(soon, |at| at.min(soon)));
+    }
+
+    pub(super) fn publish_report(&mut self) {
+        self.schedule.report_at = Some(Instant::now() + REPORT_INTERVAL);
+        if let Err(error) = self.diagnostics.drop_counters.read(&mut self.sockets.nft) {
+            tracing::debug!(%error, "counters not read");
+        }
+        let state = self.inputs.world.state();
+        if let Stage::Synced(tracker) = &self.rules.stage {
+            (self.rules.table.sets, self.rules.table.chains) = tracker.counts();
+            self.rules.table.subjects = tracker.subjects().len();
+            self.rules.table.elements = state.sets.values().map(|(_, members)| members.len()).sum();
+        }
+        if self.inputs.from_cache && !matches!(self.rules.stage, Stage::Synced(_)) {
+            (self.rules.table.sets, self.rules.table.chains) =
+                (state.sets.len(), state.chains.len());
+            self.rules.table.subjects = state.subjects.len();
+            self.rules.table.elements = state.sets.values().map(|(_, members)| members.len()).sum();
+        }
+        let synced = matches!(self.rules.stage, Stage::Synced(_));
+        let summarize = || (self.inputs.world.local_pod_statuses(), self.inputs.world.problems());
+        let (pods, problems) = self.inputs.report_cache.get_or_insert_with(summarize);
+        let drop_counters = &self.diagnostics.drop_counters;
+        for pod in &mut *pods {
+            let restricted = |direction: Direction| {
+                let is_subject = |ip: &IpAddr| match &self.rules.stage {
+                    Stage::Retaining(retained)
+                        if !self.inputs.from_cache || retained.is_retained(*ip) =>
+                    {
+                        retained.contains(*ip)
+                    }
+                    _ => state.subjects.get(ip).is_some_and(|subject| match direction {
+                        Direction::Ingress => subject.ingress.is_some(),
+                        Direction::Egress => subject.egress.is_some(),
+                    }),
+                };
+                pod.addresses.iter().any(is_subject)
+            };
+            (pod.ingress.restricted, pod.egress.restricted) =
+                (restricted(Direction::Ingress), restricted(Direction::Egress));
+            pod.ingress.refused = drop_counters.denied_packets(&pod.addresses, Direction::Ingress);
+            pod.egress.refused = drop_counters.denied_packets(&pod.addresses, Direction::Egress);
+        }
+        let established = *lock(&self.conntrack.stats);
+        let problem = |found: &Problem| PolicyProblem {
+            policy: found.policy.to_string(),
+            field: found.field.clone(),
+            what: found.what.clone(),
+            hint: found.hint.clone(),
+        };
+        let report = PolicyReport {
+            status: PolicyStatus {
+                synced: self.inputs.synced,
+                enforced: synced,
+                pods: pods.clone(),
+                table: self.rules.table.clone(),
+                established_dropped: established.dropped,
+                problems: problems.iter().map(problem).collect(),
+                ..drop_counters.status()
+            },
+            problems: problems.clone(),
+            established,
+            logged: drop_counters.logged,
+        };
+        let conditions = self.conditions();
+        let mut published = lock(&self.shared.published);
+        published.report = report;
+        published.conditions = conditions;
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        let mut out = Vec::new();
+        if let Some(error) = &self.diagnostics.error {
+            out.push(Condition::new(
+                Health::Broken,
+                Reason::PolicyRefused,
+                format!("the kernel does not hold the policy: {error}"),
+                "what was enforced before stays; weft tries again by itself; new pods wait",
+            ));
+        }
+        if let Some(why) = &self.sockets.log_error {
+            out.push(Condition::new(
+                Health::Ok,
+                Reason::PolicyLog,
+                format!("refused packets are not logged: netlink log group {LOG_GROUP}: {why}"),
+                "policy is enforced and counted; for the log: `modprobe nfnetlink_log`, and let no \
+                 other program use that group",
+            ));
+        }
+        out
+    }
+}

@@ -1,0 +1,400 @@
+//! Evaluates a connection directly against the policy objects, independently of the compiled state.
+
+use std::net::IpAddr;
+
+use super::nearest::{self, RuleMatch};
+use super::query::{Endpoint, ExplainQuery, PortSpec};
+use super::{ExplainError, Explanation, Reason, Side};
+use crate::objects::network::{Namespaces, Peer, Port};
+use crate::objects::{ClusterPolicy, NamedPort, Pod, PolicyRef, Tier};
+use crate::state::{Action, Direction, Protocol, Slot};
+use crate::world::compile::{self, SelectedPolicies};
+use crate::world::{Missing, World};
+use weft_proto::settings::UnknownPods;
+
+/// A connection under evaluation.
+pub(super) struct Connection<'a> {
+    world: &'a World,
+    /// Why NetworkPolicy does not apply to the connection, if it does not.
+    exempt: Option<Reason>,
+    from: IpAddr,
+    /// All addresses of the source, if it is a node. Pods on other nodes see its overlay address,
+    /// and an `ipBlock` that contains any of these addresses matches the node.
+    source_node_addresses: Vec<IpAddr>,
+    to: IpAddr,
+    protocol: Protocol,
+    port: u16,
+}
+
+impl World {
+    /// Explains which policies and rules decide a connection. Both endpoints are evaluated from
+    /// this node's view of the cluster, even if another node enforces the verdict.
+    pub fn explain(&self, query: &ExplainQuery) -> Result<Explanation, ExplainError> {
+        let ExplainQuery { from, to, protocol, port, pod_and_own_node: one_node } = query;
+        let (protocol, port) = self.resolve_port(to, *protocol, port)?;
+        let mut notes: Vec<String> =
+            [from, to].into_iter().filter_map(|end| self.host_network_note(end)).collect();
+        let (sources, destinations) = (self.resolve_addresses(from)?, self.resolve_addresses(to)?);
+        let pair = sources.iter().find_map(|from| {
+            let to = destinations.iter().find(|to| to.is_ipv4() == from.is_ipv4())?;
+            Some((*from, *to))
+        });
+        let Some((from, to)) = pair else {
+            let list =
+                |all: &[IpAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            return Err(ExplainError::FamilyMismatch(list(&sources), list(&destinations)));
+        };
+        let node = self.known.node_addresses(from);
+        let exempt = match (from == to, one_node) {
+            (true, _) => Some(Reason::Itself),
+            (false, true) => Some(Reason::OwnNode),
+            (false, false) => None,
+        };
+        let connection = Connection {
+            world: self,
+            exempt,
+            from,
+            source_node_addresses: node,
+            to,
+            protocol,
+            port,
+        };
+        let egress = connection.explain_direction(Direction::Egress);
+        let ingress = connection.explain_direction(Direction::Ingress);
+        let allowed = egress.allowed && ingress.allowed;
+        if from == to && !allowed {
+            notes.push("through a service; a pod always reaches its own address itself".to_owned());
+        }
+        let protocol = protocol.name().to_owned();
+        Ok(Explanation { allowed, unknown: false, egress, ingress, protocol, port, notes })
+    }
+
+    /// Resolves a port number or name to a protocol and number.
+    fn resolve_port(
+        &self,
+        to: &Endpoint,
+        protocol: Option<Protocol>,
+        port: &PortSpec,
+    ) -> Result<(Protocol, u16), ExplainError> {
+        let name = match port {
+            PortSpec::Number(port) => return Ok((protocol.unwrap_or(Protocol::Tcp), *port)),
+            PortSpec::Name(name) => name,
+        };
+        let pod = match to {
+            Endpoint::Pod(key) => {
+                self.known.pod(key).ok_or_else(|| ExplainError::NoPod(key.clone()))?
+            }
+            Endpoint::Address(address) => self.owner(*address).ok_or_else(|| {
+                ExplainError::NoPort(address.to_string(), name.to_string(), Vec::new())
+            })?,
+        };
+        let is_match = |declared: &&NamedPort| {
+            declared.name == *name && protocol.is_none_or(|protocol| protocol == declared.protocol)
+        };
+        let found =
+            pod.ports.iter().find(is_match).map(|declared| (declared.protocol, declared.port));
+        found.ok_or_else(|| {
+            let named = |declared: &NamedPort| {
+                format!("{} ({} {})", declared.name, declared.protocol.name(), declared.port)
+            };
+            let all = pod.ports.iter().map(named).collect();
+            ExplainError::NoPort(pod.key.to_string(), name.to_string(), all)
+        })
+    }
+
+    fn host_network_note(&self, end: &Endpoint) -> Option<String> {
+        let Endpoint::Pod(key) = end else { return None };
+        self.known.pod(key).filter(|pod| pod.host_network).map(|_| {
+            format!(
+                "{key} uses its node's network: to policies it is the node, which selectors of pods \
+                 never match; an ipBlock with the nodes' addresses does"
+            )
+        })
+    }
+
+    fn resolve_addresses(&self, end: &Endpoint) -> Result<Vec<IpAddr>, ExplainError> {
+        let key = match end {
+            Endpoint::Address(address) => return Ok(vec![*address]),
+            Endpoint::Pod(key) => key,
+        };
+        let pod = self.known.pod(key);
+        let mut all = pod.map_or_else(Vec::new, |pod| {
+            // A `hostNetwork` pod has the addresses of its node.
+            if pod.host_network { pod.addresses.to_vec() } else { self.known.addresses_of(pod) }
+        });
+        if all.is_empty() {
+            // The pod has a local lease, but too little is known about it to make it the owner of
+            // its addresses.
+            let leases = self.known.locals.values();
+            let own = leases.filter(|lease| lease.pod.as_ref() == Some(key));
+            all.extend(own.flat_map(|lease| lease.addresses.iter().copied()));
+        }
+        match (all.is_empty(), pod) {
+            (false, _) => Ok(all),
+            (true, Some(_)) => Err(ExplainError::NoAddress(key.clone())),
+            (true, None) => Err(ExplainError::NoPod(key.clone())),
+        }
+    }
+
+    fn owner(&self, address: IpAddr) -> Option<&Pod> {
+        self.known.pod(self.known.addresses.get(&address)?.owner.as_ref()?)
+    }
+}
+
+impl Connection<'_> {
+    fn explain_direction(&self, direction: Direction) -> Side {
+        let address = match direction {
+            Direction::Egress => self.from,
+            Direction::Ingress => self.to,
+        };
+        let known = &self.world.known;
+        let lease = known.lease_at(address).filter(|lease| lease.pod.is_some());
+        let subject = match lease {
+            Some(lease) => Some(known.resolve_lease(lease)),
+            None => self.world.owner(address).map(|pod| {
+                let namespace_labels = known.namespace_labels(&pod.key.namespace);
+                namespace_labels
+                    .map(|namespace_labels| (pod, namespace_labels))
+                    .ok_or(Missing::Namespace)
+            }),
+        };
+        let mut side = Side {
+            allowed: true,
+            reason: Reason::NotSelected,
+            isolated_by: Vec::new(),
+            passed: Vec::new(),
+            pod: self.world.pod_at(address),
+            address,
+            here: lease.is_some(),
+        };
+        match subject {
+            // Policy applies neither to the node's own side nor to traffic from a node to its own
+            // pods.
+            _ if self.exempt == Some(Reason::OwnNode)
+                && (direction == Direction::Ingress || subject.is_none()) =>
+            {
+                side.reason = Reason::OwnNode;
+            }
+            None => side.reason = Reason::NoPod,
+            Some(Ok((pod, _))) if pod.host_network => side.reason = Reason::NoPod,
+            Some(Ok((pod, namespace_labels))) => {
+                let selected = known.selected(pod, namespace_labels, direction);
+                self.evaluate_policies(pod, &selected, direction, &mut side);
+            }
+            Some(Err(missing)) => {
+                let slot = match (self.exempt.is_some(), direction) {
+                    (false, _) => direction.into(),
+                    (true, Direction::Ingress) => Slot::ClusterIngress,
+                    (true, Direction::Egress) => Slot::ClusterEgress,
+                };
+                let namespace = side.pod.as_ref().map(|pod| &pod.namespace);
+                let could_apply = namespace.is_some_and(|name| known.could_apply(name, slot));
+                if could_apply {
+                    side.allowed = self.world.settings.unknown == UnknownPods::Allow;
+                    side.reason = Reason::Unknown { missing };
+                }
+            }
+        }
+        side
+    }
+
+    fn evaluate_policies(
+        &self,
+        pod: &Pod,
+        selected: &SelectedPolicies<'_>,
+        direction: Direction,
+        side: &mut Side,
+    ) {
+        if self.exempt.is_none() {
+            side.isolated_by = selected.network.iter().map(|policy| policy.id.clone()).collect();
+        }
+        if self.evaluate_tier(Tier::Admin, pod, selected, direction, side) {
+            return;
+        }
+        match &self.exempt {
+            Some(why) if !selected.network.is_empty() => {
+                side.reason = why.clone();
+                return;
+            }
+            _ => {}
+        }
+        let mut nearest: Option<(RuleMatch, _, _, _)> = None;
+        for policy in &selected.network {
+            for rule in compile::network_rules(policy, direction).unwrap_or_default() {
+                let (peers, ports) = (rule.peers.as_deref(), rule.ports.as_deref());
+                let fit = self.match_rule(peers, ports, pod, &policy.id.namespace, direction);
+                let field = rule_path(direction, rule.index);
+                if fit == RuleMatch::FULL {
+                    side.reason = Reason::Rule { policy: policy.id.clone(), field, name: None };
+                    return;
+                }
+                if nearest.as_ref().is_none_or(|(best, ..)| fit > *best) {
+                    nearest = Some((fit, policy, rule, field));
+                }
+            }
+        }
+        if !selected.network.is_empty() {
+            side.allowed = false;
+            let nearest = nearest.map(|(fit, policy, rule, field)| {
+                nearest::describe_rule(&policy.id, field, rule, fit)
+            });
+            side.reason = Reason::NoRule { policies: side.isolated_by.clone(), nearest };
+            return;
+        }
+        let decided = self.evaluate_tier(Tier::Baseline, pod, selected, direction, side);
+        let has_rules =
+            |policy: &&&ClusterPolicy| !compile::cluster_rules(policy, direction).is_empty();
+        let policies: Vec<PolicyRef> =
+            selected.cluster.iter().filter(has_rules).map(|policy| policy.id.clone()).collect();
+        if !decided && !policies.is_empty() {
+            side.reason = Reason::NotMentioned { policies };
+        }
+    }
+
+    /// Evaluates one ClusterNetworkPolicy tier. Returns true if one of its rules decides.
+    fn evaluate_tier(
+        &self,
+        tier: Tier,
+        pod: &Pod,
+        selected: &SelectedPolicies<'_>,
+        direction: Direction,
+        side: &mut Side,
+    ) -> bool {
+        for policy in selected.cluster.iter().filter(|policy| policy.tier == tier) {
+            for rule in compile::cluster_rules(policy, direction) {
+                let policy_namespace = &policy.id.namespace;
+                if !self.matches(
+                    rule.peers.as_deref(),
+                    rule.ports.as_deref(),
+                    pod,
+                    policy_namespace,
+                    direction,
+                ) {
+                    continue;
+                }
+                let reason = Reason::Rule {
+                    policy: policy.id.clone(),
+                    field: rule_path(direction, rule.index),
+                    name: rule.name.as_deref().map(str::to_owned),
+                };
+                if rule.action == Action::Pass {
+                    side.passed.push(reason);
+                    return false;
+                }
+                side.allowed = rule.action == Action::Accept;
+                side.reason = reason;
+                return true;
+            }
+        }
+        false
+    }
+
+    fn matches(
+        &self,
+        peers: Option<&[Peer]>,
+        ports: Option<&[Port]>,
+        pod: &Pod,
+        policy_namespace: &str,
+        direction: Direction,
+    ) -> bool {
+        self.match_rule(peers, ports, pod, policy_namespace, direction) == RuleMatch::FULL
+    }
+
+    /// Returns which parts of a rule match this connection.
+    fn match_rule(
+        &self,
+        peers: Option<&[Peer]>,
+        ports: Option<&[Port]>,
+        pod: &Pod,
+        policy_namespace: &str,
+        direction: Direction,
+    ) -> RuleMatch {
+        let peer = match direction {
+            Direction::Egress => self.to,
+            Direction::Ingress => self.from,
+        };
+        let destination_pod = match direction {
+            Direction::Egress => self.world.owner(self.to),
+            Direction::Ingress => Some(pod),
+        };
+        let ports_match = |destination_pod: Option<&Pod>| {
+            ports.is_none_or(|ports| {
+                ports.iter().any(|port| self.port_matches(port, destination_pod))
+            })
+        };
+        let Some(peers) = peers else {
+            return RuleMatch { peer: true, port: ports_match(destination_pod) };
+        };
+        let mut fits = peers.iter().map(|one| {
+            // A node has no named ports.
+            let destination_pod = destination_pod.filter(|_| !matches!(one, Peer::Nodes(_)));
+            RuleMatch {
+                peer: self.peer_matches(one, peer, policy_namespace, direction),
+                port: ports_match(destination_pod),
+            }
+        });
+        let first =
+            fits.next().unwrap_or(RuleMatch { peer: false, port: ports_match(destination_pod) });
+        fits.fold(first, RuleMatch::max)
+    }
+
+    fn peer_matches(
+        &self,
+        peer: &Peer,
+        address: IpAddr,
+        policy_namespace: &str,
+        direction: Direction,
+    ) -> bool {
+        let known = &self.world.known;
+        match peer {
+            Peer::IpBlock(net, except) => {
+                let within = |address: &IpAddr| {
+                    net.contains(address) && !except.iter().any(|net| net.contains(address))
+                };
+                within(&address)
+                    || direction == Direction::Ingress
+                        && self.source_node_addresses.iter().any(within)
+            }
+            Peer::Nodes(selector) => {
+                let underlay = known.overlay.get(&address).into_iter().flatten();
+                let all: Vec<IpAddr> = underlay.copied().chain([address]).collect();
+                known.nodes.values().any(|node| {
+                    selector.matches(&node.labels)
+                        && all.iter().any(|ip| node.addresses.contains(ip))
+                })
+            }
+            Peer::Pods(namespaces, pods) => self.world.owner(address).is_some_and(|pod| {
+                let namespace_matches = match namespaces {
+                    Namespaces::Own => *pod.key.namespace == *policy_namespace,
+                    Namespaces::Matching(selector) => known
+                        .namespace_labels(&pod.key.namespace)
+                        .is_some_and(|labels| selector.matches(labels)),
+                };
+                namespace_matches && pods.matches(&pod.labels)
+            }),
+        }
+    }
+
+    fn port_matches(&self, port: &Port, destination_pod: Option<&Pod>) -> bool {
+        match port {
+            Port::Range(protocol, low, high) => {
+                *protocol == self.protocol && (*low..=*high).contains(&self.port)
+            }
+            Port::Named(protocol, name) => destination_pod.is_some_and(|pod| {
+                protocol.is_none_or(|protocol| protocol == self.protocol)
+                    && pod.ports.iter().any(|declared| {
+                        declared.name == *name
+                            && declared.protocol == self.protocol
+                            && declared.port == self.port
+                    })
+            }),
+        }
+    }
+}
+
+fn rule_path(direction: Direction, index: usize) -> String {
+    match direction {
+        Direction::Ingress => format!("spec.ingress[{index}]"),
+        Direction::Egress => format!("spec.egress[{index}]"),
+    }
+}

@@ -1,0 +1,139 @@
+//! The base chains, through which packets enter the policy table.
+//!
+//! ```text
+//! forward: established? accept ─► reply of an ended flow? drop ─► judge4 / judge6
+//! output:  established or untracked? accept ─► reply of an ended flow? drop ─► non-SYN TCP?
+//!          lost ─► from the node itself? accept ─► judge4 / judge6
+//! input:   established or untracked? accept ─► non-SYN TCP? lost
+//!          ─► cluster-egress4[source] / cluster-egress6[source]
+//! ```
+//!
+//! In `forward`, a SYN that reuses the conntrack entry of a reset connection does not count as established.
+//!
+//! `output` handles packets that kube-proxy's IPVS mode passes on to a pod. They look locally
+//! generated, have the client's source address, and never traverse `forward`.
+//!
+//! `input` handles packets from pods to their own node, where only ClusterNetworkPolicy applies.
+//! Untracked packets are exempt: tunnel packets, IPv6 neighbor discovery, and traffic to a
+//! node-local DNS server whose rules disable conntrack.
+//!
+//! The base chains cost time for every packet, so they exist only while they are needed. They are
+//! created in the transaction that adds the first restricted pod, and deleted in the one that
+//! removes the last.
+
+use weft_proto::Family;
+
+use super::elements::name;
+use super::ended_flows::drop_replies;
+use super::layout::{dispatch_rule, to_node_set_name};
+use super::model::{ChainSpec, Desired};
+use crate::state::Slot;
+use weft_netlink::nft::expr::{ACCEPT, GOTO, JUMP, REG, Rule};
+use weft_netlink::nft::types::Hook;
+
+/// Names of the base chains.
+pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
+
+const NF_INET_LOCAL_IN: u32 = 1;
+const NF_INET_FORWARD: u32 = 2;
+const NF_INET_LOCAL_OUT: u32 = 3;
+/// After IPVS (priorities 98 and 99), which redirects packets for a Service address to a pod. A
+/// packet for a server on this node has that server's address by then.
+const PRIORITY_AFTER_IPVS: i32 = 100;
+
+/// Chain for TCP packets between pods and this node that neither belong to a connection nor open
+/// one.
+pub(super) const LOST_CHAIN: &str = "lost";
+
+/// Determines which base chains are needed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct BaseChainNeeds {
+    /// Some pod of this node is restricted.
+    pub restricted: bool,
+    /// Some pod is also restricted in its traffic to this node.
+    pub to_node: bool,
+}
+
+impl BaseChainNeeds {
+    /// Returns the base chains that are needed.
+    pub(crate) fn chains(self) -> impl Iterator<Item = (String, ChainSpec)> {
+        let needed = [self.restricted, self.restricted, self.to_node];
+        let all = BASE_CHAINS.into_iter().zip([forward(), output(), input()]).zip(needed);
+        all.filter(|(_, needed)| *needed).map(|((name, body), _)| (name.to_owned(), body))
+    }
+}
+
+/// Adds the base chains that are needed to `out`, and removes the others.
+pub(crate) fn update_base_chains(out: &mut Desired) {
+    let any = |name: fn(Family) -> String| {
+        let filled = |family: Family| {
+            out.sets.get(&name(family)).is_some_and(|set| !set.elements.is_empty())
+        };
+        Family::ALL.into_iter().any(filled)
+    };
+    let needs = BaseChainNeeds {
+        restricted: any(super::layout::hairpin_set_name),
+        to_node: any(to_node_set_name),
+    };
+    BASE_CHAINS.iter().for_each(|name| drop(out.chains.remove(*name)));
+    out.chains.extend(needs.chains());
+}
+
+fn body(hook: u32, priority: i32, rules: Vec<Rule>) -> ChainSpec {
+    let hook = Hook { kind: "filter".to_owned(), hook, priority };
+    ChainSpec { hook: Some(hook), rules: rules.into_iter().map(Rule::build).collect() }
+}
+
+fn goto_judge_chain(family: Family) -> Rule {
+    Rule::default().family(family).verdict(GOTO, Some(&name("judge", family)))
+}
+
+fn forward() -> ChainSpec {
+    // A new connection must not inherit the verdict of a reset one whose entry it reuses.
+    let reopening = Family::ALL.map(|family| {
+        Rule::default().tcp_reopening().family(family).verdict(GOTO, Some(&name("judge", family)))
+    });
+    let established = Rule::default().established().verdict(ACCEPT, None);
+    let own = [established, drop_replies(Family::V4), drop_replies(Family::V6)];
+    body(
+        NF_INET_FORWARD,
+        0,
+        reopening.into_iter().chain(own).chain(Family::ALL.map(goto_judge_chain)).collect(),
+    )
+}
+
+fn output() -> ChainSpec {
+    let own = [
+        // Tunnel packets are untracked, and make up most of what a node sends.
+        Rule::default().established_or_untracked().verdict(ACCEPT, None),
+        drop_replies(Family::V4),
+        drop_replies(Family::V6),
+        Rule::default().tcp_not_syn().verdict(JUMP, Some(LOST_CHAIN)),
+        Rule::default().source_local().verdict(ACCEPT, None),
+    ];
+    body(NF_INET_LOCAL_OUT, 0, own.into_iter().chain(Family::ALL.map(goto_judge_chain)).collect())
+}
+
+fn input() -> ChainSpec {
+    let own = [
+        Rule::default().established_or_untracked().verdict(ACCEPT, None),
+        Rule::default().tcp_not_syn().verdict(GOTO, Some(LOST_CHAIN)),
+    ];
+    let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
+    body(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())
+}
+
+/// Returns the rules of [`LOST_CHAIN`]. After the conntrack entry of a denied connection to this
+/// node is deleted, the next packet from either end could recreate it as a connection that the node
+/// opened. These rules prevent that.
+pub(super) fn lost_rules() -> Vec<Rule> {
+    let deny = |(family, from_pod): (Family, bool)| {
+        Rule::default()
+            .family(family)
+            .load_address(from_pod, family, REG)
+            .lookup(&to_node_set_name(family), REG, None)
+            .verdict(GOTO, Some("refuse-stray"))
+    };
+    let ends = Family::ALL.into_iter().flat_map(|family| [(family, true), (family, false)]);
+    ends.map(deny).collect()
+}

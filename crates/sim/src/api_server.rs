@@ -1,0 +1,98 @@
+//! The simulated API server: which machines have a Node object, and whether the server is up. As in
+//! the agent's `kubernetes::departures`, the leader reassigns the votes of nodes whose Node was
+//! deleted, and evicts them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep};
+use weft_proto::id::NodeId;
+
+use super::agent::Agent;
+use super::run::evict;
+use super::world::World;
+use weft_agent::kubernetes::departures::CHECK_INTERVAL;
+use weft_cluster::consensus::NodeLifetime;
+use weft_kube::departed::{DepartureTracker, Member, Nodes};
+use weft_kube::recovery::RecoveryRecord;
+use weft_mesh::net::PeerNet;
+
+/// The state of the simulated API server.
+#[derive(Debug, Default)]
+pub(crate) struct ApiServer {
+    pub(crate) deleted: BTreeSet<usize>,
+    pub(crate) down: bool,
+    /// The leaving nodes, as listed in the cluster record.
+    pub(crate) leaving: BTreeSet<NodeId>,
+    /// The recovery data in the cluster record, and its resource version.
+    pub(crate) recovery_record: (RecoveryRecord, u64),
+}
+
+/// Number of control plane machines. They come first.
+const CONTROL_PLANE_SIZE: usize = 3;
+
+/// Mirrors the agent's `departures::run`. It keeps no state across agent restarts.
+pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<Agent>) {
+    let mut departed = DepartureTracker::default();
+    let mut nodes = Nodes::default();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let role = agent.consensus.role();
+        let now = Instant::now().into_std();
+        read_record(&world, &agent, &mut departed);
+        if !matches!(role, "leader" | "voter") {
+            nodes = Nodes::default();
+            departed.reset_timers();
+            continue;
+        }
+        {
+            let server = world.api.lock().unwrap();
+            // While the watch is interrupted, the last known state stays in use.
+            if !server.down {
+                let existing = world.numbers().filter(|n| !server.deleted.contains(n));
+                let names = existing.map(|n| format!("n{n}")).collect();
+                nodes = Nodes { complete: true, names, ..Nodes::default() };
+            }
+        }
+        let view = agent.mesh.view();
+        let ledger = agent.consensus.ledger();
+        let members: BTreeMap<_, _> = ledger
+            .members()
+            .map(|(id, m)| (id, Member { name: m.name.clone(), alive: view.is_alive(id) }))
+            .collect();
+        let own = format!("n{number}");
+        let verdict = departed.evaluate(&nodes, &own, &members, now);
+        if role != "leader" || world.api.lock().unwrap().down {
+            continue;
+        }
+        let servers =
+            (1..=CONTROL_PLANE_SIZE).filter_map(|n| ledger.node_by_name(&format!("n{n}")));
+        agent
+            .consensus
+            .set_lifetimes(servers.map(|node| (node, NodeLifetime::LongLived)).collect());
+        if let Some(leaving) = departed.leaving(now) {
+            world.api.lock().unwrap().leaving = leaving;
+            read_record(&world, &agent, &mut departed);
+        }
+        for gone in verdict.evict {
+            let name = members.get(&gone).map(|m| m.name.as_str()).unwrap_or_default();
+            let target = name.trim_start_matches('n').parse().unwrap_or(0);
+            // Confirm the deletion with the API server before evicting.
+            if world.api.lock().unwrap().deleted.contains(&target) {
+                world.trace.count("Nodes gone");
+                evict(&world, number, target, false);
+            }
+        }
+    }
+}
+
+/// Mirrors the agent's `round::follow_record`.
+fn read_record(world: &World, agent: &Agent, departed: &mut DepartureTracker) {
+    let server = world.api.lock().unwrap();
+    if !server.down {
+        let ledger = agent.consensus.ledger();
+        let is_member = |node| ledger.member(node).is_some();
+        departed.learn(&server.leaving, is_member, Instant::now().into_std());
+        agent.consensus.set_leaving(server.leaving.clone());
+    }
+}

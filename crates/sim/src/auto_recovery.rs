@@ -1,0 +1,130 @@
+//! Automatic recovery by the survivors after the machines of most voters are gone, as in the
+//! agent's `kubernetes::recovery`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use weft_proto::id::NodeId;
+
+use super::agent::Agent;
+use super::world::World;
+use weft_agent::daemon::PEER_GRACE_PERIOD;
+use weft_cluster::consensus::RECOVERY_JUMP;
+use weft_kube::departed::Member;
+use weft_kube::recovery::{
+    QuorumAssessment, RecoveryCandidate, RecoveryRecord, RecoveryStep, Survivor, SurvivorView,
+    assess_quorum, reconcile_as_leader,
+};
+use weft_mesh::net::PeerNet;
+
+/// Interval between checks. It includes the time that the real agent spends on tunnel probes.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Same value as in the agent, like [`STAGGER_DELAY`].
+const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const STAGGER_DELAY: Duration = Duration::from_secs(10);
+
+/// Runs the recovery loop for the lifetime of the agent.
+pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: Arc<Agent>) {
+    // With a list of bootstrap nodes, there is no cluster record.
+    if world.schedule.has_member_list {
+        return;
+    }
+    let (mut survivor, mut no_quorum_since) = (Survivor::default(), None);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let status = agent.consensus.status();
+        if !agent.consensus.has_joined() || world.api.lock().unwrap().down {
+            continue;
+        }
+        if status.quorum {
+            (survivor, no_quorum_since) = Default::default();
+            if status.role == "leader" {
+                publish_voters(&world, &agent);
+            }
+            continue;
+        }
+        let since: Instant = *no_quorum_since.get_or_insert_with(Instant::now);
+        if agent.started.elapsed() < PEER_GRACE_PERIOD
+            || since.elapsed() < NO_QUORUM_GRACE_PERIOD + stagger_delay(&agent)
+        {
+            continue;
+        }
+        let (record, version) = world.api.lock().unwrap().recovery_record.clone();
+        if survivor.granted_position(&record, Instant::now().into_std()).is_none()
+            && assess_survivors(&world, number, &agent, &record) != QuorumAssessment::Lost
+        {
+            survivor = Survivor::default();
+            continue;
+        }
+        let head = agent.consensus.ledger().head().index;
+        let (me, view) = (
+            RecoveryCandidate { id: agent.me, head, position_gap: RECOVERY_JUMP },
+            agent.mesh.view(),
+        );
+        match survivor.next_step(&record, me, |n| view.is_alive(n), Instant::now().into_std()) {
+            RecoveryStep::Wait => {}
+            RecoveryStep::Write(next) => write_record(&world, version, next),
+            RecoveryStep::Recover(at) => {
+                world.checker.allow_recovery();
+                let result = agent.consensus.recover_at(at).await;
+                world.trace.log(|| format!("n{number} recovers by itself: {result:?}"));
+                if result.is_ok() {
+                    world.trace.count("recoveries without a person");
+                    *world.recovered_on.lock().unwrap() = Some(number);
+                }
+            }
+        }
+    }
+}
+
+fn write_record(world: &World, version: u64, votes: RecoveryRecord) {
+    let mut server = world.api.lock().unwrap();
+    if server.recovery_record.1 == version {
+        server.recovery_record = (votes, version + 1);
+    }
+}
+
+/// On the leader, records the current voters and revokes recovery claims.
+fn publish_voters(world: &World, agent: &Agent) {
+    let Some(other_voters) = agent.consensus.other_voters() else { return };
+    let voters: BTreeSet<NodeId> = other_voters.into_iter().chain([agent.me]).collect();
+    let (record, version) = world.api.lock().unwrap().recovery_record.clone();
+    if let Some(updated) = reconcile_as_leader(&record, &voters) {
+        write_record(world, version, updated);
+    }
+}
+
+fn stagger_delay(agent: &Agent) -> Duration {
+    let (ledger, view) = (agent.consensus.ledger(), agent.mesh.view());
+    let own = ledger.member(agent.me).map(|member| member.joined_at);
+    let before = ledger
+        .members()
+        .filter(|(node, member)| Some(member.joined_at) < own && view.is_alive(*node));
+    STAGGER_DELAY * u32::try_from(before.count()).unwrap()
+}
+
+fn assess_survivors(
+    world: &World,
+    number: usize,
+    agent: &Agent,
+    votes: &RecoveryRecord,
+) -> QuorumAssessment {
+    let (view, ledger) = (agent.mesh.view(), agent.consensus.ledger());
+    let member = |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
+    let members: BTreeMap<_, _> =
+        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect();
+    let alive = view.members.iter().filter(|(node, _)| view.is_alive(**node));
+    let deleted = world.api.lock().unwrap().deleted.clone();
+    let nodes = world.numbers().filter(|n| !deleted.contains(n));
+    let seen = SurvivorView {
+        own: &format!("n{number}"),
+        has_quorum: agent.consensus.is_majority_reachable(),
+        members: &members,
+        alive: &alive.map(|(_, member)| member.record.name.as_str()).collect(),
+        // A Node object keeps the cluster ID that its machine has published on it.
+        nodes: &nodes.map(|n| (format!("n{n}"), true)).collect(),
+    };
+    assess_quorum(votes, seen)
+}
