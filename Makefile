@@ -1,67 +1,70 @@
-# Every target sets up what it needs; nothing is asked.
-#   make lab [ARGS="--nodes 5"]   a cluster on this machine, until Ctrl-C
-#   make programs                 what runs on a node, agent and plugin, in target/programs; make
-#                                 build: the tools for tests and benchmarks as well
-#   make test                     everything, real packets included (root or sudo);
-#                                 ARGS="faults:: chaos::": what has one of these in its name
-#   make e2e [SHORT=1]            the manifest on Kubernetes 1.34 (root or sudo); SHORT: briefly
+# Every target installs what it needs, without prompting.
+#   make lab [ARGS="--nodes 5"]   run a cluster on this machine until Ctrl-C
+#   make programs                 build the agent and the CNI plugin, in target/programs
+#   make build                    the same, plus the tools for tests and benchmarks
+#   make test                     run all tests, including those with real packets (root or sudo);
+#                                 ARGS="faults:: chaos::" selects tests by name
+#   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
-#   make release-check [ARGS="upgrade msrv"]   the checks that are too slow for .ci/run; hours
-#   make bench                    both of these, one after the other:
-#   make bench-attach             ADD and DEL against the kernel and the reference plugins
-#   make bench-datapath           packets between pods, against other ways to wire two nodes
-#   make bench-detach             DEL of a pod that has had traffic, with and without an API server
-#   make bench-check [RENEW=1]    has anything become slower than the baseline?
-#   make bench-ui                 what the page and the list of flows cost
-#   make bench-policy             what 10,000 policies over 10,000 pods cost
-#   make bench-scale [ARGS="mesh --nodes 10,100"]   up to 5,000 nodes; docs/scale/
-#   make bench-scale ARGS=plots   draws the curves anew, of what was measured
-#   make fuzz TARGET=wire SECONDS=60   a fuzz target, led by coverage; TARGET=all for all
-#   make sim [SECONDS=180]        clusters under faults, simulated; SEEDS, NODES, SEED, SCHEDULE;
-#                                 LONG=1: built for speed first
-#   make sim-mutants              broken on purpose: does the simulator notice?
-#   make test-encryption          packets through WireGuard, on Debian's kernel in a virtual machine
-#   make test-kernels             data plane tests on Linux 5.10 and 6.1, in a virtual machine
-#   make test-cards               the fast path over emulated network cards, with their real drivers
-#   make test-arm64               the same programs on an emulated Raspberry Pi
-#   make test-upgrade [FROM=v0.1.0]   the version before beside this one; FROM: revision or directory
-#   make image [ARCH=arm64]       the container image, in target/image; ARCH="amd64 arm64": one
-#                                 for both kinds of machines
-#   make push IMAGE=registry.example.com/weft   builds the image, pushes it, and sets it in the
-#                                 manifests; ARCH as above; ARGS: options of `skopeo copy`
-#   make release [IMAGE=ghcr.io/OWNER/weft]   everything a version consists of: image, manifest,
-#                                 chart, packages; in target/release-VERSION
-#   make version NEW=0.2.0        another version, wherever it is named
-#   make fmt                      formats the code
-#   make scripts                  shellcheck, zizmor for the workflows of GitHub; format, lints and
-#                                 types of the page
-#   make pictures                 those of docs/ui.md, in a browser against a lab
-#   make upgrade-fixture FROM=v0.1.0   keeps that version's files for later tests: at every release
-#   make clean-lab                removes labs that were kept, or that a crash left
-#   make verify                   format, lint, licences; changes nothing
-#   make advisories               known faults of dependencies, by the list of RustSec
+#   make release-check [ARGS="upgrade msrv"]   run the checks that are too slow for .ci/run; takes hours
+#   make bench                    run bench-attach, then bench-datapath
+#   make bench-attach             CNI ADD and DEL latency, compared with the bare kernel operations
+#                                 and the reference plugins
+#   make bench-datapath           pod-to-pod traffic, compared with other ways to connect two nodes
+#   make bench-detach             CNI DEL of a pod that has had traffic, with and without an API server
+#   make bench-check [RENEW=1]    check for performance regressions against the baseline
+#   make bench-ui                 overhead of the web UI and of listing flows
+#   make bench-policy             overhead of 10,000 network policies over 10,000 pods
+#   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/scale/
+#   make bench-scale ARGS=plots   redraw the plots from the stored results
+#   make fuzz TARGET=wire SECONDS=60   coverage-guided fuzzing; TARGET=all runs every target
+#   make sim [SECONDS=180]        simulate clusters with fault injection; options: SEEDS, NODES, SEED,
+#                                 SCHEDULE; LONG=1: use a build optimized for speed
+#   make sim-mutants              check that the simulator detects deliberately injected bugs
+#   make test-encryption          WireGuard tests, on Debian's kernel in a VM
+#   make test-kernels             data plane tests on Linux 5.10 and 6.1, in a VM
+#   make test-cards               fast path tests on emulated NICs, with their real drivers
+#   make test-arm64               run the arm64 binaries on an emulated Raspberry Pi CPU
+#   make test-upgrade [FROM=v0.1.0]   run the previous version alongside this one; FROM: a revision or
+#                                 a directory
+#   make image [ARCH=arm64]       build the container image, in target/image; ARCH="amd64 arm64": a
+#                                 multi-arch image
+#   make push IMAGE=registry.example.com/weft   build the image, push it, and set it in the
+#                                 manifests; ARCH as above; ARGS: options for `skopeo copy`
+#   make release [IMAGE=ghcr.io/OWNER/weft]   build all release artifacts (image, manifest, chart,
+#                                 packages), in target/release-VERSION
+#   make version NEW=0.2.0        set the version everywhere it appears
+#   make fmt                      format the code
+#   make scripts                  run shellcheck, zizmor (GitHub workflows), and the web UI's format,
+#                                 lint and type checks
+#   make pictures                 take the screenshots for docs/ui.md, in a browser against a lab
+#   make upgrade-fixture FROM=v0.1.0   record that version's state files for later upgrade tests; run
+#                                 it for every release
+#   make clean-lab                remove labs that were kept, or left behind by a crash
+#   make verify                   check formatting, lints and licenses; changes nothing
+#   make advisories               check dependencies against the RustSec advisory database
 SHELL := bash
 ARGS ?=
-# Root has no sbin there after `su`, or from cron, and tests run `nft` and `sysctl`.
+# After `su` or under cron, root's PATH lacks sbin, and the tests run `nft` and `sysctl`.
 export PATH := $(PATH):/usr/sbin:/sbin
 TRIPLE := $(shell rustc --print host-tuple 2>/dev/null)
-# The programs, the plugin linked as it is shipped. Cargo's own directory is not asked: every
-# `cargo test` puts a plugin there that starts slower (cni-shim/build.sh).
+# The binaries, with the plugin linked as it is shipped. Cargo's output directory is not used,
+# because every `cargo test` puts a plugin there that starts more slowly (cni-shim/build.sh).
 BIN := target/programs
 export WEFT_BIN_DIR := $(CURDIR)/$(BIN)
-# Where the programs of the tests are, the lab has them. Else it is built without optimization, in half
-# the time.
+# The lab reuses the release build if there is one. Otherwise it gets an unoptimized build, which
+# takes half the time.
 LAB := $(if $(wildcard target/$(TRIPLE)/release/agent),programs,lab-programs)
 export WEFT_CACHE ?= $(HOME)/.cache/weft
 # Everything that tests run has overflow checks. Images and benchmarks are built without them.
 export CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS ?= true
 image push release: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
 bench-%: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
-# The same words everywhere, so that all is built once.
+# All targets use the same cargo options, so that nothing is built twice.
 CARGO_TEST := cargo test --release --locked --workspace
 
-# Root runs what touches networks; the build stays with whoever calls make.
+# Binaries that change network state run as root. The build runs as the invoking user.
 ifeq ($(shell id -u),0)
 SUDO :=
 else
@@ -80,7 +83,7 @@ lab-programs: MINUTES := six
 programs lab-programs:
 	@bash tests/setup.sh build
 	@[ -e target/$(TRIPLE)/$(PROFILE)/agent ] || \
-	    echo "The first build takes about $(MINUTES) minutes on two processors, and 1 GB of disk."
+	    echo "The first build takes about $(MINUTES) minutes on two cores and needs 1 GB of disk space."
 	cargo build --profile $(PROFILE) --locked --workspace --bin agent
 	@mkdir -p target/$@
 	@ln -f target/$(TRIPLE)/$(PROFILE)/agent target/$@
@@ -96,10 +99,10 @@ build-tests: build
 lab:
 	@bash tests/setup.sh lab
 	@$(MAKE) --no-print-directory $(LAB)
-	$(if $(filter lab-programs,$(LAB)),@echo "These agents are built quickly. Those of a release need less than half of the memory.")
+	$(if $(filter lab-programs,$(LAB)),@echo "These agents are unoptimized builds. Release builds use less than half the memory.")
 	$(SUDO) target/$(LAB)/agent lab $(ARGS)
 
-# Names go behind the `--`: before it, cargo takes one only.
+# Test filters go after the `--`, because cargo accepts only one before it.
 test:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
@@ -113,7 +116,8 @@ test-encryption: IN_VM := encryption:: nat::with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
-# One or two tests of each kernel interface that weft uses: a test takes 30 to 90 s under emulation.
+# One or two tests for each kernel interface that weft uses: a test takes 30 to 90 s under
+# emulation.
 test-kernels: IN_VM := dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
@@ -124,7 +128,8 @@ test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conn
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
 IGNORED := --ignored
-# The kernel of this machine may lack WireGuard. ARGS=in_the_clear: what has this in its name.
+# These run in a VM because the host kernel may lack WireGuard. ARGS filters tests by name, for
+# example ARGS=in_the_clear.
 test-encryption test-cards test-kernels:
 	@bash tests/setup.sh test
 	@bash tests/setup.sh vm
@@ -149,7 +154,7 @@ test-arm64:
 	@bash cni-shim/build.sh release $(ARM64)/weft
 	VM_ARCH=arm64 bash tests/vm/run.sh bash tests/vm/lab.sh $(ARM64) $(ARGS)
 
-# The programs of the version before are built once, into WEFT_CACHE.
+# The previous version's binaries are built once and cached in WEFT_CACHE.
 test-upgrade:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
@@ -157,7 +162,7 @@ test-upgrade:
 	    $(CARGO_TEST) --test system -- \
 	    upgrade:: --include-ignored --nocapture --test-threads 1 $(ARGS)
 
-# Keeps files as a version writes them, for tests/tests/system/upgrade_state.rs: at every release.
+# Records a version's state files for tests/tests/system/upgrade_state.rs. Run it for every release.
 upgrade-fixture:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
@@ -172,8 +177,8 @@ pictures bench-ui:
 	@$(MAKE) --no-print-directory build
 	$(CARGO_TEST) --test system -- $(UI) --include-ignored --nocapture --test-threads 1
 
-# Without SEEDS, as many as SECONDS allow. A failure prints how to replay it.
-# With LONG=1 the build takes minutes more, which pays in a run of hours.
+# Without SEEDS, runs as many seeds as fit in SECONDS. A failure prints the command to replay it.
+# LONG=1 adds minutes to the build, which pays off in a run of several hours.
 sim:
 	@bash tests/setup.sh build
 	@SIM_SEEDS="$(SEEDS)" SIM_NODES="$(NODES)" SIM_SEED="$(SEED)" SIM_SCHEDULE="$(SCHEDULE)" \
@@ -185,8 +190,9 @@ sim-mutants:
 	@bash tests/setup.sh build
 	bash tests/mutants/run.sh $(ARGS)
 
-# Kubernetes is installed once, into WEFT_CACHE; with KUBERNETES=DIR, only what that directory lacks.
-# E2E=e2e_harness: only whether Kubernetes itself works here, with the reference plugins.
+# Kubernetes is installed once, into WEFT_CACHE. With KUBERNETES=DIR, only binaries missing from DIR
+# are installed. E2E=e2e_harness only checks that Kubernetes itself works on this machine, with the
+# reference CNI plugins.
 e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
@@ -205,13 +211,13 @@ e2e:
 kubernetes:
 	@bash tests/kubernetes/build
 
-# In turn, also with -j: they would measure each other.
+# Sequential even with -j, because concurrent benchmarks would distort each other's results.
 bench:
 	@$(MAKE) --no-print-directory bench-attach
 	@$(MAKE) --no-print-directory bench-datapath
 
-# How agent and plugin are built counts for how long an attach takes, and for the memory of an
-# agent: these measure the ones of a release. Some parts of `scale` have no agents.
+# The build profile affects attach latency and the agent's memory use, so these benchmarks measure
+# the binaries as shipped in a release. Some parts of `scale` run no agents.
 WITHOUT_AGENTS := $(filter mesh kernel quic plots,$(ARGS))
 AS_SHIPPED := attach check $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
 $(AS_SHIPPED:%=bench-%): export WEFT_BIN_DIR := $(CURDIR)/target/$(TRIPLE)/dist
@@ -225,7 +231,8 @@ bench-%:
 	$(if $(filter policy,$*),$(BIN)/bench compile)
 	$(SUDO) env RENEW="$(RENEW)" $(BIN)/bench $(patsubst policy,packets,$*) $(ARGS)
 
-# Bash counts in SECONDS, so make's own name for it stays out of the environment.
+# SECONDS is a special variable in bash, so the duration is passed as an argument, not through the
+# environment.
 fuzz: TARGET ?= all
 fuzz:
 	@bash tests/setup.sh fuzz
@@ -263,14 +270,14 @@ lint:
 deny:
 	cargo deny --locked check licenses bans sources
 
-# The scripts, the workflows of GitHub, and the page.
+# Lints the shell scripts, the GitHub workflows and the web UI.
 scripts:
 	@bash tests/setup.sh scripts
 	shellcheck --severity=warning $$(git ls-files | xargs grep -lE '^#!.*[ /](ba)?sh$$')
 	bash tests/pypi zizmor==1.32.0 zizmor --offline --quiet .github/workflows
 	bash agent/page/check
 
-# No part of `verify`: what fails here may be news of the day, with nothing changed.
+# Not part of `verify`: a newly published advisory can fail it without any change to the code.
 advisories:
 	cargo deny --locked check advisories
 

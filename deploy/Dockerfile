@@ -1,6 +1,6 @@
-# The image of `make image`, for those who have Docker:
+# Builds the image of `make image` with Docker:
 #   docker build -f deploy/Dockerfile -t localhost/weft:0.1.0 .
-# Not byte for byte the same: the toolchain is that of the base image.
+# The result is not bit-identical, because it uses the base image's toolchain.
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
@@ -9,7 +9,8 @@ RUN bash deploy/image/build.sh && \
     cd "target/$(rustc --print host-tuple)/release" && \
     cp agent weft /image/usr/bin/
 
-# No directory but that of the programs: one that is not mounted must not seem to be there.
+# The image contains only the binaries' directory, so that a missing volume mount is not mistaken
+# for an empty one.
 FROM scratch
 COPY --from=build /image/ /
 ENV PATH=/usr/bin

@@ -1,15 +1,16 @@
-# Alerts and recording rules for Prometheus: one of its `rule_files`; with its operator, the `spec`
-# of a PrometheusRule. What the agent finds wrong it says itself: `agent status` on that node.
+# Prometheus alerting and recording rules. Add this file to `rule_files`, or with the Prometheus
+# Operator, use it as the `spec` of a PrometheusRule. For details, run `agent status` on the
+# affected node.
 #
-# `runbook_url` is a path in weft's repository, since this file does not know where yours is. Those of
-# a release have its address in front. To make links of them yourself, with your address and version:
+# `runbook_url` is a path in weft's repository, because this file does not know the repository's
+# URL. The file in a release has full URLs. To create them yourself, fill in your URL and version:
 #   sed -i 's|runbook_url: docs/|runbook_url: https://HOST/OWNER/weft/blob/VERSION/docs/|' alerts.yaml
 groups:
   - name: weft
     rules:
       - alert: WeftAgentDown
-        # By the label of the agents' pods; by the job, which may be that of a PodMonitor `weft`; and,
-        # where neither says so, because they have answered as agents before.
+        # Identifies agents by their pod label; by the job name, which may come from a PodMonitor
+        # `weft`; or, failing both, by the target having exported weft metrics before.
         expr: >-
           up{name="weft"} == 0
           or up{job=~"(.*/)?weft"} == 0
@@ -18,25 +19,26 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No weft agent answers at {{ $labels.instance }}
+          summary: weft agent at {{ $labels.instance }} is down or unreachable
           runbook_url: docs/conditions.md#agentsilent
           description: >-
-            If the agent's pod there is ready, only TCP 6782 is closed to Prometheus
-            (docs/ports.md). If not, running pods keep their network, and new ones cannot start
-            there. Do: kubectl -n kube-system get pod -l name=weft -o wide
+            If the node's agent pod is ready, Prometheus just cannot reach TCP port 6782
+            (docs/ports.md). Otherwise, running pods keep their network, but new pods cannot start
+            on the node. To check, run `kubectl -n kube-system get pod -l name=weft -o wide`.
       - alert: WeftAgentRestarts
-        # One that is killed soon after each start answers now and then, which ends the alert above
-        # before it comes.
+        # An agent that is killed soon after each start still answers some scrapes, which resets
+        # WeftAgentDown before it fires.
         expr: resets(weft_uptime_seconds[1h]) >= 3
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: weft's agent at {{ $labels.instance }} starts again and again
+          summary: weft agent at {{ $labels.instance }} is restarting repeatedly
           runbook_url: docs/conditions.md#agentsilent
           description: >-
-            New pods there wait while it is away. Do: kubectl -n kube-system describe pod POD, and
-            kubectl -n kube-system logs --previous POD
+            New pods on the node cannot start while the agent is down. To find the cause, run
+            `kubectl -n kube-system describe pod POD` and
+            `kubectl -n kube-system logs --previous POD`.
       - alert: WeftBroken
         # WeftPodsCutOff already pages for a node that is cut off or has no addresses.
         expr: weft_health == 2 unless on (instance) ALERTS{alertname="WeftPodsCutOff"}
@@ -47,9 +49,10 @@ groups:
           summary: weft is broken at {{ $labels.instance }}
           runbook_url: docs/conditions.md#{{ with printf "weft_condition{instance='%s',health='broken'}" $labels.instance | query }}{{ . | sortByLabel "reason" | first | label "reason" | toLower }}{{ end }}
           description: >-
-            weft_condition{health="broken"} names the reasons. Do: agent status, on that node
+            The metric weft_condition{health="broken"} lists the reasons. Run `agent status` on the
+            node.
       - alert: WeftPodsCutOff
-        # Requests for addresses end and come again, and AddressWanted with them.
+        # AddressWanted flaps as address requests end and are retried, hence max_over_time.
         expr: >-
           weft_condition{reason=~"DataPath|NoUnderlay|ForwardDrop|RouteOverlap|ConntrackFull|Exhausted|ServiceSilent"}
           or max_over_time(weft_condition{reason="AddressWanted"}[2m])
@@ -60,10 +63,10 @@ groups:
           summary: "weft: {{ $labels.reason }} at {{ $labels.instance }}"
           runbook_url: docs/conditions.md#{{ $labels.reason | toLower }}
           description: >-
-            Pods there lose packets or reach no service, or new ones get no address. Do: agent
-            status, on that node
+            Pods on the node lose packets or cannot reach Services, or new pods cannot get an IP
+            address. Run `agent status` on the node.
       - alert: WeftPacketsLost
-        # Some of them. What loses all has alerts of its own.
+        # Partial packet loss. Total loss is covered by other alerts.
         expr: >-
           rate(weft_overlay_probe_total{result="lost"}[10m])
           / ignoring (result) rate(weft_overlay_probe_total{result="sent"}[10m])
@@ -73,24 +76,26 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "weft: packets are lost between {{ $labels.instance }} and other nodes"
+          summary: "weft: packet loss between {{ $labels.instance }} and other nodes"
           runbook_url: docs/troubleshooting.md#all-works-but-slowly
           description: >-
-            All works, but slowly. Do: ip -s link, and ethtool -S DEVICE, on that node
+            Connections work, but slowly. Run `ip -s link` and `ethtool -S DEVICE` on the node.
       - alert: WeftDetour
-        # No packet is lost, so nothing else tells that a path between two nodes stays broken.
+        # A detour loses no packets, so no other alert reports that the direct path is still broken.
         expr: weft_overlay_detours > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: "weft: packets from {{ $labels.instance }} go through a third node"
+          summary: "weft: traffic from {{ $labels.instance }} is relayed through a third node"
           runbook_url: docs/conditions.md#detour
           description: >-
-            The direct tunnel to another node fails. Pods are well, but their packets take longer
-            and load the third node. Do: agent status, on that node. It names both others
+            The direct tunnel to a peer is failing. Pods remain reachable, but with higher latency
+            and extra load on the relay. Run `agent status` on the node to see the peer and the
+            relay.
       - alert: WeftDegraded
-        # Not beside WeftPodsCutOff. What makes all nodes degraded at once has one alert of its own.
+        # Suppressed while WeftPodsCutOff fires. PeerDead and AddressesLow degrade all nodes at
+        # once, so each has a single cluster-wide alert instead.
         expr: >-
           weft_health == 1
           and on (instance) weft_condition{health="degraded", reason!~"PeerDead|AddressesLow"}
@@ -102,22 +107,23 @@ groups:
           summary: weft is degraded at {{ $labels.instance }}
           runbook_url: docs/conditions.md#{{ with printf "weft_condition{instance='%s',health='degraded',reason!~'PeerDead|AddressesLow'}" $labels.instance | query }}{{ . | sortByLabel "reason" | first | label "reason" | toLower }}{{ end }}
           description: >-
-            weft_condition{health="degraded"} names the reasons. Do: agent status, on that node.
-            If it is PolicyStale on all nodes at once, only the API server is away
+            The metric weft_condition{health="degraded"} lists the reasons. Run `agent status` on
+            the node. If all nodes report PolicyStale at once, the cause is an API server outage.
       - alert: WeftPeerDead
-        # Prometheus may have forgotten a node that is gone: then WeftAgentDown does not tell of it.
+        # Prometheus may have dropped the target of a node that is gone, so WeftAgentDown would not
+        # fire.
         expr: count(weft_condition{reason="PeerDead"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "weft: a node does not answer the others"
+          summary: "weft: a node is not responding to its peers"
           runbook_url: docs/conditions.md#peerdead
           description: >-
-            Its agent is silent; its pods may be well. Do: agent status, on a node with
-            weft_condition{reason="PeerDead"}. It names the silent node
+            The node's agent is not responding; its pods may still be healthy. To see which node it
+            is, run `agent status` on a node that reports weft_condition{reason="PeerDead"}.
       - alert: WeftAddressesNearlyUsedUp
-        # A lease has an address of each family: the smaller range counts.
+        # A lease takes one address from each IP family, so the smaller range is the limit.
         expr: >-
           sum(weft_ipam_leases)
           > 0.9 * min(max by (family) (weft_ipam_usable_addresses) > 0)
@@ -125,12 +131,13 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: More than 90 % of the pod network's addresses are in use
+          summary: More than 90% of the addresses in the pod CIDR are in use
           runbook_url: docs/conditions.md#addresseslow
           description: >-
-            Pods will not start without an address. Do: agent grow RANGE, after checking that
-            kube-proxy's clusterCIDR holds it: it cannot be taken back
-  # For queries and alerts of your own, and for keeping little for long: docs/metrics.md.
+            New pods cannot start once the addresses run out. Add a range with `agent grow RANGE`.
+            This cannot be undone, so first check that kube-proxy's clusterCIDR contains the range.
+  # Aggregates for your own queries and alerts, and for long-term storage of few series:
+  # docs/metrics.md.
   - name: weft.rules
     rules:
       - record: cluster:weft_health:max

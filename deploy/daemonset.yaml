@@ -1,5 +1,6 @@
 # weft on Kubernetes 1.20 to 1.36:   kubectl apply -f deploy/daemonset.yaml
-# Removing it: docs/install.md, "Remove weft". Other namespace, range or MTU: examples/overlay.
+# To uninstall, see docs/install.md, "Remove weft".
+# For a different namespace, pod CIDR or MTU, see examples/overlay.
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -18,38 +19,40 @@ metadata:
     name: weft
     app.kubernetes.io/name: weft
 rules:
-  # Which nodes there are (metadata only): peers to connect to, and nodes that were
-  # deleted, whose addresses can be used again. The own Node tells the own address.
+  # Watch Nodes (metadata only) to discover peers, and to reclaim the addresses of deleted nodes.
+  # The agent reads its own address from its Node.
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, watch]
-  # Of the own Node: condition NetworkUnavailable, once pods can be served, and annotations
-  # with identity and underlay address. RBAC cannot say "own".
+  # On the agent's own Node: update the NetworkUnavailable condition once pods can start, and
+  # annotate the node's identity and underlay address. RBAC cannot restrict this to the agent's own
+  # Node.
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
-  # Events that say what is wrong and what to do; `patch` counts one that comes again.
-  # Those of Nodes are kept in `default`.
+  # Events report problems and how to fix them; `patch` updates the count of a recurring Event.
+  # Events about Nodes are stored in the `default` namespace.
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-  # Where the API server itself is, for when its service address does not answer: that one
-  # needs kube-proxy. Not in a Role of `default`: overlays move all Roles to one namespace.
+  # The API server's endpoints, as a fallback when its ClusterIP, which depends on kube-proxy, is
+  # unreachable. This is not a Role in `default`, because kustomize overlays move all Roles to one
+  # namespace.
   - apiGroups: [""]
     resources: [endpoints]
     resourceNames: [kubernetes]
     verbs: [get]
-  # The same on Kubernetes 1.21 and later, where endpoints are deprecated.
+  # The same for Kubernetes 1.21 and later, where EndpointSlices supersede Endpoints.
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     resourceNames: [kubernetes]
     verbs: [get]
-  # Which pods a policy selects, by labels, and their addresses; `get`, here and below,
-  # for a pod that starts before the watch has told of it.
+  # Pod labels and addresses, to evaluate network policy selectors. `get`, here and below, covers a
+  # pod that starts before the watch has reported it.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch]
-  # Labels of namespaces, which policies select by.
+  # Namespace labels, for the namespace selectors of network policies.
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
@@ -61,25 +64,27 @@ rules:
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list]
-  # Ranges of services (Kubernetes 1.33 and later), to name an overlap with the pod network.
+  # Service CIDRs (Kubernetes 1.33 and later), to report an overlap with the pod CIDR.
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list]
-  # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set; flannel's
-  # and Canal's only with TAKEOVER. Not in a Role: they are in other namespaces than weft's.
+  # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set. The flannel
+  # and Canal ConfigMaps are read only with TAKEOVER. This is not a Role, because they are outside
+  # weft's namespace.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config, kube-flannel-cfg, canal-config]
     verbs: [get]
-  # The policies.
+  # The NetworkPolicies to enforce.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
-  # Policies of the administrator, where the cluster has that API.
+  # Cluster-wide administrator policies, if the cluster has that API.
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [list, watch]
-  # Their predecessors, which weft does not enforce: it says so if there are any.
+  # The predecessors of ClusterNetworkPolicy. weft does not enforce them, and reports it if any
+  # exist.
   - apiGroups: [policy.networking.k8s.io]
     resources: [adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list]
@@ -109,22 +114,23 @@ metadata:
     name: weft
     app.kubernetes.io/name: weft
 rules:
-  # ConfigMap `weft` says who founded the cluster: read, renewed, marked as founded.
+  # The ConfigMap `weft` records which node bootstraps the cluster. Agents read it, renew the claim,
+  # and mark the bootstrap as complete.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [weft]
     verbs: [get, update]
-  # It is created by the first agent. Creation cannot be limited to a name.
+  # The first agent creates the ConfigMap. RBAC cannot restrict `create` to a name.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # Secret `weft` holds the cluster key; no other Secret can be read.
+  # The Secret `weft` holds the cluster key. The agent cannot read any other Secret.
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [weft]
     verbs: [get]
-  # It is created by the first agent, unless you did before. In kube-system this right is worth
-  # much to who steals it: SECURITY.md, "The agent's rights".
+  # The first agent creates the Secret, unless you already have. In kube-system, this permission is
+  # valuable to an attacker: see SECURITY.md, "Privilege escalation in kube-system".
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
@@ -160,7 +166,7 @@ spec:
       name: weft
   minReadySeconds: 5
   updateStrategy:
-    # Pods keep their network while an agent restarts; one node at a time can start none.
+    # Running pods keep their network while an agent restarts, but that node cannot start new pods.
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 1
@@ -170,24 +176,24 @@ spec:
         name: weft
         app.kubernetes.io/name: weft
       annotations:
-        # Metrics: port 6782 of every node.
+        # Every node serves metrics on port 6782.
         prometheus.io/scrape: "true"
         prometheus.io/port: "6782"
     spec:
-      # The network it makes is the host's.
+      # The agent configures the host's network namespace.
       hostNetwork: true
-      # Names, if any are needed, must resolve before the cluster's DNS runs.
+      # Any host names that the agent uses must resolve before cluster DNS is running.
       dnsPolicy: Default
       priorityClassName: system-node-critical
       serviceAccountName: weft
-      # A Service of this namespace called `mesh` would otherwise set the variable MESH_PORT.
+      # Otherwise, a Service named `mesh` in this namespace would set the variable MESH_PORT.
       enableServiceLinks: false
       nodeSelector:
         kubernetes.io/os: linux
-      # On every such node, from its first moment, and on those that are to be emptied.
+      # Run on every Linux node, including new nodes that are not ready and nodes being drained.
       tolerations:
         - operator: Exists
-      # But where the operator has stopped it: docs/operations.md, "Stop one agent".
+      # Skip nodes where an operator has stopped the agent: docs/operations.md, "Stop one agent".
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -196,12 +202,12 @@ spec:
                   - key: weft.io/agent
                     operator: NotIn
                     values: ["off"]
-      # Nothing is torn down; there is nothing to wait for.
+      # The agent tears nothing down when it stops, so it exits quickly.
       terminationGracePeriodSeconds: 10
       securityContext:
         seccompProfile:
           type: RuntimeDefault
-        # Hosts with SELinux: host directories and netlink need it. Without effect elsewhere.
+        # Needed on SELinux hosts for access to host directories and netlink. No effect elsewhere.
         seLinuxOptions:
           level: s0
           type: spc_t
@@ -211,74 +217,75 @@ spec:
           # `make image` and load the image on every node: docs/install.md.
           image: localhost/weft:0.1.0
           imagePullPolicy: IfNotPresent
-          # Metrics, by name, for a PodMonitor. With another METRICS_ADDR, change it here and in
-          # the annotation above.
+          # A named port, so that a PodMonitor can refer to it. If you change METRICS_ADDR, change
+          # the port here and in the annotation above.
           ports:
             - name: metrics
               containerPort: 6782
           env:
-            # Who this is. Weave's HOSTNAME works as well.
+            # The name of this node. Weave Net's HOSTNAME also works.
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-            # Where ConfigMap and Secret `weft` are.
+            # The namespace of the ConfigMap and Secret `weft`.
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            # An env block of Weave's manifest can be moved here as it is: its names are
-            # taken, and `agent config --running` shows which have no effect. Most wanted,
-            # with their defaults (all of them: docs/configuration.md):
+            # You can copy the env block of a Weave Net manifest here unchanged: weft accepts its
+            # variables, and `agent config --running` shows which have no effect. These are the most
+            # common settings, with their defaults (full list: docs/configuration.md):
             #
-            # - name: IPALLOC_RANGE       # pod CIDR; unset: the cluster's own, else this one
-            #   value: 10.32.0.0/12       # one of each family: 10.32.0.0/12,fd00:10::/48
-            # - name: MTU                 # of pods; auto: that of the underlay minus overhead
-            #   value: auto               # Weave's name: WEAVE_MTU
+            # - name: IPALLOC_RANGE       # pod CIDR; if unset, the cluster's, or else this value
+            #   value: 10.32.0.0/12       # dual stack: 10.32.0.0/12,fd00:10::/48
+            # - name: MTU                 # pod MTU; auto: the underlay MTU minus overhead
+            #   value: auto               # Weave Net's name for it: WEAVE_MTU
             # - name: UPLINK              # interface for traffic between nodes: eth1, ens*, a CIDR
             #   value: ""
             # - name: MASQUERADE          # off: no SNAT; your network routes the pod CIDR
             #   value: "on"
-            # - name: KUBE_PEERS          # other nodes by address, instead of asking the API
+            # - name: KUBE_PEERS          # peer addresses, instead of discovery through the API
             #   value: ""
             # - name: EXPECT_NPC          # 0: do not enforce network policies
             #   value: "1"
-            # - name: ENCRYPTION          # of packets between nodes: prefer, later require
+            # - name: ENCRYPTION          # encrypt traffic between nodes: prefer, then require
             #   value: "off"
-            # - name: FORWARD_ACCEPT      # off: touch no other program's FORWARD chain
+            # - name: FORWARD_ACCEPT      # off: never modify other software's FORWARD chains
             #   value: auto
-            # - name: FAST_PATH           # off: no eBPF; every packet passes the host's stack
+            # - name: FAST_PATH           # off: no eBPF; all packets traverse the host's stack
             #   value: auto
             # - name: METRICS_ADDR        # off: no metrics
             #   value: "[::]:6782"
-            # - name: KUBE_APISERVER      # the API server's own address, so that a start does
+            # - name: KUBE_APISERVER      # the API server's direct address, so that startup does
             #   value: ""                 # not need kube-proxy: https://192.0.2.1:6443
-          # Measured: 13 to 15 MiB with three nodes, well below 1 % of a core when idle. No
-          # limits: a throttled agent delays pods, a killed one starts none.
+          # Measured: 13 to 15 MiB with three nodes, and well below 1% of a core when idle. There
+          # are no limits, because a throttled agent delays pod startup and an OOM-killed one blocks
+          # it.
           resources:
             requests:
               cpu: 20m
               memory: 48Mi
           securityContext:
-            # Nothing of `privileged`: no devices, no other process of the host, no module
-            # loading (the kernel loads vxlan, bridge and nf_tables by itself).
+            # Not privileged: no access to host devices or host processes, and no module loading
+            # (the kernel autoloads vxlan, bridge and nf_tables).
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             runAsUser: 0
             capabilities:
               drop: [ALL]
-              # Links, addresses, routes, nexthops and nftables of the host; parameters
-              # below /proc/sys/net; reading iptables-legacy's FORWARD chain. It enters no
-              # other namespace (the plugin does, as a process of the host), opens no raw
-              # socket and mounts nothing: neither SYS_ADMIN nor NET_RAW is needed.
-              # DAC_OVERRIDE: /opt/cni/bin often belongs to another user, as a tarball or an
-              # installer has left it; without it, root may write nothing there.
-              # Not BPF: old runtimes start no container that asks for it. The plugin loads the
-              # programs of the fast path instead.
+              # NET_ADMIN: manage the host's links, addresses, routes, nexthops, nftables and
+              # sysctls under /proc/sys/net, and read iptables-legacy's FORWARD chain.
+              # DAC_OVERRIDE: tarballs and installers often leave /opt/cni/bin owned by another
+              # user, and without this capability root cannot write there.
+              # No SYS_ADMIN or NET_RAW: the agent enters no other namespace (the plugin does, as a
+              # host process), opens no raw sockets and mounts nothing.
+              # No BPF: old runtimes refuse to start a container that requests it. The plugin loads
+              # the fast path's eBPF programs instead.
               add: [NET_ADMIN, DAC_OVERRIDE]
-          # If HTTP_ADDR is changed, change the port here three times.
+          # If you change HTTP_ADDR, change the port in all three probes.
           startupProbe:
-            # A start may wait for a disk, or long for an API server: ten minutes.
+            # Allow ten minutes, because startup may wait for the disk or the API server.
             httpGet:
               host: 127.0.0.1
               path: /healthz
@@ -287,7 +294,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 300
           livenessProbe:
-            # The process answers at all. A network in trouble is no reason to restart.
+            # Checks only that the process responds. Network problems are no reason to restart it.
             httpGet:
               host: 127.0.0.1
               path: /healthz
@@ -296,14 +303,14 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            # 200 once this node can start pods, else 503.
+            # Returns 200 once this node can start pods, and 503 otherwise.
             httpGet:
               host: 127.0.0.1
               path: /status
               port: 6784
             periodSeconds: 5
             timeoutSeconds: 5
-          # What the agent said last is shown by `kubectl describe pod`.
+          # Makes `kubectl describe pod` show the agent's last log lines after a failure.
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - name: state
@@ -319,32 +326,33 @@ spec:
             - name: sysctl-net
               mountPath: /host/proc/sys/net
       volumes:
-        # Identity and ledger: survive reboots. Losing them makes a new node of this one.
+        # Node identity and ledger, which persist across reboots. If they are lost, the node rejoins
+        # as a new member.
         - name: state
           hostPath:
             path: /var/lib/weft
             type: DirectoryOrCreate
-        # Leases and token: the plugin reads the token; vanishes with a reboot, as pods do.
+        # Leases and the API token, which the plugin reads. Cleared by a reboot, like the pods.
         - name: run
           hostPath:
             path: /run/weft
             type: DirectoryOrCreate
-        # The plugin `weft` is installed here: a process of the host, run by the runtime.
+        # The agent installs the CNI plugin `weft` here. The runtime runs it as a host process.
         - name: cni-bin
           hostPath:
             path: /opt/cni/bin
             type: DirectoryOrCreate
-        # 10-weft.conflist, once pods can be served.
+        # The agent writes 10-weft.conflist here once pods can start.
         - name: cni-conf
           hostPath:
             path: /etc/cni/net.d
             type: DirectoryOrCreate
-        # Who has which interface, as runtime and plugins note it: used only where TAKEOVER is set.
+        # The runtime's and other plugins' records of pod interfaces. Used only if TAKEOVER is set.
         - name: cni-cache
           hostPath:
             path: /var/lib/cni
             type: DirectoryOrCreate
-        # Forwarding, rp_filter and the like. A container's own /proc/sys is read-only.
+        # For sysctls such as forwarding and rp_filter. A container's own /proc/sys is read-only.
         - name: sysctl-net
           hostPath:
             path: /proc/sys/net

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# All tests, where there is no nextest: run.sh 'cargo test …' [NAME…]
-# Each test gets a line. What it prints is shown if it fails; what all of them print, figures of those
-# that pass as well, is in target/weft-tests.log.
+# Runs all tests when nextest is not installed: run.sh 'cargo test …' [NAME…]
+# Prints one line per test, and the output of failed tests. The full output, including the
+# measurements of passing tests, is in target/weft-tests.log.
 set -euo pipefail
-cargo=$1 said=target/weft-tests.log
+cargo=$1 log=target/weft-tests.log
 shift
 mkdir -p target
 
-# One process has all tests of a program, and more files open than the usual 1,024.
+# All tests of a binary share one process, which needs more than the default 1,024 open files.
 ulimit -Sn "$(ulimit -Hn)"
 
-short() {
+hide_passing_output() {
     awk '/^successes:$/ { hidden = 1 } /^failures:$|^test result: / { hidden = 0 }
         !hidden { print; fflush() }'
 }
-$cargo --no-fail-fast -- --test-threads 4 --show-output "$@" 2>&1 | tee "$said" | short
+$cargo --no-fail-fast -- --test-threads 4 --show-output "$@" 2>&1 | tee "$log" | hide_passing_output

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Installs what lab and tests need and this machine (Debian, Ubuntu) lacks.
-# Asks nothing; installs nothing if nothing is missing.
+# Installs the missing packages (Debian, Ubuntu) that the lab and the tests need.
+# Never prompts, and does nothing if no package is missing.
 # usage: setup.sh build|lab|test|bench|fuzz|push|release|scripts|vm|vm-arm64
-#        setup.sh aarch64|x86_64   to build for such a machine on another one
+#        setup.sh aarch64|x86_64   to cross-compile for that architecture
 set -euo pipefail
-what=${1:-test}
+purpose=${1:-test}
 
 missing=()
 need() { # PACKAGE COMMAND...
@@ -22,39 +22,39 @@ if ! command -v cargo >/dev/null; then
     echo "setup: no Rust toolchain: see https://rustup.rs" >&2
     exit 1
 fi
-compiler() { # PACKAGE COMMAND LIBRARY
+need_compiler() { # PACKAGE COMMAND LIBRARY
     need "$1" "$2"
-    # The static C library; every libc6-dev has it, but not every gcc has libc6-dev.
+    # The static C library is in libc6-dev, which is not always installed with gcc.
     [ "$("$2" -print-file-name=libc.a 2>/dev/null || echo libc.a)" != libc.a ] || missing+=("$3")
 }
-compiler gcc gcc libc6-dev
-case $what in
-aarch64) compiler gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc libc6-dev-arm64-cross ;;
-x86_64) compiler gcc-x86-64-linux-gnu x86_64-linux-gnu-gcc libc6-dev-amd64-cross ;;
+need_compiler gcc gcc libc6-dev
+case $purpose in
+aarch64) need_compiler gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc libc6-dev-arm64-cross ;;
+x86_64) need_compiler gcc-x86-64-linux-gnu x86_64-linux-gnu-gcc libc6-dev-amd64-cross ;;
 esac
-[ "$what" != fuzz ] || need g++ g++
-[ "$what" != push ] || need skopeo skopeo
-if [ "$what" = lab ] || [ "$what" = test ] || [ "$what" = bench ]; then
+[ "$purpose" != fuzz ] || need g++ g++
+[ "$purpose" != push ] || need skopeo skopeo
+if [ "$purpose" = lab ] || [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     need iproute2 ip
     need nftables nft
     need iputils-ping ping
 fi
-if [ "$what" = test ] || [ "$what" = bench ]; then
+if [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     need iptables iptables-nft iptables-legacy
     [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi
-[ "$what" != bench ] || need valgrind valgrind
-if [ "$what" = test ] || [ "$what" = scripts ]; then
+[ "$purpose" != bench ] || need valgrind valgrind
+if [ "$purpose" = test ] || [ "$purpose" = scripts ]; then
     need python3 python3
-    # For tests/pypi. Debian's Python has it in a package of its own.
+    # For tests/pypi. Debian ships venv support in a separate package.
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     need shellcheck shellcheck
 fi
-if [ "$what" = test ] || [ "$what" = release ]; then
+if [ "$purpose" = test ] || [ "$purpose" = release ]; then
     need dpkg dpkg-deb
     need git git
 fi
-if [ "$what" = test ]; then
+if [ "$purpose" = test ]; then
     need procps sysctl
     need conntrack conntrack
     need chromium-headless-shell chromium-headless-shell
@@ -67,27 +67,27 @@ if [ "$what" = test ]; then
     need crun crun
     need util-linux nsenter unshare setpriv
 fi
-case $what in
+case $purpose in
 vm)
     need qemu-system-x86 qemu-system-x86_64
     need wireguard-tools wg
     ;;
 vm-arm64) need qemu-system-arm qemu-system-aarch64 ;;
 esac
-case $what in
+case $purpose in
 vm*)
     need kmod modprobe depmod
     need xz-utils xz
     ;;
 esac
-if [ "$what" = test ] || [ "$what" = vm ] || [ "$what" = vm-arm64 ]; then
-    # One that needs no library, for the image of the podman tests, and for a first file system.
+if [ "$purpose" = test ] || [ "$purpose" = vm ] || [ "$purpose" = vm-arm64 ]; then
+    # A static busybox, for the image of the podman tests and for the VM's initramfs.
     dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q ' installed$' || missing+=(busybox-static)
 fi
 [ ${#missing[@]} -gt 0 ] || exit 0
 
 if ! command -v apt-get >/dev/null; then
-    echo "setup: install these by hand, this is no Debian or Ubuntu: ${missing[*]}" >&2
+    echo "setup: apt-get not found (not Debian or Ubuntu); install these packages manually: ${missing[*]}" >&2
     exit 1
 fi
 root=()
@@ -101,7 +101,7 @@ fi
 echo "setup: installing ${missing[*]}"
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-# A machine that has just started often installs its own updates: wait until it is done with them.
+# A freshly booted machine often runs unattended upgrades, so wait for the apt lock.
 apt_get() {
     for _ in {1..150}; do
         "${root[@]}" env LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get -q "$@" \

@@ -1,4 +1,4 @@
-# What every change must pass. CONTRIBUTING.md says how to run it on a machine of your own.
+# The checks that every change must pass. CONTRIBUTING.md explains how to run them locally.
 name: CI
 on:
   push:
@@ -10,7 +10,7 @@ permissions: {}
 jobs:
   run:
     runs-on: ubuntu-24.04
-    # The tests with podman and with Kubernetes need Debian 12, and make network namespaces.
+    # The podman and Kubernetes tests need Debian 12 and create network namespaces.
     container:
       image: rust:1.95.0-bookworm
       options: --privileged
@@ -32,5 +32,5 @@ jobs:
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           bash .ci/run
-      # A separate step: a new advisory can fail it although the change is correct.
+      # A separate step, because a new advisory can fail it even if the change is correct.
       - run: make advisories

@@ -1,4 +1,5 @@
-# A tag `v…` publishes that version. Image and chart go to the registry of whoever owns the repository.
+# Pushing a `v…` tag publishes that version. The image and chart go to the repository owner's
+# registry.
 name: Release
 on:
   push:
@@ -39,7 +40,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    # Whoever builds the commit in this image gets the same bytes.
+    # The build is reproducible: the same commit in this image yields identical artifacts.
     container: rust:1.95.0-bookworm
     timeout-minutes: 240
     permissions:
@@ -56,10 +57,11 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           version=$(bash deploy/release/version)
           if [ "v$version" != "$GITHUB_REF_NAME" ]; then
-            echo "the tag is $GITHUB_REF_NAME, and Cargo.toml has $version: see \`make version\`" >&2
+            echo "the tag is $GITHUB_REF_NAME, but the version in Cargo.toml is $version: see \`make version\`" >&2
             exit 1
           fi
-          # Without musl the build goes on, with a plugin that starts more slowly. Not in a release.
+          # Without the musl target, the build falls back to a plugin that starts more slowly. A
+          # release must not do that.
           rustup target add {x86_64,aarch64}-unknown-linux-{gnu,musl}
           make release IMAGE="ghcr.io/${OWNER,,}/weft"
           bash deploy/release/notes "$version" >notes.md
@@ -71,7 +73,7 @@ jobs:
             notes.md
           if-no-files-found: error
 
-  # Has the rights to publish, and runs nothing of the repository.
+  # This job has permission to publish, so it runs no code from the repository.
   publish:
     needs: [check, build]
     runs-on: ubuntu-24.04
@@ -79,8 +81,8 @@ jobs:
     permissions:
       contents: write # the release
       packages: write # image and chart
-      id-token: write # signatures without a key
-      attestations: write # how it was built
+      id-token: write # keyless signing
+      attestations: write # build provenance
     env:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
@@ -101,7 +103,7 @@ jobs:
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
 
-          # The manifest names this digest, so it must stay the same.
+          # The Kubernetes manifest pins this digest, so the push must preserve it.
           skopeo copy --all --preserve-digests --digestfile digest --authfile ~/.docker/config.json \
             "oci-archive:weft-image-$version.tar" "docker://$registry/weft:$version"
           image=$(cat digest)
@@ -115,7 +117,7 @@ jobs:
           echo "image=$image" >>"$GITHUB_OUTPUT"
           echo "name=$registry/weft" >>"$GITHUB_OUTPUT"
           echo "directory=$PWD" >>"$GITHUB_OUTPUT"
-      # GitHub has attestations for public repositories, and for some plans.
+      # GitHub offers attestations only for public repositories and on some plans.
       - uses: actions/attest@59d89421af93a897026c735860bf21b6eb4f7b26 # v4.1.0
         if: ${{ !github.event.repository.private }}
         with:
@@ -126,9 +128,9 @@ jobs:
           subject-name: ${{ steps.push.outputs.name }}
           subject-digest: ${{ steps.push.outputs.image }}
           push-to-registry: true
-          # It would take one more right.
+          # A storage record would need an additional permission.
           create-storage-record: false
-      - name: Write the release
+      - name: Create the release
         env:
           DIRECTORY: ${{ steps.push.outputs.directory }}
         run: |

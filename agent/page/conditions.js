@@ -1,20 +1,20 @@
-// Conditions, with what to do and what they mean.
+// The Conditions view: each condition with its suggested fix and explanation.
 
 /** @import { Condition, Finding } from "./types.d.ts" */
-import { h, link, remark } from "./dom.js";
-import { amount, duration, mark } from "./words.js";
+import { h, link, mutedText } from "./dom.js";
+import { formatCount, formatDuration, mark } from "./words.js";
 
-/** What `agent explain` says, by reason, of those that a reader has opened. */
+/** Output of `agent explain` by reason, for the conditions that the user has expanded. */
 export const explanations = new Map(/** @type {[string, string][]} */ ([]));
 
-/** Commands are between backticks. @param {string} text */
+/** Renders text between backticks as code. @param {string} text */
 function withCode(text) {
   return text.split("`").map((part, index) => index % 2 ? h("code", {}, part) : part);
 }
 
 /** @param {[string, Condition]} example */
-function said([node, { message, since_s }]) {
-  const since = typeof since_s === "number" && ` (for ${duration(since_s)})`;
+function exampleLine([node, { message, since_s }]) {
+  const since = typeof since_s === "number" && ` (for ${formatDuration(since_s)})`;
   return h("p", {}, link("node", node), ": ", withCode(message), since);
 }
 
@@ -26,13 +26,13 @@ export function findingCard({ health, reason, count, examples }) {
     "article",
     {},
     h("h3", {}, mark(health, health === "ok" ? "note" : health), ` ${reason}`),
-    h("div", {}, examples.map(said), more > 0 && remark(`and ${amount(more)} more`)),
-    h("div", {}, [...hints].map((hint) => h("p", {}, h("b", {}, "To do: "), withCode(hint)))),
+    h("div", {}, examples.map(exampleLine), more > 0 && mutedText(`and ${formatCount(more)} more`)),
+    h("div", {}, [...hints].map((hint) => h("p", {}, h("b", {}, "What to do: "), withCode(hint)))),
     h(
       "details",
       { "data-reason": reason },
       h("summary", {}, "What it means"),
-      h("pre", {}, explanations.get(reason) ?? "Asking…"),
+      h("pre", {}, explanations.get(reason) ?? "Loading…"),
     ),
   );
 }
@@ -40,7 +40,7 @@ export function findingCard({ health, reason, count, examples }) {
 /** @param {Finding[]} findings */
 export function conditionsView(findings) {
   return [
-    h("h2", {}, "Conditions, the worst first"),
-    findings.length ? findings.map(findingCard) : remark("None."),
+    h("h2", {}, "Conditions, most severe first"),
+    findings.length ? findings.map(findingCard) : mutedText("None."),
   ];
 }

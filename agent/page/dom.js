@@ -1,6 +1,6 @@
-// Builds elements. Text only ever becomes text nodes: names come from users.
+// DOM helpers. Strings always become text nodes, never markup, because names are untrusted input.
 
-/** @import { Answer, Child } from "./types.d.ts" */
+/** @import { FetchResult, Child } from "./types.d.ts" */
 import { shortName } from "./names.js";
 
 /**
@@ -28,8 +28,8 @@ export function byId(id) {
 }
 
 /**
- * Gives `element` these children. It changes only what differs, so that focus, selected text and
- * scrolling outlast an update.
+ * Sets the children of `element`. Changes only what differs, so that focus, text selection and
+ * scroll position survive an update.
  * @param {Element} element
  * @param {Child[]} children
  */
@@ -39,63 +39,67 @@ export function show(element, ...children) {
 
 /**
  * @param {Element} old
- * @param {Element} wanted
+ * @param {Element} desired
  */
-function patch(old, wanted) {
-  const children = [...wanted.childNodes];
+function patch(old, desired) {
+  const children = [...desired.childNodes];
   while (old.childNodes.length > children.length) old.lastChild?.remove();
   children.forEach((child, index) => {
-    const there = old.childNodes[index];
-    if (!there) old.append(child);
-    else if (there instanceof Element && child instanceof Element && alike(there, child)) {
-      patch(there, child);
-    } else if (!there.isEqualNode(child)) there.replaceWith(child);
+    const existing = old.childNodes[index];
+    if (!existing) old.append(child);
+    else if (
+      existing instanceof Element && child instanceof Element && isSameShape(existing, child)
+    ) {
+      patch(existing, child);
+    } else if (!existing.isEqualNode(child)) existing.replaceWith(child);
   });
 }
 
 /**
- * Whether both have the same tag and attributes. `open` is the reader's choice.
+ * Returns whether both have the same tag and attributes. Ignores `open`, which the user controls.
  * @param {Element} one
  * @param {Element} other
  */
-function alike(one, other) {
+function isSameShape(one, other) {
   const names = [...one.getAttributeNames(), ...other.getAttributeNames()];
   return one.tagName === other.tagName &&
     names.every((name) => name === "open" || one.getAttribute(name) === other.getAttribute(name));
 }
 
 /**
- * A table that scrolls sideways on a narrow screen, also by keyboard.
+ * Wraps a table so that it scrolls horizontally on a narrow screen, also with the keyboard.
  * @param {string} label
  * @param {HTMLElement} content
  */
-export function scrolling(label, content) {
+export function scrollRegion(label, content) {
   return h("div", { class: "scroll", role: "region", "aria-label": label, tabindex: "0" }, content);
 }
 
 /**
  * @param {string} label
- * @param {string[]} heads
+ * @param {string[]} headers
  * @param {Child[][]} rows
  */
-export function table(label, heads, rows) {
-  const head = h("tr", {}, heads.map((text) => h("th", { scope: "col" }, text)));
+export function table(label, headers, rows) {
+  const head = h("tr", {}, headers.map((text) => h("th", { scope: "col" }, text)));
   const body = rows.map((row) => h("tr", {}, row.map((cell) => h("td", {}, cell))));
-  return scrolling(label, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));
+  return scrollRegion(label, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));
 }
 
 /** @param {Child[]} children */
-export function remark(...children) {
+export function mutedText(...children) {
   return h("p", { class: "faint" }, children);
 }
 
 /**
- * Says how much a list leaves out, if anything.
+ * Renders a notice if a list is truncated.
  * @param {number} shown
  * @param {number} all
  */
-export function leftOut(shown, all) {
-  return remark(all > shown && `${shown} of ${all.toLocaleString("en")}. Search to find others.`);
+export function truncationNotice(shown, all) {
+  return mutedText(
+    all > shown && `Showing ${shown} of ${all.toLocaleString("en")}. Search to find the rest.`,
+  );
 }
 
 /**
@@ -110,9 +114,9 @@ export function link(view, name) {
 
 /**
  * @template T
- * @param {Answer<T>} answer
+ * @param {FetchResult<T>} result
  * @param {(value: T) => Child} render
  */
-export function answered(answer, render) {
-  return answer.value ? render(answer.value) : remark(answer.error ?? "Asking…");
+export function renderResult(result, render) {
+  return result.value ? render(result.value) : mutedText(result.error ?? "Loading…");
 }

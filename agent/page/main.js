@@ -1,18 +1,18 @@
-// Asks the agent, and shows the view that the address names: #map, #node/NAME, #flows/POD.
+// Polls the agent, and shows the view that the URL fragment selects: #map, #node/NAME, #flows/POD.
 
-/** @import { Answer, Child, Flows, Network, NodeReport } from "./types.d.ts" */
+/** @import { FetchResult, Child, Flows, Network, NodeReport } from "./types.d.ts" */
 import { addressesView } from "./addresses.js";
 import { conditionsView, explanations } from "./conditions.js";
-import { answered, byId, h, remark, show } from "./dom.js";
+import { byId, h, mutedText, renderResult, show } from "./dom.js";
 import { flowTable } from "./flows.js";
 import { NetworkMap } from "./map.js";
 import { setNodeNames, shortName } from "./names.js";
 import { nodeView } from "./node.js";
 import { listsView, matrixView } from "./paths.js";
-import { counted, mark } from "./words.js";
+import { mark, pluralize } from "./words.js";
 
-/** Milliseconds. The agent gives up on a request sooner. */
-const PATIENCE = 25_000;
+/** Longer than the agent's own request timeout. */
+const REQUEST_TIMEOUT_MS = 25_000;
 const SECOND = 1000;
 
 const searchField = /** @type {HTMLInputElement} */ (byId("search"));
@@ -29,7 +29,7 @@ function sleep(ms) {
  * @param {AbortSignal} [signal]
  */
 async function fetchText(path, signal) {
-  const timeout = AbortSignal.timeout(PATIENCE);
+  const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   const options = { signal: signal ? AbortSignal.any([signal, timeout]) : timeout };
   const response = await fetch(path, options).catch(() => {
     throw new Error("the agent cannot be reached");
@@ -45,63 +45,63 @@ function messageOf(error) {
 }
 
 /**
- * One document of the agent, kept up to date while somebody can see it.
+ * Polls one JSON endpoint of the agent while the page is visible and not paused.
  * @template T
  */
 class Feed {
-  /** @type {Answer<T>} */
-  answer = {};
-  /** The last document, also while there is an error. @type {T | undefined} */
+  /** @type {FetchResult<T>} */
+  result = {};
+  /** The last successful response, kept during errors. @type {T | undefined} */
   last;
   path = "";
   stop = new AbortController();
 
   /**
-   * @param {() => number} pause milliseconds between an answer and the next request
-   * @param {(last: T) => string} [suffix] what the next request adds to the path
+   * @param {() => number} delay milliseconds between a response and the next request
+   * @param {(last: T) => string} [suffix] returns the text to append to the next request's path
    */
-  constructor(pause, suffix = () => "") {
-    this.pause = pause;
+  constructor(delay, suffix = () => "") {
+    this.delay = delay;
     this.suffix = suffix;
   }
 
-  /** @param {string} path empty for none */
+  /** @param {string} path the endpoint to poll; empty to stop polling */
   follow(path) {
     if (path === this.path) return;
     this.stop.abort();
-    Object.assign(this, { path, answer: {}, last: undefined, stop: new AbortController() });
+    Object.assign(this, { path, result: {}, last: undefined, stop: new AbortController() });
     if (path) this.run(this.stop.signal);
   }
 
   /** @param {AbortSignal} signal */
   async run(signal) {
     while (!signal.aborted) {
-      const wanted = () => !(this.last && (paused || document.hidden));
-      if (!wanted()) {
+      const shouldPoll = () => !(this.last && (paused || document.hidden));
+      if (!shouldPoll()) {
         await sleep(SECOND / 4);
         continue;
       }
-      /** @type {Answer<T>} */
-      const answer = await fetchText(this.path + (this.last ? this.suffix(this.last) : ""), signal)
+      /** @type {FetchResult<T>} */
+      const result = await fetchText(this.path + (this.last ? this.suffix(this.last) : ""), signal)
         .then((text) => ({ value: JSON.parse(text) }))
         .catch((error) => ({ error: messageOf(error) }));
-      if (signal.aborted || !wanted()) continue;
-      this.answer = answer;
-      this.last = answer.value ?? this.last;
+      if (signal.aborted || !shouldPoll()) continue;
+      this.result = result;
+      this.last = result.value ?? this.last;
       render();
-      await sleep(answer.error ? 2 * SECOND : this.pause());
+      await sleep(result.error ? 2 * SECOND : this.delay());
     }
   }
 }
 
-/** The agent answers as soon as it has a new round. @type {Feed<Network>} */
+/** Long poll: the agent responds once it has a new round. @type {Feed<Network>} */
 const networkFeed = new Feed(() => 0, (last) => `?after=${last.round}`);
 /** @type {Feed<NodeReport>} */
 const nodeFeed = new Feed(() => SECOND);
-/** Each node that is asked costs the agent something. @type {Feed<Flows>} */
+/** Each queried node adds load, so larger clusters poll less often. @type {Feed<Flows>} */
 const flowsFeed = new Feed(() => {
-  const asked = route().view === "flows" ? networkFeed.last?.nodes.length ?? 1 : 1;
-  return SECOND * Math.min(Math.ceil(asked / 8), 16);
+  const queried = route().view === "flows" ? networkFeed.last?.nodes.length ?? 1 : 1;
+  return SECOND * Math.min(Math.ceil(queried / 8), 16);
 });
 
 function route() {
@@ -114,24 +114,24 @@ function route() {
 }
 
 /** @param {Network} network */
-function summarise(network) {
+function renderSummary(network) {
   const { nodes, health, findings, seen_from } = network;
   const silent = nodes.filter((node) => node.silent).length;
-  const unasked = nodes.filter((node) => !node.health).length;
+  const pending = nodes.filter((node) => !node.health).length;
   const paths = nodes.flatMap((node) => node.paths ?? []);
   const failing = paths.filter((path) => path.state === "failing").length;
-  const clear = paths.filter((path) => path.encrypted === false).length;
-  const troubles = findings.filter((finding) => finding.health !== "ok").length;
+  const unencrypted = paths.filter((path) => path.encrypted === false).length;
+  const problems = findings.filter((finding) => finding.health !== "ok").length;
   const parts = [
-    counted(nodes.length, "node"),
+    pluralize(nodes.length, "node"),
     silent && `${silent} silent`,
-    unasked && `${unasked} not asked yet`,
-    failing && `${counted(failing, "path")} failing`,
-    clear && `${counted(clear, "path")} not encrypted`,
-    troubles && counted(troubles, "condition"),
+    pending && `${pending} not queried yet`,
+    failing && `${pluralize(failing, "path")} failing`,
+    unencrypted && `${pluralize(unencrypted, "path")} not encrypted`,
+    problems && pluralize(problems, "condition"),
     `seen from ${shortName(seen_from)}`,
   ];
-  // Probes notice a failing path some seconds before its nodes make a condition of it.
+  // Probes detect a failing path a few seconds before its nodes raise a condition.
   const state = failing && health === "ok" ? "degraded" : health;
   show(byId("summary"), "Cluster ", mark(state), ` · ${parts.filter(Boolean).join(" · ")}`);
   document.title = `weft: ${state}`;
@@ -162,24 +162,24 @@ function content(network) {
       return conditionsView(byReason.length ? byReason : byNode);
     }
     case "flows":
-      return [h("h2", {}, "Who talks to whom"), answered(flowsFeed.answer, flowTable)];
+      return [h("h2", {}, "Cluster flows"), renderResult(flowsFeed.result, flowTable)];
     case "node": {
       const node = network.nodes.find((node) => node.name === argument);
-      if (!node) return remark(`There is no node ${argument}.`);
-      return nodeView(node, nodeFeed.answer, flowsFeed.answer, search);
+      if (!node) return mutedText(`Node ${argument} not found.`);
+      return nodeView(node, nodeFeed.result, flowsFeed.result, search);
     }
     default:
-      return remark("There is no such view.");
+      return mutedText("Unknown view.");
   }
 }
 
 function render() {
-  const { last: network, answer: { error } } = networkFeed;
-  show(byId("trouble"), error && `No news: ${error}. Trying again.`);
+  const { last: network, result: { error } } = networkFeed;
+  show(byId("trouble"), error && `Update failed: ${error}. Retrying.`);
   document.body.classList.toggle("stale", Boolean(error));
   if (!network) return;
   setNodeNames(network.nodes.map((node) => node.name));
-  summarise(network);
+  renderSummary(network);
   byId("map-view").hidden = route().view !== "map";
   show(byId("view"), content(network));
 }
@@ -199,11 +199,11 @@ function navigate() {
     if (tab.getAttribute("href") === `#${view}`) tab.setAttribute("aria-current", "page");
     else tab.removeAttribute("aria-current");
   }
-  const ofPods = view === "node" || view === "flows";
+  const searchesPods = view === "node" || view === "flows";
   searchField.value = view === "node" ? "" : argument;
-  searchField.placeholder = ofPods ? "Pod or namespace" : "Node or condition";
+  searchField.placeholder = searchesPods ? "Pod or namespace" : "Node or condition";
   searchField.ariaLabel = `Search: ${searchField.placeholder}`;
-  // What had the focus is about to vanish.
+  // The focused element is about to be removed.
   if (document.activeElement?.closest("main")) byId("view").focus({ preventScroll: true });
   scrollTo(0, 0);
   followView();
@@ -218,10 +218,10 @@ async function explain({ target }) {
   render();
 }
 
-let typing = 0;
+let searchDebounceTimer = 0;
 searchField.oninput = () => {
-  clearTimeout(typing);
-  typing = setTimeout(followView, SECOND / 4);
+  clearTimeout(searchDebounceTimer);
+  searchDebounceTimer = setTimeout(followView, SECOND / 4);
 };
 byId("pause").onclick = () => {
   paused = !paused;

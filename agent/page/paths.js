@@ -1,15 +1,15 @@
-// Nodes and paths as lists, and as a matrix.
+// The node and path tables, and the Matrix view.
 
 /** @import { Network, NetworkNode, Path } from "./types.d.ts" */
-import { h, leftOut, link, remark, scrolling, table } from "./dom.js";
+import { h, link, mutedText, scrollRegion, table, truncationNotice } from "./dom.js";
 import { shortName } from "./names.js";
-import { amount, mark, nodeMark, roundTrip, stateOf } from "./words.js";
+import { formatCount, formatRtt, mark, nodeMark, stateOf } from "./words.js";
 
-const MOST_LISTED = 50;
+const MAX_LIST_ROWS = 50;
 const MATRIX_SIZE = 32;
-/** Up to so many nodes, a cell has room for numbers. */
-const ROOMY = 12;
-/** Pixels that a column with numbers needs. The row headers count as two columns. */
+/** Maximum number of nodes at which matrix cells show numbers. */
+const MAX_DETAILED_NODES = 12;
+/** Width in pixels of a column with numbers. The row headers count as two columns. */
 const MIN_COLUMN_WIDTH = 88;
 
 /** @param {Path} path */
@@ -22,7 +22,7 @@ function pathMark(path) {
 
 /** @param {Path} path */
 function loss(path) {
-  return path.loss_percent === undefined ? "" : `${path.loss_percent} % lost`;
+  return path.loss_percent === undefined ? "" : `${path.loss_percent}% loss`;
 }
 
 /** @param {Path} path */
@@ -30,21 +30,21 @@ function encryption(path) {
   return path.encrypted === undefined ? "" : path.encrypted ? "encrypted" : "not encrypted";
 }
 
-/** @param {[string, Path][]} paths each with the node where it begins */
+/** @param {[string, Path][]} paths each with its source node */
 export function pathTable(paths) {
   const rows = paths.map(([from, path]) => [
     link("node", from),
     link("node", path.to),
     pathMark(path),
-    roundTrip(path.rtt_us),
+    formatRtt(path.rtt_us),
     loss(path),
     encryption(path) || "off",
   ]);
-  return table("Paths", ["From", "To", "State", "Round trip", "Loss", "Encryption"], rows);
+  return table("Paths", ["From", "To", "State", "RTT", "Loss", "Encryption"], rows);
 }
 
 /**
- * What the map shows, in words.
+ * Renders the map's content as tables.
  * @param {NetworkNode[]} nodes
  */
 export function listsView(nodes) {
@@ -54,34 +54,34 @@ export function listsView(nodes) {
         .map((path) => /** @type {[string, Path]} */ ([name, path]))
     )
   );
-  const rows = nodes.slice(0, MOST_LISTED).map((node) => [
+  const rows = nodes.slice(0, MAX_LIST_ROWS).map((node) => [
     link("node", node.name),
     nodeMark(node),
     node.reasons?.join(", "),
-    amount(node.leases),
+    formatCount(node.leases),
   ]);
   return [
     h(
       "section",
       {},
       faults.length > 0 && [
-        h("h2", {}, "Paths with a fault"),
-        pathTable(faults.slice(0, MOST_LISTED)),
-        leftOut(MOST_LISTED, faults.length),
+        h("h2", {}, "Unhealthy paths"),
+        pathTable(faults.slice(0, MAX_LIST_ROWS)),
+        truncationNotice(MAX_LIST_ROWS, faults.length),
       ],
     ),
     h("h2", {}, "Nodes"),
     table("Nodes", ["Node", "State", "Conditions", "Addresses in use"], rows),
-    leftOut(MOST_LISTED, nodes.length),
+    truncationNotice(MAX_LIST_ROWS, nodes.length),
   ];
 }
 
 /**
- * The nodes of a matrix: both ends of paths with a fault, then the worst others.
+ * Picks the nodes for the matrix: both ends of faulty paths, then the least healthy of the rest.
  * @param {Network} network
  * @param {NetworkNode[]} nodes
  */
-function mostTelling(network, nodes) {
+function pickMatrixNodes(network, nodes) {
   const named = new Map(network.nodes.map((node) => [node.name, node]));
   const ends = nodes.flatMap(({ name, paths = [] }) => paths.flatMap((path) => [name, path.to]));
   const names = [...new Set([...ends, ...nodes.map((node) => node.name)])].slice(0, MATRIX_SIZE);
@@ -90,13 +90,13 @@ function mostTelling(network, nodes) {
 
 /**
  * @param {Network} network
- * @param {NetworkNode[]} nodes those that the search has found
+ * @param {NetworkNode[]} nodes the nodes that match the search
  */
 export function matrixView(network, nodes) {
-  const shown = network.complete ? [...nodes] : mostTelling(network, nodes);
+  const shown = network.complete ? [...nodes] : pickMatrixNodes(network, nodes);
   shown.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   const fits = (shown.length + 2) * MIN_COLUMN_WIDTH <= document.body.clientWidth;
-  const roomy = shown.length <= ROOMY && fits;
+  const detailed = shown.length <= MAX_DETAILED_NODES && fits;
   /**
    * @param {NetworkNode} from
    * @param {NetworkNode} to
@@ -108,8 +108,8 @@ export function matrixView(network, nodes) {
       const known = !network.complete && from.health && !from.silent && !to.silent;
       return h("td", { class: "faint" }, known ? "·" : "?");
     }
-    const facts = [roundTrip(path.rtt_us), loss(path), encryption(path)].filter(Boolean).join(", ");
-    if (roomy) return h("td", {}, pathMark(path), h("small", {}, facts));
+    const facts = [formatRtt(path.rtt_us), loss(path), encryption(path)].filter(Boolean).join(", ");
+    if (detailed) return h("td", {}, pathMark(path), h("small", {}, facts));
     const title = `${from.name} to ${to.name}: ${pathMark(path).textContent} ${facts}`;
     return h("td", { title, "aria-label": title }, mark(path.state, ""));
   };
@@ -125,18 +125,18 @@ export function matrixView(network, nodes) {
   });
   const matrix = h(
     "table",
-    { class: roomy ? "matrix" : "matrix dense" },
+    { class: detailed ? "matrix" : "matrix dense" },
     h("thead", {}, h("tr", {}, h("td", { class: "faint" }, "from \\ to"), head)),
     h("tbody", {}, rows),
   );
   return [
     h("h2", {}, "Paths"),
-    scrolling("Matrix", matrix),
-    remark(
-      "● OK, ↷ detour, ▲ lossy, ✕ failing, ○ not probed yet, ? not known",
-      !network.complete && ", · no fault reported. A node's own page has its round trips",
-      ". A probe goes there and back, so a fault in one direction shows in both.",
+    scrollRegion("Matrix", matrix),
+    mutedText(
+      "● OK, ↷ detour, ▲ lossy, ✕ failing, ○ not probed yet, ? unknown",
+      !network.complete && ", · no fault reported. Open a node to see its round-trip times",
+      ". Probes are round trips, so a fault in one direction shows in both.",
     ),
-    leftOut(shown.length, nodes.length),
+    truncationNotice(shown.length, nodes.length),
   ];
 }

@@ -1,4 +1,4 @@
-// The agent's JSON, as far as the page uses it: proto/src/api/network.rs and flows.rs.
+// The parts of the agent's JSON that the web UI uses: proto/src/api/network.rs and flows.rs.
 
 export type Health = "ok" | "degraded" | "broken";
 export type PathState = "ok" | "unknown" | "detour" | "lossy" | "failing";
@@ -74,7 +74,7 @@ export interface NodeReport {
   }[];
 }
 
-export interface End {
+export interface FlowEndpoint {
   address: string | null;
   port: number | null;
   name: string | null;
@@ -82,9 +82,9 @@ export interface End {
 
 export interface Flow {
   node: string;
-  from: End;
-  to: End;
-  service: End | null;
+  from: FlowEndpoint;
+  to: FlowEndpoint;
+  service: FlowEndpoint | null;
   protocol: string;
   connections: number;
   open: number;
@@ -101,8 +101,8 @@ export interface Flows {
   notes: string[];
 }
 
-/** What the agent has answered, or why it has not. Neither: not yet. */
-export interface Answer<T> {
+/** The agent's response, or an error. Both are absent while the first request is pending. */
+export interface FetchResult<T> {
   value?: T;
   error?: string;
 }

@@ -1,9 +1,9 @@
-// Numbers and states in words.
+// Formatting of numbers and states.
 
 /** @import { NetworkNode } from "./types.d.ts" */
 import { h } from "./dom.js";
 
-export const SIGNS = {
+export const STATE_SYMBOLS = {
   ok: "●",
   degraded: "▲",
   broken: "◆",
@@ -15,12 +15,12 @@ export const SIGNS = {
 };
 
 /**
- * A state by shape, word and colour.
- * @param {keyof typeof SIGNS} state
+ * Renders a state as a symbol, a label and a color.
+ * @param {keyof typeof STATE_SYMBOLS} state
  * @param {string} [word]
  */
 export function mark(state, word = state === "ok" ? "OK" : state) {
-  const sign = h("span", { "aria-hidden": "true" }, `${SIGNS[state]} `);
+  const sign = h("span", { "aria-hidden": "true" }, `${STATE_SYMBOLS[state]} `);
   return h("span", { class: `mark ${state}` }, sign, word);
 }
 
@@ -31,11 +31,11 @@ export function stateOf(node) {
 
 /** @param {NetworkNode} node */
 export function nodeMark(node) {
-  return mark(stateOf(node), node.health ? undefined : "not asked yet");
+  return mark(stateOf(node), node.health ? undefined : "not queried yet");
 }
 
 /** @param {number} number */
-export function amount(number) {
+export function formatCount(number) {
   return number < 1e12 ? number.toLocaleString("en") : number.toExponential(1);
 }
 
@@ -44,12 +44,12 @@ export function amount(number) {
  * @param {string} word
  * @param {string} [plural]
  */
-export function counted(number, word, plural = `${word}s`) {
-  return `${amount(number)} ${number === 1 ? word : plural}`;
+export function pluralize(number, word, plural = `${word}s`) {
+  return `${formatCount(number)} ${number === 1 ? word : plural}`;
 }
 
 /** @param {number} bytes */
-export function size(bytes) {
+export function formatBytes(bytes) {
   const units = ["B", "kB", "MB", "GB", "TB"];
   let unit = 0;
   for (; bytes >= 999.5 && unit < units.length - 1; unit++) bytes /= 1000;
@@ -57,12 +57,12 @@ export function size(bytes) {
 }
 
 /** @param {number | undefined} us */
-export function roundTrip(us) {
+export function formatRtt(us) {
   return us === undefined ? "" : `${(us / 1000).toFixed(us < 1000 ? 2 : us < 1e4 ? 1 : 0)} ms`;
 }
 
 /** @param {number} seconds */
-export function duration(seconds) {
+export function formatDuration(seconds) {
   if (seconds < 120) return `${seconds} s`;
   if (seconds < 7200) return `${Math.floor(seconds / 60)} min`;
   if (seconds < 172800) return `${Math.floor(seconds / 3600)} h`;

@@ -1,8 +1,8 @@
-# Removes everything weft put on the nodes. Pods on weft lose their network: delete them
-# first. How, and what comes after: docs/install.md, "Remove weft".
+# Removes everything that weft installed on the nodes. Pods on weft's network lose connectivity, so
+# delete them first. For the full procedure, see docs/install.md, "Remove weft".
 #
 #   kubectl apply -k deploy/cleanup
-#   kubectl -n kube-system rollout status daemonset/weft-cleanup   # done on every node
+#   kubectl -n kube-system rollout status daemonset/weft-cleanup   # waits for all nodes
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -28,7 +28,7 @@ spec:
     spec:
       hostNetwork: true
       priorityClassName: system-node-critical
-      # It asks nobody anything.
+      # The cleanup does not use the Kubernetes API.
       automountServiceAccountToken: false
       enableServiceLinks: false
       nodeSelector:
@@ -43,7 +43,7 @@ spec:
           level: s0
           type: spc_t
       initContainers:
-        # Repeated until it succeeds: it refuses while an agent still runs.
+        # Retried until it succeeds. It fails while an agent is still running on the node.
         - name: cleanup
           image: localhost/weft:0.1.0
           imagePullPolicy: IfNotPresent
@@ -58,7 +58,7 @@ spec:
             runAsUser: 0
             capabilities:
               drop: [ALL]
-              # The second for directories that are not root's: see ../daemonset.yaml.
+              # DAC_OVERRIDE is for directories that root does not own: see ../daemonset.yaml.
               add: [NET_ADMIN, DAC_OVERRIDE]
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
@@ -73,13 +73,14 @@ spec:
             - name: sysctl-net
               mountPath: /host/proc/sys/net
       containers:
-        # A DaemonSet's pod must go on; this one does nothing any more.
+        # A DaemonSet's pod must keep running, so this container idles.
         - name: done
           image: localhost/weft:0.1.0
           imagePullPolicy: IfNotPresent
           command: [/usr/bin/agent, cleanup, --stay]
-          # Nothing listens there. It is the port of the agent's pods, so none of them is put beside
-          # this one. After a reboot this one could be first, and remove a state that is in use again.
+          # Nothing listens on this port. The agent pods declare it too, so the port conflict keeps
+          # them from being scheduled next to this pod. Otherwise, after a reboot, this pod could
+          # start first and remove state that is in use again.
           ports:
             - containerPort: 6782
           resources:
@@ -122,7 +123,7 @@ spec:
           hostPath:
             path: /etc/cni/net.d
             type: DirectoryOrCreate
-        # What another network plugin needs is put back there.
+        # To restore the sysctls that another CNI plugin needs.
         - name: sysctl-net
           hostPath:
             path: /proc/sys/net

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Packs programs and their image, once they are built, with all else that a version consists of.
-# The same programs give the same bytes, whenever and wherever.
-# usage: deploy/release/pack.sh DIRECTORY ARCH=PROGRAMS...
-#   DIRECTORY has the image already, as weft-image-VERSION.tar, and the licences of what is in the
-#   programs, as weft-VERSION-licences.txt
-#   IMAGE=ghcr.io/OWNER/weft   where the image will be pulled from; manifest and chart then name
-#                              its digest as well. An image that is loaded by hand has none
-#   SOURCE=https://github.com/OWNER/weft   where the pages are that alerts lead to
+# Packages the built binaries and image, together with the other release artifacts.
+# The output is reproducible: the same binaries give identical files at any time, on any machine.
+# usage: deploy/release/pack.sh DIRECTORY ARCH=BIN_DIR...
+#   DIRECTORY must already contain the image, as weft-image-VERSION.tar, and the third-party
+#   licenses, as weft-VERSION-licences.txt
+#   IMAGE=ghcr.io/OWNER/weft   where the image will be pulled from; the manifest and chart then
+#                              also pin its digest. A manually loaded image has no digest
+#   SOURCE=https://github.com/OWNER/weft   the repository URL, for the alerts' runbook links
 set -euo pipefail
 out=$(realpath "$1")
 shift
 programs=()
-for one in "$@"; do programs+=("${one%%=*}=$(realpath "${one#*=}")"); done
+for entry in "$@"; do programs+=("${entry%%=*}=$(realpath "${entry#*=}")"); done
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 version=$(bash deploy/release/version)
 export LC_ALL=C TZ=UTC SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
@@ -19,12 +19,12 @@ umask 022
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-archive() { # FILE DIRECTORY: a directory of $work, without a trace of who packed it
+archive() { # FILE DIRECTORY: archives a directory in $work, with normalized metadata
     tar -C "$work" -c "$2" --sort=name --format=ustar --owner=0 --group=0 --numeric-owner \
         --mode=u=rwX,go=rX --mtime="@$SOURCE_DATE_EPOCH" | gzip -9n >"$out/$1"
 }
 
-# The manifests, with the image's name.
+# Write the manifests with the release's image reference.
 image=localhost/weft:$version
 if [ -n "${IMAGE:-}" ]; then
     digest=$(tar -xOf "$out/weft-image-$version.tar" index.json | grep -o 'sha256:[0-9a-f]*')
@@ -38,7 +38,7 @@ manifest() { # FILE NEW
 manifest deploy/daemonset.yaml weft.yaml
 manifest deploy/cleanup/daemonset.yaml weft-cleanup.yaml
 cp deploy/alerts.yaml "$out/weft-alerts.yaml"
-# With addresses in front, nobody needs to be told how to put them there.
+# Make the runbook URLs absolute, and remove the comment that explains how to do so.
 [ -z "${SOURCE:-}" ] ||
     sed -i "/^#$/,/^# *sed /d; s|runbook_url: docs/|runbook_url: $SOURCE/blob/v$version/docs/|" \
         "$out/weft-alerts.yaml"
@@ -53,18 +53,18 @@ cp "$out/weft-cleanup.yaml" "$work/weft/files/cleanup.yaml"
 cp "$out/weft-alerts.yaml" "$work/weft/files/alerts.yaml"
 archive "weft-chart-$version.tgz" weft
 
-for one in "${programs[@]}"; do
-    arch=${one%%=*} from=${one#*=}
+for entry in "${programs[@]}"; do
+    arch=${entry%%=*} bin_dir=${entry#*=}
 
     directory=weft-$version-linux-$arch
-    install -D -t "$work/$directory" "$from/agent" "$from/weft"
+    install -D -t "$work/$directory" "$bin_dir/agent" "$bin_dir/weft"
     install -m 644 -t "$work/$directory" LICENSE CHANGELOG.md \
         deploy/package/{README,weft.service,weft.default}
     install -m 644 "$out/weft-$version-licences.txt" "$work/$directory/LICENCES-OF-OTHERS"
     archive "$directory.tar.gz" "$directory"
 
     root=$work/deb-$arch
-    install -D -t "$root/usr/lib/weft" "$from/agent" "$from/weft"
+    install -D -t "$root/usr/lib/weft" "$bin_dir/agent" "$bin_dir/weft"
     install -D -m 644 -t "$root/usr/lib/systemd/system" deploy/package/weft.service
     install -D -m 644 deploy/package/weft.default "$root/etc/default/weft"
     install -D -m 644 deploy/package/copyright "$root/usr/share/doc/weft/copyright"
@@ -74,7 +74,7 @@ for one in "${programs[@]}"; do
     ln -s ../lib/weft/agent "$root/usr/bin/weft-agent"
     install -t "$root/DEBIAN" deploy/package/{postinst,prerm,postrm}
     echo /etc/default/weft >"$root/DEBIAN/conffiles"
-    # Of the files alone: what a directory takes differs between file systems.
+    # Count only regular files, because directory sizes differ between file systems.
     size=$(find "$root/usr" "$root/etc" -type f -printf '%s\n' | awk '{ all += $1 } END { print int(all / 1024) + 1 }')
     cat >"$root/DEBIAN/control" <<END
 Package: weft
@@ -87,14 +87,14 @@ Recommends: iproute2
 Suggests: podman, nftables
 Section: net
 Priority: optional
-Description: container network for machines of your own
- The agent connects the containers of this machine with those of others, and
- gives them addresses; podman and other runtimes ask for them by the CNI
- plugin that comes with it. "agent lab" runs a whole cluster on one machine, to
- try it. Kubernetes nodes need no package: there, a DaemonSet brings the agent.
+Description: multi-host container network and CNI plugin
+ The agent assigns IP addresses to this machine's containers and connects them
+ to containers on other machines. podman and other runtimes use it through the
+ included CNI plugin. "agent lab" runs a demo cluster on one machine.
+ Kubernetes nodes do not need this package: a DaemonSet runs the agent there.
 END
     find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
-    # GitHub would make a dot of a `~` in the name of a file, which SHA256SUMS then does not have.
+    # No `~` in the file name: GitHub would replace it with a dot, and SHA256SUMS would not match.
     dpkg-deb --root-owner-group -Zxz --build "$root" "$out/weft_${version}_$arch.deb" >/dev/null
 done
 (cd "$out" && find . -type f ! -name SHA256SUMS -printf '%P\n' | sort | xargs sha256sum >"$work/sums")

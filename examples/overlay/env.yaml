@@ -1,4 +1,5 @@
-# Variables of the agent: docs/configuration.md. The rest of the manifest stays.
+# Sets the agent's environment variables (docs/configuration.md). The rest of the manifest is
+# unchanged.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -10,10 +11,10 @@ spec:
       containers:
         - name: weft
           env:
-            # The pod network, one of each family. Takes effect when the cluster is founded.
+            # The pod CIDR, one per IP family. Takes effect when the cluster is bootstrapped.
             - name: IPALLOC_RANGE
               value: 10.48.0.0/12,fd00:10:48::/48
-            # Of pod interfaces: 50 less than the smallest MTU between nodes, 70 over IPv6; with
-            # ENCRYPTION, 110 or 150 less.
+            # The pod MTU: the smallest MTU between nodes minus 50, or minus 70 on an IPv6 underlay.
+            # With ENCRYPTION, subtract 110 or 150 instead.
             - name: MTU
               value: "1400"

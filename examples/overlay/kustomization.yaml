@@ -1,13 +1,13 @@
-# An example: copy it, change it, then   kubectl apply -k examples/overlay
-# It needs kubectl 1.21 or later, also for an older cluster.
+# Example overlay. Copy and edit it, then run:   kubectl apply -k examples/overlay
+# It needs kubectl 1.21 or later, even for an older cluster.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - namespace.yaml
   - ../../deploy
-# Another namespace: ConfigMap and Secret `weft` are kept there, too.
+# Installs weft in its own namespace, which also holds the ConfigMap and Secret `weft`.
 namespace: weft-system
-# Your registry; in cleanup/kustomization.yaml, too.
+# Set your registry here and in cleanup/kustomization.yaml.
 images:
   - name: localhost/weft
     newName: registry.example.com/weft

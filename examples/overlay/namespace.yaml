@@ -1,4 +1,4 @@
-# The agents use the host's network and directories, which other levels forbid.
+# The agents use hostNetwork and hostPath volumes, which the other Pod Security levels forbid.
 apiVersion: v1
 kind: Namespace
 metadata:

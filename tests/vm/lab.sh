@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# In the virtual machine: do pods reach each other there?
-# usage: lab.sh DIRECTORY [OPTION OF `agent lab`...]    the directory has agent and plugin
+# Runs inside the VM, and checks pod-to-pod connectivity there.
+# usage: lab.sh DIRECTORY [`agent lab` OPTION...]    DIRECTORY contains the agent and the plugin
 set -euo pipefail
 directory=$1
 shift
-# Else the kernel loads them one by one while it takes the first rules, and that over and over: half
-# a minute where the processor is emulated.
+# Preload the modules. Otherwise the kernel loads them one at a time while it applies the first
+# ruleset, and starts over after each, which takes half a minute on an emulated CPU.
 modprobe -a bridge veth vxlan nf_tables nft_ct nft_nat nft_chain_nat nft_masq
 exec "$directory/agent" lab --check --nodes 2 "$@"

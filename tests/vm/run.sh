@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Runs a command on Debian's kernel, for tests of what the kernel or the processor of this machine
-# may lack:
+# Runs a command in a VM with Debian's kernel, to test features that the host's kernel or CPU may
+# lack:
 #   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64, VM_CLOCK=instructions
-#   VM_KERNEL=linux-image-6.12-amd64   another of Debian's kernels, by its meta package
+#   VM_KERNEL=linux-image-6.12-amd64   a different Debian kernel, by metapackage name
 #   VM_SUITE=bullseye                  the kernel of another Debian release, here Linux 5.10
 #   VM_MODULES="vxlan nf_tables"       modules to load first; each takes seconds under emulation
-#   VM_CARDS="e1000e vmxnet3"          two network cards of each of QEMU's models, with a cable between
-# The command runs as root in a virtual machine that has this machine's files, environment and
-# directory; on arm64 those of Debian instead, and of this machine the checkout alone. What it
-# writes is gone afterwards, but for the agents' logs in target/weft-logs.
-# The kernel is kept in WEFT_CACHE/linux*, with arm64's files in WEFT_CACHE/arm64; remove that to get
-# the present ones.
-# KVM is not used: where this machine is a virtual one itself, it may hang. So times in there tell
-# mostly how slow the emulation is. With VM_CLOCK=instructions they are those of one processor that
-# does an instruction in a nanosecond, and the run takes longer.
+#   VM_CARDS="e1000e vmxnet3"          a connected pair of NICs for each listed QEMU model
+# The command runs as root, with the host's file system, environment and working directory. On
+# arm64, the VM has a Debian root file system instead, and only the checkout from the host. Writes
+# are discarded, except for the agents' logs in target/weft-logs.
+# The kernel is cached in WEFT_CACHE/linux*, and the arm64 files in WEFT_CACHE/arm64. Delete them to
+# download current versions.
+# KVM is not used, because it may hang if the host is itself a VM. Timings in the VM therefore
+# mostly reflect emulation overhead. With VM_CLOCK=instructions (QEMU icount), they are those of a
+# single CPU that executes one instruction per nanosecond, and the run takes longer.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 checkout=$(cd "$here/../.." && pwd)
@@ -28,8 +28,8 @@ die() {
     exit 99
 }
 
-# Debian's files for arm64, without a package of this machine's being touched: what a lab needs, and
-# what helps to see what is wrong in there.
+# Builds an arm64 Debian root file system without changing the host's packages. It has what a lab
+# needs, plus debugging tools.
 get_arm64() {
     local name apt
     mkdir -p "$cache"
@@ -51,7 +51,7 @@ get_arm64() {
         die "cannot download Debian's packages for arm64"
     }
     for name in "$lists"/cache/archives/*.deb; do dpkg-deb -x "$name" "$new"; done
-    # What the packages themselves would do when they are installed.
+    # Do what the packages' maintainer scripts would do on installation.
     ln -sf bash "$new/bin/sh"
     ln -sf mawk "$new/usr/bin/awk"
     echo root:x:0:0:root:/root:/bin/sh >"$new/etc/passwd"
@@ -70,7 +70,8 @@ get_kernel() {
     new=$(mktemp -d "$kernel.XXXXXX")
     trap 'rm -rf "$new"' EXIT
     if [ -n "$suite" ]; then
-        # That release's package lists, from this machine's mirror, without touching its own lists.
+        # Fetch that release's package lists from the host's mirror, without changing the host's
+        # lists.
         mkdir -p "$new/apt/lists/partial"
         apt-get indextargets --format '$(LABEL) $(REPO_URI)' 'Created-By: Packages' |
             awk -v suite="$suite" '$1 == "Debian" && !seen++ { print "deb", $2, suite, "main" }' \
@@ -81,14 +82,14 @@ get_kernel() {
         apt-get "${apt[@]}" -qq update || die "cannot fetch the package lists of $suite"
     fi
     package=$(apt-cache "${apt[@]}" depends "$meta" | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
-        die "there is no package $meta: this needs Debian on x86_64; there, run \`apt-get update\`"
+        die "package $meta not found: this needs Debian on x86_64; on such a host, run \`apt-get update\`"
     (cd "$new" && apt-get "${apt[@]}" -q download "$package" >log 2>&1) || {
         cat "$new/log" >&2
         die "cannot download $package: run \`apt-get update\`, and try again"
     }
     dpkg-deb -x "$new"/*.deb "$new"
     rm -rf "$new"/*.deb "$new/log" "$new/apt"
-    # Later releases have no /lib of their own.
+    # Later releases have a merged /usr, so their packages contain no /lib.
     [ -e "$new/lib" ] || ln -s usr/lib "$new/lib"
     depmod -b "$new" "${package#linux-image-}"
     chmod 755 "$new"
@@ -106,7 +107,7 @@ amd64)
     [ -d "$kernel" ] || get_kernel
     ;;
 arm64)
-    # The processor is that of a Raspberry Pi 4.
+    # Emulate the CPU of a Raspberry Pi 4.
     kernel=$cache/arm64
     files=$kernel modules=/lib/modules outside=$checkout
     busybox=$kernel/bin/busybox console=ttyAMA0
@@ -116,12 +117,12 @@ arm64)
         -device virtio-9p-pci,fsdev=checkout,mount_tag=checkout)
     [ -d "$kernel" ] || get_arm64
     ;;
-*) die "VM_ARCH=$arch is unknown; there are amd64 and arm64" ;;
+*) die "VM_ARCH=$arch is unknown; use amd64 or arm64" ;;
 esac
 case ${VM_CLOCK:-real} in
 real) qemu+=(-accel "tcg,thread=multi" -smp "$(nproc)") ;;
 instructions) qemu+=(-accel tcg -smp 1 -icount shift=0 -rtc clock=vm) ;;
-*) die "VM_CLOCK=$VM_CLOCK is unknown; there are real and instructions" ;;
+*) die "VM_CLOCK=$VM_CLOCK is unknown; use real or instructions" ;;
 esac
 cable=0
 for model in ${VM_CARDS:-}; do
@@ -133,7 +134,7 @@ done
 image=$(echo "$kernel"/boot/vmlinuz-*)
 release=${image##*/vmlinuz-}
 
-# What both machines write to.
+# A directory that both the host and the VM write to.
 mkdir -p "$logs"
 share=$(mktemp -d "$logs/vm.XXXXXX")
 trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$share"' EXIT
@@ -145,21 +146,21 @@ trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$share"' EXIT
 } >"$share/command"
 : >"$share/output"
 
-# The first file system: a shell, and the modules that it takes to see the files of this machine.
-first=$share/first
-mkdir -p "$first/bin" "$first/modules"
-cp "$busybox" "$first/bin/busybox"
-cp "$here/init" "$first/init"
+# The initramfs: a shell, and the modules needed to mount the host's file system.
+initramfs_root=$share/initramfs-root
+mkdir -p "$initramfs_root/bin" "$initramfs_root/modules"
+cp "$busybox" "$initramfs_root/bin/busybox"
+cp "$here/init" "$initramfs_root/init"
 printf 'outside=%q logs=%q share=%q modules=%q\n' "$outside" "$logs" "$share" "$modules/$release" \
-    >"$first/settings"
+    >"$initramfs_root/settings"
 number=100
 for module in $(for name in virtio_pci 9pnet_virtio 9p overlay; do
     modprobe -d "$kernel" -S "$release" --show-depends "$name"
 done | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
     number=$((number + 1))
-    case $module in *.xz) xz -dc "$module" ;; *) cat "$module" ;; esac >"$first/modules/$number.ko"
+    case $module in *.xz) xz -dc "$module" ;; *) cat "$module" ;; esac >"$initramfs_root/modules/$number.ko"
 done
-(cd "$first" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
+(cd "$initramfs_root" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
 "${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
     -kernel "$image" -initrd "$share/initramfs" -append "console=$console quiet mitigations=off panic=-1 weft.vm" \
@@ -171,6 +172,6 @@ tail -n +1 -f --pid=$! "$share/output"
 wait $! || die "QEMU failed"
 [ -s "$share/code" ] || {
     tail -n 30 "$share/console" >&2
-    die "it ended before the command did: see above; if memory ran out, set VM_MEMORY=4G"
+    die "the VM stopped before the command finished: see above; if it ran out of memory, set VM_MEMORY=4G"
 }
 exit "$(cat "$share/code")"

@@ -1,8 +1,8 @@
 apiVersion: v2
 name: weft
-description: The container network for Kubernetes clusters on machines of your own
+description: A CNI plugin for Kubernetes clusters on your own machines
 type: application
-# `make version NEW=…` sets both, from the workspace in Cargo.toml.
+# `make version NEW=…` keeps both in sync with the workspace version in Cargo.toml.
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.20.0-0"

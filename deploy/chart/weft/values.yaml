@@ -1,10 +1,11 @@
-# What is empty here stays as deploy/daemonset.yaml has it.
+# Empty values keep the defaults from deploy/daemonset.yaml.
 
-# Variables of the agent: docs/configuration.md. A list becomes one value with commas; `off`, `no`
-# and `false` all mean off. Metrics port and probes follow by themselves; with FAST_PATH: auto, the capability BPF.
+# Environment variables of the agent: docs/configuration.md. A list is joined with commas; `off`,
+# `no` and `false` all mean off. The chart adjusts the metrics port and the probes to match, and
+# adds the BPF capability if you set FAST_PATH: auto.
 env:
-  # IPALLOC_RANGE: 10.244.0.0/16    # your cluster's range for pods. Set it before you install:
-  #                                 # later you can only add to it
+  # IPALLOC_RANGE: 10.244.0.0/16    # your cluster's pod CIDR. Set it before you install:
+  #                                 # afterwards, it can only be extended
   # ENCRYPTION: prefer
 
 image:
@@ -13,10 +14,10 @@ image:
   digest: ""                        # sha256:…
   pullPolicy: ""
   pullSecrets: []                   # names of Secrets
-imagePullSecrets: []                # the same as in a pod spec: [{name: registry}]
+imagePullSecrets: []                # the same, in pod spec format: [{name: registry}]
 
-# A Secret of yours with the cluster key, the same for ever: its entry `key` has a key on each line.
-# Without it, the first agent makes the Secret `weft`.
+# The name of an existing Secret that holds the cluster key. Never switch to a different Secret. Its
+# `key` entry has one key per line. If this is empty, the first agent creates the Secret `weft`.
 existingSecret: ""
 
 tolerations: []
@@ -27,7 +28,7 @@ priorityClassName: ""               # default: system-node-critical
 # The default updates one node at a time. Leave maxSurge at 0: two agents cannot run on one node.
 updateStrategy: {}                  # {rollingUpdate: {maxUnavailable: 10%}} or {type: OnDelete}
 
-# Where the container runtime looks for plugins and their configuration on the host.
+# The host directories where the container runtime looks for CNI plugins and their configuration.
 cni:
   binDir: ""                        # OpenShift: /var/lib/cni/bin
   confDir: ""                       # OpenShift: /var/run/multus/cni/net.d
@@ -36,7 +37,7 @@ cni:
   oldBinDir: ""
   oldConfDir: ""
 
-# For the Prometheus operator: where the metrics are, and the alerts of deploy/alerts.yaml.
+# For the Prometheus Operator: a PodMonitor, and a PrometheusRule with deploy/alerts.yaml.
 podMonitor:
   enabled: false
   labels: {}
@@ -48,6 +49,6 @@ dashboard:
   enabled: false
   labels: {}
 
-# Removes weft from all nodes. End the pods first, and uninstall the chart afterwards:
+# Removes weft from all nodes. Stop the pods first, and uninstall the chart afterwards:
 # docs/install.md, "Remove weft".
 cleanup: false

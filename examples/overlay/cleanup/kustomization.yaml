@@ -1,5 +1,5 @@
-# Removes weft with the image of the overlay:   kubectl apply -k examples/overlay/cleanup
-# In kube-system: the overlay's namespace goes with the overlay.
+# Removes weft, using the overlay's image:   kubectl apply -k examples/overlay/cleanup
+# It runs in kube-system, because deleting the overlay also deletes the overlay's namespace.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

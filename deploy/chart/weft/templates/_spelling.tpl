@@ -1,5 +1,5 @@
-{{/* A warning for each name in `env` that the agent does not read. The known names come from the
-     schema, by a link in files/, because Helm hides values.schema.json itself from templates. */}}
+{{/* Warns about each name in `env` that the agent does not read. The known names come from the
+     schema, through a symlink in files/, because Helm hides values.schema.json itself from templates. */}}
 {{- define "weft.envWarnings" -}}
 {{- $known := (.Files.Get "files/schema.json" | fromJson).properties.env.properties -}}
 {{- range $name, $_ := .Values.env -}}

@@ -1,5 +1,5 @@
-{{/* A value of `env` as text. YAML makes `false` of off and no, and floating-point numbers of all
-     others; every variable of the agent takes `off` where it takes a word or a switch. */}}
+{{/* Formats a value of `env` as a string. YAML parses off and no as `false`, and all numbers as
+     floats. `false` becomes `off`, which every keyword or boolean variable of the agent accepts. */}}
 {{- define "weft.text" -}}
 {{- if kindIs "slice" . -}}
 {{- $all := list -}}
@@ -14,7 +14,7 @@ off
 {{- end -}}
 {{- end -}}
 
-{{/* The value of the named variable where YAML has read `on`, `yes` or `true` as a boolean. Fails
+{{/* The value for the named variable when YAML has parsed `on`, `yes` or `true` as a boolean. Fails
      if the agent would reject it, so that the rollout does not start. */}}
 {{- define "weft.true" -}}
 {{- $choices := dict "ENCRYPTION" "prefer or require" "STATUS_UI" "nodes or all" "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" -}}
@@ -29,7 +29,7 @@ off
 {{- end -}}
 {{- end -}}
 
-{{/* Puts the entry `add` into the list `to` (of `in`), in the place of one with the same name. */}}
+{{/* Appends `add` to the list at key `to` of `in`, replacing any entry with the same name. */}}
 {{- define "weft.put" -}}
 {{- $name := .add.name -}}
 {{- $kept := list -}}
@@ -49,7 +49,7 @@ off
 {{- end -}}
 {{- end -}}
 
-{{/* Your values in the pod of a DaemonSet. */}}
+{{/* Applies the chart's values to a DaemonSet's pod template. */}}
 {{- define "weft.pod" -}}
 {{- $values := .values -}}
 {{- $pod := .template.spec -}}
@@ -77,7 +77,7 @@ off
 {{- range concat $pod.containers ($pod.initContainers | default list) -}}
 {{- include "weft.container" (dict "values" $values "version" $.version "container" .) -}}
 {{- end -}}
-{{- /* Where metrics are asked for. */ -}}
+{{- /* Keep the scrape annotation in sync with METRICS_ADDR. */ -}}
 {{- $port := regexFind "[0-9]+$" (include "weft.text" ($values.env.METRICS_ADDR | default "")) -}}
 {{- if and $port .template.metadata.annotations -}}
 {{- $_ := set .template.metadata.annotations "prometheus.io/port" $port -}}
@@ -117,10 +117,10 @@ off
 {{- else }}{{ $_ := set $entry "value" (include "weft.text" $value) }}{{ end -}}
 {{- include "weft.put" (dict "in" $container "to" "env" "add" $entry) -}}
 {{- end -}}
-{{- /* What else these variables are about. */ -}}
+{{- /* Adjust the capabilities, ports and probes that depend on these variables. */ -}}
 {{- if eq (include "weft.text" ($env.FAST_PATH | default "") | lower) "auto" -}}
-{{- $rights := $container.securityContext.capabilities -}}
-{{- $_ := set $rights "add" (append $rights.add "BPF" | uniq) -}}
+{{- $capabilities := $container.securityContext.capabilities -}}
+{{- $_ := set $capabilities "add" (append $capabilities.add "BPF" | uniq) -}}
 {{- end -}}
 {{- $metrics := regexFind "[0-9]+$" (include "weft.text" ($env.METRICS_ADDR | default "")) -}}
 {{- if $metrics }}{{ range $container.ports }}{{ $_ := set . "containerPort" (int $metrics) }}{{ end }}{{ end -}}

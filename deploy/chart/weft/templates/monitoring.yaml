@@ -11,7 +11,7 @@ spec:
   selector:
     matchLabels:
       name: weft
-  # By it the alerts know the agents.
+  # The alerts identify the agents by this label.
   podTargetLabels: [name]
   podMetricsEndpoints:
     - port: metrics
@@ -34,7 +34,7 @@ kind: ConfigMap
 metadata:
   name: weft-dashboard
   namespace: {{ .Release.Namespace }}
-  # By `grafana_dashboard` Grafana's sidecar finds it.
+  # Grafana's sidecar discovers the dashboard by the label `grafana_dashboard`.
   labels: {{ merge (dict "name" "weft") (.Values.dashboard.labels | default dict) (dict "grafana_dashboard" "1") | toJson }}
 data:
   weft.json: {{ .Files.Get "files/dashboard.json" | toJson }}

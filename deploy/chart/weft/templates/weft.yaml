@@ -1,14 +1,14 @@
-{{- /* There is one manifest, that of `kubectl apply`. Here it gets your values. */ -}}
+{{- /* Loads the same manifest that `kubectl apply` uses, and applies the chart's values to it. */ -}}
 {{- include "weft.restoreSections" .Values -}}
-{{- $space := .Release.Namespace -}}
+{{- $namespace := .Release.Namespace -}}
 {{- $file := ternary "files/cleanup.yaml" "files/daemonset.yaml" .Values.cleanup -}}
 {{- range $text := splitList "\n---\n" (.Files.Get $file) -}}
 {{- $object := fromYaml $text -}}
 {{- if $object.kind -}}
-{{- if $object.metadata.namespace }}{{ $_ := set $object.metadata "namespace" $space }}{{ end -}}
-{{- range $object.subjects }}{{ $_ := set . "namespace" $space }}{{ end -}}
+{{- if $object.metadata.namespace }}{{ $_ := set $object.metadata "namespace" $namespace }}{{ end -}}
+{{- range $object.subjects }}{{ $_ := set . "namespace" $namespace }}{{ end -}}
 {{- if and (eq $object.kind "Role") $.Values.existingSecret -}}
-{{- /* The key is a file then: no Secret is read or made. */ -}}
+{{- /* The key is mounted as a file, so the agent does not read or create Secrets. */ -}}
 {{- $rules := list -}}
 {{- range $object.rules }}{{ if not (has "secrets" .resources) }}{{ $rules = append $rules . }}{{ end }}{{ end -}}
 {{- $_ := set $object "rules" $rules -}}
