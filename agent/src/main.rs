@@ -30,5 +30,8 @@ fn lab(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 
 #[cfg(not(feature = "lab"))]
 fn lab(_: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    anyhow::bail!("this agent, as it is in the image, has no lab: use one of `make build`")
+    anyhow::bail!(
+        "this binary, like the one in the container image, was built without `agent lab`: use a \
+         binary from `make build`"
+    )
 }

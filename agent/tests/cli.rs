@@ -24,7 +24,7 @@ fn status_without_an_agent_is_broken_and_says_what_to_do() {
     let out = agent(&["status"]).output().unwrap();
     assert_eq!(out.status.code(), Some(2));
     let text = String::from_utf8(out.stdout).unwrap();
-    assert!(text.starts_with("BROKEN") && text.contains("see how it ended"), "{text}");
+    assert!(text.starts_with("BROKEN") && text.contains("find out why the agent exited"), "{text}");
     let out = agent(&["status", "-o", "json"]).output().unwrap();
     assert_eq!(out.status.code(), Some(2));
     let json: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();

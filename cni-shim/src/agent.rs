@@ -54,7 +54,7 @@ pub(crate) enum AgentError {
         error: ApiError,
     },
     /// The agent rejected the token, or the plugin could not read it.
-    #[error("the weft agent refused the token of {path}{why}")]
+    #[error("the weft agent rejected the token from {path}{why}")]
     Token {
         /// Token file.
         path: String,
@@ -102,7 +102,8 @@ impl From<AgentError> for CniError {
             AgentError::Token { why, .. } => {
                 let code = if why.is_empty() { code::REJECTED } else { code::IO };
                 Self::new(code, msg).details(
-                    "runDir of the configuration must be RUN_DIR of the agent, as the host sees it",
+                    "runDir in the CNI configuration must be the agent's RUN_DIR, as seen from \
+                     the host",
                 )
             }
             AgentError::Rejected { status, error } => {
@@ -258,13 +259,16 @@ impl Agent {
         if is_header_value(&token) {
             return Ok(token);
         }
-        Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "it holds no token"))
+        Err(std::io::Error::new(
+            std::io::ErrorKind::InvalidData,
+            "it does not contain a valid token",
+        ))
     }
 
     fn decode<T: DeserializeOwned>(&self, response: &Response) -> Result<T, AgentError> {
         serde_json::from_slice(&response.body).map_err(|_| AgentError::Unreachable {
             address: self.address.clone(),
-            error: HttpError::Malformed("it is not the JSON expected; is this weft's agent?"),
+            error: HttpError::Malformed("it is not the expected JSON; is this weft's agent?"),
         })
     }
 

@@ -47,7 +47,7 @@ pub enum HttpError {
     #[error("connection refused")]
     Refused,
     /// The server closed the connection without responding.
-    #[error("it hung up without an answer")]
+    #[error("connection closed without a response")]
     HungUp,
     /// The listening process belongs to a user other than root.
     #[error("the port is owned by uid {0}, not root; refusing to use it")]
@@ -62,7 +62,7 @@ pub enum HttpError {
     #[error("{0}")]
     Io(io::Error),
     /// The response is not HTTP, or is too long.
-    #[error("the answer is not what an agent says: {0}")]
+    #[error("invalid response: {0}")]
     Malformed(&'static str),
 }
 
@@ -232,12 +232,12 @@ enum Framing {
 pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError> {
     let Some(end) = buffer.windows(4).position(|w| w == b"\r\n\r\n") else {
         if closed || buffer.len() > MAX_HEAD {
-            return Err(HttpError::Malformed("it has no head"));
+            return Err(HttpError::Malformed("the headers are incomplete"));
         }
         return Ok(None);
     };
     let head = std::str::from_utf8(&buffer[..end])
-        .map_err(|_| HttpError::Malformed("its head is not text"))?;
+        .map_err(|_| HttpError::Malformed("the headers are not valid UTF-8"))?;
     let mut lines = head.split("\r\n");
     let status: u16 = lines
         .next()
@@ -245,7 +245,7 @@ pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError>
         .and_then(|line| line.split(' ').nth(1))
         .and_then(|code| code.parse().ok())
         .filter(|code| (200..=599).contains(code))
-        .ok_or(HttpError::Malformed("it has no status"))?;
+        .ok_or(HttpError::Malformed("the status line is invalid"))?;
     let mut framing =
         if status == 204 || status == 304 { Framing::Length(0) } else { Framing::Close };
     for line in lines {
@@ -253,7 +253,9 @@ pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError>
         let value = value.trim();
         if name.eq_ignore_ascii_case("content-length") {
             let length = value.parse().ok().filter(|n| *n <= MAX_BODY);
-            framing = Framing::Length(length.ok_or(HttpError::Malformed("its length is not one"))?);
+            framing = Framing::Length(
+                length.ok_or(HttpError::Malformed("the Content-Length is invalid"))?,
+            );
         } else if name.eq_ignore_ascii_case("transfer-encoding") {
             if !value.eq_ignore_ascii_case("chunked") {
                 return Err(HttpError::Malformed("its transfer encoding is unknown"));
@@ -273,7 +275,7 @@ pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError>
     };
     match body {
         Some(body) => Ok(Some(Response { status, body })),
-        None if closed => Err(HttpError::Malformed("it ends too early")),
+        None if closed => Err(HttpError::Malformed("the body is truncated")),
         None => Ok(None),
     }
 }
@@ -287,7 +289,7 @@ fn dechunk(mut rest: &[u8]) -> Result<Option<Vec<u8>>, HttpError> {
             .map(|text| text.split(';').next().unwrap_or_default().trim())
             .and_then(|text| usize::from_str_radix(text, 16).ok())
             .filter(|size| body.len() + size.min(&(MAX_BODY + 1)) <= MAX_BODY)
-            .ok_or(HttpError::Malformed("a chunk has no size"))?;
+            .ok_or(HttpError::Malformed("a chunk size is invalid"))?;
         if size == 0 {
             return Ok(Some(body));
         }

@@ -58,7 +58,7 @@ impl Sandbox {
         };
         let container = File::open(path).map_err(|error| bad(&error))?;
         if !is_netns(&container) {
-            return Err(bad(&"it is no network namespace"));
+            return Err(bad(&"it is not a network namespace"));
         }
         let host = open_current().map_err(|errno| KernelError {
             what: "open the node's own network namespace".to_owned(),
@@ -74,7 +74,7 @@ impl Sandbox {
                 code::INVALID_NETNS,
                 format!("CNI_NETNS {path:?} is the node's own network namespace"),
             )
-            .details("weft attaches containers that have a network namespace of their own"));
+            .details("weft only attaches containers that have their own network namespace"));
         }
         Ok(Self { container, host, path: path.to_owned() })
     }
@@ -96,7 +96,7 @@ impl Sandbox {
             .map_err(|error| failed("cannot enter", &error))?;
         let result = work();
         setns(self.host.as_fd(), CloneFlags::CLONE_NEWNET)
-            .map_err(|error| failed("cannot come back from", &error))?;
+            .map_err(|error| failed("cannot return from", &error))?;
         result.map_err(|error| failed("in", &error))
     }
 }

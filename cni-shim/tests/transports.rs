@@ -84,7 +84,7 @@ fn tcp_is_used_only_if_there_is_no_socket_file() {
             error["msg"].as_str().unwrap().contains("agent.sock (connection refused)"),
             "{error}"
         );
-        assert_eq!(node.state().requests.len(), seen, "{what}: the port may be anybody's");
+        assert_eq!(node.state().requests.len(), seen, "{what}: any process may hold the TCP port");
     };
     // The default backlog is larger than the limit on open files.
     listen(&listener, Backlog::new(8).unwrap()).unwrap();

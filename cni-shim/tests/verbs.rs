@@ -157,7 +157,7 @@ fn a_removed_ipv6_address_is_no_longer_local() {
     let pod = node.pod();
     node.add("a", &pod).ok();
     sh(&format!("ip -n {pod} addr del fd00:77::1/128 dev eth0"));
-    eventually("no route says so", || {
+    eventually("the local route is gone", || {
         !sh(&format!("ip -n {pod} -6 route get fd00:77::1")).starts_with("local")
     });
 }
@@ -409,7 +409,7 @@ fn ports_bandwidth_mtu_and_routes() {
     );
     let to = node.sh(&format!("tc qdisc show dev {}", host_ifname("a", "eth0")));
     assert!(to.contains("tbf") && to.contains("rate 8Mbit"), "{to}");
-    assert!(!to.contains("clsact"), "programs would evade the limit: {to}");
+    assert!(!to.contains("clsact"), "the fast path would bypass the limit: {to}");
     node.add("c", &fast).conf("fastPath", json!(true)).ok();
     let to = node.sh(&format!("tc qdisc show dev {}", host_ifname("c", "eth0")));
     assert!(to.contains("clsact"), "{to}");
@@ -582,7 +582,7 @@ fn bad_calls_change_nothing() {
     assert!(error["msg"].as_str().unwrap().contains("own"), "{error}");
     for other in ["/dev/null", "/proc/self/ns/uts"] {
         let error = node.add("a", &pod).env("CNI_NETNS", other).fails(8);
-        assert!(error["msg"].as_str().unwrap().contains("no network namespace"), "{error}");
+        assert!(error["msg"].as_str().unwrap().contains("not a network namespace"), "{error}");
     }
     node.add("a", &pod).conf("cniVersion", json!("3.0.0")).fails(1);
     for (input, code) in [(b"".as_slice(), 6), (b"{", 6), (b"[]", 6), (b"{}", 7), (b"\xff", 6)] {

@@ -186,7 +186,7 @@ fn a_year_of_churn_leaves_few_fragments() {
                 assert_eq!(cluster.allocate(next), Some(address));
             }
         }
-        assert!(cluster.fragments() > 100, "hardly a block is whole");
+        assert!(cluster.fragments() > 100, "almost all blocks should be fragmented");
 
         let to_delete = cluster.pods.keys().copied().enumerate();
         let to_delete: Vec<_> = to_delete.filter(|(position, _)| position % 40 != month).collect();

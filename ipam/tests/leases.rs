@@ -268,9 +268,13 @@ fn idle_fragments_are_returned_but_one_block_is_kept() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/29", "10.0.0.33/32"]);
     assert_eq!(t.pick_surplus(V4, 0), single);
     t.allocate(&key(1), V4, None, 0).unwrap();
-    assert_eq!(t.pick_surplus(V4, 0), None, "of the eight that stay it is one");
+    assert_eq!(t.pick_surplus(V4, 0), None, "the fragment is one of the eight addresses to keep");
     t.release(&key(1), 50);
-    assert_eq!((t.pick_surplus(V4, 149), t.pick_surplus(V4, 150)), (None, single), "it cools down");
+    assert_eq!(
+        (t.pick_surplus(V4, 149), t.pick_surplus(V4, 150)),
+        (None, single),
+        "the freed address is in its cooldown"
+    );
     // With several ranges, the largest block size determines how many addresses are kept.
     let mut t = table(&["10.0.0.0/24", "10.1.0.0/16"], &["10.0.0.8/29", "10.0.0.33/32"]);
     assert_eq!(t.pick_surplus(V4, 0), None);

@@ -12,7 +12,7 @@ use weft_proto::ledger::{Command, Op, Outcome, Rejection};
 fn expect_rejected(outcome: Outcome) -> Rejection {
     match outcome {
         Outcome::Rejected(rejection) => rejection,
-        other => panic!("not refused: {other:?}"),
+        other => panic!("not rejected: {other:?}"),
     }
 }
 
@@ -69,7 +69,11 @@ fn exhaustion_is_reported_without_a_log_entry() {
     assert!(matches!(all, Outcome::Granted(_)), "{all:?}");
     let rejection = Rejection::Exhausted { ranges: nets(&["10.0.0.0/28"]) };
     assert_eq!(log.ledger.early_rejection(&request_id(2), &op), Some(rejection.clone()));
-    assert_eq!(log.ledger.early_rejection(&request_id(1), &op), None, "it has an answer");
+    assert_eq!(
+        log.ledger.early_rejection(&request_id(1), &op),
+        None,
+        "the request has a cached outcome"
+    );
     // The early rejection matches the outcome of a log entry.
     let entry = Command { request: request_id(2), at_ms: log.now, op: op.clone() };
     assert_eq!(log.apply(entry), Outcome::Rejected(rejection));
@@ -100,7 +104,7 @@ fn claim_of_another_nodes_address_is_rejected_without_a_log_entry() {
     // The early rejection matches the outcome of a log entry.
     let entry = Command { request: request_id(1), at_ms: log.now, op: claim("10.0.0.1") };
     assert_eq!(log.apply(entry), Outcome::Rejected(rejection));
-    assert!(!is_rejected(&log, 1, "10.0.0.1"), "it has an answer");
+    assert!(!is_rejected(&log, 1, "10.0.0.1"), "the request has a cached outcome");
     // Claims of unowned, reserved or the node's own addresses need a log entry.
     assert!(!is_rejected(&log, 2, "10.0.0.200") && !is_rejected(&log, 2, "10.0.0.0"));
     log.claim(1, "10.0.0.200");

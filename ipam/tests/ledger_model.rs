@@ -95,7 +95,7 @@ impl Model {
                             ) => {
                                 assert_eq!(n, *node);
                             }
-                            other => panic!("{address} given although {other:?}"),
+                            other => panic!("{address} was granted despite {other:?}"),
                         }
                     }
                 }
@@ -103,7 +103,7 @@ impl Model {
             (Op::Acquire { ipv6, .. }, Outcome::Rejected(Rejection::Exhausted { .. })) => {
                 assert!(
                     !self.has_usable_free(Family::from_flag(*ipv6)),
-                    "refused although addresses are free"
+                    "rejected although addresses are free"
                 );
             }
             (Op::Claim { node, address }, Outcome::Rejected(rejection)) => {
@@ -121,7 +121,7 @@ impl Model {
                     Rejection::UnknownNode { .. } => !self.members.contains(node),
                     _ => false,
                 };
-                assert!(justified, "{address} is {state:?}, refused as {rejection}");
+                assert!(justified, "{address} is {state:?}, rejected with {rejection}");
             }
             (_, Outcome::Rejected(Rejection::Exhausted { .. } | Rejection::Stale(_))) => {
                 panic!("{op:?}: {outcome:?}")

@@ -59,9 +59,9 @@ fn the_format_is_frozen() {
     assert_eq!(
         hex(&bytes),
         GOLDEN,
-        "the ledger's bytes, or what commands make of it, changed: members of the version before \
-         would disagree. A changed layout is a new version beside this one; a changed rule needs \
-         a new command (ARCHITECTURE.md, Versions)"
+        "the ledger's encoding or the effect of a command has changed, so members that run the \
+         previous version would diverge. For a new layout, add a snapshot version next to this \
+         one; for a new rule, add a command (ARCHITECTURE.md, Versions)"
     );
     assert_eq!(Ledger::decode(&bytes), Ok(sample()));
     assert_eq!(Ledger::decode(&Ledger::new().encode()), Ok(Ledger::new()));
@@ -94,7 +94,7 @@ fn invalid_snapshots_are_rejected() {
         ("part of a range", decode_error(|s| s.owned[0].0 = net("9.0.0.0/29"))),
         ("part of a range", decode_error(|s| s.owned[0].0 = net("10.0.0.1/31"))),
         ("held twice", decode_error(|s| s.quarantined[0].0 = s.owned[0].0)),
-        ("rested", decode_error(|s| s.quarantined[0].2 = 7)),
+        ("already expired", decode_error(|s| s.quarantined[0].2 = 7)),
         ("overlap", decode_error(|s| s.ranges.insert(0, net("10.0.0.0/16")))),
         ("between", decode_error(|s| s.ranges[0] = net("10.0.0.0/31"))),
         ("two members", decode_error(|s| s.members[1].1 = s.members[0].1.clone())),

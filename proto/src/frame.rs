@@ -59,7 +59,7 @@ pub enum FrameError {
         limit: usize,
     },
     /// There are fewer bytes than the header declares.
-    #[error("frame cut short: {have} bytes of {want}")]
+    #[error("truncated frame: got {have} of {want} bytes")]
     Short {
         /// Number of bytes present.
         have: usize,

@@ -135,7 +135,7 @@ pub enum Rejection {
         cluster: ClusterId,
     },
     /// Any command before `Bootstrap`.
-    #[error("the cluster is not founded yet")]
+    #[error("the cluster is not bootstrapped yet")]
     #[serde(rename = "NotFounded")]
     NotBootstrapped,
     /// A `Join` with different ranges.
@@ -178,7 +178,7 @@ pub enum Rejection {
         owner: Option<NodeId>,
     },
     /// The address or prefix is in quarantine after its owner was evicted.
-    #[error("{prefix} rests in quarantine until {until_ms} ms (Unix time)")]
+    #[error("{prefix} is in quarantine until {until_ms} ms (Unix time)")]
     Quarantined {
         /// The requested prefix.
         prefix: IpNet,
@@ -196,7 +196,7 @@ pub enum Rejection {
         why: String,
     },
     /// The request is older than those whose outcomes are cached for its node.
-    #[error("request {}/{} of node {} was answered long ago", .0.session, .0.seq, .0.node)]
+    #[error("request {}/{} of node {} is stale: it is too old to be retried", .0.session, .0.seq, .0.node)]
     Stale(RequestId),
     /// The command is invalid (no ranges, a count of zero, a name that is too long).
     #[error("bad request: {0}")]
@@ -204,7 +204,7 @@ pub enum Rejection {
 }
 
 fn owner_text(owner: &Option<NodeId>) -> String {
-    owner.map_or_else(|| "nobody".to_owned(), |node| format!("node {node}"))
+    owner.map_or_else(|| "no node".to_owned(), |node| format!("node {node}"))
 }
 
 /// Formats networks as a comma-separated list, as in `IPALLOC_RANGE`.

@@ -15,9 +15,10 @@ use weft_proto::ledger::{Block, Command, Op, Outcome, Rejection};
 use weft_proto::wire::v1::*;
 use weft_proto::wire::{KINDS, limit_of};
 
-const FAILURE_HINT: &str = "nodes of the version before send and expect the old bytes. Leave the \
-    struct and its line as they are; put the changed one beside it with the next version number \
-    (proto/src/wire/mod.rs), a line of its own, and a reader for both (ARCHITECTURE.md, Versions)";
+const FAILURE_HINT: &str = "nodes of the previous version send and expect the old bytes. Keep the struct and its line \
+     unchanged; add the changed struct next to it with the next version number \
+     (proto/src/wire/mod.rs), its own line, and a reader for both versions (ARCHITECTURE.md, \
+     Versions)";
 
 fn net(text: &str) -> IpNet {
     text.parse().unwrap()
@@ -248,7 +249,11 @@ fn bytes_are_frozen() {
         assert_eq!(actual, expected, "the bytes of `{}` changed: {FAILURE_HINT}", expected.0);
     }
     let names = |list: &[(String, String)]| list.iter().map(|(n, _)| n.clone()).collect::<Vec<_>>();
-    assert_eq!(names(&all), names(&listed), "a line for each, in order: {FAILURE_HINT}");
+    assert_eq!(
+        names(&all),
+        names(&listed),
+        "golden.txt needs one line per message, in order: {FAILURE_HINT}"
+    );
 }
 
 /// Bytes serialized as one string must be compatible with builds that serialize them element by
@@ -284,7 +289,7 @@ fn kinds_are_unique() {
             .collect();
         assert_eq!(names.len(), 1, "{name}");
         assert_ne!(*kind, 34, "34 is the ledger snapshot of weft-ipam");
-        assert!(![20, 21].contains(kind), "{kind} had a meaning: {name} needs another number");
+        assert!(![20, 21].contains(kind), "kind {kind} is retired: {name} needs another number");
         assert!(limit_of(*kind) <= MAX_PAYLOAD);
     }
 }

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use weft_proto::api::*;
 use weft_proto::attachment::{Alias, AttachmentKey};
 
-const FAILURE_HINT: &str = "the plugin or the agent of the version before would not understand it: \
-    keep the names, and give what is new a default (ARCHITECTURE.md, Versions)";
+const FAILURE_HINT: &str = "the previous version of the plugin or the agent could not parse this: keep the field names, \
+     and give new fields a default (ARCHITECTURE.md, Versions)";
 
 fn key() -> AttachmentKey {
     AttachmentKey { container_id: "c1".into(), ifname: "eth0".into() }

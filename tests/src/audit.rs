@@ -42,7 +42,7 @@ fn ensure_equal<T: Ord + std::fmt::Debug>(
     }
     let extra: Vec<_> = actual.difference(expected).collect();
     let missing: Vec<_> = expected.difference(actual).collect();
-    bail!("{} of {}: too many {extra:?}, missing {missing:?}", what, node.plan.name)
+    bail!("{} of {}: unexpected {extra:?}, missing {missing:?}", what, node.plan.name)
 }
 
 /// A host-side veth and the destination address of a route or neighbor entry on it.
@@ -77,7 +77,7 @@ pub fn exactly(node: &Node, pods: &[&Pod]) -> Result<()> {
         .collect();
     ensure_equal(node, "leases", &leased, &expected)?;
     let names: BTreeSet<_> = leases.values().map(|lease| lease.host_ifname.clone()).collect();
-    ensure_equal(node, "host ends", &node.veths()?.into_iter().collect(), &names)?;
+    ensure_equal(node, "host-side veths", &node.veths()?.into_iter().collect(), &names)?;
     let entries: BTreeSet<VethEntry> = leases
         .values()
         .flat_map(|lease| lease.addresses.iter().map(move |ip| (lease.host_ifname.clone(), *ip)))
@@ -89,17 +89,22 @@ pub fn exactly(node: &Node, pods: &[&Pod]) -> Result<()> {
         &entries,
     )?;
     let neighbors = ["ip", "-4", "neigh", "show", "nud", "permanent"];
-    ensure_equal(node, "neighbours", &parse_veth_entries(&node.exec(&neighbors)?), &entries)?;
+    ensure_equal(node, "neighbor entries", &parse_veth_entries(&node.exec(&neighbors)?), &entries)?;
     // Each pod may send only from its own address. The rules that enforce this match on the
     // interface group of its host-side veth.
     ensure_equal(
         node,
-        "senders",
+        "allowed source addresses",
         &allowed_sources(node)?,
         &entries.iter().map(|(_, ip)| *ip).collect(),
     )?;
     let in_group = node.veths_matching(&["group", &POD_GROUP.to_string()])?;
-    ensure_equal(node, "host ends in their group", &in_group.into_iter().collect(), &names)?;
+    ensure_equal(
+        node,
+        "host-side veths in the pod interface group",
+        &in_group.into_iter().collect(),
+        &names,
+    )?;
     for pod in pods {
         let addresses = pod_addresses(&pod.netns())?;
         ensure_equal(

@@ -62,7 +62,7 @@ pub fn path() -> PathBuf {
 /// Parses a baseline file.
 pub fn parse(text: &str) -> Result<Figures> {
     let json: Value = serde_json::from_str(text)?;
-    let entries = json.as_object().context("a baseline is an object of figures")?;
+    let entries = json.as_object().context("the baseline must be a JSON object of figures")?;
     let figure = |(name, entry): (&String, &Value)| {
         let number = |field: &str| {
             entry.get(field).and_then(Value::as_f64).with_context(|| format!("{name}: no {field}"))

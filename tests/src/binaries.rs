@@ -33,12 +33,13 @@ pub fn directory() -> Result<PathBuf> {
 /// provides.
 pub fn previous() -> Result<PathBuf> {
     let directory = std::env::var_os(PREVIOUS_BIN_DIR_VAR).map(PathBuf::from).with_context(|| {
-        format!("{PREVIOUS_BIN_DIR_VAR} names no programs of an earlier version: run `make test-upgrade`")
+        format!("{PREVIOUS_BIN_DIR_VAR} is not set, so there are no binaries of an earlier version: \
+             run `make test-upgrade`")
     })?;
     for name in ["agent", "weft"] {
         let path = directory.join(name);
         if !path.is_file() {
-            bail!("{PREVIOUS_BIN_DIR_VAR} is set, but {} is not there", path.display());
+            bail!("{PREVIOUS_BIN_DIR_VAR} is set, but {} does not exist", path.display());
         }
     }
     Ok(directory)
@@ -50,7 +51,7 @@ fn find(name: &str) -> Result<PathBuf> {
         if path.is_file() {
             return Ok(path);
         }
-        bail!("{BIN_DIR_VAR} is set, but {} is not there", path.display());
+        bail!("{BIN_DIR_VAR} is set, but {} does not exist", path.display());
     }
     // Test executables are in `target[/TRIPLE]/PROFILE/deps` and the binaries are one level up.
     // `make build` puts all of them in the same directory.
@@ -67,5 +68,8 @@ fn find(name: &str) -> Result<PathBuf> {
             return Ok(path);
         }
     }
-    bail!("no `{name}` beside {}: run `make build` first, or set {BIN_DIR_VAR}", profile.display())
+    bail!(
+        "cannot find `{name}` near {}: run `make build` first, or set {BIN_DIR_VAR}",
+        profile.display()
+    )
 }

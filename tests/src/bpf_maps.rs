@@ -1,5 +1,5 @@
 //! Finds an agent's eBPF array maps by name and overwrites them, as any root process could.
-#![allow(unsafe_code, reason = "bpf(2) has no safe way")]
+#![allow(unsafe_code, reason = "bpf(2) has no safe wrapper")]
 
 use std::collections::BTreeSet;
 use std::io::{Error, Result};

@@ -113,7 +113,7 @@ impl Browser {
         let params =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         let mut result = self.call("Runtime.evaluate", params)?;
-        ensure!(self.errors.is_empty(), "errors of the page: {:#?}", self.errors);
+        ensure!(self.errors.is_empty(), "the page reported errors: {:#?}", self.errors);
         if let Some(thrown) = result.get("exceptionDetails") {
             bail!("{expression}: {}", thrown["exception"]["description"]);
         }
@@ -138,7 +138,7 @@ impl Browser {
             }
             // Reading the text forces a layout, which takes CPU time from the agents.
             std::thread::sleep(Duration::from_millis(50));
-            bail!("the page says: {:?}", self.texts("body")?)
+            bail!("page text: {:?}", self.texts("body")?)
         })
     }
 

@@ -84,12 +84,12 @@ impl Cluster {
 
     /// Returns the API server of a cluster built with [`Builder::kubernetes`].
     pub fn api(&self) -> Result<&ApiServer> {
-        self.api.as_ref().context("this cluster has no API server: Builder::kubernetes")
+        self.api.as_ref().context("this cluster has no API server: use Builder::kubernetes")
     }
 
     /// Returns the API server mutably, which is needed to resume it after an outage.
     pub fn api_mut(&mut self) -> Result<&mut ApiServer> {
-        self.api.as_mut().context("this cluster has no API server: Builder::kubernetes")
+        self.api.as_mut().context("this cluster has no API server: use Builder::kubernetes")
     }
 
     /// Returns the namespace of the bridge that connects the nodes.
@@ -143,7 +143,7 @@ impl Cluster {
         let running: Vec<_> =
             self.nodes.iter_mut().filter_map(|n| n.is_running().then_some(&*n)).collect();
         // A node that was partitioned may be in a long reconnect backoff.
-        wait_until("one ledger on all nodes", CONDITION_TIMEOUT, || {
+        wait_until("the same ledger on all nodes", CONDITION_TIMEOUT, || {
             let mut seen = Vec::new();
             for node in &running {
                 let status = node.status()?;
@@ -155,7 +155,7 @@ impl Cluster {
             if seen.windows(2).all(|pair| pair[0] == pair[1]) {
                 return Ok(true);
             }
-            bail!("they differ: {seen:?}")
+            bail!("the ledgers differ: {seen:?}")
         })
     }
 
@@ -185,7 +185,7 @@ impl Cluster {
         let mut seen = BTreeMap::new();
         for pod in pods {
             if let Some(other) = seen.insert(pod.address(), &pod.plan.name) {
-                bail!("{} is held by {} and {}", pod.address(), other, pod.plan.name);
+                bail!("{} is assigned to both {} and {}", pod.address(), other, pod.plan.name);
             }
         }
         Ok(())
@@ -267,7 +267,7 @@ impl Builder {
     /// Creates the cluster.
     pub fn start(self) -> Result<Cluster> {
         // Fail rather than skip, because a skipped test looks like a pass.
-        netns::check_host().context("namespace tests do not run without root")?;
+        netns::check_host().context("namespace tests require root")?;
         cleanup::remove_orphans()?;
         let name =
             format!("t{}.{}", std::process::id(), NEXT_CLUSTER_ID.fetch_add(1, Ordering::Relaxed));

@@ -23,7 +23,7 @@ pub fn wait_condition(node: &Node, reason: &Reason) -> Result<Condition> {
         let status = node.status()?;
         condition = find_condition(&status, reason);
         if condition.is_none() {
-            bail!("it says {:?}", status.conditions);
+            bail!("current conditions: {:?}", status.conditions);
         }
         Ok(true)
     })
@@ -35,7 +35,7 @@ pub fn wait_condition(node: &Node, reason: &Reason) -> Result<Condition> {
 /// transient condition.
 pub fn wait_healthy<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<()> {
     for node in nodes {
-        wait_until(&format!("{} to be well", node.plan.name), CONDITION_TIMEOUT, || {
+        wait_until(&format!("{} to be healthy", node.plan.name), CONDITION_TIMEOUT, || {
             let status = node.status()?;
             ensure!(status.health == Health::Ok, "{:?}", status.conditions);
             Ok(true)
@@ -48,9 +48,14 @@ pub fn wait_healthy<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<()>
 /// Waits until the agent reports the API server as reachable or unreachable. The agent detects an
 /// outage about 15 s before it raises `KubernetesAway`.
 pub fn wait_api(node: &Node, reachable: bool) -> Result<()> {
-    let what = if reachable { "an answer of the API server to" } else { "no answer of it to" };
+    let what = if reachable {
+        "the API server to be reachable from"
+    } else {
+        "the API server to be unreachable from"
+    };
     wait_until(&format!("{what} {}", node.plan.name), CONDITION_TIMEOUT, || {
-        let kubernetes = node.status()?.kubernetes.context("no Kubernetes in the status")?;
+        let kubernetes =
+            node.status()?.kubernetes.context("the status has no Kubernetes section")?;
         Ok(kubernetes.reachable == reachable)
     })
     .with_context(|| node.log_tail())?;

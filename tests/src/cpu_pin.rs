@@ -12,6 +12,6 @@ pub fn pin_to_cpu() -> Result<()> {
     let allowed = sched_getaffinity(this)?;
     let last = (0..CpuSet::count()).rev().find(|cpu| allowed.is_set(*cpu).unwrap_or(false));
     let mut one = CpuSet::new();
-    one.set(last.context("no processor is allowed")?)?;
+    one.set(last.context("the CPU affinity mask is empty")?)?;
     Ok(sched_setaffinity(this, &one)?)
 }

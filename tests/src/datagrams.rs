@@ -101,7 +101,7 @@ impl Datagrams {
         self.stop.store(true, Ordering::Relaxed);
         let sent = self.sender.join().map_err(|_| anyhow!("the sender panicked"))?;
         let seen = self.receiver.join().map_err(|_| anyhow!("the receiver panicked"))??;
-        self.echo.join().map_err(|_| anyhow!("the echo panicked"))??;
+        self.echo.join().map_err(|_| anyhow!("the echo thread panicked"))??;
         let lost = (0..sent).filter(|number| seen.get(*number) != Some(&true)).collect();
         Ok(PingStats { sent, lost })
     }

@@ -138,7 +138,7 @@ impl Node {
         let name = self.plan.name.clone();
         let Some(agent) = &mut self.agent else { bail!("node {name} has no agent") };
         let mut status = None;
-        let waited = wait_until(&format!("the end of agent {name}"), timeout, || {
+        let waited = wait_until(&format!("agent {name} to exit"), timeout, || {
             status = agent.exit_status();
             Ok(status.is_some())
         });
@@ -221,7 +221,7 @@ impl Node {
         });
         match (waited, exit_status) {
             (Ok(elapsed), None) => Ok(elapsed),
-            (Ok(_), Some(status)) => bail!("agent {name} ended: {status}\n{}", agent.log_tail()),
+            (Ok(_), Some(status)) => bail!("agent {name} exited: {status}\n{}", agent.log_tail()),
             (Err(error), _) => Err(error.context(agent.log_tail())),
         }
     }

@@ -73,7 +73,7 @@ impl Pod {
     pub fn wait_ping(&self, to: IpAddr, timeout: Duration) -> Result<Duration> {
         let echo = EchoSocket::open(&self.netns(), to)?;
         let mut sequence = 0_u16;
-        wait_until(&format!("{} reaches {to}", self.plan.name), timeout, || {
+        wait_until(&format!("{} to reach {to}", self.plan.name), timeout, || {
             sequence = sequence.wrapping_add(1);
             Ok(echo.ping(sequence, 56, Duration::from_millis(50))?.is_some())
         })

@@ -64,7 +64,10 @@ impl Podman {
         let holder = spawn_mount_namespace(directory)?;
         let podman = Self { directory: directory.to_path_buf(), netns, holder };
         let backend = podman.run(&["info", "--format", "{{.Host.NetworkBackend}}"])?;
-        ensure!(backend == "cni", "this podman was built without CNI (its back end: {backend})");
+        ensure!(
+            backend == "cni",
+            "this podman was built without CNI support (its backend is {backend})"
+        );
         podman.import()?;
         Ok(podman)
     }
@@ -170,7 +173,7 @@ fn spawn_mount_namespace(directory: &Path) -> Result<Child> {
         .context("cannot run setpriv and unshare: install util-linux")?;
     wait_until("a mount namespace for podman", Duration::from_secs(10), || {
         if let Some(status) = child.try_wait()? {
-            bail!("its holder ended: {status}");
+            bail!("the process that holds the namespace exited: {status}");
         }
         Ok(ready.exists())
     })?;

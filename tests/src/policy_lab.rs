@@ -102,7 +102,7 @@ impl PolicyLab {
             .address(SocketAddr::new(cluster.plan.gateway, 6443))
             .rbac(&manifest::documents("deploy/daemonset.yaml")?)?
             .start()
-            .context("API server of the lab")?;
+            .context("cannot start the lab's API server")?;
         let file = cluster.directory().join("kubeconfig");
         api.write_kubeconfig(&file)?;
         for number in 1..=cluster.nodes().len() {
@@ -287,7 +287,7 @@ impl PolicyLab {
                     // A watch that has seen no event for its resource learns the current version
                     // from a bookmark.
                     self.api.bookmark();
-                    bail!("not yet: {}", behind.join(", "));
+                    bail!("sources are behind: {}", behind.join(", "));
                 }
                 if policy.busy || !policy.enforced || !policy.synced {
                     bail!(
@@ -367,6 +367,6 @@ impl PolicyLab {
             }
         };
         let (from, to) = (node(&mismatch.from), node(&mismatch.to));
-        format!("n{from} says: {}\nn{to} says: {}", query(from), query(to))
+        format!("n{from} reports: {}\nn{to} reports: {}", query(from), query(to))
     }
 }

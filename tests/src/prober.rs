@@ -93,7 +93,7 @@ impl Endpoint {
                 .context("a raw socket for SCTP")?;
             Ok((tcp, udp, raw))
         })?;
-        let (tcp, udp, raw) = opened.with_context(|| format!("station {}", netns.name()))?;
+        let (tcp, udp, raw) = opened.with_context(|| format!("endpoint {}", netns.name()))?;
         Ok(Self { netns: netns.clone(), address, tcp, udp, raw, next_port: FIRST_SOURCE_PORT })
     }
 
@@ -220,7 +220,7 @@ impl Prober {
         let denied = probes.iter().filter(|t| !t.done && t.expect == Expect::Denied);
         self.denied.extend(denied.map(|t| t.token));
         if let Some(leak) = self.leaks.first() {
-            bail!("what was refused arrived late: {leak}");
+            bail!("a denied probe arrived late: {leak}");
         }
         Ok(probes.into_iter().map(|t| (t.cell, t.done)).collect())
     }
@@ -301,7 +301,7 @@ impl Prober {
                 let payload = probe.token.to_be_bytes();
                 ignore_drop_errors(sendto(fd.as_raw_fd(), &payload, &target, MsgFlags::empty()))
             }
-            (_, None) => bail!("a try without a socket"),
+            (_, None) => bail!("the probe has no socket"),
         }
     }
 
@@ -376,7 +376,11 @@ impl Prober {
                 // arriving at all counts as getting through.
                 Some(probe) => probe.done |= sctp || probe.expect != Expect::Allowed,
                 None if self.denied.contains(&token) => {
-                    self.leaks.push(format!("round {}, try {}", token >> 32, token & 0xffff_ffff));
+                    self.leaks.push(format!(
+                        "round {}, probe {}",
+                        token >> 32,
+                        token & 0xffff_ffff
+                    ));
                 }
                 None => {}
             }
@@ -414,7 +418,7 @@ fn read_reply(probe: &mut Probe) -> Result {
             // An ICMP error reported the destination as prohibited or unreachable.
             code => {
                 if Errno::from_raw(code) == Errno::ECONNREFUSED {
-                    bail!("{:?}: nobody listens", probe.cell);
+                    bail!("{:?}: connection refused, nothing is listening", probe.cell);
                 }
                 probe.socket = None;
             }

@@ -165,6 +165,6 @@ mod tests {
         ratio.threshold = Threshold::AtMost(5.75);
         assert!(ratio.is_ok());
         ratio.rounds.clear();
-        assert!(!ratio.is_ok(), "nothing measured is not good");
+        assert!(!ratio.is_ok(), "a ratio without measurements must fail");
     }
 }

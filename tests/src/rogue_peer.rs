@@ -134,7 +134,7 @@ impl RoguePeer {
 
     fn run_with_timeout<T>(&self, what: &str, work: impl Future<Output = T>) -> Result<T> {
         let bounded = async { tokio::time::timeout(Duration::from_secs(20), work).await };
-        self.runtime.block_on(bounded).with_context(|| format!("no end of: {what}"))
+        self.runtime.block_on(bounded).with_context(|| format!("timed out waiting for {what}"))
     }
 
     /// Opens a connection and completes the TLS handshake.
@@ -160,7 +160,7 @@ impl RoguePeer {
 
     /// Sends a request and returns the response.
     pub fn request(&self, connection: &quinn::Connection, frame: &Frame) -> Result<Frame> {
-        self.run_with_timeout("an answer", async {
+        self.run_with_timeout("a response", async {
             let (mut send, mut receive) = connection.open_bi().await?;
             send.write_all(&frame.to_bytes()).await?;
             send.finish()?;
@@ -170,7 +170,7 @@ impl RoguePeer {
 
     /// Sends a notification.
     pub fn notify(&self, connection: &quinn::Connection, frame: &Frame) -> Result<()> {
-        self.run_with_timeout("telling", async {
+        self.run_with_timeout("a notification to be sent", async {
             let mut send = connection.open_uni().await?;
             send.write_all(&frame.to_bytes()).await?;
             Ok(send.finish()?)
@@ -203,7 +203,7 @@ impl RoguePeer {
             proof: tag.as_ref().try_into()?,
         };
         let response = self.request(&connection, &Frame::new(&hello)?)?;
-        response.decode::<HelloAck>().context("the greeting is refused")?;
+        response.decode::<HelloAck>().context("the Hello was rejected")?;
         Ok(connection)
     }
 
@@ -216,7 +216,7 @@ impl RoguePeer {
         count: usize,
     ) -> Result<Vec<(quinn::SendStream, quinn::RecvStream)>> {
         let bytes: Arc<[u8]> = bytes.into();
-        self.run_with_timeout("sending on many streams", async {
+        self.run_with_timeout("writes on many streams", async {
             let mut tasks = tokio::task::JoinSet::new();
             for _ in 0..count {
                 let (connection, bytes) = (connection.clone(), Arc::clone(&bytes));
@@ -239,7 +239,7 @@ impl RoguePeer {
     /// Closes a connection and waits until the peer has had time to learn of it.
     pub fn leave(&self, connection: &quinn::Connection) -> Result<()> {
         connection.close(0_u32.into(), b"done");
-        self.run_with_timeout("closing", self.endpoint.wait_idle())
+        self.run_with_timeout("the endpoint to become idle", self.endpoint.wait_idle())
     }
 
     /// Opens connections, `concurrency` at a time, that send nothing until the peer closes them.
@@ -281,7 +281,7 @@ impl RoguePeer {
 
     /// Sends as much of `bytes` on a new stream as the peer accepts.
     pub fn send(&self, connection: &quinn::Connection, bytes: &[u8]) -> Result<()> {
-        self.run_with_timeout("sending", async {
+        self.run_with_timeout("a write", async {
             if let Ok((mut send, _receive)) = connection.open_bi().await {
                 // The peer may close the stream midway.
                 let _ = send.write_all(bytes).await;
@@ -293,6 +293,6 @@ impl RoguePeer {
 
     /// Waits until the peer closes the connection, and returns the reason.
     pub fn wait_closed(&self, connection: &quinn::Connection) -> Result<quinn::ConnectionError> {
-        self.run_with_timeout("the connection", connection.closed())
+        self.run_with_timeout("the peer to close the connection", connection.closed())
     }
 }

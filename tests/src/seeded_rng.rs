@@ -14,7 +14,7 @@ impl SeededRng {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
             now.map_or(1, |now| u64::from(now.subsec_nanos()))
         });
-        println!("{test}: WEFT_SEED={seed} repeats this run");
+        println!("{test}: WEFT_SEED={seed} reproduces this run");
         Self(seed)
     }
 

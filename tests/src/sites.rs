@@ -31,7 +31,9 @@ impl Router {
     /// agents must not have been started.
     pub fn in_front_of(cluster: &mut Cluster, nodes: &[usize], ports: PortMapping) -> Result<Self> {
         let (underlay, first) = (cluster.underlay(), cluster.node(nodes[0]).plan.clone());
-        let IpAddr::V4(gateway) = cluster.plan.gateway else { bail!("NAT is for IPv4") };
+        let IpAddr::V4(gateway) = cluster.plan.gateway else {
+            bail!("NAT requires an IPv4 underlay")
+        };
         let netns = Netns::named(format!("{}router", first.netns));
         netns.create()?;
         let bridges: serde_json::Value =

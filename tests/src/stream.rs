@@ -96,8 +96,9 @@ fn transfer(streams: (TcpStream, TcpStream), bytes: usize) -> Result<f64> {
     let mut block = vec![0_u8; CHUNK_BYTES];
     let mut received = 0;
     loop {
-        let length =
-            server.read(&mut block).with_context(|| format!("stuck after {received} bytes"))?;
+        let length = server
+            .read(&mut block)
+            .with_context(|| format!("transfer stalled after {received} bytes"))?;
         if length == 0 {
             break;
         }
@@ -161,7 +162,10 @@ impl SteadyStream {
                     let number = echoed.load(Ordering::Relaxed);
                     client.write_all(&number.to_le_bytes())?;
                     client.read_exact(&mut buffer).context("the stream broke")?;
-                    ensure!(buffer == number.to_le_bytes(), "the stream carried something else");
+                    ensure!(
+                        buffer == number.to_le_bytes(),
+                        "the echoed data differs from the data sent"
+                    );
                     echoed.store(number + 1, Ordering::Relaxed);
                     std::thread::sleep(period);
                 }

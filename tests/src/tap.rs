@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(kind(&frame(TCP, 0, [443, 40_000])), Some((TCP, 443)));
         assert_eq!(kind(&frame(UDP, 9, [1, 2])), Some((UDP, 0)));
         assert_eq!(kind(&frame(1, 0, [1, 2])), Some((1, 0)));
-        assert_eq!(kind(&frame(UDP, 0, [1, 2])[..30]), None, "cut off");
+        assert_eq!(kind(&frame(UDP, 0, [1, 2])[..30]), None, "truncated");
         assert_eq!(kind(&[0; 60]), None, "not IPv4");
     }
 }

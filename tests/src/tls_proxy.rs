@@ -115,7 +115,7 @@ impl MitmProxy {
                     to_client.finish()?;
                     count.fetch_add(1, Ordering::SeqCst);
                     downstream.closed().await;
-                    anyhow::Ok(()).context("passed on")
+                    anyhow::Ok(()).context("forwarded")
                 });
             }
         });

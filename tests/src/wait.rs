@@ -34,8 +34,10 @@ pub fn wait_until(
                 std::thread::sleep(POLL_INTERVAL);
                 stalled_for += stall_time(sleep_start.elapsed());
             }
-            Ok(false) => bail!("waited {timeout:?} in vain for: {what}"),
-            Err(error) => bail!("waited {timeout:?} in vain for: {what}; last error: {error:#}"),
+            Ok(false) => bail!("timed out after {timeout:?} waiting for: {what}"),
+            Err(error) => {
+                bail!("timed out after {timeout:?} waiting for: {what}; last error: {error:#}")
+            }
         }
     }
 }

@@ -45,7 +45,7 @@ pub trait Backend: Send + Sync + 'static {
         desired: Takeover,
     ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
         let _ = desired;
-        let why = format!("no agent of a node `{node}` is known here");
+        let why = format!("this agent knows no node named `{node}`");
         Box::pin(std::future::ready(Err(BackendError::NotFound(why))))
     }
     /// Returns the data source of the web UI, or `None` while the agent is starting.
@@ -58,7 +58,8 @@ pub trait Backend: Send + Sync + 'static {
         request: RelayRequest,
     ) -> BoxFuture<'_, Result<Vec<NodeReply>, BackendError>> {
         let _ = request;
-        let why = "the agent is not up yet; `agent status` says what it waits for".to_owned();
+        let why =
+            "the agent is still starting; `agent status` shows what it is waiting for".to_owned();
         Box::pin(std::future::ready(Err(BackendError::NotReady(why))))
     }
     /// Reports whether a CNI ADD can be served.

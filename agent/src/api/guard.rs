@@ -55,7 +55,7 @@ pub(super) async fn guard(State(api): State<Arc<Api>>, request: Request, next: N
                 &path,
                 StatusCode::SERVICE_UNAVAILABLE,
                 "not_ready",
-                "the request took too long and was given up",
+                "the request timed out and was canceled",
             ),
         },
     };
@@ -76,7 +76,7 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
         return Err(Rejection(
             "origin",
             StatusCode::FORBIDDEN,
-            "requests from web pages are refused",
+            "requests from web pages are not allowed",
         ));
     }
     let path = request.uri().path();
@@ -90,15 +90,15 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
         return Err(Rejection(
             "token",
             StatusCode::FORBIDDEN,
-            "this request lists the pods of all nodes and needs the local token: \
-             send the content of the file `token` in the agent's RUN_DIR as header x-weft-token",
+            "this request lists the pods of all nodes and needs the local token: send the \
+             contents of the file `token` in the agent's RUN_DIR in the x-weft-token header",
         ));
     }
     Err(Rejection(
         "token",
         StatusCode::FORBIDDEN,
-        "this request changes something and needs the local token: \
-         send the content of the file `token` in the agent's RUN_DIR as header x-weft-token",
+        "this request modifies state and needs the local token: send the contents of the file \
+         `token` in the agent's RUN_DIR in the x-weft-token header",
     ))
 }
 
@@ -109,7 +109,7 @@ pub(super) fn check_host(request: &Request) -> Result<(), Rejection> {
     let (first, second) = (hosts.next(), hosts.next());
     let missing = first.is_none() && request.version() != Version::HTTP_10;
     if missing || second.is_some() {
-        let message = "one Host header is expected";
+        let message = "expected exactly one Host header";
         return Err(Rejection("host", StatusCode::BAD_REQUEST, message));
     }
     let target = request.uri().authority().map(|a| a.as_str().as_bytes());

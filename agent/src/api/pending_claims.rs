@@ -115,7 +115,7 @@ mod tests {
         assert!(pending.cancel("notready", Some(net.addr())).await);
         fake.calls();
         tokio::time::sleep(2 * CLAIM_TIMEOUT).await;
-        assert!(fake.calls().is_empty(), "nothing is claimed for who is gone");
+        assert!(fake.calls().is_empty(), "a canceled claim must not be retried");
         assert!(!pending.cancel("notready", None).await);
         for n in 0..MAX_PENDING_CLAIMS {
             assert!(pending.add(&backend, &n.to_string(), net));

@@ -47,7 +47,7 @@ fn parse_query(raw: Option<&str>) -> Result<ExplainQuery, String> {
     let param = |name: &str| query_param(raw, name).filter(|value| !value.is_empty());
     let endpoint = |name: &str| {
         let text = param(name).ok_or_else(|| {
-            format!("{name}: namespace/pod or an address is expected, for example default/web-0")
+            format!("{name}: expected NAMESPACE/POD or an IP address, for example default/web-0")
         })?;
         text.parse::<Endpoint>().map_err(|e| format!("{name}: {e}"))
     };
@@ -55,7 +55,7 @@ fn parse_query(raw: Option<&str>) -> Result<ExplainQuery, String> {
     let port = param("port").unwrap_or_default();
     let port = port.parse::<PortSpec>().map_err(|e| format!("port: {e}"))?;
     let protocol = |text: String| {
-        Protocol::parse(&text.to_ascii_uppercase()).ok_or("protocol: tcp, udp or sctp is expected")
+        Protocol::parse(&text.to_ascii_uppercase()).ok_or("protocol: expected tcp, udp or sctp")
     };
     let protocol = param("protocol").map(protocol).transpose()?;
     Ok(ExplainQuery { from, to, protocol, port, pod_and_own_node: false })

@@ -69,14 +69,17 @@ pub(super) async fn full_report(
     if query_param(raw.as_deref(), "format").is_some() {
         return plain_error(
             StatusCode::BAD_REQUEST,
-            "Go templates are not supported: ask for JSON (Accept: application/json) \
-             and pick from it, for example with jq",
+            "Go templates are not supported: request JSON (Accept: application/json) and filter \
+             it, for example with jq",
         );
     }
     // Weave Net requires the `Accept` header. It is optional here, because JSON is the only format.
     let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepts.is_some_and(|a| !a.contains("json") && !a.contains("*/*")) {
-        return plain_error(StatusCode::NOT_ACCEPTABLE, "the report is application/json");
+        return plain_error(
+            StatusCode::NOT_ACCEPTABLE,
+            "the report is only available as application/json",
+        );
     }
     let status = api.backend.status();
     json(
@@ -119,10 +122,13 @@ mod tests {
             found.map(Reason::as_str).collect::<Vec<_>>(),
             ["ForeignDevice", "CniInstall", "PolicyRefused", "NotJoined"]
         );
-        assert!(!blocks(Health::Degraded, Reason::ForeignDevice), "only the tunnel is another's");
+        assert!(
+            !blocks(Health::Degraded, Reason::ForeignDevice),
+            "only the tunnel device is foreign"
+        );
         assert!(
             !blocks(Health::Broken, Reason::NoOwnAddress),
-            "addresses may be all that is missing"
+            "the only problem may be a lack of free addresses"
         );
     }
 }

@@ -70,9 +70,10 @@ fn with_retry_after(mut response: Response) -> Response {
 pub(super) fn json(code: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_vec(value) {
         Ok(bytes) => build_response(code, "application/json", bytes),
-        Err(error) => {
-            plain_error(StatusCode::INTERNAL_SERVER_ERROR, &format!("cannot write JSON: {error}"))
-        }
+        Err(error) => plain_error(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            &format!("cannot serialize the response as JSON: {error}"),
+        ),
     }
 }
 
@@ -123,7 +124,7 @@ pub(super) async fn with_timeout<T>(
 ) -> Result<T, BackendError> {
     tokio::time::timeout(timeout.saturating_add(TIMEOUT_MARGIN), work).await.unwrap_or_else(|_| {
         Err(BackendError::NotReady(format!(
-            "no answer within {timeout:?}; `agent status` says what the agent waits for"
+            "no answer within {timeout:?}; `agent status` shows what the agent is waiting for"
         )))
     })
 }

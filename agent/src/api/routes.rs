@@ -53,8 +53,8 @@ impl Api {
         if self.backend.has_loaded_leases() {
             return Ok(());
         }
-        let why = "the agent is starting and has not read its leases yet; `agent status` says what \
-                   it waits for";
+        let why = "the agent is starting and has not read its leases yet; `agent status` shows what it \
+             is waiting for";
         Err(BackendError::NotReady(why.to_owned()))
     }
 
@@ -72,12 +72,14 @@ impl Api {
             Ok(Ok(bytes)) if !too_long => Ok(bytes.to_vec()),
             Ok(_) => {
                 self.stats.record_rejection("body");
-                let message = format!("the body is longer than {max_len} bytes or broke off");
+                let message =
+                    format!("the request body is longer than {max_len} bytes or was truncated");
                 Err((StatusCode::PAYLOAD_TOO_LARGE, message))
             }
             Err(_) => {
                 self.stats.record_rejection("body");
-                let message = format!("the body did not arrive within {:?}", limits.body_timeout);
+                let message =
+                    format!("the request body did not arrive within {:?}", limits.body_timeout);
                 Err((StatusCode::REQUEST_TIMEOUT, message))
             }
         }
@@ -171,7 +173,7 @@ pub(super) fn not_found(path: &str) -> Response {
 pub(super) fn method_not_allowed(path: &str) -> Response {
     if path.starts_with("/v1/") {
         let code = StatusCode::METHOD_NOT_ALLOWED;
-        return error_for_path(path, code, "bad_request", "this route does not know this method");
+        return error_for_path(path, code, "bad_request", "method not allowed for this route");
     }
     text(StatusCode::METHOD_NOT_ALLOWED, "").into_response()
 }

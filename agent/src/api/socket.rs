@@ -13,7 +13,8 @@ use weft_host::files;
 
 /// The Unix socket could not be created.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {}: {source}; is RUN_DIR writable, and its path shorter than 90 bytes?", .path.display())]
+#[error("cannot listen on {}: {source}; check that RUN_DIR is writable and that its path is shorter \
+     than 90 bytes", .path.display())]
 pub struct SocketError {
     path: PathBuf,
     source: io::Error,

@@ -261,8 +261,8 @@ async fn attachments() {
     let reply = server.call("POST", "/v1/gc", r#"{"keep":[]}"#).await;
     assert_eq!((reply.code, reply.body.as_str()), (200, r#"{"released":[]}"#));
     for (body, word) in [
-        ("", "not as expected"),
-        ("[]", "not as expected"),
+        ("", "invalid request body"),
+        ("[]", "invalid request body"),
         (r#"{"container_id":"c1"}"#, "ifname"),
         (r#"{"container_id":"","ifname":"eth0"}"#, "container_id"),
         (r#"{"container_id":"a b","ifname":"eth0"}"#, "container_id"),

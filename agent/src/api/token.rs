@@ -28,7 +28,7 @@ impl Token {
         let mut bytes = [0_u8; TOKEN_HEX_DIGITS / 2];
         SystemRandom::new()
             .fill(&mut bytes)
-            .map_err(|_| io::Error::other("the kernel gives no random bytes"))?;
+            .map_err(|_| io::Error::other("cannot get random bytes from the kernel"))?;
         Ok(Self(bytes.iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 
@@ -70,7 +70,7 @@ impl Token {
         if text.len() != TOKEN_HEX_DIGITS || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "not a token: 64 hexadecimal digits are expected",
+                "invalid token: expected 64 hexadecimal digits",
             ));
         }
         Ok(Self(text.to_owned()))

@@ -36,7 +36,7 @@ async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
     let uri = request.uri().clone();
     let (path, raw) = (uri.path(), uri.query());
     let Some(observer) = api.backend.observer() else {
-        let why = "the agent is not at work yet; `agent status` says what it waits for";
+        let why = "the agent is still starting; `agent status` shows what it is waiting for";
         return error_for_path(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", why);
     };
     if let Err(why) = authorize(&api, observer.exposure(), &request) {
@@ -82,14 +82,15 @@ fn authorize(api: &Api, exposure: StatusUi, request: &Request) -> Result<(), &'s
     let sensitive = ["/v1/node", "/v1/flows"].contains(&request.uri().path());
     match (&api.auth, exposure) {
         (Some(local), _) if sensitive && !has_token(&local.token, request) => {
-            Err("pods and flows need the local token: open the page with `agent ui`, as root")
+            Err("viewing pods and flows requires the local token: open the web UI with `agent \
+                 ui`, as root")
         }
         (Some(_), _) => Ok(()),
         (None, StatusUi::Off) => {
-            Err("the page is not served here: see STATUS_UI, or use `agent ui`")
+            Err("the web UI is not served on this address: see STATUS_UI, or use `agent ui`")
         }
         (None, StatusUi::Nodes) if sensitive => {
-            Err("pods and flows are not shown here (STATUS_UI=nodes): use `agent ui`")
+            Err("pods and flows are not shown on this address (STATUS_UI=nodes): use `agent ui`")
         }
         (None, _) => check_host(request).map_err(|rejection| rejection.2),
     }
@@ -101,8 +102,7 @@ async fn query_observer(observer: &dyn Observer, path: &str, raw: Option<&str>) 
             observer.network(number_param(raw, "after", 0, u64::MAX)?.unwrap_or(0)).await
         }
         "/v1/node" => {
-            let missing =
-                || BackendError::BadRequest("name: the name of a node is expected".to_owned());
+            let missing = || BackendError::BadRequest("name: expected a node name".to_owned());
             observer.node(name_param(raw, "name")?.ok_or_else(missing)?).await
         }
         _ => {
@@ -120,7 +120,7 @@ fn number_param(
 ) -> Result<Option<u64>, BackendError> {
     let parse = |text: String| {
         let bad =
-            || BackendError::BadRequest(format!("{key}: a number from {min} to {max} is expected"));
+            || BackendError::BadRequest(format!("{key}: expected a number from {min} to {max}"));
         text.parse().ok().filter(|number| (min..=max).contains(number)).ok_or_else(bad)
     };
     query_param(raw, key).map(parse).transpose()
@@ -128,9 +128,9 @@ fn number_param(
 
 fn name_param(raw: Option<&str>, key: &str) -> Result<Option<String>, BackendError> {
     match query_param(raw, key) {
-        Some(text) if text.len() > MAX_NAME_LEN => Err(BackendError::BadRequest(format!(
-            "{key}: at most {MAX_NAME_LEN} bytes are expected"
-        ))),
+        Some(text) if text.len() > MAX_NAME_LEN => {
+            Err(BackendError::BadRequest(format!("{key}: must be at most {MAX_NAME_LEN} bytes")))
+        }
         text => Ok(text.filter(|text| !text.is_empty())),
     }
 }
@@ -139,11 +139,13 @@ fn parse_flows_query(raw: Option<&str>) -> Result<(Scope, Selection), BackendErr
     let flag = |key| match query_param(raw, key).as_deref() {
         None | Some("false") => Ok(false),
         Some("true") => Ok(true),
-        Some(_) => Err(BackendError::BadRequest(format!("{key}: true or false is expected"))),
+        Some(_) => Err(BackendError::BadRequest(format!("{key}: expected true or false"))),
     };
     let scope = match (name_param(raw, "node")?, flag("all")?) {
         (Some(_), true) => {
-            return Err(BackendError::BadRequest("node: not with all=true".to_owned()));
+            return Err(BackendError::BadRequest(
+                "node: cannot be combined with all=true".to_owned(),
+            ));
         }
         (Some(node), false) => Scope::Node(node),
         (None, true) => Scope::Cluster,

@@ -53,7 +53,7 @@ pub(super) async fn read_json<T: DeserializeOwned>(
         .await
         .map_err(|(code, message)| api_error(code, "bad_request", message))?;
     serde_json::from_slice(&body)
-        .map_err(|error| bad_request(format!("the body is not as expected: {error}")))
+        .map_err(|error| bad_request(format!("invalid request body: {error}")))
 }
 
 /// Validates an attachment key. The limits come from the kernel's rules for interface names and
@@ -62,7 +62,7 @@ fn validate_key(key: &AttachmentKey) -> Result<(), &'static str> {
     let AttachmentKey { container_id, ifname } = key;
     let is_graphic = |text: &str| text.bytes().all(|b| b.is_ascii_graphic());
     if container_id.is_empty() || container_id.len() > 255 || !is_graphic(container_id) {
-        return Err("container_id: 1 to 255 printable ASCII characters are expected");
+        return Err("container_id: expected 1 to 255 printable ASCII characters");
     }
     let is_reserved = |b: u8| matches!(b, b'/' | b':');
     if ifname.is_empty()
@@ -70,7 +70,7 @@ fn validate_key(key: &AttachmentKey) -> Result<(), &'static str> {
         || !is_graphic(ifname)
         || ifname.bytes().any(is_reserved)
     {
-        return Err("ifname: 1 to 15 printable ASCII characters without / and : are expected");
+        return Err("ifname: expected 1 to 15 printable ASCII characters other than / and :");
     }
     Ok(())
 }
@@ -182,8 +182,8 @@ pub(super) async fn remove_peer(
 pub(super) async fn recover(State(api): ApiState, RawQuery(raw): RawQuery) -> Response {
     if query_param(raw.as_deref(), RECOVER_CONFIRM_PARAM).as_deref() != Some("true") {
         return bad_request(format!(
-            "this founds consensus again without the voters that cannot be reached; changes of the \
-             ledger that only they know are lost. To do it: POST /v1/recover?{RECOVER_CONFIRM_PARAM}=true"
+            "this rebuilds the quorum without the unreachable voters; ledger changes that only \
+             they have will be lost. To proceed: POST /v1/recover?{RECOVER_CONFIRM_PARAM}=true"
         ));
     }
     let force = query_param(raw.as_deref(), "force").as_deref() == Some("true");
@@ -198,7 +198,7 @@ pub(super) async fn recover(State(api): ApiState, RawQuery(raw): RawQuery) -> Re
 pub(super) async fn grow(State(api): ApiState, request: Request) -> HandlerResult {
     let request: GrowRequest = read_json(&api, request, api.limits.max_body).await?;
     let range = weft_config::parse_range(&request.range).map_err(|why| {
-        bad_request(format!("range: {why}; expected a network, for example 10.32.0.0/12"))
+        bad_request(format!("range: {why}; expected a CIDR, for example 10.32.0.0/12"))
     })?;
     with_timeout(CLUSTER_OP_TIMEOUT, api.backend.grow(range))
         .await

@@ -51,7 +51,7 @@ fn effective_id(id: String, address: IpAddr) -> String {
 
 fn check_id(id: &str) -> Result<(), String> {
     if id.is_empty() || id.len() > 255 || id.chars().any(|c| c.is_control() || c == ' ') {
-        return Err("invalid id: 1 to 255 characters without blanks are expected".to_owned());
+        return Err("invalid id: expected 1 to 255 characters without spaces".to_owned());
     }
     Ok(())
 }
@@ -224,7 +224,7 @@ async fn read_form(api: &Api, request: Request) -> Result<String, Response> {
         .read_body(request.into_body(), api.limits.max_body)
         .await
         .map_err(|(code, message)| plain_error(code, &message))?;
-    let body = String::from_utf8(body).map_err(|_| bad_request("the form is not UTF-8 text"))?;
+    let body = String::from_utf8(body).map_err(|_| bad_request("the form is not valid UTF-8"))?;
     fields.push('&');
     fields.push_str(body.trim_end());
     Ok(fields)

@@ -258,8 +258,14 @@ pub(super) enum PolicyCmd {
 
 /// Builds the complete clap command, including the flags that are generated from the variables.
 pub(super) fn command() -> Command {
-    let mut command = with_config_flags(Cli::command(), |_| true)
-        .after_help("Without a command: the daemon, as with `run`; but on a terminal where nothing is configured, this help. Every flag can be given as the environment variable of its name; `agent config` shows what is in effect.");
+    let mut command = with_config_flags(Cli::command(), |_| true).after_help(
+        "Without a command, `agent` runs the daemon, like `agent run`. On a terminal with \
+             nothing configured,\n\
+             it prints this help instead.\n\n\
+             Every configuration flag can also be set through the environment variable shown as \
+             its value.\n\
+             `agent config` shows the values in effect.",
+    );
     let clients =
         ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows", "ui"];
     for name in clients.iter().chain(super::diagnose::COMMANDS) {
@@ -284,7 +290,7 @@ fn with_config_flags(mut command: Command, include: impl Fn(&str) -> bool) -> Co
             help.push_str(&format!(" [default: {}]", var.default));
         }
         if let Some(why) = var.without_effect {
-            help = format!("accepted, without effect: {why}");
+            help = format!("accepted but ignored: {why}");
         }
         command = command.arg(
             Arg::new(var.name)

@@ -26,15 +26,17 @@ const MAX_RESPONSE_BYTES: u64 = 256 * 1024 * 1024;
 pub(super) enum ClientError {
     /// Nothing is listening, or there was no response.
     #[error(
-        "the agent at {address} does not answer ({cause}): is it running on this machine? \
-         `kubectl -n kube-system get pod -l name=weft -o wide` finds its pod; `describe pod` shows how \
-         it ended, `logs --previous` its last words. Without the API server: `crictl ps -a --name weft`, \
-         `crictl logs ID`; without Kubernetes: `journalctl -u weft`. HTTP_ADDR says where to ask"
+        "the agent at {address} does not answer ({cause}): is it running on this machine? Find \
+         its pod with `kubectl -n kube-system get pod -l name=weft -o wide`; `describe pod` \
+         shows why it exited, and `logs --previous` its last log lines. Without the API server: \
+         `crictl ps -a --name weft`, `crictl logs ID`; without Kubernetes: `journalctl -u weft`. \
+         Set HTTP_ADDR if the agent listens on another address"
     )]
     Unreachable { address: SocketAddr, cause: io::Error },
     /// The response is not what an agent sends, so another program may be listening.
     #[error(
-        "{address} does not speak as an agent does ({detail}): does another program listen there?"
+        "unexpected response from {address} ({detail}): is another program listening there \
+         instead of the agent?"
     )]
     InvalidResponse { address: SocketAddr, detail: String },
     /// The agent returned an error.
@@ -42,8 +44,8 @@ pub(super) enum ClientError {
     Rejected { code: u16, message: String },
     /// The token could not be read.
     #[error(
-        "cannot read {path} ({cause}): this command needs the agent's token, \
-         which only root can read; RUN_DIR says where it is"
+        "cannot read {path} ({cause}): this command needs the agent's token, which only root can \
+         read; set RUN_DIR if the token is in another directory"
     )]
     Token { path: String, cause: io::Error },
 }
@@ -154,7 +156,7 @@ impl Client {
         }
         let message = match (serde_json::from_str::<ApiError>(&body), body.trim_end()) {
             (Ok(error), _) => error.message,
-            (Err(_), "") => format!("the agent answered {code} to {method} {path}"),
+            (Err(_), "") => format!("the agent returned status {code} for {method} {path}"),
             (Err(_), text) => text.to_owned(),
         };
         Err(ClientError::Rejected { code, message })
@@ -205,8 +207,8 @@ fn is_socket_missing(error: &io::Error) -> bool {
 
 /// Returns the status code and body of a response that was read until the connection closed.
 fn parse_response(response: &[u8]) -> Result<(u16, String), String> {
-    let text = std::str::from_utf8(response).map_err(|_| "not text")?;
-    let (head, body) = text.split_once("\r\n\r\n").ok_or("no end of the head")?;
+    let text = std::str::from_utf8(response).map_err(|_| "not valid UTF-8")?;
+    let (head, body) = text.split_once("\r\n\r\n").ok_or("incomplete headers")?;
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
     let code = status
@@ -217,10 +219,10 @@ fn parse_response(response: &[u8]) -> Result<(u16, String), String> {
     for line in lines {
         let Some((name, value)) = line.split_once(':') else { continue };
         if name.eq_ignore_ascii_case("transfer-encoding") {
-            return Err("an encoding that was not asked for".to_owned());
+            return Err("unsupported Transfer-Encoding".to_owned());
         }
         if name.eq_ignore_ascii_case("content-length") && value.trim().parse() != Ok(body.len()) {
-            return Err(format!("{} bytes of {} arrived", body.len(), value.trim()));
+            return Err(format!("received {} of {} bytes", body.len(), value.trim()));
         }
     }
     Ok((code, body.to_owned()))
@@ -296,7 +298,11 @@ mod tests {
         let client = Client::new(Endpoint { http_addr, run_dir: dir.to_path_buf() });
         let error = client.get("/v1/status").unwrap_err().to_string();
         assert!(error.contains("owned by uid 65534"), "{error}");
-        assert_eq!(port.accept().unwrap().0.read(&mut [0]).unwrap(), 0, "it was asked");
+        assert_eq!(
+            port.accept().unwrap().0.read(&mut [0]).unwrap(),
+            0,
+            "the client sent a request"
+        );
     }
 
     #[test]

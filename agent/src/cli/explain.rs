@@ -20,9 +20,9 @@ pub(super) fn explain(reason: Option<&str>) -> std::io::Result<ExitCode> {
         .filter(|known| known.to_ascii_lowercase().contains(&reason.to_ascii_lowercase()))
         .collect();
     print_stderr(&match similar.as_slice() {
-        [] => format!("agent: there is no condition `{reason}`; `agent explain` lists them all"),
+        [] => format!("agent: unknown condition `{reason}`; `agent explain` lists all conditions"),
         similar => {
-            format!("agent: there is no condition `{reason}`; did you mean {}?", similar.join(", "))
+            format!("agent: unknown condition `{reason}`; did you mean {}?", similar.join(", "))
         }
     });
     Ok(ExitCode::from(super::EX_USAGE))

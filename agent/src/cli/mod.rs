@@ -79,7 +79,9 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
     match cli.command {
         None if std::io::stdin().is_terminal() && is_unconfigured(env, flags) => {
             print_stderr(&args::command().render_help().to_string());
-            print_stderr("Nothing was started. To run the daemon with its defaults: agent run");
+            print_stderr(
+                "Nothing was started. To run the daemon with its default settings: agent run",
+            );
             ExitCode::from(EX_USAGE)
         }
         None | Some(Cmd::Run) => daemon(env, flags, hooks),
@@ -96,7 +98,7 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
             if nodes.is_empty() =>
         {
             if undo || finalize {
-                print_stderr("agent: which nodes? Name them, or say --all");
+                print_stderr("agent: no nodes selected: name the nodes, or use --all");
                 return ExitCode::from(EX_USAGE);
             }
             match Config::parse(env, flags) {
@@ -184,7 +186,9 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
 
 fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow::Result<ExitCode> {
     if let Some(address) = crate::api::find_running_agent(config.http_addr, &config.run_dir) {
-        anyhow::bail!("an agent answers at {address}: stop it first, it would put everything back");
+        anyhow::bail!(
+            "an agent answers at {address}: stop it first, or it would recreate everything"
+        );
     }
     let CleanupReport { removed, left } = (hooks.cleanup)(config)?;
     let text = match output {
@@ -291,7 +295,7 @@ fn config_text(report: &serde_json::Value) -> String {
             other => other.as_str().unwrap_or_default().to_owned(),
         };
         let note = match (value["without_effect"].as_str(), value["fingerprint"].as_str()) {
-            (Some(why), _) => format!("  (without effect: {why})"),
+            (Some(why), _) => format!("  (ignored: {why})"),
             (_, Some(fingerprint)) => format!("  (fingerprint {fingerprint})"),
             _ => String::new(),
         };

@@ -26,8 +26,9 @@ pub(super) fn recover(
         let response = client.send_with_token("POST", &path, "")?;
         let response: Value = serde_json::from_str(&response)?;
         let text = format!(
-            "consensus was founded again from this node, at position {}; other nodes follow within \
-             seconds.\nBefore a lost voter returns: empty its STATE_DIR, or run `agent cleanup` on it.",
+            "the quorum was rebuilt from this node, at ledger position {}; the other nodes will \
+             follow within seconds.\n\
+             Before a lost voter returns, empty its STATE_DIR or run `agent cleanup` on it.",
             response["position"]
         );
         return print_result(text, &response, output);
@@ -63,7 +64,7 @@ fn peer_rejection(status: &Status) -> Option<&Condition> {
 fn recovery_blocker(status: &Status) -> Option<String> {
     if let Some(rejection) = peer_rejection(status) {
         return Some(format!(
-            "not to be recovered from here while somebody refuses this node: {}\n{}",
+            "cannot recover from this node while a peer rejects it: {}\n{}",
             sanitize(&rejection.message),
             sanitize(&rejection.hint)
         ));
@@ -81,8 +82,8 @@ fn describe_recovery(status: &Status) -> String {
     let consensus = &status.consensus;
     if consensus.quorum && !matches!(consensus.role.as_str(), "leader" | "voter") {
         return format!(
-            "nothing to recover, by what this node has heard: it has no vote. Whether there is a \
-             quorum know the voters, {}: ask `agent status` on one of them",
+            "nothing to recover, as far as this node knows: it is not a voter. Only the voters \
+             ({}) know whether there is a quorum: run `agent status` on one of them",
             voter_names(consensus.voters.iter())
         );
     }
@@ -100,8 +101,8 @@ fn describe_recovery(status: &Status) -> String {
     let mut text = String::new();
     let _ = writeln!(
         text,
-        "The cluster has no quorum: new blocks of addresses wait, everything else works.\n  \
-         voters reachable:   {}\n  voters unreachable: {}",
+        "The cluster has no quorum: new address blocks cannot be allocated, but everything else \
+         works.\n  voters reachable:   {}\n  voters unreachable: {}",
         voter_names(consensus.voters.iter().filter(|v| v.alive)),
         voter_names(lost.iter().copied()),
     );
@@ -112,24 +113,29 @@ fn describe_recovery(status: &Status) -> String {
     let ahead = ahead.filter(|m| m.ledger_index > consensus.applied).count();
     let _ = writeln!(
         text,
-        "\nIf a lost voter can be brought back with its STATE_DIR, do that instead: it costs nothing.\n\
-         \nRecovery makes node {} the only voter, with the ledger it knows (position {}{}).\n\
-         - Kept: every block and lease in that ledger. Voters are chosen anew from living nodes.\n\
-         - Lost: what only the unreachable voters know. If they granted a block after that position,\n  \
-           it can be granted again, and pods of two nodes may then hold one address.\n\
-         - Run it on one node only, and not while the lost voters still work elsewhere (a cut\n  \
-           network): there would be two clusters. It is refused if one answers through the tunnel.\n\
-         - Before {} may return: stop the agent there and empty its STATE_DIR (or `agent cleanup`).",
+        "\nIf you can bring back a lost voter with its STATE_DIR, do that instead: it loses \
+         nothing.\n\n\
+         Recovery makes node {} the only voter, with its copy of the ledger (position {}{}).\n\
+         - Kept: every block and lease in that ledger. New voters are chosen from the live \
+         nodes.\n\
+         - Lost: changes that only the unreachable voters have. If they granted a block after \
+         that\n  position, it can be granted again, and pods on two nodes may then have the same \
+         address.\n\
+         - Run it on one node only, and not while the lost voters still run behind a network \
+         partition:\n  that would create two clusters. It fails if a lost voter responds through \
+         the tunnel.\n\
+         - Before {} may return: stop the agent there and empty its STATE_DIR (or run `agent \
+         cleanup`).",
         sanitize(&status.node.name),
         consensus.applied,
         if ahead > 0 {
-            format!("; {ahead} reachable nodes know more and are asked first")
+            format!("; {ahead} reachable nodes have newer entries and are queried first")
         } else {
             String::new()
         },
         if lost.is_empty() { "a lost voter".to_owned() } else { voter_names(lost.iter().copied()) },
     );
-    let _ = write!(text, "\nNothing was done. To do it: agent recover --yes");
+    let _ = write!(text, "\nNothing was changed. To proceed: agent recover --yes");
     text
 }
 
@@ -150,7 +156,7 @@ mod tests {
         status.consensus.role = "follower".into();
         let as_follower = describe_recovery(&status);
         assert!(
-            as_follower.starts_with("nothing to recover, by what this node has heard"),
+            as_follower.starts_with("nothing to recover, as far as this node knows"),
             "{as_follower}"
         );
         assert!(as_follower.contains("n1, n2, n3"), "{as_follower}");
@@ -188,6 +194,6 @@ mod tests {
         // The node has not joined yet, or is waiting for the API server.
         status.node.cluster.clear();
         let text = describe_recovery(&status);
-        assert!(text.contains("knows no ledger") && !text.contains("--yes"), "{text}");
+        assert!(text.contains("has no ledger") && !text.contains("--yes"), "{text}");
     }
 }

@@ -177,7 +177,9 @@ pub(super) fn ps(client: &Client, names: &[String], output: Output) -> anyhow::R
         return Ok(ExitCode::SUCCESS);
     }
     let unknown = unknown.join(", ");
-    print_stderr(&format!("agent: not on this node: {unknown}; `agent ps` lists all that are"));
+    print_stderr(&format!(
+        "agent: not on this node: {unknown}; `agent ps` lists all of this node's leases"
+    ));
     Ok(ExitCode::FAILURE)
 }
 
@@ -248,7 +250,8 @@ fn remove_peer(
     let path = format!("/v1/peers/{}{}", url_encode(name), if force { "?force=true" } else { "" });
     let response: Value = serde_json::from_str(&client.send_with_token("DELETE", &path, "")?)?;
     let text = format!(
-        "{name} is removed; its {} addresses can be reused once they have rested (QUARANTINE)",
+        "{name} was removed; its {} addresses can be reused after the quarantine period \
+         (QUARANTINE)",
         response["addresses"]
     );
     print_result(text, &response, output)
@@ -271,7 +274,7 @@ pub(super) fn connect(
         "/connect",
         &peers_form(targets, &format!("replace={replace}")),
     )?;
-    let text = format!("calling {}; see `agent status connections`", targets.join(", "));
+    let text = format!("connecting to {}; see `agent status connections`", targets.join(", "));
     print_result(text, &json!({ "targets": targets }), output)
 }
 
@@ -283,7 +286,8 @@ pub(super) fn forget(
 ) -> anyhow::Result<ExitCode> {
     client.send_with_token("POST", "/forget", &peers_form(targets, ""))?;
     let text = format!(
-        "{} will not be called again; connections stay. `agent status targets` lists who is called",
+        "{} will not be dialed again; existing connections stay open. `agent status targets` \
+         lists the remaining targets",
         targets.join(", ")
     );
     print_result(text, &json!({ "targets": targets }), output)
@@ -293,7 +297,7 @@ pub(super) fn forget(
 pub(super) fn grow(client: &Client, range: &str, output: Output) -> anyhow::Result<ExitCode> {
     let body = json!({ "range": range });
     client.send_with_token("POST", "/v1/ranges", &body.to_string())?;
-    print_result(format!("{range} is part of the pod network now"), &body, output)
+    print_result(format!("{range} is now part of the pod network"), &body, output)
 }
 
 #[cfg(test)]

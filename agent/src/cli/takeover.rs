@@ -31,7 +31,7 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than [`POLL_INTERVAL`], because each poll queries all nodes.
 const OLD_AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const QUERYING_MESSAGE: &str = "asking the agents of all nodes";
+const QUERYING_MESSAGE: &str = "querying the agents of all nodes";
 
 /// The nodes that the operator selected. An empty set means all nodes.
 pub(super) type NodeNames = BTreeSet<String>;
@@ -118,7 +118,7 @@ pub(super) fn run(
         let hint = if hint.is_empty() { String::new() } else { format!("\n  {hint}") };
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         print_stderr(&format!(
-            "agent: stopped at {node}: {why}{hint}\nthen go on: {}",
+            "agent: stopped at {node}: {why}{hint}\nto continue afterward: {}",
             takeover_command(&names, desired)
         ));
     } else if let Some(next) = screen::next_step_hint(&fetch_progress(client)?) {
@@ -149,7 +149,7 @@ fn ensure_nodes_exist(nodes: &[NodeTakeover], names: &NodeNames) -> anyhow::Resu
     let unknown: Vec<&str> = names.difference(&known).map(String::as_str).collect();
     anyhow::ensure!(
         unknown.is_empty(),
-        "no node is called {}; there are {}",
+        "unknown node {}; the cluster's nodes are {}",
         unknown.join(", "),
         known.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
     );
@@ -210,7 +210,7 @@ fn run_step(
         StepFailure { node: node.to_owned(), message: error.to_string(), hint }
     };
     let start = Instant::now();
-    let ticker = Ticker::start(format!("{node}: asking its agent"));
+    let ticker = Ticker::start(format!("{node}: querying its agent"));
     // Pods come and go, so record which of them respond immediately before the step.
     let before = with_retries(|| fetch_node(client, node)).map_err(failed)?;
     let request = json!(TakeoverRequest { node: node.to_owned(), desired }).to_string();
@@ -236,38 +236,39 @@ fn await_step(
 ) -> Result<bool, StepFailure> {
     let (start, node) = (Instant::now(), before.name.clone());
     loop {
-        let (why, hint) =
-            match fetch_node(client, &node).map(|now| evaluate_step(before, &now, desired)) {
-                Ok(Progress::Done) => return Ok(true),
-                Ok(Progress::Bootstrapping) if may_defer => return Ok(false),
-                Ok(Progress::Bootstrapping) => {
-                    let why = "it waits for more nodes, to found the cluster with them";
-                    (why.to_owned(), String::new())
-                }
-                // An undo is the emergency exit, so it does not stop while other nodes still have to
-                // roll back.
-                Ok(Progress::PathsUnverified(_)) if may_defer && desired == Takeover::Undo => {
-                    return Ok(false);
-                }
-                Ok(Progress::PathsUnverified(why)) if desired == Takeover::On => {
-                    let undo = takeover_command(&[node.as_str()], Takeover::Undo);
-                    (why, format!("to restore its connectivity, go back: {undo}"))
-                }
-                Ok(Progress::PathsUnverified(why)) => (why, String::new()),
-                Ok(Progress::Pending { message: why, hint }) => (why, hint),
-                Ok(Progress::Superseded(other)) => {
-                    let why = format!("somebody else has asked it for `{other}` meanwhile");
-                    return Err(StepFailure { node, message: why, hint: String::new() });
-                }
-                // Each step restarts the agent, so the long advice for a dead agent would be
-                // misleading.
-                Err(
-                    ClientError::Unreachable { .. } | ClientError::Rejected { code: 404 | 503, .. },
-                ) if start.elapsed() < AGENT_START_TIMEOUT => {
-                    ("its agent is restarting".to_owned(), String::new())
-                }
-                Err(error) => (error.to_string(), String::new()),
-            };
+        let (why, hint) = match fetch_node(client, &node)
+            .map(|now| evaluate_step(before, &now, desired))
+        {
+            Ok(Progress::Done) => return Ok(true),
+            Ok(Progress::Bootstrapping) if may_defer => return Ok(false),
+            Ok(Progress::Bootstrapping) => {
+                let why = "waiting for more nodes to bootstrap the cluster";
+                (why.to_owned(), String::new())
+            }
+            // An undo is the emergency exit, so it does not stop while other nodes still have to
+            // roll back.
+            Ok(Progress::PathsUnverified(_)) if may_defer && desired == Takeover::Undo => {
+                return Ok(false);
+            }
+            Ok(Progress::PathsUnverified(why)) if desired == Takeover::On => {
+                let undo = takeover_command(&[node.as_str()], Takeover::Undo);
+                (why, format!("to restore its connectivity, roll back: {undo}"))
+            }
+            Ok(Progress::PathsUnverified(why)) => (why, String::new()),
+            Ok(Progress::Pending { message: why, hint }) => (why, hint),
+            Ok(Progress::Superseded(other)) => {
+                let why = format!("another command has since requested `{other}` for this node");
+                return Err(StepFailure { node, message: why, hint: String::new() });
+            }
+            // Each step restarts the agent, so the long advice for a dead agent would be
+            // misleading.
+            Err(
+                ClientError::Unreachable { .. } | ClientError::Rejected { code: 404 | 503, .. },
+            ) if start.elapsed() < AGENT_START_TIMEOUT => {
+                ("its agent is restarting".to_owned(), String::new())
+            }
+            Err(error) => (error.to_string(), String::new()),
+        };
         let advice = if hint.is_empty() { String::new() } else { format!("; {hint}") };
         ticker.update(format!("{node}: {why}{advice}"));
         if start.elapsed() > STEP_TIMEOUT {

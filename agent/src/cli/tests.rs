@@ -157,7 +157,7 @@ fn config_text_names_sources() {
     let line = |name: &str| text.lines().find(|l| l.starts_with(name)).unwrap().to_owned();
     assert!(line("MTU").ends_with("env WEAVE_MTU"));
     assert!(line("PASSWORD ").contains("(hidden)") && !text.contains("sesame"));
-    assert!(line("WEAVE_NO_FASTDP").contains("without effect"));
+    assert!(line("WEAVE_NO_FASTDP").contains("(ignored: "));
     assert!(text.contains("warning: WEAVE_NO_FASTDP has no effect"));
     assert_eq!(text.lines().filter(|l| !l.starts_with("warning")).count(), VARS.len());
 }

@@ -80,8 +80,7 @@ fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
 
 async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
     let mut response = match upstream_path(&proxy.key, &uri) {
-        None => (StatusCode::NOT_FOUND, "open the address that `agent ui` has printed\n")
-            .into_response(),
+        None => (StatusCode::NOT_FOUND, "open the URL that `agent ui` printed\n").into_response(),
         Some(path) if path.starts_with("/ui?") => api::ui::page_response(),
         Some(path) => {
             let content_type =

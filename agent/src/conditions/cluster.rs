@@ -15,7 +15,7 @@ pub(crate) fn quorum_condition(
 ) -> Option<Condition> {
     let Some(why) = consensus.waiting.clone() else {
         let why = "this node is not a member of the cluster yet".to_owned();
-        let hint = "wait a few seconds; if it stays so, look at the agent's log";
+        let hint = "wait a few seconds; if this persists, check the agent's log";
         return (!context.joined)
             .then(|| Condition::new(Health::Broken, Reason::NotJoined, why, hint));
     };
@@ -32,23 +32,25 @@ pub(crate) fn quorum_condition(
         return Some(not_joined(why, consensus.quorum, context, rejected));
     }
     let port = context.port;
-    let owned = "pods start from blocks already owned";
+    let owned = "pods can still start from blocks that their node owns";
     let hint = if rejected {
         // Do not suggest `agent recover`: with live voters it would fork the ledger history.
         format!(
-            "{owned}; new ones need the missing voters, and others refuse this node: see that first"
+            "{owned}; new blocks need the missing voters, and other nodes reject this node: fix \
+             that first"
         )
     } else if !consensus.voters.is_empty() && consensus.voters.iter().all(|voter| voter.alive) {
-        format!("{owned}; for new ones, see the message")
+        format!("{owned}; for new blocks, see the message")
     } else if context.isolated {
         format!(
-            "{owned}; new ones need the missing voters. No other node answers: check this node's own \
-             network first, and that UDP {port} is open"
+            "{owned}; new blocks need the missing voters. No other node responds: check this \
+             node's own network first, and that UDP {port} is open"
         )
     } else {
         format!(
-            "{owned}; new ones need the missing voters: check that they run, and that UDP {port} is \
-             open to them. If they are lost for good, ask what can be done: `agent recover`"
+            "{owned}; new blocks need the missing voters: check that they are running and that \
+             UDP {port} is open to them. If they are permanently lost, list the options with \
+             `agent recover`"
         )
     };
     Some(Condition::new(Health::Degraded, Reason::NoQuorum, why, hint))
@@ -58,14 +60,15 @@ pub(crate) fn quorum_condition(
 /// agents, being accepted by them, or finding a quorum.
 fn not_joined(why: String, quorum: bool, context: &NodeContext<'_>, rejected: bool) -> Condition {
     let hint = if rejected {
-        "others refuse this node: see `RefusedByPeer`".to_owned()
+        "other nodes reject this node: see `RefusedByPeer`".to_owned()
     } else if quorum {
-        "the others answer: see the message; this node goes on trying by itself".to_owned()
+        "the other nodes respond: see the message; this node retries automatically".to_owned()
     } else if context.has_live_peer {
-        "other agents answer, so the network is well: the message says what is missing".to_owned()
+        "other agents respond, so the network works: the message says what is missing".to_owned()
     } else {
         format!(
-            "check that the other nodes run, that UDP {} is open between them, and KUBE_PEERS",
+            "check that the other nodes are running, that UDP {} is open between them, and that \
+             KUBE_PEERS is correct",
             context.port
         )
     };
@@ -76,10 +79,10 @@ fn not_joined(why: String, quorum: bool, context: &NodeContext<'_>, rejected: bo
 pub(crate) fn leaving_condition(leaving: Leaving) -> Option<Condition> {
     let why = leaving.why()?;
     let hint = if leaving == Leaving::Unsettled {
-        "bring back voters that do not answer; this node then goes on by itself"
+        "restore the voters that do not respond; this node then continues automatically"
     } else {
-        "after DELETE /peer: restart the agent to join again; on the way to another cluster it \
-         does so by itself, once STATE_DIR can be written"
+        "after DELETE /peer, restart the agent to rejoin; a node that is switching to another \
+         cluster joins it automatically once STATE_DIR is writable"
     };
     Some(Condition::new(Health::Broken, Reason::Leaving, why.to_owned(), hint))
 }
@@ -91,10 +94,10 @@ pub(crate) fn open_mesh(has_key: bool, port: u16) -> Option<Condition> {
         Condition::new(
             Health::Degraded,
             Reason::OpenMesh,
-            format!("there is no cluster key: every machine that reaches UDP {port} can join"),
-            "make a key: `openssl rand -hex 32`, set it as PASSWORD on every node, and restart all \
-             agents at once: those with a key and those without one do not talk to each other. Pods \
-             keep their network meanwhile",
+            format!("there is no cluster key: any machine that can reach UDP {port} can join"),
+            "generate a key with `openssl rand -hex 32`, set it as PASSWORD on every node, and \
+             restart all agents at once: agents with a key cannot connect to agents without one. \
+             Pods keep their network in the meantime",
         )
     })
 }

@@ -102,7 +102,7 @@ mod tests {
         ];
         assert_eq!(log.changes(&both, at(0)), raised);
         let older = [found(Reason::PeerDead, "n3"), found(Reason::DataPath, "n2 (for 19s)")];
-        assert!(log.changes(&older, at(10)).is_empty(), "it only gets older");
+        assert!(log.changes(&older, at(10)).is_empty(), "only its age has changed");
         assert_eq!(log.changes(&older[..1], at(20)), [line(Reason::DataPath, None)]);
         assert_eq!(log.changes(&[], at(30)), [line(Reason::PeerDead, None)]);
         assert!(log.changes(&[], at(40)).is_empty());

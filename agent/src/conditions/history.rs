@@ -36,7 +36,8 @@ impl ConditionTracker {
     /// Loads the history that a previous agent run saved in `run_dir`.
     pub(crate) fn open(run_dir: &Path) -> Self {
         let file = run_dir.join(HISTORY_FILE);
-        let saved: Option<SavedHistory> = files::read_json_or_none(&file, "conditions begin anew");
+        let saved: Option<SavedHistory> =
+            files::read_json_or_none(&file, "resetting the start times of conditions");
         let known = saved.zip(boot_id_and_uptime());
         let history = known
             .map(|(saved, (boot, uptime))| History::restore(saved, Instant::now(), &boot, uptime));
@@ -103,7 +104,7 @@ mod tests {
         let dead = || [Condition::new(Health::Degraded, Reason::PeerDead, "n3", "").about(["n3"])];
         let first = ConditionTracker::open(&dir);
         first.persist();
-        assert!(!dir.join(HISTORY_FILE).exists(), "a node that is well writes nothing");
+        assert!(!dir.join(HISTORY_FILE).exists(), "a healthy node writes nothing");
         let started = Instant::now() - Duration::from_secs(40);
         lock(&first.history).set_start_times(&mut dead(), started, now_ms());
         first.persist();
@@ -122,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn a_fingerprint_is_computed_once() {
         let tracker = ConditionTracker::open(&TempDir::new());
-        assert_eq!(tracker.fingerprint("a key"), None, "that takes a moment");
+        assert_eq!(tracker.fingerprint("a key"), None, "still being computed");
         let fingerprint = loop {
             match tracker.fingerprint("a key") {
                 Some(fingerprint) => break fingerprint,

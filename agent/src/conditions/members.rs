@@ -50,7 +50,8 @@ impl UnresponsiveMembers<'_> {
         let running = self.names_where(|kernel| kernel == Some(true));
         if !running.is_empty() {
             message.push_str(&format!(
-                ". Only the agent is silent on {}: the kernel answers, so pods there keep their network",
+                ". Only the agent is unresponsive on {}: the kernel responds, so pods there keep \
+                 their network",
                 join_first(running.iter(), MAX_LISTED_NODES)
             ));
         }
@@ -58,12 +59,12 @@ impl UnresponsiveMembers<'_> {
         let unreachable = self.names_where(|kernel| kernel == Some(false));
         if !unreachable.is_empty() {
             let cause = if context.isolated && running.is_empty() {
-                "The machine is off or cut off, or this node is"
+                "The machine is off or unreachable, or this node is isolated"
             } else {
-                "The machine is off or cut off"
+                "The machine is off or unreachable"
             };
             let listed = join_first(unreachable.iter(), MAX_LISTED_NODES);
-            message.push_str(&format!(". No answer from the kernel of {listed} either. {cause}"));
+            message.push_str(&format!(". No response from the kernel of {listed} either. {cause}"));
         }
         let hint = self.hint(&names, first, context);
         Some(Condition::new(Health::Degraded, Reason::PeerDead, message, hint).about(names))
@@ -79,7 +80,7 @@ impl UnresponsiveMembers<'_> {
         let port = context.port;
         if names.iter().all(|name| self.rejected.contains(name)) {
             // These members are running, so removing them would not help.
-            return "their settings keep them out: see `PeerRefused`".to_owned();
+            return "they are rejected because of their settings: see `PeerRefused`".to_owned();
         }
         let one = names.len() == 1;
         let removable = self.names_where(|kernel| kernel != Some(true));
@@ -89,30 +90,33 @@ impl UnresponsiveMembers<'_> {
             [name] => {
                 let subject = if one { "it" } else { name.as_str() };
                 format!(
-                    "if {subject} is gone for good: {}",
+                    "if {subject} is permanently gone: {}",
                     removal_command(name, context.kubernetes)
                 )
             }
             _ => format!(
-                "for each that is gone for good: {}",
+                "for each node that is permanently gone: {}",
                 removal_command("NAME", context.kubernetes)
             ),
         };
         match (context.isolated && removable.len() == names.len(), one) {
             // In a two-node cluster, this node may be the one that is cut off.
             (true, true) => format!(
-                "no other node answers: check this node's own network first; then check that the \
-                 agent of {first} runs, and that UDP {port} is open to it; {removal}"
+                "no other node responds: check this node's own network first; then check that \
+                 the agent of {first} is running and that UDP {port} is open to it; {removal}"
             ),
             (true, false) => format!(
-                "no other node answers: check this node's own network first, and that UDP {port} is \
-                 open"
+                "no other node responds: check this node's own network first, and that UDP \
+                 {port} is open"
             ),
             (false, true) => {
-                format!("check that its agent runs, and that UDP {port} is open to it; {removal}")
+                format!(
+                    "check that its agent is running and that UDP {port} is open to it; {removal}"
+                )
             }
             (false, false) => format!(
-                "check that their agents run, and that UDP {port} is open to them; {removal}"
+                "check that their agents are running and that UDP {port} is open to them; \
+                 {removal}"
             ),
         }
     }
@@ -123,9 +127,12 @@ impl UnresponsiveMembers<'_> {
         let names = sorted_names(&self.recent);
         let verb = if names.len() == 1 { "does" } else { "do" };
         (!names.is_empty()).then(|| {
-            let message = format!("{} {verb} not answer at the moment", join_first(names.iter(), MAX_LISTED_NODES));
-            let hint = "nothing yet: agents restart within seconds. If it stays so, `PeerDead` says \
-                        what to do";
+            let message = format!(
+                "{} {verb} not answer at the moment",
+                join_first(names.iter(), MAX_LISTED_NODES)
+            );
+            let hint = "no action needed yet: agents restart within seconds. If this persists, \
+                 `PeerDead` will say what to do";
             Condition::new(Health::Ok, Reason::PeerSilent, message, hint).about(names)
         })
     }

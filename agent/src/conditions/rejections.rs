@@ -131,13 +131,15 @@ fn group_condition(
         Culprit::Member => (
             Health::Degraded,
             Reason::PeerRefused,
-            format!("{names} of this cluster cannot talk to the other nodes: {why}"),
+            format!("{names} of this cluster cannot connect to the other nodes: {why}"),
         ),
         Culprit::Foreign => {
             let tried = match (first.code, keyless) {
                 (Failure::WRONG_KEY, true) => "tried to join without a cluster key".to_owned(),
-                (Failure::WRONG_KEY, false) => "tried to join with another cluster key".to_owned(),
-                _ => format!("tried to join, and was refused: {why}"),
+                (Failure::WRONG_KEY, false) => {
+                    "tried to join with a different cluster key".to_owned()
+                }
+                _ => format!("tried to join and was rejected: {why}"),
             };
             (Health::Ok, Reason::PeerRefused, format!("{names} {tried}"))
         }
@@ -162,40 +164,42 @@ fn describe_cause(rejection: &PeerRejection, keyless: bool, context: &NodeContex
         return rejection.message.clone();
     }
     if !context.has_key {
-        return "this node has no cluster key, and that one has".to_owned();
+        return "this node has no cluster key, but the peer has one".to_owned();
     }
     if keyless {
-        return "that one has no cluster key, and this node has".to_owned();
+        return "the peer has no cluster key, but this node has one".to_owned();
     }
     let own = context.fingerprint.as_ref();
-    let own = own.map(|own| format!("; the fingerprint of this node's is {own}"));
+    let own = own.map(|own| format!("; this node's key fingerprint is {own}"));
     format!("the cluster key differs{}", own.unwrap_or_default())
 }
 
 fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> String {
     let key = "`agent config` on each node shows the fingerprint of its key";
-    let secret = "on Kubernetes set no PASSWORD at all: the agents share the Secret `weft`";
+    let secret = "on Kubernetes, leave PASSWORD unset: the agents share the Secret `weft`";
     match (culprit, first.code) {
         (Culprit::ThisNode | Culprit::Unknown, Failure::WRONG_KEY) if context.joined => format!(
-            "{key}: where it is not that of most nodes, set their PASSWORD (or PASSWORD_FILE), and \
-             restart the agent; {secret}"
+            "{key}: where it differs from the majority, set the majority's PASSWORD (or \
+             PASSWORD_FILE) and restart the agent; {secret}"
         ),
         (Culprit::ThisNode | Culprit::Unknown, Failure::WRONG_KEY) => format!(
             "set the cluster's PASSWORD (or PASSWORD_FILE) on this node, and restart its agent; \
              {secret}; {key}"
         ),
         (Culprit::ThisNode | Culprit::Unknown, Failure::RANGE) => {
-            "set IPALLOC_RANGE on this node to what the message says, and restart its agent"
+            "set IPALLOC_RANGE on this node to the value in the message, and restart its agent"
                 .to_owned()
         }
         (Culprit::ThisNode | Culprit::Unknown, Failure::NAME) => {
-            "if this node is in the place of a former one of that name, wait a minute: it is let in \
-             once that one counts as dead. Else give it another NODE_NAME, and restart its agent"
+            "if this node replaces an earlier node with the same name, wait a minute: it is \
+             admitted once the old node is considered dead. Otherwise give it a different \
+             NODE_NAME and restart its agent"
                 .to_owned()
         }
         (Culprit::ThisNode | Culprit::Unknown, Failure::CLUSTER) => {
-            "if the two are to stay apart, take that address out of KUBE_PEERS. If this node is to \
-             change over: delete its pods, stop its agent, empty its STATE_DIR, and start the agent"
+            "if the two clusters should stay separate, remove that address from KUBE_PEERS. To \
+             move this node to the other cluster: delete its pods, stop its agent, empty its \
+             STATE_DIR, and start the agent"
                 .to_owned()
         }
         (Culprit::ThisNode | Culprit::Unknown, _) => {
@@ -203,10 +207,10 @@ fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> S
         }
         (Culprit::Member, Failure::WRONG_KEY) => {
             let own = context.fingerprint.as_ref();
-            let own = own.map(|own| format!(", here it is {own}")).unwrap_or_default();
+            let own = own.map(|own| format!(" (on this node: {own})")).unwrap_or_default();
             format!(
-                "on that node, set the PASSWORD (or PASSWORD_FILE) that the others have, and restart \
-                 its agent; `agent config` there shows the fingerprint of its key{own}"
+                "on that node, set the PASSWORD (or PASSWORD_FILE) that the other nodes use, and \
+                 restart its agent; `agent config` there shows the fingerprint of its key{own}"
             )
         }
         (Culprit::Member, _) => {
@@ -214,28 +218,28 @@ fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> S
                 .to_owned()
         }
         (Culprit::Foreign, Failure::CLONE) => {
-            "nothing is wrong here. Find that machine, and stop it; or empty its STATE_DIR, and start \
-             it under its own NODE_NAME. It gives out no addresses meanwhile"
+            "nothing is wrong here. Find that machine and stop it, or empty its STATE_DIR and \
+             start it with its own NODE_NAME. It allocates no addresses in the meantime"
                 .to_owned()
         }
         (Culprit::Foreign, Failure::CLUSTER) => {
-            "nothing is wrong here. If the two clusters are to stay apart, take that address out of \
-             KUBE_PEERS"
+            "nothing is wrong here. If the two clusters should stay separate, remove that \
+             address from KUBE_PEERS"
                 .to_owned()
         }
         (Culprit::Foreign, Failure::WRONG_KEY) => {
             let own = context.fingerprint.as_ref();
-            let own = own.map(|own| format!(", this cluster's is {own}")).unwrap_or_default();
+            let own = own.map(|own| format!(" (for this cluster: {own})")).unwrap_or_default();
             format!(
-                "nothing is wrong here. If that machine is to be a node, give it this cluster's key; \
-                 `agent config` there shows the fingerprint of its own{own}. If it is not yours, close \
-                 UDP {} to it",
+                "nothing is wrong here. If that machine should be a node, give it this cluster's \
+                 key; `agent config` there shows the fingerprint of its key{own}. If it is not \
+                 yours, block its access to UDP {}",
                 context.port
             )
         }
         (Culprit::Foreign, _) => format!(
-            "nothing is wrong here. If that machine is to be a node, correct it as the message says; \
-             if it is not yours, close UDP {} to it",
+            "nothing is wrong here. If that machine should be a node, correct it as the message \
+             says; if it is not yours, block its access to UDP {}",
             context.port
         ),
     }

@@ -37,8 +37,9 @@ pub(crate) fn address_condition(
             Health::Broken,
             Reason::Exhausted,
             why.clone(),
-            "delete pods, or add a range: `agent grow RANGE` (it cannot be taken back; if kube-proxy \
-             has a clusterCIDR, that must hold it). Running pods are not affected",
+            "delete pods, or add a range: `agent grow RANGE` (this cannot be undone; if \
+             kube-proxy has a clusterCIDR, it must contain the range). Running pods are not \
+             affected",
         ));
     }
     // If nothing blocks the requests, the next block is about to be granted.
@@ -46,7 +47,7 @@ pub(crate) fn address_condition(
         return Some(Condition::new(
             Health::Broken,
             Reason::AddressWanted,
-            format!("requests that wait for an address: {}: {why}", stats.waiting.len()),
+            format!("requests waiting for an address: {}: {why}", stats.waiting.len()),
             "see the conditions about quorum and peers, also on the voters",
         ));
     }
@@ -69,11 +70,11 @@ fn low_addresses_condition(ipam: &IpamStatus, kubernetes: bool) -> Option<Condit
         [] => String::new(),
         [one] => {
             let command = removal_command(one, kubernetes);
-            format!(". If {one} is gone for good, that frees its own: {command}")
+            format!(". If {one} is permanently gone, removing it frees its addresses: {command}")
         }
         _ => {
             let command = removal_command("NAME", kubernetes);
-            format!(". Nodes that are gone for good still have some: {command}")
+            format!(". Removing nodes that are permanently gone frees their addresses: {command}")
         }
     };
     let left = if left == 1 { "1 address is".to_owned() } else { format!("{left} addresses are") };
@@ -82,8 +83,8 @@ fn low_addresses_condition(ipam: &IpamStatus, kubernetes: bool) -> Option<Condit
         Reason::AddressesLow,
         format!("{left} left for new pods, of {usable} in the whole cluster"),
         format!(
-            "add a range before they are used up: `agent grow RANGE` (it cannot be taken back; if \
-             kube-proxy has a clusterCIDR, that must hold it){remove}"
+            "add a range before they run out: `agent grow RANGE` (this cannot be undone; if \
+             kube-proxy has a clusterCIDR, it must contain the range){remove}"
         ),
     ))
 }

@@ -96,7 +96,7 @@ fn a_misconfigured_foreign_machine_leaves_members_healthy() {
     }
     let key = |keyless| PeerRejection { code: Failure::WRONG_KEY, keyless, ..rejection(true) };
     let condition = |keyless| conditions_for(&context(), &[key(keyless)], None).remove(0);
-    assert!(condition(false).message.ends_with("tried to join with another cluster key"));
+    assert!(condition(false).message.ends_with("tried to join with a different cluster key"));
     assert!(condition(true).message.ends_with("tried to join without a cluster key"));
     assert!(
         condition(false).hint.contains("0badcafe") && condition(false).hint.contains("UDP 7001")
@@ -163,8 +163,8 @@ fn a_rejected_new_node_reports_what_to_correct() {
     );
     assert_eq!(
         all[0].message,
-        "192.0.2.7, 192.0.2.8 refused this node: the cluster key differs; the fingerprint of this \
-         node's is 0badcafe"
+        "192.0.2.7, 192.0.2.8 refused this node: the cluster key differs; this node's key \
+         fingerprint is 0badcafe"
     );
     assert!(
         all[0].hint.starts_with("set the cluster's PASSWORD") && all[0].hint.contains("Secret")
@@ -175,7 +175,7 @@ fn a_rejected_new_node_reports_what_to_correct() {
     assert!(all[0].message.contains("this node has no cluster key"), "{}", all[0].message);
     let theirs = [PeerRejection { keyless: true, ..from(7, true) }, from(7, false)];
     let all = conditions_for(&new(), &theirs, Some("no peer answers"));
-    assert!(all[0].message.contains("that one has no cluster key"), "{}", all[0].message);
+    assert!(all[0].message.contains("the peer has no cluster key"), "{}", all[0].message);
     // A reinstalled node must wait until its previous identity is considered dead.
     let name = PeerRejection { code: Failure::NAME, ..rejection(false) };
     assert!(conditions_for(&new(), &[name], None)[0].hint.contains("wait a minute"));
@@ -201,14 +201,14 @@ fn the_no_quorum_hint_depends_on_which_nodes_respond() {
     let (some, alone) = (hint(false), hint(true));
     assert!(some.contains("UDP 7001") && some.ends_with("`agent recover`"), "{some}");
     assert!(alone.contains("own network first") && alone.contains("UDP 7001"), "{alone}");
-    assert!(!alone.contains("agent recover"), "it may be this one that is cut off: {alone}");
+    assert!(!alone.contains("agent recover"), "this node may be the isolated one: {alone}");
     let voters = vec![VoterStatus { seat: "n1".into(), name: None, alive: true }];
     let leaderless = ConsensusStatus { voters, ..quorum(why) };
     let (stats, ipam) = (LeaseStats::default(), IpamStatus::default());
     let leaderless = evaluate(vec![], &context(), &[], &leaderless, &stats, &ipam);
     assert!(
         leaderless[0].hint.ends_with("see the message"),
-        "nobody is missing: {}",
+        "no voter is missing: {}",
         leaderless[0].hint
     );
 }
@@ -226,14 +226,14 @@ fn the_not_joined_hint_depends_on_how_far_joining_got() {
     assert!(condition(&new(), &waits).hint.contains("UDP 7001 is open"));
     let with_peer = NodeContext { has_live_peer: true, ..new() };
     assert!(
-        condition(&with_peer, &waits).hint.contains("the network is well"),
+        condition(&with_peer, &waits).hint.contains("the network works"),
         "no firewall is to blame"
     );
     // The hint from consensus takes precedence.
     let known = ConsensusStatus { hint: Some("write node2".into()), ..waits.clone() };
     assert_eq!(condition(&new(), &known).hint, "write node2");
     let removed = ConsensusStatus { quorum: true, ..waits };
-    assert!(!condition(&with_peer, &removed).hint.contains("UDP"), "the others are there");
+    assert!(!condition(&with_peer, &removed).hint.contains("UDP"), "the other nodes respond");
     condition(&with_peer, &quorum(None));
 }
 
@@ -297,7 +297,7 @@ fn a_busy_rejection_is_not_reported() {
     let busy = |by_us| PeerRejection { code: Failure::BUSY, reason: "busy", ..rejection(by_us) };
     let refusals = [busy(false), busy(true)];
     assert_eq!(recent_rejection(&refusals), None);
-    assert_eq!(recent_rejection(&[rejection(true)]), None, "that one may be a stranger");
+    assert_eq!(recent_rejection(&[rejection(true)]), None, "that peer may be foreign");
     assert!(recent_rejection(&[rejection(true), rejection(false)]).is_some());
     assert_eq!(conditions_for(&context(), &refusals, None), []);
 }
@@ -325,9 +325,9 @@ fn many_dead_peers_are_one_condition() {
     assert_eq!(dead(0, true, true, &[]), None);
     let one = dead(1, false, true, &[]).unwrap();
     assert_eq!(one.message, "node n1 does not answer; it owns 3 blocks");
-    assert!(one.hint.starts_with("check that its agent runs"), "{}", one.hint);
+    assert!(one.hint.starts_with("check that its agent is running"), "{}", one.hint);
     let of_two = dead(1, true, true, &[]).unwrap();
-    assert!(of_two.hint.starts_with("no other node answers: check this node's own network"));
+    assert!(of_two.hint.starts_with("no other node responds: check this node's own network"));
     assert!(of_two.hint.ends_with("`agent rmpeer n1`"), "{}", of_two.hint);
     let five = dead(5, false, true, &[]).unwrap();
     assert_eq!(five.message, "nodes n1, n2, n3, n4, n5 do not answer; they own 15 blocks");
@@ -335,7 +335,7 @@ fn many_dead_peers_are_one_condition() {
     assert_eq!(removal_command("n1", true), "`kubectl delete node n1`");
     let all = dead(7, true, true, &[]).unwrap();
     assert!(all.message.contains("n5 and 2 more do not answer"), "{}", all.message);
-    assert!(all.hint.starts_with("no other node answers") && !all.hint.contains("rmpeer"));
+    assert!(all.hint.starts_with("no other node responds") && !all.hint.contains("rmpeer"));
     let no_quorum = dead(7, false, false, &[]).unwrap();
     assert!(!no_quorum.hint.contains("rmpeer"), "{}", no_quorum.hint);
     // Removing a node that merely has a different key does not help.
@@ -360,7 +360,7 @@ fn removal_is_not_suggested_for_a_node_whose_kernel_answers() {
     };
     for kubernetes in [false, true] {
         let agent = dead(&members[..1], kubernetes);
-        assert!(agent.message.contains("Only the agent is silent on n1"), "{agent:?}");
+        assert!(agent.message.contains("Only the agent is unresponsive on n1"), "{agent:?}");
         assert!(!agent.hint.contains('`'), "{agent:?}");
         let both = dead(&members, kubernetes);
         assert!(both.message.contains("kernel of n2 either. The machine is off"), "{both:?}");

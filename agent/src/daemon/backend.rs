@@ -57,8 +57,8 @@ fn last_address_error(own: &[IpAddr], is_released: impl Fn(IpAddr) -> bool) -> O
     let last =
         own.iter().find(|address| is_released(**address) && !stays(Family::of(**address)))?;
     Some(format!(
-        "{last} is this node's own address, and it keeps one: DELETE /ip/{}/ADDRESS gives one back if \
-         there is another, which POST /expose/ADDRESS/LENGTH adds",
+        "{last} is this node's own address, and the node must keep one: add another with POST \
+         /expose/ADDRESS/LENGTH, then release this one with DELETE /ip/{}/ADDRESS",
         names::EXPOSE_ID
     ))
 }
@@ -96,7 +96,7 @@ fn host_port_conflict(config: &Config, requested: &[PortMapping]) -> Option<Stri
         })
     })?;
     Some(format!(
-        "host port {port}/{protocol} is that of weft's agent ({variable}); choose another one"
+        "host port {port}/{protocol} is used by the weft agent ({variable}); choose another port"
     ))
 }
 
@@ -144,7 +144,7 @@ impl App {
             Err(e) => Err(BackendError::Internal(e.to_string())),
         };
         if let Err(e) = released {
-            tracing::warn!(attachment = %key, "earlier sandboxes of its pod stay for now: {e}");
+            tracing::warn!(attachment = %key, "cannot release the pod's earlier sandboxes yet: {e}");
         }
     }
 
@@ -207,7 +207,7 @@ impl App {
     ) -> Result<(), BackendError> {
         while !(if existing { self.publish_intent() } else { self.publish_leases() }) {
             if tokio::time::Instant::now() >= deadline {
-                let why = "the data plane has not taken over yet; try again".to_owned();
+                let why = "the data plane is not initialized yet; try again".to_owned();
                 return Err(BackendError::NotReady(why));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -222,7 +222,8 @@ impl App {
         let owned = |ip: &IpAddr| ledger.owner_of(*ip).is_some_and(|block| block.owner == self.me);
         match addresses.iter().find(|ip| !owned(ip)) {
             Some(lost) => Err(BackendError::NotReady(format!(
-                "{lost} belongs to this node no more; it gets others: try again"
+                "{lost} no longer belongs to this node, which is acquiring new addresses: try \
+                 again"
             ))),
             None => Ok(()),
         }
@@ -359,7 +360,7 @@ impl Backend for App {
                 tracing::info!(
                     network,
                     alive = alive.len(),
-                    "GC lists not all that live: they stay"
+                    "the GC list omits attachments that still have an interface; keeping them"
                 );
             }
             let (mut released, mut failed) = (Vec::new(), None);
@@ -504,7 +505,9 @@ impl Backend for App {
     fn expose(&self, address: IpNet, skip_nat: bool) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             if !skip_nat {
-                tracing::debug!("hosts reach pods without NAT; skipNAT makes no difference");
+                tracing::debug!(
+                    "skipNAT has no effect, because hosts always reach pods without NAT"
+                );
             }
             let key = Self::own_key();
             let metadata = LeaseMetadata::default();
@@ -533,7 +536,8 @@ impl Backend for App {
             let remaining = PEER_GRACE_PERIOD.saturating_sub(uptime);
             if !remaining.is_zero() && !consensus.status().quorum {
                 return Err(BackendError::Conflict(format!(
-                    "this agent started {}s ago and may not have met all others yet; ask again in {}s",
+                    "this agent started {}s ago and may not have reached all other nodes yet; \
+                     try again in {}s",
                     uptime.as_secs(),
                     remaining.as_secs() + 1
                 )));

@@ -55,7 +55,7 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     let attached = weft_dataplane::list_attachments().unwrap_or_default();
     let mut errors = Vec::new();
     match weft_policy::engine::remove() {
-        Ok(true) => report.removed.push("nftables table of network policy".to_owned()),
+        Ok(true) => report.removed.push("nftables table for network policy".to_owned()),
         Ok(false) => {}
         Err(error) => errors.push(error.to_string()),
     }
@@ -87,7 +87,8 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     // On Kubernetes, deleting the Node removes it from the cluster.
     if !in_kubernetes && !PeerCache::open(&config.state_dir).into_addresses().is_empty() {
         report.left.push(format!(
-            "this node's addresses, if its cluster goes on: agent rmpeer {} on another node",
+            "this node's addresses; if the cluster stays in use, run on another node: agent \
+             rmpeer {}",
             config.node_name
         ));
     }
@@ -121,8 +122,8 @@ fn stranded_pods_message(attached: &[Alias]) -> Option<String> {
     pods.dedup();
     (!pods.is_empty()).then(|| {
         format!(
-            "pods that have no network any more: {}: delete them; with containerd they end once \
-             another network plugin is installed",
+            "pods that no longer have a network: {}: delete them; with containerd, they \
+             terminate once another CNI plugin is installed",
             pods.join(", ")
         )
     })
@@ -143,7 +144,7 @@ fn restore_sysctls(
     let (mut reset, mut left) = (Vec::new(), Vec::new());
     for name in BRIDGE_NF_SYSCTLS.into_iter().filter(|name| has_value(path(name), "0")) {
         left.push(format!(
-            "{name} is 0, perhaps by an earlier version of weft; other network plugins need 1: \
+            "{name} is 0, possibly set by an earlier version of weft; other CNI plugins need 1: \
              sysctl -w {name}=1"
         ));
     }
@@ -159,17 +160,17 @@ fn restore_sysctls(
         }
         let needed = !CONNTRACK_SYSCTLS.contains(&name) && !forwarders.is_empty();
         if original.is_some() && !needed && sysctl::write(&path(name), "0").is_ok() {
-            reset.push(format!("the setting {name}=1: it is 0 again, as before weft"));
+            reset.push(format!("the setting {name}=1: restored to 0, its value before weft"));
             continue;
         }
-        let origin = if original.is_some() { "as weft set it" } else { "perhaps by weft" };
+        let origin = if original.is_some() { "set by weft" } else { "possibly set by weft" };
         let why = match forwarders {
             _ if CONNTRACK_SYSCTLS.contains(&name) => String::new(),
             [] => "; containers, virtual machines and routers need that".to_owned(),
             forwarders => format!("; {} may need that", forwarders.join(", ")),
         };
         left.push(format!(
-            "{name} is 1, {origin}, until the next reboot{why}; to set it back: sysctl -w {name}=0"
+            "{name} is 1 ({origin}) until the next reboot{why}; to reset it: sysctl -w {name}=0"
         ));
     }
     let devices = std::fs::read_dir("/proc/sys/net/ipv6/conf").into_iter().flatten().flatten();
@@ -198,8 +199,9 @@ fn restore_sysctls(
         let reset: Vec<String> =
             devices.iter().map(|dev| format!("{}=1", accept_ra_path(dev))).collect();
         left.push(format!(
-            "accept_ra is 2 for {}, by which a host that forwards keeps its IPv6 router; where this \
-             one forwarded nothing before weft: sysctl -w net/ipv6/conf/all/forwarding=0 {}",
+            "accept_ra is 2 for {}, so that the host accepts IPv6 router advertisements while it \
+             forwards; if this host did not forward before weft: sysctl -w \
+             net/ipv6/conf/all/forwarding=0 {}",
             devices.join(", "),
             reset.join(" ")
         ));
@@ -220,7 +222,7 @@ fn clean_node_object(config: &Config) -> Result<Option<String>, String> {
     let work = async {
         let kube = Kube::from_config(config)
             .map_err(|e| text(&e))?
-            .ok_or("there is no way to the API server here")?;
+            .ok_or("no API server access is configured here")?;
         let Some(node) = kube.own_node().await.map_err(|e| text(&e))? else { return Ok(None) };
         let status = node.delete_condition_patch();
         let annotations = node.metadata.annotations.unwrap_or_default();
@@ -268,7 +270,7 @@ mod tests {
         assert_eq!(stranded_pods_message(&[]), None);
         let message =
             stranded_pods_message(&[alias("b1", Some("shop/db")), alias("c2", None)]).unwrap();
-        assert!(message.contains("any more: c2/eth0, shop/db: delete"), "{message}");
+        assert!(message.contains("have a network: c2/eth0, shop/db: delete"), "{message}");
     }
 
     #[test]

@@ -77,7 +77,7 @@ fn describe_write_error(
         return (format!("{dir}: {error}"), format!("make it writable; see `findmnt -T {dir}`"));
     }
     if usage.and_then(|usage| usage.inodes).is_some_and(|inodes| inodes < MIN_FREE_INODES) {
-        let what = "no more files fit on its disk, small as they may be";
+        let what = "its filesystem has no free inodes";
         return (
             format!("{dir}: {what}: {error}"),
             format!("delete files there; see `df -i {dir}`"),
@@ -94,7 +94,10 @@ pub(crate) fn check_run_dir(dir: &Path) -> Option<Condition> {
     Some(Condition::new(
         Health::Degraded,
         Reason::RunDirUnwritable,
-        format!("RUN_DIR takes hardly anything more, and soon no pod can start or end: {why}"),
+        format!(
+            "RUN_DIR is almost full or not writable, so pods will soon fail to start or stop: \
+             {why}"
+        ),
         remedy,
     ))
 }
@@ -135,8 +138,8 @@ pub(crate) fn state_dir_unwritable(why: &str, remedy: &str) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::StateDirUnwritable,
-        format!("STATE_DIR takes no files, and without them the agent cannot start again: {why}"),
-        format!("{remedy}. Do not restart the agent before: it would not come up"),
+        format!("STATE_DIR is not writable, so the agent could not start again: {why}"),
+        format!("{remedy}. Do not restart the agent until this is fixed: it would fail to start"),
     )
 }
 
@@ -176,9 +179,12 @@ mod tests {
         assert!(!tested(None).is_due(Some(ENOUGH_SPACE), soon));
         assert!(
             tested(None).is_due(Some(ENOUGH_SPACE), start + WRITE_TEST_INTERVAL),
-            "a quota does not show"
+            "only a write reveals a quota"
         );
-        assert!(tested(Some(Default::default())).is_due(Some(ENOUGH_SPACE), soon), "is it over?");
+        assert!(
+            tested(Some(Default::default())).is_due(Some(ENOUGH_SPACE), soon),
+            "a failure is retested at every check"
+        );
         for usage in [
             None,
             Some(DiskUsage { bytes: MIN_FREE_BYTES - 1, ..ENOUGH_SPACE }),

@@ -137,7 +137,11 @@ impl<'a> Follower<'a> {
         let gone = departed(view, ledger);
         if !gone.is_empty() {
             let some = &gone[..gone.len().min(16)];
-            tracing::info!(count = gone.len(), ?some, "not in the ledger: forgotten");
+            tracing::info!(
+                count = gone.len(),
+                ?some,
+                "forgetting nodes that are not in the ledger"
+            );
             self.app.mesh.expire(&gone);
         }
         let changed = self.peer_cache.update(view, self.app.me);

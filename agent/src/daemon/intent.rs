@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(to(&[a6, a4]), (vec![b4, c6], 0), "node 2 prefers IPv4, and both must agree");
         assert_eq!(to(&[a6]), (vec![b6, c6], 0));
         assert_eq!(to(&[a4]), (vec![b4], 1));
-        assert_eq!(to(&[]), (vec![b4, c6], 0), "its own are not known yet");
+        assert_eq!(to(&[]), (vec![b4, c6], 0), "this node's own addresses are not known yet");
     }
 
     /// Measures the cost of a ledger change before it reaches the data plane, and prints the
@@ -171,10 +171,10 @@ mod tests {
                 })
                 .collect();
             times.sort();
-            println!("{what}: {:?}, at least {:?}", times[10], times[0]);
+            println!("{what}: median {:?}, minimum {:?}", times[10], times[0]);
         };
-        median("the ledger copied", &|| drop(std::hint::black_box(ledger.clone())));
-        median("the list of peers", &|| {
+        median("cloning the ledger", &|| drop(std::hint::black_box(ledger.clone())));
+        median("building the peer list", &|| {
             let (found, unknown) = peers(&ledger, &peer_cache, node(0), &[address(5000)]);
             assert_eq!((found.len(), unknown.len()), (4999, 0));
         });

@@ -78,7 +78,7 @@ impl KeyFile {
             }
             Err(why) if self.log_dedup.should_log("PASSWORD_FILE", &why, Instant::now()) => {
                 let file = self.path.display();
-                tracing::warn!("PASSWORD_FILE {file}: {why}; the cluster key stays as it was");
+                tracing::warn!("PASSWORD_FILE {file}: {why}; keeping the current cluster key");
             }
             Err(_) => {}
         }

@@ -36,7 +36,7 @@ impl Listeners {
             // An unprivileged process that holds the port must not prevent the network from
             // starting.
             Err(error) if is_held_by_other_user(config.http_addr, &error) => {
-                tracing::warn!("{error:#}; going on without it");
+                tracing::warn!("{error:#}; continuing without the TCP port");
                 None
             }
             Err(error) => return Err(error),
@@ -49,10 +49,10 @@ impl Listeners {
         let socket = match api::bind_socket(&config.run_dir) {
             Ok(socket) => Some(socket.into_std()?),
             Err(error) if port.is_some() => {
-                tracing::warn!("{error}; the plugin goes by {}", config.http_addr);
+                tracing::warn!("{error}; the plugin will use {} instead", config.http_addr);
                 None
             }
-            Err(error) => bail!("{error}; nor is {} free", config.http_addr),
+            Err(error) => bail!("{error}; {} is not available either", config.http_addr),
         };
         Ok(Self { port, socket })
     }
@@ -159,8 +159,8 @@ fn port_taken_condition(message: String) -> Condition {
         Health::Degraded,
         Reason::PortTaken,
         message,
-        "find who has the port with `ss -tanp`, or set another one; pods are not affected, and \
-         the agent takes it as soon as it is free",
+        "find the process that holds the port with `ss -tanp`, or configure another port; pods \
+         are not affected, and the agent binds the port as soon as it is free",
     )
 }
 
@@ -170,7 +170,8 @@ fn previous_cni_port_condition(message: String) -> Condition {
         Health::Ok,
         Reason::PortTaken,
         message,
-        "leave it: the network before has the port, and the agent takes it when that is removed",
+        "no action needed: the previous CNI plugin holds the port, and the agent binds it once \
+         that plugin is removed",
     )
 }
 
@@ -185,14 +186,14 @@ pub(crate) async fn recreate_socket_if_removed(app: Arc<App>, options: api::ApiO
         match api::bind_socket(run_dir) {
             Ok(socket) => {
                 log_dedup.resolve_all();
-                tracing::warn!("{} was removed; it is made anew", path.display());
+                tracing::warn!("{} was removed; recreated it", path.display());
                 let backend = Arc::clone(&app) as Arc<dyn api::backend::Backend>;
                 api::serve(None, Some(socket), backend, options.clone(), wait_until_removed(&path))
                     .await;
             }
             Err(error) => {
                 if log_dedup.should_log(SOCKET_FILE, &error.to_string(), Instant::now()) {
-                    tracing::warn!("{error}; the plugin goes by {}", app.config.http_addr);
+                    tracing::warn!("{error}; the plugin will use {} instead", app.config.http_addr);
                 }
             }
         }
@@ -213,9 +214,9 @@ fn api_port_taken_condition(address: SocketAddr, error: &io::Error) -> Condition
     Condition::new(
         Health::Degraded,
         Reason::ApiPortTaken,
-        format!("another process has {address}, HTTP_ADDR of this agent: {error}"),
-        "find that process with `ss -tanp`, and end it: pods start and end meanwhile, but the \
-         kubelet's probes fail, and it restarts the agent until the port is free",
+        format!("another process is listening on {address}, this agent's HTTP_ADDR: {error}"),
+        "find that process with `ss -tanp` and stop it: pods can still start and stop, but the \
+         kubelet's probes fail, so it keeps restarting the agent until the port is free",
     )
 }
 
@@ -232,7 +233,7 @@ mod tests {
             |status: &str, metrics: &str| covers(status.parse().unwrap(), metrics.parse().unwrap());
         assert!(covers("[::]:6782", "0.0.0.0:6782") && covers("127.0.0.1:1", "127.0.0.1:1"));
         assert!(!covers("[::]:6785", "[::]:6782"), "another port");
-        assert!(!covers("127.0.0.1:6782", "[::]:6782"), "who is outside reads metrics only");
+        assert!(!covers("127.0.0.1:6782", "[::]:6782"), "remote clients may read only the metrics");
         assert!(!covers("0.0.0.0:6782", "[::]:6782"), "IPv6");
     }
 

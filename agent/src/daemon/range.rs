@@ -46,7 +46,11 @@ pub(crate) fn check_connections(config: &Config) -> Result<()> {
         foreign_addresses::connected_at_first_start(config),
         &config.ranges,
     );
-    ensure_no_overlaps(config, &found, "; who sets IPALLOC_RANGE to this one gets it all the same")
+    ensure_no_overlaps(
+        config,
+        &found,
+        "; to use this range anyway, set IPALLOC_RANGE to it explicitly",
+    )
 }
 
 fn ensure_no_overlaps(
@@ -58,10 +62,10 @@ fn ensure_no_overlaps(
         return Ok(());
     }
     let found: Vec<String> = overlaps.iter().map(|(net, what)| format!("{net} ({what})")).collect();
-    let free = free_range(config).map(|net| format!(", as IPALLOC_RANGE={net} is here"));
+    let free = free_range(config).map(|net| format!(" (IPALLOC_RANGE={net} is free on this one)"));
     bail!(
-        "IPALLOC_RANGE {}{} overlaps {} on this host; remove that, or, for a new cluster, choose a \
-         range that is free on every node{}{extra_hint}",
+        "IPALLOC_RANGE {}{} overlaps {} on this host; remove the conflict or, for a new cluster, \
+         choose a range that is free on every node{}{extra_hint}",
         format_ranges(&config.ranges),
         config.range_origin().map(|origin| format!(" (from {origin})")).unwrap_or_default(),
         found.join(", "),

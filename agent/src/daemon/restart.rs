@@ -67,7 +67,7 @@ async fn wait_for_new_kubeconfig(app: &App) {
         }
         let kube = wired.kube.clone();
         if matches!(machine::blocking(move || kube.has_kubeconfig_changed()).await, Ok(true)) {
-            tracing::info!("the agent starts anew: KUBECONFIG has been renewed");
+            tracing::info!("restarting the agent: KUBECONFIG has been renewed");
             return;
         }
     }
@@ -88,7 +88,7 @@ pub(crate) async fn wait_for_request(
         Ok(why) => why.clone().unwrap_or_default(),
         Err(_) => return std::future::pending().await,
     };
-    tracing::info!("the agent starts anew: {why}");
+    tracing::info!("restarting the agent: {why}");
     tokio::time::sleep(
         MIN_RUN_DURATION.saturating_sub(started.elapsed()).max(RESPONSE_GRACE_PERIOD),
     )
@@ -109,15 +109,16 @@ async fn wait_for_store_repair(app: &App) {
                     Health::Degraded,
                     Reason::StoreFailed,
                     why,
-                    "pods start from blocks already owned; free space on, or repair, \
-                     STATE_DIR: the agent then starts again by itself; do not restart it before",
+                    "pods can still start from the blocks that this node owns; free up space in \
+                     STATE_DIR or repair its disk, and the agent restarts automatically; do not \
+                     restart it before that",
                 )),
             );
         }
         let file = app.config.state_dir.join(".room");
         let writable = machine::blocking(move || test_write(&file)).await;
         if app.lifecycle.started.elapsed() >= MIN_RUN_DURATION && matches!(writable, Ok(Ok(()))) {
-            tracing::warn!("STATE_DIR takes writes again: the agent starts anew");
+            tracing::warn!("STATE_DIR is writable again: restarting the agent");
             return;
         }
     }

@@ -65,13 +65,14 @@ fn slow_disk_condition(latency: Duration, state_dir: &Path, disk: Option<&str>) 
         Health::Degraded,
         Reason::SlowDisk,
         format!(
-            "it takes {:.1} s to write a change of the ledger to STATE_DIR ({}{disk}): new blocks of \
-             addresses, and all else that the voters decide, wait for that",
+            "it takes {:.1} s to write a ledger change to STATE_DIR ({}{disk}): this delays new \
+             address blocks and all other consensus decisions",
             latency.as_secs_f64(),
             state_dir.display()
         ),
-        "find out what keeps the disk busy (`iostat -x 5`, column `await`), or whether it is failing \
-         (`dmesg`); an SD card is best replaced by a better disk. Pods are not affected",
+        "find out what keeps the disk busy (`iostat -x 5`, column `await`), or whether it is \
+         failing (`dmesg`); if it is an SD card, replace it with a better disk. Pods are not \
+         affected",
     )
 }
 

@@ -81,7 +81,7 @@ pub fn run(config: Config) -> Result<()> {
     match result.map_err(add_root_hint)? {
         StopReason::Signal => Ok(()),
         StopReason::Restart => {
-            Err(restart::reexec_self()).context("the agent cannot start itself again")
+            Err(restart::reexec_self()).context("the agent cannot restart itself")
         }
     }
 }
@@ -99,7 +99,7 @@ fn raise_file_limit() {
     let raised =
         getrlimit(files).and_then(|(_, hard_limit)| setrlimit(files, hard_limit, hard_limit));
     if let Err(error) = raised {
-        tracing::warn!("cannot raise the limit of open files: {error}");
+        tracing::warn!("cannot raise the open file limit (RLIMIT_NOFILE): {error}");
     }
 }
 
@@ -129,12 +129,14 @@ pub(crate) fn range_ignored_condition(configured: &[IpNet], ledger: &Ledger) -> 
         Health::Degraded,
         Reason::RangeIgnored,
         format!(
-            "IPALLOC_RANGE is {}, but this cluster was founded with {}; it counts only then",
+            "IPALLOC_RANGE is {}, but this cluster was bootstrapped with {}; the variable only \
+             applies at bootstrap",
             format_ranges(configured),
             format_ranges(initial)
         ),
         format!(
-            "set IPALLOC_RANGE={} again, or new nodes cannot join; `agent grow` adds addresses",
+            "set IPALLOC_RANGE={} again, or new nodes cannot join; use `agent grow` to add \
+             addresses",
             format_ranges(initial)
         ),
     ))
@@ -157,11 +159,11 @@ fn check_kubernetes(config: &Config) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "this node is in Kubernetes, by {}, and there is neither KUBECONFIG nor a pod's service \
-         account: without them the agent would end network policy here. Nothing was changed: leave \
-         the agent to its DaemonSet, which has to mount the service account \
+        "this node is in Kubernetes, according to {}, but the agent has neither KUBECONFIG nor a \
+         pod's service account, so it would stop enforcing network policy here. Nothing was \
+         changed. Run the agent from its DaemonSet, which must mount the service account \
          (automountServiceAccountToken); or set KUBECONFIG; or, if the node has left Kubernetes, \
-         KUBERNETES=off",
+         set KUBERNETES=off",
         cache_file.display()
     );
 }
@@ -339,13 +341,13 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         // These tasks run forever. Without one of them, the node would look alive but not work.
         Some(ended) = tasks.join_next() => Err(ended),
     };
-    tracing::info!("stopping; the data plane stays as it is");
+    tracing::info!("stopping; the data plane is left in place");
     tasks.abort_all();
     app.flush_policy_cache();
     shut_down(Some(&app.consensus), Some(&app.mesh)).await;
     match ended {
         Ok(end) => Ok(end),
-        Err(Ok(())) => bail!("a task of the agent ended; the log above says which"),
+        Err(Ok(())) => bail!("a task of the agent exited unexpectedly; the log above says which"),
         Err(Err(e)) => bail!("a task of the agent failed: {e}; please report this"),
     }
 }
@@ -404,11 +406,12 @@ fn open_state(config: &Config) -> Result<()> {
     make_dir(&config.run_dir, "RUN_DIR")?;
     state_format::check_and_update(&config.state_dir)?;
     state_owner::check_and_claim(&config.state_dir, &config.node_name)?;
-    let archive = archived_state::archive_if_requested(&config.state_dir)
-        .with_context(|| format!("cannot set aside what is in {}", config.state_dir.display()))?;
+    let archive = archived_state::archive_if_requested(&config.state_dir).with_context(|| {
+        format!("cannot archive the contents of {}", config.state_dir.display())
+    })?;
     if let Some(archive) = archive {
         tracing::warn!(
-            "starting anew; the state of the former cluster is in {}",
+            "starting with empty state; the state of the former cluster is in {}",
             archive.display()
         );
     }

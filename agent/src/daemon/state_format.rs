@@ -28,10 +28,10 @@ struct FormatMarker {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormatError {
     #[error(
-        "{} says that weft {writer} wrote the files here, in form {form}; this is weft {}, which \
-         reads forms up to {STATE_FORMAT}. Nothing was changed: start weft {writer} or newer on this \
-         node. A downgrade over this change is possible only as a new node: end its pods, let \
-         another node run `agent rmpeer` with --force, then move the directory away",
+        "{} says that weft {writer} wrote these files in a newer format (form {form}); this is \
+         weft {}, which reads formats up to {STATE_FORMAT}. Nothing was changed: start weft {writer} or \
+         newer on this node. To downgrade across this format change, rejoin as a new node: stop \
+         its pods, run `agent rmpeer` with --force on another node, then move the directory away",
         .path.display(), env!("CARGO_PKG_VERSION")
     )]
     Newer { path: PathBuf, form: u32, writer: String },

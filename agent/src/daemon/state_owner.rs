@@ -26,10 +26,10 @@ struct Owner {
 pub(crate) enum OwnerError {
     #[error(
         "{} is the state of node `{owner}`, and this node is `{name}`. Nothing was changed: two \
-         nodes with one state would give out the same addresses. Was it copied, with a machine \
-         image perhaps? Then move it away, and this node joins as a new one. Was the node \
-         renamed? Then either set NODE_NAME={owner}, or end its pods, let another node run \
-         `agent rmpeer {owner} --force`, and move it away",
+         nodes with the same state would allocate the same addresses. If the directory was \
+         copied, for example with a machine image, move it away, and this node joins as a new \
+         one. If the node was renamed, either set NODE_NAME={owner}, or stop its pods, run \
+         `agent rmpeer {owner} --force` on another node, and move the directory away",
         .dir.display()
     )]
     Other { dir: PathBuf, owner: String, name: String },

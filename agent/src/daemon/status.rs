@@ -76,10 +76,10 @@ impl App {
         let rejections = self.mesh.rejections();
         let rejection = recent_rejection(&rejections)?;
         Some(format!(
-            "somebody lives and refuses this node: {}: {}. If that is a node of this cluster, make \
-             the settings agree and restart this agent; or, if it is not to count any more, stop its \
-             agent. If it is of another cluster, keep its address from this one (KUBE_PEERS, a \
-             firewall). Then ask again after {} minutes",
+            "a live peer rejects this node: {}: {}. If that peer is a node of this cluster, make \
+             the settings match and restart this agent, or stop its agent if it should no longer \
+             take part. If it belongs to another cluster, keep this cluster from connecting to \
+             it (KUBE_PEERS, a firewall). Then try again after {} minutes",
             rejection.address,
             rejection.message,
             REJECTION_TTL.as_secs() / 60
@@ -100,12 +100,12 @@ impl App {
             _ => "NAME",
         };
         let hint = format!(
-            "check that its agent runs and has an address of the same family as this node's; if it is \
-             gone for good: {}",
+            "check that its agent is running and has an address of the same family as this node; \
+             if it is permanently gone: {}",
             removal_command(node_to_remove, self.kubernetes.is_some())
         );
         let message = format!(
-            "no route to the pods of {}: the node's address is not known here",
+            "no route to the pods of {}: this node does not know the node's address",
             names.join(", ")
         );
         Some(
@@ -180,7 +180,7 @@ impl App {
         if let Some(mut dead) = silent.dead_condition(context) {
             if let Some(why) = peer_diagnostics::reused_address_hint(&silent.missing, &mesh.members)
             {
-                dead.hint = format!("{why}; else {}", dead.hint);
+                dead.hint = format!("{why}; otherwise {}", dead.hint);
             }
             if context.isolated {
                 dead.hint = self.with_firewall(dead.hint);
@@ -227,13 +227,13 @@ pub(crate) fn explain_unready(all: &mut Vec<Condition>, readiness: &Readiness) {
             .any(|c| c.health == Health::Broken || c.health != Health::Ok && c.message == **why)
     };
     if let Some(why) = readiness.reasons.first().filter(|why| !is_explained(why)) {
-        let hint = "wait a few seconds; if it stays so, look at the agent's log";
+        let hint = "wait a few seconds; if this persists, check the agent's log";
         all.insert(0, Condition::new(Health::Broken, Reason::NotReady, why.clone(), hint));
     }
 }
 
 pub(crate) fn run_dir_unwritable_message(why: &str) -> String {
-    format!("RUN_DIR cannot be written, so no pod can start or end: {why}")
+    format!("RUN_DIR cannot be written, so no pod can start or stop: {why}")
 }
 
 /// Builds the condition for a failure to write the leases, or the files that the plugin needs, to
@@ -243,7 +243,7 @@ pub(crate) fn run_dir_unwritable(why: &str) -> Condition {
         Health::Broken,
         Reason::RunDirUnwritable,
         run_dir_unwritable_message(why),
-        "free space on RUN_DIR, or make it writable: the agent goes on by itself",
+        "free up space in RUN_DIR, or make it writable: the agent recovers automatically",
     )
 }
 

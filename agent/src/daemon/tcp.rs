@@ -55,8 +55,8 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
         let taken = format!("[::]:{port}").parse().unwrap();
-        assert!(listen(taken).is_err(), "by the first");
-        assert!(listen_reuseport(taken).is_err(), "it is not for others");
+        assert!(listen(taken).is_err(), "the first listener holds the port");
+        assert!(listen_reuseport(taken).is_err(), "the first listener does not share its port");
     }
 
     #[tokio::test]

@@ -67,7 +67,10 @@ pub(super) fn forbidden_reason(to: SocketAddr) -> Option<String> {
     // A node-local DNS cache has a link-local address.
     let node_local = ip.is_loopback() || ip.is_unspecified() || local && to.port() != 53;
     (node_local || broadcast || ip.is_multicast()).then(|| {
-        format!("{to} is a loopback, link-local or multicast address: name one that pods would use")
+        format!(
+            "{to} is a loopback, link-local or multicast address: specify an address that pods \
+             would use"
+        )
     })
 }
 
@@ -103,7 +106,7 @@ async fn connect_once(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcom
             // also appears in the socket's error queue.
             let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
             Ok(match recv(errors.as_raw_fd(), &mut [0; 64], flags) {
-                Ok(_) => Outcome::Failed("rejected on the way (ICMP port unreachable)".to_owned()),
+                Ok(_) => Outcome::Failed("rejected in transit (ICMP port unreachable)".to_owned()),
                 Err(_) => Outcome::Closed(elapsed_micros(start)),
             })
         }

@@ -38,7 +38,7 @@ pub(crate) enum Destination {
 pub(crate) fn resolve(app: &App, query: Query) -> BoxFuture<'_, Destination> {
     Box::pin(async move {
         try_resolve(app, &query).await.unwrap_or_else(|why| {
-            Destination::Unknown(format!("cannot tell where {} leads: {why}", query.to))
+            Destination::Unknown(format!("cannot determine where {} leads: {why}", query.to))
         })
     })
 }

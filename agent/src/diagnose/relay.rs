@@ -58,7 +58,7 @@ pub enum StepError {
     #[serde(rename = "silent")]
     NoResponse,
     /// The node does not support the request.
-    #[error("its agent is of an older version, or not up yet")]
+    #[error("its agent runs an older version, or is not ready yet")]
     #[serde(rename = "unknown")]
     Unsupported,
     /// The node rejected the request for the given reason.
@@ -138,14 +138,17 @@ struct DiagnoseService {
 impl DiagnoseService {
     async fn handle_request(&self, from: NodeId, request: Frame) -> Result<Option<Frame>, Failure> {
         let failure = |code, why: &str| Failure { code, message: why.to_owned() };
-        let app = self.app.upgrade().ok_or_else(|| failure(Failure::INTERNAL, "it is ending"))?;
+        let app = self
+            .app
+            .upgrade()
+            .ok_or_else(|| failure(Failure::INTERNAL, "its agent is shutting down"))?;
         require_key(&app.mesh)?;
         let _permit = self.permits.try_acquire().map_err(|_| {
             failure(Failure::BUSY, "it is busy with other diagnostic commands: try again")
         })?;
         let DiagnoseQuery { json } = request.decode()?;
         let step = serde_json::from_slice(&json)
-            .map_err(|_| failure(Failure::UNKNOWN_KIND, "this step is not known here"))?;
+            .map_err(|_| failure(Failure::UNKNOWN_KIND, "unsupported diagnostic request"))?;
         let answer = super::execute(&app, step, Requester::Node(from)).await;
         let answer = answer.map_err(|why| failure(Failure::BAD_REQUEST, &why))?;
         Ok(Some(Frame::new(&DiagnoseReply { json: answer.to_string().into_bytes() })?))

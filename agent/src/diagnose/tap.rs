@@ -126,20 +126,22 @@ impl Default for Taps {
 /// is paused meanwhile, because its packets bypass nftables.
 pub(super) fn spawn(app: &App, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let permit = Arc::clone(&app.health.diagnostics.taps.0).try_acquire_owned();
-    let permit =
-        permit.map_err(|_| format!("{MAX_TAPS} captures or traces run there already: end one"))?;
+    let permit = permit.map_err(|_| {
+        format!("{MAX_TAPS} captures or traces are already running on that node: stop one")
+    })?;
     let flows = app.dataplane.flows();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || {
         let _held = (permit, flows.pause());
         work();
     });
     let thread = std::thread::Builder::new().name("tap".to_owned()).spawn(work);
-    thread.map(drop).map_err(|error| format!("it cannot start a thread: {error}"))
+    thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
 /// Returns the message for the operator when the kernel rejects a tap.
 pub(super) fn rejection_message(why: &NetlinkError) -> String {
     format!(
-        "its kernel refuses the rules for it ({why}); it needs nf_tables, nft_log and nfnetlink_log"
+        "its kernel rejected the rules for observing packets ({why}); the modules nf_tables, \
+         nft_log and nfnetlink_log are required"
     )
 }

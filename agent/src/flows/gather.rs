@@ -41,7 +41,8 @@ pub(crate) async fn gather(
     }
     if nodes.len() > MAX_QUERIED_NODES {
         let why = format!(
-            "flows of all nodes are listed for up to {MAX_QUERIED_NODES} nodes: choose one"
+            "flows of all nodes can be listed only for up to {MAX_QUERIED_NODES} nodes: choose \
+             one node"
         );
         return Err(BackendError::BadRequest(why));
     }

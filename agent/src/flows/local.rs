@@ -82,7 +82,7 @@ fn take_snapshot(
     let fast =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
     conntrack::dump(&fast, |connection| builder.add(connection))
-        .map_err(|why| format!("cannot read connection tracking: {why}"))?;
+        .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =
         MIN_DUMP_INTERVAL.max(thread_cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);
@@ -133,7 +133,9 @@ pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
     if let Some(policy) = &app.policy {
         match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
             Ok(Ok(refused)) => flows = refused,
-            _ => notes.push("refusals are missing: network policy is busy".to_owned()),
+            _ => {
+                notes.push("denied flows are missing: the network policy engine is busy".to_owned())
+            }
         }
         flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));
         let now_ms = machine::now_ms();

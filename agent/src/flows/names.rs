@@ -151,7 +151,7 @@ pub(super) async fn resolve_end_names(app: &App, flows: &mut Flows) {
     }
     if app.mesh.key().is_none() && owners.iter().any(|owner| *owner != app.me) {
         owners.clear();
-        let note = "pods of other nodes have no names without a cluster key".to_owned();
+        let note = "names of pods on other nodes are unavailable without a cluster key".to_owned();
         if !flows.notes.contains(&note) {
             flows.notes.push(note);
         }
@@ -200,7 +200,9 @@ pub(super) async fn resolve_service_names(app: &App, flows: &mut Flows) {
         match app.health.ui.flows.names.services.get("", list).await {
             Ok(listed) => services = listed,
             Err(why) => {
-                flows.notes.push(format!("services have no names: cannot list them: {why}"));
+                flows
+                    .notes
+                    .push(format!("service names are unavailable: cannot list services: {why}"));
             }
         }
     }

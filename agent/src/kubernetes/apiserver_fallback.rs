@@ -16,8 +16,8 @@ use weft_config::Kubernetes;
 const CLUSTER_IP_GRACE_PERIOD: Duration = Duration::from_secs(90);
 /// Port of the API server's Service. Any other port means that the server was configured manually.
 const SERVICE_PORT: u16 = 443;
-const KUBE_PROXY_HINT: &str = "services are kube-proxy's work: see that it runs on this node (`kubectl -n \
-                    kube-system get pod -o wide`; on k3s it is a part of k3s), and read its log";
+const KUBE_PROXY_HINT: &str = "kube-proxy implements Services: check that it runs on this node (`kubectl -n kube-system \
+     get pod -o wide`; on k3s it is built into k3s), and read its log";
 
 /// Returns a condition if the API server's ClusterIP keeps failing. `via` is the endpoint that
 /// responds instead, and how long the configured address has been failing.
@@ -31,8 +31,8 @@ pub(crate) fn service_unreachable(
         Health::Degraded,
         Reason::ServiceSilent,
         format!(
-            "the API server answers at {endpoint}, but not at {service}, the address of its service: \
-             pods on this node probably reach no service, and so no DNS"
+            "the API server responds at {endpoint}, but not at its Service address {service}: \
+             pods on this node probably cannot reach any Service, including DNS"
         ),
         KUBE_PROXY_HINT,
     ))
@@ -44,11 +44,11 @@ pub(crate) fn kube_proxy_unresponsive() -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::KubeProxySilent,
-        "kube-proxy does not answer at 127.0.0.1:10249 any more: if it has stopped, services on this \
-         node lead to pods that are gone, and not to new ones",
+        "kube-proxy no longer responds at 127.0.0.1:10249: if it has stopped, Services on this \
+         node route to deleted pods and not to new ones",
         format!(
-            "{KUBE_PROXY_HINT}. If it has another metricsBindAddress now, or something else does its work, all is \
-             well: restart the agent, and this ends"
+            "{KUBE_PROXY_HINT}. If its metricsBindAddress has changed, or it was replaced by \
+             other software, nothing is wrong: restart the agent to clear this condition"
         ),
     )
 }

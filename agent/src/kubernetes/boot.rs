@@ -82,7 +82,7 @@ pub(crate) async fn boot(
         && host_overlap(config).is_none()
         && let Some(known) = from_cache(config, &store, member)
     {
-        tracing::info!("starting from what is known; the API server is asked meanwhile");
+        tracing::info!("starting from cached state; querying the API server in the background");
         return Ok(Some(build_params(config, kube, store, known)));
     }
     let server = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
@@ -164,9 +164,11 @@ async fn try_as_observer(
         .map_err(blocked_on("this Node's addresses"))?;
     let keys = cluster_keys(config, kube, store).await.map_err(blocked_on("the cluster key"))?;
     // Publish before listing, so that if two nodes start at once, at least one finds the other.
-    publish_address(config, kube, store).await.map_err(blocked_on("where this node is"))?;
+    publish_address(config, kube, store)
+        .await
+        .map_err(blocked_on("publishing this node's address"))?;
     let (contacts, _) =
-        kube.discover_contacts().await.map_err(blocked_on("where other nodes are"))?;
+        kube.discover_contacts().await.map_err(blocked_on("the addresses of other nodes"))?;
     Ok(JoinInfo { keys, bootstrap_role: Some(BootstrapMode::Observer), contacts, claim: None })
 }
 
@@ -366,7 +368,7 @@ async fn try_fetch_join_info(
             .or_else(|| conditions::initial_cidr_mismatch(&pods, &config.ranges))
             .or_else(|| check_connections(config).err().as_ref().map(conditions::range_overlap));
         if let Some(conflict) = conflict {
-            let seen = kube.record().await.map_err(blocked_on("who founds the cluster"))?;
+            let seen = kube.record().await.map_err(blocked_on("the bootstrap record"))?;
             // An existing cluster may have added ranges since, and accepts new nodes in any case.
             if !seen.is_some_and(|seen| seen.record.bootstrapped) {
                 return Err(conflict.into());
@@ -402,7 +404,7 @@ async fn cluster_keys(
 
 fn update_cache(store: &Store, change: impl Fn(&mut weft_kube::cache::Cache)) {
     if let Err(e) = store.update(change) {
-        tracing::warn!("what the API server said cannot be kept for the next start: {e}");
+        tracing::warn!("cannot cache the API server's data for the next start: {e}");
     }
 }
 
@@ -481,7 +483,10 @@ impl RecordTracker {
         };
         if written.is_some() && !record.bootstrapped {
             self.claimed_at = Some(now);
-            tracing::info!(turn = record.renewals, "this node claims the founding of the cluster");
+            tracing::info!(
+                turn = record.renewals,
+                "this node has claimed the right to bootstrap the cluster"
+            );
         }
         Ok(written.is_some())
     }
@@ -496,12 +501,12 @@ impl RecordTracker {
             |what: &'static str| move |e: KubeError| Blocker::from_error(kube, what, &e);
         loop {
             let (seen, step) =
-                self.decide(kube, &me).await.map_err(blocked_on("who founds the cluster"))?;
+                self.decide(kube, &me).await.map_err(blocked_on("the bootstrap record"))?;
             match step {
                 BootstrapStep::Create(record) | BootstrapStep::Replace(record) => {
                     self.write(kube, seen.as_ref(), &record)
                         .await
-                        .map_err(blocked_on("who founds the cluster"))?;
+                        .map_err(blocked_on("the bootstrap record"))?;
                 }
                 // Deleting the record by mistake must not bootstrap a second cluster. Only the
                 // winner checks, because that requires listing the Nodes.
@@ -509,7 +514,7 @@ impl RecordTracker {
                     let (_, cluster) = kube
                         .discover_contacts()
                         .await
-                        .map_err(blocked_on("whether there is a cluster"))?;
+                        .map_err(blocked_on("checking for an existing cluster"))?;
                     if let Some(cluster) = cluster {
                         return Err(conditions::record_missing(kube, cluster).into());
                     }

@@ -116,7 +116,7 @@ async fn evict(
         Ok(false) => {}
         Ok(true) => return None,
         Err(e) => {
-            tracing::debug!(name, "not evicted, its Node cannot be asked for: {e}");
+            tracing::debug!(name, "not evicting the member: cannot query its Node: {e}");
             return None;
         }
     }

@@ -89,7 +89,7 @@ impl KubeContext {
         let store = Arc::clone(&self.store);
         let written = machine::blocking(move || store.update(change)).await;
         if let Err(e) = written.unwrap_or_else(|e| Err(e.into())) {
-            tracing::warn!("what the API server said cannot be kept for the next start: {e}");
+            tracing::warn!("cannot cache the API server's data for the next start: {e}");
         }
     }
 
@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(
             regained_address(&node_ips, &[second], &[wire, second]),
             None,
-            "the rounds see to that"
+            "the reconcile loop handles this case"
         );
         assert_eq!(regained_address(&[], &[modem], &[modem, wire]), None);
     }

@@ -103,7 +103,7 @@ pub(crate) async fn watch(app: &Arc<App>, ctx: &KubeContext, nodes: &Mutex<Nodes
             match status {
                 Ok(status) => tracker.record(node, status, Instant::now()),
                 Err(e) => {
-                    tracing::debug!(name, "its Node cannot be looked at: {e}");
+                    tracing::debug!(name, "cannot query the member's Node: {e}");
                     lock(nodes).changed.insert(name);
                 }
             }
@@ -133,7 +133,11 @@ mod tests {
             [NodeLifetime::LongLived, NodeLifetime::Normal]
         );
         assert_eq!(lifetimes(Some(RemovalStatus::Imminent), start), [NodeLifetime::Leaving; 2]);
-        assert_eq!(lifetimes(None, start), [NodeLifetime::MayLeave; 2], "no Node is no good sign");
+        assert_eq!(
+            lifetimes(None, start),
+            [NodeLifetime::MayLeave; 2],
+            "a missing Node suggests removal"
+        );
         // The autoscaler has withdrawn the mark, which happens often.
         assert_eq!(lifetimes(Some(RemovalStatus::NotPlanned), start), [NodeLifetime::MayLeave; 2]);
         assert_eq!(

@@ -69,10 +69,10 @@ fn conflict_condition(reason: &str) -> Condition {
         Health::Degraded,
         Reason::NetworkUnavailable,
         format!(
-            "another program says again and again that this Node has no network ({reason}), so that new \
-             pods come here only now and then"
+            "another controller keeps setting NetworkUnavailable on this Node ({reason}), so new \
+             pods are scheduled here only intermittently"
         ),
-        "with the reason NoRouteCreated that is the route controller of a cloud, which weft does not \
+        "the reason NoRouteCreated comes from a cloud's route controller, which weft does not \
          need: start cloud-controller-manager with `--configure-cloud-routes=false`",
     )
 }
@@ -182,7 +182,7 @@ fn unready_reason(app: &App) -> String {
 
 /// Reports that the agent is back, after other nodes marked it as down.
 async fn report_return(kube: &Kube, events: &Emitter) {
-    tracing::info!("this node was marked as one without an agent: new pods may come again");
+    tracing::info!("this Node was marked as having no agent: new pods can be scheduled here again");
     let note = "resolved: weft's agent is back, and new pods can start".to_owned();
     let event = QueuedEvent { reason: REASON_DOWN.to_owned(), warning: false, note };
     let regarding = Emitter::node(kube.node_name());
@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(
             state.next_check(later),
             start + UNREADY_GRACE_PERIOD,
-            "it is looked at in time"
+            "the check is due when the grace period ends"
         );
         assert!(!state.is_down(true, start + UNREADY_GRACE_PERIOD), "an agent was restarted");
         assert_eq!(state.next_check(later), later);
@@ -241,7 +241,7 @@ mod tests {
         assert!(!observe(200, true) && observe(210, true) && observe(220, true));
         assert!(observe(230, false) && observe(240, true), "it is slower than the rounds");
         assert!(observe(300, false) && !observe(340, false), "it was switched off");
-        assert!(!observe(350, true), "it begins anew");
+        assert!(!observe(350, true), "the count starts over");
         // In a large cluster, reconcile rounds are far apart.
         assert!(!observe(900, true) && observe(1400, true) && observe(1900, true));
     }

@@ -97,7 +97,7 @@ pub(crate) async fn run(app: &Arc<App>, ctx: &KubeContext) {
             result
         };
         if let Err(e) = result {
-            tracing::debug!("the record of the voters: {e}");
+            tracing::debug!("cannot sync the voters in the cluster record: {e}");
         }
     }
 }
@@ -110,9 +110,10 @@ fn quorum_hint(unresponsive: &[String], rejected: bool) -> Option<String> {
     }
     let all = join_first(unresponsive.iter(), MAX_LISTED_MEMBERS);
     Some(format!(
-        "bring {all} back, and let the mesh's port (MESH_PORT, UDP) pass. If their machines are gone \
-         for good, delete their Nodes: `kubectl delete node {}`. The others then go on without them \
-         within a minute; if they do not, `agent recover` says what to do",
+        "bring {all} back, and allow traffic on the mesh port (MESH_PORT, UDP). If their \
+         machines are permanently gone, delete their Nodes: `kubectl delete node {}`. The \
+         remaining nodes then rebuild the quorum within a minute; if they do not, `agent \
+         recover` shows what to do",
         unresponsive.join(" ")
     ))
 }
@@ -135,7 +136,7 @@ async fn publish_voters(app: &App, ctx: &KubeContext, state: &mut State) -> Resu
         let by = app.consensus.ledger().name_of(claim.by);
         tracing::warn!(
             by,
-            "a survivor wants to recover the cluster, which has a majority: refused"
+            "rejected a node's claim to recover the cluster: the cluster still has a quorum"
         );
     }
     let Some(votes) = reconcile_as_leader(&seen.record.votes, &voters) else {
@@ -203,8 +204,8 @@ async fn try_recover(
         return Ok(());
     }
     state.advice = Some(
-        "wait: most voters are gone for good, as the API server says, and the others go on without \
-         them within a minute"
+        "wait: according to the API server, most voters are permanently gone; the remaining \
+         nodes will rebuild the quorum within a minute"
             .to_owned(),
     );
     let head = app.consensus.ledger().head().index;
@@ -222,7 +223,7 @@ async fn try_recover(
     match &next.claim {
         Some(claim) => tracing::warn!(
             position = claim.at,
-            "most voters are gone with their machines: this node is about to recover the cluster"
+            "the machines of most voters are gone: this node is about to recover the cluster"
         ),
         // The objection period is over, and this node is about to request the right to recover.
         None if can_commit(app).await => return Ok(()),
@@ -248,7 +249,7 @@ async fn try_recover(
 
 async fn recover(app: &App, at: u64) {
     match app.consensus.recover_at(at).await {
-        Ok(at) => tracing::warn!(position = at, "the cluster goes on without the lost voters"),
+        Ok(at) => tracing::warn!(position = at, "recovered the cluster without the lost voters"),
         Err(e) => tracing::warn!("this node cannot recover the cluster: {e}"),
     }
 }
@@ -313,7 +314,7 @@ async fn is_quorum_lost(
     let replies = unresponsive.keys().take(MAX_TUNNEL_PROBES).map(|node| app.tunnel_answers(*node));
     let any_alive = join_all(replies).await.contains(&Some(true));
     if any_alive {
-        tracing::debug!("a silent member answers through the tunnel");
+        tracing::debug!("an unresponsive member still responds through the tunnel");
     }
     Ok(!any_alive)
 }

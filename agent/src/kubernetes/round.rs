@@ -303,7 +303,7 @@ async fn sync_keys(
     if keys != state.keys {
         tracing::info!(
             keys = keys.len(),
-            "the cluster key has changed: the mesh takes the new one"
+            "the cluster key has changed: switching the mesh to the new key"
         );
         app.set_cluster_keys(&keys);
         state.keys.clone_from(&keys);
@@ -382,13 +382,13 @@ async fn sync_record(
         }
         BootstrapStep::Create(record) | BootstrapStep::Replace(record) => {
             if state.record.write(kube, seen.as_ref(), &record).await? {
-                app.schedule_restart("this node is to found the cluster".to_owned());
+                app.schedule_restart("this node must bootstrap the cluster".to_owned());
             }
             Ok(())
         }
         BootstrapStep::Bootstrap => {
             if ctx.bootstrap_role != BootstrapMode::Single {
-                app.schedule_restart("this node is to found the cluster".to_owned());
+                app.schedule_restart("this node must bootstrap the cluster".to_owned());
             }
             Ok(())
         }
@@ -422,7 +422,7 @@ async fn write_record(
     let pod_cidrs = pod_cidr::initial_ranges(&app.consensus.ledger()).to_vec();
     let record = &Record { pod_cidrs, ..record.clone() };
     if state.record.write(&ctx.kube, seen, record).await? {
-        tracing::info!(contacts = record.contacts.join(" "), "record of the cluster written");
+        tracing::info!(contacts = record.contacts.join(" "), "wrote the cluster record");
         app.consensus.set_leaving(record.leaving.clone());
         if record.cluster == app.consensus.ledger().cluster() {
             let record = record.clone();
@@ -523,7 +523,7 @@ fn set_targets(app: &App, state: &mut State, desired: &BTreeSet<String>) {
     app.mesh.remove_targets(&drop);
     match app.mesh.connect(&add, false) {
         Ok(()) => state.targets = desired,
-        Err(e) => tracing::warn!("contacts: {e}"),
+        Err(e) => tracing::warn!("cannot connect to the cluster's contacts: {e}"),
     }
 }
 
@@ -553,7 +553,7 @@ async fn discover_peers(
     state.next_list = Some(now + timing::jitter(backoff, rand::random()));
     state.lists += 1;
     let (found, _) = ctx.kube.discover_contacts().await?;
-    tracing::info!(found = found.len(), "alone: looked for peers among the Nodes");
+    tracing::info!(found = found.len(), "no peer is reachable: searched the Nodes for peers");
     let desired: BTreeSet<String> = found.into_iter().collect_tree();
     if !desired.is_empty() {
         set_targets(app, state, &desired);
@@ -624,10 +624,10 @@ fn leave_cluster(app: &App, mine: ClusterId, theirs: Option<ClusterId>) {
     }
     match archived_state::request_archive(&app.config.state_dir) {
         Ok(()) => app.schedule_restart(format!(
-            "it leaves cluster {mine} and joins {}",
+            "this node leaves cluster {mine} and joins {}",
             conditions::describe_target(theirs)
         )),
-        Err(e) => tracing::error!("cannot set {} aside: {e}", app.config.state_dir.display()),
+        Err(e) => tracing::error!("cannot archive {}: {e}", app.config.state_dir.display()),
     }
 }
 

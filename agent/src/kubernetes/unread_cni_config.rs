@@ -50,12 +50,13 @@ impl UnreadConfigCheck {
                 Health::Broken,
                 Reason::CniUnread,
                 format!(
-                    "the runtime does not read {}, or does not find the plugin: the Node says `{}`",
+                    "the container runtime does not read {}, or cannot find the plugin: the Node \
+                     reports `{}`",
                     directory.join(CONFLIST).display(),
                     not_ready.message
                 ),
-                "give the manifest's volumes cni-conf and cni-bin the runtime's directories: `crictl info` \
-                 names them (confDir, binDir)",
+                "point the manifest's volumes cni-conf and cni-bin at the runtime's directories: \
+                 `crictl info` shows them (confDir, binDir)",
             )
         })
     }
@@ -93,7 +94,7 @@ mod tests {
             assert!(found.message.contains("/etc/cni/net.d/10-weft.conflist"), "{found:?}");
             assert!(found.message.contains(message));
             assert_eq!(check.update(&node("True", "kubelet is ready"), here, at(160)), None);
-            assert_eq!(check.update(&unready, here, at(170)), None, "it counts anew");
+            assert_eq!(check.update(&unready, here, at(170)), None, "the timer restarts");
         }
         let other = node("False", "PLEG is not healthy");
         let mut check = UnreadConfigCheck::default();

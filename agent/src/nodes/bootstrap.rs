@@ -177,7 +177,7 @@ mod tests {
         }
         let sites = strings(&["db", "db.a.org", "db.b.org"]);
         let three = BootstrapMode::MemberList { members: sites, mine: Some("db".to_owned()) };
-        assert_eq!(role(&["db.a.org", "db.b.org"], "192.0.2.1", "db"), three, "which one is it?");
+        assert_eq!(role(&["db.a.org", "db.b.org"], "192.0.2.1", "db"), three, "ambiguous name");
         // A prefix of a host name or of an address does not match.
         let others =
             BootstrapMode::MemberList { members: strings(&["10.0.0.1", "n10"]), mine: None };

@@ -50,20 +50,22 @@ pub(crate) fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
         let (health, message, hint) = if kernel_answers {
             (
                 Health::Degraded,
-                "only its agent is silent: its kernel answers, so its pods keep their network",
-                "check that its agent runs, and that the mesh port is open to it".to_owned(),
+                "only its agent is unresponsive: its kernel responds, so its pods keep their \
+                 network",
+                "check that its agent is running and that the mesh port is open to it".to_owned(),
             )
         } else if is_connected {
             let removal = removal_command(&node.name, status.kubernetes.is_some());
             (
                 Health::Broken,
-                "the machine is off or cut off: neither its agent nor its kernel answers",
-                format!("check its power and its uplink. If it is gone for good: {removal}"),
+                "the machine is off or unreachable: neither its agent nor its kernel responds",
+                format!("check its power and its uplink. If it is permanently gone: {removal}"),
             )
         } else {
             (
                 Health::Degraded,
-                "neither its agent nor its kernel answers, but the asking node may be cut off itself",
+                "neither its agent nor its kernel responds, but the querying node may itself be \
+                 isolated",
                 "run `agent status --all` on another node".to_owned(),
             )
         };
@@ -92,7 +94,7 @@ pub(crate) fn error_summary(name: String, why: QueryError, kubernetes: bool) -> 
             let older = Condition::new(
                 Health::Degraded,
                 Reason::OlderVersion,
-                "it runs a version of weft that cannot be asked from here",
+                "it runs a version of weft that does not support remote status queries",
                 "finish the upgrade, or run `agent status` on that node",
             );
             NodeSummary {
@@ -113,7 +115,8 @@ fn unresponsive_summary(name: String, why: &str, kubernetes: bool) -> NodeSummar
         Reason::AgentSilent,
         why,
         format!(
-            "check that its agent runs; its pods may be well. If it is gone for good: {}",
+            "check that its agent is running; its pods may be unaffected. If it is permanently \
+             gone: {}",
             removal_command(&name, kubernetes)
         ),
     );
@@ -144,7 +147,8 @@ impl SummaryService {
             return Ok(frame.clone());
         }
         let failed = |why: String| Failure { code: Failure::INTERNAL, message: why };
-        let agent = self.agent.upgrade().ok_or_else(|| failed("the agent is ending".to_owned()))?;
+        let agent =
+            self.agent.upgrade().ok_or_else(|| failed("the agent is shutting down".to_owned()))?;
         let json = serde_json::to_vec(&NodeSummary::from(agent.status()))
             .map_err(|error| failed(error.to_string()))?;
         let frame = Frame::new(&Summary { json })?;
@@ -177,7 +181,7 @@ mod tests {
             let mut nodes = [unresponsive_summary(dead.name.clone(), "it does not answer", false)];
             apply_kernel_checks(&mut nodes, &status);
             assert_eq!(nodes[0].kernel_answers, kernel_answers);
-            (nodes[0].health, nodes[0].conditions[0].hint.contains("gone for good"))
+            (nodes[0].health, nodes[0].conditions[0].hint.contains("permanently gone"))
         };
         assert_eq!(judge(None, true), (Health::Degraded, true));
         assert_eq!(judge(Some(true), true), (Health::Degraded, false));

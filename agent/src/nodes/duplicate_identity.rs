@@ -16,8 +16,8 @@ pub(crate) async fn watch(app: Arc<App>, guard: IdentityGuard) {
             Reason::IdentityCopied,
             duplicate.map(|duplicate| {
                 let message = format!(
-                    "another machine runs with a copy of this node's state directory: no new pods \
-                     here, those that run stay. Said by {}",
+                    "another machine is running with a copy of this node's state directory: no \
+                     new pods can start here; running pods are kept. Reported by {}",
                     duplicate.message
                 );
                 Condition::new(Health::Broken, Reason::IdentityCopied, message, DUPLICATE_HINT)

@@ -23,8 +23,8 @@ impl App {
         let known = |net: &IpNet| net.addr().is_ipv6() == range.addr().is_ipv6();
         if !self.consensus.ledger().ranges().iter().any(known) && !has_family(range) {
             return Err(BackendError::Conflict(format!(
-                "IPv6 is off on this host (ipv6.disable=1), and with {range} every pod needs an address \
-                 of it: first all nodes must have IPv6"
+                "IPv6 is off on this host (ipv6.disable=1), but with {range} every pod needs an \
+                 IPv6 address: enable IPv6 on all nodes first"
             )));
         }
         let internal = |why: String| BackendError::Internal(why);
@@ -101,8 +101,8 @@ fn find_overlap(range: IpNet, used: &[(IpNet, String)]) -> Option<String> {
     let clash = |net: &IpNet| range.contains(net) || net.contains(&range);
     let (net, what) = used.iter().find(|(net, _)| clash(net))?;
     Some(format!(
-        "{range} overlaps {net} ({what}); choose a range that no host, node or service uses: it \
-         cannot be taken back"
+        "{range} overlaps {net} ({what}); choose a range that no host, node or service uses: \
+         adding a range cannot be undone"
     ))
 }
 

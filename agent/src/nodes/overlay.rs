@@ -304,10 +304,10 @@ mod tests {
         let missing = table.missing_from_mesh(&ledger, &two, start + PEER_GRACE_PERIOD);
         let [third] = &missing[..] else { panic!("{missing:?}") };
         assert_eq!((third.name.as_str(), third.state.as_str()), ("n3", "dead"));
-        assert_eq!(third.overlay, [IpAddr::from([10, 0, 0, 17])], "where it was");
+        assert_eq!(third.overlay, [IpAddr::from([10, 0, 0, 17])], "its last known address");
         assert!(
             table.missing_from_mesh(&ledger, &all, start + PEER_GRACE_PERIOD).is_empty(),
-            "somebody tells of it now"
+            "the mesh has its record now"
         );
     }
 
@@ -322,10 +322,13 @@ mod tests {
         assert!(!table.is_missing(node(2), start + PEER_GRACE_PERIOD / 2));
         table.record_unresponsive(&ledger, &up, start + PEER_GRACE_PERIOD / 2);
         table.record_unresponsive(&ledger, &down, start + PEER_GRACE_PERIOD);
-        assert!(!table.is_missing(node(2), start + PEER_GRACE_PERIOD), "it was there meanwhile");
+        assert!(!table.is_missing(node(2), start + PEER_GRACE_PERIOD), "it responded in between");
         let later = start + PEER_GRACE_PERIOD * 2;
         assert!(table.is_missing(node(2), later) && !table.is_missing(node(1), later));
-        assert!(table.missing_from_mesh(&ledger, &down, later).is_empty(), "the mesh has it");
+        assert!(
+            table.missing_from_mesh(&ledger, &down, later).is_empty(),
+            "the mesh has its record"
+        );
     }
 
     proptest! {

@@ -68,18 +68,18 @@ pub(crate) async fn maintain(app: Arc<App>) {
 fn hint_for(error: &BackendError, is_explicit: bool) -> &'static str {
     match error {
         BackendError::Exhausted(_) => {
-            "widen the range with `agent grow`, or remove dead nodes with `agent rmpeer`"
+            "add a range with `agent grow`, or remove dead nodes with `agent rmpeer`"
         }
         BackendError::Conflict(_) | BackendError::Held(_) | BackendError::BadRequest(_)
             if is_explicit =>
         {
-            "set EXPOSE_IP to a free address of the pod network, or unset it (in a DaemonSet it \
-             counts for every node); then restart the agent"
+            "set EXPOSE_IP to a free address in the pod CIDR, or unset it (in a DaemonSet it \
+             applies to every node); then restart the agent"
         }
         BackendError::Internal(_) => {
-            "free space on RUN_DIR, or make it writable; weft tries again by itself"
+            "free up space in RUN_DIR, or make it writable; weft retries automatically"
         }
-        _ => "see the conditions about quorum and peers; weft tries again by itself",
+        _ => "see the conditions about quorum and peers; weft retries automatically",
     }
 }
 
@@ -112,13 +112,13 @@ impl App {
                 Some(node) if node == self.me => return Ok(()),
                 // This node was evicted and the block went to another node, so give up the address.
                 Some(_) => {
-                    tracing::warn!(%address, "own address belongs to another node now; taking another");
+                    tracing::warn!(%address, "own overlay address now belongs to another node; allocating a new one");
                     self.ipam.release_one(&key, address)?;
                 }
                 None => match self.claim_block(address, ACQUIRE_TIMEOUT).await? {
                     true => return Ok(()),
                     false => {
-                        tracing::warn!(%address, "own address cannot be had back; taking another");
+                        tracing::warn!(%address, "cannot reclaim own overlay address; allocating a new one");
                         self.ipam.release_one(&key, address)?;
                     }
                 },
@@ -187,7 +187,9 @@ impl App {
             }
             Outcome::Rejected(refusal) => return Err(BackendError::Conflict(refusal.to_string())),
             other => {
-                return Err(BackendError::Internal(format!("unexpected answer: {other:?}")));
+                return Err(BackendError::Internal(format!(
+                    "unexpected ledger outcome: {other:?}"
+                )));
             }
         }
         self.ipam.sync_with_ledger(&self.consensus.ledger());

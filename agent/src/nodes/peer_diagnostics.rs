@@ -37,16 +37,17 @@ fn with_firewall(hint: String, chains: &[String]) -> String {
     }
     let chains = chains.join(", ");
     format!(
-        "{hint}. This node has a firewall ({chains}): see that it passes what docs/ports.md lists"
+        "{hint}. This node has a firewall ({chains}): check that it allows the ports listed in \
+         docs/ports.md"
     )
 }
 
 fn no_underlay_condition(address: IpAddr, why: &str) -> Condition {
     condition(
         Reason::NoUnderlay,
-        format!("{why}: nothing gets from this node's address {address} to other nodes"),
-        "`ip link` shows that device: set it up, and check its cable, the port of the switch, and what \
-         a bond or VLAN is made on; weft goes on by itself",
+        format!("{why}: this node's address {address} cannot reach other nodes"),
+        "check that interface with `ip link`: bring it up, and check its cable, its switch port, \
+         and the parent interfaces of a bond or VLAN; weft recovers automatically",
     )
 }
 
@@ -66,8 +67,8 @@ pub(crate) fn reused_address_hint(
     silent.iter().find_map(|gone| {
         let (address, now) = gone.underlay.iter().find_map(|ip| Some((ip, live.get(ip)?)))?;
         Some(format!(
-            "{} was at {address}, where {now} is now: if both machines are to run, give each an \
-             address of its own",
+            "{} was at {address}, where {now} is now: if both machines should run, give each its \
+             own address",
             gone.name
         ))
     })
@@ -93,11 +94,11 @@ pub(crate) fn mtu_mismatch_condition(
         Health::Ok,
         Reason::MtuDiffers,
         format!(
-            "the pods' MTU is {own} here, and down to {smallest} on {names}: larger packets to there may \
-             be lost, unless they are of TCP"
+            "the pod MTU is {own} here, but as low as {smallest} on {names}: larger non-TCP \
+             packets to those nodes may be dropped"
         ),
         format!(
-            "give the devices between the nodes the same MTU; or set MTU={smallest} on all nodes, and \
+            "give the uplinks of all nodes the same MTU; or set MTU={smallest} on all nodes and \
              restart the pods"
         ),
     ))
@@ -116,11 +117,11 @@ pub(crate) fn mtu_too_large_condition(
     let wire = own.saturating_add(overhead(Family::V4, encryption));
     Some(condition(
         Reason::MtuTooLarge,
-        format!("the pods' MTU is {own}; the way to {names} carries {smallest} at most"),
+        format!("the pod MTU is {own}, but the path to {names} carries at most {smallest}"),
         &format!(
-            "set MTU={smallest} on all nodes, in Kubernetes by `kubectl -n kube-system set env \
-             daemonset/weft MTU={smallest}`, then restart the pods; or find what between the nodes does \
-             not carry {wire} bytes, and correct that"
+            "set MTU={smallest} on all nodes (on Kubernetes: `kubectl -n kube-system set env \
+             daemonset/weft MTU={smallest}`), then restart the pods; or find and fix the link \
+             between the nodes that does not carry {wire} bytes"
         ),
     ))
 }
@@ -179,9 +180,9 @@ mod tests {
         let mixed = [(1, 8950, Alive), (2, 1450, Alive), (3, 8950, Alive), (4, 1400, Alive)];
         let found = condition(&mixed, 8950).unwrap();
         assert_eq!((&found.reason, found.health), (&Reason::MtuDiffers, Health::Ok));
-        assert!(found.message.contains("8950 here, and down to 1400 on n2, n4:"), "{found:?}");
+        assert!(found.message.contains("8950 here, but as low as 1400 on n2, n4:"), "{found:?}");
         assert!(found.hint.contains("MTU=1400"), "{}", found.hint);
-        assert_eq!(condition(&mixed, 1400), None, "what it sends is taken everywhere");
+        assert_eq!(condition(&mixed, 1400), None, "all nodes accept its packets");
         // One node tunnels over IPv6, one is dead, and one has not published its MTU.
         assert_eq!(condition(&[(2, 1430, Alive), (3, 1300, Dead), (4, 0, Alive)], 1450), None);
         let encrypted = view(&[(2, 1350, Alive)]);
@@ -199,7 +200,7 @@ mod tests {
             mtu_too_large_condition(found.to_vec(), (1450, EncryptionMode::Off)).unwrap();
         assert_eq!((&condition.reason, condition.health), (&Reason::MtuTooLarge, Health::Degraded));
         assert!(
-            condition.message.ends_with("the way to n2, n3 carries 1372 at most"),
+            condition.message.ends_with("the path to n2, n3 carries at most 1372"),
             "{condition:?}"
         );
         assert!(

@@ -204,7 +204,7 @@ mod tests {
         use Liveness::{Alive, Dead};
         assert!(cache.update(&view(&[(2, "192.0.2.2", Alive), (3, "192.0.2.3", Alive)]), me));
         assert!(!cache.update(&view(&[(2, "192.0.2.2", Dead), (3, "192.0.2.3", Alive)]), me));
-        assert_eq!(cache.address(a, &own), ip2, "it may be cut off, and its pods run");
+        assert_eq!(cache.address(a, &own), ip2, "it may be partitioned, with running pods");
         // The other machine comes back with the address of the first.
         let moved = view(&[(2, "192.0.2.2", Dead), (3, "192.0.2.2", Alive)]);
         assert!(cache.update(&moved, me));

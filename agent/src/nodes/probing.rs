@@ -89,7 +89,7 @@ fn sync_socket(slot: &mut Option<ProbeSocket>, address: Option<IpAddr>) {
         *slot = address.and_then(|address| match ProbeSocket::bind(address) {
             Ok(socket) => Some(socket),
             Err(e) => {
-                tracing::debug!(%address, "probes of the overlay cannot start yet: {e}");
+                tracing::debug!(%address, "cannot bind the overlay probe socket yet: {e}");
                 None
             }
         });
@@ -194,7 +194,7 @@ fn handle_packet(
     let (length, from) = match received {
         Ok(received) => received,
         Err(e) => {
-            tracing::debug!("the socket of probes broke: {e}; opened again at the next tick");
+            tracing::debug!("the probe socket failed: {e}; reopening it at the next tick");
             *slot = None;
             return;
         }
@@ -245,13 +245,14 @@ fn fault_condition(
     }
     let (message, hint) = match fault {
         Fault::All => (
-            format!("no probe comes back through the overlay from {names}; the mesh is up"),
+            format!("no reply to overlay probes from {names}; the mesh is up"),
             if direct {
                 format!(
-                    "with DIRECT_ROUTING, pods' packets go as they are to nodes of the same network: it \
-                     must let them pass (clouds and hypervisors refuse foreign addresses unless told \
-                     otherwise), and so must the nodes' firewalls, UDP {PROBE_PORT} included; or unset \
-                     DIRECT_ROUTING on all nodes. To nodes elsewhere, UDP {vxlan_port} must be open"
+                    "with DIRECT_ROUTING, pod traffic to nodes on the same network is not \
+                     encapsulated: the network must allow it (clouds and hypervisors drop \
+                     unknown addresses by default), and so must the nodes' firewalls, including \
+                     UDP {PROBE_PORT}; or unset DIRECT_ROUTING on all nodes. For nodes on other \
+                     networks, UDP {vxlan_port} must be open"
                 )
             } else {
                 format!(
@@ -262,11 +263,12 @@ fn fault_condition(
         ),
         Fault::Large => (
             format!(
-                "large packets ({mtu} bytes, the overlay's MTU) die on the way to {names}; small ones pass"
+                "large packets ({mtu} bytes, the overlay MTU) are dropped on the path to \
+                 {names}; small ones pass"
             ),
-            "something between the nodes carries less than its MTU says: correct it, or set a \
-             smaller MTU on all nodes. The agent is measuring the value, and shows it here within a \
-             minute. To get it now: `agent test`"
+            "a link between the nodes carries less than its configured MTU: fix it, or set a \
+             smaller MTU on all nodes. The agent is measuring the path MTU and will show it here \
+             within a minute. To get it now: `agent test`"
                 .to_owned(),
         ),
     };
@@ -316,16 +318,16 @@ fn address_mismatch_hint(
     if advertised.iter().any(|own| may_be_same_node(*own, seen)) {
         let sent = sent.filter(|sent| !may_be_same_node(*sent, seen))?;
         return Some(format!(
-            "packets to pods of {name} are sent to {sent}, but its agent is reached at {seen}: see \
-             that the first works as well"
+            "packets to pods on {name} are sent to {sent}, but its agent is reached at {seen}: \
+             check that the first address works too"
         ));
     }
     let advertised = advertised.first()?;
     Some(format!(
-        "{name} says that it is at {advertised} and is seen at {seen}: if both are its own, set NODE_IP there \
-         to the one that others reach (on Kubernetes the kubelet's --node-ip); if UPLINK is set, \
-         check with `agent config` which address it selects on both nodes; if there is NAT in \
-         between, set ENCRYPTION on all nodes"
+        "{name} advertises {advertised} but is seen at {seen}: if it has both addresses, set \
+         NODE_IP there to the one that other nodes can reach (on Kubernetes the kubelet's \
+         --node-ip); if UPLINK is set, check with `agent config` which address it selects on \
+         both nodes; if there is NAT in between, set ENCRYPTION on all nodes"
     ))
 }
 
@@ -334,8 +336,9 @@ fn address_mismatch_hint(
 fn indirect_peer_hint(name: &str, alive: bool, members: usize) -> Option<String> {
     (alive && members <= MAX_FULL_MESH_SIZE).then(|| {
         format!(
-            "the agent of {name} is reached only through other nodes, so it is not one port: ping between \
-             the two nodes both ways, and look for a firewall, a duplicate address, a cable, the switch"
+            "the agent of {name} is reached only through other nodes, so more than one port is \
+             affected: ping between the two nodes in both directions, and look for a firewall, a \
+             duplicate address, or a faulty cable or switch"
         )
     })
 }
@@ -436,11 +439,11 @@ impl App {
             let what = if *fault == Fault::All { "packets" } else { "large packets" };
             tracing::warn!(
                 peer = %view.name_of(*node),
-                "{what} through the overlay do not come back; `agent status` says what to check"
+                "{what} through the overlay get no reply; `agent status` says what to check"
             );
         }
         for node in logged.keys().filter(|node| !now.contains_key(node)) {
-            tracing::info!(peer = %view.name_of(*node), "its path through the overlay is not broken any more");
+            tracing::info!(peer = %view.name_of(*node), "the overlay path to this peer is no longer broken");
         }
         *logged = now;
     }
@@ -449,8 +452,9 @@ impl App {
         let record = &view.members.get(&node)?.record;
         if record.is_behind_nat() || self.virtual_address().is_some() {
             return Some(format!(
-                "there is NAT between this node and {}: both must reach a third one at UDP {} \
-                 (ENCRYPTION_PORT), which a router before that one has to forward",
+                "there is NAT between this node and {}: both must be able to reach a third node \
+                 on UDP {} (ENCRYPTION_PORT); a router in front of that node must forward the \
+                 port",
                 record.name, self.config.encryption_port
             ));
         }
@@ -518,7 +522,7 @@ impl App {
             if kind == Fault::All
                 && let Some(why) = lost.find_map(|(node, ..)| self.path_hint(view, *node))
             {
-                condition.hint = format!("{why}; else {}", condition.hint);
+                condition.hint = format!("{why}; otherwise {}", condition.hint);
             }
             Some(condition)
         };
@@ -544,13 +548,14 @@ impl App {
             {
                 let port = self.config.encryption_port;
                 return format!(
-                    "let one of the two nodes' routers forward UDP {port} (ENCRYPTION_PORT) to it"
+                    "configure the router of one of the two nodes to forward UDP {port} \
+                     (ENCRYPTION_PORT) to it"
                 );
             }
             let port = self.config.vxlan_port;
             self.with_encryption(format!(
-                "check that UDP {port} (VXLAN_PORT) gets from each of the two nodes to the other, \
-                 without loss and also in packets of full size"
+                "check that UDP {port} (VXLAN_PORT) passes between the two nodes in both \
+                 directions, without loss and with full-size packets"
             ))
         }));
         all
@@ -619,12 +624,8 @@ mod tests {
     #[test]
     fn an_indirectly_reached_peer_is_distinguished_from_a_closed_port() {
         assert!(indirect_peer_hint("n3", true, 3).is_some_and(|why| why.contains("agent of n3")));
-        assert_eq!(indirect_peer_hint("n3", false, 3), None, "it is about to be missed");
-        assert_eq!(
-            indirect_peer_hint("n3", true, MAX_FULL_MESH_SIZE + 1),
-            None,
-            "few are connected"
-        );
+        assert_eq!(indirect_peer_hint("n3", false, 3), None, "it will soon be reported dead");
+        assert_eq!(indirect_peer_hint("n3", true, MAX_FULL_MESH_SIZE + 1), None, "not a full mesh");
     }
 
     #[test]
@@ -632,7 +633,9 @@ mod tests {
         let [inside, outside, other] =
             ["192.168.1.10", "203.0.113.5", "192.0.2.1"].map(|ip| ip.parse::<IpAddr>().unwrap());
         let hint = address_mismatch_hint("n3", &[inside], Some(inside), outside).unwrap();
-        assert!(["n3", "at 192.168.1.10", "at 203.0.113.5"].iter().all(|t| hint.contains(t)));
+        assert!(
+            ["n3", "advertises 192.168.1.10", "at 203.0.113.5"].iter().all(|t| hint.contains(t))
+        );
         assert_eq!(address_mismatch_hint("n3", &[inside], Some(inside), inside), None);
         assert_eq!(address_mismatch_hint("n3", &[], None, outside), None);
         let [own, temporary] =

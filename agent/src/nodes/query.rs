@@ -124,8 +124,8 @@ pub(crate) async fn query_all<M: Message>(
 /// Rejects a members-only request if there is no cluster key, because any machine that reaches the
 /// mesh port can then be a member.
 pub(crate) fn require_key(mesh: &MeshHandle) -> Result<(), Failure> {
-    const NO_KEY: &str = "it has no cluster key, and so does this for no other node: set PASSWORD on \
-                          all nodes, or run the command there";
+    const NO_KEY: &str = "it has no cluster key, so it does not accept this request from other nodes: set \
+         PASSWORD on all nodes, or run the command on that node";
     match mesh.key() {
         Some(_) => Ok(()),
         None => Err(Failure { code: Failure::BAD_REQUEST, message: NO_KEY.to_owned() }),

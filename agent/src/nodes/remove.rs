@@ -42,7 +42,7 @@ impl App {
         match (hits.next(), hits.next()) {
             (Some(node), None) => Ok(node),
             (Some(_), Some(_)) => Err(BackendError::BadRequest(format!(
-                "`{name}` is the beginning of several node ids; give more digits"
+                "`{name}` is a prefix of several node ids; give more digits"
             ))),
             (None, _) => {
                 let known: Vec<&str> = ledger.members().map(|(_, m)| m.name.as_str()).collect();
@@ -83,8 +83,8 @@ impl App {
             return Ok(());
         }
         Err(BackendError::NotReady(format!(
-            "no quorum: {} of {} voters do not answer ({}). Nothing was changed. Bring them back; if \
-             they are lost for good, `agent recover` says what can be done",
+            "no quorum: {} of {} voters do not answer ({}). Nothing was changed. Restore them; \
+             if they are permanently lost, `agent recover` lists the options",
             silent.len(),
             status.voters.len(),
             silent.join(", ")
@@ -104,9 +104,9 @@ impl App {
         }
         let why = match self.kernel_answers(node).await {
             Some(true) => format!(
-                "the agent of {name} is down, but its kernel answers through the tunnel: pods there \
-                 would be cut off. Start its agent; or end its pods and run `agent cleanup` there; or \
-                 turn the machine off; or use --force"
+                "the agent of {name} is down, but its kernel answers through the tunnel: pods \
+                 there would be cut off. Start its agent; or stop its pods and run `agent \
+                 cleanup` there; or turn the machine off; or use --force"
             ),
             Some(false) if self.reaches_no_live_peer(&view) => format!(
                 "the tunnel of this node reaches no other node, so it cannot tell whether pods still \
@@ -133,7 +133,7 @@ impl App {
     ) -> Result<u64, BackendError> {
         if node == self.me {
             return Err(BackendError::BadRequest(format!(
-                "{name} is this node; run rmpeer on another one"
+                "{name} is this node; run rmpeer on another node"
             )));
         }
         if !force {
@@ -149,7 +149,7 @@ impl App {
             Outcome::Rejected(refusal) => Err(BackendError::Conflict(refusal.to_string())),
             _ => {
                 self.mesh.remove(node);
-                tracing::info!(%node, name, owned, "node removed; its blocks rest in quarantine");
+                tracing::info!(%node, name, owned, "node removed; its blocks are quarantined");
                 Ok(owned)
             }
         }
@@ -165,14 +165,16 @@ impl App {
         let answers = self.tunnel_answers(node).await;
         if answers.is_none() && self.consensus.ledger().blocks_of(node).next().is_some() {
             return Err(BackendError::Conflict(format!(
-                "{name} is silent, and nobody here knows where to ask it through the tunnel: if it lives, \
-                 its pods would lose their addresses. Make sure that it is off, then use --force"
+                "{name} does not respond, and this node has no address at which to probe it \
+                 through the tunnel: if it is alive, its pods would lose their addresses. Make \
+                 sure that it is off, then use --force"
             )));
         }
         if answers == Some(true) {
             return Err(BackendError::Conflict(format!(
-                "{name} is alive: it answers through the tunnel, only the mesh does not reach it. \
-                 Check that UDP {} (MESH_PORT) is open to it, and from it; or turn it off, or use --force",
+                "{name} is alive: it answers through the tunnel, but the mesh cannot reach it. \
+                 Check that UDP {} (MESH_PORT) is open in both directions; or turn it off, or \
+                 use --force",
                 self.config.mesh_port
             )));
         }
@@ -193,9 +195,9 @@ impl App {
         let mut results = silent.iter().zip(answers);
         let (voter, _) = results.find(|(_, answer)| *answer == Some(true))?;
         Some(format!(
-            "voter {} lives: it answers through the tunnel, only the mesh does not reach it. Check \
-             that UDP {} (MESH_PORT) is open to it, and from it; or, if it is not to count any more, \
-             stop its agent first, or use --force",
+            "voter {} is alive: it answers through the tunnel, but the mesh cannot reach it. \
+             Check that UDP {} (MESH_PORT) is open in both directions; or, to drop it as a \
+             voter, stop its agent first or use --force",
             ledger.name_of(*voter),
             self.config.mesh_port
         ))
@@ -229,8 +231,9 @@ impl App {
                 Ok(_) => self.ipam.sync_with_ledger(&self.consensus.ledger()),
                 Err(e) => {
                     return Err(BackendError::NotReady(format!(
-                        "leaving is not finished, and may yet come to pass: {e}. Repeat DELETE \
-                         /peer when there is a majority; or, to stay, restart the agent"
+                        "leaving is not finished, but may still take effect: {e}. Repeat DELETE \
+                         /peer when there is a quorum; or, to stay in the cluster, restart the \
+                         agent"
                     )));
                 }
             }
@@ -261,7 +264,7 @@ impl App {
             let noop = Op::Release { node: self.me, prefixes: Vec::new() };
             if let Err(e) = self.propose(noop).await {
                 if let Some(times) = sampler.add(1, Instant::now()) {
-                    tracing::warn!(times, "what came of DELETE /peer is not known yet: {e}");
+                    tracing::warn!(times, "the outcome of DELETE /peer is not known yet: {e}");
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
@@ -311,8 +314,8 @@ fn runs_under_new_identity(view: &MeshView, node: NodeId) -> bool {
 fn require_no_blocks(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> {
     let Some(block) = ledger.blocks_of(node).next() else { return Ok(()) };
     Err(BackendError::NotReady(format!(
-        "leaving is not finished: {} is just changing hands. Repeat DELETE /peer in a few seconds; \
-         or, to stay, restart the agent",
+        "leaving is not finished: {} is being transferred. Repeat DELETE /peer in a few seconds; \
+         or, to stay in the cluster, restart the agent",
         block.prefix
     )))
 }
@@ -321,8 +324,8 @@ fn require_no_blocks(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> 
 /// that lost its quorum keeps the command in its log and commits it once the quorum is back.
 fn unknown_outcome_error(why: &BackendError) -> BackendError {
     BackendError::NotReady(format!(
-        "{why}. It may still be carried out, as soon as there is a majority: look at `agent status` \
-         then, before you ask for something else"
+        "{why}. The command may still be applied as soon as there is a quorum: check `agent \
+         status` then, before you run another command"
     ))
 }
 

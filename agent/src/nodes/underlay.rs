@@ -261,14 +261,23 @@ pub(crate) async fn watch(app: Arc<App>, mut tracker: AddressTracker) {
             &machine,
         ) {
             Some(now) => {
-                let before =
-                    old.map_or_else(|| "there was none".to_owned(), |old| format!("it was {old}"));
+                let before = old.map_or_else(
+                    || "previously none".to_owned(),
+                    |old| format!("previously {old}"),
+                );
                 Some(format!("the underlay address is now {now}, {before}"))
             }
             None => late_family_address(&app.overlay.underlay, &machine, &app.mesh.view(), app.me)
-                .map(|new| format!("only from {new}, which came later, some nodes can be reached")),
+                .map(|new| {
+                    format!(
+                        "some nodes are reachable only from {new}, which appeared after the agent \
+                     started"
+                    )
+                }),
         };
-        let why = regained.map(|ip| format!("the Node's address {ip} is here now")).or(why);
+        let why = regained
+            .map(|ip| format!("the Node's address {ip} is now present on this host"))
+            .or(why);
         pending = why.map(|why| match pending.take() {
             Some((before, times)) if before == why => (why, times + 1),
             _ => (why, 1),
@@ -333,7 +342,7 @@ mod tests {
         let held = |seen| replacement_address(&[a], true, false, &seen);
         assert_eq!(held(snapshot(&[a], &[a], &[a])), None);
         assert_eq!(held(snapshot(&[b], &[b], &[a, b])), None, "the old one still works");
-        assert_eq!(held(snapshot(&[], &[], &[])), None, "there is nothing to go to");
+        assert_eq!(held(snapshot(&[], &[], &[])), None, "there is no alternative");
         assert_eq!(held(snapshot(&[b], &[b], &[b])), Some(b));
         assert_eq!(held(snapshot(&[], &[b], &[b])), None, "its link may come back");
         assert_eq!(
@@ -342,7 +351,7 @@ mod tests {
             "better than none"
         );
         assert_eq!(replacement_address(&[a], true, true, &snapshot(&[b], &[b], &[b])), Some(b));
-        assert_eq!(held(snapshot(&[], &[a], &[])), None, "a new life would find the same");
+        assert_eq!(held(snapshot(&[], &[a], &[])), None, "a restart would pick the same address");
         let a6: IpAddr = "2001:db8::1".parse().unwrap();
         let without =
             |held| replacement_address(&[a6, a], held, false, &snapshot(&[a], &[a], &[a]));
@@ -352,7 +361,7 @@ mod tests {
         assert_eq!(
             replacement_address(&[a6], true, true, &snapshot(&both, &both, &both)),
             Some(a),
-            "it has not"
+            "IPv6 is up without it"
         );
     }
 
@@ -368,7 +377,7 @@ mod tests {
         assert_eq!(
             moved(&[a], true, snapshot(&[a6], &[a6], &[a, a6])),
             None,
-            "only its route went"
+            "only its route was removed"
         );
     }
 
@@ -382,9 +391,9 @@ mod tests {
             tracker.update(Some(&modem), &both, isolated);
             replacement_address(&[modem], tracker.is_held(), false, &both)
         };
-        assert!((1..MAX_ISOLATED_POLLS).all(|_| poll(true).is_none()), "it may still be found");
+        assert!((1..MAX_ISOLATED_POLLS).all(|_| poll(true).is_none()), "peers may still reach it");
         assert_eq!(poll(true), Some(wire));
-        assert_eq!(poll(false), None, "somebody answers");
+        assert_eq!(poll(false), None, "a peer replies");
     }
 
     #[test]
@@ -401,7 +410,11 @@ mod tests {
         assert!(successors(&tracker, &[new]).is_empty(), "it is there");
         let without = snapshot(&[], &[], &[other, new]);
         tracker.update(Some(&old), &without, false);
-        assert_eq!(successors(&tracker, &[other, new]), [new], "the other has another network");
+        assert_eq!(
+            successors(&tracker, &[other, new]),
+            [new],
+            "the other address is on another network"
+        );
         assert!(successors(&tracker, &[link_local, v6]).is_empty(), "DHCP has not answered yet");
         (0..MAX_ABSENT_POLLS).for_each(|_| tracker.update(Some(&old), &without, false));
         assert_eq!(successors(&tracker, &[other, v6]), [other, v6], "better than none");
@@ -429,7 +442,7 @@ mod tests {
         let both = || with(&[old, other, new]);
         assert_eq!(after(&[]), Some(new), "before the agent was up");
         assert_eq!(after(&[with(&[old, other])]), Some(new));
-        assert_eq!(after(&[both()]), Some(new), "a moment before the old one went");
+        assert_eq!(after(&[both()]), Some(new), "just before the old one was removed");
         assert_eq!(after(&[both(), both()]), None, "it may be of another network");
     }
 
@@ -443,7 +456,7 @@ mod tests {
             .map(|net| net.parse::<IpNet>().unwrap());
         let near =
             |of: IpAddr, nodes: &[IpAddr]| shares_subnet(&of, &networks, nodes.iter().copied());
-        assert!(near(own, &[floating]), "it was lent to the same network");
+        assert!(near(own, &[floating]), "the floating address is in the same subnet");
         // A floating address that is routed to the node, as with BGP.
         assert!(near(own, &[elsewhere, peer]) && !near(own, &[elsewhere, far]));
         assert!(!near(floating, &[floating, peer]) && !near(own, &[own]));
@@ -475,7 +488,7 @@ mod tests {
         assert_eq!(replacement_address(&[a6], true, true, &snapshot(&both, &both, &both)), None);
 
         let with = |others: &[(IpAddr, Liveness)]| can_reach_all_peers(&[a], &view(a, others), ME);
-        assert!(!with(&[]), "there is nobody to say so");
+        assert!(!with(&[]), "there is no peer to confirm it");
         assert!(!with(&[(other, Dead)]));
         assert!(with(&[(other, Alive), (a6, Dead)]));
         assert!(!with(&[(other, Alive), (a6, Alive)]), "one is out of reach");
@@ -498,6 +511,10 @@ mod tests {
         let both = [a, a6];
         assert_eq!(among(&both, &both, &both, (b6, Alive)), None, "it is used");
         assert_eq!(among(&both, &both, &[a], (b6, Alive)), None, "deprecated, and the only one");
-        assert_eq!(among(&[a, b6], &both, &both, (b6, Alive)), Some(a6), "in the place of another");
+        assert_eq!(
+            among(&[a, b6], &both, &both, (b6, Alive)),
+            Some(a6),
+            "it replaces another address"
+        );
     }
 }

@@ -302,14 +302,14 @@ fn unencrypted_condition(
     }
     let names = join_first(peers.iter().map(|(name, _)| name), MAX_LISTED_NODES);
     let message = if mode == EncryptionMode::Require {
-        format!("the pods of {names} are not reached: there is no encrypted tunnel to there")
+        format!("pods on {names} are unreachable: there is no encrypted tunnel")
     } else {
-        format!("packets to the pods of {names} go in the clear")
+        format!("packets to pods on {names} are sent unencrypted")
     };
     let any = |why: UnencryptedCause| peers.iter().any(|(_, found)| *found == why);
     let mut hints = Vec::new();
     if any(UnencryptedCause::Off) {
-        let hint = "set ENCRYPTION there as well; if it is set, see `agent status` there";
+        let hint = "set ENCRYPTION there as well; if it is already set, run `agent status` there";
         hints.push(hint.to_owned());
     }
     if any(UnencryptedCause::NoTunnel) || any(UnencryptedCause::Lost) {
@@ -319,7 +319,7 @@ fn unencrypted_condition(
     }
     if any(UnencryptedCause::Lost) {
         hints.push(format!(
-            "if it is, a firewall of one of the two nodes drops what was decrypted: let in UDP \
+            "if it is, a firewall on one of the two nodes drops the decrypted packets: allow UDP \
              {vxlan_port} on {WIREGUARD}"
         ));
     }
@@ -403,14 +403,14 @@ fn with_encryption(hint: String, mode: EncryptionMode, vxlan_port: u16, port: u1
     match mode {
         EncryptionMode::Off => hint,
         EncryptionMode::Prefer => format!(
-            "{hint}. Encrypted packets go to UDP {port} (ENCRYPTION_PORT) instead; then the nodes' \
-             own firewalls must let in UDP {vxlan_port} on {WIREGUARD}"
+            "{hint}. Encrypted packets go to UDP {port} (ENCRYPTION_PORT) instead; the nodes' \
+             own firewalls must then allow UDP {vxlan_port} on {WIREGUARD}"
         ),
         // Only encrypted packets pass between the nodes.
         EncryptionMode::Require => format!(
-            "check that UDP {port} (ENCRYPTION_PORT) is open between the nodes in both directions, \
-             and that the nodes' own firewalls let in UDP {vxlan_port} on {WIREGUARD} and UDP \
-             {PROBE_PORT} on {VXLAN}"
+            "check that UDP {port} (ENCRYPTION_PORT) is open between the nodes in both \
+             directions, and that the nodes' own firewalls allow UDP {vxlan_port} on {WIREGUARD} \
+             and UDP {PROBE_PORT} on {VXLAN}"
         ),
     }
 }
@@ -466,13 +466,13 @@ mod tests {
         };
         assert_eq!(desired.peers[&node(2)], peer);
         assert_eq!((desired.local_addresses, desired.mtu), (own.to_vec(), 1440));
-        assert!(desired.defer_removals, "the key of the third may only be late");
+        assert!(desired.defer_removals, "the key of node 3 may just be late");
         let later = inputs(Arc::clone(&all), false).desired_state(&own, true, key_of);
         assert!(!later.defer_removals);
         let without = inputs(all, true).desired_state(&own, false, key_of);
         assert!(
             !without.defer_removals,
-            "it has said that it has none: packets must go another way now"
+            "it announced that it has no key: its packets must be rerouted now"
         );
         let ipv6 = inputs(peers(&[(2, "2001:db8::2")]), true).desired_state(&own, false, key_of);
         assert_eq!(ipv6.mtu, 1460);
@@ -493,14 +493,14 @@ mod tests {
             unencrypted_peers.update(&peers, &view, |node| live.contains(node), start + after);
             unencrypted_peers.overdue(start + after).collect::<Vec<_>>()
         };
-        assert!(overdue(&[], Duration::ZERO).is_empty(), "they have just met");
+        assert!(overdue(&[], Duration::ZERO).is_empty(), "they have only just connected");
         assert_eq!(
             overdue(&[2], PEER_GRACE_PERIOD),
             [node(3)],
-            "of the dead another condition tells"
+            "another condition covers dead peers"
         );
         assert!(overdue(&[2, 3], PEER_GRACE_PERIOD).is_empty());
-        assert!(overdue(&[2], PEER_GRACE_PERIOD * 2).is_empty(), "it begins anew");
+        assert!(overdue(&[2], PEER_GRACE_PERIOD * 2).is_empty(), "the grace period restarts");
     }
 
     #[test]
@@ -511,16 +511,16 @@ mod tests {
         };
         assert_eq!(report(EncryptionMode::Prefer, &[]), None);
         let off = report(EncryptionMode::Prefer, &[("n2", UnencryptedCause::Off)]).unwrap();
-        assert!(off.message.contains("n2 go in the clear"), "{}", off.message);
+        assert!(off.message.contains("n2 are sent unencrypted"), "{}", off.message);
         assert!(off.hint.contains("set ENCRYPTION") && !off.hint.contains("UDP"), "{}", off.hint);
         let closed =
             report(EncryptionMode::Require, &[("n2", UnencryptedCause::NoTunnel)]).unwrap();
-        assert!(closed.message.contains("n2 are not reached"), "{}", closed.message);
+        assert!(closed.message.contains("n2 are unreachable"), "{}", closed.message);
         assert!(closed.hint.starts_with("check that UDP 7003"), "{}", closed.hint);
         let lost = report(EncryptionMode::Prefer, &[("n2", UnencryptedCause::Lost)]).unwrap();
-        assert!(lost.message.contains("n2 go in the clear"), "{}", lost.message);
+        assert!(lost.message.contains("n2 are sent unencrypted"), "{}", lost.message);
         assert!(lost.hint.starts_with("check that UDP 7003"), "{}", lost.hint);
-        assert!(lost.hint.ends_with("let in UDP 7002 on wg-weft"), "{}", lost.hint);
+        assert!(lost.hint.ends_with("allow UDP 7002 on wg-weft"), "{}", lost.hint);
         let why = |name: &str| {
             if name < "n3" { UnencryptedCause::NoTunnel } else { UnencryptedCause::Off }
         };

@@ -182,9 +182,6 @@ mod tests {
             assert!(text.contains(line), "{line} is missing in\n{text}");
         }
         let text = screen::render(&status, false);
-        assert!(
-            text.contains("cluster, IPv4: 14 usable, 0 owned by nobody, 0 resting\n"),
-            "{text}"
-        );
+        assert!(text.contains("cluster, IPv4: 14 usable, 0 unowned, 0 quarantined\n"), "{text}");
     }
 }

@@ -43,7 +43,7 @@ pub(crate) struct InstallError {
 /// The plugin directory is mounted `noexec`, as on some hardened hosts. The runtime would only
 /// report "permission denied" for each pod.
 #[derive(Debug, thiserror::Error)]
-#[error("its file system is mounted noexec, so no runtime can start it")]
+#[error("its file system is mounted noexec, so the container runtime cannot execute it")]
 struct NoExec;
 
 impl InstallError {
@@ -53,24 +53,30 @@ impl InstallError {
         let dir = self.path.parent().unwrap_or(&self.path);
         if matches!(self.source.get_ref(), Some(why) if why.is::<NoExec>()) {
             return format!(
-                "on the host: `mount -o remount,exec $(findmnt -no TARGET -T {})`; take noexec out of its \
-                 line in /etc/fstab; then restart the agent, whose container keeps the old mount",
+                "on the host, run `mount -o remount,exec $(findmnt -no TARGET -T {})` and remove \
+                 noexec from that mount's line in /etc/fstab; then restart the agent, because \
+                 its container keeps the old mount",
                 dir.display()
             );
         }
         if sweep::is_removed(dir) {
-            return "that directory was removed on the host, and the agent's container has the old \
-                    one: delete the agent's pod on this node, and the next one has the new one"
+            return "that directory was removed on the host, and the agent's container still has the \
+                 removed one mounted: delete the agent's pod on this node, so that its \
+                 replacement mounts the new directory"
                 .to_owned();
         }
         if self.source.kind() == io::ErrorKind::StorageFull {
-            return "free space there: the agent tries again by itself".to_owned();
+            return "free space on that file system; the agent retries automatically".to_owned();
         }
         let denied = self.source.kind() == io::ErrorKind::PermissionDenied;
         if denied && fs::metadata(dir).is_ok_and(|found| found.uid() != 0) {
-            return format!("that directory is not root's: `chown root:root {}`", dir.display());
+            return format!(
+                "that directory is not owned by root: `chown root:root {}`",
+                dir.display()
+            );
         }
-        "mount the host's CNI directories, writable, or set CNI_CONF_DIR and CNI_BIN_DIR".to_owned()
+        "mount the host's CNI directories read-write, or set CNI_CONF_DIR and CNI_BIN_DIR"
+            .to_owned()
     }
 }
 
@@ -113,10 +119,10 @@ impl ConfigConflicts {
             Health::Degraded,
             Reason::CniDamaged,
             format!(
-                "{path}: {why}; runtimes that add this file to weft's network (libcni 1.3 or later, as \
-                 in containerd 2.1) start no pod"
+                "{path}: {why}; runtimes that append this file to weft's network (libcni 1.3 or \
+                 later, as in containerd 2.1) cannot start pods"
             ),
-            format!("correct that file, or take it away: `mv {path} {path}.off`"),
+            format!("fix that file, or disable it: `mv {path} {path}.off`"),
         ))
     }
 }
@@ -165,7 +171,7 @@ fn install_plugin(dir: &Path) -> Result<(), InstallError> {
     // If `statvfs` fails, assume that the plugin can be executed.
     statvfs(&to).map_or(Ok(()), |found| check_executable(found.flags())).map_err(fail)?;
     if install_loopback(dir)? {
-        tracing::info!("there is no plugin `{LOOPBACK}` in {}: installed ours", dir.display());
+        tracing::info!("no `{LOOPBACK}` plugin found in {}: installed weft's own", dir.display());
     }
     Ok(())
 }
@@ -202,7 +208,8 @@ fn install_conflist(dir: &Path, text: &str) -> Result<Option<(PathBuf, String)>,
         let backup = dir.join(BAD_CONFLIST);
         write_if_changed(&backup, &existing, files::PRIVATE_MODE)?;
         tracing::warn!(
-            "{} as somebody has left it is of no use to a runtime: {problem}; that file is kept as {}",
+            "{} was modified and is unusable for container runtimes: {problem}; the modified \
+             file is saved as {}",
             to.display(),
             backup.display()
         );
@@ -367,7 +374,7 @@ mod tests {
         let cleaned = uninstall(&config);
         assert_eq!(cleaned.removed, [dir.join(PLUGIN).display().to_string()]);
         assert!(cleaned.left.len() == 1 && cleaned.left[0].contains(CONFLIST), "{cleaned:?}");
-        assert_eq!(uninstall(&config).left.len(), 1, "what is not there is no failure");
+        assert_eq!(uninstall(&config).left.len(), 1, "a missing file is not a failure");
     }
 
     #[test]
@@ -447,7 +454,7 @@ mod tests {
         let condition = damage().unwrap();
         assert!(condition.message.contains("10-limits.conf: it is not JSON"), "{condition:?}");
         fs::rename(&file, file.with_extension("conf.off")).unwrap();
-        assert!(damage().is_none(), "the hint helps");
+        assert!(damage().is_none(), "following the hint clears the condition");
     }
 
     #[test]

@@ -46,8 +46,8 @@ pub(crate) fn merge(own: &str, existing: &[u8], appended: &[Value]) -> Merged {
     let problem = parse_error.or(invalid).map(|why| {
         let others: Vec<_> = plugin_types(&old).filter(|kind| *kind != PLUGIN).collect();
         match others.as_slice() {
-            [] => format!("{why}; weft's own entry alone was written anew"),
-            _ => format!("{why}; written anew with {}", others.join(", ")),
+            [] => format!("{why}; rewritten with only weft's own entry"),
+            _ => format!("{why}; rewritten with {}", others.join(", ")),
         }
     });
     let same =
@@ -62,7 +62,7 @@ fn parse_lenient(text: &[u8]) -> (Value, Option<String>) {
     }
     let saved = text_encoding::decode(text);
     let error = match serde_json::from_str(&saved.text) {
-        Ok(value) if saved.malformed => return (value, Some("it is not text in UTF-8".to_owned())),
+        Ok(value) if saved.malformed => return (value, Some("it is not valid UTF-8".to_owned())),
         Ok(value) => {
             let why = format!("it begins with a byte-order mark of {}", saved.encoding);
             return (value, Some(why));
@@ -86,13 +86,13 @@ fn plugin_types(list: &Value) -> impl Iterator<Item = &str> {
 /// Returns the reason why a conflist is malformed or does not invoke weft, if any.
 fn invalid_reason(list: &Value) -> Option<String> {
     if !list["plugins"].is_array() {
-        return Some("it has no list `plugins`".to_owned());
+        return Some("it has no `plugins` list".to_owned());
     }
     if let Some(at) = plugin_types(list).position(str::is_empty) {
         return Some(format!("entry {} of `plugins` has no `type`", at + 1));
     }
     let calls_us = plugin_types(list).any(|kind| kind == PLUGIN);
-    (!calls_us).then(|| format!("no plugin in it is `{PLUGIN}`"))
+    (!calls_us).then(|| format!("it does not include the plugin `{PLUGIN}`"))
 }
 
 /// Returns `own` with the chained plugins and the administrator's keys from the conflist `old`.
@@ -338,7 +338,7 @@ mod tests {
             let Merged { text, problem } = merge(&own(), &text, &[]);
             let problem = problem.expect(what);
             assert!(
-                problem.contains(why) && problem.ends_with("written anew with tuning"),
+                problem.contains(why) && problem.ends_with("rewritten with tuning"),
                 "{what}: {problem}"
             );
             assert_eq!(serde_json::from_slice::<Value>(&text).unwrap(), expected, "{what}");
@@ -349,16 +349,16 @@ mod tests {
     fn an_unusable_conflist_is_reported_and_rewritten() {
         for (there, why) in [
             ("{", "EOF while parsing an object at line 1 column 1"),
-            ("[]", "no list `plugins`"),
-            (r#"{"plugins":[]}"#, "no plugin in it is `weft`"),
-            (r#"{"plugins":[{"type":"weave-net"}]}"#, "no plugin in it is `weft`"),
+            ("[]", "no `plugins` list"),
+            (r#"{"plugins":[]}"#, "does not include the plugin `weft`"),
+            (r#"{"plugins":[{"type":"weave-net"}]}"#, "does not include the plugin `weft`"),
             (r#"{"plugins":[{"type":"weft"},7]}"#, "entry 2 of `plugins` has no `type`"),
         ] {
             let Merged { text, problem } = merge(&own(), there.as_bytes(), &[]);
             assert_eq!(String::from_utf8(text).unwrap(), own(), "{there}");
             let problem = problem.expect(there);
             assert!(
-                problem.contains(why) && problem.ends_with("own entry alone was written anew"),
+                problem.contains(why) && problem.ends_with("rewritten with only weft's own entry"),
                 "{problem}"
             );
         }

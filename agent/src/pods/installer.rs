@@ -71,22 +71,23 @@ fn not_first_condition(path: &Path) -> Condition {
             Health::Broken,
             Reason::CniNotFirst,
             format!(
-                "Multus delegates to another network than weft in {path}: new pods get that network"
+                "{path} makes Multus delegate to a network other than weft: new pods get that \
+                 network"
             ),
-            "move that network's file out of the same directory, restart the Multus pod on this node so \
-             that it chooses weft, then delete the pods that were started meanwhile",
+            "move that network's file out of the same directory, restart the Multus pod on this \
+             node so that it selects weft, then delete the pods that started in the meantime",
         );
     }
     Condition::new(
         Health::Broken,
         Reason::CniNotFirst,
         format!(
-            "{path} comes before {} by name, and runtimes take the first: new pods get that network",
+            "{path} sorts before {}, and runtimes use the first file: new pods get that network",
             cni::CONFLIST
         ),
         format!(
-            "delete that network's DaemonSet, or it writes the file again; then `mv {path} {path}.off`; \
-             then delete the pods that were started meanwhile"
+            "delete that network's DaemonSet so that it cannot recreate the file; then run `mv \
+             {path} {path}.off`; then delete the pods that started in the meantime"
         ),
     )
 }

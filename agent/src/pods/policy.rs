@@ -33,7 +33,9 @@ pub(crate) fn start(
 ) -> Result<Option<EngineHandle>, PolicyError> {
     if !(config.expect_npc && kubernetes) {
         if weft_policy::engine::remove()? {
-            tracing::info!("network policy is not enforced: its rules are removed");
+            tracing::info!(
+                "network policy is not enforced: removed the policy rules of an earlier run"
+            );
         }
         // Delete the cache, so that enforcement starts from fresh state if it is enabled again.
         let _ = std::fs::remove_file(config.state_dir.join(CACHE_FILE));

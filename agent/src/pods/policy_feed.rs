@@ -228,8 +228,8 @@ async fn query_engine(
     result.map_err(|error| {
         BackendError::NotFound(match error {
             ExplainError::NoPod(pod) if !knows_remote_pods => format!(
-                "this cluster has no policies, so nothing is refused; pod {pod} is not on this node, \
-                 which asks for others only when there are policies"
+                "this cluster has no policies, so nothing is denied; pod {pod} is not on this \
+                 node, which watches pods of other nodes only when there are policies"
             ),
             error => error.to_string(),
         })

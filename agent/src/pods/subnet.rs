@@ -102,8 +102,8 @@ impl App {
             let Some((address, owner)) = next else {
                 let why = rejection.unwrap_or(exhausted);
                 return Err(BackendError::NotReady(format!(
-                    "no free address of {subnet} was found: {why}; `agent status ipam` says who \
-                     owns the pod network, and who of them cannot be reached"
+                    "no free address of {subnet} was found: {why}; `agent status ipam` shows \
+                     which nodes own the pod CIDR, and which of them are unreachable"
                 )));
             };
             tried.push(address);

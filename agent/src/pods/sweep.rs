@@ -154,13 +154,13 @@ async fn sweep(app: &App, token: &Token) {
         if !old.is_empty()
             && let Ok(live) = live_attachments(app)
                 .await
-                .inspect_err(|e| tracing::warn!("no sweep of leases: {e}"))
+                .inspect_err(|e| tracing::warn!("lease sweep skipped: {e}"))
         {
             for key in old.iter().filter(|key| !live.contains(key)) {
                 // A lease that was requested again after the interfaces were listed is kept.
                 match app.ipam.release_if_idle(key, LEASE_GRACE_PERIOD) {
                     Ok(true) => {
-                        tracing::info!(attachment = %key, "its interface is gone: lease freed");
+                        tracing::info!(attachment = %key, "lease freed because its interface is gone");
                     }
                     Ok(false) => {}
                     Err(e) => log_failure(&mut sampler, &e),
@@ -188,7 +188,7 @@ fn restore_files(config: &Config, token: &Token, ipam: &IpamService) -> Option<C
     }
     let restored = token
         .restore_if_missing(run_dir)
-        .map_err(|e| format!("the token cannot be put back into {}: {e}", run_dir.display()))
+        .map_err(|e| format!("cannot restore the token in {}: {e}", run_dir.display()))
         .and_then(|()| ipam.ensure_journal().map_err(|e| e.to_string()));
     restored.err().map(|why| run_dir_unwritable(&why))
 }
@@ -198,13 +198,14 @@ fn run_dir_removed(config: &Config) -> Condition {
         Health::Broken,
         Reason::RunDirRemoved,
         format!(
-            "the host's directory behind {} (RUN_DIR) was removed: the plugin finds no agent there, so \
-             no pod can start",
+            "the host directory mounted at {} (RUN_DIR) was removed: the plugin cannot find the \
+             agent, so no pod can start",
             config.run_dir.display()
         ),
         format!(
-            "delete the agent's pod, and the next one has a new directory: `kubectl -n {} delete pod \
-             -l name=weft --field-selector spec.nodeName={}`; then restart pods with host ports",
+            "delete the agent's pod so that its replacement mounts a new directory: `kubectl -n \
+             {} delete pod -l name=weft --field-selector spec.nodeName={}`; then restart pods \
+             with host ports",
             config.kubernetes.namespace, config.node_name
         ),
     )
@@ -222,7 +223,7 @@ fn read_release_record(path: &Path) -> Option<AttachmentKey> {
     let text = fs::read(path).ok()?;
     let key = serde_json::from_slice(&text).ok();
     if key.is_none() {
-        tracing::warn!("{} is not a note of a DEL; removed", path.display());
+        tracing::warn!("{} is not a valid record of a CNI DEL; removed", path.display());
         let _ = fs::remove_file(path);
     }
     key
@@ -255,7 +256,7 @@ fn process_release_records(app: &App, sampler: &mut LogSampler) -> BTreeSet<Atta
         }
         match app.ipam.release(&key) {
             Ok(_) => {
-                tracing::info!(attachment = %key, "freed: its DEL came while the agent was away");
+                tracing::info!(attachment = %key, "lease freed: its DEL arrived while the agent was down");
                 let _ = fs::remove_file(&path);
                 keys.insert(key);
             }
@@ -281,14 +282,14 @@ fn claim_status(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> Cl
         if block.owner == me {
             return ClaimStatus::Owned;
         }
-        return ClaimStatus::Lost(format!("node {} has it", ledger.name_of(block.owner)));
+        return ClaimStatus::Lost(format!("node {} owns it", ledger.name_of(block.owner)));
     }
     if !ledger.ranges().iter().any(|range| range.contains(&address)) {
         return ClaimStatus::Lost("outside the cluster's ranges".to_owned());
     }
     match ledger.quarantined_prefixes().find(|quarantine| quarantine.prefix.contains(&address)) {
         Some(quarantine) if quarantine.former_owner != me && quarantine.until_ms > now_ms => {
-            ClaimStatus::Lost("it rests after the removal of another node".to_owned())
+            ClaimStatus::Lost("it is quarantined after the removal of another node".to_owned())
         }
         _ => ClaimStatus::Claimable,
     }
@@ -306,8 +307,11 @@ impl App {
             Condition::new(
                 Health::Degraded,
                 Reason::ForeignLease,
-                format!("pods here use addresses this node no longer owns: {}", lost.join(", ")),
-                "restart these pods; they get new addresses",
+                format!(
+                    "pods on this node use addresses that it no longer owns: {}",
+                    lost.join(", ")
+                ),
+                "restart these pods so that they get new addresses",
             )
         });
         self.set_condition(Reason::ForeignLease, condition);
@@ -343,7 +347,7 @@ pub async fn reclaim_addresses(
         match registry.propose(request, op, Duration::from_secs(3)).await {
             Ok((_, Outcome::Granted(_))) => {
                 ipam.sync_with_ledger(&registry.ledger());
-                tracing::info!(%address, attachment = %key, "address of a living pod claimed back");
+                tracing::info!(%address, attachment = %key, "reclaimed the address of a running pod");
             }
             Ok((_, Outcome::Rejected(why))) => {
                 if matches!(why, Rejection::Quarantined { .. }) {
@@ -401,9 +405,9 @@ mod tests {
         let dir = TempDir::new();
         let quarantine = Duration::from_secs(600);
         let down = |intact| was_down(&dir, quarantine, intact);
-        assert!(!down(true), "the version before writes no such file");
-        assert!(down(false), "a reboot takes both");
-        assert!(down(true), "the life after that has heard nobody");
+        assert!(!down(true), "the previous release writes no heartbeat file");
+        assert!(down(false), "a reboot removes both the store and the file");
+        assert!(down(true), "the run after the reboot never contacted a peer");
         fs::write(dir.join(HEARTBEAT_FILE), "\n").unwrap();
         assert!(!down(true) && !down(false));
         let file = fs::File::options().write(true).open(dir.join(HEARTBEAT_FILE)).unwrap();
@@ -412,7 +416,7 @@ mod tests {
             assert_eq!(down(true), off, "{seconds} s ago");
         }
         file.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
-        assert!(down(true), "nobody knows when that was");
+        assert!(down(true), "a future timestamp proves nothing");
     }
 
     #[test]
@@ -422,7 +426,7 @@ mod tests {
         let key = AttachmentKey { container_id: "a".into(), ifname: "eth0".into() };
         fs::write(&path, serde_json::to_vec(&key).unwrap()).unwrap();
         assert_eq!(read_release_record(&path), Some(key));
-        assert!(path.exists(), "its DEL is yet to be heard");
+        assert!(path.exists(), "its DEL has not been processed yet");
         fs::write(&path, "{").unwrap();
         assert_eq!(read_release_record(&path), None);
         assert!(!path.exists());
@@ -454,17 +458,20 @@ mod tests {
         let now = run(Op::Claim { node: node(2), address: b });
         let early = |ledger: &Ledger, n, address| claim_status(ledger, node(n), address, 1);
         assert_eq!(early(&now, 1, a), ClaimStatus::Owned);
-        assert_eq!(early(&now, 1, b), ClaimStatus::Lost("node n2 has it".into()));
+        assert_eq!(early(&now, 1, b), ClaimStatus::Lost("node n2 owns it".into()));
         assert_eq!(early(&now, 1, "10.32.0.100".parse().unwrap()), ClaimStatus::Claimable);
         assert!(matches!(early(&now, 1, "10.9.0.1".parse().unwrap()), ClaimStatus::Lost(_)));
         let now = run(Op::Evict { node: node(2) });
-        assert!(matches!(early(&now, 1, b), ClaimStatus::Lost(_)), "it rests for another");
-        assert_eq!(early(&now, 2, b), ClaimStatus::Claimable, "its own it may have back");
+        assert!(
+            matches!(early(&now, 1, b), ClaimStatus::Lost(_)),
+            "it is quarantined for another node"
+        );
+        assert_eq!(early(&now, 2, b), ClaimStatus::Claimable, "the former owner may reclaim it");
         assert!(matches!(claim_status(&now, node(1), b, 60_000), ClaimStatus::Lost(_)));
         assert_eq!(
             claim_status(&now, node(1), b, 60_001),
             ClaimStatus::Claimable,
-            "before anybody gets it"
+            "the quarantine has expired"
         );
     }
 }

@@ -31,8 +31,8 @@ pub fn render(cluster: &ClusterStatus, view: View) -> String {
     }
     if cluster.health != Health::Ok {
         text.push_str(
-            "\nFor one node, with what to do there: `agent status` on it, or from a workstation\n  \
-             kubectl weft --node NODE status\n",
+            "\nFor the details and hints of one node, run `agent status` on it, or from a \
+             workstation:\n  kubectl weft --node NODE status\n",
         );
     }
     text
@@ -50,7 +50,7 @@ fn headline(cluster: &ClusterStatus, view: View) -> String {
         notes.dedup_by_key(|note| note.reason.clone());
         let reasons: Vec<_> = notes.iter().map(|note| sanitize(note.reason.as_str())).collect();
         let summary = match count_nodes(&|node| !node.conditions.is_empty()) {
-            0 => "all well".to_owned(),
+            0 => "all healthy".to_owned(),
             noted => format!("{noted} with notes: {}", reasons.join(", ")),
         };
         return format!("{state}  {}, {summary}\n\n", pluralize(nodes.len(), "node"));
@@ -139,8 +139,8 @@ mod tests {
         let healthy = ClusterStatus::new(vec![node("n1", Health::Ok, vec![])]);
         assert_eq!(
             render(&healthy, View::default()),
-            "OK  1 node, all well\n\n  NODE  STATE  PODS  UP     VERSION  WHY\n  \
-             n1    OK     3     1m30s  0.2.0\n"
+            "OK  1 node, all healthy\n\n  NODE  STATE  PODS  UP     VERSION  WHY\n  n1    OK     \
+             3     1m30s  0.2.0\n"
         );
         let path = condition(Health::Degraded, Reason::DataPath, "packets to n3 are lost");
         let full = condition(Health::Broken, Reason::CniInstall, "no space left");

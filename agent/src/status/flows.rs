@@ -18,7 +18,7 @@ pub fn render(flows: &Flows) -> String {
     let mut text =
         if flows.flows.is_empty() { "no flows\n".to_owned() } else { format_columns(&rows) };
     if flows.truncated {
-        text.push_str("there are more: name a pod, or raise --limit\n");
+        text.push_str("the list is truncated: filter by pod, or raise --limit\n");
     }
     text.extend(flows.notes.iter().map(|note| format!("note: {}\n", sanitize(note))));
     text
@@ -42,7 +42,7 @@ fn row(flow: &Flow) -> [String; 10] {
     if let Some(denial) = &flow.refused {
         row[4..9].fill("-".to_owned());
         let (packets, ago) = (pluralize(denial.packets, "packet"), format_duration(denial.ago_s));
-        row[9] = format!("REFUSED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
+        row[9] = format!("DENIED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
     }
     row
 }
@@ -60,9 +60,18 @@ fn format_bytes(mut bytes: f64) -> String {
 pub fn metrics(flows: &Flows) -> String {
     const FAMILIES: [(&str, &str); 4] = [
         ("weft_flow_open_connections", "Open connections of the busiest flows."),
-        ("weft_flow_sent_bytes_per_second", "From the client, between the last two readings."),
-        ("weft_flow_received_bytes_per_second", "To the client, between the last two readings."),
-        ("weft_flow_refused_packets", "Packets of flows that were refused within ten minutes."),
+        (
+            "weft_flow_sent_bytes_per_second",
+            "Bytes per second from the client, between the last two conntrack snapshots.",
+        ),
+        (
+            "weft_flow_received_bytes_per_second",
+            "Bytes per second to the client, between the last two conntrack snapshots.",
+        ),
+        (
+            "weft_flow_refused_packets",
+            "Denied packets of the flows that network policy denied in the last ten minutes.",
+        ),
     ];
     // A dual-stack pod has one name for both addresses, and a series must not appear twice, so sum
     // the flows with equal labels.
@@ -122,7 +131,7 @@ mod tests {
         let text = render(&sample());
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         let lines: Vec<_> = text.lines().map(words).collect();
-        assert!(lines[1].ends_with("- REFUSED (ingress, 3 packets, 5s ago): a rule"), "{text}");
+        assert!(lines[1].ends_with("- DENIED (ingress, 3 packets, 5s ago): a rule"), "{text}");
         assert_eq!(lines[2], "shop/web shop/db 5432/tcp - 2 999 B 1.2 MB 0 B 46 kB");
         assert!(!text.contains('\u{1b}'));
     }

@@ -248,7 +248,7 @@ mod tests {
         let dead = [about(&["n3"])];
         assert_eq!(fixture.ages(0, &dead), [0]);
         assert_eq!(fixture.ages(100, &[]), [0; 0]);
-        assert_eq!(fixture.ages(110, &dead), [110], "it was only lost from sight");
+        assert_eq!(fixture.ages(110, &dead), [110], "it cleared only briefly");
         fixture.ages(200, &[]);
         fixture.ages(216, &[]);
         assert_eq!(fixture.ages(217, &dead), [0]);
@@ -291,7 +291,7 @@ mod tests {
         fixture.ages(0, &dead);
         fixture.ages(3, &[]);
         let gone = fixture.history.save(fixture.at(3), "a", boot(3));
-        assert!(gone.is_empty(), "it did not hold at the end");
+        assert!(gone.is_empty(), "it was not active when the history was saved");
         fixture.ages(4, &dead);
         let saved = || {
             let saved = fixture.history.save(fixture.at(4), "a", boot(4));
@@ -301,10 +301,10 @@ mod tests {
             let history = History::restore(saved(), fixture.at(uptime), id, boot(uptime));
             Fixture { history, start: fixture.start }.ages(uptime + after, &dead)
         };
-        assert_eq!(next("a", 34, 35), [69], "the mesh takes its time to miss a node");
-        assert_eq!(next("a", 34, 121), [0], "it was well meanwhile");
-        assert_eq!(next("a", 4 + 301, 1), [0], "who knows what was in between?");
-        assert_eq!(next("b", 34, 1), [0], "the machine has started anew");
+        assert_eq!(next("a", 34, 35), [69], "the mesh needs time to detect a dead node");
+        assert_eq!(next("a", 34, 121), [0], "the condition had cleared in between");
+        assert_eq!(next("a", 4 + 301, 1), [0], "the agent was down for too long");
+        assert_eq!(next("b", 34, 1), [0], "the machine has rebooted");
         let clock_of_another = History::restore(saved(), fixture.at(0), "a", Duration::ZERO);
         assert!(clock_of_another.0.is_empty());
     }

@@ -173,13 +173,17 @@ pub(super) fn flag(on: bool) -> f64 {
 
 fn write_kubernetes(out: &mut MetricsWriter, status: &Status) {
     let Some(kube) = &status.kubernetes else { return };
-    out.gauge("weft_kubernetes_up", "1 if the API server answers.", flag(kube.reachable));
+    out.gauge("weft_kubernetes_up", "1 if the API server is reachable.", flag(kube.reachable));
     if let Some(ago) = kube.last_answer_s {
-        let help = "Time since the API server's last answer.";
+        let help = "Time since the last response from the API server.";
         out.gauge("weft_kubernetes_last_answer_seconds", help, ago as f64);
     }
     let name = "weft_kubernetes_requests_total";
-    out.header(name, "counter", "Requests to the API server, by answer (-: none).");
+    out.header(
+        name,
+        "counter",
+        "Requests to the API server, by response code (- if there was no response).",
+    );
     for r in &kube.requests {
         let labels = [("verb", r.verb.as_str()), ("resource", &r.resource), ("code", &r.code)];
         out.sample(name, &labels, r.count as f64);
@@ -187,7 +191,7 @@ fn write_kubernetes(out: &mut MetricsWriter, status: &Status) {
 }
 
 fn write_node(out: &mut MetricsWriter, status: &Status) {
-    out.header("weft_info", "gauge", "This node; always 1.");
+    out.header("weft_info", "gauge", "Identity and version of this node; always 1.");
     let node = &status.node;
     let labels = [
         ("node", node.name.as_str()),
@@ -201,9 +205,9 @@ fn write_node(out: &mut MetricsWriter, status: &Status) {
         Health::Degraded => 1.0,
         Health::Broken => 2.0,
     };
-    out.gauge("weft_health", "0 ok, 1 degraded, 2 broken.", health);
+    out.gauge("weft_health", "Health of this node: 0 is ok, 1 degraded, 2 broken.", health);
     out.gauge("weft_uptime_seconds", "Time since the agent started.", node.uptime_s as f64);
-    out.header("weft_condition", "gauge", "Conditions that hold now, by reason; always 1.");
+    out.header("weft_condition", "gauge", "Active conditions, by reason; always 1.");
     let named = status.conditions.iter().map(|c| (c.reason.as_str(), c.health));
     for (reason, health) in named.collect_tree::<BTreeSet<_>>() {
         let health = match health {
@@ -243,30 +247,38 @@ fn write_mesh(out: &mut MetricsWriter, status: &Status) {
             out.sample("weft_mesh_rtt_seconds", &labels, us as f64 / 1e6);
         }
     }
-    let head = ("weft_mesh_events_total", "counter", "What happened in the mesh, by kind.");
+    let head = ("weft_mesh_events_total", "counter", "Mesh events, by kind.");
     out.labeled(head, "kind", counter_samples(&mesh.counters));
     let c = &status.consensus;
-    out.gauge("weft_consensus_quorum", "1 if new blocks can be had.", flag(c.quorum));
-    out.gauge("weft_consensus_term", "Term of the ledger's leader.", c.term as f64);
+    out.gauge(
+        "weft_consensus_quorum",
+        "1 if the ledger has a quorum, so that new blocks can be acquired.",
+        flag(c.quorum),
+    );
+    out.gauge("weft_consensus_term", "Raft term of the ledger's leader.", c.term as f64);
     out.gauge(
         "weft_consensus_applied_index",
-        "Last change of the ledger seen here.",
+        "Index of the last ledger entry applied on this node.",
         c.applied as f64,
     );
-    out.gauge("weft_consensus_voters", "Voters.", c.voters.len() as f64);
+    out.gauge("weft_consensus_voters", "Number of Raft voters.", c.voters.len() as f64);
     let alive = c.voters.iter().filter(|v| v.alive).count();
-    out.gauge("weft_consensus_voters_alive", "Voters that can be reached.", alive as f64);
-    out.gauge("weft_consensus_leader", "1 on the leader.", flag(c.role == "leader"));
+    out.gauge("weft_consensus_voters_alive", "Number of reachable Raft voters.", alive as f64);
+    out.gauge(
+        "weft_consensus_leader",
+        "1 if this node is the Raft leader.",
+        flag(c.role == "leader"),
+    );
 }
 
 fn write_ipam(out: &mut MetricsWriter, status: &Status) {
     let i = &status.ipam;
-    out.header("weft_ipam_range_info", "gauge", "The pod network; always 1.");
+    out.header("weft_ipam_range_info", "gauge", "Ranges of the pod CIDR; always 1.");
     for range in &i.ranges {
         out.sample("weft_ipam_range_info", &[("range", &range.to_string())], 1.0);
     }
     out.gauge("weft_ipam_leases", "Addresses leased on this node.", i.leases as f64);
-    out.gauge("weft_ipam_blocks", "Blocks of this node.", i.blocks.len() as f64);
+    out.gauge("weft_ipam_blocks", "Address blocks owned by this node.", i.blocks.len() as f64);
     let mut each = |name: &str, help: &str, number: fn(FamilyStatus) -> u64| {
         out.header(name, "gauge", help);
         for (version, numbers) in counts_by_family(i) {
@@ -277,7 +289,7 @@ fn write_ipam(out: &mut MetricsWriter, status: &Status) {
     each("weft_ipam_owned_addresses", "Addresses in this node's blocks.", |f| f.owned);
     each("weft_ipam_usable_addresses", "Usable addresses of the ranges.", |f| f.usable);
     each("weft_ipam_unowned_addresses", "Addresses owned by no node.", |f| f.unowned);
-    let quarantined_help = "Addresses resting after an eviction.";
+    let quarantined_help = "Addresses quarantined after an eviction.";
     each("weft_ipam_quarantined_addresses", quarantined_help, |f| f.quarantined);
     out.gauge(
         "weft_ipam_waiting_requests",
@@ -288,33 +300,42 @@ fn write_ipam(out: &mut MetricsWriter, status: &Status) {
 
 fn write_dataplane(out: &mut MetricsWriter, status: &Status) {
     let d = &status.dataplane;
-    out.gauge("weft_dataplane_in_sync", "1 if the kernel holds all it should.", flag(d.in_sync));
+    out.gauge(
+        "weft_dataplane_in_sync",
+        "1 if the kernel state matches the desired state.",
+        flag(d.in_sync),
+    );
     out.gauge("weft_dataplane_mtu_bytes", "MTU of pod interfaces.", f64::from(d.mtu));
     out.gauge("weft_dataplane_routes", "Routes to other nodes' blocks.", d.routes as f64);
-    out.gauge("weft_dataplane_pods", "Pods wired on this node.", d.pods as f64);
-    out.gauge("weft_dataplane_errors", "Changes the kernel refuses now.", d.errors.len() as f64);
+    out.gauge("weft_dataplane_pods", "Pods attached to the network on this node.", d.pods as f64);
+    out.gauge(
+        "weft_dataplane_errors",
+        "Data plane changes that the kernel currently rejects.",
+        d.errors.len() as f64,
+    );
     out.counter(
         "weft_dataplane_repairs_total",
-        "Changes made to the kernel after the first pass.",
+        "Changes made to the kernel after the first reconciliation.",
         d.repairs,
     );
 }
 
 fn write_overlay(out: &mut MetricsWriter, status: &Status) {
     let o = &status.overlay;
-    let help = "Probes through the overlay, by what became of them.";
+    let help = "Overlay probes, by result.";
     out.labeled(
         ("weft_overlay_probe_total", "counter", help),
         "result",
         counter_samples(&o.counters),
     );
     let states = [("ok", o.peers_ok), ("lost", o.peers_lost), ("large_lost", o.peers_large_lost)];
-    let head = ("weft_overlay_probe_peers", "gauge", "Peers by what their probes say.");
+    let head = ("weft_overlay_probe_peers", "gauge", "Peers, by overlay probe state.");
     out.labeled(head, "state", states.map(|(state, count)| (state, count as f64)));
     let help = "Peers that are reached through a third node.";
     out.header("weft_overlay_detours", "gauge", help);
     out.sample("weft_overlay_detours", &[], o.peers_detoured as f64);
-    let help = "1 if probes of a peer come back; among many peers, only 0.";
+    let help =
+        "1 if the peer replies to overlay probes; large clusters export only peers with value 0.";
     out.header("weft_overlay_probe_ok", "gauge", help);
     let named = |m: &&MemberStatus| !is_large_cluster(status) || m.overlay_ok == Some(false);
     for m in status.mesh.members.iter().filter(named).take(MAX_PEER_SERIES) {
@@ -343,20 +364,21 @@ fn write_encryption(out: &mut MetricsWriter, status: &Status) {
 }
 
 fn write_api(out: &mut MetricsWriter, api: &StatsSnapshot) {
-    out.header("weft_api_requests_total", "counter", "Answered HTTP requests.");
+    out.header("weft_api_requests_total", "counter", "HTTP requests served.");
     for ((route, method, code), count) in &api.requests {
         let labels = [("route", *route), ("method", *method), ("code", &code.to_string())];
         out.sample("weft_api_requests_total", &labels, *count as f64);
     }
-    let head = ("weft_api_refused_total", "counter", "HTTP requests and connections turned away.");
+    let head =
+        ("weft_api_refused_total", "counter", "Rejected HTTP requests and connections, by reason.");
     out.labeled(
         head,
         "reason",
         api.rejected.iter().map(|(reason, count)| (*reason, *count as f64)),
     );
     out.gauge("weft_api_connections", "Open HTTP connections.", api.connections as f64);
-    out.histogram("weft_cni_add_seconds", "Time of the agent's part of CNI ADD.", &api.add);
-    out.histogram("weft_cni_del_seconds", "Time of the agent's part of CNI DEL.", &api.del);
+    out.histogram("weft_cni_add_seconds", "Time that the agent spends on a CNI ADD.", &api.add);
+    out.histogram("weft_cni_del_seconds", "Time that the agent spends on a CNI DEL.", &api.del);
 }
 
 /// Writes metrics under Weave Net's names, so that existing dashboards and alerts keep working.
@@ -405,13 +427,22 @@ fn write_weave_aliases(out: &mut MetricsWriter, status: &Status, api: &StatsSnap
 }
 
 fn write_process(out: &mut MetricsWriter, p: &Process) {
-    out.single("process_cpu_seconds_total", "counter", "User and system time.", p.cpu_s);
+    out.single(
+        "process_cpu_seconds_total",
+        "counter",
+        "Total user and system CPU time, in seconds.",
+        p.cpu_s,
+    );
     out.gauge("process_resident_memory_bytes", "Resident memory.", p.resident as f64);
     out.gauge("process_virtual_memory_bytes", "Virtual memory.", p.virt as f64);
     out.gauge("process_open_fds", "Open file descriptors.", p.fds as f64);
-    out.gauge("process_max_fds", "Most open file descriptors.", p.max_fds as f64);
-    out.gauge("process_start_time_seconds", "Start, in Unix time.", p.start_s);
-    out.gauge("process_threads", "Threads.", p.threads as f64);
+    out.gauge("process_max_fds", "Maximum number of open file descriptors.", p.max_fds as f64);
+    out.gauge(
+        "process_start_time_seconds",
+        "Start time of the process, in Unix seconds.",
+        p.start_s,
+    );
+    out.gauge("process_threads", "Number of threads.", p.threads as f64);
 }
 
 #[cfg(test)]

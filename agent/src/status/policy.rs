@@ -26,9 +26,10 @@ pub(super) fn summary_line(policy: &PolicyStatus) -> String {
         pluralize(policy.pods.len(), "pod")
     );
     let denied = policy.refused_in + policy.refused_out;
-    let _ = write!(text, ", {} refused", pluralize(denied, "packet"));
+    let _ = write!(text, ", {} denied", pluralize(denied, "packet"));
     if !policy.problems.is_empty() {
-        let _ = write!(text, ", {} not as written", pluralize(policy.problems.len(), "rule"));
+        let _ =
+            write!(text, ", {} not enforced as written", pluralize(policy.problems.len(), "rule"));
     }
     text
 }
@@ -44,9 +45,11 @@ fn format_restricted_count(number: usize) -> String {
 fn enforcement_state(policy: &PolicyStatus) -> &'static str {
     match policy {
         PolicyStatus { table: PolicyTable { in_sync: false, .. }, .. } => "OUT OF SYNC",
-        PolicyStatus { enforced: false, remembered_ms: Some(_), .. } => "ENFORCED FROM MEMORY",
-        PolicyStatus { enforced: false, .. } => "NOT SYNCED YET, new pods isolated as unknown",
-        PolicyStatus { synced: false, .. } => "enforced, API server not followed",
+        PolicyStatus { enforced: false, remembered_ms: Some(_), .. } => "ENFORCED FROM CACHE",
+        PolicyStatus { enforced: false, .. } => {
+            "NOT SYNCED YET, new pods are treated as unknown and isolated"
+        }
+        PolicyStatus { synced: false, .. } => "enforced, not synced with the API server",
         _ => "enforced",
     }
 }
@@ -69,23 +72,24 @@ pub fn render(policy: Option<&PolicyStatus>) -> String {
         pluralize(t.repairs, "repair"),
     );
     for error in &t.errors {
-        let _ = writeln!(text, "           refused: {}", sanitize(error));
+        let _ = writeln!(text, "           kernel error: {}", sanitize(error));
     }
     if let Some(ms) = policy.remembered_ms {
         let _ = writeln!(
             text,
-            "memory     as of {}: new pods are judged by it, older ones keep what they have",
+            "cache      as of {}: new pods get their rules from the cache, existing pods keep \
+             their current rules",
             format_utc(ms)
         );
     }
     let _ = writeln!(text, "API server {}", if policy.synced { "synced" } else { "NOT SYNCED" });
     for source in &policy.sources {
         let activity = match (source.failing_s, source.last_contact_s) {
-            (Some(s), _) => format!("FAILS since {}", format_duration(s)),
-            (None, Some(s)) => format!("heard {} ago", format_duration(s)),
-            (None, None) => "not heard yet".to_owned(),
+            (Some(s), _) => format!("FAILING for {}", format_duration(s)),
+            (None, Some(s)) => format!("last response {} ago", format_duration(s)),
+            (None, None) => "no response yet".to_owned(),
         };
-        let listed = if source.complete { "" } else { ", first list not complete" };
+        let listed = if source.complete { "" } else { ", initial list incomplete" };
         let why = source.why.as_ref().map(|why| format!(": {}", sanitize(why))).unwrap_or_default();
         let _ = writeln!(
             text,
@@ -95,7 +99,7 @@ pub fn render(policy: Option<&PolicyStatus>) -> String {
     }
     let _ = writeln!(
         text,
-        "refused    {} to pods of this node, {} from them",
+        "denied     {} to pods of this node, {} from them",
         pluralize(policy.refused_in, "packet"),
         policy.refused_out
     );
@@ -157,21 +161,25 @@ fn format_direction(pod: &PolicyPod, direction: &PolicyDirection) -> String {
         sanitize(&name.replacen("ClusterNetworkPolicy ", "cluster:", 1))
     };
     let names = join_first(direction.policies.iter().map(short), MAX_LISTED_POLICIES);
-    if direction.isolated { format!("isolated: {names}") } else { format!("judged: {names}") }
+    if direction.isolated { format!("isolated: {names}") } else { format!("subject to: {names}") }
 }
 
 /// Writes the `weft_policy_*` metrics, and Weave Net's aliases for denied packets and enforcement
 /// errors.
 pub(super) fn write_metrics(out: &mut MetricsWriter, policy: &PolicyStatus) {
-    out.gauge("weft_policy_synced", "1 if all that matters is known.", flag(policy.synced));
+    out.gauge(
+        "weft_policy_synced",
+        "1 if all objects needed for network policy are synced from the API server.",
+        flag(policy.synced),
+    );
     out.gauge(
         "weft_policy_enforced",
-        "1 if the kernel has had the whole policy since the agent started.",
+        "1 if the complete policy has been applied to the kernel since the agent started.",
         flag(policy.enforced),
     );
     out.gauge(
         "weft_policy_remembered",
-        "1 if new pods are judged by what was known before the agent started.",
+        "1 if policy for new pods is based on the cache from before the agent started.",
         flag(policy.remembered_ms.is_some()),
     );
     let state = |pod: &PolicyPod| match pod {
@@ -181,36 +189,49 @@ pub(super) fn write_metrics(out: &mut MetricsWriter, policy: &PolicyStatus) {
     };
     let pods = ["open", "restricted", "unknown"]
         .map(|name| (name, policy.pods.iter().filter(|pod| state(pod) == name).count() as f64));
-    let head = ("weft_policy_pods", "gauge", "Pods of this node, by what restricts them.");
+    let head = ("weft_policy_pods", "gauge", "Pods on this node, by network policy state.");
     out.labeled(head, "state", pods);
     let head = ("weft_policy_objects", "gauge", "Objects known from the API server, by kind.");
     out.labeled(head, "kind", policy.sources.iter().map(|s| (s.name.as_str(), s.objects as f64)));
     let failing = policy.sources.iter().filter(|s| s.failing_s.is_some()).count();
-    out.gauge("weft_policy_sources_failing", "Kinds that cannot be followed.", failing as f64);
+    out.gauge(
+        "weft_policy_sources_failing",
+        "Resource kinds whose watch is failing.",
+        failing as f64,
+    );
     out.gauge(
         "weft_policy_problems",
         "Parts of policies that are not enforced as written.",
         policy.problems.len() as f64,
     );
     let t = &policy.table;
-    out.gauge("weft_policy_table_in_sync", "1 if the kernel holds all.", flag(t.in_sync));
+    out.gauge(
+        "weft_policy_table_in_sync",
+        "1 if the nftables policy table matches the desired state.",
+        flag(t.in_sync),
+    );
     let objects =
         [("set", t.sets), ("element", t.elements), ("chain", t.chains), ("address", t.subjects)];
-    let head = ("weft_policy_table_objects", "gauge", "What the kernel holds, by kind.");
+    let head =
+        ("weft_policy_table_objects", "gauge", "Objects in the nftables policy table, by kind.");
     out.labeled(head, "kind", objects.map(|(kind, n)| (kind, n as f64)));
-    out.counter("weft_policy_transactions_total", "Changes of the table.", t.transactions);
-    out.counter("weft_policy_repairs_total", "Repairs of the table.", t.repairs);
+    out.counter(
+        "weft_policy_transactions_total",
+        "Transactions applied to the nftables policy table.",
+        t.transactions,
+    );
+    out.counter("weft_policy_repairs_total", "Repairs of the nftables policy table.", t.repairs);
     out.gauge(
         "weft_policy_last_transaction_seconds",
-        "Time of the last change of the table.",
+        "Duration of the last transaction on the nftables policy table.",
         t.last_us as f64 / 1e6,
     );
-    let help = "Packets refused, by direction as the pod of this node sees it.";
+    let help = "Packets denied by network policy, by direction relative to the local pod.";
     let denied = [("ingress", policy.refused_in as f64), ("egress", policy.refused_out as f64)];
     out.labeled(("weft_policy_refused_packets_total", "counter", help), "direction", denied);
     out.counter(
         "weft_policy_established_dropped_total",
-        "Established connections ended by a change of policy.",
+        "Established connections terminated by a policy change.",
         policy.established_dropped,
     );
     out.header(
@@ -227,7 +248,7 @@ pub(super) fn write_metrics(out: &mut MetricsWriter, policy: &PolicyStatus) {
     out.sample("weavenpc_blocked_connections_total", &rest, policy.refused_other as f64);
     out.gauge(
         "weavenpc_policy_enforcement_errors",
-        "Errors in enforcing the network policies, now.",
+        "Current errors in enforcing network policies.",
         (policy.problems.len() + t.errors.len()) as f64,
     );
 }
@@ -244,12 +265,12 @@ mod tests {
         assert_eq!(
             text,
             "\
-policy     enforced, 2 of 3 pods restricted, 13 packets refused, 1 rule not as written
+policy     enforced, 2 of 3 pods restricted, 13 packets denied, 1 rule not enforced as written
 table      in sync, 4 sets with 21 elements, 2 chains, 2 restricted addresses, 0 repairs
 API server synced
-           3 pods of this node, heard 2s ago
-           2 NetworkPolicies, FAILS since 1m5s: connection refused
-refused    12 packets to pods of this node, 1 from them
+           3 pods of this node, last response 2s ago
+           2 NetworkPolicies, FAILING for 1m5s: connection refused
+denied     12 packets to pods of this node, 1 from them
   ! NetworkPolicy shop/db: spec.ingress[0].ports[0].port: no such port; it matches nothing
     do: write a number or the name of a container port
   POD         ADDRESS    TO IT                             FROM IT                    REFUSED TO  FROM
@@ -265,8 +286,8 @@ refused    12 packets to pods of this node, 1 from them
             ..sample::policy()
         };
         let text = render(Some(&cached));
-        assert!(text.starts_with("policy     ENFORCED FROM MEMORY, 2 of 3"), "{text}");
-        assert!(text.contains("\nmemory     as of 2026-02-24 11:55:03 UTC: new pods"), "{text}");
+        assert!(text.starts_with("policy     ENFORCED FROM CACHE, 2 of 3"), "{text}");
+        assert!(text.contains("\ncache      as of 2026-02-24 11:55:03 UTC: new pods"), "{text}");
         assert!(render(None).contains("EXPECT_NPC"));
         assert!(!text.contains('\u{1b}'));
     }

@@ -47,7 +47,7 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     );
     status.conditions.iter().for_each(|item| text.push_str(&render_condition(item, view)));
     text.push('\n');
-    let cluster = if node.cluster.is_empty() { "not founded yet" } else { &node.cluster };
+    let cluster = if node.cluster.is_empty() { "not bootstrapped yet" } else { &node.cluster };
     let mut section = |label: &str, content: &str| {
         let label = view.bold(&format!("{label:<width$}", width = LABEL_WIDTH - 1));
         let _ = writeln!(text, "{label} {}", view.wrap(content, LABEL_WIDTH, LABEL_WIDTH));
@@ -70,7 +70,7 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     if let Some(item) = &status.kubernetes {
         section("kubernetes", &kubernetes_section(item));
     }
-    let keyed = if status.mesh.keyed { "" } else { ", no cluster key: anybody can join" };
+    let keyed = if status.mesh.keyed { "" } else { ", no cluster key: any host can join" };
     let alive = status.mesh.members.iter().filter(|m| m.is_alive()).count();
     section("peers", &format!("{alive} of {} alive{keyed}", status.mesh.members.len()));
     text.push_str(&member_table(status));
@@ -96,10 +96,10 @@ pub fn agent_silent_condition(why: &str) -> Condition {
     Condition::new(
         Health::Broken,
         Reason::AgentSilent,
-        format!("{why}; pods that run keep their network, new ones cannot start here"),
-        "see how it ended, and start it again. On Kubernetes: `kubectl -n kube-system get pod -l \
-         name=weft -o wide`; without the API server: `crictl ps -a --name weft`; as a service: \
-         `systemctl status weft`",
+        format!("{why}; running pods keep their network, but new pods cannot start on this node"),
+        "find out why the agent exited, and restart it. On Kubernetes: `kubectl -n kube-system \
+         get pod -l name=weft -o wide`; without the API server: `crictl ps -a --name weft`; as a \
+         service: `systemctl status weft`",
     )
 }
 
@@ -128,7 +128,7 @@ fn consensus_section(c: &ConsensusStatus) -> String {
 
 fn ipam_section(i: &IpamStatus) -> String {
     let mut text = format!(
-        "{}, range {}\nhere {} of {} leased in {} ({})",
+        "{}, range {}\nthis node: {} of {} leased in {} ({})",
         sanitize(&i.state),
         format_list(&i.ranges),
         i.leases,
@@ -141,7 +141,7 @@ fn ipam_section(i: &IpamStatus) -> String {
         let family = if families.len() > 1 { format!(", IPv{version}") } else { String::new() };
         let _ = write!(
             text,
-            "\ncluster{family}: {} usable, {} owned by nobody, {} resting",
+            "\ncluster{family}: {} usable, {} unowned, {} quarantined",
             format_address_count(f.usable),
             format_address_count(f.unowned),
             format_address_count(f.quarantined)
@@ -179,7 +179,7 @@ fn dataplane_section(d: &DataplaneStatus) -> String {
         let _ = write!(text, "\nlast repair: {}", sanitize(last));
     }
     for error in &d.errors {
-        let _ = write!(text, "\nrefused: {}", sanitize(error));
+        let _ = write!(text, "\nkernel error: {}", sanitize(error));
     }
     text
 }
@@ -190,11 +190,11 @@ fn kubernetes_section(k: &KubernetesStatus) -> String {
         "{}{}, {} for {}",
         sanitize(&k.server),
         via.unwrap_or_default(),
-        if k.reachable { "answers" } else { "AWAY" },
+        if k.reachable { "reachable" } else { "UNREACHABLE" },
         format_duration(k.since_s)
     );
     if let Some(bootstrapper) = &k.bootstrapper {
-        let _ = write!(text, ", cluster founded by {}", sanitize(bootstrapper));
+        let _ = write!(text, ", cluster bootstrapped by {}", sanitize(bootstrapper));
     }
     if let Some(error) = &k.last_error {
         let ago =
@@ -208,9 +208,9 @@ fn kubernetes_section(k: &KubernetesStatus) -> String {
 fn overlay_cell(m: &MemberStatus) -> String {
     let via = m.via.as_ref().map(|relay| format!(" via {}", sanitize(relay))).unwrap_or_default();
     match (m.overlay_ok, m.overlay_rtt_us) {
-        _ if m.kernel_answers == Some(true) => "kernel answers".to_owned(),
+        _ if m.kernel_answers == Some(true) => "kernel responds".to_owned(),
         _ if m.kernel_answers == Some(false) => "unreachable".to_owned(),
-        (Some(false), _) => "FAILS".to_owned(),
+        (Some(false), _) => "FAILING".to_owned(),
         (_, Some(us)) => format_millis(us) + &via,
         (_, None) => format!("-{via}"),
     }
@@ -248,8 +248,8 @@ fn member_table(status: &Status) -> String {
     let hidden = members.get(MAX_ROWS..).unwrap_or_default();
     if !hidden.is_empty() {
         let unhealthy = match hidden.iter().filter(|m| !is_healthy(m)).count() {
-            0 => "all well".to_owned(),
-            unhealthy => format!("{unhealthy} of them not well"),
+            0 => "all healthy".to_owned(),
+            unhealthy => format!("{unhealthy} of them unhealthy"),
         };
         let _ = writeln!(text, "  … {} more, {unhealthy}, see -o json", hidden.len());
     }

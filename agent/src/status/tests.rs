@@ -66,7 +66,8 @@ fn status_screen() {
     let text = screen::render(&sample::status(), false);
     assert_eq!(
         text,
-        "DEGRADED  node n1, up 1h2m, weft 0.1.0
+        "\
+DEGRADED  node n1, up 1h2m, weft 0.1.0
   ! PeerUnreachable (for 5m): n3 does not answer
     do: if it is gone for good: `agent rmpeer n3`
 
@@ -74,12 +75,12 @@ node       aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa, cluster ccccccccccccccccccccccccccc
            underlay 192.0.2.1, overlay 10.32.0.1
 consensus  leader, quorum (2 of 3 voters reachable), leader n1, term 3, applied 42
 addresses  ready, range 10.32.0.0/24
-           here 2 of 63 leased in 1 block (10.32.0.0/26)
-           cluster: 254 usable, 64 owned by nobody, 0 resting
+           this node: 2 of 63 leased in 1 block (10.32.0.0/26)
+           cluster: 254 usable, 64 unowned, 0 quarantined
 data plane in sync, 2 routes, 1 pod, MTU 1450 (eth0 1500 minus 50), 1 repair, fast path on
            last repair: route 10.32.0.64/26 put back
-policy     enforced, 2 of 3 pods restricted, 13 packets refused, 1 rule not as written
-kubernetes https://10.96.0.1, answers for 1m0s, cluster founded by n1
+policy     enforced, 2 of 3 pods restricted, 13 packets denied, 1 rule not enforced as written
+kubernetes https://10.96.0.1, reachable for 1m0s, cluster bootstrapped by n1
 peers      1 of 2 alive
   NAME  STATE  ADDRESS    RTT    OVERLAY  BLOCKS  LEASES  VERSION
   n3    dead   192.0.2.3  -      -        1       5       0.1.0
@@ -151,9 +152,9 @@ fn an_unresponsive_agent_is_rendered_like_any_other_condition() {
         at(Some(80)),
         "\
 BROKEN  no agent answers at 127.0.0.1:6784
-  ! AgentSilent: connection refused; pods that run keep their network, new ones
-    cannot start here
-    do: see how it ended, and start it again. On Kubernetes:
+  ! AgentSilent: connection refused; running pods keep their network, but new
+    pods cannot start on this node
+    do: find out why the agent exited, and restart it. On Kubernetes:
           kubectl -n kube-system get pod -l name=weft -o wide
         without the API server:
           crictl ps -a --name weft
@@ -161,7 +162,7 @@ BROKEN  no agent answers at 127.0.0.1:6784
           systemctl status weft
 "
     );
-    assert_eq!(at(None).lines().count(), 3, "one line for each thing, for scripts");
+    assert_eq!(at(None).lines().count(), 3, "one line per item, for scripts");
 }
 
 #[test]
@@ -182,8 +183,8 @@ fn the_summary_counts_hidden_unhealthy_members() {
             [vec![dead.clone(); unhealthy], vec![alive.clone(); healthy]].concat();
         screen::render(&status, false).lines().last().unwrap().to_owned()
     };
-    assert_eq!(last_line(33, 7), "  … 10 more, 3 of them not well, see -o json");
-    assert_eq!(last_line(30, 5), "  … 5 more, all well, see -o json");
+    assert_eq!(last_line(33, 7), "  … 10 more, 3 of them unhealthy, see -o json");
+    assert_eq!(last_line(30, 5), "  … 5 more, all healthy, see -o json");
     assert!(!last_line(30, 0).contains('…'));
 }
 
@@ -299,7 +300,7 @@ fn encryption_state_is_reported_accurately() {
         ],
     );
     let (flags, text) = render_all("prefer", false);
-    assert_eq!(flags, (false, false), "some packets go in the clear");
+    assert_eq!(flags, (false, false), "some packets are unencrypted");
     has(
         &text,
         &[
@@ -309,7 +310,11 @@ fn encryption_state_is_reported_accurately() {
             "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"yes\"} 0\n",
         ],
     );
-    assert_eq!(render_all("require", false).0, (true, false), "they are not sent at all");
+    assert_eq!(
+        render_all("require", false).0,
+        (true, false),
+        "unencrypted packets are not sent at all"
+    );
 }
 
 /// Validates Prometheus text line by line (`name{label="value",…} number`), and returns its series.

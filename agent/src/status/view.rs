@@ -200,8 +200,8 @@ mod tests {
             at(34).wrap(text, 20, 4),
             "no node\n    answers at all, and nobody\n    knows why"
         );
-        assert_eq!(View::default().wrap(text, 20, 4), text, "a program reads it");
-        assert_eq!(at(20).wrap(text, 20, 4), text, "too narrow for words");
+        assert_eq!(View::default().wrap(text, 20, 4), text, "output for scripts is not wrapped");
+        assert_eq!(at(20).wrap(text, 20, 4), text, "too narrow to wrap");
         assert_eq!(View::default().wrap("a\nb", 0, 2), "a\n  b");
         let id = "f".repeat(64);
         assert_eq!(at(40).wrap(&format!("see {id} there"), 0, 2), format!("see\n  {id}\n  there"));

@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(host_veth(json!([{"name": "cali1"}, inside])), "cali1");
         assert_eq!(host_veth(json!([{"name": "cali1"}, {"name": "bwp0123"}])), "cali1");
         assert_eq!(host_veth(json!([inside])), "", "as for `lo`");
-        assert_eq!(host_veth(Value::Null), "", "as of Weave Net");
+        assert_eq!(host_veth(Value::Null), "", "as with Weave Net");
     }
 
     #[test]

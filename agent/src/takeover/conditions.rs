@@ -11,10 +11,11 @@ pub(super) fn migrated(record: &TakeoverRecord) -> Condition {
         Health::Ok,
         Reason::OldNetwork,
         format!(
-            "this node has taken over the pods of {}, whose devices and rules are still there",
+            "this node has taken over the pods of {}, whose interfaces and rules still exist",
             record.plugin
         ),
-        "when all nodes have changed over, and its DaemonSet is deleted: `agent takeover --finish --all`"
+        "once all nodes have migrated and its DaemonSet is deleted: `agent takeover --finish \
+         --all`"
             .to_owned(),
     )
 }
@@ -29,7 +30,7 @@ pub(super) fn ready_to_migrate(network: &Network, plan: &Plan) -> Condition {
             network.plugin,
             plan.pods.len()
         ),
-        "`agent takeover --all` does it, one node after another: docs/moving-in.md".to_owned(),
+        "`agent takeover --all` migrates the nodes one at a time: docs/moving-in.md".to_owned(),
     )
 }
 
@@ -47,8 +48,8 @@ pub(super) fn blocks_missing(why: &str) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::TakeoverUnfinished,
-        format!("this node does not have its whole part of the pod network yet: {why}"),
-        "weft tries again by itself; running pods are not affected",
+        format!("this node does not own its whole share of the pod CIDR yet: {why}"),
+        "weft retries automatically; running pods are not affected",
     )
 }
 
@@ -66,8 +67,8 @@ pub(super) fn unfinished(error: &anyhow::Error) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::TakeoverUnfinished,
-        format!("the change of networks is not done yet: {error:#}"),
-        "weft tries again by itself; running pods keep their network".to_owned(),
+        format!("the migration step is not complete yet: {error:#}"),
+        "weft retries automatically; running pods keep their network".to_owned(),
     )
 }
 
@@ -76,11 +77,11 @@ pub(super) fn hand_back_pending(record: &TakeoverRecord, error: &anyhow::Error) 
         Health::Degraded,
         Reason::TakeoverUnfinished,
         format!(
-            "{} has this node's pods again, and its agent has yet to hear which addresses are free: \
-             {error:#}",
+            "this node's pods are back on {}, but its agent has not been told yet which \
+             addresses are free: {error:#}",
             record.plugin
         ),
-        "it starts by itself; to spare it the wait, delete its pod on this node",
+        "that agent restarts automatically; to skip the wait, delete its pod on this node",
     )
 }
 
@@ -88,7 +89,7 @@ pub(super) fn address_conflict(first: &str, count: usize) -> Condition {
     Condition::new(
         Health::Degraded,
         Reason::TakeoverClash,
-        format!("{count} pods of the other network have addresses of weft's pods: {first}"),
-        "delete them: their successors are weft's",
+        format!("{count} pods of the old network have the same addresses as weft's pods: {first}"),
+        "delete them: their replacements are attached by weft",
     )
 }

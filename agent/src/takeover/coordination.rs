@@ -112,10 +112,11 @@ pub(crate) async fn request_step(
     wish: Takeover,
 ) -> Result<NodeTakeover, BackendError> {
     let Some(query) = to_query(wish) else {
-        return Err(BackendError::BadRequest("wish: on, undo or finish is expected".to_owned()));
+        return Err(BackendError::BadRequest("wish: expected on, undo or finish".to_owned()));
     };
     let Some(mesh) = agent.mesh() else {
-        let why = "this agent has not met the others yet; `agent status` says what it waits for";
+        let why = "this agent has not connected to its peers yet; `agent status` shows what it is \
+             waiting for";
         return Err(BackendError::NotReady(why.to_owned()));
     };
     let response =
@@ -163,7 +164,7 @@ fn parse_progress(response: PeerResponse) -> NodeTakeover {
         let problem = Condition::new(
             Health::Degraded,
             Reason::AgentSilent,
-            "its agent refuses the request",
+            "its agent rejects the request",
             failure.message.clone(),
         );
         let obstacles = vec![failure.message.clone()];
@@ -175,8 +176,8 @@ fn parse_progress(response: PeerResponse) -> NodeTakeover {
             let problem = Condition::new(
                 Health::Degraded,
                 Reason::OlderVersion,
-                "its agent is of an older version, which cannot be asked that",
-                "finish the upgrade of weft there first",
+                "its agent is an older version that does not support this request",
+                "finish upgrading weft on that node first",
             );
             NodeTakeover { name, problem: Some(problem), ..NodeTakeover::default() }
         }
@@ -189,7 +190,7 @@ fn unresponsive(name: String, why: &str) -> NodeTakeover {
         Health::Degraded,
         Reason::AgentSilent,
         why,
-        "see that its agent runs, with `TAKEOVER=wait` and in this version",
+        "check that its agent is running this version, with `TAKEOVER=wait`",
     );
     NodeTakeover { name, problem: Some(problem), ..NodeTakeover::default() }
 }
@@ -316,9 +317,9 @@ async fn apply_request(agent: &dyn MeshAgent, wish: Takeover) -> Result<NodeTake
         .map_err(|error| error.to_string())
         .and_then(|written| written.map_err(|error| error.to_string()))
         .map_err(|why| format!("STATE_DIR cannot be written: {why}"))?;
-    tracing::info!("`agent takeover` asks for TAKEOVER={}", mode::mode_name(wish));
+    tracing::info!("`agent takeover` requested TAKEOVER={}", mode::mode_name(wish));
     if step == Step::Restart {
-        agent.request_restart(format!("it is to follow TAKEOVER={}", mode::mode_name(wish)));
+        agent.request_restart(format!("applying TAKEOVER={}", mode::mode_name(wish)));
     }
     Ok(NodeTakeover { desired: wish, ..progress })
 }
@@ -347,13 +348,13 @@ struct RequestHandler {
 impl RequestHandler {
     async fn respond(&self, from: NodeId, query: TakeoverQuery) -> Result<Frame, Failure> {
         let failed = |code: u16| move |message: String| Failure { code, message };
-        let agent = self.agent.upgrade().ok_or_else(|| "the agent is ending".to_owned());
+        let agent = self.agent.upgrade().ok_or_else(|| "the agent is shutting down".to_owned());
         let agent = agent.map_err(failed(Failure::INTERNAL))?;
         if from != self.me {
             let starting = || failed(Failure::BUSY)("the agent is starting".to_owned());
             require_key(agent.mesh().ok_or_else(starting)?)?;
         }
-        let busy = |_| failed(Failure::BUSY)("it is still answering others".to_owned());
+        let busy = |_| failed(Failure::BUSY)("the agent is busy with other requests".to_owned());
         let mut last =
             tokio::time::timeout(REQUEST_TIMEOUT, self.cached.lock()).await.map_err(busy)?;
         let wish = match query.action {

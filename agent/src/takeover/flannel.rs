@@ -32,16 +32,16 @@ pub(super) fn examine(kind: NetworkKind, config: &Config, plan: &mut Plan) -> Re
     if let Some(backend) = unsupported_backend(&device_names()?, has_ipsec_for(&config.ranges)) {
         // Any other obstacle would only be a consequence of this one.
         plan.obstacles = vec![format!(
-            "flannel has the backend {backend}, and weft takes over vxlan and host-gw only: \
-             {REPLACE_HINT}"
+            "flannel has the backend {backend}, but weft can only migrate from vxlan and \
+             host-gw: {REPLACE_HINT}"
         )];
         return Ok(());
     }
     // When a pod's interface is renamed, Felix deletes the pod's route and its conntrack entries.
     if kind == NetworkKind::Canal && is_felix_running() {
         plan.obstacles.push(
-            "Canal's container calico-node runs, and would cut the connections of pods that change over: \
-             take it out of the DaemonSet, as docs/moving-in.md says"
+            "Canal's container calico-node is running, and would break the connections of \
+             migrating pods: remove it from the DaemonSet, as described in docs/moving-in.md"
                 .to_owned(),
         );
     }

@@ -57,8 +57,8 @@ use weft_host::files;
 /// File in `STATE_DIR` that describes the previous CNI plugin. It exists until the migration is
 /// finished or undone.
 const RECORD_FILE: &str = "takeover.json";
-const UNSUPPORTED: &str = "weft can only take over pods of flannel, Canal and Weave Net, wired in \
-     the usual way: docs/install.md, \"Replace another network\"";
+const UNSUPPORTED: &str = "weft can only take over pods of flannel, Canal and Weave Net in their standard setup: \
+     docs/install.md, \"Replace another network\"";
 /// Delay before a migration step is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the voters may take to commit a proposal.
@@ -264,7 +264,7 @@ pub(crate) async fn await_predecessor(config: &Config, record: Option<&TakeoverR
     if config.takeover != Takeover::Finish
         && let Err(error) = weave::await_start(config, record.gateway, &record.parts).await
     {
-        tracing::warn!("going on without Weave Net: {error:#}");
+        tracing::warn!("continuing without Weave Net: {error:#}");
     }
 }
 
@@ -311,7 +311,7 @@ fn reserve_pending(app: &App, record: &TakeoverRecord) {
         if app.ipam.lease(&key).is_none()
             && let Err(error) = app.ipam.adopt(&key, &addresses, &facts)
         {
-            tracing::debug!(%error, "the pod that had it is gone");
+            tracing::debug!(%error, "cannot reserve a pending address: its pod is gone");
         }
     }
 }
@@ -410,8 +410,10 @@ pub(crate) async fn run_migration(app: Arc<App>, record: TakeoverRecord) {
                 take_host_ports(&app, &record).await;
             }
             Ok(Ok(false)) => {}
-            Ok(Err(error)) => tracing::warn!("pods of {} not taken over: {error:#}", record.plugin),
-            Err(error) => tracing::warn!("pods of {} not taken over: {error}", record.plugin),
+            Ok(Err(error)) => {
+                tracing::warn!("cannot take over pods of {}: {error:#}", record.plugin)
+            }
+            Err(error) => tracing::warn!("cannot take over pods of {}: {error}", record.plugin),
         }
     }
 }
@@ -425,7 +427,7 @@ async fn take_host_ports(app: &App, record: &TakeoverRecord) {
     let network = record.name.clone();
     if let Ok(Err(error)) = machine::blocking(move || suspend_portmap(&network, &containers)).await
     {
-        tracing::warn!(%error, "host ports of the network before may outlive their pods");
+        tracing::warn!(%error, "cannot suspend the old network's host port rules, which may outlive their pods");
     }
 }
 

@@ -21,7 +21,7 @@ struct StoredRequest {
 /// Returns the mode that `agent takeover` last requested.
 pub(super) fn load_request(state_dir: &Path) -> Option<Takeover> {
     let stored: Option<StoredRequest> =
-        files::read_json_or_none(&state_dir.join(REQUEST_FILE), "the node waits to be asked again");
+        files::read_json_or_none(&state_dir.join(REQUEST_FILE), "the node waits for a new request");
     stored.map(|stored| stored.wish)
 }
 
@@ -78,23 +78,24 @@ pub(super) fn decide(desired: Takeover, state: &NodeState<'_>) -> Result<Step, S
             Ok(Step::Nothing)
         } else {
             Err(format!(
-                "TAKEOVER={word} says what this node does; set it to `wait`, and this command decides"
+                "this node is configured with TAKEOVER={word}, which overrides this command; set \
+                 it to `wait` to let the command decide"
             ))
         };
     }
     match (desired, state.stage) {
-        (Takeover::Off | Takeover::Wait, _) => return Err("on, undo or finish is expected".into()),
+        (Takeover::Off | Takeover::Wait, _) => return Err("expected on, undo or finish".into()),
         (_, Stage::None) => return Ok(Step::Nothing),
         (Takeover::On, Stage::Before) if !state.obstacles.is_empty() => {
             return Err(state.obstacles.join("; "));
         }
         (Takeover::Finish, Stage::Before) => {
-            return Err(format!(
-                "its pods are still those of {network}: it has to change over first"
-            ));
+            return Err(format!("its pods are still on {network}: migrate the node first"));
         }
         (Takeover::Undo | Takeover::On, Stage::Over) if state.current == Takeover::Finish => {
-            return Err(format!("it is just removing {network}, and cannot go back any more"));
+            return Err(format!(
+                "it is already removing {network}, so the takeover can no longer be undone"
+            ));
         }
         _ => {}
     }

@@ -83,7 +83,7 @@ fn detect_on_host(
     /// Keeps the canary and its timestamp consistent.
     static CANARY_LOCK: Mutex<()> = Mutex::new(());
     if record.kind().is_agent_running(config) {
-        return Ok(running(&record.plugin, "and answers on its port: delete its DaemonSet"));
+        return Ok(running(&record.plugin, "and responds on its port: delete its DaemonSet"));
     }
     if record.kind() == NetworkKind::Weave {
         return Ok(None);

@@ -94,7 +94,7 @@ impl std::fmt::Display for Report {
         )?;
         self.pods.iter().try_for_each(|pod| writeln!(f, "  {pod}"))?;
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
-        self.obstacles.iter().try_for_each(|why| writeln!(f, "in the way: {why}"))
+        self.obstacles.iter().try_for_each(|why| writeln!(f, "blocked: {why}"))
     }
 }
 

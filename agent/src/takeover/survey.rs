@@ -17,7 +17,7 @@ use super::networks::NetworkKind;
 /// Maximum number of interfaces named in a message. The rest are counted.
 const MAX_LISTED_DEVICES: usize = 5;
 /// The advice for cases in which a live migration is not possible.
-pub(super) const REPLACE_HINT: &str = "replace that network with all its pods instead";
+pub(super) const REPLACE_HINT: &str = "replace that network and recreate all its pods instead";
 
 /// Another CNI plugin, as described by its configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,11 +147,13 @@ pub(crate) fn plan(
     let mut out = Plan { gateways, ..Plan::default() };
     if out.gateways.is_empty() {
         out.obstacles.push(if bridge.is_empty() {
-            format!("it has no VXLAN device of flannel's, as Canal does: {REPLACE_HINT}")
+            format!(
+                "this node has no flannel VXLAN device, which Canal normally has: {REPLACE_HINT}"
+            )
         } else {
             format!(
-                "this node has no pod of that network yet, and no address on {bridge}, so nobody knows \
-                 its part of the pod network: start a pod here first"
+                "this node has no pod of that network yet, and no address on {bridge}, so its \
+                 share of the pod CIDR is unknown: start a pod here first"
             )
         });
         return out;
@@ -190,9 +192,9 @@ pub(crate) fn plan(
         let more = unknown.len().saturating_sub(listed.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         out.obstacles.push(format!(
-            "nobody knows whose these devices are: {}{more}; the runtime's CNI cache has no \
-             entry for them: set CNI_CACHE_DIR to the directory that holds the runtime's `results`, or \
-             delete their pods",
+            "these interfaces belong to no known pod: {}{more}; the runtime's CNI cache has no \
+             entry for them: set CNI_CACHE_DIR to the directory that holds the runtime's \
+             `results`, or delete their pods",
             listed.join(", ")
         ));
     }
@@ -258,7 +260,7 @@ mod tests {
         assert_eq!(of(weave).unwrap().supported(), Some((NetworkKind::Weave, "weave")));
         let foreign = json!({"plugins": [{"type": "weave-net", "ipam": {"type": "host-local"}}]});
         assert_eq!(of(foreign).unwrap().supported(), None);
-        assert_eq!(of(json!({"plugins": [{"type": "bridge"}]})), None, "of podman");
+        assert_eq!(of(json!({"plugins": [{"type": "bridge"}]})), None, "podman's network");
         let weft = json!({"plugins": [{"type": "weft"}]});
         let later = json!({"type": "calico"});
         assert_eq!(

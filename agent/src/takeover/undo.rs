@@ -33,7 +33,7 @@ pub(super) async fn run(app: &App, record: &TakeoverRecord) {
     loop {
         match prepare(app, record).await {
             Ok(()) => {
-                app.schedule_restart(format!("its pods go back to {}", record.plugin));
+                app.schedule_restart(format!("returning this node's pods to {}", record.plugin));
                 return std::future::pending().await;
             }
             Err(error) => app.set_condition(Reason::TakeoverUnfinished, Some(unfinished(&error))),
@@ -87,7 +87,7 @@ pub(super) fn restore_all_pods(config: &Config, record: &TakeoverRecord) -> Resu
     }
     cleanup_after_undo(&restore::return_host_ports(&running_pods(config, record, |_| true)?)?)?;
     if let Err(error) = remove_canary() {
-        tracing::warn!(%error, "a rule of flannel keeps a changed comment");
+        tracing::warn!(%error, "cannot restore the comment of flannel's iptables rule");
     }
     restore::remove_saved_bridge_ports(config);
     if record.hand_back_pending {
@@ -138,7 +138,7 @@ pub(super) async fn finish(app: &App, record: &TakeoverRecord) {
         };
         match removed {
             Ok(()) => {
-                app.schedule_restart(format!("{} is removed from this node", record.plugin));
+                app.schedule_restart(format!("{} was removed from this node", record.plugin));
                 return std::future::pending().await;
             }
             Err(error) => app.set_condition(Reason::TakeoverUnfinished, Some(unfinished(&error))),
@@ -150,7 +150,7 @@ pub(super) async fn finish(app: &App, record: &TakeoverRecord) {
 fn remove_old_network(config: &Config, record: &TakeoverRecord) -> Result<()> {
     let predecessor = record.predecessor();
     if let Some(device) = predecessor.read_layout()?.devices.first() {
-        bail!("{} still has pods, as that behind {device}", record.plugin);
+        bail!("{} still has pods, such as the one behind {device}", record.plugin);
     }
     predecessor.remove()?;
     predecessor.remove_direct_routes(&config.ranges)?;
@@ -158,7 +158,7 @@ fn remove_old_network(config: &Config, record: &TakeoverRecord) -> Result<()> {
     std::thread::sleep(PROPAGATION_DELAY);
     if predecessor.is_present()? {
         bail!(
-            "{} still runs on this node, and makes its devices again: delete its DaemonSet",
+            "{} still runs on this node, and recreates its interfaces: delete its DaemonSet",
             record.plugin
         );
     }

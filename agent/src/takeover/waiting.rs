@@ -77,7 +77,7 @@ pub(crate) async fn run(
         if let Err(error) = join_mesh(&for_mesh, identity).await {
             // An obstacle to the takeover, such as a port in use, may also prevent the mesh from
             // starting.
-            tracing::warn!("other nodes cannot ask this one how far it is: {error:#}");
+            tracing::warn!("other nodes cannot query this node's takeover progress: {error:#}");
         }
     });
     let for_watch = Arc::clone(&agent);
@@ -110,10 +110,10 @@ async fn watch_old_network(agent: &StartingBackend) {
                 }
             }
             Ok(None) => {
-                agent.request_restart("nothing is in the way any more".to_owned());
+                agent.request_restart("nothing blocks startup anymore".to_owned());
                 return std::future::pending().await;
             }
-            Err(error) => tracing::warn!("the other network was not looked at: {error}"),
+            Err(error) => tracing::warn!("cannot check the old network: {error}"),
         }
     }
 }
@@ -147,7 +147,7 @@ async fn join_mesh(agent: &Arc<StartingBackend>, identity: Identity) -> Result<(
         result = participate => result,
         () = persist_peers(config, &mesh) => Ok(()),
         () = mesh.closed() => {
-            agent.request_restart("nobody is heard any more".to_owned());
+            agent.request_restart("the mesh has stopped".to_owned());
             std::future::pending().await
         }
     }

@@ -120,9 +120,11 @@ pub(crate) async fn query_view<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<T, String> {
     match query_json(app, node, request, timeout).await {
-        Ok(json) => serde_json::from_slice(&json).map_err(|error| format!("bad answer: {error}")),
+        Ok(json) => {
+            serde_json::from_slice(&json).map_err(|error| format!("invalid response: {error}"))
+        }
         Err(QueryError::OlderVersion) => {
-            Err("its agent is of an older version, or not at work yet".to_owned())
+            Err("its agent runs an older version, or is not ready yet".to_owned())
         }
         Err(QueryError::Failed(why)) => Err(why),
     }
@@ -141,12 +143,13 @@ impl Service for ViewService {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
             let failed = |message: String| Failure { code: Failure::INTERNAL, message };
-            let app = self.0.upgrade().ok_or_else(|| failed("the agent is ending".to_owned()))?;
+            let app =
+                self.0.upgrade().ok_or_else(|| failed("the agent is shutting down".to_owned()))?;
             let ViewQuery { json } = frame.decode()?;
             // A later release may send requests that this one does not know.
             let request: ViewRequest = serde_json::from_slice(&json).map_err(|_| Failure {
                 code: Failure::UNKNOWN_KIND,
-                message: "this question is not known here".to_owned(),
+                message: "unsupported view request".to_owned(),
             })?;
             if request.is_private() {
                 require_key(&app.mesh)?;

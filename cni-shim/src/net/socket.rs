@@ -146,7 +146,7 @@ impl Socket {
         };
         self.inner
             .send(batch.bytes().bytes(), 0)
-            .map_err(|error| failed("take netlink requests", &error))?;
+            .map_err(|error| failed("accept netlink requests", &error))?;
         let mut pending = (0..batch.0.len()).filter(|index| batch.has_terminator(*index)).count();
         while pending > 0 {
             self.receive.clear();

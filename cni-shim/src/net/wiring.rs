@@ -86,7 +86,7 @@ fn query_links(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView
 /// Returns the link with this name, if it exists.
 pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<LinkView>, KernelError> {
     let mut batch = Batch::default();
-    batch.add(message::get_link(name), 0, format!("look at {name}"));
+    batch.add(message::get_link(name), 0, format!("query {name}"));
     Ok(query_links(socket, &batch)?.into_iter().next().flatten())
 }
 
@@ -119,8 +119,8 @@ impl ExistingState {
         host_ifname: &str,
     ) -> Result<Self, KernelError> {
         let mut batch = Batch::default();
-        batch.add(message::get_link(names::BRIDGE), 0, "look at the bridge");
-        batch.add(message::get_link(host_ifname), 0, "look at the host end");
+        batch.add(message::get_link(names::BRIDGE), 0, "query the bridge");
+        batch.add(message::get_link(host_ifname), 0, "query the host-side veth");
         let mut found = query_links(host, &batch)?.into_iter();
         let (bridge, host_veth) = (found.next().flatten(), found.next().flatten());
         let routes = dump_routes(pod, AF_INET)?;
@@ -173,13 +173,13 @@ impl VethPair<'_> {
         let Self { host_ifname: name, ifname, mac, mtu, namespace } = *self;
         let mut batch = Batch::default();
         for index in stale {
-            batch.add_tolerant(message::del_link(*index), 0, "delete a left-over pair", NOT_FOUND);
+            batch.add_tolerant(message::del_link(*index), 0, "delete a stale veth pair", NOT_FOUND);
         }
         let pair = message::new_veth_pair(name, mac, mtu, ifname, namespace);
-        batch.add(pair, CREATE_NEW, format!("create the pair {name} - {ifname}"));
-        let what = format!("keep IPv6 off {name}");
+        batch.add(pair, CREATE_NEW, format!("create the veth pair {name} - {ifname}"));
+        let what = format!("disable the IPv6 link-local address on {name}");
         batch.add_tolerant(message::disable_link_local(name), 0, what, IPV6_UNAVAILABLE);
-        batch.add(message::get_link(name), 0, format!("look at {name}"));
+        batch.add(message::get_link(name), 0, format!("query {name}"));
         let results = host.exchange(&batch)?;
         *created = results.get(stale.len()).is_some_and(Result::is_ok);
         parse_host_veth(results, name)
@@ -190,7 +190,7 @@ impl VethPair<'_> {
 /// entries. A missing pair is not an error.
 pub(crate) fn delete_veth(host: &mut Socket, index: u32) -> Result<(), KernelError> {
     let mut batch = Batch::default();
-    batch.add_tolerant(message::del_link(index), 0, "delete the pair", NOT_FOUND);
+    batch.add_tolerant(message::del_link(index), 0, "delete the veth pair", NOT_FOUND);
     host.run(&batch).map(drop)
 }
 
@@ -241,7 +241,7 @@ impl Plan {
                 code::TRY_AGAIN,
                 format!("bridge {} is missing on this node", names::BRIDGE),
             )
-            .details("the agent puts it back within a second; see `agent status`"));
+            .details("the agent recreates it within a second; see `agent status`"));
         }
         let mut plan = Self { stale: Vec::new(), reuse: None, routes };
         if let Some(pod_link) = pod_link {
@@ -272,9 +272,9 @@ impl Plan {
             if end.kind != "veth" || owner.is_some_and(|key| key != *wiring.key) {
                 return Err(CniError::new(
                     code::INTERFACE_EXISTS,
-                    format!("the node has an interface {} that is not weft's", end.name),
+                    format!("the node has an interface {} that does not belong to weft", end.name),
                 )
-                .details(format!("look at it with `ip -d link show {}`", end.name)));
+                .details(format!("inspect it with `ip -d link show {}`", end.name)));
             }
             plan.stale.push(end.index);
         }
@@ -295,7 +295,7 @@ fn interface_exists_error(key: &AttachmentKey, kind: &str) -> CniError {
 fn find_host_veth(host: &mut Socket, pod_link: &LinkView) -> Result<Option<LinkView>, KernelError> {
     let Some(index) = pod_link.peer.filter(|_| pod_link.kind == "veth") else { return Ok(None) };
     let mut batch = Batch::default();
-    batch.add(message::get_link_at(index), 0, "look at the other end");
+    batch.add(message::get_link_at(index), 0, "query the veth peer");
     let other = query_links(host, &batch)?.into_iter().next().flatten();
     Ok(other.filter(|other| {
         other.kind == "veth"
@@ -326,9 +326,9 @@ impl Wiring<'_> {
         };
         if self.addresses.iter().any(IpAddr::is_ipv6) {
             enable_v6(&end.name).map_err(|error| {
-                let msg = format!("cannot turn IPv6 on for {}: {error}", end.name);
+                let msg = format!("cannot enable IPv6 on {}: {error}", end.name);
                 CniError::new(code::KERNEL, msg)
-                    .details("the pod network has IPv6, so this node's kernel must have it, too")
+                    .details("the pod CIDR includes IPv6, so this node's kernel must support it")
             })?;
         }
         let mut result = host.run(&self.host_batch(&end, plan, self.sources));
@@ -353,13 +353,13 @@ impl Wiring<'_> {
         if self.fast_path && plan.reuse.is_none() {
             // Without the qdisc, all packets take the slow path.
             let qdisc = message::new_clsact_qdisc(end.index);
-            let what = format!("make a place for programs at {name}");
+            let what = format!("add a clsact qdisc to {name}");
             batch.add_tolerant(qdisc, CREATE_NEW, what, CLSACT_UNAVAILABLE);
         }
         batch.add(message::set_up(end.index), 0, format!("bring {name} up"));
         for address in self.addresses {
             let neighbor = message::new_neighbor(end.index, *address, self.mac);
-            batch.add(neighbor, UPSERT, format!("add neighbour {address} for {name}"));
+            batch.add(neighbor, UPSERT, format!("add neighbor {address} for {name}"));
             // Replaces any route to an earlier pod with this address, on any link.
             let source = sources.iter().find(|own| own.is_ipv4() == address.is_ipv4()).copied();
             let route = message::new_host_route(end.index, *address, source);
@@ -416,7 +416,7 @@ impl Wiring<'_> {
             let what = format!("add {address} to {ifname}");
             batch.add(message::new_address(link, *address), UPSERT, what);
             let gateway = gateway(*address);
-            let what = format!("add neighbour {gateway} on {ifname}");
+            let what = format!("add neighbor {gateway} on {ifname}");
             batch.add(message::new_neighbor(link, gateway, self.gateway_mac), UPSERT, what);
             // The route to the gateway is for users and tools that expect it. weft's own routes do
             // not need it.
@@ -429,7 +429,7 @@ impl Wiring<'_> {
                     ALREADY_EXISTS,
                 );
             } else {
-                let what = format!("let {address} in by {ifname}");
+                let what = format!("add the local route for {address} on {ifname}");
                 batch.add(message::new_local_route(link, *address), UPSERT, what);
             }
         }
@@ -444,7 +444,7 @@ impl Wiring<'_> {
             batch.add_tolerant(route.message(link), flags, what, tolerated);
         }
         for route in &routing.fallback {
-            let what = format!("add the spare route to {} on {ifname}", route.dst);
+            let what = format!("add the fallback route to {} on {ifname}", route.dst);
             batch.add_tolerant(route.fallback_message(link), CREATE_NEW, what, ALREADY_EXISTS);
         }
         for (source, table) in &routing.rules {
@@ -489,7 +489,7 @@ impl Wiring<'_> {
         let mut neighbors = Vec::new();
         if others.iter().any(to_gateway) {
             let mut batch = Batch::default();
-            batch.add(message::get_neighbors(), NLM_F_DUMP, "list the container's neighbours");
+            batch.add(message::get_neighbors(), NLM_F_DUMP, "list the container's neighbors");
             neighbors.extend(
                 pod.run(&batch)?.iter().flatten().filter_map(|r| NeighborView::parse(&r.payload)),
             );

@@ -89,9 +89,10 @@ fn wire(
     let wiring = Wiring {
         key: &env.key,
         host_ifname: &attachment.host_ifname,
-        mac: parse_mac(&attachment.mac).ok_or_else(|| invalid_response("its mac is not one"))?,
+        mac: parse_mac(&attachment.mac)
+            .ok_or_else(|| invalid_response("its mac is not a valid MAC address"))?,
         gateway_mac: parse_mac(&attachment.gateway_mac)
-            .ok_or_else(|| invalid_response("its gateway_mac is not one"))?,
+            .ok_or_else(|| invalid_response("its gateway_mac is not a valid MAC address"))?,
         mtu: mtu(conf, attachment)?,
         addresses: &attachment.addresses,
         sources: &attachment.sources,
@@ -100,7 +101,7 @@ fn wire(
         host_ports: !conf.port_mappings.is_empty(),
         alias: alias
             .to_text()
-            .ok_or_else(|| invalid_response("its addresses do not fit the alias"))?,
+            .ok_or_else(|| invalid_response("its addresses do not fit in the interface alias"))?,
         bandwidth: conf.bandwidth,
         fast_path: conf.fast_path && conf.bandwidth.ingress_rate == 0,
     };
@@ -119,7 +120,7 @@ fn wire(
         sandbox.run(|| ["lo", &env.key.ifname].into_iter().try_for_each(enable_v6))?;
     }
     let link = host_veth.peer.ok_or_else(|| {
-        CniError::new(code::KERNEL, format!("{} has no other end", host_veth.name))
+        CniError::new(code::KERNEL, format!("{} has no veth peer", host_veth.name))
     })?;
     let routes = wiring.wire_pod(&mut pod_socket, &plan, link)?;
     Ok(outcome(env, conf, &wiring, &host_veth, &routes))
@@ -131,8 +132,10 @@ fn is_usable(address: &IpAddr) -> bool {
 }
 
 fn invalid_response(why: &str) -> CniError {
-    CniError::new(code::REJECTED, format!("the agent's answer cannot be used: {why}"))
-        .details("agent and plugin may be of different versions; the agent installs the plugin when it starts")
+    CniError::new(code::REJECTED, format!("the agent's response is invalid: {why}")).details(
+        "the agent and the plugin may be different versions; the agent installs the plugin \
+             when it starts",
+    )
 }
 
 fn mtu(conf: &Conf, attachment: &Attachment) -> Result<u32, CniError> {
@@ -144,9 +147,12 @@ fn mtu(conf: &Conf, attachment: &Attachment) -> Result<u32, CniError> {
     }
     Err(CniError::new(
         code::INVALID_CONFIG,
-        format!("mtu {requested} must be from {min_mtu} to the network's {}", attachment.mtu),
+        format!(
+            "mtu {requested} must be between {min_mtu} and the network's MTU, {}",
+            attachment.mtu
+        ),
     )
-    .details("correct or remove \"mtu\"; the network's own is MTU of the agent"))
+    .details("correct or remove \"mtu\"; the network's MTU is the agent's MTU setting"))
 }
 
 fn outcome(

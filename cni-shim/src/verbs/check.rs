@@ -16,7 +16,7 @@ use crate::net::{
 use crate::netns::Sandbox;
 
 fn failed(msg: String) -> CniError {
-    CniError::new(code::CHECK_FAILED, msg).details("restart the pod if this stays")
+    CniError::new(code::CHECK_FAILED, msg).details("restart the pod if this persists")
 }
 
 pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError> {
@@ -35,7 +35,7 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
     };
     match host_veth {
         Some(host_veth) => check_host(&mut host, &host_veth, &pod_link, &addresses, &mut problems)?,
-        None => problems.push(format!("host end {name} is gone")),
+        None => problems.push(format!("the host-side veth {name} is gone")),
     }
     if !problems.is_empty() {
         return Err(failed(problems.join("; ")));
@@ -116,15 +116,21 @@ fn check_lease(env: &Env, agent: &Agent, addresses: &[IpAddr]) -> Result<(), Cni
     let lease = match agent.attachment(&env.key) {
         // Runtimes recreate a pod if CHECK fails, and this pod works without the agent.
         Err(error) if error.is_unavailable() => {
-            let _ = writeln!(std::io::stderr(), "weft: {error}; {} is well without it", env.key);
+            let _ = writeln!(
+                std::io::stderr(),
+                "weft: {error}; the interfaces of {} are intact, skipping the lease check",
+                env.key
+            );
             return Ok(());
         }
         lease => {
-            lease?.ok_or_else(|| failed(format!("the agent knows no attachment {}", env.key)))?
+            lease?.ok_or_else(|| failed(format!("the agent has no attachment {}", env.key)))?
         }
     };
     match addresses.iter().find(|address| !lease.addresses.contains(address)) {
-        Some(address) => Err(failed(format!("the agent does not hold {address} for {}", env.key))),
+        Some(address) => {
+            Err(failed(format!("the agent has no lease of {address} for {}", env.key)))
+        }
         None => Ok(()),
     }
 }
@@ -159,7 +165,7 @@ fn check_pod(
         batch.add(message, NLM_F_DUMP, what);
         pod.run(&batch).map(|replies| replies.into_iter().flatten().collect::<Vec<_>>())
     };
-    let neighbors: Vec<_> = dump(get_neighbors(), "list neighbours")?
+    let neighbors: Vec<_> = dump(get_neighbors(), "list neighbors")?
         .iter()
         .filter_map(|r| NeighborView::parse(&r.payload))
         .collect();
@@ -173,7 +179,7 @@ fn check_pod(
             .any(|n| n.link == pod_link.index && n.permanent && n.address == gateway)
         {
             problems.push(format!(
-                "{} has lost its gateway's neighbour entry {gateway}",
+                "{} has lost the neighbor entry for its gateway {gateway}",
                 pod_link.name
             ));
         }
@@ -189,7 +195,7 @@ fn check_pod(
         });
         if !found {
             problems.push(format!(
-                "the container has lost the route to {} by {}",
+                "the container has lost the route to {} on {}",
                 expected.dst, pod_link.name
             ));
         }
@@ -206,7 +212,7 @@ fn check_host(
 ) -> Result<(), CniError> {
     let name = &host_veth.name;
     if host_veth.peer != Some(pod_link.index) || pod_link.peer != Some(host_veth.index) {
-        problems.push(format!("{name} is not the other end of {}", pod_link.name));
+        problems.push(format!("{name} is not the veth peer of {}", pod_link.name));
     }
     if !host_veth.up {
         problems.push(format!("{name} is down"));
@@ -220,7 +226,7 @@ fn check_host(
         batch.add(
             get_neighbor(host_veth.index, *address),
             0,
-            format!("look up neighbour {address}"),
+            format!("look up neighbor {address}"),
         );
         let mut results = host.exchange(&batch)?.into_iter();
         let full = if address.is_ipv4() { 32 } else { 128 };
@@ -231,7 +237,7 @@ fn check_host(
         }
         let neighbor = replies().find_map(|reply| NeighborView::parse(&reply.payload));
         if !neighbor.is_some_and(|n| n.permanent && n.mac == pod_link.mac) {
-            problems.push(format!("the node has lost the neighbour entry of {address}"));
+            problems.push(format!("the node has lost the neighbor entry for {address}"));
         }
     }
     Ok(())

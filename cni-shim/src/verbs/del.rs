@@ -17,11 +17,11 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
         // batch.
         Ok(()) => release_marker::remove(&run_dir(conf), &env.key),
         Err(error) => {
-            log(&format!("{error}; removing {} without it", env.key));
+            log(&format!("{error}; removing {} without the agent", env.key));
             clear_kernel(&env.key);
             if let Err(error) = release_marker::write(&run_dir(conf), &env.key) {
                 // The agent's sweep also finds leases without an interface, only later.
-                log(&format!("cannot leave a note for the agent: {error}"));
+                log(&format!("cannot write the release marker for the agent: {error}"));
             }
         }
     }
@@ -35,7 +35,7 @@ pub(crate) fn clear_kernel(key: &AttachmentKey) {
         .map_err(|error| error.to_string())
         .and_then(|mut socket| clear_with(&mut socket, key).map_err(|error| error.to_string()));
     if let Err(error) = cleared {
-        log(&format!("cannot remove all of {key}: {error}"));
+        log(&format!("cannot completely remove {key}: {error}"));
     }
 }
 

@@ -12,9 +12,8 @@ pub(crate) fn run(conf: &Conf, agent: &Agent) -> Result<(), CniError> {
         return Ok(());
     }
     let keep = conf.valid_attachments.clone().ok_or_else(|| {
-        CniError::new(code::INVALID_CONFIG, "GC without cni.dev/valid-attachments").details(
-            "an empty list would mean that no container is left; a missing one means nothing",
-        )
+        CniError::new(code::INVALID_CONFIG, "GC without cni.dev/valid-attachments")
+            .details("the list is required; an empty list means that no container is left")
     })?;
     // The agent frees the addresses, and continues after errors.
     let reply = agent.gc(&conf.name, keep)?;

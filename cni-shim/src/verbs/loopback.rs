@@ -29,7 +29,7 @@ pub(crate) fn run(env: &Env, conf: &Conf) -> Result<String, CniError> {
             match link_named(&mut sandbox.run(Socket::open)?, DEVICE)? {
                 Some(link) if link.up => Ok(String::new()),
                 _ => Err(CniError::new(code::CHECK_FAILED, format!("{DEVICE} is down"))
-                    .details("restart the pod if this stays")),
+                    .details("restart the pod if this persists")),
             }
         }
         _ => Ok(String::new()),

@@ -275,7 +275,7 @@ impl Node {
     /// Retries STATUS until it succeeds. The agent has only 160 ms to respond, and a busy machine
     /// may take longer.
     pub(crate) fn wait_status_ok(&self) {
-        eventually("a yes in time", || self.call("STATUS").output().status.success());
+        eventually("STATUS succeeds", || self.call("STATUS").output().status.success());
     }
 
     /// Retries STATUS until the agent reports in time that it is not ready, and returns the error
@@ -283,7 +283,7 @@ impl Node {
     /// different error.
     pub(crate) fn wait_status_error(&self, code: u32) -> Value {
         let mut error = Value::Null;
-        eventually("a no in time", || {
+        eventually("STATUS reports that the agent is not ready", || {
             let output = self.call("STATUS").output();
             error = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let message = error["msg"].as_str().unwrap_or_default();

@@ -27,7 +27,7 @@ impl ConfigError {
             given_as: given_as.to_owned(),
             variable: var.name,
             message: format!(
-                "{given_as}=`{shown}` is not usable{why}; expected {}, for example {}",
+                "{given_as}=`{shown}` is invalid{why}; expected {}, for example {}",
                 var.format, var.example
             ),
         }

@@ -28,8 +28,8 @@ pub fn parse_keys(text: &str) -> Parsed<Vec<String>> {
     // Earlier versions sign with the first line, even if it is a comment.
     keys.extend(lines.first().filter(|line| is_comment(line)));
     if keys.is_empty() {
-        let what = if lines.is_empty() { "" } else { ", but other variables" };
-        return Err(format!("there is no key in it{what}"));
+        let what = if lines.is_empty() { "" } else { ", only other variables" };
+        return Err(format!("it contains no key{what}"));
     }
     Ok(keys.into_iter().map(str::to_owned).collect())
 }
@@ -93,7 +93,7 @@ pub fn accepted_keys(keys: &[String]) -> Vec<String> {
 
 /// Reads and parses the keys in a file.
 pub fn read_key_file(env: &dyn Env, path: &Path) -> Result<Vec<String>, String> {
-    let bytes = env.read_file(path).map_err(|error| format!("it cannot be read ({error})"))?;
+    let bytes = env.read_file(path).map_err(|error| format!("cannot read the file ({error})"))?;
     parse_keys(&decode_key_text(&bytes)?)
 }
 
@@ -103,12 +103,12 @@ pub fn decode_key_text(bytes: &[u8]) -> Result<String, String> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return match text.trim_end_matches(['\0', '\r', '\n']).contains('\0') {
             false => Ok(text.to_owned()),
-            true => Err("there are zero bytes in it, as in UTF-16: save it as UTF-8".to_owned()),
+            true => Err("it contains NUL bytes and may be UTF-16: save it as UTF-8".to_owned()),
         };
     }
     match text_encoding::decode(bytes) {
         DecodedText { text, has_bom: true, malformed: false, .. } => Ok(text),
-        _ => Err("it is not text in UTF-8: save it as UTF-8".to_owned()),
+        _ => Err("it is not valid UTF-8: save it as UTF-8".to_owned()),
     }
 }
 
@@ -120,38 +120,44 @@ pub fn key_warnings(keys: &[String]) -> Vec<String> {
         return warnings;
     }
     if keys.is_empty() {
-        warnings.push("there is a comment only, which therefore is the cluster key".to_owned());
+        warnings.push(
+            "it contains only a comment, so the comment is used as the cluster key".to_owned(),
+        );
     } else if !comments.is_empty() {
         warnings.push(
-            "to nodes with an earlier version of weft, the comment in the first line is a cluster \
-             key, so it is accepted from existing members. Move it below the key once all nodes \
-             have this version"
+            "earlier versions of weft treat the comment on the first line as a cluster key, so \
+             it is accepted from existing members. Move it below the key once all nodes run this \
+             version"
                 .to_owned(),
         );
     }
     if keys.first().is_some_and(|key| bare_key(key).starts_with('#')) {
         warnings.push(
-            "the cluster key begins with `#`: if that is to be a comment, put a space behind it"
+            "the cluster key starts with `#`: if the line is meant as a comment, add a space \
+             after the `#`"
                 .to_owned(),
         );
     }
     if keys.iter().any(|key| bare_key(key) != *key) {
         warnings.push(
-            "there is something around a cluster key: a byte-order mark, quotes, blanks or a name. \
-             That does no harm, but to nodes with an earlier version of weft it is part of the key"
+            "a cluster key has a byte-order mark, quotes, whitespace or a variable name around \
+             it. This version ignores them, but earlier versions of weft treat them as part of \
+             the key"
                 .to_owned(),
         );
     }
     if keys.iter().any(|key| bare_key(key).contains(" #")) {
         warnings.push(
-            "` #` and what follows it belong to the cluster key: a comment needs a line of its own"
+            "` #` and the text after it are part of the cluster key: put comments on a separate \
+             line"
                 .to_owned(),
         );
     }
     if keys.iter().any(|key| bare_key(key).len() < MIN_STRONG_KEY_LEN) {
         warnings.push(format!(
-            "a cluster key is shorter than {MIN_STRONG_KEY_LEN} characters: whoever a node calls can guess it \
-             offline; `openssl rand -hex 32` makes a good one"
+            "a cluster key is shorter than {MIN_STRONG_KEY_LEN} characters: any host that a node \
+             connects to can brute-force it offline; generate a strong key with `openssl rand \
+             -hex 32`"
         ));
     }
     warnings
@@ -256,7 +262,7 @@ mod tests {
             decode_key_text(&utf16(u16::to_le_bytes, "")).unwrap_err().contains("save it as UTF-8")
         );
         assert!(decode_key_text(b"schl\xfcssel").unwrap_err().contains("save it as UTF-8"));
-        assert_eq!(parse_keys(" \n\u{feff}\r\n").unwrap_err(), "there is no key in it");
+        assert_eq!(parse_keys(" \n\u{feff}\r\n").unwrap_err(), "it contains no key");
         assert!(parse_keys("MTU=1400").unwrap_err().contains("other variables"));
     }
 
@@ -267,10 +273,10 @@ mod tests {
         assert!(
             warnings(&format!("# of site B\n{KEY}")).contains("accepted from existing members")
         );
-        assert!(warnings("# of site B").contains("a comment only"));
-        assert!(warnings("#the-key-of-site-B-and-C").contains("put a space behind it"));
-        assert!(warnings(&format!("{KEY} ")).contains("something around"));
+        assert!(warnings("# of site B").contains("only a comment"));
+        assert!(warnings("#the-key-of-site-B-and-C").contains("add a space after the `#`"));
+        assert!(warnings(&format!("{KEY} ")).contains("a variable name around it"));
         assert!(warnings("sesame").contains("shorter than 20"));
-        assert!(warnings(&format!("{KEY} # of site B")).contains("a line of its own"));
+        assert!(warnings(&format!("{KEY} # of site B")).contains("on a separate line"));
     }
 }

@@ -336,13 +336,14 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let ranges = r.get("IPALLOC_RANGE", Vec::new(), value::ranges);
     for net in ranges.iter().filter(|net| !value::is_private(net)) {
         r.warnings.push(format!(
-            "IPALLOC_RANGE={net} is not for private use: pods cannot reach Internet hosts in it"
+            "IPALLOC_RANGE={net} is not a private range: pods cannot reach Internet hosts in it"
         ));
     }
     let (password, password_file) = read_cluster_keys(r);
     if !r.keyword("NO_MASQ_LOCAL", SWITCH) {
         r.warnings.push(
-            "NO_MASQ_LOCAL=0 has no effect: weft never hides a client's address from a pod"
+            "NO_MASQ_LOCAL=0 has no effect: weft always preserves the client's source address \
+             for traffic to pods"
                 .to_owned(),
         );
     }
@@ -351,7 +352,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     if !http_addr.ip().is_loopback() {
         r.warnings.push(format!("HTTP_ADDR={http_addr} can be reached from other machines"));
     }
-    let probes = ("that of probes", weft_proto::names::PROBE_PORT);
+    let probes = ("the probe port", weft_proto::names::PROBE_PORT);
     let mesh_port = r.get("MESH_PORT", weft_proto::names::MESH_PORT, |text| {
         value::distinct_port(text, &[probes])
     });
@@ -370,9 +371,9 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let weave_password = Source::Env("WEAVE_PASSWORD".to_owned());
     if encryption == EncryptionMode::Off && r.values.iter().any(|v| v.source == weave_password) {
         r.warnings.push(
-            "WEAVE_PASSWORD does not encrypt pods' packets, as it did with Weave Net: it protects \
-             the agents' own messages only. ENCRYPTION does: set it to `prefer` on every node, then \
-             to `require`"
+            "WEAVE_PASSWORD does not encrypt pod traffic, unlike in Weave Net: it only protects \
+             messages between agents. To encrypt pod traffic, set ENCRYPTION to `prefer` on \
+             every node, then to `require`"
                 .to_owned(),
         );
     }
@@ -484,7 +485,7 @@ fn read_cluster_keys(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
         Ok(Some((read_key_file(env, &path)?, path)))
     });
     if !direct.is_empty() && from_file.is_some() {
-        r.warnings.push("PASSWORD_FILE is not used: PASSWORD is set too".to_owned());
+        r.warnings.push("PASSWORD_FILE is ignored because PASSWORD is also set".to_owned());
     }
     let (keys, file) = match from_file.filter(|_| direct.is_empty()) {
         Some((keys, file)) => (keys, Some(file)),
@@ -497,8 +498,8 @@ fn read_cluster_keys(r: &mut Reader<'_>) -> (Vec<String>, Option<PathBuf>) {
     if let Some(file) = file.as_ref().filter(|file| env.is_public(file)) {
         let file = file.display();
         r.warnings.push(format!(
-            "PASSWORD_FILE: other users of this machine can read {file}, and whoever has the cluster \
-             key can join: `chmod 600 {file}`"
+            "PASSWORD_FILE: other users of this machine can read {file}, and anyone with the \
+             cluster key can join the cluster; run `chmod 600 {file}`"
         ));
     }
     (keys, file)
@@ -519,7 +520,12 @@ fn node_name(r: &mut Reader<'_>) -> String {
         Err(_) if already_reported => host,
         Err(_) => {
             if let Some(var) = var("NODE_NAME") {
-                r.errors.push(ConfigError::new(var, "NODE_NAME", &host, "it is the host name"));
+                r.errors.push(ConfigError::new(
+                    var,
+                    "NODE_NAME",
+                    &host,
+                    "the value defaults to the host name",
+                ));
             }
             host
         }

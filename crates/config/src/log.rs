@@ -69,12 +69,12 @@ pub(super) fn parse_targets(text: &str) -> Parsed<Targets> {
             },
             Some((target, level)) => match level.parse::<LevelFilter>() {
                 Ok(level) => (target, level),
-                Err(_) => return Err(format!("`{level}` is no level")),
+                Err(_) => return Err(format!("`{level}` is not a log level")),
             },
         };
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_:-.".contains(c);
         if target.is_empty() || !target.chars().all(is_allowed) {
-            return Err(format!("`{target}` is no part of a program"));
+            return Err(format!("`{target}` is not a valid log target"));
         }
         Ok(all.with_target(resolve_target(target), level))
     })
@@ -127,7 +127,7 @@ mod tests {
         // Same behavior as other programs that read `RUST_LOG`.
         assert_eq!(parse_targets(",").unwrap().default_level(), Some(L::ERROR));
         assert_eq!(parse_targets("hyper=warn").unwrap().default_level(), None);
-        assert_eq!(parse_targets("a=loud").unwrap_err(), "`loud` is no level");
+        assert_eq!(parse_targets("a=loud").unwrap_err(), "`loud` is not a log level");
         assert!(parse_targets("weft[=debug").is_err() && parse_targets("=debug").is_err());
         for level in ["error", "warn", "info", "debug", "trace"] {
             assert!(parse_targets(&default_filter(level)).is_ok(), "{level}");

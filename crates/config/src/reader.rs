@@ -28,8 +28,8 @@ impl<'a> Reader<'a> {
             let text = self.env.get(name)?;
             if let Some(service) = linked_service(name, &text) {
                 self.warnings.push(format!(
-                    "{name} is ignored: Kubernetes has set it for a Service called `{service}`; \
-                     `enableServiceLinks: false` on the pod ends that"
+                    "{name} is ignored: Kubernetes injected it for a Service called `{service}`; \
+                     set `enableServiceLinks: false` on the pod to prevent this"
                 ));
                 return None;
             }
@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
         };
         if let Some(path) = words::before_comment(text).filter(|_| text.starts_with('/')) {
             self.warnings.push(format!(
-                "{}: what follows {path} belongs to the path; if it is a comment, remove it",
+                "{}: the text after {path} is part of the path; if it is a comment, remove it",
                 var.name
             ));
         }

@@ -151,7 +151,7 @@ fn each_invalid_value_is_reported_with_its_variable() {
         for value in *values {
             for name in std::iter::once(&var.name).chain(var.aliases) {
                 let errors = Config::parse(&env_with(name, value), &Flags::new())
-                    .expect_err(&format!("{name}={value:?} was taken"));
+                    .expect_err(&format!("{name}={value:?} was accepted"));
                 let text = errors.to_string();
                 assert_eq!(errors.0.len(), 1, "{name}={value:?}: {text}");
                 assert!(text.starts_with(&format!("{name}=`")), "{text}");
@@ -234,7 +234,7 @@ fn the_documentation_names_every_variable() {
     for row in page.lines().filter_map(|line| line.strip_prefix("| `")) {
         let name = row.split('`').next().unwrap_or_default();
         let known = VARS.iter().any(|var| var.name == name || var.aliases.contains(&name));
-        assert!(known, "docs/configuration.md explains {name}, which is no variable");
+        assert!(known, "docs/configuration.md documents {name}, which is not a variable");
     }
 }
 
@@ -317,7 +317,7 @@ fn common_mistakes_get_specific_hints() {
         ("METRICS_ADDR", "6782", "`:6782` means every address"),
         ("QUARANTINE", "30", "no unit"),
         ("ENCRYPTION", "true", "`prefer` and `require`"),
-        ("MTU", "\"1400", "MTU=`\"1400` is not usable"),
+        ("MTU", "\"1400", "MTU=`\"1400` is invalid"),
     ] {
         let error = parse([(name, value)]).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
@@ -346,7 +346,10 @@ fn service_link_variables_are_ignored() {
             config.warnings
         );
         let flags = Flags::from([(name, link.to_owned())]);
-        assert!(Config::parse(&MapEnv::new([]), &flags).is_err(), "nobody else has set that");
+        assert!(
+            Config::parse(&MapEnv::new([]), &flags).is_err(),
+            "Kubernetes never injects a flag"
+        );
     }
     let config = parse([("MESH_PORT", "udp://10.96.7.7:80")]).unwrap();
     assert!(config.warnings[0].contains("Service called `mesh`"), "{:?}", config.warnings);
@@ -367,7 +370,7 @@ fn values_accepted_by_earlier_versions_stay_valid() {
     assert_eq!(config.peers, ["edge-", "10-0-0-1", "192.0.2.1-a"]);
     assert_eq!(config.mtu, None);
     assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
-    assert!(config.warnings[0].contains("what follows /disk belongs to the path"));
+    assert!(config.warnings[0].contains("the text after /disk is part of the path"));
 }
 
 #[test]
@@ -444,7 +447,7 @@ fn weave_password_without_encryption_warns() {
         let key = (name, "0123456789abcdef0123");
         let config = parse([key, ("ENCRYPTION", encryption)]).unwrap();
         config.warnings.iter().any(|w| {
-            w.contains("does not encrypt pods' packets") && w.contains("ENCRYPTION does: set it")
+            w.contains("does not encrypt pod traffic") && w.contains("set ENCRYPTION to `prefer`")
         })
     };
     assert!(warns("WEAVE_PASSWORD", "off") && !warns("PASSWORD", "off"));
@@ -464,7 +467,7 @@ fn encryption_rejects_direct_routing_and_port_conflicts() {
     let port = rejection(&[("ENCRYPTION_PORT", "7000"), ("MESH_PORT", "7000")]);
     assert!(port.starts_with("ENCRYPTION_PORT=`7000`") && port.contains("also MESH_PORT"));
     assert!(rejection(&[("VXLAN_PORT", "6786")]).contains("also VXLAN_PORT"));
-    assert!(rejection(&[("ENCRYPTION_PORT", "6785")]).contains("probes"));
+    assert!(rejection(&[("ENCRYPTION_PORT", "6785")]).contains("the probe port"));
     // With encryption off, configurations that predate it stay valid.
     let off = parse([("MESH_PORT", "6786"), ("DIRECT_ROUTING", "1")]).unwrap();
     assert_eq!((off.encryption, off.encryption_port), (EncryptionMode::Off, 6786));

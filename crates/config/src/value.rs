@@ -52,13 +52,13 @@ pub enum LogFormat {
 pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
     let nets = split_list(text).map(parse_range).collect::<Parsed<Vec<_>>>()?;
     if nets.is_empty() {
-        return Err("there is no network in it".to_owned());
+        return Err("it contains no CIDR".to_owned());
     }
     for v4 in [true, false] {
         if nets.iter().filter(|n| n.addr().is_ipv4() == v4).count() > 1 {
             let family = if v4 { "IPv4" } else { "IPv6" };
             return Err(format!(
-                "more than one {family} range; `agent grow` adds others, not this"
+                "more than one {family} range; use `agent grow` to add further ranges"
             ));
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
 /// overlap a reserved range.
 pub fn parse_range(text: &str) -> Result<IpNet, String> {
     let net = text.parse().ok().or_else(|| parse_with_netmask(text));
-    let net: IpNet = net.ok_or_else(|| format!("`{}` is not a network", escape_excerpt(text)))?;
+    let net: IpNet = net.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(text)))?;
     if net.addr() != net.network() {
         return Err(format!("host bits are set; the network is {}", net.trunc()));
     }
@@ -146,7 +146,7 @@ pub(super) fn init(text: &str) -> Parsed<IpallocInit> {
         ("seed", Some(list)) => {
             let names: Vec<String> = split_list(list).map(str::to_owned).collect();
             if names.is_empty() || names.iter().any(|n| node_name(n).is_err() && !is_target(n)) {
-                return Err("the list is empty, or a name in it malformed".to_owned());
+                return Err("the list is empty or contains a malformed name".to_owned());
             }
             let mut sorted = names.clone();
             sorted.sort();
@@ -173,7 +173,7 @@ pub(super) fn integer_in_range(text: &str, low: u64, high: u64) -> Parsed<u64> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match text.parse::<u64>() {
         Ok(n) if digits && (low..=high).contains(&n) => Ok(n),
-        Ok(n) if digits => Err(format!("{n} is out of bounds")),
+        Ok(n) if digits => Err(format!("{n} is out of range")),
         _ => Err("not a number".to_owned()),
     }
 }
@@ -210,7 +210,7 @@ fn invalid_target_reason(word: &str) -> String {
     }
     match word.rsplit_once(':') {
         Some((host, port)) if host.parse::<Ipv6Addr>().is_ok() => {
-            format!("lacks brackets: write [{host}]:{port}")
+            format!("is missing brackets: write [{host}]:{port}")
         }
         _ => "is not a host or host:port".to_owned(),
     }
@@ -223,8 +223,8 @@ pub(super) fn ambiguous_port_warning(target: &str, port: u16) -> Option<String> 
     let both = [host, target].iter().all(|text| text.parse::<Ipv6Addr>().is_ok());
     both.then(|| {
         format!(
-            "`{target}` is taken for an address: for port {port} of {host} write [{host}]:{port}; \
-             [{target}] ends this warning"
+            "`{target}` is parsed as an IPv6 address without a port: for port {port} of {host} \
+             write [{host}]:{port}; write [{target}] to silence this warning"
         )
     })
 }
@@ -274,7 +274,7 @@ pub(super) fn node_name(text: &str) -> Parsed<String> {
 pub(super) fn expose_ip(text: &str, ranges: &[IpNet]) -> Parsed<Option<IpNet>> {
     let net = if let Ok(address) = text.parse::<IpAddr>() {
         let Some(range) = ranges.iter().find(|r| r.contains(&address)) else {
-            return Err("outside IPALLOC_RANGE it needs a prefix length".to_owned());
+            return Err("an address outside IPALLOC_RANGE needs a prefix length".to_owned());
         };
         IpNet::new(address, range.prefix_len()).map_err(|_| String::new())?
     } else {
@@ -293,7 +293,7 @@ pub(super) fn node_ip(text: &str) -> Parsed<Option<IpAddr>> {
 fn require_unicast(address: IpAddr) -> Parsed<()> {
     let broadcast = matches!(address, IpAddr::V4(v4) if v4.is_broadcast());
     if address.is_unspecified() || address.is_multicast() || broadcast {
-        return Err(format!("{address} is not the address of a host"));
+        return Err(format!("{address} is not a unicast address"));
     }
     Ok(())
 }
@@ -303,7 +303,7 @@ pub(super) fn listen_addr(text: &str) -> Parsed<Option<SocketAddr>> {
         "off" => Ok(None),
         _ => {
             if text.bytes().all(|b| b.is_ascii_digit()) {
-                return Err(format!("no address; `:{text}` means every address"));
+                return Err(format!("the address is missing; `:{text}` means every address"));
             }
             // As in Weave Net, `:6782` listens on all addresses.
             match text.strip_prefix('*').unwrap_or(text).strip_prefix(':') {
@@ -320,7 +320,9 @@ pub(super) fn listen_addr(text: &str) -> Parsed<Option<SocketAddr>> {
 pub(super) fn http_addr(text: &str, remote: bool) -> Parsed<SocketAddr> {
     if text.starts_with('/') {
         // Weave Net accepts the path of a Unix socket here.
-        return Err("the API has a socket file in any case: `agent.sock` in RUN_DIR".to_owned());
+        return Err(
+            "the API is always also served on a Unix socket: `agent.sock` in RUN_DIR".to_owned()
+        );
     }
     let address = socket_addr(text)?;
     if !address.ip().is_loopback() && !remote {
@@ -339,7 +341,7 @@ fn socket_addr(text: &str) -> Parsed<SocketAddr> {
     };
     let address: SocketAddr = text.parse().map_err(|_| String::new())?;
     if address.port() == 0 {
-        return Err("with port 0 it would be another port each time".to_owned());
+        return Err("port 0 would select a different port on every start".to_owned());
     }
     Ok(address)
 }
@@ -382,7 +384,7 @@ fn parse_duration_part(text: &str) -> Parsed<Duration> {
     // Fails for months, which have no fixed length.
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let length = length.map_err(|_| String::new())?;
-    Duration::try_from(length).map_err(|_| "it is less than nothing".to_owned())
+    Duration::try_from(length).map_err(|_| "the duration is negative".to_owned())
 }
 
 /// Parses the encryption mode. `direct` is true if direct routing is enabled, which conflicts with
@@ -392,11 +394,12 @@ pub(super) fn encryption(text: &str, direct: bool) -> Parsed<EncryptionMode> {
         "off" => return Ok(EncryptionMode::Off),
         "prefer" => EncryptionMode::Prefer,
         "require" => EncryptionMode::Require,
-        _ => return Err("`prefer` and `require` are the ways of turning it on".to_owned()),
+        _ => return Err("the values that enable encryption are `prefer` and `require`".to_owned()),
     };
     if direct {
-        return Err("DIRECT_ROUTING is on, and goes past the encryption: one of them must be off"
-            .to_owned());
+        return Err(
+            "DIRECT_ROUTING is on and would bypass encryption: turn one of them off".to_owned()
+        );
     }
     Ok(mode)
 }
@@ -413,10 +416,10 @@ pub(super) fn distinct_port(text: &str, taken: &[(&str, u16)]) -> Parsed<u16> {
 /// Parses `https://HOST[:PORT]`. Also accepts `http`, for tests and local proxies.
 pub(super) fn api_server(text: &str) -> Parsed<String> {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let Some(rest) = rest else { return Err("it begins with neither https:// nor http://".into()) };
+    let Some(rest) = rest else { return Err("it must start with https:// or http://".into()) };
     let host = rest.strip_suffix('/').unwrap_or(rest);
     if host.contains(['/', '@', '?', '#']) {
-        return Err("there is more in it than a host and a port".to_owned());
+        return Err("the URL may contain only a host and a port".to_owned());
     }
     is_target(host)
         .then(|| text.trim_end_matches('/').to_owned())

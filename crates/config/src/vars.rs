@@ -101,7 +101,7 @@ pub const VARS: &[Var] = &[
     Var::new(
         "IPALLOC_RANGE",
         names::DEFAULT_RANGE,
-        "a network in CIDR form, at least 4 addresses; a comma list of one per family",
+        "a CIDR with at least 4 addresses, or one per address family separated by a comma",
     )
     .alias(&["WEAVE_IPALLOC_RANGE"])
     .help("the pod CIDR; on Kubernetes, the default is the cluster's own if it can be discovered"),
@@ -112,19 +112,19 @@ pub const VARS: &[Var] = &[
     )
     .alias(&["WEAVE_IPALLOC_INIT"])
     .example("consensus=3")
-    .help("how a new cluster is founded"),
+    .help("how a new cluster is bootstrapped"),
     Var::new("MTU", "auto", "auto (or 0), or a number from 576 to 65535").words(&["auto"])
         .alias(&["WEAVE_MTU"])
         .example("1450")
-        .help("MTU of pod interfaces; auto: underlay minus overhead"),
+        .help("MTU of pod interfaces; auto: the underlay MTU minus the encapsulation overhead"),
     Var::new("KUBE_PEERS", "", "HOST or HOST:PORT, separated by spaces or commas")
         .alias(&["WEAVE_PEERS", "WEAVE_KUBE_PEERS"])
         .example("10.0.0.1,10.0.0.2:6783")
-        .help("addresses of other nodes; if set, Kubernetes is not asked"),
+        .help("addresses of other nodes; if set, peers are not discovered through Kubernetes"),
     Var::new("CONN_LIMIT", "200", "a number from 0 (no limit) to 100000").words(&["0"])
         .alias(&["WEAVE_CONN_LIMIT"])
-        .help("most connections to peers"),
-    Var::new("PASSWORD", "", "at least one non-blank line; the first signs, all are accepted")
+        .help("maximum number of peer connections"),
+    Var::new("PASSWORD", "", "at least one non-blank line; the first is used for signing, all are accepted")
         .alias(&["WEAVE_PASSWORD"])
         .example("a long random text")
         .secret()
@@ -132,41 +132,44 @@ pub const VARS: &[Var] = &[
     Var::new("PASSWORD_FILE", "", "path of a readable file with the key, or with one key per line")
         .alias(&["WEAVE_PASSWORD_FILE"])
         .example("/etc/weft/password")
-        .help("file with the cluster key"),
+        .help("file that contains the cluster key"),
     Var::new("EXPECT_NPC", "1", BOOL).words(SWITCH)
         .alias(&["WEAVE_EXPECT_NPC"])
-        .help("enforce NetworkPolicy, where there is an API server"),
+        .help("enforce NetworkPolicy if there is an API server"),
     Var::new("POLICY_UNKNOWN", "deny", "deny or allow").words(&["deny", "allow"])
         .example("allow")
-        .help("what a pod may do while its labels are not known, if any policy could apply"),
+        .help("how to treat a pod's traffic while its labels are unknown, if any policy could apply"),
     Var::new("POLICY_ESTABLISHED", "drop", "drop or keep").words(&["drop", "keep"])
         .example("keep")
-        .help("what becomes of established connections that a change of policy forbids"),
+        .help("what happens to established connections that a policy change denies"),
     Var::new("EXPOSE_IP", "", "an IP address, with or without prefix length")
         .alias(&["WEAVE_EXPOSE_IP"])
         .example("10.32.0.1/12")
-        .help("this node's own overlay address; default: allocated"),
+        .help("this node's own overlay address; default: allocated automatically"),
     Var::new("METRICS_ADDR", names::METRICS_ADDR, LISTEN).words(&["off"])
         .alias(&["WEAVE_METRICS_ADDR"])
-        .help("where /metrics is served"),
+        .help("listen address for /metrics"),
     Var::new("STATUS_ADDR", "off", LISTEN).words(&["off"])
         .alias(&["WEAVE_STATUS_ADDR"])
         .example("10.0.0.1:6782")
-        .help("where the read-only routes are served besides HTTP_ADDR"),
+        .help("listen address for the read-only API routes, in addition to HTTP_ADDR"),
     Var::new("STATUS_UI", "off", "off, nodes or all").words(&["off", "nodes", "all"])
-        .help("the page at STATUS_ADDR, for whoever reaches it; nodes: without pods and flows"),
+        .help("serve the web UI at STATUS_ADDR to anyone who can reach it; nodes: omit pods and \
+             flows"),
     Var::new("FLOW_METRICS", "0", "a number from 0 to 1000").words(&["0"])
         .example("50")
-        .help("so many of the busiest flows are in /metrics, with names of pods and services"),
+        .help("number of busiest flows to export in /metrics, labeled with pod and service names"),
     Var::new("NO_MASQ_LOCAL", "1", BOOL).words(SWITCH)
         .alias(&["WEAVE_NO_MASQ_LOCAL"])
-        .help("keep the client's address towards pods; 0 is taken, but weft never hides it"),
+        .help("preserve the client's source address for traffic to pods; 0 is accepted, but weft \
+             always preserves it"),
     Var::new("FORWARD_ACCEPT", "auto", "auto or off").words(AUTO)
         .example("off")
-        .help("auto: where iptables' FORWARD chain drops by default, keep two rules there that accept pod traffic"),
+        .help("auto: if the iptables FORWARD chain drops by default, maintain two rules in it that \
+             accept pod traffic"),
     Var::new("FAST_PATH", "auto", "auto or off").words(AUTO)
         .example("off")
-        .help("auto: busy connections between pods skip the host's network stack, by eBPF"),
+        .help("auto: use eBPF to bypass the host's network stack for busy connections between pods"),
     Var::new("MASQUERADE", "on", "on or off").words(&["on", "off"])
         .example("off")
         .help("SNAT traffic that leaves the pod CIDR to the node's address; off: your network must route the pod CIDR"),
@@ -175,40 +178,46 @@ pub const VARS: &[Var] = &[
         .help("destinations that see the pod's own address instead of the node's"),
     Var::new("MASQUERADE_PORTS", "random", "random or keep").words(&["random", "keep"])
         .example("keep")
-        .help("keep: towards the outside, pods keep their source port where it is free, as WebRTC and STUN want it"),
+        .help("keep: preserve a pod's source port for egress traffic if it is free, as WebRTC and \
+             STUN expect"),
     Var::new("HTTP_ADDR", names::HTTP_ADDR, "ADDRESS:PORT on a loopback address")
         .alias(&["WEAVE_HTTP_ADDR"])
-        .help("where the local API is served"),
+        .help("listen address of the local API"),
     Var::new("HTTP_ALLOW_REMOTE", "0", BOOL).words(SWITCH)
-        .help("lets HTTP_ADDR be other than loopback: whoever reaches it and has the token controls this node"),
+        .help("allow a non-loopback HTTP_ADDR: anyone who can reach it and has the token controls \
+             this node"),
     Var::new("API_CALLERS", "token", "token or any").words(&["token", "any"])
         .example("any")
-        .help("who may use Weave's routes under /ip: holders of the token, or any local process"),
+        .help("which callers may use Weave Net's routes under /ip: only those with the token, or \
+             any local process"),
     Var::new("NODE_NAME", "", "at most 253 letters, digits, dots, dashes, underscores")
         .alias(&["HOSTNAME"])
         .example("worker-1")
         .help("this node's name; default: the host name"),
     Var::new("NODE_IP", "", "a unicast IP address")
         .example("192.0.2.1")
-        .help("this node's underlay address; default: the Node's InternalIP, else found by route"),
+        .help("this node's underlay address; default: the Node's InternalIP, or else detected from \
+             the routing table"),
     Var::new("UPLINK", "", "interface names, patterns with * and ?, or CIDRs, separated by spaces or commas")
         .example("eth1,ens*,192.168.0.0/24")
         .help("selects the interface for traffic between nodes; the first entry that matches wins, and overrides NODE_IP"),
-    Var::new("STATE_DIR", names::STATE_DIR, DIR).help("identity and ledger of this one node; must survive reboots, and does not belong in a machine image"),
-    Var::new("RUN_DIR", names::RUN_DIR, DIR).help("leases and token; must vanish with a reboot"),
+    Var::new("STATE_DIR", names::STATE_DIR, DIR).help("directory for this node's identity and ledger; must persist across reboots, and must \
+         not be included in a machine image"),
+    Var::new("RUN_DIR", names::RUN_DIR, DIR).help("directory for leases and the API token; must be cleared on reboot"),
     Var::new("MESH_PORT", "6783", "a port number from 1 to 65535, other than 6785")
         .help("UDP port of the mesh"),
     Var::new("VXLAN_PORT", "6784", "a port number from 1 to 65535, other than MESH_PORT and 6785")
         .help("UDP port of the overlay"),
     Var::new("DIRECT_ROUTING", "0", BOOL).words(SWITCH)
-        .help("no encapsulation towards nodes on the same link"),
+        .help("route to nodes on the same link without encapsulation"),
     Var::new("DETOURS", "1", BOOL).words(SWITCH)
-        .help("where a tunnel fails, packets go through a third node; and this node relays for others"),
+        .help("send packets through a third node when a tunnel fails, and relay for other nodes"),
     Var::new("ENCRYPTION", "off", "off, prefer or require").words(&["off", "prefer", "require"])
         .example("prefer")
-        .help("encrypt pods' packets between nodes; prefer: where the other node does so too, require: always"),
+        .help("encrypt pod traffic between nodes; prefer: if the other node also has it enabled, \
+             require: always"),
     Var::new("ENCRYPTION_PORT", "6786", "a port number from 1 to 65535, other than MESH_PORT, VXLAN_PORT and 6785")
-        .help("UDP port of encrypted packets"),
+        .help("UDP port for encrypted traffic"),
     Var::new("CNI_CONF_DIR", "/etc/cni/net.d", "an absolute path, or empty: do not install").words(&[""])
         .allow_empty()
         .help("where the CNI configuration is written"),
@@ -219,53 +228,58 @@ pub const VARS: &[Var] = &[
     Var::new("TAKEOVER", "off", "off, wait, on, undo or finish")
         .words(&["off", "wait", "on", "undo", "finish"])
         .example("wait")
-        .help("whether a node that has flannel, Canal or Weave Net changes over with its running pods; wait: when `agent takeover` says so"),
+        .help("whether a node migrates from flannel, Canal or Weave Net with its pods running; \
+             wait: only once `agent takeover` is run"),
     Var::new("OLD_CNI_CONF_DIR", "", DIR)
         .example("/var/lib/rancher/k3s/agent/etc/cni/net.d")
-        .help("for TAKEOVER: the runtime's CNI configuration directory until the old network is disabled, if that is not CNI_CONF_DIR"),
+        .help("for TAKEOVER: the runtime's CNI configuration directory until the previous CNI \
+             plugin is disabled, if that is not CNI_CONF_DIR"),
     Var::new("OLD_CNI_BIN_DIR", "", DIR)
         .example("/var/lib/rancher/k3s/data/cni")
-        .help("for TAKEOVER: the runtime's CNI plugin directory until the old network is disabled, if that is not CNI_BIN_DIR"),
+        .help("for TAKEOVER: the runtime's CNI plugin directory until the previous CNI plugin is \
+             disabled, if that is not CNI_BIN_DIR"),
     Var::new("CNI_CACHE_DIR", "/var/lib/cni", DIR)
-        .help("where container runtimes note who has which interface: read for TAKEOVER"),
+        .help("for TAKEOVER: the directory in which container runtimes record which container owns \
+             which interface"),
     Var::new("KUBERNETES", "auto", "auto or off").words(AUTO)
         .example("off")
         .help("auto: use the API server if KUBECONFIG is set or this is a pod with a service account"),
     Var::new("KUBECONFIG", "", DIR)
         .example("/etc/kubernetes/weft.conf")
-        .help("file that says where the API server is and who asks; default: the pod's service account"),
+        .help("kubeconfig file with the API server address and credentials; default: the pod's \
+             service account"),
     Var::new("KUBE_APISERVER", "", "https://HOST:PORT")
         .example("https://192.0.2.1:6443")
-        .help("another address of the API server: one that needs no kube-proxy"),
+        .help("overrides the API server address, for example with one that works without kube-proxy"),
     Var::new("KUBERNETES_SERVICE_HOST", "", "a host name or an IP address")
         .example("10.96.0.1")
         .help("address of the API server's service; set by the kubelet"),
     Var::new("KUBERNETES_SERVICE_PORT", "443", PORT)
         .help("port of the API server's service; set by the kubelet"),
     Var::new("POD_NAMESPACE", "kube-system", "a namespace")
-        .help("where ConfigMap and Secret `weft` are kept"),
-    Var::new("LOG_FORMAT", "text", "text or json").words(&["text", "json"]).example("json").help("form of the log"),
+        .help("namespace of the `weft` ConfigMap and Secret"),
+    Var::new("LOG_FORMAT", "text", "text or json").words(&["text", "json"]).example("json").help("log output format"),
     Var::new("LOG_LEVEL", "info", "error, warn, info, debug or trace")
         .alias(&["WEAVE_LOG_LEVEL"])
         .example("debug")
-        .help("how much is logged; RUST_LOG says it more finely and wins"),
+        .help("log verbosity; RUST_LOG gives finer control and takes precedence"),
     Var::new("RUST_LOG", "", "filter directives: LEVEL or TARGET=LEVEL, comma separated")
         .example("info,weft_agent::mesh=debug")
-        .help("how much is logged, per part"),
+        .help("log verbosity per component"),
     Var::new("QUARANTINE", "10m", DURATION)
-        .help("how long an evicted node's blocks rest before reuse"),
+        .help("how long an evicted node's blocks stay unused before they are reassigned"),
     Var::new("LEASE_COOLDOWN", "30s", DURATION)
-        .help("how long a freed address rests before reuse"),
-    Var::ignored("HAIRPIN_MODE", "a pod always reaches itself through a service")
+        .help("how long a released address stays unused before it is reassigned"),
+    Var::ignored("HAIRPIN_MODE", "a pod can always reach itself through a service")
         .alias(&["WEAVE_HAIRPIN_MODE"])
         .example("true"),
-    Var::ignored("IPTABLES_BACKEND", "weft talks to nftables itself").example("nft"),
+    Var::ignored("IPTABLES_BACKEND", "weft programs nftables directly").example("nft"),
     Var::ignored("CHECKPOINT_DISABLE", "weft never phones home").example("1"),
     Var::ignored("INIT_CONTAINER", "no init container is needed").example("true"),
     Var::ignored("WEAVE_NO_FASTDP", "there is one data path, in the kernel").example("1"),
-    Var::ignored("HOST_ROOT", "host directories are named one by one").example("/host"),
+    Var::ignored("HOST_ROOT", "each host directory is configured separately").example("/host"),
     Var::ignored("DB_PREFIX", "see STATE_DIR").example("/weavedb/weave-net"),
-    Var::ignored("EXTRA_ARGS", "weaver's own flags do not exist here")
+    Var::ignored("EXTRA_ARGS", "weft does not support weaver's flags")
         .example("--log-level=debug")
         // The flags may include `--password`.
         .secret(),

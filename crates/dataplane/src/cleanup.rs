@@ -136,7 +136,7 @@ fn remove_rules(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
     }
     transaction::remove_legacy_bridge_table(&mut nft);
     let accepts_error = |e: NetlinkError| DataplaneError::Nftables {
-        what: "remove the accepts from iptables' FORWARD chain".to_owned(),
+        what: "remove weft's accept rules from iptables' FORWARD chain".to_owned(),
         why: e,
     };
     let found = forward_chains::observe(&mut nft, &[]).map_err(accepts_error)?;
@@ -157,7 +157,7 @@ fn remove_objects(keep_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError
     if keep_pods {
         observed.pod_routes.clear();
     } else if let Err(e) = reaper::reap(&pod_link_indexes(&observed)) {
-        errors.push(netlink_error("delete the pods' host ends", &e));
+        errors.push(netlink_error("delete host-side veths", &e));
     }
     let mut indexes: Indexes =
         observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();

@@ -37,15 +37,19 @@ pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
     let work = move || match delete_stale_entries(&new, &old) {
         Ok(0) => {}
         Ok(count) => {
-            tracing::info!(count, "UDP connections ended: their host port has moved or is gone");
+            tracing::info!(
+                count,
+                "deleted UDP conntrack entries of host ports that were moved or removed"
+            );
         }
         Err(error) => tracing::warn!(
             %error,
-            "UDP clients that keep sending may still be led where their host port led before"
+            "cannot delete stale conntrack entries; active UDP clients may still be forwarded to \
+             the previous target of a host port"
         ),
     };
     if let Err(error) = std::thread::Builder::new().name("ports-ct".to_owned()).spawn(work) {
-        tracing::warn!(%error, "cannot start a thread to end UDP connections to host ports");
+        tracing::warn!(%error, "cannot start the thread that deletes stale UDP conntrack entries of host ports");
     }
 }
 
@@ -120,7 +124,7 @@ mod tests {
         assert!(is_stale_for(entry, port), "never translated");
         assert!(
             is_stale_for(UdpEntry { reply_src: ip(8), ..entry }, port),
-            "to a pod that was there before"
+            "points to the previous pod"
         );
         assert!(!is_stale_for(UdpEntry { reply_src: ip(9), ..entry }, port));
         assert!(!is_stale_for(UdpEntry { port: 53, ..entry }, port));
@@ -132,8 +136,8 @@ mod tests {
         // The host port was removed.
         assert!(
             UdpEntry { reply_src: ip(9), ..entry }.is_stale(&[], &[port]),
-            "to the pod that had it"
+            "points to the former owner"
         );
-        assert!(!entry.is_stale(&[], &[port]), "to a process of the node");
+        assert!(!entry.is_stale(&[], &[port]), "points to a host process");
     }
 }

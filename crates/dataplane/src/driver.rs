@@ -180,9 +180,9 @@ impl Driver {
             stop: false,
             sockets: Sockets {
                 route_events: Events::open(Source::Route)
-                    .map_err(open_error("listen to links and routes"))?,
+                    .map_err(open_error("subscribe to link and route events"))?,
                 nft_events: Events::open(Source::Nftables)
-                    .map_err(open_error("listen to nftables"))?,
+                    .map_err(open_error("subscribe to nftables events"))?,
                 kernel: Kernel::open().map_err(open_error("open a route socket"))?,
                 nft,
                 wakeup,
@@ -543,7 +543,7 @@ impl Driver {
             {
                 conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
                 self.cache.rules.elements = desired_elements;
-                return Ok(Some("elements of the rule set"));
+                return Ok(Some("restore nftables ruleset elements"));
             }
             // The cached state was outdated. The full replacement below does not depend on it.
         }
@@ -553,7 +553,7 @@ impl Driver {
         conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
         self.cache.rules =
             ObservedRules { table: self.target.ruleset.table.clone(), elements: desired_elements };
-        Ok(Some("rule set"))
+        Ok(Some("restore nftables ruleset"))
     }
 
     /// Returns the indexes of weft's devices and the underlay devices.
@@ -602,17 +602,18 @@ fn underlay_conditions(
         found.push(condition(
             Reason::MtuTooSmall,
             format!("overlay MTU {} ({}) is below {min_mtu}", mtu.value, mtu.source),
-            "raise the MTU of the underlay device; if the variable MTU is set, unset it",
+            "raise the MTU of the underlay interface; if the environment variable MTU is set, \
+             unset it",
         ));
     }
     if facts.underlay.is_empty() {
         let (message, hint) = match configured {
             Some(address) => (
                 format!("the underlay address {address} is not on this node"),
-                "give it back to the node; without NODE_IP the agent follows a new one by itself. \
-                 If NODE_IP names it: correct that and restart the agent, or take it out of a \
-                 DaemonSet, where it counts for every node. With UPLINK, give that interface an \
-                 address",
+                "restore the address on this node; without NODE_IP the agent switches to a new \
+                 address automatically. If NODE_IP is set to it, correct NODE_IP and restart the \
+                 agent, or remove NODE_IP from the DaemonSet, where it applies to every node. If \
+                 UPLINK is set, assign an address to that interface",
             ),
             None => (
                 "no underlay address found on this node".to_owned(),

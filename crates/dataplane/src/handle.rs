@@ -122,7 +122,7 @@ impl Dataplane {
             let what = what.to_owned();
             move |e: std::io::Error| DataplaneError::Netlink { what, why: e.into() }
         };
-        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("make a wake-up pipe"))?;
+        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("create the wake-up pipe"))?;
         let shared = Arc::new(Shared {
             inbox: Mutex::default(),
             report: Mutex::default(),

@@ -13,7 +13,7 @@ use super::tunnels::is_tunnel;
 use weft_netlink::socket::NetlinkError;
 
 /// Hint for an error whose message already explains the problem.
-pub const RETRY_HINT: &str = "see the message; weft tries again by itself";
+pub const RETRY_HINT: &str = "see the error message; weft retries automatically";
 
 /// Returns a hint that applies to any operation.
 fn generic_hint(errno: i32) -> Option<&'static str> {
@@ -23,10 +23,10 @@ fn generic_hint(errno: i32) -> Option<&'static str> {
              `hostNetwork: true`)"
         }
         EMFILE | ENFILE => {
-            "too many files are open: raise the limit of the agent (`LimitNOFILE`) or of the host \
+            "too many open files: raise the limit of the agent (`LimitNOFILE`) or of the host \
              (`sysctl fs.file-max`)"
         }
-        ENOMEM | ENOBUFS => "this machine has no memory left for it: see `free -m` and `dmesg`",
+        ENOMEM | ENOBUFS => "the host is out of memory: see `free -m` and `dmesg`",
         _ => return None,
     })
 }
@@ -35,7 +35,7 @@ fn generic_hint(errno: i32) -> Option<&'static str> {
 pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
     match errno {
         EAFNOSUPPORT | EPROTONOSUPPORT => {
-            Some("something keeps netlink from the agent: a seccomp profile, or gVisor")
+            Some("the agent's access to netlink is blocked, by a seccomp profile or by gVisor")
         }
         _ => generic_hint(errno),
     }
@@ -46,10 +46,10 @@ pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
 pub(crate) fn nftables_hint(errno: i32) -> Option<&'static str> {
     match errno {
         ENOENT | EOPNOTSUPP | EAFNOSUPPORT | EPROTONOSUPPORT => Some(
-            "this kernel lacks a part of nftables. On the host, `modprobe -a nf_tables \
-             nft_chain_nat nft_ct nft_nat nft_masq nft_fib_inet` names the one that is missing. After \
-             an update of the kernel, reboot; else install its package of extra modules, or take a \
-             kernel that was built with it",
+            "this kernel lacks an nftables module. On the host, `modprobe -a nf_tables \
+             nft_chain_nat nft_ct nft_nat nft_masq nft_fib_inet` shows which one is missing. If \
+             the kernel was just updated, reboot; otherwise install its extra modules package, \
+             or use a kernel that was built with the module",
         ),
         _ => generic_hint(errno),
     }
@@ -61,22 +61,22 @@ pub(crate) fn op_condition(error: &OpError) -> Condition {
     let in_use = [EADDRINUSE, EEXIST].contains(&errno);
     let hint = match &error.op {
         Op::AddLink(name, _) | Op::SetLink(name, _) if is_tunnel(name) && in_use => {
-            "another VXLAN device or program uses the port: find it with `ip -d link show type \
-             vxlan` and `ss -ulnp`, or set VXLAN_PORT on every node"
+            "another VXLAN device or process is using the port: find it with `ip -d link show \
+             type vxlan` and `ss -ulnp`, or set VXLAN_PORT on every node"
         }
         Op::AddLink(..) if generic_hint(errno).is_none() => {
-            "load the modules bridge and vxlan (`modprobe vxlan`). If there are none for the kernel \
-             that runs: after an update of the kernel, reboot; else install its package of extra \
-             modules (Debian, Ubuntu: linux-modules-extra-$(uname -r); Fedora and its kin: \
-             kernel-modules-extra)"
+            "load the bridge and vxlan modules (`modprobe vxlan`). If they are missing for the \
+             running kernel, reboot if the kernel was just updated; otherwise install its extra \
+             modules package (Debian, Ubuntu: linux-modules-extra-$(uname -r); Fedora and \
+             derivatives: kernel-modules-extra)"
         }
         Op::AddAddr(_, net) if net.addr().is_ipv6() && errno == EOPNOTSUPP => {
-            "this kernel was started without IPv6, which the pod network has: take ipv6.disable=1 from \
-             its command line (/proc/cmdline), and reboot"
+            "the pod CIDR includes IPv6, but this kernel was booted with IPv6 disabled: remove \
+             ipv6.disable=1 from the kernel command line (/proc/cmdline) and reboot"
         }
         Op::SetNexthop(..) if errno == EOPNOTSUPP => {
-            "this kernel has neither lightweight tunnels (CONFIG_LWTUNNEL) nor nexthop objects: take \
-             Linux 5.15 or later"
+            "this kernel supports neither lightweight tunnels (CONFIG_LWTUNNEL) nor nexthop \
+             objects: use Linux 5.15 or later"
         }
         _ => generic_hint(errno).unwrap_or(RETRY_HINT),
     };
@@ -157,6 +157,9 @@ mod tests {
         assert!(netlink.contains("LimitNOFILE") && !netlink.contains("CAP_NET_ADMIN"), "{netlink}");
         let interrupted = NetlinkError::interrupted();
         let why = DataplaneError::Netlink { what: "read links".to_owned(), why: interrupted };
-        assert!(why.to_string().ends_with("the list changed while it was read"), "{why}");
+        assert!(
+            why.to_string().ends_with("netlink dump interrupted by a concurrent change"),
+            "{why}"
+        );
     }
 }

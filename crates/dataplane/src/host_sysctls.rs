@@ -25,7 +25,7 @@ pub type OriginalSysctls = BTreeMap<String, String>;
 pub fn read(run_dir: &Path) -> Option<OriginalSysctls> {
     files::read_json_or_none(
         &run_dir.join(FILE_NAME),
-        "what parameters were before weft is not known",
+        "the sysctl values from before weft was installed are unknown",
     )
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn record_originals(run_dir: Option<&Path>, ops: &[Op], observed: &Ob
     if known.as_ref() != Some(&originals)
         && let Err(error) = files::replace_json(&run_dir.join(FILE_NAME), &originals)
     {
-        tracing::warn!(%error, "`agent cleanup` will not know what the host's parameters were");
+        tracing::warn!(%error, "cannot record the host's original sysctl values; `agent cleanup` will not know them");
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
         };
         let first =
             sysctls(&[("net/ipv4/ip_forward", "0"), ("net/ipv4/conf/weft-vx/rp_filter", "1")]);
-        assert_eq!(merge_originals(None, false, &first), None, "an earlier version was here");
+        assert_eq!(merge_originals(None, false, &first), None, "an older release ran first");
         let known = merge_originals(None, true, &first).unwrap();
         assert_eq!(known, sysctls(&[("net/ipv4/ip_forward", "0")]));
         let later =

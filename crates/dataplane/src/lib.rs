@@ -162,7 +162,8 @@ pub enum DataplaneError {
     },
     /// The configured MTU is below the minimum.
     #[error(
-        "MTU {value} is too small: the overlay needs at least {MIN_MTU4}; unset MTU to have it found out"
+        "MTU {value} is too small: the overlay needs at least {MIN_MTU4}; unset MTU to \
+         autodetect it"
     )]
     MtuTooSmall {
         /// The configured MTU.

@@ -520,17 +520,17 @@ impl std::fmt::Display for Op {
             Self::AddLink(name, _) => write!(f, "create link {name}"),
             Self::SetMac(name, _) => write!(f, "set address of link {name}"),
             Self::SetLink(name, spec) => write!(f, "set link {name} up, mtu {}", spec.mtu),
-            Self::SetHostVeth(name, _) => write!(f, "set host end {name}"),
+            Self::SetHostVeth(name, _) => write!(f, "configure host-side veth {name}"),
             Self::DelAddr(dev, net) => write!(f, "delete address {net} from {dev}"),
             Self::AddAddr(dev, net) => write!(f, "add address {net} to {dev}"),
             Self::AddPlaceholder(dev) => write!(f, "add address {PLACEHOLDER_ADDR} to {dev}"),
-            Self::DelNeigh(dev, ip) => write!(f, "delete neighbour {ip} on {dev}"),
-            Self::SetNeigh(dev, ip, _) => write!(f, "set neighbour {ip} on {dev}"),
+            Self::DelNeigh(dev, ip) => write!(f, "delete neighbor {ip} on {dev}"),
+            Self::SetNeigh(dev, ip, _) => write!(f, "set neighbor {ip} on {dev}"),
             Self::DelFdb(dev, mac) => {
-                write!(f, "delete forwarding entry {} from {dev}", format_mac(*mac))
+                write!(f, "delete FDB entry {} from {dev}", format_mac(*mac))
             }
             Self::SetFdb(dev, mac, end) => {
-                write!(f, "set forwarding entry {} to {end} on {dev}", format_mac(*mac))
+                write!(f, "set FDB entry {} to {end} on {dev}", format_mac(*mac))
             }
             Self::DelNexthop(id) => write!(f, "delete nexthop {id}"),
             Self::SetNexthop(id, nexthop) => match &nexthop.via {

@@ -28,11 +28,14 @@ pub(crate) fn check_configured_mtu(
     }
     Some(condition(
         Reason::MtuTooLarge,
-        format!("MTU is set to {configured}; {device} carries {mtu}, so {max_mtu} at most"),
+        format!(
+            "MTU is set to {configured}, but {device} has an MTU of {mtu}, which allows at most \
+             {max_mtu}"
+        ),
         &format!(
-            "take MTU away from all agents, in Kubernetes by `kubectl -n kube-system set env \
-             daemonset/weft MTU-`, then restart the pods; or, if the whole network between the nodes \
-             carries it, raise the MTU of {device} to {}",
+            "unset MTU on all agents (on Kubernetes: `kubectl -n kube-system set env \
+             daemonset/weft MTU-`), then restart the pods; or, if the whole underlay supports \
+             it, raise the MTU of {device} to {}",
             configured.saturating_add(encap_bytes)
         ),
     ))
@@ -74,7 +77,10 @@ mod tests {
         for configured in [9000, 1500, 1451] {
             let found = condition_for(Some(configured), &ethernet, EncryptionMode::Off).unwrap();
             assert_eq!((&found.reason, found.health), (&Reason::MtuTooLarge, Health::Degraded));
-            assert!(found.message.contains("eth0 carries 1500, so 1450 at most"), "{found:?}");
+            assert!(
+                found.message.contains("eth0 has an MTU of 1500, which allows at most 1450"),
+                "{found:?}"
+            );
         }
         assert_eq!(condition_for(Some(1450), &ethernet, EncryptionMode::Off), None);
         assert_eq!(condition_for(None, &ethernet, EncryptionMode::Off), None);
@@ -82,10 +88,10 @@ mod tests {
         assert_eq!(
             condition_for(Some(9000), &[], EncryptionMode::Off),
             None,
-            "nothing is known of the network"
+            "the underlay MTU is unknown"
         );
         let encrypted = condition_for(Some(1450), &ethernet, EncryptionMode::Prefer).unwrap();
-        assert!(encrypted.message.ends_with("1390 at most"), "{encrypted:?}");
+        assert!(encrypted.message.ends_with("at most 1390"), "{encrypted:?}");
         assert!(encrypted.hint.ends_with("to 1560"), "{encrypted:?}");
     }
 }

@@ -45,9 +45,12 @@ pub(crate) fn add_peers<'a>(
         if facts.underlay.iter().any(|own| own.addr() == peer.underlay) {
             out.conditions.push(condition(
                 Reason::PeerIsSelf,
-                format!("peer {node} says its address is {}, which is this node's", peer.underlay),
-                "give every node an address of its own (on Kubernetes the kubelet's --node-ip); \
-                 take NODE_IP out of a DaemonSet, where it counts for every node",
+                format!(
+                    "peer {node} advertises the address {}, which belongs to this node",
+                    peer.underlay
+                ),
+                "give every node a unique address (on Kubernetes: the kubelet's --node-ip); \
+                 remove NODE_IP from the DaemonSet, where it applies to every node",
             ));
             continue;
         }
@@ -55,7 +58,7 @@ pub(crate) fn add_peers<'a>(
             if !out.ranges.iter().any(|range| range.contains(block)) {
                 out.conditions.push(condition(
                     Reason::BlockOutsideRange,
-                    format!("block {block} of peer {node} is outside the pod network"),
+                    format!("block {block} of peer {node} is outside the pod CIDR"),
                     "set the same IPALLOC_RANGE on every node",
                 ));
                 continue;

@@ -121,7 +121,10 @@ fn foreign_links(observed: &Observed, conditions: &mut Vec<Condition>) -> BTreeS
                 // Without the bridge no pod can start.
                 if name == BRIDGE { Health::Broken } else { Health::Degraded },
                 Reason::ForeignDevice,
-                format!("device {name} exists and is not ours ({:?})", link.kind),
+                format!(
+                    "device {name} already exists and does not belong to weft ({:?})",
+                    link.kind
+                ),
                 format!("rename or delete it: `ip link del {name}`"),
             ));
         }
@@ -481,7 +484,9 @@ fn plan_peer_objects(
     for route in foreign {
         out.conditions.push(condition(
             Reason::RouteOverlap,
-            format!("{route} is inside the pod network: its packets do not reach pods"),
+            format!(
+                "{route} is inside the pod CIDR, so the packets that it matches do not reach pods"
+            ),
             &format!("remove it: `ip route del {}`", route.net),
         ));
     }
@@ -489,8 +494,11 @@ fn plan_peer_objects(
     {
         out.conditions.push(condition(
             Reason::RangeOverlap,
-            format!("address {net} of {dev} is inside the pod network: a pod may have it, too"),
-            &format!("give {dev} an address outside the pod network"),
+            format!(
+                "address {net} of {dev} is inside the pod CIDR, so it may also be assigned to a \
+                 pod"
+            ),
+            &format!("give {dev} an address outside the pod CIDR"),
         ));
     }
 }

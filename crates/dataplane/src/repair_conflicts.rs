@@ -21,13 +21,13 @@ const MAX_LISTED_REPAIRS: usize = 3;
 const MAX_TRACKED_REPAIRS: usize = 1024;
 
 /// Hint for a conflict with unknown software.
-const GENERIC_HINT: &str = "find and stop it: `nft monitor` names the process that changes rules, `ip -ts monitor \
-     all` shows what else goes when. Network managers must leave the devices weft, weft-vx and weft*, \
-     and routes of protocol 117, alone";
+const GENERIC_HINT: &str = "find and stop that program: `nft monitor` shows which process changes rules, and `ip -ts \
+     monitor all` shows what else is removed and when. Network managers must ignore the devices \
+     weft, weft-vx and weft*, and routes with protocol 117";
 /// Hint for a DHCP client that adds default routes through pod veths. The line is inserted first
 /// because dhcpcd only honors it above the per-interface sections.
-const DHCP_HINT: &str = "a client of DHCP takes pods' interfaces for network cards: keep it from devices called \
-     weft*. If it is dhcpcd: `sed -i '1i denyinterfaces weft*' /etc/dhcpcd.conf && systemctl restart \
+const DHCP_HINT: &str = "a DHCP client is treating pod interfaces as NICs: configure it to ignore devices named \
+     weft*. For dhcpcd: `sed -i '1i denyinterfaces weft*' /etc/dhcpcd.conf && systemctl restart \
      dhcpcd`";
 
 /// Identifies a repair by its description and the index of the pod veth that it concerns, or 0. The
@@ -94,14 +94,14 @@ impl RepairConflicts {
             .collect();
         let more = match contested.len().saturating_sub(MAX_LISTED_REPAIRS) {
             0 => String::new(),
-            n => format!(", and {n} more things"),
+            n => format!(", and {n} more"),
         };
         let by_dhcp = contested.iter().any(|((what, _), _)| what.starts_with(DEL_DEFAULT_PREFIX));
         Some(condition(
             Reason::KernelFight,
             format!(
-                "another program keeps changing what weft keeps in the kernel: in the last \
-                 minute weft had to {}{more}",
+                "another program keeps changing weft's kernel objects: in the last minute weft \
+                 had to {}{more}",
                 listed.join(", ")
             ),
             if by_dhcp { DHCP_HINT } else { GENERIC_HINT },
@@ -143,7 +143,8 @@ mod tests {
         assert_eq!(conflicts.condition(at(4)), None);
         // Repairing many different objects once, as after a flush, is not a conflict.
         for n in 0..2000 {
-            conflicts.record(at(5), [route(100 + n), ("set host end wefta".to_owned(), n)]);
+            conflicts
+                .record(at(5), [route(100 + n), ("configure host-side veth wefta".to_owned(), n)]);
         }
         assert_eq!(conflicts.condition(at(5)), None);
         assert!(conflicts.repairs.len() <= MAX_TRACKED_REPAIRS);
@@ -188,7 +189,7 @@ mod tests {
         let route = PodRoute { dev: own.clone(), src: None };
         for op in [Op::SetPodRoute(net, route), Op::SetNeigh(own, net.addr(), [2; 6])] {
             let expected = Some((op.to_string(), 7));
-            assert_eq!(classify(&op, true), expected, "the next one has another index");
+            assert_eq!(classify(&op, true), expected, "the next veth has a different index");
         }
         let peer_neigh = Op::SetNeigh("weft-vx".to_owned(), net.addr(), [2; 6]);
         assert_eq!(classify(&peer_neigh, true), Some((peer_neigh.to_string(), 0)));

@@ -55,6 +55,6 @@ mod tests {
         assert!(
             since.has_lasted(2, LONG, start + LONG) && !since.has_lasted(1, LONG, start + LONG)
         );
-        assert!(!since.has_lasted(3, Duration::ZERO, start + LONG), "it is over");
+        assert!(!since.has_lasted(3, Duration::ZERO, start + LONG), "key 3 is no longer active");
     }
 }

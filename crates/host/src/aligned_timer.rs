@@ -38,8 +38,8 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let next = |ms, interval| tick_after(start, at(ms), Duration::from_millis(interval));
         assert!([1000, 1001, 1500].into_iter().all(|now| next(now, 1000) == at(2000)));
-        assert_eq!(next(1501, 1000), at(3000), "too soon for who did it just now");
-        assert_eq!(next(1000, 2000), at(2000), "those of another length come with them");
+        assert_eq!(next(1501, 1000), at(3000), "a tick less than half an interval away is skipped");
+        assert_eq!(next(1000, 2000), at(2000), "ticks of different intervals coincide");
         assert_eq!(next(2000, 2000), at(4000));
     }
 }

@@ -70,7 +70,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 pub fn read_json_if_intact<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match read_json(path) {
         Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!("{}: {e}; it counts as absent", path.display());
+            tracing::warn!("{}: {e}; the file counts as absent", path.display());
             Ok(None)
         }
         other => other,
@@ -102,7 +102,7 @@ pub fn strip_checksum(text: &[u8]) -> io::Result<&[u8]> {
     if checksum_len == 0 || stored == checksum(json) {
         return Ok(json);
     }
-    Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum does not fit"))
+    Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"))
 }
 
 const CHECKSUM_DIGITS: [u8; 2] = *b" \t";

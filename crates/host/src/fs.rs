@@ -251,7 +251,7 @@ pub fn open_simulated(path: &Path, create: bool) -> Option<io::Result<Handle>> {
 }
 
 /// Random-access I/O for databases.
-#[allow(clippy::len_without_is_empty, reason = "a database asks for the length alone")]
+#[allow(clippy::len_without_is_empty, reason = "the database only needs the length")]
 impl Handle {
     /// Returns the length of the file.
     pub fn len(&self) -> u64 {

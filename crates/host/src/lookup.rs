@@ -68,7 +68,7 @@ mod tests {
         let mut stalled = Box::pin(LOOKUPS.run(move || answer.recv().map_err(io::Error::other)));
         tokio::select! {
             biased;
-            _ = &mut stalled => panic!("nobody has answered"),
+            _ = &mut stalled => panic!("the lookup finished without a response"),
             () = std::future::ready(()) => {}
         }
         drop(stalled);

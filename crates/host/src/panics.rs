@@ -62,14 +62,14 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "ends the process: for the test above"]
+    #[ignore = "aborts the process: run as a child by the test above"]
     async fn panics() {
         abort_on_panic();
-        let request = tokio::spawn(contain_panic(async { panic!("a defect that a caller found") }));
+        let request = tokio::spawn(contain_panic(async { panic!("a bug triggered by a request") }));
         assert!(request.await.unwrap_err().is_panic());
         assert_eq!(catch_panic(|| -> u8 { panic!("a damaged file") }), None);
         println!("one request failed");
-        let _ = std::thread::spawn(|| panic!("a defect that nobody asked for")).join();
+        let _ = std::thread::spawn(|| panic!("a bug in a background thread")).join();
         println!("still alive");
     }
 }

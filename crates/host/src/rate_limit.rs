@@ -168,7 +168,7 @@ mod tests {
             resolutions += u32::from(dedup.resolve("x"));
         }
         assert!((144..=154).contains(&onsets), "{onsets}");
-        assert_eq!(onsets, resolutions, "what was said is taken back");
+        assert_eq!(onsets, resolutions, "each logged onset has a logged resolution");
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub struct NoJsonPath;
 
 impl fmt::Display for NoJsonPath {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("this program is built without JSONPath")
+        out.write_str("this binary was built without JSONPath support")
     }
 }
 

@@ -125,7 +125,10 @@ impl Access {
                 builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
             }
             Trust::System => builder.with_native_roots().map_err(|e| {
-                format!("it has no certificate authority, and this machine trusts none: {e}")
+                format!(
+                    "no certificate authority is configured, and the system trust store has \
+                     none: {e}"
+                )
             })?,
             Trust::SkipVerify => {
                 let provider = Arc::clone(builder.crypto_provider());
@@ -194,7 +197,7 @@ fn join_url(base: &Uri, path: Option<&PathAndQuery>) -> Result<Uri, hyper::http:
 /// Builds the header value for `Authorization: Bearer TOKEN`.
 pub(crate) fn bearer(token: &str) -> Result<HeaderValue, AccessError> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", token.trim()))
-        .map_err(|_| "the token has bytes that no header can have".to_owned())?;
+        .map_err(|_| "the token contains bytes that are invalid in an HTTP header".to_owned())?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -223,7 +226,7 @@ impl TokenFile {
 
     fn read(path: &PathBuf) -> Result<HeaderValue, AccessError> {
         let describe =
-            |why: &dyn std::fmt::Display| format!("its token, {}: {why}", path.display());
+            |why: &dyn std::fmt::Display| format!("token file {}: {why}", path.display());
         let token = std::fs::read_to_string(path).map_err(|e| describe(&e))?;
         // The process that rotates the token may have truncated the file and not yet written it.
         if token.trim().is_empty() { Err(describe(&"it is empty")) } else { bearer(&token) }
@@ -234,7 +237,9 @@ impl TokenFile {
         if now.saturating_duration_since(last.1) >= RELOAD_INTERVAL {
             match Self::read(&self.path) {
                 Ok(token) => last.0 = token,
-                Err(why) => tracing::debug!("the token before is used on: {why}"),
+                Err(why) => {
+                    tracing::debug!("cannot reload the token, keeping the previous one: {why}")
+                }
             }
             last.1 = now;
         }
@@ -246,14 +251,15 @@ impl TokenFile {
 pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, AccessError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
-        Ok(found) if found.is_empty() => Err("there is no certificate in it".to_owned()),
-        found => found.map_err(|e| format!("it is malformed: {e}")),
+        Ok(found) if found.is_empty() => Err("the PEM data contains no certificate".to_owned()),
+        found => found.map_err(|e| format!("malformed PEM data: {e}")),
     }
 }
 
 /// Parses the private key in PEM text.
 pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, AccessError> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|e| format!("it has no usable key: {e}"))
+    PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|e| format!("the PEM data contains no usable key: {e}"))
 }
 
 fn root_store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, AccessError> {
@@ -280,7 +286,7 @@ impl ReloadingVerifier {
 
     fn read(path: &PathBuf) -> Result<Arc<WebPkiServerVerifier>, AccessError> {
         let describe = |why: &dyn std::fmt::Display| {
-            format!("its certificate authority, {}: {why}", path.display())
+            format!("certificate authority file {}: {why}", path.display())
         };
         let pem = std::fs::read(path).map_err(|e| describe(&e))?;
         let roots = certificates(&pem).and_then(root_store).map_err(|e| describe(&e))?;
@@ -294,7 +300,9 @@ impl ReloadingVerifier {
         if last.1.elapsed() >= RELOAD_INTERVAL {
             match Self::read(&self.path) {
                 Ok(verifier) => last.0 = verifier,
-                Err(why) => tracing::warn!("what was trusted before is trusted on: {why}"),
+                Err(why) => tracing::warn!(
+                    "cannot reload the CA certificates, keeping the previous ones: {why}"
+                ),
             }
             last.1 = Instant::now();
         }

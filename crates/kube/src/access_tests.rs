@@ -164,10 +164,13 @@ fn request_paths_are_appended_to_the_server_path() {
 #[test]
 fn invalid_credential_files_produce_specific_errors() {
     let why = ReloadingVerifier::new("/none".into()).err().unwrap();
-    assert!(why.starts_with("its certificate authority, /none: No such file"), "{why}");
-    assert!(certificates(b"x").unwrap_err().contains("there is no certificate"));
+    assert!(why.starts_with("certificate authority file /none: No such file"), "{why}");
+    assert!(certificates(b"x").unwrap_err().contains("contains no certificate"));
     assert!(private_key(AUTHORITY.as_bytes()).unwrap_err().contains("no usable key"));
-    assert_eq!(bearer("a\nb").unwrap_err(), "the token has bytes that no header can have");
+    assert_eq!(
+        bearer("a\nb").unwrap_err(),
+        "the token contains bytes that are invalid in an HTTP header"
+    );
 }
 
 /// An X.509 v1 certificate for [`SERVER_KEY`], from `openssl x509 -req` without extensions.

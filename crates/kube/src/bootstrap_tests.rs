@@ -95,7 +95,7 @@ impl World {
         if let Some((before, _)) = &self.record
             && before.bootstrapped
         {
-            panic!("a founded record was changed: {before:?} to {record:?}");
+            panic!("a bootstrapped record was changed: {before:?} to {record:?}");
         }
         self.versions += 1;
         self.record = Some((record, self.versions));
@@ -118,7 +118,11 @@ impl World {
             }
             BootstrapStep::Bootstrap => {
                 let (record, _) = self.record.clone().unwrap();
-                assert_eq!(record.bootstrapper_id, Some(me.id), "founded on a claim taken over");
+                assert_eq!(
+                    record.bootstrapper_id,
+                    Some(me.id),
+                    "bootstrapped on a claim that was taken over"
+                );
                 // A bootstrap node that was paused for a long time may already have marked the
                 // record. In that case this node's ledger loses, and is discarded below.
                 self.fresh_id += 1;

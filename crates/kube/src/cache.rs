@@ -51,7 +51,7 @@ impl Store {
     /// Loads the cache. A corrupt file is treated as missing.
     pub fn open(state_dir: &Path) -> Self {
         let path = state_dir.join(FILE);
-        let cache = files::read_json_or_none(&path, "the API server is asked again");
+        let cache = files::read_json_or_none(&path, "the API server is asked again for this data");
         Self { path, cache: Mutex::new(cache.unwrap_or_default()), write_lock: Mutex::default() }
     }
 

@@ -44,7 +44,7 @@ pub enum ConnectError {
     )]
     Address(String, String),
     /// The TLS settings or credentials are invalid.
-    #[error("no client for the API server {server} can be made: {why}")]
+    #[error("cannot create a client for the API server {server}: {why}")]
     Client {
         /// Address of the API server.
         server: String,
@@ -208,7 +208,7 @@ mod tests {
         std::fs::write(&path, moved).unwrap();
         assert!(has_kubeconfig_changed(&path, hash), "the API server has moved");
         std::fs::write(&path, "clusters: 7").unwrap();
-        assert!(!has_kubeconfig_changed(&path, hash), "somebody is writing it");
+        assert!(!has_kubeconfig_changed(&path, hash), "a partially written file is ignored");
         let error = client(&other).err().unwrap().to_string();
         assert!(error.starts_with("KUBECONFIG="), "{error}");
         std::fs::remove_file(&path).unwrap();

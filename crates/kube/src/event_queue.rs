@@ -73,7 +73,7 @@ impl EventQueue {
         for condition in conditions.iter().filter(|c| c.health != Health::Ok) {
             let mut note = condition.message.clone();
             if !condition.hint.is_empty() {
-                note = format!("{note}. Do: {}", condition.hint);
+                note = format!("{note}. Hint: {}", condition.hint);
             }
             notes.entry(condition.reason.as_str()).or_default().push(note);
         }
@@ -161,7 +161,7 @@ mod tests {
         let lasting = [condition(Reason::NoQuorum, "m")];
         assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(0)), []);
         let due = queue.due(&lasting, EVENT_DEBOUNCE, at(5));
-        assert_eq!(due[0].note, "m. Do: do x");
+        assert_eq!(due[0].note, "m. Hint: do x");
         // Not delivered: due again.
         assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(6)), due);
         queue.mark_delivered(&due[0], at(6));
@@ -197,7 +197,7 @@ mod tests {
                 published += 1;
             }
         }
-        assert_eq!(published, 2, "once more, to see whether it is kept");
+        assert_eq!(published, 2, "repeated once, to check whether the server keeps the Event");
     }
 
     #[test]

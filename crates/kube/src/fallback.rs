@@ -208,10 +208,14 @@ impl Connectivity {
         match (before, now) {
             (None, Some(endpoint)) => tracing::warn!(
                 server = self.server, %endpoint,
-                "the API server's address does not answer: connected to one of its endpoints"
+                "the API server's configured address is unreachable: connected to one of its \
+                 endpoints instead"
             ),
             (Some(_), None) => {
-                tracing::info!(server = self.server, "connected to the API server's address again");
+                tracing::info!(
+                    server = self.server,
+                    "reconnected to the API server's configured address"
+                );
             }
             _ => {}
         }
@@ -283,7 +287,7 @@ impl Connector {
                     }
                     Some(Ok((Endpoint::Configured, Err(why)))) => failures.push(why),
                     Some(Ok((Endpoint::Listed(endpoint), Err(why)))) => {
-                        failures.push(format!("its endpoint {endpoint}: {why}"));
+                        failures.push(format!("fallback endpoint {endpoint}: {why}"));
                     }
                     Some(Err(e)) => failures.push(e.to_string()),
                     None => return Err(NoConnection(failures.join("; "))),

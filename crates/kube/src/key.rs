@@ -31,9 +31,9 @@ pub(crate) fn parse_secret(
 /// Generates a new key: 32 random bytes, hex-encoded.
 fn generate_key() -> Result<String, KubeError> {
     let mut bytes = [0; 32];
-    ring::rand::SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| KubeError::Unavailable("the kernel gives no random bytes".to_owned()))?;
+    ring::rand::SystemRandom::new().fill(&mut bytes).map_err(|_| {
+        KubeError::Unavailable("cannot get random bytes from the kernel".to_owned())
+    })?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -51,8 +51,8 @@ impl Kube {
             KubeError::Other(
                 200,
                 format!(
-                    "Secret {}/{OBJECT_NAME} cannot be used: {why}; put a key there, or delete the \
-                     Secret while no agent runs",
+                    "Secret {}/{OBJECT_NAME} cannot be used: {why}; store a key in it, or delete \
+                     the Secret while no agent is running",
                     self.namespace()
                 ),
             )
@@ -87,7 +87,7 @@ impl Kube {
             Ok(_) => {
                 tracing::info!(
                     namespace = self.namespace(),
-                    "cluster key written: Secret {OBJECT_NAME}"
+                    "cluster key written to Secret {OBJECT_NAME}"
                 );
                 Ok(true)
             }
@@ -111,7 +111,7 @@ mod tests {
             (None, "no entry"),
             (Some(secret("kee", b"x")), "no entry"),
             (Some(secret("key", b" \n")), "no key"),
-            (Some(secret("key", b"schl\xfcssel")), "not text"),
+            (Some(secret("key", b"schl\xfcssel")), "not valid UTF-8"),
         ] {
             let error = parse_secret(data.as_ref()).unwrap_err();
             assert!(error.contains(why), "{error}");

@@ -158,27 +158,26 @@ fn resolve_context(file: Kubeconfig, dir: &Path) -> Result<Access, AccessError> 
 
 fn cluster_access(cluster: Cluster, dir: &Path) -> Result<Access, AccessError> {
     let server = cluster.server.ok_or("it has no server")?;
-    let url = server.parse().map_err(|e| format!("its server `{server}` is no address: {e}"))?;
+    let url = server.parse().map_err(|e| format!("server `{server}` is not a valid URL: {e}"))?;
     let mut access = Access::new(url);
     if !matches!(access.url.scheme_str(), Some("https" | "http")) {
-        return Err(format!("its server `{server}` begins with neither https:// nor http://"));
+        return Err(format!("server `{server}` must start with https:// or http://"));
     }
     if cluster.proxy_url.is_some_and(|url| !url.is_empty()) {
-        return Err("its proxy-url is not supported: the agent connects without a proxy".into());
+        return Err("proxy-url is not supported: the agent always connects directly".into());
     }
     let authority =
         load_inline_or_file(cluster.certificate_authority_data, cluster.certificate_authority, dir);
-    let authority = authority.map_err(|why| format!("its certificate-authority: {why}"))?;
+    let authority = authority.map_err(|why| format!("certificate-authority: {why}"))?;
     if cluster.insecure_skip_tls_verify == Some(true) {
         access.trust = Trust::SkipVerify;
     } else if let Some(pem) = authority {
-        let roots =
-            certificates(&pem).map_err(|why| format!("its certificate-authority: {why}"))?;
+        let roots = certificates(&pem).map_err(|why| format!("certificate-authority: {why}"))?;
         access.trust = Trust::Roots(roots);
     }
     if let Some(name) = cluster.tls_server_name.filter(|name| !name.is_empty()) {
         let parsed = name.clone().try_into();
-        let parsed = parsed.map_err(|e| format!("its tls-server-name `{name}`: {e}"))?;
+        let parsed = parsed.map_err(|e| format!("tls-server-name `{name}`: {e}"))?;
         access.server_name = Some(parsed);
     }
     Ok(access)
@@ -192,21 +191,21 @@ fn apply_user(access: &mut Access, user: User, dir: &Path) -> Result<(), AccessE
     ] {
         if given {
             return Err(format!(
-                "`{field}` is not supported: give it a token, a tokenFile or a client certificate"
+                "`{field}` is not supported: use a token, a tokenFile or a client certificate"
             ));
         }
     }
     let chain = load_inline_or_file(user.client_certificate_data, user.client_certificate, dir)
-        .map_err(|why| format!("its client-certificate: {why}"))?;
+        .map_err(|why| format!("client-certificate: {why}"))?;
     let key = load_inline_or_file(user.client_key_data, user.client_key, dir)
-        .map_err(|why| format!("its client-key: {why}"))?;
+        .map_err(|why| format!("client-key: {why}"))?;
     access.identity = match (chain, key) {
         (None, None) => None,
         (Some(_), None) => return Err("it has a client-certificate and no client-key".into()),
         (None, Some(_)) => return Err("it has a client-key and no client-certificate".into()),
         (Some(chain), Some(key)) => Some((
-            certificates(&chain).map_err(|why| format!("its client-certificate: {why}"))?,
-            private_key(&key).map_err(|why| format!("its client-key: {why}"))?,
+            certificates(&chain).map_err(|why| format!("client-certificate: {why}"))?,
+            private_key(&key).map_err(|why| format!("client-key: {why}"))?,
         )),
     };
     let token = non_blank(user.token).map(|token| bearer(&token)).transpose()?;
@@ -225,8 +224,9 @@ fn apply_user(access: &mut Access, user: User, dir: &Path) -> Result<(), AccessE
     let uids = non_blank(user.as_uid).into_iter().map(|uid| ("impersonate-uid", uid));
     let groups = user.as_groups.into_iter().flatten().map(|group| ("impersonate-group", group));
     for (name, value) in users.chain(uids).chain(groups) {
-        let value = HeaderValue::try_from(&value)
-            .map_err(|_| format!("`{value}`, as which it acts, cannot be in a header"))?;
+        let value = HeaderValue::try_from(&value).map_err(|_| {
+            format!("cannot impersonate `{value}`: it is not a valid HTTP header value")
+        })?;
         access.headers.push((HeaderName::from_static(name), value));
     }
     Ok(())
@@ -256,8 +256,9 @@ fn load_inline_or_file(
 fn basic_auth(name: &str, password: &str) -> Result<HeaderValue, AccessError> {
     let both = ByteString(format!("{name}:{password}").into_bytes());
     let text = serde_json::to_value(both).map_err(|e| e.to_string())?;
-    let mut value = HeaderValue::try_from(format!("Basic {}", text.as_str().unwrap_or_default()))
-        .map_err(|_| format!("its password cannot be in the header {AUTHORIZATION}"))?;
+    let mut value =
+        HeaderValue::try_from(format!("Basic {}", text.as_str().unwrap_or_default()))
+            .map_err(|_| format!("the password is not valid in the {AUTHORIZATION} header"))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -327,12 +328,12 @@ mod tests {
         for field in ["exec: {command: x}", "auth-provider: {name: oidc}"] {
             let text = why(field, "");
             assert!(text.starts_with("user `u`: `"), "{text}");
-            assert!(text.contains("not supported: give it a token"), "{text}");
+            assert!(text.contains("not supported: use a token"), "{text}");
         }
         assert!(why("tokenFile: none", "").contains("/dir/none: No such file"));
         assert!(why("client-key: /k", "").contains("client-key: /k: No such file"));
         assert!(why("client-key-data: YQ==", "").contains("and no client-certificate"));
-        assert!(why("", "certificate-authority-data: YQ==").contains("there is no certificate"));
+        assert!(why("", "certificate-authority-data: YQ==").contains("contains no certificate"));
         assert!(why("", "proxy-url: \"http://p\"").contains("proxy-url is not supported"));
         let none = |text: &str| {
             resolve_context(serde_saphyr::from_str(text).unwrap(), Path::new("/")).err().unwrap()

@@ -226,10 +226,10 @@ fn message_and_hint(node: &Node, name: &str, namespace: &str) -> (String, String
         )
     } else {
         (
-            "does not answer".to_owned(),
+            "is not responding".to_owned(),
             format!(
-                "`kubectl -n {namespace} get pods -l {AGENT_POD_SELECTOR} -o wide --field-selector \
-                 spec.nodeName={name}` shows its pod, and what that waits for"
+                "`kubectl -n {namespace} get pods -l {AGENT_POD_SELECTOR} -o wide \
+                 --field-selector spec.nodeName={name}` shows the agent's pod and its status"
             ),
         )
     };
@@ -297,11 +297,12 @@ impl Kube {
                 self.patch_node(&due.name, &node.mark_down(&message, &now())).await?;
                 tracing::warn!(
                     node = due.name,
-                    "its agent is missing: new pods are kept away from it"
+                    "the node's agent is missing: marked the Node NetworkUnavailable to keep new \
+                     pods away"
                 );
             }
         }
-        let note = format!("{message}. Do: {hint}");
+        let note = format!("{message}. Hint: {hint}");
         let event = QueuedEvent { reason: REASON_DOWN.to_owned(), warning: true, note };
         let about = Emitter::node(&due.name);
         let result = tokio::time::timeout(EVENT_TIMEOUT, events.emit(&about, &event)).await;
@@ -469,11 +470,20 @@ mod tests {
         assert_eq!(found(&[ready, network("False", "CalicoIsUp", EARLY)]), Finding::Schedulable);
         assert_eq!(found(&[ready, network("True", REASON_DOWN, LATE)]), Finding::Marked);
         for (why, conditions) in [
-            ("it lives", [ready, network("False", "WeftIsUp", LATE)]),
-            ("another network is there", [ready, network("False", "CiliumIsUp", LATE)]),
-            ("it says so itself", [ready, network("True", "WeftIsNotReady", EARLY)]),
-            ("so does a cloud", [ready, network("True", "NoRouteCreated", EARLY)]),
-            ("its kubelet says so", [("Ready", "False", "x", EARLY), network("False", "", EARLY)]),
+            ("the agent is alive", [ready, network("False", "WeftIsUp", LATE)]),
+            ("another CNI plugin has taken over", [ready, network("False", "CiliumIsUp", LATE)]),
+            (
+                "the agent has marked the Node itself",
+                [ready, network("True", "WeftIsNotReady", EARLY)],
+            ),
+            (
+                "a cloud provider has marked the Node",
+                [ready, network("True", "NoRouteCreated", EARLY)],
+            ),
+            (
+                "the kubelet reports the Node as not ready",
+                [("Ready", "False", "x", EARLY), network("False", "", EARLY)],
+            ),
             ("the machine is off", [("Ready", "Unknown", "x", LATE), network("False", "", EARLY)]),
         ] {
             assert_eq!(found(&conditions), Finding::NoAction, "{why}");
@@ -490,7 +500,7 @@ mod tests {
     fn hint_explains_how_to_restart_a_disabled_agent() {
         let mut node = node(&[]);
         let (message, hint) = message_and_hint(&node, "n3", "kube-system");
-        assert!(message.contains("does not answer: pods that run here keep their network"));
+        assert!(message.contains("is not responding: pods that run here keep their network"));
         assert!(hint.contains("`kubectl -n kube-system get pods -l name=weft -o wide"), "{hint}");
         node.metadata.labels = Some([("weft.io/agent".to_owned(), "off".to_owned())].into());
         let (message, hint) = message_and_hint(&node, "n3", "kube-system");

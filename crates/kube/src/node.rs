@@ -196,7 +196,7 @@ impl Node {
                 Some(condition_json("False", REASON_UP, "weft serves pods on this node", Some(now)))
             }
             NetworkReport::Down(why) => {
-                let message = format!("weft can start no pods on this node: {why}");
+                let message = format!("weft cannot start pods on this node: {why}");
                 let already_reported = |current: &Condition| {
                     current.reason == REASON_NOT_READY
                         && is_same_message(&current.message, &message)
@@ -383,7 +383,7 @@ mod tests {
         let still = [json!("True"), json!(REASON_NOT_READY), Value::Null];
         assert_eq!(change(&node_with_condition("True", REASON_DOWN, "m"), &down).unwrap(), still);
         assert_eq!(change(&node_with_condition("True", "NoRouteCreated", "m"), &down), None);
-        let reported = "weft can start no pods on this node: no peer answers for 90s";
+        let reported = "weft cannot start pods on this node: no peer answers for 90s";
         assert_eq!(change(&node_with_condition("True", REASON_NOT_READY, reported), &down), None);
         assert_eq!(
             change(&node_with_condition("True", REASON_NOT_READY, "disk full"), &down).unwrap(),

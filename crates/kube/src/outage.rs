@@ -126,7 +126,7 @@ mod tests {
         let (ok, forbidden) = (Some(StatusCode::OK), Some(StatusCode::FORBIDDEN));
         let mut state = OutageState::default();
         state.record(None, at(0));
-        assert!(!state.record(forbidden, at(10)), "whoever comes now is refused as well");
+        assert!(!state.record(forbidden, at(10)), "a retry now would be denied too");
         assert!(state.record(ok, at(12)));
         // A permanently missing permission does not cause constant retries.
         for s in [40, 50, 60] {

@@ -201,13 +201,13 @@ mod tests {
         let mut last = LastSettings::default();
         assert_eq!(*last.update(None, start), defaults, "there never was one");
         last.update(None, start + SETTINGS_TTL);
-        assert!(!last.has_stopped(), "something else may do its work");
+        assert!(!last.has_stopped(), "the cluster may use a kube-proxy replacement");
         assert_eq!(*last.update(Some(settings.clone()), start), settings);
         // kube-proxy restarts twice.
         let at = |s| start + Duration::from_secs(s);
         assert_eq!(*last.update(None, at(10)), settings);
         last.update(None, at(69));
-        assert!(!last.has_stopped(), "it is updated");
+        assert!(!last.has_stopped(), "it may just be updating");
         assert_eq!(*last.update(None, at(180)), settings);
         assert!(last.has_stopped());
         assert_eq!(*last.update(Some(settings.clone()), at(185)), settings);
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(*last.update(Some(settings.clone()), at(390)), settings, "there is one again");
         last.update(None, at(400));
         last.update(None, at(100_000));
-        assert!(last.has_stopped(), "nobody knows whether something else does its work");
+        assert!(last.has_stopped(), "it is unknown whether a replacement has taken over");
     }
 
     fn parse_config(config: &str) -> Settings {

@@ -59,7 +59,7 @@ fn only_nodes_whose_node_is_deleted_count_as_lost() {
     assert_eq!(
         seen_by_n6(&[1, 2, 6], &rest[..2]),
         QuorumAssessment::Unknown,
-        "this one is to go itself"
+        "this node is itself being removed"
     );
 }
 
@@ -78,7 +78,7 @@ fn a_claim_becomes_a_grant_after_the_objection_period() {
     assert_eq!(
         step(&mut survivor, &seen, OBJECTION_PERIOD),
         RecoveryStep::Wait,
-        "it may have come a second later"
+        "the claim may have been written a second later"
     );
     let RecoveryStep::Write(granted) = step(&mut survivor, &seen, OBJECTION_PERIOD + second) else {
         panic!()
@@ -132,7 +132,7 @@ fn a_live_claimant_is_waited_for_and_a_dead_one_is_not() {
             assert_eq!(
                 next.claim,
                 mark(1, 5000 + POSITION_GAP),
-                "beyond what the other one may have begun"
+                "must be beyond any position that the other survivor may have used"
             );
         }
     }

@@ -232,7 +232,7 @@ impl World {
                 let used = self.machines.iter().map(|m| m.ledger.1).max().unwrap();
                 assert!(
                     at > used + POSITION_GAP / 2,
-                    "at {at}, which somebody may take for a continuation"
+                    "recovered at {at}, which could be mistaken for a continuation"
                 );
                 self.histories.push(History { voters: BTreeSet::from([n]) });
                 self.machines[n].ledger = (self.histories.len() - 1, at);

@@ -15,14 +15,16 @@ const OPTIONAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Error message for a 401 response.
-const UNAUTHORIZED_MESSAGE: &str =
-    "the API server does not know this agent: its certificate or token has expired or is wrong";
+const UNAUTHORIZED_MESSAGE: &str = "the API server rejects this agent's credentials: its certificate or token has expired or is \
+     invalid";
 
 /// Returns a hint for a failed request, if the fix is something other than restoring the API
 /// server. `why` is the error's text, because that is all that watches and the status keep.
 pub fn hint_for_error(why: &str) -> Option<&'static str> {
     if why.contains(UNAUTHORIZED_MESSAGE) {
-        return Some("renew it in KUBECONFIG, if that is set; compare `date` on both machines");
+        return Some(
+            "renew the credentials in KUBECONFIG, if it is set; compare `date` on both machines",
+        );
     }
     // These are rustls's messages. A test checks that they have not changed.
     let validity_errors = ["certificate expired", "certificate not valid yet"];
@@ -92,7 +94,7 @@ pub enum KubeError {
     #[error("{0}")]
     Unavailable(String),
     /// 403.
-    #[error("the API server refuses: {0}")]
+    #[error("the API server denied the request: {0}")]
     Forbidden(String),
     /// 401.
     #[error("{UNAUTHORIZED_MESSAGE} ({0})")]
@@ -101,10 +103,10 @@ pub enum KubeError {
     #[error("not found: {0}")]
     NotFound(String),
     /// 409: another client wrote the object first.
-    #[error("changed meanwhile: {0}")]
+    #[error("conflicting update: {0}")]
     Conflict(String),
     /// Any other status code.
-    #[error("the API server answers {0}: {1}")]
+    #[error("the API server returned {0}: {1}")]
     Other(u16, String),
 }
 
@@ -148,7 +150,7 @@ impl KubeError {
             404 => Self::NotFound(message.clone()),
             409 => Self::Conflict(message.clone()),
             429 | 500..=599 => {
-                Self::Unavailable(format!("the API server answers {code}: {message}"))
+                Self::Unavailable(format!("the API server returned {code}: {message}"))
             }
             _ => Self::Other(code, message.clone()),
         };
@@ -176,7 +178,7 @@ impl Kube {
                 (Err(error), code)
             }
             Err(_) => {
-                let why = format!("no answer within {} s", REQUEST_TIMEOUT.as_secs());
+                let why = format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
                 (Err(KubeError::Unavailable(why)), "-".to_owned())
             }
         };
@@ -207,7 +209,9 @@ impl Kube {
                 let (error, code) = KubeError::classify(&error);
                 (Err(error), code)
             }
-            Err(_) => (Err(KubeError::Unavailable("no answer in time".to_owned())), "-".to_owned()),
+            Err(_) => {
+                (Err(KubeError::Unavailable("the request timed out".to_owned())), "-".to_owned())
+            }
         };
         self.stats().count(permission.verb, permission.resource, &code);
         result
@@ -219,7 +223,7 @@ impl Kube {
             Outcome::Ok => return self.record_and_log(permission, "ok", None),
             Outcome::Failed(error) => KubeError::classify(error),
             Outcome::TimedOut => {
-                (KubeError::Unavailable("no answer in time".to_owned()), outcome.code())
+                (KubeError::Unavailable("the request timed out".to_owned()), outcome.code())
             }
         };
         self.record_and_log(permission, &code, Some(&error));
@@ -248,13 +252,14 @@ impl Kube {
             return;
         }
         match (change, error) {
-            (StatusChange::Reachable, _) => tracing::info!(server, "the API server answers"),
+            (StatusChange::Reachable, _) => tracing::info!(server, "the API server is reachable"),
             (StatusChange::Unreachable, Some(error)) => {
-                tracing::warn!(server, "the API server does not answer ({permission}): {error}");
+                tracing::warn!(server, "the API server is unavailable ({permission}): {error}");
             }
             (StatusChange::TentativeDenial, Some(error @ KubeError::Unauthorized(_))) => {
                 tracing::warn!(
-                    "{permission}: {error}; a server that has just started may say so, too"
+                    "{permission}: {error}; this can also happen briefly after the server has \
+                     started"
                 );
             }
             (StatusChange::PersistentDenial, Some(error @ KubeError::Unauthorized(_))) => {
@@ -262,8 +267,8 @@ impl Kube {
             }
             (StatusChange::TentativeDenial, Some(error)) => {
                 tracing::warn!(
-                    "{permission}: {error}; it was granted before: either the server has just started and does \
-                     not know its rules yet, or this one was taken away: {}",
+                    "{permission}: {error}; it was granted before: either the server has just \
+                     started and has not loaded its RBAC rules yet, or this rule was removed: {}",
                     permission.rule(self.namespace())
                 );
             }
@@ -335,7 +340,7 @@ mod tests {
         connectivity.set_endpoints(&[free]);
         let error = client.apiserver_version().await.unwrap_err();
         let text = KubeError::classify(&error).0.to_string();
-        assert!(text.contains(&format!("its endpoint {free}")), "{text}");
+        assert!(text.contains(&format!("fallback endpoint {free}")), "{text}");
     }
 
     #[tokio::test]

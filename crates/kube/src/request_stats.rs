@@ -242,7 +242,7 @@ mod tests {
         let mut stats = RequestStats::new(now);
         let key = ApiPermission::in_namespace("get", "secrets");
         let event = ApiPermission::in_group("create", "events.k8s.io", "events");
-        let busy = KubeError::Unavailable("the API server answers 429: limit reached".into());
+        let busy = KubeError::Unavailable("the API server returned 429: limit reached".into());
         assert_eq!(stats.record(key, "ok", None, now), StatusChange::Reachable);
         assert_eq!(stats.record(event, "429", Some(&busy), now), StatusChange::Unchanged);
         assert!(stats.reachable && stats.last_error(now).is_none());
@@ -266,7 +266,7 @@ mod tests {
         stats.record(get, "404", Some(&absent), now);
         assert_eq!(stats.denied.len(), 1);
         stats.record(ApiPermission::in_namespace("get", "configmaps"), "ok", None, now);
-        assert_eq!(stats.denied.len(), 1, "that is something else");
+        assert_eq!(stats.denied.len(), 1, "a different resource must not clear the denial");
         stats.record(get, "ok", None, now);
         assert!(stats.denied.is_empty() && stats.last_error(now).is_none());
     }

@@ -1,6 +1,6 @@
 //! The agents of a lab: one real process in each node's network namespace.
 
-#![allow(unsafe_code, reason = "a child enters its namespace between fork and exec")]
+#![allow(unsafe_code, reason = "the child calls setns between fork and exec")]
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -141,11 +141,11 @@ impl AgentSpec {
     pub fn start(self) -> Result<Agent> {
         for directory in [self.state_dir(), self.run_dir(), self.conf_dir(), self.bin_dir()] {
             fs::create_dir_all(&directory)
-                .with_context(|| format!("cannot make {}", directory.display()))?;
+                .with_context(|| format!("cannot create {}", directory.display()))?;
         }
         if let Some(parent) = self.log.parent() {
             fs::create_dir_all(parent)
-                .with_context(|| format!("cannot make {}", parent.display()))?;
+                .with_context(|| format!("cannot create {}", parent.display()))?;
         }
         let child = self.spawn()?;
         Ok(Agent { spec: self, child })
@@ -173,7 +173,7 @@ impl AgentSpec {
             });
         }
         command.spawn().with_context(|| {
-            format!("cannot start {}: build it first, or give --agent", self.exe.display())
+            format!("cannot start {}: build it first, or pass --agent", self.exe.display())
         })
     }
 }

@@ -12,7 +12,7 @@ use super::previous_cni::PreviousCni;
 /// agents, the CNI plugin and the packets are real.
 #[derive(Debug, Clone, clap::Parser)]
 #[command(name = "agent lab")]
-#[allow(clippy::struct_excessive_bools, reason = "each is a switch of the command line")]
+#[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub struct Args {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_name = "N")]
@@ -71,20 +71,22 @@ impl Args {
     pub fn binaries(&self) -> Result<(PathBuf, PathBuf)> {
         let agent = match &self.agent {
             Some(path) => path.clone(),
-            None => std::env::current_exe().context("cannot find this program's own file")?,
+            None => {
+                std::env::current_exe().context("cannot determine the path of this executable")?
+            }
         };
         let shim = match &self.shim {
             Some(path) => path.clone(),
             None => agent.parent().unwrap_or(Path::new(".")).join("weft"),
         };
         if !agent.is_file() {
-            bail!("{} is not there: --agent FILE names the program of the agents", agent.display());
+            bail!("{} does not exist: pass the agent binary with --agent FILE", agent.display());
         }
         if !shim.is_file() {
             bail!(
-                "the CNI plugin {} is not there: every release has it beside the agent, `make \
-                 programs` builds both, and `cargo install` wants `weft-cni-shim` named as well; \
-                 --shim FILE takes it from elsewhere",
+                "the CNI plugin {} does not exist: releases ship it next to the agent, `make \
+                 programs` builds both, and `cargo install` needs `weft-cni-shim` as an \
+                 additional package; to use another path, pass --shim FILE",
                 shim.display()
             );
         }

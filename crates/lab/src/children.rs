@@ -1,6 +1,6 @@
 //! Child processes that do not outlive their parent.
 
-#![allow(unsafe_code, reason = "a child asks for its end between fork and exec")]
+#![allow(unsafe_code, reason = "the child sets its parent-death signal between fork and exec")]
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;

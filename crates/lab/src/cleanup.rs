@@ -46,7 +46,8 @@ impl LabEntry {
         let _lock = lock()?;
         if let Some(other) = load().into_iter().find(|entry| entry.name == name) {
             anyhow::bail!(
-                "a lab named `{name}` is there (process {}): choose another --name, or remove it with `agent lab --down --name {name}`",
+                "a lab named `{name}` already exists (process {}): choose another --name, or \
+                 remove it with `agent lab --down --name {name}`",
                 other.owner
             );
         }
@@ -66,7 +67,7 @@ impl LabEntry {
             .with_context(|| format!("cannot write {}", entry.file().display()))?;
         for directory in entry.directories() {
             fs::create_dir_all(&directory)
-                .with_context(|| format!("cannot make {}", directory.display()))?;
+                .with_context(|| format!("cannot create {}", directory.display()))?;
         }
         Ok(entry)
     }
@@ -149,7 +150,7 @@ pub fn remove_orphans() -> Result<Vec<String>> {
     let orphans: Vec<_> = load().into_iter().filter(LabEntry::is_orphaned).collect();
     for orphan in &orphans {
         for error in orphan.remove() {
-            err!("left-overs of lab {}: {error}", orphan.name);
+            err!("leftovers of lab {}: {error}", orphan.name);
         }
     }
     Ok(orphans.into_iter().map(|entry| entry.name).collect())
@@ -185,7 +186,7 @@ fn load() -> Vec<LabEntry> {
 
 fn lock() -> Result<File> {
     fs::create_dir_all(REGISTRY_DIR)
-        .with_context(|| format!("cannot make {REGISTRY_DIR}: a lab needs root"))?;
+        .with_context(|| format!("cannot create {REGISTRY_DIR}: a lab must run as root"))?;
     let path = Path::new(REGISTRY_DIR).join("lock");
     let file = File::create(&path).with_context(|| format!("cannot open {}", path.display()))?;
     file.lock().with_context(|| format!("cannot lock {}", path.display()))?;

@@ -44,7 +44,7 @@ impl Connections {
         let listener = netns.run(|| TcpListener::bind(SocketAddr::new(address, 0)))??;
         let server_addr = listener.local_addr()?;
         let client = from.run(|| TcpStream::connect_timeout(&server_addr, CONNECTION_TIMEOUT))?;
-        let mut client = client.with_context(|| format!("{label}: no connection"))?;
+        let mut client = client.with_context(|| format!("{label}: cannot connect"))?;
         let (mut server, _) = listener.accept()?;
         client.set_nodelay(true)?;
         client.set_read_timeout(Some(CONNECTION_TIMEOUT))?;

@@ -120,7 +120,7 @@ impl Flannel {
                 inside.ip(&format!("route add default via {gateway}\n"))?;
             }
             ips.push(json!({"version": family.version().to_string(), "address": with_length}));
-            addresses.push(address.parse().context("an address")?);
+            addresses.push(address.parse().context("invalid address")?);
         }
         let bridge = (!self.canal).then(|| json!({"name": "cni0"}));
         let veths = [json!({"name": device}), json!({"name": "eth0", "sandbox": inside.path()})];

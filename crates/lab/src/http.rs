@@ -32,7 +32,7 @@ impl Response {
     /// Parses the body as JSON regardless of the status code, because errors also have a body.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).with_context(|| {
-            format!("answer {} is not the expected JSON: {}", self.code, self.text())
+            format!("response with status {} is not the expected JSON: {}", self.code, self.text())
         })
     }
 }
@@ -46,7 +46,7 @@ pub fn request(
     body: &[u8],
 ) -> Result<Response> {
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
-        .with_context(|| format!("no agent answers at {address}"))?;
+        .with_context(|| format!("cannot connect to the agent at {address}"))?;
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
     if let Some(token) = token {
@@ -62,13 +62,13 @@ pub fn request(
     stream
         .take(MAX_RESPONSE_BYTES)
         .read_to_end(&mut response)
-        .with_context(|| format!("{method} {path} at {address} got no whole answer"))?;
+        .with_context(|| format!("{method} {path} at {address}: incomplete response"))?;
     parse(&response).with_context(|| format!("{method} {path} at {address}"))
 }
 
 fn parse(response: &[u8]) -> Result<Response> {
     let Some(end) = response.windows(4).position(|window| window == b"\r\n\r\n") else {
-        bail!("not an HTTP answer: {}", String::from_utf8_lossy(response));
+        bail!("not an HTTP response: {}", String::from_utf8_lossy(response));
     };
     let head = String::from_utf8_lossy(&response[..end]).into_owned();
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());

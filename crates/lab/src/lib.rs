@@ -77,7 +77,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     netns::check_host()?;
     install_signal_handlers()?;
     for name in cleanup::remove_orphans()? {
-        out!("removed what crashed lab {name} had left");
+        out!("removed the leftovers of crashed lab {name}");
     }
     if args.down {
         return down(args.name.as_deref());
@@ -86,7 +86,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     let verdict = lab.up().and_then(|()| lab.verify());
     let verdict = match verdict {
         Err(_) if is_interrupted() => {
-            out!("interrupted, taking the lab down");
+            out!("interrupted, tearing down the lab");
             return Ok(ExitCode::from(130));
         }
         Err(error) => {

@@ -53,7 +53,7 @@ impl Netns {
                 })
                 .join()
         })
-        .map_err(|_| anyhow::anyhow!("work inside network namespace {} panicked", self.name))?
+        .map_err(|_| anyhow::anyhow!("thread in network namespace {} panicked", self.name))?
         .with_context(|| format!("cannot enter network namespace {}", self.name))
     }
 
@@ -132,9 +132,9 @@ pub fn ip(options: &[&str], batch: &str) -> Result<()> {
     die_with_parent(&mut command);
     let mut child = command.spawn().context("cannot run `ip`: install iproute2")?;
     if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(batch.as_bytes()).context("cannot talk to `ip -batch`")?;
+        stdin.write_all(batch.as_bytes()).context("cannot write to `ip -batch`")?;
     }
-    let output = child.wait_with_output().context("`ip -batch` vanished")?;
+    let output = child.wait_with_output().context("cannot wait for `ip -batch`")?;
     if output.status.success() {
         return Ok(());
     }

@@ -133,7 +133,7 @@ impl Shim {
                 Ok::<_, std::io::Error>((start.elapsed(), output))
             })?
             .with_context(|| {
-                format!("cannot run {}: build it first, or give --shim", self.exe.display())
+                format!("cannot run {}: build it first, or pass --shim", self.exe.display())
             })?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let json = match stdout.trim() {

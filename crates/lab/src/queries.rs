@@ -65,7 +65,8 @@ impl Queries {
         for new_ports in [true, false] {
             let (from, stop) = (from.clone(), Arc::clone(&self.stop));
             let client = move || {
-                from.run(|| run_client(server_addr, new_ports, &stop))?.context("cannot ask")
+                from.run(|| run_client(server_addr, new_ports, &stop))?
+                    .context("cannot send a UDP query")
             };
             self.clients.push(std::thread::spawn(client));
         }
@@ -77,7 +78,7 @@ impl Queries {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = QueryStats::default();
         for client in self.clients {
-            all.add(&client.join().map_err(|_| anyhow::anyhow!("an asker panicked"))??);
+            all.add(&client.join().map_err(|_| anyhow::anyhow!("a UDP client thread panicked"))??);
         }
         self.stop_servers.store(true, Ordering::Relaxed);
         Ok(all)

@@ -225,13 +225,13 @@ pub(crate) fn hints(
         format!("{} {agent} status -o json | grep repair", inside(other)),
     ));
     let pid = pids.last().copied().unwrap_or_default();
-    let restart_note = if restart.is_some() { "" } else { ", the lab starts it again" };
+    let restart_note = if restart.is_some() { "" } else { ", the lab restarts it" };
     rows.push((
-        "kill an agent (the ping goes on)",
+        "kill an agent (the ping continues)",
         format!("kill -9 {pid}    # {}{restart_note}", last.name),
     ));
     if let Some(file) = restart {
-        rows.push(("start it again", format!("sh {}", file.display())));
+        rows.push(("restart it", format!("sh {}", file.display())));
     }
     rows.push((
         "cut a node off (the ping stops)",
@@ -314,9 +314,7 @@ mod tests {
         // The killed agent runs on one of the ping's nodes, and no later command needs it.
         let (before, after) = kept.split_once("kill -9 9    # n3\n").unwrap();
         assert!(before.contains("grep repair") && !before.contains("weftlab-x-n3"), "{kept}");
-        assert!(
-            after.trim_start().starts_with("start it again") && after.contains("sh /run/x/start")
-        );
-        assert!(hints(None).contains("# n3, the lab starts it again"));
+        assert!(after.trim_start().starts_with("restart it") && after.contains("sh /run/x/start"));
+        assert!(hints(None).contains("# n3, the lab restarts it"));
     }
 }

@@ -53,15 +53,15 @@ fn find_var(name: &str) -> Option<&'static Var> {
 pub(super) fn parse(texts: &[String]) -> Result<Vec<(String, String)>> {
     let mut given = Vec::new();
     for text in texts {
-        let (name, value) = text
-            .split_once('=')
-            .with_context(|| format!("--set {text}: write NAME=VALUE, as in ENCRYPTION=prefer"))?;
+        let (name, value) = text.split_once('=').with_context(|| {
+            format!("--set {text}: expected NAME=VALUE, such as ENCRYPTION=prefer")
+        })?;
         let Some(var) = find_var(name.trim()) else {
-            bail!("--set {text}: the agent knows no variable {name}; `agent config` lists them all")
+            bail!("--set {text}: unknown variable {name}; `agent config` lists all variables")
         };
         if let Some((_, option)) = RESERVED_VARS.iter().find(|(reserved, _)| *reserved == var.name)
         {
-            let instead = if option.is_empty() { "" } else { "; there is an option for it: " };
+            let instead = if option.is_empty() { "" } else { "; use this option instead: " };
             bail!("--set {text}: a lab gives each node its own {}{instead}{option}", var.name);
         }
         given.push((var.name.to_owned(), value.to_owned()));
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(given[1], ("MTU".to_owned(), "1300".to_owned()));
         for (wrong, word) in [
             ("ENCRYPTION", "NAME=VALUE"),
-            ("ENCRIPTION=prefer", "knows no variable ENCRIPTION"),
+            ("ENCRIPTION=prefer", "unknown variable ENCRIPTION"),
             ("MTU=many", "MTU=`many`"),
             ("IPALLOC_RANGE=10.0.0.0/8", "--range"),
             ("STATE_DIR=/x", "its own STATE_DIR"),

@@ -62,7 +62,7 @@ impl Lab {
             }
             if Instant::now() > deadline {
                 bail!(
-                    "{} knows how far {known} of {} nodes are",
+                    "{} knows the migration stage of only {known} of {} nodes",
                     first.spec.name,
                     self.agents.len()
                 );
@@ -90,8 +90,8 @@ impl Lab {
             unmigrated += network.count_unmigrated_pods(&agent.spec.netns)?;
         }
         self.print_progress(&format!(
-            "weft has taken over {} of {}: {} of {} connections broken, the longest pause {} ms; of {} \
-             questions by UDP, {} had to be asked twice, and {} got no answer",
+            "weft migrated {} of {}: {} of {} connections broken, longest stall {} ms; {} UDP \
+             queries, {} retried, {} unanswered",
             self.pods.len() - unmigrated,
             pluralize(self.pods.len(), "pod"),
             connections.broken.len(),

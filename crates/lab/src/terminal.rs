@@ -1,6 +1,6 @@
 //! Detects the terminal width.
 
-#![allow(unsafe_code, reason = "only a system call tells the size of a terminal")]
+#![allow(unsafe_code, reason = "reading the terminal size needs an ioctl")]
 
 use std::os::fd::AsRawFd;
 

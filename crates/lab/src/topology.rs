@@ -16,7 +16,8 @@ const NODE_HOST_OFFSET: u32 = 10;
 pub enum TopologyError {
     /// The name is not suitable for namespace and file names.
     #[error(
-        "lab name `{0}`: use letters, digits, `-`, `.` or `_`, at most 32, and begin with a letter or digit"
+        "invalid lab name `{0}`: use at most 32 letters, digits, `-`, `.` or `_`, and start with \
+         a letter or digit"
     )]
     Name(String),
     /// The node count is 0.

@@ -69,7 +69,10 @@ impl Lab {
         let (agent, shim) = args.binaries()?;
         let settings = settings::parse(&args.set)?;
         for name in settings::ignored_env_vars(&ProcessEnv, &settings) {
-            out!("{name} of this shell is not for the lab's agents: --set {name}=… is");
+            out!(
+                "{name} is set in this shell but is not passed to the lab's agents: use --set \
+                 {name}=…"
+            );
         }
         let plan = Topology::new(&args.lab_name(), args.base, args.nodes, args.pods)?;
         let entry = Some(LabEntry::register(&plan.name, args.keep)?);
@@ -100,7 +103,8 @@ impl Lab {
 
     /// Creates pods on the previous CNI plugin, each with a connection to every other pod.
     fn set_up_previous_cni(&mut self, network: PreviousCni) -> Result<()> {
-        let directory = self.entry.as_ref().context("the lab has no entry")?.directory.clone();
+        let directory =
+            self.entry.as_ref().context("the lab has no registry entry")?.directory.clone();
         for node in &self.plan.nodes {
             let directory = directory.join(&node.name);
             let conf_dir = directory.join("net.d");
@@ -112,13 +116,13 @@ impl Lab {
         }
         self.traffic = Some(Traffic::start(&self.pods)?);
         let pods = pluralize(self.pods.len(), "pod");
-        self.print_progress(&format!("{pods} of {} talk to each other", network.title()));
+        self.print_progress(&format!("{pods} on {} are exchanging traffic", network.title()));
         stop_if_interrupted()
     }
 
     fn create_network(&self) -> Result<()> {
         self.print_progress(&format!(
-            "lab {}: {}, {}, pod network {}",
+            "lab {}: {}, {}, pod CIDR {}",
             self.plan.name,
             pluralize(self.plan.nodes.len(), "node"),
             pluralize(self.plan.pods().count(), "pod"),
@@ -130,7 +134,7 @@ impl Lab {
     }
 
     fn start_agents(&mut self) -> Result<()> {
-        let entry = self.entry.as_ref().context("the lab has no entry")?;
+        let entry = self.entry.as_ref().context("the lab has no registry entry")?;
         let (directory, exec_dir) = (entry.directory.clone(), entry.exec_dir());
         let logs = self.args.log_dir.clone().unwrap_or_else(|| directory.join("logs"));
         let password = format!("{:032x}", rand::random::<u128>());
@@ -174,7 +178,7 @@ impl Lab {
             stop_if_interrupted()?;
             for agent in &mut self.agents {
                 if let Some(status) = agent.exit_status() {
-                    bail!("agent {} ended before it was ready: {status}", agent.spec.name);
+                    bail!("agent {} exited before it was ready: {status}", agent.spec.name);
                 }
             }
             let mut waiting = Vec::new();
@@ -272,7 +276,9 @@ impl Lab {
             const MAX_LISTED_PAIRS: usize = 10;
             out!("not reachable: {}", join_first(lost.iter(), MAX_LISTED_PAIRS));
             out!(
-                "look at: `ip route` and `ip -s link show weft-vx` in both nodes, `agent status`\n{}",
+                "check `ip route` and `ip -s link show weft-vx` on both nodes, and `agent \
+                 status`\n\
+                 {}",
                 self.log_tails()
             );
         }
@@ -323,7 +329,7 @@ impl Lab {
     pub(super) fn log_tails(&self) -> String {
         let mut text: Vec<_> = self.agents.iter().map(Agent::log_tail).collect();
         if self.args.log_dir.is_none() && !text.is_empty() {
-            text.push("whole logs: run again with --log-dir DIR".to_owned());
+            text.push("for the full logs, run again with --log-dir DIR".to_owned());
         }
         text.join("\n")
     }
@@ -351,7 +357,7 @@ impl Lab {
     /// Restarts agents that exit, like a DaemonSet, until this process is interrupted.
     pub(super) fn supervise(&mut self) {
         self.print_hints(None);
-        out!("Ctrl-C takes the lab down.");
+        out!("Press Ctrl-C to tear down the lab.");
         while !is_interrupted() {
             for index in 0..self.agents.len() {
                 let agent = &mut self.agents[index];
@@ -360,15 +366,18 @@ impl Lab {
                 sleep(Duration::from_secs(1));
                 let message = match agent.restart() {
                     Ok(()) => {
-                        format!("agent {name} ended ({status}): started again as {}", agent.pid())
+                        format!(
+                            "agent {name} exited ({status}): restarted with PID {}",
+                            agent.pid()
+                        )
                     }
-                    Err(error) => format!("agent {name} ended ({status}): {error:#}"),
+                    Err(error) => format!("agent {name} exited ({status}): {error:#}"),
                 };
                 self.print_progress(&message);
             }
             sleep(Duration::from_millis(100));
         }
-        out!("\ntaking the lab down");
+        out!("\ntearing down the lab");
     }
 
     /// Leaves the lab running after this process exits. Nothing restarts agents from then on, so

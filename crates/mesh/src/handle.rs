@@ -331,7 +331,7 @@ impl MeshHandle {
         let node = self.state.own.me;
         let service = read(&self.state.transport.services).get(&request.kind).cloned();
         let Some(service) = service else {
-            let message = format!("frame kind {} has no service here", request.kind);
+            let message = format!("no service handles frame kind {} on this node", request.kind);
             return Err(CallError::Rejected(Failure { code: Failure::UNKNOWN_KIND, message }));
         };
         match tokio::time::timeout(timeout, service.handle(node, request)).await {
@@ -349,9 +349,7 @@ impl MeshHandle {
         if socket_closed.wait_for(|socket_closed| *socket_closed).await.is_err() {
             return std::future::pending().await;
         }
-        tracing::error!(
-            "the mesh has ended: its socket was closed by another program, or has failed"
-        );
+        tracing::error!("the mesh has stopped: its socket failed or was closed by another process");
     }
 
     /// Announces to peers that this node is leaving, closes all connections and releases the port.

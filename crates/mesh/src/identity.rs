@@ -40,7 +40,7 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// The system's random number generator failed.
-    #[error("cannot make a key: the system gives no random bytes")]
+    #[error("cannot generate a key: the system's random number generator failed")]
     Random,
 }
 
@@ -88,8 +88,9 @@ impl Identity {
             Ok(_) => {
                 if files::make_private(path).map_err(io("protect"))? {
                     tracing::warn!(
-                        "{} could be read by others: it is private now, but whoever copied it can \
-                         speak as this node; if in doubt, remove the node and start with a new key",
+                        "{} was accessible to other users; its permissions are now restricted, \
+                         but anyone who copied it can impersonate this node; if in doubt, remove \
+                         the node and start with a new key",
                         path.display()
                     );
                 }
@@ -118,7 +119,7 @@ impl Identity {
             .public_key()
             .as_ref()
             .try_into()
-            .map_err(|_| "public key of odd length".to_owned())?;
+            .map_err(|_| "public key has an unexpected length".to_owned())?;
         Ok(Self { pkcs8, pair: Arc::new(pair), public, node: node_id(&public) })
     }
 

@@ -87,7 +87,7 @@ pub enum CallError {
     #[error("{}", .0.message)]
     Rejected(Failure),
     /// The response is malformed or of an unexpected kind.
-    #[error("bad answer: {0}")]
+    #[error("invalid response: {0}")]
     Frame(#[from] FrameError),
 }
 

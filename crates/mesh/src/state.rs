@@ -205,7 +205,7 @@ impl State {
         if let Some(missed) = self.may_log(counter) {
             tracing::warn!(
                 address = %peer.address, by_us, reason, missed,
-                "connection refused: {}", failure.message
+                "handshake rejected: {}", failure.message
             );
         }
         // A rejected node waits up to a second for the peer's proof, and another attempt may have
@@ -402,7 +402,7 @@ impl State {
             return;
         }
         if self.dialer.learn_address.swap(false, Ordering::Relaxed) {
-            tracing::info!(%address, "a peer told this node its address");
+            tracing::info!(%address, "learned this node's address from a peer");
             self.update_own(|r| {
                 r.underlay = vec![ip];
                 r.mesh_port = address.port();

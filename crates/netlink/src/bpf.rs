@@ -5,7 +5,7 @@
 //! attached through netlink, and maps are memory-mapped. So the agent writes a [`Bundle`] to its
 //! run directory, and the CNI plugin, which runs on the host, loads it and sends the descriptors
 //! back ([`serve`], [`receive`]).
-#![allow(unsafe_code, reason = "bpf(2) and received descriptors have no safe way")]
+#![allow(unsafe_code, reason = "there is no safe API for bpf(2) or for received descriptors")]
 
 use std::fs::{self, File};
 use std::io::{Error, IoSlice, IoSliceMut, Read, Result};
@@ -276,7 +276,7 @@ mod tests {
             serve(dir.path())
         };
         let (good, bad) = (bundle(0), bundle(7));
-        assert!(request(&good, 0o666).is_err(), "anybody may have written it");
+        assert!(request(&good, 0o666).is_err(), "a world-writable request must be rejected");
         request(&bad, 0o600).unwrap();
         let error = receive(&socket, bad.bytes()).unwrap().unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EBADMSG));

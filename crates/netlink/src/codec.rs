@@ -1,6 +1,6 @@
 //! Encodes batches of netlink messages and decodes replies. Decoding never panics: truncated or
 //! malformed input yields fewer messages and attributes.
-#![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
+#![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
 use std::net::IpAddr;
 

@@ -26,7 +26,7 @@ pub struct NetlinkError {
 impl NetlinkError {
     /// Returns the error for a dump that a concurrent change has interrupted.
     pub fn interrupted() -> Self {
-        let text = "the list changed while it was read".to_owned();
+        let text = "netlink dump interrupted by a concurrent change".to_owned();
         Self { seq: 0, errno: nix::libc::EAGAIN, text }
     }
 

@@ -4,7 +4,7 @@
 //! The kernel changes those entries all the time: several times a second if many nodes share a
 //! network. Each change would wake the agent, and each expired entry would make it reread the whole
 //! kernel state.
-#![allow(unsafe_code, reason = "no safe function gives a socket a filter")]
+#![allow(unsafe_code, reason = "there is no safe API for SO_ATTACH_FILTER")]
 
 use std::io::{Error, Result};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -125,7 +125,10 @@ mod tests {
             let deleted = after(&format!("ip neigh del {neighbour} dev eth0"));
             assert!(deleted.contains(&RTM_DELNEIGH));
             assert!(set("permanent").contains(&RTM_NEWNEIGH));
-            assert!(after("ip link set eth0 down").contains(&RTM_DELNEIGH), "with its device");
+            assert!(
+                after("ip link set eth0 down").contains(&RTM_DELNEIGH),
+                "deleted with its device"
+            );
             ns.sh("ip link set eth0 up");
             // Dynamic entries also go with their device, or whenever the kernel needs the space.
             assert!(set("stale").is_empty());

@@ -226,17 +226,17 @@ fn run(
         }
         let retry = match result {
             Ok((outcome, complete)) => {
-                tracing::debug!(?outcome, "connections looked at");
+                tracing::debug!(?outcome, "conntrack scan finished");
                 if outcome.denied > 0
                     && let Some(count) = log_sampler.add(outcome.denied, started_at)
                 {
-                    tracing::info!(count, "connections ended: now forbidden");
+                    tracing::info!(count, "terminated connections that network policy now denies");
                 }
                 on_outcome(outcome);
                 !complete
             }
             Err(error) => {
-                tracing::warn!(%error, "established connections not looked at");
+                tracing::warn!(%error, "cannot scan conntrack for connections that network policy denies");
                 on_outcome(ScanOutcome { failed: 1, ..ScanOutcome::default() });
                 attempts_left -= 1;
                 attempts_left > 0

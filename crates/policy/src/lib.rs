@@ -25,8 +25,8 @@ pub mod verdict;
 pub mod world;
 
 /// Message for API and CLI requests on a node that does not enforce network policy.
-pub const NO_POLICY: &str =
-    "network policy is not enforced here: EXPECT_NPC=0, no Kubernetes, or not ready yet";
+pub const NO_POLICY: &str = "network policy is not enforced on this node: EXPECT_NPC=0, no Kubernetes, or the agent is \
+     not ready yet";
 
 #[cfg(test)]
 mod tests;

@@ -80,7 +80,7 @@ mod tests {
         assert!(
             try_start(&mut limiter, 1, now)
                 && !try_start(&mut limiter, 1, now + NOT_FOUND_RETRY_DELAY),
-            "it is open"
+            "the lookup is pending"
         );
         limiter.finish(ip(1), true, now);
         assert!(
@@ -115,7 +115,10 @@ mod tests {
                 limiter.finish(ip(n), false, now);
                 dialed += 1;
             }
-            assert!(limiter.try_start(ip(10_000 + n), true, now), "who is connected costs nothing");
+            assert!(
+                limiter.try_start(ip(10_000 + n), true, now),
+                "connected nodes are exempt from the dial limit"
+            );
             limiter.finish(ip(10_000 + n), false, now);
         }
         assert!((90..=110).contains(&dialed), "{dialed}");

@@ -283,7 +283,7 @@ mod tests {
         assert!(limiter.should_log(drop, now));
         assert!(
             !limiter.should_log(DeniedPacket { ports: Some((5555, 80)), ..drop }, now),
-            "the same again"
+            "repeat of the same flow"
         );
         let logged = (1..1000).filter(|port| limiter.should_log(at(*port), now)).count();
         assert_eq!(logged, 99);

@@ -73,11 +73,11 @@ impl LedgerClient for CheckedClient {
         Box::pin(async move {
             self.checker.on_request(self.run_id, request, &op);
             if matches!(op, Op::Transfer { .. }) {
-                self.checker.count("handing over");
+                self.checker.count("transfers proposed");
                 self.machine.on_donation();
             }
             if matches!(op, Op::Release { .. }) {
-                self.checker.count("giving back");
+                self.checker.count("releases proposed");
             }
             let response = self.inner.propose(request, op, timeout).await;
             if let Ok((at, outcome)) = &response {

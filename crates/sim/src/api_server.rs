@@ -79,7 +79,7 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
             let target = name.trim_start_matches('n').parse().unwrap_or(0);
             // Confirm the deletion with the API server before evicting.
             if world.api.lock().unwrap().deleted.contains(&target) {
-                world.trace.count("Nodes gone");
+                world.trace.count("Nodes deleted");
                 evict(&world, number, target, false);
             }
         }

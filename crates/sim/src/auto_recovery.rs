@@ -69,9 +69,9 @@ pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: A
             RecoveryStep::Recover(at) => {
                 world.checker.allow_recovery();
                 let result = agent.consensus.recover_at(at).await;
-                world.trace.log(|| format!("n{number} recovers by itself: {result:?}"));
+                world.trace.log(|| format!("n{number} recovers automatically: {result:?}"));
                 if result.is_ok() {
-                    world.trace.count("recoveries without a person");
+                    world.trace.count("automatic recoveries");
                     *world.recovered_on.lock().unwrap() = Some(number);
                 }
             }

@@ -33,7 +33,7 @@ fn env_var<T: FromStr>(name: &str) -> Option<T> {
     let text = env::var(name).ok().filter(|text| !text.is_empty())?;
     match text.parse() {
         Ok(value) => Some(value),
-        Err(_) => panic!("{name}={text} cannot be read"),
+        Err(_) => panic!("cannot parse {name}={text}"),
     }
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn run_campaign() {
     // For a mutant, one failure is enough.
     let max_failures = if env_var::<u8>("SIM_FIRST").is_some() { 1 } else { MAX_FAILURES };
     let (old, first) = (plan.regressions.len(), plan.first_seed);
-    println!("{old} schedules that failed once, then seeds from {first}, {nodes} nodes");
+    println!("{old} regression schedules, then seeds from {first}, {nodes} nodes");
     let workers: Vec<_> =
         (0..plan.workers).map(|n| Worker::start(|out| plan.work(n, out))).collect();
     let processes: Vec<_> = workers.iter().map(Worker::process).collect();
@@ -157,7 +157,7 @@ pub(crate) fn run_campaign() {
                         let rate = totals.runs as f64 / totals.last_progress.as_secs_f64();
                         let failed = totals.failed.len();
                         println!(
-                            "{:>8} schedules, {rate:.2} a second, {failed} failed",
+                            "{:>8} schedules, {rate:.2} per second, {failed} failed",
                             totals.runs
                         );
                     }
@@ -173,19 +173,24 @@ pub(crate) fn run_campaign() {
         println!("\nshrinking the first failure …");
         let (short, why) = shrink(schedule, broken);
         print_trace(&short);
-        println!("\nbroken:   {why}\nreplay:   make sim SCHEDULE=\"{short}\"");
-        println!("keep it:  a line of crates/sim/src/regressions.txt");
+        println!("\nviolated: {why}\nreplay:   make sim SCHEDULE=\"{short}\"");
+        println!("keep it:  add it to crates/sim/src/regressions.txt");
         panic!("{} of {} schedules failed", totals.failed.len(), totals.runs);
     }
     if let Some((schedule, hash)) = totals.last_branch {
-        assert_eq!(run(&schedule, false).hash, hash, "alone it is another run: {schedule}");
+        assert_eq!(
+            run(&schedule, false).hash,
+            hash,
+            "this branch has a different trace when replayed on its own: {schedule}"
+        );
     }
 }
 
 fn print_totals(totals: &Totals, elapsed: Duration, workers: usize) {
     let days = totals.time.as_secs_f64() / 86_400.0;
     println!(
-        "{} schedules in {:.1} s: {:.2} a second by {workers} processes; {days:.2} days of virtual time",
+        "{} schedules in {:.1} s: {:.2} per second in {workers} processes; {days:.2} days of \
+         virtual time",
         totals.runs,
         elapsed.as_secs_f64(),
         totals.runs as f64 / elapsed.as_secs_f64(),
@@ -209,7 +214,7 @@ fn replay(schedule: &Schedule) {
     println!("trace {:016x}, {:.1} s of virtual time", report.hash, report.time.as_secs_f64());
     if let Some(broken) = report.violation {
         let (short, why) = shrink(schedule, &broken);
-        println!("\nshortest: {short}\nbroken:   {why}");
+        println!("\nshortest: {short}\nviolated: {why}");
         panic!("{broken}");
     }
 }

@@ -104,7 +104,7 @@ impl Checker {
     /// Records an invariant violation.
     pub(crate) fn fail(&self, what: impl Into<String>) {
         let what = what.into();
-        self.trace.log(|| format!("BROKEN {what}"));
+        self.trace.log(|| format!("VIOLATION {what}"));
         self.lock().violation.get_or_insert(what);
     }
 
@@ -138,7 +138,8 @@ impl Checker {
         if at < before {
             let node = node.short();
             self.fail(format!(
-                "acknowledged ledger lost: {node} had shown position {before}, its disk has {at}"
+                "acknowledged ledger lost: {node} had published position {before}, its disk has \
+                 {at}"
             ));
         }
         self.on_published((machine, node), ledger);
@@ -157,7 +158,7 @@ impl Checker {
         let given = self.lock().votes.get(&seat).copied();
         if let Some(given) = given.filter(|given| vote.is_none_or(|vote| vote < *given)) {
             self.fail(format!(
-                "vote forgotten: {} had given {given:?}, its disk has {vote:?}",
+                "vote lost: {} had granted {given:?}, its disk has {vote:?}",
                 seat.2.short()
             ));
         }
@@ -185,8 +186,12 @@ impl Checker {
                 state.pending_transfers.insert(request, transfer);
             }
             let before = state.requests.entry(request).or_insert_with(|| (run_id, op.clone()));
-            (before.0 != run_id || before.1 != *op)
-                .then(|| format!("request {request:?} was {:?} once and is {op:?} now", before.1))
+            (before.0 != run_id || before.1 != *op).then(|| {
+                format!(
+                    "request ID {request:?} was used for {:?} and is reused for {op:?}",
+                    before.1
+                )
+            })
         };
         if let Some(why) = violation {
             self.fail(why);
@@ -227,7 +232,10 @@ impl Checker {
                 }
             }
             let behind = (ledger.head().index < at).then(|| {
-                format!("answer of position {at} given to {} before it is there", node.short())
+                format!(
+                    "{} got a response for position {at} before its ledger reached it",
+                    node.short()
+                )
             });
             state.unverified_responses.push((at, node, outcome.clone()));
             behind
@@ -246,15 +254,19 @@ impl Checker {
         if owner != Some(node) {
             let why = match owner {
                 Some(other) => format!("belongs to {}", other.short()),
-                None => "belongs to nobody".to_owned(),
+                None => "has no owner".to_owned(),
             };
             let (node, at) = (node.short(), ledger.head().index);
-            self.fail(format!("{node} leases {address}, which by its ledger (at {at}) {why}"));
+            self.fail(format!(
+                "{node} leases {address}, which according to its ledger (position {at}) {why}"
+            ));
         }
         let transferring = self.lock().pending_transfer_of(node, address);
         if let Some(prefix) = transferring {
             let node = node.short();
-            self.fail(format!("{node} leases {address} of {prefix}, which it is giving away"));
+            self.fail(format!(
+                "{node} leases {address} of {prefix}, which it is transferring or releasing"
+            ));
         }
     }
 
@@ -319,7 +331,8 @@ impl State {
                 .collect();
             let members: Vec<_> =
                 ledger.members().map(|(id, m)| format!("{}={}", m.name, id.short())).collect();
-            let now = format!("blocks {blocks:?}, rests {quarantined:?}, members {members:?}");
+            let now =
+                format!("blocks {blocks:?}, quarantined {quarantined:?}, members {members:?}");
             if before != now {
                 lines.push(format!("  at {at}, {} ms: {now}", ledger.clock_ms()));
                 before = now;
@@ -376,7 +389,8 @@ impl State {
                 return Ok(());
             }
             return Err(format!(
-                "two histories: the ledger of {} at position {at} is not that of others",
+                "diverging histories: the ledger of {} at position {at} differs from that of \
+                 other nodes",
                 node.short()
             ));
         }
@@ -443,7 +457,7 @@ impl State {
             let free = owner.is_none() && !quarantined;
             if !recovered && free && !self.was_released(old.owner, &old.prefix) {
                 return Err(format!(
-                    "{} of {} became free without a rest",
+                    "{} of {} became free without a quarantine",
                     old.prefix,
                     old.owner.short()
                 ));
@@ -470,7 +484,8 @@ impl State {
             });
             if until_ms < due {
                 return Err(format!(
-                    "{prefix} rests until {until_ms} only, {due} at least was promised"
+                    "{prefix} is only quarantined until {until_ms}, but must be until at least \
+                     {due}"
                 ));
             }
         }
@@ -483,7 +498,7 @@ impl State {
                 }
                 if evicted.former != new.owner && evicted.until_ms > now.clock_ms() {
                     return Err(format!(
-                        "{} was taken from {} and given to {} {} ms before its rest was over",
+                        "{} was taken from {} and given to {} {} ms before its quarantine ended",
                         new.prefix,
                         evicted.former.short(),
                         new.owner.short(),
@@ -515,7 +530,8 @@ impl State {
             let request_count = self.block_requests.get(node).map_or(0, BTreeSet::len);
             if grants.len() > request_count {
                 return Err(format!(
-                    "{} was given blocks {} times, and {request_count} of its requests may have been granted",
+                    "{} was granted blocks {} times, but only {request_count} of its requests \
+                     can have been granted",
                     node.short(),
                     grants.len()
                 ));
@@ -540,14 +556,19 @@ impl State {
             };
             if let Some(block) = lost {
                 violation = Some(format!(
-                    "acknowledged ownership lost: {} was told {block:?}, the ledger at {at} has another owner",
+                    "acknowledged ownership lost: {} was granted {block:?}, but the ledger at \
+                     {at} has another owner",
                     node.short()
                 ));
             }
-            if matches!(outcome, Outcome::Joined { .. }) && newest == *at
+            if matches!(outcome, Outcome::Joined { .. })
+                && newest == *at
                 && ledger.member(*node).is_none()
             {
-                violation = Some(format!("{} was told it joined at {at}, and did not", node.short()));
+                violation = Some(format!(
+                    "the join of {} was acknowledged at {at}, but it is not a member",
+                    node.short()
+                ));
             }
             false
         });

@@ -82,7 +82,7 @@ impl World {
         if !possible || self.network.has_nat() || !operator::may_lose_state(self, to) {
             return;
         }
-        self.trace.count("disks copied");
+        self.trace.count("disks cloned");
         self.reinstall(to).await;
         let (original, machine) = {
             let (source, to) = (self.node(source).machine.clone(), self.node(to).machine.clone());
@@ -109,7 +109,8 @@ impl World {
     /// Reinstalls all clones as independent nodes.
     pub(crate) async fn end_clones(self: &Arc<Self>) {
         for (number, clone_info) in self.clones() {
-            self.trace.log(|| format!("n{number} is a copy of n{} no more", clone_info.original));
+            self.trace
+                .log(|| format!("n{number} is no longer a clone of n{}", clone_info.original));
             self.reinstall(number).await;
             self.start(number);
         }

@@ -103,7 +103,7 @@ impl Forks {
     fn wait_for_child(&mut self, child: Pid, schedule: &Schedule) {
         let status = waitpid(child, None);
         if !matches!(status, Ok(WaitStatus::Exited(_, EXIT_REPORTED))) {
-            let broken = Some(format!("the simulation itself ended: {status:?}"));
+            let broken = Some(format!("the simulation process died: {status:?}"));
             let schedule = schedule.to_string();
             let (time, counts) = Default::default();
             send(&mut self.out, &RunResult { schedule, broken, hash: None, time, counts });
@@ -144,7 +144,7 @@ fn send(out: &mut File, result: &RunResult) {
 }
 
 /// Forks. Returns the child's PID in the parent, and `None` in the child.
-#[allow(unsafe_code, reason = "the copy of a whole run is what this is about")]
+#[allow(unsafe_code, reason = "fork is how a whole run is copied")]
 fn fork_process() -> Option<Pid> {
     // SAFETY: a simulation runs on the only busy thread of its process, so no other thread holds a
     // lock.
@@ -156,7 +156,7 @@ fn fork_process() -> Option<Pid> {
 
 /// Exits immediately, without running the exit handlers of the test harness, which belong to the
 /// parent.
-#[allow(unsafe_code, reason = "no safe function ends a process without its exit handlers")]
+#[allow(unsafe_code, reason = "no safe function exits a process without running its exit handlers")]
 fn exit_immediately(code: i32) -> ! {
     // SAFETY: `_exit` has no preconditions.
     unsafe { nix::libc::_exit(code) }

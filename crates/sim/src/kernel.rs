@@ -187,11 +187,14 @@ pub(crate) fn find_route_mismatch(
         .collect();
     for block in ledger.blocks().filter(|b| b.owner != agent.me) {
         let Some(&ip) = addresses.get(&block.owner) else {
-            return Some(format!("{} belongs to {}, who is nowhere", block.prefix, block.owner));
+            return Some(format!(
+                "{} belongs to {}, which has no address",
+                block.prefix, block.owner
+            ));
         };
         match found.remove(&block.prefix) {
             Some(Some(Via::Tunnel { dst })) if dst == ip => {}
-            other => return Some(format!("{} leads to {other:?}, not to {ip}", block.prefix)),
+            other => return Some(format!("{} is routed to {other:?}, not to {ip}", block.prefix)),
         }
     }
     if let Some((net, _)) = found.first_key_value() {
@@ -201,7 +204,9 @@ pub(crate) fn find_route_mismatch(
     let unreachable: BTreeSet<_> = unreachable.map(|((net, _), _)| *net).collect();
     let blocks: BTreeSet<_> = ledger.blocks_of(agent.me).map(|block| block.prefix).collect();
     if unreachable != blocks {
-        return Some(format!("own blocks {blocks:?}, unreachable without a pod {unreachable:?}"));
+        return Some(format!(
+            "local blocks {blocks:?}, but unreachable routes for {unreachable:?}"
+        ));
     }
     let own: Vec<_> = agent.own_addresses();
     let bridge = kernel.addrs.keys().filter(|(dev, _)| dev != VXLAN);

@@ -308,7 +308,8 @@ impl SimMesh {
             lock(&self.cluster_info.last_rejection).as_ref().map(|failure| failure.message.clone());
         let duplicate = self.gossip.duplicate.borrow().is_some();
         format!(
-            "connected {connected:?}, alive {alive:?}, refused {rejection:?}, a copy: {duplicate}"
+            "connected {connected:?}, alive {alive:?}, rejected {rejection:?}, duplicate: \
+             {duplicate}"
         )
     }
 

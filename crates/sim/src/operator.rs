@@ -94,7 +94,7 @@ async fn lose_majority(world: &Arc<World>, survivor: usize) -> Option<Vec<usize>
     if lost.len() <= voters.len() / 2 {
         return None;
     }
-    world.trace.log(|| format!("lost for good: {lost:?}"));
+    world.trace.log(|| format!("permanently lost: {lost:?}"));
     world.trace.count("majorities lost");
     world.checker.allow_recovery();
     for number in &lost {

@@ -60,11 +60,11 @@ impl World {
             world.trace.log(|| format!("n{number} ADD {pod_key}: {result:?}"));
             let pod = match result {
                 Ok(address) => {
-                    world.trace.count("ADD answered");
+                    world.trace.count("ADD succeeded");
                     Pod::Live(address)
                 }
                 Err(_) => {
-                    world.trace.count("ADD refused");
+                    world.trace.count("ADD failed");
                     Pod::Deleting
                 }
             };
@@ -114,7 +114,7 @@ impl World {
                         continue;
                     };
                     if let Ok(freed) = agent.ipam.release(&key) {
-                        world.trace.count("DEL answered");
+                        world.trace.count("DEL succeeded");
                         let mut node = world.node(number);
                         node.pods.remove(&key);
                         node.freed.extend(freed.into_iter().map(|ip| (ip, Instant::now())));

@@ -165,11 +165,11 @@ async fn simulate(
                 world.trace.log(|| format!("n{number}: {text}"));
                 world.trace.log(|| format!("n{number}: {}", agent.mesh.describe()));
             }
-            world.checker.fail(format!("not well within {CONVERGENCE_TIMEOUT:?}: {why}"));
+            world.checker.fail(format!("not converged within {CONVERGENCE_TIMEOUT:?}: {why}"));
             return;
         }
     }
-    world.trace.log(|| "all is well".to_owned());
+    world.trace.log(|| "the cluster has converged".to_owned());
 }
 
 async fn end_all_faults(world: &Arc<World>) {
@@ -232,13 +232,14 @@ async fn check_cluster(world: &Arc<World>) {
             let Some(address) = pod.address() else { continue };
             if !agent.ipam.addresses(key).contains(&address) {
                 world.checker.fail(format!(
-                    "acknowledged lease lost: {key} of n{number} uses {address}, its agent does not know"
+                    "acknowledged lease lost: {key} of n{number} uses {address}, but its agent \
+                     has no such lease"
                 ));
             }
         }
         // Check immediately, because the sweep would free the lease later.
         if let Some(key) = node.stray_lease(agent) {
-            let why = format!("n{number} keeps an address for {key}, whose DEL was answered");
+            let why = format!("n{number} keeps an address for {key}, whose DEL succeeded");
             world.checker.fail(why);
         }
     }
@@ -316,11 +317,11 @@ fn check_node_converged(
     }
     let open = agent.donations.pending_prefixes();
     if !open.is_empty() {
-        return Err(format!("n{number} has open promises: {open:?}"));
+        return Err(format!("n{number} has pending transfers: {open:?}"));
     }
     let sum = agent.ipam.address_counts();
     if sum.synced_position != newest.head().index || sum.withheld > 0 {
-        return Err(format!("n{number} holds {sum:?}"));
+        return Err(format!("the lease table of n{number} lags or withholds addresses: {sum:?}"));
     }
     if sum.owned != sum.free + sum.leased {
         return Err(format!("n{number} has leaked addresses: {sum:?}"));
@@ -331,16 +332,24 @@ fn check_node_converged(
 
 fn check_cluster_converged(world: &World, newest: &Ledger) -> Result<(), String> {
     if let Some(block) = newest.blocks().find(|block| newest.member(block.owner).is_none()) {
-        return Err(format!("{} belongs to {}, no member", block.prefix, block.owner.short()));
+        return Err(format!(
+            "{} belongs to {}, which is not a member",
+            block.prefix,
+            block.owner.short()
+        ));
     }
     for (node, info) in newest.members() {
         let current = world.machine_of(node);
         if current.is_none_or(|n| world.node(n).identities.last() != Some(&node)) {
-            return Err(format!("{} ({}) is a member, and nobody", info.name, node.short()));
+            return Err(format!(
+                "{} ({}) is a member, but no machine has that identity",
+                info.name,
+                node.short()
+            ));
         }
     }
     let waiting = world.waiting_pods();
-    if waiting > 0 { Err(format!("{waiting} pods wait for an answer")) } else { Ok(()) }
+    if waiting > 0 { Err(format!("{waiting} pods wait for an ADD or DEL")) } else { Ok(()) }
 }
 
 async fn perform(world: &Arc<World>, action: Action) {

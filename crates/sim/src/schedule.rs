@@ -58,7 +58,7 @@ impl FromStr for Schedule {
             actions: Vec::new(),
         };
         for word in parts.next().unwrap_or_default().split_whitespace() {
-            let bad = || format!("`{word}` is not NAME=NUMBER of a schedule");
+            let bad = || format!("invalid schedule setting `{word}`: expected NAME=NUMBER");
             let (name, value) = word.split_once('=').ok_or_else(bad)?;
             match name {
                 "seed" => out.seed = value.parse().map_err(|_| bad())?,
@@ -71,7 +71,7 @@ impl FromStr for Schedule {
             }
         }
         for part in parts {
-            let bad = || format!("`{part}` is not MILLISECONDS ACTION NUMBERS");
+            let bad = || format!("invalid action `{part}`: expected MILLISECONDS ACTION NUMBERS");
             let mut words = part.split_whitespace();
             let at = words.next().and_then(|w| w.parse().ok()).ok_or_else(bad)?;
             let word = words.next().ok_or_else(bad)?;

@@ -339,7 +339,7 @@ impl World {
             });
             if due || (failed && !full) {
                 self.node(number).range_corrected |= failed && wrong_range;
-                self.trace.log(|| format!("n{number} starts anew"));
+                self.trace.log(|| format!("n{number} restarts"));
                 self.kill(number).await;
                 self.start(number);
             }

@@ -21,7 +21,7 @@ pub fn oci(images: &[Image]) -> Result<Vec<u8>> {
     let architectures: BTreeSet<&str> = images.iter().map(|image| image.arch.oci()).collect();
     ensure!(
         architectures.len() == images.len(),
-        "two images of one archive are for the same machine"
+        "two images of one archive are for the same architecture"
     );
     let mut tar = Builder::new(Vec::new());
     add_file(&mut tar, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;

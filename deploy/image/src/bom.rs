@@ -25,13 +25,15 @@ pub(crate) fn shipped_crates(metadata: &Value) -> Result<BTreeMap<String, Shippe
         packages.iter().filter(|(_, package)| is_root(package)).map(|(id, _)| *id).collect();
     ensure!(
         pending.len() == SHIPPED_PACKAGES.len(),
-        "the metadata has not all of {}",
+        "the metadata does not contain all of {}",
         SHIPPED_PACKAGES.join(", ")
     );
     let mut found = BTreeMap::new();
     while let Some(id) = pending.pop() {
-        let package = *packages.get(id).with_context(|| format!("{id} is no package"))?;
-        let node = nodes.get(id).with_context(|| format!("nothing is known of {id}"))?;
+        let package =
+            *packages.get(id).with_context(|| format!("{id} is not a package in the metadata"))?;
+        let node =
+            nodes.get(id).with_context(|| format!("{id} is missing from the dependency graph"))?;
         let used: Vec<&str> = list(&node["deps"])
             .filter(|edge| list(&edge["dep_kinds"]).any(|kind| kind["kind"].is_null()))
             .filter_map(|edge| edge["pkg"].as_str())
@@ -95,7 +97,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn by_id(value: &Value) -> Result<BTreeMap<&str, &Value>> {
-    ensure!(value.is_array(), "this is no output of `cargo metadata`");
+    ensure!(value.is_array(), "the input is not the output of `cargo metadata`");
     Ok(list(value).filter_map(|one| Some((one["id"].as_str()?, one))).collect())
 }
 

@@ -28,14 +28,16 @@ const MAX_PAGE_SIZE: u64 = 64 << 10;
 /// Returns the architecture of a static Linux binary, or the reason why it cannot be used in the
 /// image.
 pub fn inspect(bytes: &[u8]) -> Result<Arch, String> {
-    let truncated = || "its ELF header is cut off; build it again".to_owned();
+    let truncated = || "the ELF header is truncated; build it again".to_owned();
     if bytes.get(..6) != Some(b"\x7fELF\x02\x01") {
-        return Err("not a 64-bit little-endian ELF program; build it for Linux".to_owned());
+        return Err("not a 64-bit little-endian ELF binary; build it for Linux".to_owned());
     }
     let arch = match u16_at(bytes, 18).ok_or_else(truncated)? {
         62 => Arch::X86_64,
         183 => Arch::Aarch64,
-        other => return Err(format!("machine {other} is not supported (x86_64 and aarch64 are)")),
+        other => {
+            return Err(format!("ELF machine {other} is not supported (x86_64 and aarch64 are)"));
+        }
     };
     let table =
         usize::try_from(u64_at(bytes, 32).ok_or_else(truncated)?).map_err(|_| truncated())?;
@@ -46,9 +48,11 @@ pub fn inspect(bytes: &[u8]) -> Result<Arch, String> {
         let header = at.and_then(|at| bytes.get(at..)).ok_or_else(truncated)?;
         let kind = u32_at(header, 0).ok_or_else(truncated)?;
         if kind == PT_INTERP {
-            return Err("it is linked dynamically, and an empty root has no libraries; \
-                 build it with `-C target-feature=+crt-static`"
-                .to_owned());
+            return Err(
+                "it is dynamically linked, and the image has no shared libraries; build it with \
+                 `-C target-feature=+crt-static`"
+                    .to_owned(),
+            );
         }
         if arch == Arch::Aarch64 && kind == PT_LOAD {
             // The kernel maps whole pages, so a segment's file offset and address must be congruent
@@ -56,8 +60,8 @@ pub fn inspect(bytes: &[u8]) -> Result<Arch, String> {
             let (file, memory) = (u64_at(header, 8), u64_at(header, 16));
             let (file, memory) = file.zip(memory).ok_or_else(truncated)?;
             if file % MAX_PAGE_SIZE != memory % MAX_PAGE_SIZE {
-                let why = "it starts only where pages of memory have 4 KiB, and many kernels for \
-                    arm64 have larger ones; link it with `-Clink-arg=-Wl,-z,max-page-size=65536`";
+                let why = "it only starts with 4 KiB memory pages, and many arm64 kernels use larger \
+                     ones; link it with `-Clink-arg=-Wl,-z,max-page-size=65536`";
                 return Err(why.to_owned());
             }
         }
@@ -126,6 +130,6 @@ mod tests {
         }
         let mut far = whole;
         far[32..40].copy_from_slice(&u64::MAX.to_le_bytes());
-        assert!(inspect(&far).unwrap_err().contains("cut off"));
+        assert!(inspect(&far).unwrap_err().contains("truncated"));
     }
 }

@@ -33,7 +33,7 @@ impl Layer {
             let path = format!("{directory}/{}", binary.name);
             add_entry(&mut tar, &path, EntryKind::Executable, &binary.bytes, mtime)?;
         }
-        let tar = tar.into_inner().context("cannot end the layer")?;
+        let tar = tar.into_inner().context("cannot finish the layer")?;
         let mut gzip = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
         gzip.write_all(&tar)?;
         Ok(Self { diff_id: sha256(&tar), gzip: gzip.finish()?, tar })

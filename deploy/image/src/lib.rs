@@ -65,7 +65,7 @@ impl Image {
     /// Fails if a binary cannot run in an empty root file system, if the binaries are for different
     /// architectures, or if the image name in `labels` is invalid.
     pub fn build(binaries: &[Binary], labels: &Labels) -> Result<Self> {
-        let Some(entry) = binaries.first() else { bail!("an image needs a program") };
+        let Some(entry) = binaries.first() else { bail!("an image needs at least one binary") };
         check_reference(&labels.reference)?;
         let mut arch = None;
         for binary in binaries {
@@ -74,7 +74,7 @@ impl Image {
                 elf::inspect(&binary.bytes).map_err(|why| anyhow::anyhow!("{name}: {why}"))?;
             ensure!(
                 *arch.get_or_insert(found) == found,
-                "{name} is for another machine than {}: build both with the same --target",
+                "{name} is for a different architecture than {}: build both with the same --target",
                 entry.name
             );
         }
@@ -144,7 +144,7 @@ fn check_reference(reference: &str) -> Result<()> {
         && tag.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     ensure!(
         is_valid_tag && name.split('/').all(|text| part(text, "._-:")),
-        "`{reference}` is no image name with a tag; for example localhost/weft:{}",
+        "`{reference}` is not a valid image name with a tag; for example localhost/weft:{}",
         env!("CARGO_PKG_VERSION")
     );
     Ok(())
@@ -163,7 +163,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
 pub fn source_date(text: Option<&str>) -> Result<u64> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
     text.parse().with_context(|| {
-        format!("SOURCE_DATE_EPOCH=`{text}` is no number of seconds; for example 1767225600")
+        format!("SOURCE_DATE_EPOCH=`{text}` is not a number of seconds; for example 1767225600")
     })
 }
 

@@ -9,14 +9,15 @@ use weft_image::{Binary, Image, Labels, docker, oci, source_date};
 /// The binaries in the image. The first is the entry point.
 const BINARIES: [&str; 2] = ["agent", "weft"];
 
-const USAGE: &str = "usage: weft-image --bin-dir DIR --out-dir DIR [--name NAME:TAG]
+const USAGE: &str = "\
+usage: weft-image --bin-dir DIR --out-dir DIR [--name NAME:TAG]
 
-Writes weft-oci.tar and weft-docker.tar into --out-dir, with the static programs
-agent and weft from --bin-dir. With a --bin-dir for each of several machines, weft-oci.tar
-is one image for all of them, and weft-docker.tar only for the first.
-Prints the size of each image.
-SOURCE_DATE_EPOCH is the time the image carries; without it, 1970. WEFT_COMMIT is the commit that
-it names.";
+Writes weft-oci.tar and weft-docker.tar to --out-dir, with the static binaries
+agent and weft from --bin-dir, and prints the size of each image.
+With one --bin-dir per architecture, weft-oci.tar is a multi-architecture image,
+and weft-docker.tar only contains the first architecture.
+SOURCE_DATE_EPOCH sets the image's timestamp (default: 1970).
+WEFT_COMMIT sets its revision label.";
 
 struct Options {
     /// One directory per architecture.

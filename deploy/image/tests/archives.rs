@@ -1,6 +1,6 @@
 //! Verifies the archives as container runtimes read them.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers")]
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -130,7 +130,7 @@ fn images_for_two_architectures_share_one_name() {
     // The layout, two indexes, and three blobs for each architecture.
     assert_eq!(files.len(), 9);
     let error = oci(&[image(), image()]).unwrap_err().to_string();
-    assert!(error.contains("same machine"), "{error}");
+    assert!(error.contains("same architecture"), "{error}");
 }
 
 #[test]
@@ -165,5 +165,5 @@ fn scripts_and_mixed_architectures_are_rejected() {
     assert!(error.starts_with("agent: not a 64-bit"), "{error}");
     let arm = fake_binary_for(AARCH64, "weft", 2);
     let error = Image::build(&[fake_binary("agent", 1), arm], &labels()).unwrap_err().to_string();
-    assert!(error.contains("weft is for another machine than agent"), "{error}");
+    assert!(error.contains("weft is for a different architecture than agent"), "{error}");
 }

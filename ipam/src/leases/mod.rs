@@ -31,7 +31,7 @@ pub enum AllocError {
     #[error("no free address in the blocks of this node")]
     Full,
     /// The requested subnet does not overlap the cluster's ranges.
-    #[error("{within} lies outside the cluster's ranges")]
+    #[error("{within} is outside the cluster's ranges")]
     OutOfRange {
         /// The requested subnet.
         within: IpNet,
@@ -48,16 +48,16 @@ pub enum ClaimError {
         by: AttachmentKey,
     },
     /// The address is in a range, but not in one of this node's blocks.
-    #[error("the address is in no block of this node")]
+    #[error("the address is not in any block of this node")]
     NotOwned,
     /// The address is the first or last of a range.
-    #[error("the first and last address of a range are never given out")]
+    #[error("the first and last addresses of a range are reserved")]
     Reserved,
     /// The address is not in any range.
-    #[error("the address lies outside the cluster's ranges")]
+    #[error("the address is outside the cluster's ranges")]
     OutOfRange,
     /// The address is about to be transferred to another node.
-    #[error("the address is being handed to another node: try again")]
+    #[error("the address is being transferred to another node: try again")]
     Withheld,
 }
 

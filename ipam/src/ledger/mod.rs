@@ -71,7 +71,7 @@ pub struct QuarantinedPrefix {
 
 /// Error returned when an entry is applied out of order. The ledger is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("ledger entry {got} offered where {expected} is next: pull the entries in between")]
+#[error("got ledger entry {got}, but expected entry {expected}: pull the missing entries first")]
 pub struct OutOfOrder {
     /// Position of the next entry.
     pub expected: u64,

@@ -206,7 +206,7 @@ fn from_v1(snapshot: SnapshotV1) -> Result<Ledger, String> {
         return Err("ranges or members, but no cluster".into());
     }
     if ledger.former_ranges.len() > MAX_FORMER_RANGES {
-        return Err("too many earlier ranges".into());
+        return Err("too many previous sets of ranges".into());
     }
     ledger.former_ranges.iter().try_for_each(|ranges| check_ranges(ranges))?;
     restore_members(&mut ledger, snapshot.members)?;
@@ -228,7 +228,7 @@ fn restore_members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> 
             return Err(format!("member {node} out of order"));
         }
         if by_name.insert(name.clone(), node).is_some() {
-            return Err(format!("two members of the name {name}"));
+            return Err(format!("two members are named {name}"));
         }
         known.insert(node, MemberInfo { name, joined_at });
     }
@@ -257,7 +257,7 @@ fn restore_space(
     let mut last = None;
     for (prefix, former, until_ms) in quarantined {
         if until_ms <= ledger.clock_ms {
-            return Err(format!("{prefix} has rested long enough"));
+            return Err(format!("the quarantine of {prefix} has already expired"));
         }
         let span = check_prefix(ledger, &mut space, &mut last, &prefix)?;
         space.insert(span, Holder::Quarantined { former, until_ms });
@@ -276,7 +276,7 @@ fn check_prefix(
     let in_range =
         range_of(&ledger.ranges, span.family, span.start).is_some_and(|range| range.contains(span));
     if !is_aligned(prefix) || !in_range {
-        return Err(format!("{prefix} is no part of a range"));
+        return Err(format!("{prefix} is not an aligned part of a range"));
     }
     if last.is_some_and(|last| last >= span) {
         return Err(format!("{prefix} out of order"));
@@ -313,6 +313,6 @@ fn check_position(position: u64, index: u64) -> Result<(), String> {
     if (1..=index).contains(&position) {
         Ok(())
     } else {
-        Err(format!("position {position} in a ledger at {index}"))
+        Err(format!("position {position} is out of bounds for a ledger at position {index}"))
     }
 }

@@ -1,5 +1,5 @@
 //! Helpers shared by the tests: nodes, requests and enumeration of small ranges.
-#![allow(dead_code, reason = "every test file uses a part of it")]
+#![allow(dead_code, reason = "each test file uses only some of the helpers")]
 
 use std::net::IpAddr;
 

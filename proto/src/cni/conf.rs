@@ -162,7 +162,8 @@ fn check_name(name: &str) -> Result<(), CniError> {
         return Ok(());
     }
     Err(invalid(format!(
-        "name {name:?} must be letters, digits, '_', '.', '-', first a letter or digit"
+        "name {name:?} must contain only letters, digits, '_', '.' and '-', and start with a \
+         letter or digit"
     )))
 }
 
@@ -173,7 +174,7 @@ fn parse_ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniErr
     if !matches!(kind.as_str(), "" | "weft" | "weave" | "weave-ipam") {
         return Err(CniError::new(
             code::UNSUPPORTED_FIELD,
-            format!("ipam.type {kind:?}: weft gives out addresses itself"),
+            format!("ipam.type {kind:?}: weft allocates addresses itself"),
         )
         .details("remove \"ipam\" from the configuration"));
     }
@@ -184,8 +185,8 @@ fn parse_ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniErr
             "subnet" | "ranges" | "rangeStart" | "rangeEnd" | "ips" | "addresses" => {
                 "addresses come from IPALLOC_RANGE of the agent"
             }
-            "gateway" => "every container's gateway is the node itself, by a link-local address",
-            _ => "weft knows only \"routes\" here",
+            "gateway" => "every container's gateway is its node, through a link-local address",
+            _ => "weft supports only \"routes\" here",
         };
         return Err(CniError::new(
             code::UNSUPPORTED_FIELD,
@@ -211,7 +212,9 @@ fn parse_ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniErr
             .details("remove \"gw\""));
         }
         if gw.is_some_and(|gw| gw.is_ipv4() != dst.addr().is_ipv4()) {
-            return Err(invalid(format!("{path}gw is not of the family of dst {dst}")));
+            return Err(invalid(format!(
+                "{path}gw is not in the same address family as dst {dst}"
+            )));
         }
         routes.push(RouteConf { dst: dst.trunc(), gw });
     }

@@ -101,7 +101,7 @@ impl Env {
         };
         if alias.to_text().is_none() {
             return Err(env_error(format!(
-                "CNI_CONTAINERID is {} bytes long; up to 150 are kept",
+                "CNI_CONTAINERID is {} bytes long; up to 150 are supported",
                 key.container_id.len()
             )));
         }
@@ -121,8 +121,8 @@ impl Env {
                 "CNI_ARGS asks for the address {address}, but weft chooses addresses itself"
             ))
             .details(
-                "ask for none: no `--ip` or `--mac-address` of the runtime, no `ips` or `mac` in \
-                 the pod's annotation",
+                "do not request an address: remove the runtime's `--ip` or `--mac-address`, and \
+                 `ips` or `mac` from the pod's annotation",
             ));
         }
         Ok(Self { command, key, netns, args })
@@ -156,7 +156,8 @@ fn container_id_problem(id: &str) -> Option<String> {
     let rest = id.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'));
     (!starts || !rest).then(|| {
         format!(
-            "CNI_CONTAINERID {id:?} must be letters, digits, '_', '.', '-', first a letter or digit"
+            "CNI_CONTAINERID {id:?} must contain only letters, digits, '_', '.' and '-', and \
+             start with a letter or digit"
         )
     })
 }
@@ -171,7 +172,9 @@ fn ifname_problem(name: &str) -> Option<String> {
     // The kernel treats '%' in a name as a placeholder for a number.
     let forbidden = |c: char| matches!(c, '/' | ':' | '%') || c.is_whitespace() || c.is_control();
     (name == "." || name == ".." || name.contains(forbidden)).then(|| {
-        format!("CNI_IFNAME {name:?} must not be '.', '..' or hold '/', ':', '%' or space")
+        format!(
+            "CNI_IFNAME {name:?} must not be '.' or '..', or contain '/', ':', '%' or whitespace"
+        )
     })
 }
 

@@ -61,9 +61,9 @@ impl SpecVersion {
             let all: Vec<_> = SUPPORTED.iter().map(|v| v.as_str()).collect();
             CniError::new(
                 code::INCOMPATIBLE_VERSION,
-                format!("cniVersion {text:?} is not one this plugin speaks"),
+                format!("cniVersion {text:?} is not supported by this plugin"),
             )
-            .details(format!("it speaks {}", all.join(", ")))
+            .details(format!("supported versions: {}", all.join(", ")))
         })
     }
 
@@ -75,7 +75,7 @@ impl SpecVersion {
         }
         Err(CniError::new(
             code::INCOMPATIBLE_VERSION,
-            format!("cniVersion {self} has no {verb}; it came with {minimum}"),
+            format!("cniVersion {self} has no {verb}; it was added in {minimum}"),
         ))
     }
 }

@@ -12,8 +12,8 @@ static TARGET: OnceLock<&'static Target> = OnceLock::new();
 
 fn prepare() {
     let name = std::env::var("FUZZ_TARGET").unwrap_or_default();
-    let target =
-        weft_fuzz::target(&name).unwrap_or_else(|| panic!("FUZZ_TARGET={name} is no target"));
+    let target = weft_fuzz::target(&name)
+        .unwrap_or_else(|| panic!("FUZZ_TARGET={name} is not a fuzz target"));
     if let Ok(directory) = std::env::var("FUZZ_SEEDS_TO") {
         for (at, seed) in (target.seeds)().iter().enumerate() {
             let file = Path::new(&directory).join(format!("seed-{at}"));

@@ -3,7 +3,12 @@
 //! `FUZZ_SECONDS` is the time budget for all targets together (default 20). `FUZZ_TARGET` selects
 //! one target, and `FUZZ_SEED` repeats a run. A failing input is written to `target/fuzz/failures`.
 //! Copy it to `tests/fuzz/corpus/TARGET` to make it a permanent regression test.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails so")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "tests fail by panicking"
+)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -20,7 +25,7 @@ const MAX_PEAK_RSS_KIB: u64 = 512 << 10;
 fn env_var<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name)
         .ok()
-        .map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not understood")))
+        .map(|text| text.parse().unwrap_or_else(|_| panic!("cannot parse {name}={text}")))
 }
 
 fn failures_dir() -> PathBuf {
@@ -36,7 +41,7 @@ fn run(target: &Target, input: &[u8], what: &str) {
     std::fs::create_dir_all(failures_dir()).unwrap();
     std::fs::write(&file, input).unwrap();
     panic!(
-        "target {} fails on {what}: {} bytes, kept in {}",
+        "target {} fails on {what}: {} bytes, saved to {}",
         target.name,
         input.len(),
         file.display()
@@ -59,7 +64,7 @@ fn what_is_kept_and_mutations_of_it() {
     println!("FUZZ_SEED={seed}");
     let targets: Vec<_> =
         TARGETS.iter().filter(|t| only.as_ref().is_none_or(|name| name == t.name)).collect();
-    assert!(!targets.is_empty(), "FUZZ_TARGET={} is no target", only.unwrap_or_default());
+    assert!(!targets.is_empty(), "FUZZ_TARGET={} is not a fuzz target", only.unwrap_or_default());
     let time_per_target = Duration::from_secs(seconds) / u32::try_from(targets.len()).unwrap();
     for (number, target) in (0..).zip(targets) {
         let mut inputs = (target.seeds)();
@@ -70,7 +75,7 @@ fn what_is_kept_and_mutations_of_it() {
             run(target, &input, &name);
             inputs.push(input);
         }
-        assert!(!inputs.is_empty(), "{} has nothing to start from", target.name);
+        assert!(!inputs.is_empty(), "{} has no seed or corpus input", target.name);
         let (start, mut tried) = (Instant::now(), 0_u64);
         let mut rng = StdRng::seed_from_u64(seed.wrapping_add(number));
         while start.elapsed() < time_per_target {
@@ -78,10 +83,10 @@ fn what_is_kept_and_mutations_of_it() {
             run(target, &input, &format!("{seed}-{tried}"));
             tried += 1;
         }
-        println!("{:<16} {:>4} kept, {tried:>7} mutations", target.name, inputs.len());
+        println!("{:<16} {:>4} inputs, {tried:>7} mutations", target.name, inputs.len());
     }
     let peak = peak_kib();
-    println!("peak of memory {} MiB", peak >> 10);
+    println!("peak memory {} MiB", peak >> 10);
     assert!(peak < MAX_PEAK_RSS_KIB, "{peak} KiB");
 }
 
@@ -93,9 +98,10 @@ fn the_corpus_is_small_and_has_only_existing_targets() {
     for entry in std::fs::read_dir(root).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().to_string_lossy().into_owned();
-        let target = weft_fuzz::target(&name).unwrap_or_else(|| panic!("{name} is no target"));
+        let target =
+            weft_fuzz::target(&name).unwrap_or_else(|| panic!("{name} is not a fuzz target"));
         bytes += corpus::load(target).unwrap().iter().map(|(_, b)| b.len()).sum::<usize>();
     }
-    println!("{} KiB kept", bytes >> 10);
-    assert!(bytes < 1 << 20, "{bytes} bytes: minimise it");
+    println!("{} KiB in the corpus", bytes >> 10);
+    assert!(bytes < 1 << 20, "the corpus has {bytes} bytes: minimize it");
 }

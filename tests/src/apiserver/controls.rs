@@ -156,7 +156,7 @@ impl std::fmt::Display for Counts {
         for ((verb, resource), count) in &self.counts {
             let Count { requests, bytes, rejected } = count;
             let verb = verb.as_str();
-            writeln!(f, "{verb:>16} {resource}: {requests} ({rejected} refused), {bytes} bytes")?;
+            writeln!(f, "{verb:>16} {resource}: {requests} ({rejected} rejected), {bytes} bytes")?;
         }
         Ok(())
     }

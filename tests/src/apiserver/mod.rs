@@ -197,7 +197,7 @@ impl ApiServer {
     pub fn stop(&self) -> Result<()> {
         let (done, wait) = mpsc::channel();
         self.send_command(Command::Stop(done))?;
-        wait.recv().context("the API server's thread is gone")
+        wait.recv().context("the API server thread has exited")
     }
 
     /// Listens on the same port again after [`Self::stop`].
@@ -212,12 +212,12 @@ impl ApiServer {
         self.address = socket.local_addr()?;
         let (done, wait) = mpsc::channel();
         self.send_command(Command::Serve(socket, done))?;
-        Ok(wait.recv().context("the API server's thread is gone")??)
+        Ok(wait.recv().context("the API server thread has exited")??)
     }
 
     fn send_command(&self, command: Command) -> Result<()> {
         let command_tx = self.command_tx.as_ref().context("the API server was dropped")?;
-        command_tx.send(command).map_err(|_| anyhow!("the API server's thread is gone"))
+        command_tx.send(command).map_err(|_| anyhow!("the API server thread has exited"))
     }
 }
 
@@ -251,7 +251,10 @@ impl ApiServer {
         let meta = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
         let key = Key::new(&resource.qualified(), meta("namespace"), meta("name"));
         if key.name.is_empty() || key.namespace.is_empty() == resource.namespaced {
-            return Err(anyhow!("{} needs its name and namespace: {object}", resource.kind));
+            return Err(anyhow!(
+                "{} needs a name, and a namespace if and only if it is namespaced: {object}",
+                resource.kind
+            ));
         }
         let mut object = object.clone();
         validate::defaults(&resource, &mut object);

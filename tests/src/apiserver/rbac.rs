@@ -52,7 +52,7 @@ pub(super) struct Permissions {
 
 fn string_list(value: &Value) -> Result<Vec<&str>> {
     let Some(list) = value.as_array() else { return Ok(Vec::new()) };
-    list.iter().map(|text| text.as_str().context("no text")).collect()
+    list.iter().map(|text| text.as_str().context("expected a string")).collect()
 }
 
 impl Permissions {
@@ -71,7 +71,7 @@ impl Permissions {
                     for resource in string_list(&rule["resources"])? {
                         for verb in string_list(&rule["verbs"])? {
                             let words = [group, resource, verb];
-                            ensure!(!words.contains(&"*"), "wildcards are not read: {rule}");
+                            ensure!(!words.contains(&"*"), "wildcards are not supported: {rule}");
                             rules.push(Rule {
                                 namespace: namespace.clone(),
                                 group: group.to_owned(),
@@ -85,7 +85,7 @@ impl Permissions {
                 }
             }
         }
-        ensure!(!rules.is_empty(), "no rules at all");
+        ensure!(!rules.is_empty(), "no RBAC rules found");
         Ok(Self { rules })
     }
 

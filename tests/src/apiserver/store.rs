@@ -400,7 +400,7 @@ mod tests {
 
         let latest = store.revision();
         store.compact();
-        assert_eq!(store.since(then).count(), 3, "a running watch goes on");
+        assert_eq!(store.since(then).count(), 3, "an open watch survives compaction");
         for old in [then, latest] {
             assert_eq!(store.check_watchable(old).unwrap_err().code, 410);
             assert_eq!(store.list("pods", "", old).unwrap_err().code, 410);

@@ -109,7 +109,8 @@ impl Binaries {
         let output = Command::new(&path).arg("--version").output();
         let output = output.with_context(|| format!("cannot run {}", path.display()))?;
         let reported = String::from_utf8_lossy(&output.stdout);
-        Version::parse(&reported).with_context(|| format!("{name} --version says: {reported}"))
+        Version::parse(&reported)
+            .with_context(|| format!("cannot parse the output of {name} --version: {reported}"))
     }
 }
 

@@ -366,8 +366,8 @@ fn log_directory() -> Option<PathBuf> {
 impl Drop for KubeCluster {
     fn drop(&mut self) {
         match self.save_logs() {
-            Ok(logs) => eprintln!("logs of the cluster: {}", logs.display()),
-            Err(error) => eprintln!("the cluster's logs are lost: {error:#}"),
+            Ok(logs) => eprintln!("cluster logs: {}", logs.display()),
+            Err(error) => eprintln!("cannot save the cluster logs: {error:#}"),
         }
         // Power off the nodes in parallel, because each takes seconds.
         std::thread::scope(|scope| {

@@ -155,14 +155,15 @@ impl Kubectl {
     /// Runs `get -o json` with the arguments `what`.
     pub fn get(&self, what: &[&str]) -> Result<Value> {
         let text = self.run(&[&["get", "-o", "json"], what].concat())?;
-        serde_json::from_str(&text).with_context(|| format!("get {} is no JSON", what.join(" ")))
+        serde_json::from_str(&text)
+            .with_context(|| format!("get {} returned invalid JSON", what.join(" ")))
     }
 
     /// Runs `get` and returns the items of the list.
     pub fn items(&self, what: &[&str]) -> Result<Vec<Value>> {
         match self.get(what)?.get_mut("items").map(Value::take) {
             Some(Value::Array(items)) => Ok(items),
-            _ => bail!("get {} is no list", what.join(" ")),
+            _ => bail!("get {} did not return a list", what.join(" ")),
         }
     }
 

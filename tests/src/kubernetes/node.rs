@@ -245,7 +245,7 @@ impl KubeNode {
         let name = self.spec.name.clone();
         let process = self.process.as_mut().with_context(|| format!("node {name} is off"))?;
         let launcher = process.id();
-        let waited = wait_until(&format!("the boot of {name}"), BOOT_TIMEOUT, || {
+        let waited = wait_until(&format!("{name} to boot"), BOOT_TIMEOUT, || {
             exit_error = process.check().err();
             let booted = || {
                 Path::new(&format!("/proc/{}/root/run/booted", find_init_pid(launcher)?))
@@ -277,9 +277,11 @@ impl KubeNode {
         let init = find_init_pid(process.id());
         process.kill();
         if let Some(init) = init {
-            wait_until(&format!("the end of {}", self.spec.name), Duration::from_secs(20), || {
-                Ok(!Path::new(&format!("/proc/{init}")).exists())
-            })?;
+            wait_until(
+                &format!("{} to power off", self.spec.name),
+                Duration::from_secs(20),
+                || Ok(!Path::new(&format!("/proc/{init}")).exists()),
+            )?;
         }
         self.spec.netns.delete()?;
         // The kernel removes a namespace's interfaces asynchronously, so delete the veth

@@ -33,7 +33,7 @@ impl Options {
             "4" => &[Family::V4],
             "dual" => &[Family::V4, Family::V6],
             "6" => &[Family::V6],
-            other => bail!("{FAMILY_VAR} is 4, dual or 6, not {other}"),
+            other => bail!("{FAMILY_VAR} must be 4, dual or 6, not {other}"),
         };
         Ok(Self { proxy: env_or(PROXY_VAR, default_proxy), families })
     }

@@ -161,7 +161,7 @@ pub fn wait_running(
         .kubectl()
         .wait(&format!("{count} running pods {selector}"), timeout, || {
             pods = running(cluster.kubectl(), selector)?;
-            ensure!(pods.len() == count, "{} of {count} run", pods.len());
+            ensure!(pods.len() == count, "{} of {count} are running", pods.len());
             Ok(true)
         })
         .with_context(|| describe_unready(cluster.kubectl(), selector))?;
@@ -255,10 +255,10 @@ pub fn http_with_host(from: &Netns, to: SocketAddr, host: &str, path: &str) -> R
     stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
     let mut response = String::new();
-    stream.read_to_string(&mut response).with_context(|| format!("no answer from {to}"))?;
+    stream.read_to_string(&mut response).with_context(|| format!("no response from {to}"))?;
     let Some((head, body)) = response.split_once("\r\n\r\n") else {
-        bail!("{to} answered `{response}`");
+        bail!("{to} responded with `{response}`");
     };
-    ensure!(head.contains(" 200 "), "{to} answered `{head}`");
+    ensure!(head.contains(" 200 "), "{to} responded with `{head}`");
     Ok(body.trim().to_owned())
 }

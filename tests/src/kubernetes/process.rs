@@ -59,7 +59,7 @@ impl Process {
     /// Fails if the process has exited. The error includes the tail of its log.
     pub fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            anyhow::bail!("{} ended: {status}\n{}", self.name, tail(&self.log));
+            anyhow::bail!("{} exited: {status}\n{}", self.name, tail(&self.log));
         }
         Ok(())
     }

@@ -33,14 +33,14 @@ pub struct TestEnv {
 impl TestEnv {
     /// Registers a new run owned by this process.
     pub fn new() -> Result<Self> {
-        netns::check_host().context("Kubernetes tests do not run without root")?;
+        netns::check_host().context("Kubernetes tests require root")?;
         remove_orphans()?;
         let name =
             format!("k{}.{}", std::process::id(), NEXT_RUN_ID.fetch_add(1, Ordering::Relaxed));
         let entry = LabEntry::register(&name, false)?;
         let env = Self { data_dir: Path::new(DATA_ROOT).join(&name), entry };
         fs::create_dir_all(&env.data_dir)
-            .with_context(|| format!("cannot make {}", env.data_dir.display()))?;
+            .with_context(|| format!("cannot create {}", env.data_dir.display()))?;
         Ok(env)
     }
 
@@ -57,7 +57,7 @@ impl TestEnv {
     /// Returns a subdirectory of this run, creating it if necessary.
     pub fn directory(&self, part: &str) -> Result<PathBuf> {
         let path = self.data_dir.join(part);
-        fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         Ok(path)
     }
 
@@ -87,7 +87,7 @@ fn remove_orphans() -> Result<()> {
     for name in directories {
         if !known.contains(&name) {
             for error in remove_run(&name) {
-                eprintln!("left-overs of run {name}: {error}");
+                eprintln!("leftovers of run {name}: {error}");
             }
         }
     }

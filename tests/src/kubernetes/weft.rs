@@ -173,7 +173,7 @@ impl NodeAgent<'_> {
 /// Waits until the agents of all nodes can serve ADD.
 pub fn wait_ready(cluster: &KubeCluster, timeout: Duration) -> Result<Duration> {
     let kubectl = cluster.kubectl();
-    kubectl.wait("agents that can serve", timeout, || {
+    kubectl.wait("all agents to be ready", timeout, || {
         cluster.nodes().iter().try_for_each(|node| NodeAgent(node).ready().map(drop))?;
         Ok(true)
     })

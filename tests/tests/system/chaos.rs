@@ -46,7 +46,10 @@ fn cycle_attachment(
                 "ADD" => {
                     let pod = Pod::attach(shim.clone(), plan.clone()).context(what)?;
                     if let Some(before) = &attached {
-                        ensure!(before.address() == pod.address(), "ADD again is the same ADD");
+                        ensure!(
+                            before.address() == pod.address(),
+                            "a repeated ADD must return the same address"
+                        );
                     }
                     attached = Some(pod);
                 }
@@ -131,10 +134,10 @@ fn churn(node: &Node, stop: &AtomicBool, rng: &mut SeededRng) -> Result<Vec<Pod>
             }
         }
     }
-    println!("{}: {attached} attached, {failed} failed and undone", node.plan.name);
+    println!("{}: {attached} attached, {failed} failed and rolled back", node.plan.name);
     if attached == 0 {
         // Every attempt may have hit a frozen or dead agent. All agents are running again now.
-        pods.push(node.add_pod().context("no pod came through")?);
+        pods.push(node.add_pod().context("no ADD succeeded")?);
     }
     Ok(pods)
 }
@@ -202,9 +205,13 @@ fn kill_9_at_random_moments_under_churn() -> Result {
         Ok(())
     })?;
     record_fault(
-        &format!("{kills} times kill -9 of some agent at a random moment, pods come and go"),
-        "leases, interfaces, routes, neighbours, rules and addresses inside pods agree, none twice",
-        &format!("ready, audited and all reached {} after the last", human_duration(recovery_time)),
+        &format!("{kills} times kill -9 of a random agent at a random moment, under pod churn"),
+        "leases, interfaces, routes, neighbors, rules and pod addresses are consistent, without \
+         duplicates",
+        &format!(
+            "ready, audited and fully reachable {} after the last kill",
+            human_duration(recovery_time)
+        ),
     );
     Ok(())
 }
@@ -218,7 +225,7 @@ fn frozen_agents_and_a_dead_cluster_under_churn() -> Result {
         let name = cluster.node(number).plan.name.clone();
         cluster.node(number).freeze()?;
         let declared_dead =
-            wait_until(&format!("{name} to be taken for dead"), CONDITION_TIMEOUT, || {
+            wait_until(&format!("{name} to be declared dead"), CONDITION_TIMEOUT, || {
                 Ok(member_state(cluster.node(1 + number % 3), &name)? == "dead")
             });
         cluster.node(number).thaw()?;
@@ -235,10 +242,13 @@ fn frozen_agents_and_a_dead_cluster_under_churn() -> Result {
         Ok(())
     })?;
     record_fault(
-        "an agent stopped until it was taken for dead, then all killed and started one by one, pods \
-         come and go",
+        "one agent frozen until declared dead, then all killed and started one by one, under pod \
+         churn",
         "as above",
-        &format!("audited and all reached {} after the last", human_duration(recovery_time)),
+        &format!(
+            "audited and fully reachable {} after the last start",
+            human_duration(recovery_time)
+        ),
     );
     Ok(())
 }
@@ -275,7 +285,8 @@ fn corrupted_files_are_recovered_or_reported() -> Result {
             let node = cluster.node_mut(1);
             std::fs::write(&node.spec().log, "")?;
             node.start()?;
-            let what = || format!("{} spoiled by {} bytes", path.display(), corrupted.len());
+            let what =
+                || format!("{} overwritten with {} corrupt bytes", path.display(), corrupted.len());
             let name = path.file_name().and_then(|name| name.to_str()).context("a name")?;
             match outcome {
                 Outcome::Recovers => {
@@ -328,7 +339,7 @@ fn only_blocks_survive_a_reboot() -> Result {
     std::fs::remove_dir_all(node.spec().run_dir())?;
     node.restart()?;
     let kept = node.status()?.ipam.blocks;
-    ensure!(kept == blocks, "blocks {blocks:?} are kept, now {kept:?}");
+    ensure!(kept == blocks, "blocks {blocks:?} must be kept, got {kept:?}");
     audit::wait_exactly(node, &[])?;
     let pods = [node.add_pod()?, node.add_pod()?];
     audit::wait_exactly(node, &pods.iter().collect::<Vec<_>>())?;

@@ -228,7 +228,8 @@ fn invalid_values_are_rejected_by_name() -> Result {
         ("existingsecret: x", "existingsecret"),
         ("env: { MTU: { value: 1400 } }", "/env/MTU"),
     ] {
-        let error = render(values, "kube-system").err().context("it was taken")?.to_string();
+        let error =
+            render(values, "kube-system").err().context("the values were accepted")?.to_string();
         ensure!(error.contains(word), "{values}: {error}");
     }
     Ok(())

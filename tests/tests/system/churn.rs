@@ -41,7 +41,7 @@ fn del_needs_neither_agent_nor_namespace() -> Result {
 
     // A second DEL, for an attachment that no longer exists.
     pods[0].detach()?;
-    ensure!(pods[0].shim.pod("DEL", &pods[0].plan)?.exit == Some(0), "DEL again succeeds");
+    ensure!(pods[0].shim.pod("DEL", &pods[0].plan)?.exit == Some(0), "a repeated DEL must succeed");
     // The namespace is deleted first, as after a crash of the runtime.
     pods[1].netns().delete()?;
     ensure!(pods[1].shim.pod("DEL", &pods[1].plan)?.exit == Some(0), "DEL without namespace");

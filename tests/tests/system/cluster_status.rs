@@ -13,7 +13,7 @@ fn cluster_status(node: &Node) -> Result<ClusterStatus> {
 fn one_node_reports_on_all_nodes_while_some_are_down() -> Result {
     let mut cluster = Cluster::builder().nodes(4).start()?;
     let _pods = cluster.add_pods(1)?;
-    wait_until("all nodes to be well", WAIT_TIMEOUT, || {
+    wait_until("all nodes to be healthy", WAIT_TIMEOUT, || {
         let status = cluster_status(cluster.node(1))?;
         let healthy = status.nodes.iter().all(|node| node.answers && node.pods == 1);
         Ok(status.health == Health::Ok && status.nodes.len() == 4 && healthy)

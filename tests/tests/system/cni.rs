@@ -37,18 +37,21 @@ fn check_result_fields(result: &Value, version: &str, ifname: &str, sandbox: &st
     ensure!(result["cniVersion"] == version, "the result has the version of the request");
     let interfaces = result["interfaces"].as_array().context("interfaces")?;
     let ips = result["ips"].as_array().context("ips")?;
-    ensure!(!ips.is_empty(), "an address");
+    ensure!(!ips.is_empty(), "the result has no address");
     for ip in ips {
         let at = ip["interface"].as_u64().context("ips[].interface")? as usize;
         let interface = interfaces.get(at).context("ips[].interface points at an interface")?;
-        ensure!(interface["name"] == ifname, "it is the pod's: {interface}");
-        ensure!(interface["sandbox"] == sandbox, "its sandbox is CNI_NETNS: {interface}");
-        ensure!(interface["mac"].as_str().is_some_and(|mac| mac.len() == 17), "it has a MAC");
+        ensure!(interface["name"] == ifname, "the interface must be the pod's: {interface}");
+        ensure!(interface["sandbox"] == sandbox, "the sandbox must be CNI_NETNS: {interface}");
+        ensure!(
+            interface["mac"].as_str().is_some_and(|mac| mac.len() == 17),
+            "the interface has no MAC address"
+        );
         ensure!(ip["address"].as_str().is_some_and(|a| a.contains('/')), "CIDR: {ip}");
         let old = version.starts_with("0.");
         ensure!(ip.get("version").is_some() == old, "ips[].version is for versions before 1.0");
         let mtu = interface.get("mtu").is_some();
-        ensure!(!mtu || version == "1.1.0", "interfaces[].mtu came with 1.1.0");
+        ensure!(!mtu || version == "1.1.0", "interfaces[].mtu was introduced in 1.1.0");
     }
     Ok(())
 }
@@ -84,8 +87,8 @@ fn every_verb_of_every_version() -> Result {
             call(&shim, "CHECK", &pod, "eth0", check.clone())?.ok("CHECK")?;
             Netns::named(&pod.netns).exec(&["ip", "addr", "flush", "dev", "eth0"])?;
             let broken = call(&shim, "CHECK", &pod, "eth0", check)?;
-            ensure!(broken.exit != Some(0), "CHECK misses the address");
-            ensure!(broken.code().is_some(), "and says so with a code: {}", broken.json);
+            ensure!(broken.exit != Some(0), "CHECK must detect the missing address");
+            ensure!(broken.code().is_some(), "the failed CHECK has no error code: {}", broken.json);
         }
         if version == "1.1.0" {
             wait_status(&shim)?;
@@ -98,17 +101,19 @@ fn every_verb_of_every_version() -> Result {
             let mut gc = conf.clone();
             gc["cni.dev/valid-attachments"] =
                 json!([{"containerID": pod.container_id, "ifname": "eth0"}]);
-            call(&shim, "GC", &pod, "", gc.clone())?.ok("GC, what is not listed lives")?;
+            call(&shim, "GC", &pod, "", gc.clone())?
+                .ok("GC while the unlisted interface exists")?;
             node.wait_clean(before + 2, 2)?;
             Netns::named(&pod.netns).exec(&["ip", "link", "del", "net1"])?;
             // This looks like the moment between the agent's response to an ADD and the creation of
             // the interface.
-            call(&shim, "GC", &pod, "", gc.clone())?.ok("GC, what may be about to come")?;
+            call(&shim, "GC", &pod, "", gc.clone())?
+                .ok("GC while the ADD may still be in progress")?;
             node.wait_clean(before + 2, 1)?;
-            wait_until("an ADD that is over", MAX_ADD_DURATION * 2, || {
+            wait_until("the ADD to be too old to be in progress", MAX_ADD_DURATION * 2, || {
                 Ok(added.elapsed() > MAX_ADD_DURATION)
             })?;
-            call(&shim, "GC", &pod, "", gc)?.ok("GC, what is not listed is gone")?;
+            call(&shim, "GC", &pod, "", gc)?.ok("GC after the unlisted interface is gone")?;
             node.wait_clean(before + 1, 1)?;
         }
         for ifname in ["eth0", "net1", "net1"] {
@@ -175,7 +180,7 @@ fn every_libcni_version_can_use_the_installed_conflist() -> Result {
     for (library, newest, knows_versions) in LIBCNI_VERSIONS {
         let version = select_version(&list, newest, knows_versions)?;
         println!("libcni {library}: {version}");
-        ensure!(!knows_versions || version == "1.1.0", "libcni {library} does not ask for STATUS");
+        ensure!(!knows_versions || version == "1.1.0", "libcni {library} would not call STATUS");
         let pod = node.sandbox()?;
         let path = Netns::named(&pod.netns).path();
         let response = call(&shim, "VERSION", &pod, "eth0", json!({"cniVersion": newest}))?;
@@ -218,7 +223,7 @@ fn a_new_sandbox_of_a_pod_needs_no_del_of_the_previous_one() -> Result {
         Ok(pod)
     };
     // An agent that has just started cannot tell which of two sandboxes is older.
-    wait_until("an agent that is up for a while", READY_TIMEOUT, || {
+    wait_until("the agent to be up for 5 s", READY_TIMEOUT, || {
         Ok(node.status()?.node.uptime_s >= 5)
     })?;
     for _ in 0..3 {
@@ -259,7 +264,10 @@ fn a_conflist_that_takes_precedence_is_reported() -> Result {
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
     let condition = wait_condition(node, &Reason::CniNotFirst)?;
-    ensure!(condition.health == Health::Broken, "new pods go elsewhere: {condition:?}");
+    ensure!(
+        condition.health == Health::Broken,
+        "new pods would use the other plugin: {condition:?}"
+    );
     ensure!(condition.message.contains(other.to_str().context("a path")?), "{condition:?}");
     // The command in the hint fixes the problem.
     let command = condition.hint.split("; then ").nth(1).context("a command")?;
@@ -300,13 +308,17 @@ fn errors_have_codes_and_change_nothing() -> Result {
     let mut missing_netns = pod.clone();
     missing_netns.netns += "-that-is-not-there";
     for (what, code, answer) in [
-        ("a version nobody knows", Some(1), call(&shim, "ADD", &pod, "eth0", future)?),
-        ("a verb nobody knows", Some(4), call(&shim, "FROB", &pod, "eth0", conf.clone())?),
+        ("an unknown version", Some(1), call(&shim, "ADD", &pod, "eth0", future)?),
+        ("an unknown verb", Some(4), call(&shim, "FROB", &pod, "eth0", conf.clone())?),
         ("no interface name", Some(4), call(&shim, "ADD", &pod, "", conf.clone())?),
         ("a bad interface name", None, call(&shim, "ADD", &pod, "eth0/../x", conf.clone())?),
-        ("input that is no configuration", None, call(&shim, "ADD", &pod, "eth0", json!([1, 2]))?),
         (
-            "a namespace that is not there",
+            "input that is not a configuration",
+            None,
+            call(&shim, "ADD", &pod, "eth0", json!([1, 2]))?,
+        ),
+        (
+            "a nonexistent namespace",
             None,
             call(&shim, "ADD", &missing_netns, "eth0", conf.clone())?,
         ),
@@ -322,10 +334,10 @@ fn errors_have_codes_and_change_nothing() -> Result {
     cluster.node_mut(1).kill9()?;
     let answer = call(&shim, "ADD", &pod, "eth0", conf)?;
     println!("no agent: code {:?}: {}", answer.code(), answer.message());
-    ensure!(answer.code() == Some(11), "without its agent: try again later");
+    ensure!(answer.code() == Some(11), "expected code 11 (try again later) without an agent");
     let status = call(&shim, "STATUS", &pod, "", shim.conf("1.1.0"))?;
     ensure!(matches!(status.code(), Some(50 | 51)), "STATUS: {:?}", status.code());
-    ensure!(status.elapsed < answer.elapsed, "it does not wait for the agent, as ADD does");
+    ensure!(status.elapsed < answer.elapsed, "STATUS must not wait for the agent as ADD does");
     Ok(())
 }
 
@@ -340,7 +352,7 @@ fn status_succeeds_during_an_agent_restart() -> Result {
     cluster.node_mut(1).start()?;
     let mut failure = None;
     wait_until("the agent to be ready", READY_TIMEOUT, || {
-        failure = status()?.ok("STATUS while it starts").err();
+        failure = status()?.ok("STATUS while the agent starts").err();
         Ok(failure.is_some() || cluster.node(1).agent()?.readiness()?.ready)
     })?;
     failure.map_or(Ok(()), Err)

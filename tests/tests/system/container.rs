@@ -43,7 +43,7 @@ fn podman_arguments(path: &str, node: &Node) -> Result<Vec<String>> {
             "/etc/cni/net.d" => node.spec().conf_dir(),
             "/var/lib/cni" => node.spec().directory.join("cni"),
             "/host/proc/sys/net" => PathBuf::from("/proc/sys/net"),
-            other => anyhow::bail!("the test knows no {other}"),
+            other => anyhow::bail!("unexpected mount path {other}"),
         };
         if mount_path != "/host/proc/sys/net" {
             std::fs::create_dir_all(&host_path)?;
@@ -86,7 +86,7 @@ fn load_image(node: &Node) -> Result<Podman> {
         let output = podman.run(&["load", "-i", &path.display().to_string()])?;
         ensure!(output.contains(IMAGE), "{name}: {output}");
         let id = podman.run(&["image", "inspect", "--format", "{{.ID}}", IMAGE])?;
-        ensure!(image.id().ends_with(&id), "{name}: {id} is for another machine");
+        ensure!(image.id().ends_with(&id), "{name}: {id} is for another architecture");
         std::fs::remove_file(path)?;
     }
     Ok(podman)
@@ -184,7 +184,7 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
             log = podman.logs("weft")?;
             Ok(log.contains("agent is up"))
         })?;
-        ensure!(!log.contains("refused changes"), "{log}");
+        ensure!(!log.contains("rejected changes"), "{log}");
     }
     let (here, there) = (attach(nodes[0])?, attach(nodes[1])?);
     here.wait_ping(there.address(), CONTAINER_TIMEOUT)?;
@@ -203,11 +203,11 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
 
     // Remove the directory mounted as `RUN_DIR` on the host. No file can be created in it any more.
     std::fs::remove_dir_all(nodes[0].spec().run_dir())?;
-    wait_until("the agent to say so", CONTAINER_TIMEOUT, || {
+    wait_until("the RunDirRemoved condition", CONTAINER_TIMEOUT, || {
         let status: Status = get(nodes[0], "/v1/status")?.json()?;
         Ok(status.conditions.iter().any(|c| c.reason == Reason::RunDirRemoved))
     })?;
-    ensure!(status_code(nodes[0])? == 503, "it says that it is ready");
+    ensure!(status_code(nodes[0])? == 503, "the agent still reports ready");
     runtimes[0].remove("weft")?;
     start_agent(&runtimes[0], nodes[0])?;
     wait_ready(&runtimes[0], nodes[0])?;
@@ -217,8 +217,11 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
     // Cleanup refuses to run while the agent is running.
     let (podman, node) = (&runtimes[0], nodes[0]);
     run_container(podman, node, CLEANUP_MANIFEST, "early", &["cleanup"])?;
-    ensure!(podman.run(&["wait", "early"])? != "0", "it cleaned up under a running agent");
-    wait_until("the reason to be said", CONTAINER_TIMEOUT, || {
+    ensure!(
+        podman.run(&["wait", "early"])? != "0",
+        "cleanup succeeded while the agent was running"
+    );
+    wait_until("cleanup to log the reason", CONTAINER_TIMEOUT, || {
         Ok(podman.logs("early")?.contains("an agent answers at"))
     })?;
     podman.remove("weft")?;
@@ -244,9 +247,9 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
         }
         Ok(true)
     })?;
-    wait_until("the rest to be named", CONTAINER_TIMEOUT, || {
+    wait_until("cleanup to list what is left", CONTAINER_TIMEOUT, || {
         let output = podman.logs("cleanup")?;
-        let pods = output.contains("left: pods that have no network any more: lab/");
+        let pods = output.contains("left: pods that no longer have a network: lab/");
         Ok(pods && output.contains(&format!("agent rmpeer {}", node.plan.name)))
     })
     .with_context(|| podman.logs("cleanup").unwrap_or_default())?;
@@ -256,6 +259,6 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
     ensure!(running == "true", "{running}");
     podman.run(&["stop", "-t", "60", "cleanup"])?;
     let code = podman.run(&["inspect", "cleanup", "--format", "{{.State.ExitCode}}"])?;
-    ensure!(code == "0", "it ended with {code}");
+    ensure!(code == "0", "cleanup exited with {code}");
     Ok(())
 }

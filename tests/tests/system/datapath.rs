@@ -28,14 +28,21 @@ pub(crate) fn wait_paths_healthy(
     nodes: &[usize],
     healing: bool,
 ) -> Result<Duration> {
-    wait_until("probes of all peers to come back", DETECTION_TIMEOUT, || {
+    wait_until("probe replies from all peers", DETECTION_TIMEOUT, || {
         for number in nodes {
             let status = cluster.node(*number).status()?;
             let condition = status.conditions.iter().find(|c| c.reason == Reason::DataPath);
-            assert!(condition.is_none_or(|_| healing), "blamed while it starts: {condition:?}");
+            assert!(
+                condition.is_none_or(|_| healing),
+                "DataPath was raised during startup: {condition:?}"
+            );
             for member in status.mesh.members.iter().filter(|m| m.state == "alive") {
                 if member.overlay_ok != Some(true) || member.overlay_rtt_us.is_none() {
-                    bail!("n{number} thinks of {}: {:?}", member.name, member.overlay_ok);
+                    bail!(
+                        "n{number} reports the overlay path to {} as {:?}",
+                        member.name,
+                        member.overlay_ok
+                    );
                 }
             }
             ensure!(status.mesh.members.len() == cluster.nodes().len() - 1, "too few members");
@@ -71,7 +78,7 @@ fn without_detours_both_sides_report_a_blocked_tunnel() -> Result {
     block(cluster.node(1), &format!("ip saddr {two} udp dport 6784"))?;
     for (here, there) in [(1, "n2"), (2, "n1")] {
         let node = cluster.node(here);
-        wait_until(&format!("n{here} to name {there}"), DETECTION_TIMEOUT, || {
+        wait_until(&format!("n{here} to report {there}"), DETECTION_TIMEOUT, || {
             let found = data_path_conditions(node)?;
             Ok(found.iter().any(|c| {
                 c.health == Health::Degraded
@@ -85,35 +92,35 @@ fn without_detours_both_sides_report_a_blocked_tunnel() -> Result {
         let member = member.ok_or_else(|| anyhow::anyhow!("{there} is no member"))?;
         ensure!(member.state == "alive", "the mesh does not use that port: {member:?}");
         ensure!(member.overlay_ok == Some(false), "{member:?}");
-        ensure!(node.agent()?.readiness()?.ready, "readiness of n{here} suffered");
+        ensure!(node.agent()?.readiness()?.ready, "n{here} is no longer ready");
     }
     let detection_time = start.elapsed();
-    ensure!(data_path_conditions(cluster.node(3))?.is_empty(), "n3 sees nothing wrong");
+    ensure!(data_path_conditions(cluster.node(3))?.is_empty(), "n3 must not raise DataPath");
     let metrics = cluster.node(1).request("GET", "/metrics", b"")?.text().clone();
     ensure!(metrics.contains("weft_overlay_probe_peers{state=\"lost\"} 1"), "{metrics}");
 
     unblock(cluster.node(1))?;
     let start = Instant::now();
     for number in [1, 2] {
-        wait_until("the end of the condition", DETECTION_TIMEOUT, || {
+        wait_until("the condition to clear", DETECTION_TIMEOUT, || {
             Ok(data_path_conditions(cluster.node(number))?.is_empty())
         })?;
     }
     let recovery_time = start.elapsed();
     cluster.assert_reachable(&pods)?;
     record_fault(
-        "the port of the tunnel blocked between two nodes, without detours",
-        &format!("both say so after {}", human_duration(detection_time)),
-        &format!("well {} after the port was open", human_duration(recovery_time)),
+        "tunnel port blocked between two nodes, without detours",
+        &format!("both report it after {}", human_duration(detection_time)),
+        &format!("healthy {} after the port was opened", human_duration(recovery_time)),
     );
 
     // A peer that is down must be reported as a dead peer, not as a broken path.
     cluster.node_mut(3).kill9()?;
-    wait_until("n1 to miss n3", DETECTION_TIMEOUT, || {
+    wait_until("n1 to declare n3 dead", DETECTION_TIMEOUT, || {
         let status = cluster.node(1).status()?;
         assert!(
             status.conditions.iter().all(|c| c.reason != Reason::DataPath),
-            "blamed instead of dead: {:?}",
+            "DataPath was raised for a dead peer: {:?}",
             status.conditions
         );
         Ok(status.conditions.iter().any(|c| c.reason == Reason::PeerDead))
@@ -128,7 +135,7 @@ fn a_path_that_drops_large_packets_is_reported() -> Result {
     let two = cluster.node(2).plan.address;
     block(cluster.node(1), &format!("ip saddr {two} udp dport 6784 meta length > 1400"))?;
     let node = cluster.node(2);
-    let took = wait_until("n2 to name n1", DETECTION_TIMEOUT, || {
+    let took = wait_until("n2 to report n1", DETECTION_TIMEOUT, || {
         let found = data_path_conditions(node)?;
         Ok(found.iter().any(|c| {
             c.message.contains("large") && c.message.contains("n1") && c.hint.contains("MTU")
@@ -136,13 +143,14 @@ fn a_path_that_drops_large_packets_is_reported() -> Result {
     })?;
     println!("after {took:?}: {}", data_path_conditions(node)?[0].message);
     // The filter sees encapsulated packets, which are 50 bytes longer than what the pods send.
-    let took = wait_until("the size that gets through", MTU_SEARCH_TIMEOUT, || {
+    let took = wait_until("the path MTU to be found", MTU_SEARCH_TIMEOUT, || {
         let condition = find_condition(&node.status()?, &Reason::MtuTooLarge)
-            .context("nothing said of it yet")?;
+            .context("no MtuTooLarge condition yet")?;
         ensure!(data_path_conditions(node)?.iter().all(|c| c.hint.contains("MTU=1350")));
-        Ok(condition.message.contains("n1 carries 1350") && condition.hint.contains("MTU=1350"))
+        Ok(condition.message.contains("n1 carries at most 1350")
+            && condition.hint.contains("MTU=1350"))
     })?;
-    println!("its size is known {took:?} later");
+    println!("the path MTU is known {took:?} later");
     // Large packets pass in the other direction, and probe replies are small.
     ensure!(
         data_path_conditions(cluster.node(1))?.is_empty(),
@@ -151,7 +159,10 @@ fn a_path_that_drops_large_packets_is_reported() -> Result {
     );
     unblock(cluster.node(1))?;
     wait_paths_healthy(&cluster, &[1, 2], true)?;
-    ensure!(find_condition(&node.status()?, &Reason::MtuTooLarge).is_none(), "it is over");
+    ensure!(
+        find_condition(&node.status()?, &Reason::MtuTooLarge).is_none(),
+        "MtuTooLarge did not clear"
+    );
     Ok(())
 }
 
@@ -164,9 +175,9 @@ fn a_vxlan_port_mismatch_is_reported() -> Result {
         (3, "n1 has 6784, n2 has 6784, this node 8472", "VXLAN_PORT=6784 on this node"),
     ] {
         let node = cluster.node(number);
-        wait_until(&format!("n{number} to name the port"), DETECTION_TIMEOUT, || {
+        wait_until(&format!("n{number} to report the port"), DETECTION_TIMEOUT, || {
             let found = data_path_conditions(node)?;
-            ensure!(!found.is_empty(), "nothing said");
+            ensure!(!found.is_empty(), "no DataPath condition yet");
             Ok(found.iter().all(|c| c.message.contains(part) && c.hint.contains(hint)))
         })?;
     }
@@ -183,9 +194,11 @@ fn a_node_that_is_unreachable_only_in_the_mesh_is_not_removed() -> Result {
     block(cluster.node(3), "udp dport 6783")?;
     for (here, reason) in [(1, Reason::PeerDead), (2, Reason::PeerDead), (3, Reason::NoQuorum)] {
         let is_expected = |c: &Condition| c.reason == reason && c.hint.contains("UDP 6783");
-        wait_until(&format!("n{here} to say {reason}, and the port"), DETECTION_TIMEOUT, || {
-            Ok(cluster.node(here).status()?.conditions.iter().any(is_expected))
-        })?;
+        wait_until(
+            &format!("n{here} to raise {reason} and name the port"),
+            DETECTION_TIMEOUT,
+            || Ok(cluster.node(here).status()?.conditions.iter().any(is_expected)),
+        )?;
     }
     let detection_time = start.elapsed();
     let remove = |cluster: &Cluster| cluster.node(1).request("DELETE", "/v1/peers/n3", b"");
@@ -201,7 +214,7 @@ fn a_node_that_is_unreachable_only_in_the_mesh_is_not_removed() -> Result {
     let third = cluster.node(3).status()?.node.id;
     for number in [1, 2] {
         let state = cluster.node(number).spec().state_dir();
-        wait_until("its addresses on the disk", DETECTION_TIMEOUT, || {
+        wait_until("n3's addresses to be saved to disk", DETECTION_TIMEOUT, || {
             let read = |name: &str| std::fs::read_to_string(state.join(name));
             Ok(read("peers.json")?.contains(&third) && read("overlay.json")?.contains(&third))
         })?;
@@ -217,11 +230,11 @@ fn a_node_that_is_unreachable_only_in_the_mesh_is_not_removed() -> Result {
         |c: &Condition| c.reason == Reason::PeerDead && c.message.contains("node n3 does");
     for number in [1, 2] {
         cluster.node_mut(number).wait_ready(DETECTION_TIMEOUT)?;
-        wait_until("n3 to be missed all the same", DETECTION_TIMEOUT, || {
+        wait_until("n3 to be reported dead after the restart", DETECTION_TIMEOUT, || {
             Ok(cluster.node(number).status()?.conditions.iter().any(is_expected))
         })?;
     }
-    for (by, why) in [(1, "UDP 6783"), (2, "nobody here knows where")] {
+    for (by, why) in [(1, "UDP 6783"), (2, "no address at which to probe it")] {
         let response = cluster.node(by).request("DELETE", "/v1/peers/n3", b"")?;
         ensure!(response.code == 409, "n{by}: {} {}", response.code, response.text());
         ensure!(response.text().contains(why), "{}", response.text());
@@ -230,15 +243,15 @@ fn a_node_that_is_unreachable_only_in_the_mesh_is_not_removed() -> Result {
     cluster.node_mut(3).kill9()?;
     cluster.node(3).cut()?;
     // Without a leader this takes several attempts, and an earlier one may have succeeded.
-    wait_until("it to be removed, now that it is gone", DETECTION_TIMEOUT, || {
+    wait_until("n3 to be removed now that it is down", DETECTION_TIMEOUT, || {
         let response = remove(&cluster)?;
         ensure!([200, 404].contains(&response.code), "{} {}", response.code, response.text());
         Ok(true)
     })?;
     record_fault(
-        "the port of the mesh blocked towards one node",
+        "mesh port blocked toward one node",
         &format!(
-            "all name the port after {}; nobody removes the node while it lives",
+            "all nodes report the port after {}; the node cannot be removed while it is alive",
             human_duration(detection_time)
         ),
         "not repaired",

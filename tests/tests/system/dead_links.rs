@@ -21,7 +21,7 @@ fn dead_link_match(links: u32) -> String {
 }
 
 fn wait_dead_link(node: &Node, peer: &str) -> Result {
-    wait_until("the dead link to be named", DETECTION_TIMEOUT, || {
+    wait_until("the dead link to be reported", DETECTION_TIMEOUT, || {
         let status = node.status()?;
         let fault = find_condition(&status, &Reason::DataPath).context("no DataPath")?;
         ensure!(
@@ -41,7 +41,7 @@ fn idle_nodes_without_a_relay_report_a_dead_link_and_agent_test_fails() -> Resul
     let node = cluster.node(1);
     let output = node.netns().run(|| node.spec().command().arg("test").output())??;
     let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(text.contains("FAILED: packets are lost") && text.contains("on n1 → n2"), "{text}");
+    ensure!(text.contains("FAILED: packet loss of up to") && text.contains("on n1 → n2"), "{text}");
     // For n2, only the replies cross the dead link.
     wait_dead_link(node, "n2")?;
     wait_dead_link(cluster.node(2), "n1")?;

@@ -29,7 +29,7 @@ fn wait_kernel_check(node: &Node, answers: bool, health: Health) -> Result {
 
 /// Waits until `rmpeer n3` on `node` returns this HTTP status and text.
 fn wait_rmpeer(node: &Node, query: &str, code: u16, text: &str) -> Result {
-    wait_until(&format!("rmpeer to say {text:?}"), WAIT_TIMEOUT, || {
+    wait_until(&format!("rmpeer to return {text:?}"), WAIT_TIMEOUT, || {
         let response = node.request("DELETE", &format!("/v1/peers/n3{query}"), b"")?;
         assert!(code == 200 || response.code != 200, "n3 was removed");
         ensure!(response.code == code && response.text().contains(text), "{}", response.text());
@@ -100,7 +100,7 @@ fn a_node_whose_tunnel_is_blocked_is_broken_but_stays_ready() -> Result {
     // The first cut causes a detour, which the second cut breaks.
     let tunnel = "udp dport 6784";
     drop_between(&cluster, &[(1, 3, tunnel)])?;
-    wait_until("the blocked direction to be named", WAIT_TIMEOUT, || {
+    wait_until("the blocked direction to be reported", WAIT_TIMEOUT, || {
         let condition =
             find_condition(&cluster.node(1).status()?, &Reason::Detour).context("no detour")?;
         Ok(condition.message.contains("Only the direction from n1 to n3"))

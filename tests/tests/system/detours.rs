@@ -64,7 +64,7 @@ fn assert_nothing_lost(pingers: Vec<Pinger>) -> Result {
 
 fn wait_full_size_ping(from: &Pod, to: IpAddr) -> Result<Duration> {
     let mtu = from.mtu()?;
-    wait_until("a packet of full size", WAIT_TIMEOUT, || Ok(from.ping_df(to, mtu)??))
+    wait_until("a reply to an MTU-sized ping", WAIT_TIMEOUT, || Ok(from.ping_df(to, mtu)??))
 }
 
 #[test]
@@ -99,9 +99,9 @@ fn five_nodes_detour_around_blocked_low_mtu_and_lossy_tunnels_and_fail_back() ->
     let stable = start_pingers(&pods, &pairs)?;
     stream::bulk(&pods[0], &pods[1], 8 << 20)?;
     stream::bulk(&pods[2], &pods[3], 8 << 20)?;
-    wait_until("a note, and no fault", WAIT_TIMEOUT, || {
+    wait_until("a Detour condition with health Ok", WAIT_TIMEOUT, || {
         let status = cluster.node(2).status()?;
-        let condition = find_condition(&status, &Reason::Detour).context("no note")?;
+        let condition = find_condition(&status, &Reason::Detour).context("no Detour condition")?;
         ensure!(
             condition.message.contains("n2 → n1 via n") && condition.hint.contains("UDP 6784"),
             "{condition:?}"
@@ -112,20 +112,20 @@ fn five_nodes_detour_around_blocked_low_mtu_and_lossy_tunnels_and_fail_back() ->
     ensure!(metrics.contains("\nweft_overlay_detours 1\n"), "{metrics}");
 
     drop_between(&cluster, &[])?;
-    let failback = wait_until("all packets to go direct", FAILBACK_TIMEOUT, || {
+    let failback = wait_until("all nodes to return to the direct path", FAILBACK_TIMEOUT, || {
         let detours = cluster.nodes().iter().map(|node| Ok(node.status()?.overlay.peers_detoured));
         Ok(detours.sum::<Result<usize>>()? == 0)
     })?;
     assert_nothing_lost(stable)?;
     record_fault(
-        "three tunnels among five nodes: port blocked, MTU too small, 30 % lost",
+        "three tunnels among five nodes: port blocked, MTU too small, 30% packet loss",
         &format!(
-            "detours: a pause of {}; after {}; after {}",
+            "detours: blocked port, outage of {}; small MTU, after {}; packet loss, after {}",
             human_duration(gaps[0]),
             human_duration(low_mtu),
             human_duration(lossy)
         ),
-        &format!("direct again after {}, nothing lost", human_duration(failback)),
+        &format!("direct path again after {}, no packet lost", human_duration(failback)),
     );
     Ok(())
 }
@@ -138,7 +138,7 @@ fn agents_without_a_direct_path_communicate_over_the_detour() -> Result {
     drop_between(&cluster, &[(1, 2, ""), (2, 1, "")])?;
     ensure!((wait_detour(&cluster, 1, 2)?, wait_detour(&cluster, 2, 1)?) == (3, 3));
     for number in [1, 2] {
-        wait_until("all nodes to answer a question", WAIT_TIMEOUT, || {
+        wait_until("all nodes to respond to a status query", WAIT_TIMEOUT, || {
             let response = cluster.node(number).request("GET", "/v1/cluster", b"")?;
             let all: weft_proto::api::ClusterStatus = serde_json::from_str(&response.text())?;
             ensure!(
@@ -163,7 +163,7 @@ fn a_detour_survives_restarts_and_the_loss_of_its_relay() -> Result {
     stream::bulk(&pods[0], &pods[1], 8 << 20)?;
     let relay = wait_detour(&cluster, 1, 2)?;
     let file = cluster.node(1).spec().state_dir().join("detours.json");
-    wait_until("the detour on the disk", WAIT_TIMEOUT, || Ok(file.exists()))?;
+    wait_until("the detour to be saved to disk", WAIT_TIMEOUT, || Ok(file.exists()))?;
 
     let pings = start_pingers(&pods, &[(1, 2)])?;
     cluster.node_mut(1).restart()?;
@@ -179,7 +179,7 @@ fn a_detour_survives_restarts_and_the_loss_of_its_relay() -> Result {
     })?;
     pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;
     println!(
-        "without its relay, a pause of {:?}",
+        "outage after the loss of the relay: {:?}",
         pings
             .into_iter()
             .map(|p| p.stop().map(|s| PING_INTERVAL * s.longest_gap() as u32))
@@ -228,12 +228,12 @@ fn no_packet_is_relayed_twice_or_to_a_pod_of_the_relay() -> Result {
     let before = cluster.node(1).vxlan_packets()?[0];
     ensure!(!reaches(&pods[1])?);
     let sent = cluster.node(1).vxlan_packets()?[0] - before;
-    ensure!(sent < 5, "it has circled: {sent} packets");
+    ensure!(sent < 5, "the packet looped: {sent} packets sent");
     // Relayed packets bypass conntrack, so one delivered to a local pod would bypass the pod's
     // network policies.
     route(1, &pods[2], 3)?;
     ensure!(!reaches(&pods[2])?);
     route(1, &pods[1], 4)?;
-    ensure!(!reaches(&pods[1])?, "n4 is not to relay");
+    ensure!(!reaches(&pods[1])?, "n4 must not relay with DETOURS=0");
     Ok(())
 }

@@ -126,9 +126,9 @@ fn a_full_run_directory_loses_nothing() -> Result {
         cluster.assert_unique(&pods)?;
         cluster.assert_reachable(&pods)?;
         record_fault(
-            "run directory full, the agent killed and started on it",
-            "no address is given out that is not written down; DELs are not forgotten",
-            &format!("ready {} after a start with space", human_duration(ready)),
+            "run directory full, agent killed and restarted",
+            "no address is leased unless it is persisted; DELs are not lost",
+            &format!("ready {} after a start with free space", human_duration(ready)),
         );
         Ok(())
     })
@@ -159,7 +159,7 @@ fn a_full_state_directory_stops_only_ledger_changes() -> Result {
         };
         // One disk is full. The other two voters still form a quorum.
         fill_disk(&cluster.node(1).spec().state_dir())?;
-        wait_until("a decision of two", WAIT_TIMEOUT, || {
+        wait_until("a commit by two voters", WAIT_TIMEOUT, || {
             let response = grow(&cluster, 2, "10.64.0.0/16")?;
             ensure!(response.code == 200 || response.code == 204, "{response:?}");
             Ok(true)
@@ -177,13 +177,13 @@ fn a_full_state_directory_stops_only_ledger_changes() -> Result {
                 break;
             }
         }
-        let (after, rejection) = rejection.context("a full disk takes no thousand entries")?;
-        println!("refused after {after} entries: {rejection}");
+        let (after, rejection) = rejection.context("full disks accepted 1,000 entries")?;
+        println!("rejected after {after} entries: {rejection}");
         add(&cluster)?;
         for node in 1..=3 {
             free_disk(&cluster.node(node).spec().state_dir())?;
         }
-        let repaired = wait_until("decisions again", Duration::from_secs(30), || {
+        let repaired = wait_until("commits to resume", Duration::from_secs(30), || {
             let response = grow(&cluster, 3, "10.80.0.0/16")?;
             ensure!(response.code == 200 || response.code == 204, "{response:?}");
             Ok(true)
@@ -200,7 +200,7 @@ fn a_full_state_directory_stops_only_ledger_changes() -> Result {
         record_fault(
             "state directories full",
             "pods start from blocks already owned",
-            &format!("decisions again {} after there was space", human_duration(repaired)),
+            &format!("commits resume {} after space was freed", human_duration(repaired)),
         );
         Ok(())
     })
@@ -232,18 +232,18 @@ fn a_failure_to_persist_policy_is_reported() -> Result {
         let is_reported = || -> Result<bool> {
             Ok(node.status()?.conditions.iter().any(|c| c.reason == Reason::PolicyNotKept))
         };
-        wait_until("what is known of policy on the disk", timeout, || Ok(file.exists()))?;
+        wait_until("the policy state to be saved to disk", timeout, || Ok(file.exists()))?;
         fill_disk(&state)?;
         // Without any policy, the agent would not write the file again soon.
         let no_pods = json!({ "podSelector": { "matchLabels": { "app": "none" } } });
         cluster.api()?.put(&objects::network_policy("default", "news", no_pods))?;
         wait_until("the condition", timeout, is_reported)?;
         // The old file would be stale by now.
-        ensure!(!file.exists(), "an old file is left");
+        ensure!(!file.exists(), "a stale policy.json remains");
         // Pods can still be added.
         Pod::attach(node.shim(), plan)?;
         free_disk(&state)?;
-        wait_until("the condition to go", timeout, || Ok(!is_reported()?))?;
+        wait_until("the condition to clear", timeout, || Ok(!is_reported()?))?;
         ensure!(std::fs::read_to_string(&file)?.contains("news"));
         Ok(())
     })
@@ -271,9 +271,9 @@ fn a_read_only_state_directory_is_reported() -> Result {
         remount("rw")?;
         let ready = node.restart()?;
         record_fault(
-            "state directory read-only at the start",
-            "the agent ends, and names `STATE_DIR`",
-            &format!("ready {} after a start where it can write", human_duration(ready)),
+            "state directory read-only at startup",
+            "the agent exits and names `STATE_DIR`",
+            &format!("ready {} after a start with a writable directory", human_duration(ready)),
         );
         Ok(())
     })
@@ -319,7 +319,7 @@ fn a_state_directory_that_becomes_read_only_is_reported() -> Result {
         ensure!(condition.message.contains("Read-only"), "{condition:?}");
         Pod::attach(node.shim(), plan)?;
         run(&["mount", "-o", "remount,bind,rw", path])?;
-        let repaired = wait_until("the condition to go", CONDITION_TIMEOUT, || {
+        let repaired = wait_until("the condition to clear", CONDITION_TIMEOUT, || {
             Ok(find_condition(&node.status()?, &Reason::StateDirUnwritable).is_none())
         })?;
         let peers = std::fs::read_to_string(state.join("peers.json"))?;
@@ -327,7 +327,7 @@ fn a_state_directory_that_becomes_read_only_is_reported() -> Result {
         record_fault(
             "state directory read-only under a running agent",
             "nodes join, pods start; `StateDirUnwritable`",
-            &format!("written again {} after it could be", human_duration(repaired)),
+            &format!("written again {} after it became writable", human_duration(repaired)),
         );
         Ok(())
     })

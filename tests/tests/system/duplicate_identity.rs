@@ -15,12 +15,15 @@ const COPY: usize = 4;
 fn assert_leases_nothing(copy: &Node) -> Result {
     let condition = wait_condition(copy, &Reason::IdentityCopied)?;
     println!("{}", condition.message);
-    ensure!(condition.message.contains("172.31.117.12"), "where the other is: {condition:?}");
+    ensure!(
+        condition.message.contains("172.31.117.12"),
+        "the original's address is missing: {condition:?}"
+    );
     let readiness = copy.agent()?.readiness()?;
     ensure!(!readiness.ready && copy.request("GET", "/status", b"")?.code == 503);
     let sandbox = copy.sandbox()?;
     let rejection = copy.shim().pod("ADD", &sandbox)?;
-    ensure!(rejection.code() == Some(11), "not the code for later: {rejection:?}");
+    ensure!(rejection.code() == Some(11), "expected code 11 (try again later): {rejection:?}");
     let text = rejection.message();
     println!("{text}");
     for part in ["`n2`", "copy of its state directory", "172.31.117.12", "NODE_NAME"] {
@@ -87,10 +90,10 @@ fn a_cloned_node_leases_nothing_while_the_original_runs() -> Result {
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
     record_fault(
-        "a copy of a node's disk started beside the node, under its name",
-        "the copy gives out no address, the original goes on",
+        "a clone of a node's disk started next to the node, under the same name",
+        "the copy leases no address, the original keeps working",
         &format!(
-            "in its place by itself {} after its end, with QUARANTINE=15s",
+            "the copy takes over automatically {} after the original is gone, with QUARANTINE=15s",
             human_duration(time_to_ready)
         ),
     );

@@ -29,10 +29,10 @@ fn the_api_server_persists_objects_and_enforces_rbac() -> Result {
         "apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
     })])?;
     api.kill();
-    ensure!(admin.run(&["get", "nodes"]).is_err(), "a killed API server does not answer");
+    ensure!(admin.run(&["get", "nodes"]).is_err(), "a killed API server must not respond");
     let took = api.restart()?;
     let nodes = admin.items(&["nodes"])?;
-    ensure!(nodes.len() == 1, "it still knows its node: {nodes:?}");
+    ensure!(nodes.len() == 1, "the Node must survive the restart: {nodes:?}");
     println!("API server at {}: up again after {took:?}", api.url());
     Ok(())
 }
@@ -60,7 +60,7 @@ fn a_cluster_works_with_the_reference_plugins() -> Result {
             pods::service("web", "web", &json!({})),
         ])?;
         let pods = pods::wait_running(&cluster, "app=web", 3, Duration::from_secs(60))?;
-        Ok(((), format!("{} run", pods.len())))
+        Ok(((), format!("{} running", pods.len())))
     })?;
     report.step("reach", || {
         let pods = pods::running(cluster.kubectl(), "app=web")?;
@@ -86,7 +86,7 @@ fn a_cluster_works_with_the_reference_plugins() -> Result {
         let pods = pods::running(cluster.kubectl(), "app=web")?;
         for pod in &pods {
             let hostname = cluster.kubectl().run_long(&["exec", &pod.name, "--", "hostname"])?;
-            ensure!(hostname.trim() == pod.name, "{} says {hostname}", pod.name);
+            ensure!(hostname.trim() == pod.name, "{} has the hostname {hostname}", pod.name);
             cluster.kubectl().run(&["logs", &pod.name])?;
         }
         Ok(format!("{} pods", pods.len()))

@@ -35,7 +35,7 @@ fn kill_pending_add(node: &Node, pod: &PodPlan) -> Result {
     let veths_before = node.veths()?.len();
     node.freeze()?;
     let mut plugin = spawn_add(&node.shim(), pod)?;
-    let created = wait_until("a pair without an answer", WAIT_TIMEOUT, || {
+    let created = wait_until("a veth pair before the agent responds", WAIT_TIMEOUT, || {
         Ok(node.veths()?.len() > veths_before)
     });
     plugin.kill()?;
@@ -64,7 +64,7 @@ fn a_plugin_killed_before_the_response_leaks_nothing() -> Result {
     // before it noticed that the plugin was gone, it holds a lease, which the DEL releases.
     let abandoned = node.sandbox()?;
     kill_pending_add(node, &abandoned)?;
-    ensure!(node.veths()?.len() == 3, "the killed plugin's is the third");
+    ensure!(node.veths()?.len() == 3, "expected a third veth, from the killed plugin");
     node.shim().pod("DEL", &abandoned)?.ok("DEL after a killed ADD")?;
     Netns::named(&abandoned.netns).delete()?;
     node.wait_clean(leases + 2, 2)?;
@@ -72,7 +72,7 @@ fn a_plugin_killed_before_the_response_leaks_nothing() -> Result {
     // The container keeps running without a network, so the agent removes the veth pair.
     let orphaned = node.sandbox()?;
     kill_pending_add(node, &orphaned)?;
-    wait_until("the agent removes what nobody finishes", Duration::from_secs(90), || {
+    wait_until("the agent to remove the orphaned veth pair", Duration::from_secs(90), || {
         Ok(node.veths()?.len() == 2)
     })?;
     node.shim().pod("DEL", &orphaned)?.ok("DEL after a killed ADD")?;
@@ -90,7 +90,7 @@ fn concurrent_adds_for_one_pod_yield_one_attachment_or_an_error() -> Result {
     // rejects those that arrive in the meantime.
     node.freeze()?;
     let plugins: Result<Vec<Child>> = (0..4).map(|_| spawn_add(&shim, &pod)).collect();
-    let created = wait_until("a pair", WAIT_TIMEOUT, || Ok(!node.veths()?.is_empty()));
+    let created = wait_until("a veth pair", WAIT_TIMEOUT, || Ok(!node.veths()?.is_empty()));
     node.thaw()?;
     for mut plugin in plugins? {
         plugin.wait()?;
@@ -117,6 +117,10 @@ fn a_rejected_add_leaves_no_veth_pair() -> Result {
         ensure!(pods.len() < 8, "more pods than addresses");
     };
     ensure!(rejection.contains("code 11"), "{rejection}");
-    ensure!(node.veths()?.len() == pods.len(), "one pair for each pod: {:?}", node.veths()?);
+    ensure!(
+        node.veths()?.len() == pods.len(),
+        "expected one veth pair per pod: {:?}",
+        node.veths()?
+    );
     cluster.assert_reachable(&pods).map(drop)
 }

@@ -81,7 +81,7 @@ fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
     wait_all_reach(&pods, VM_TIMEOUT)?;
     bulk(&pods[0], &pods[1], 200_000)?;
     let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
-    ensure!(fits?, "a packet of the pods' MTU fits");
+    ensure!(fits?, "a packet of the pod MTU must fit");
     let (kinds, marked) = tap.stop()?;
     ensure!(marked == 0, "{marked} frames in the clear");
     ensure!(kinds == BTreeSet::from([(UDP, MESH_PORT), (UDP, ENCRYPTION_PORT)]), "{kinds:?}");
@@ -96,8 +96,8 @@ fn neither_nodes_nor_pods_need_ipv4() -> Result {
     let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
     wait_all_reach(&pods, VM_TIMEOUT)?;
     let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
-    ensure!(fits?, "a packet of the pods' MTU fits");
-    ensure!(tap.stop()?.1 == 0, "it is encrypted");
+    ensure!(fits?, "a packet of the pod MTU must fit");
+    ensure!(tap.stop()?.1 == 0, "pod traffic was not encrypted");
     Ok(())
 }
 
@@ -109,7 +109,7 @@ fn deleted_state_is_restored_and_nothing_leaves_in_the_clear_meanwhile() -> Resu
     let node = cluster.node(1);
     let state = || node.exec(&["sh", "-c", SHOW_STATE_SCRIPT]);
     let before = state()?;
-    ensure!(before.lines().count() == 5, "a rule, two routes, two peers: {before}");
+    ensure!(before.lines().count() == 5, "expected one rule, two routes and two peers: {before}");
     let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
     let there = Pinger::start(&pods[0], pods[1].address(), PING_INTERVAL)?;
     for damage in [
@@ -120,14 +120,15 @@ fn deleted_state_is_restored_and_nothing_leaves_in_the_clear_meanwhile() -> Resu
         "ip link del wg-weft",
     ] {
         node.exec(&["sh", "-c", damage])?;
-        let took = wait_until(&format!("all to be back after `{damage}`"), VM_TIMEOUT, || {
-            let found = state()?;
-            ensure!(found == before, "there is {found}");
-            let reached = |to: usize| pods[0].ping(pods[to].address());
-            Ok(reached(1)?.is_some() && reached(2)?.is_some())
-        })
-        .with_context(|| node.log_tail())?;
-        println!("{damage}: back after {took:?}");
+        let took =
+            wait_until(&format!("the state to be restored after `{damage}`"), VM_TIMEOUT, || {
+                let found = state()?;
+                ensure!(found == before, "the state is {found}");
+                let reached = |to: usize| pods[0].ping(pods[to].address());
+                Ok(reached(1)?.is_some() && reached(2)?.is_some())
+            })
+            .with_context(|| node.log_tail())?;
+        println!("{damage}: restored after {took:?}");
     }
     there.stop()?;
     let (kinds, marked) = tap.stop()?;
@@ -164,17 +165,17 @@ fn encryption_is_turned_on_and_off_node_by_node_without_a_lost_packet() -> Resul
     let (mut cluster, pods) = start_cluster(&["prefer", "prefer", "off"])?;
     wait_encrypted(cluster.node(1), 1)?;
     wait_all_reach(&pods, VM_TIMEOUT)?;
-    wait_until("n3 alone to be named", VM_TIMEOUT, || {
+    wait_until("only n3 to be reported", VM_TIMEOUT, || {
         let condition = find_condition(&cluster.node(1).status()?, &Reason::PeerUnencrypted)
             .context("no condition")?;
         Ok(condition.message.contains("n3") && !condition.message.contains("n2"))
     })?;
     let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
     pods[0].wait_ping(pods[1].address(), VM_TIMEOUT)?;
-    ensure!(tap.stop()?.1 == 0, "to n2 it is encrypted");
+    ensure!(tap.stop()?.1 == 0, "traffic to n2 must be encrypted");
     let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
     pods[0].wait_ping(pods[2].address(), VM_TIMEOUT)?;
-    ensure!(tap.stop()?.1 > 0, "to n3 it is not");
+    ensure!(tap.stop()?.1 > 0, "traffic to n3 must be unencrypted");
 
     let there = Pinger::start(&pods[0], pods[2].address(), PING_INTERVAL)?;
     let back = Pinger::start(&pods[2], pods[1].address(), PING_INTERVAL)?;
@@ -184,7 +185,7 @@ fn encryption_is_turned_on_and_off_node_by_node_without_a_lost_packet() -> Resul
     wait_encrypted(cluster.node(1), 1)?;
     // For a while, n3 keeps accepting encrypted packets from peers that have not seen the change
     // yet.
-    wait_until("the device to go", VM_TIMEOUT, || {
+    wait_until("the WireGuard device to be removed", VM_TIMEOUT, || {
         Ok(cluster.node(3).exec(&["ip", "link", "show", WIREGUARD]).is_err())
     })?;
     wait_all_reach(&pods, VM_TIMEOUT)?;
@@ -220,10 +221,11 @@ fn prefer_falls_back_if_a_firewall_drops_encrypted_or_decrypted_packets() -> Res
     // Simulates a firewall that accepts tunnel packets only on the uplink.
     drop_input(cluster.node(2), "iifname wg-weft")?;
     wait_remaining([1, 0, 1])?;
-    wait_until("the cause to be named", VM_TIMEOUT, || {
+    wait_until("the cause to be reported", VM_TIMEOUT, || {
         let condition = find_condition(&cluster.node(1).status()?, &Reason::PeerUnencrypted)
             .context("no condition")?;
-        Ok(condition.message.contains("n2") && condition.hint.contains("drops what was decrypted"))
+        Ok(condition.message.contains("n2")
+            && condition.hint.contains("drops the decrypted packets"))
     })?;
     drop_input(cluster.node(3), &format!("udp dport {ENCRYPTION_PORT}"))?;
     wait_remaining([0, 0, 0])
@@ -263,7 +265,7 @@ fn packets_that_arrive_in_the_clear_are_dropped() -> Result {
     let to = server.local_addr()?;
     let tap = capture_underlay(&cluster, CLEAR.as_bytes())?;
     let plaintext_sender = bind(&pods[2])?;
-    wait_until("it to be on the wire", VM_TIMEOUT, || {
+    wait_until("the plaintext packet to appear on the underlay", VM_TIMEOUT, || {
         plaintext_sender.send_to(CLEAR.as_bytes(), to)?;
         Ok(tap.marked() > 0)
     })?;
@@ -284,7 +286,7 @@ fn weave_net_with_a_password_is_taken_over() -> Result {
     let mut cluster = builder.env("TAKEOVER", "on").stopped().start()?;
     let mut old = previous_cni::set_up(&mut cluster, network, 1)?;
     for (agent, node) in std::mem::take(&mut old.agents).into_iter().zip(cluster.nodes()) {
-        let mut account = agent.stop().context("it panicked")?;
+        let mut account = agent.stop().context("the fake Weave Net panicked")?;
         account.has_password = true;
         old.agents.push(account.serve(&node.netns())?);
     }

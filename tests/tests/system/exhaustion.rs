@@ -25,7 +25,7 @@ fn low_addresses_are_reported_before_exhaustion() -> Result {
         condition.health == Health::Degraded && condition.hint.contains("agent grow"),
         "{condition:?}"
     );
-    ensure!(node.add_pod().is_err(), "there are but six");
+    ensure!(node.add_pod().is_err(), "the range has only six addresses");
     // `Exhausted` replaces `AddressesLow`, so one problem raises only one condition.
     ensure!(wait_condition(node, &Reason::Exhausted)?.health == Health::Broken);
     wait_no_condition(node, &Reason::AddressesLow)
@@ -62,11 +62,14 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     }
     let all: BTreeSet<IpAddr> = range.hosts().collect();
     let unused: Vec<_> = all.difference(&held).collect();
-    println!("{} pods; refusals: {rejections:#?}", pods.len());
+    println!("{} pods; rejections: {rejections:#?}", pods.len());
     ensure!(unused.is_empty(), "usable, but never handed out: {unused:?}");
     for rejection in rejections.iter().flatten() {
-        ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
-        ensure!(rejection.contains(RANGE), "the refusal names the range: {rejection}");
+        ensure!(
+            rejection.contains("code 11"),
+            "expected code 11, so that the runtime retries: {rejection}"
+        );
+        ensure!(rejection.contains(RANGE), "the error must name the range: {rejection}");
     }
     cluster.assert_reachable(&pods)?;
 
@@ -76,11 +79,11 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     let last_error = node.add_pod().err().map(|error| error.to_string());
     ensure!(
         last_error.is_some_and(|why| why.contains("code 11")),
-        "one more address than there are"
+        "an ADD beyond the last address must fail with code 11"
     );
     let readiness = node.agent()?.readiness()?;
     ensure!(readiness.ready, "not ready: {:?}", readiness.reasons);
-    ensure!(node.request("GET", "/status", b"")?.code == 200, "its pod would not be ready");
+    ensure!(node.request("GET", "/status", b"")?.code == 200, "the agent's pod would not be ready");
     wait_status(&node.shim())?;
     let conditions = node.status()?.conditions;
     ensure!(conditions.iter().any(|c| c.reason == Reason::Exhausted), "{conditions:?}");

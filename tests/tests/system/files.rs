@@ -27,7 +27,7 @@ fn collect_files(directory: &Path, kind: &str, found: &mut Vec<PathBuf>) -> Resu
 fn no_source_file_is_too_long() -> Result {
     let mut found = Vec::new();
     collect_files(&manifest::path(""), "rs", &mut found)?;
-    ensure!(found.len() > 20, "the sources are there");
+    ensure!(found.len() > 20, "the sources were not found");
     let mut long = Vec::new();
     for path in found {
         let lines = std::fs::read_to_string(&path)?.lines().count();
@@ -35,7 +35,11 @@ fn no_source_file_is_too_long() -> Result {
             long.push(format!("{}: {lines} lines, more than {MAX_SOURCE_LINES}", path.display()));
         }
     }
-    ensure!(long.is_empty(), "split them by what changes together:\n{}", long.join("\n"));
+    ensure!(
+        long.is_empty(),
+        "split these files, keeping together what changes together:\n{}",
+        long.join("\n")
+    );
     Ok(())
 }
 
@@ -66,7 +70,7 @@ fn every_condition_is_explained() -> Result {
         false => code.contains(&format!("\"{heading}\"")),
     };
     let stale: Vec<_> = headings.iter().filter(|heading| !is_raised(heading)).collect();
-    ensure!(stale.is_empty(), "{PAGE} explains what is never said: {stale:?}");
+    ensure!(stale.is_empty(), "{PAGE} documents conditions that are never raised: {stale:?}");
     Ok(())
 }
 
@@ -110,13 +114,13 @@ fn anchors(page: &str) -> BTreeSet<String> {
 fn each_condition_says_what_it_means_and_what_to_do() -> Result {
     let page = manifest::read("docs/conditions.md")?;
     let mut sections = page.split("\n### ").skip(1).peekable();
-    ensure!(sections.peek().is_some(), "there are conditions");
+    ensure!(sections.peek().is_some(), "the page lists no conditions");
     for section in sections {
         let text = section.split("\n## ").next().unwrap_or_default();
         let name = text.lines().next().unwrap_or_default();
         let paragraphs = text.split("\n\n").skip(1).filter(|part| !part.trim().is_empty()).count();
         ensure!(paragraphs >= 2, "{name} has {paragraphs} paragraphs");
-        ensure!(!text.contains("]("), "{name} has a link, which a console does not follow");
+        ensure!(!text.contains("]("), "{name} has a link, which cannot be followed in a terminal");
         let long = text.lines().find(|line| line.chars().count() > 110);
         ensure!(long.is_none(), "{name}: {long:?}");
     }
@@ -137,7 +141,7 @@ fn every_alert_has_a_runbook() -> Result {
         // Prometheus fills in the reason. Another test checks the alert's reasons against the page.
         let skip_anchor = anchor.is_empty() || anchor.contains("| toLower }}");
         let page = manifest::read(page)?;
-        ensure!(skip_anchor || anchors(&page).contains(anchor), "{url} leads nowhere");
+        ensure!(skip_anchor || anchors(&page).contains(anchor), "{url} is a broken link");
     }
     Ok(())
 }
@@ -153,7 +157,7 @@ fn anchors_match_those_of_github() {
 fn the_documentation_has_no_broken_links() -> Result {
     let mut pages = Vec::new();
     collect_files(&manifest::path(""), "md", &mut pages)?;
-    ensure!(pages.len() > 20, "the pages are there");
+    ensure!(pages.len() > 20, "the pages were not found");
     let mut broken = Vec::new();
     for path in pages {
         let page = std::fs::read_to_string(&path)?;
@@ -170,7 +174,7 @@ fn the_documentation_has_no_broken_links() -> Result {
             }
         }
     }
-    ensure!(broken.is_empty(), "these lead nowhere:\n{}", broken.join("\n"));
+    ensure!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
     Ok(())
 }
 

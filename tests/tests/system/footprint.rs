@@ -25,7 +25,7 @@ fn the_shim_is_small_and_quick() -> Result {
     }
     let bytes = std::fs::metadata(binaries::shim()?)?.len();
     println!(
-        "shim: {} KiB; exec to answer p50 {:.2} ms, p99 {:.2} ms",
+        "shim: {} KiB; exec to response p50 {:.2} ms, p99 {:.2} ms",
         bytes / 1024,
         ms(percentile(&times, 50)),
         ms(percentile(&times, 99))
@@ -57,7 +57,7 @@ fn an_idle_agent_uses_few_resources() -> Result {
             // At 100 ticks per second, as on every Linux system, ticks per second equal percent.
             used as f64 / MEASUREMENT_WINDOW.as_secs_f64()
         );
-        ensure!(!optimized || rss <= 21 * 1024, "{rss} KiB are more than 21 MiB");
+        ensure!(!optimized || rss <= 21 * 1024, "an RSS of {rss} KiB exceeds 21 MiB");
     }
     Ok(())
 }

@@ -20,11 +20,11 @@ fn reaches(from: &Netns, to: std::net::IpAddr, seconds: u64) -> Result<bool> {
 fn nodes_reach_each_other_until_cut_and_drop_cleans_up() -> Result {
     let cluster = Cluster::builder().nodes(2).stopped().start()?;
     let (one, two) = (cluster.node(1), cluster.node(2));
-    ensure!(reaches(&one.netns(), two.plan.address, 10)?, "the underlay works");
+    ensure!(reaches(&one.netns(), two.plan.address, 10)?, "the underlay must work");
     two.cut()?;
-    ensure!(!reaches(&one.netns(), two.plan.address, 1)?, "a cut node is cut off");
+    ensure!(!reaches(&one.netns(), two.plan.address, 1)?, "a cut node must be unreachable");
     two.heal()?;
-    ensure!(reaches(&one.netns(), two.plan.address, 10)?, "a healed node is back");
+    ensure!(reaches(&one.netns(), two.plan.address, 10)?, "a healed node must be reachable");
 
     let names = prefix(&cluster.plan.name);
     let directories = [cluster.directory().clone(), cluster.exec_dir()];
@@ -32,9 +32,9 @@ fn nodes_reach_each_other_until_cut_and_drop_cleans_up() -> Result {
     let mut child =
         one.netns().run(|| std::process::Command::new("sleep").arg("600").spawn())??;
     drop(cluster);
-    ensure!(child.try_wait()?.is_some(), "the process inside was ended");
-    ensure!(netns::list(&names).is_empty(), "no namespace is left");
-    ensure!(!directories.iter().any(|directory| directory.exists()), "no file is left");
+    ensure!(child.try_wait()?.is_some(), "the process in the namespace must be terminated");
+    ensure!(netns::list(&names).is_empty(), "no namespace may remain");
+    ensure!(!directories.iter().any(|directory| directory.exists()), "no file may remain");
     Ok(())
 }
 

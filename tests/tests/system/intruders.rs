@@ -35,15 +35,18 @@ fn a_peer_without_the_key_is_counted_and_rejected() -> Result {
     }
     let pods = [cluster.node(1).add_pod()?, cluster.node(2).add_pod()?];
     cluster.assert_reachable(&pods)?;
-    wait_until("a counted attempt", WAIT_TIMEOUT, || {
+    wait_until("a rejected handshake to be counted", WAIT_TIMEOUT, || {
         Ok(cluster.node(1).mesh_counter("key")? + cluster.node(2).mesh_counter("key")? > 0)
     })?;
     for number in [1, 2] {
         let members = cluster.node(number).status()?.mesh.members;
-        ensure!(members.iter().all(|m| m.name != "n3"), "the stranger is a member: {members:?}");
+        ensure!(
+            members.iter().all(|m| m.name != "n3"),
+            "the peer with the wrong key is a member: {members:?}"
+        );
     }
     let readiness = cluster.node(3).agent()?.readiness();
-    ensure!(!readiness.is_ok_and(|r| r.ready), "the stranger serves pods");
+    ensure!(!readiness.is_ok_and(|r| r.ready), "the peer with the wrong key is ready");
     let address = cluster.node(3).plan.address.to_string();
     cluster.node(1).wait_log(&[&address], WAIT_TIMEOUT).map(|line| println!("{line}"))
 }
@@ -60,7 +63,7 @@ fn a_wrong_key_degrades_no_member_and_conditions_clear_once_it_is_fixed() -> Res
     for number in [1, 2] {
         let notice = wait_condition(cluster.node(number), &Reason::PeerRefused)?;
         ensure!(notice.health == Health::Ok, "{notice:?}");
-        ensure!(notice.message.contains("another cluster key"), "{notice:?}");
+        ensure!(notice.message.contains("a different cluster key"), "{notice:?}");
         let status = cluster.node(number).status()?;
         ensure!(status.health == Health::Ok, "{:?}", status.conditions);
     }
@@ -69,7 +72,7 @@ fn a_wrong_key_degrades_no_member_and_conditions_clear_once_it_is_fixed() -> Res
     let key_print = fingerprint(other);
     wait_until("the fingerprint of its key", WAIT_TIMEOUT, || {
         let condition = find_condition(&cluster.node(3).status()?, &Reason::RefusedByPeer)
-            .context("not refused")?;
+            .context("no RefusedByPeer condition")?;
         ensure!(
             condition.health == Health::Broken && condition.message.contains(&key_print),
             "{condition:?}"
@@ -79,7 +82,7 @@ fn a_wrong_key_degrades_no_member_and_conditions_clear_once_it_is_fixed() -> Res
     let env = &mut cluster.node_mut(3).spec_mut().env;
     env.retain(|(name, value)| name != "PASSWORD" || value != other);
     cluster.node_mut(3).restart()?;
-    let took = wait_until("nobody to speak of it any more", Duration::from_secs(10), || {
+    let took = wait_until("all rejection conditions to clear", Duration::from_secs(10), || {
         for node in cluster.nodes() {
             let all = node.status()?.conditions;
             let remaining = all.iter().find(|c| c.reason.as_str().contains("Refused"));
@@ -87,7 +90,7 @@ fn a_wrong_key_degrades_no_member_and_conditions_clear_once_it_is_fixed() -> Res
         }
         Ok(true)
     })?;
-    println!("forgiven {took:?} after the node was ready");
+    println!("the conditions cleared {took:?} after the node was ready");
     Ok(())
 }
 
@@ -135,18 +138,21 @@ fn garbage_on_every_port_changes_nothing() -> Result {
         let end = stream.read_to_end(&mut response).map_err(|error| error.kind());
         let text = String::from_utf8_lossy(&response);
         // A connection reset also counts as closing.
-        ensure!(end != Err(ErrorKind::WouldBlock), "neither an answer nor an end: {text}");
-        let first = text.lines().next().unwrap_or("closed without a word");
+        ensure!(
+            end != Err(ErrorKind::WouldBlock),
+            "no response, and the connection is still open: {text}"
+        );
+        let first = text.lines().next().unwrap_or("closed without a response");
         println!("{:<45.45} -> {first}", String::from_utf8_lossy(line).replace("\r\n", " "));
-        ensure!(!first.contains(" 200 "), "garbage was welcome: {text}");
-        ensure!(!first.contains(" 500 "), "garbage broke something: {text}");
+        ensure!(!first.contains(" 200 "), "garbage was accepted: {text}");
+        ensure!(!first.contains(" 500 "), "garbage caused an internal error: {text}");
     }
 
     let huge = vec![b'x'; 64 << 20];
-    let rss = node.agent()?.rss_kib().context("the agent has memory")?;
+    let rss = node.agent()?.rss_kib().context("cannot read the agent's RSS")?;
     let response = node.request("POST", "/v1/attachments", &huge);
     println!("64 MiB of body: {:?}", response.map(|a| a.code).map_err(|e| e.to_string()));
-    let grown = node.agent()?.rss_kib().context("the agent lives")?.saturating_sub(rss);
+    let grown = node.agent()?.rss_kib().context("the agent is not running")?.saturating_sub(rss);
     ensure!(grown < 16 * 1024, "the agent grew by {grown} KiB");
 
     ensure!(state_snapshot(node)? == before, "garbage changed the state");
@@ -174,17 +180,21 @@ fn garbage_after_a_valid_quic_handshake_changes_nothing() -> Result {
     };
     let body = vec![0xa5; 4 << 20];
     let cases = [
-        ("a web request", b"GET / HTTP/1.1\r\n\r\n".to_vec(), "frame_garbage"),
-        ("a head that promises 4 GiB", header(1, u32::MAX), "frame_too_long"),
+        ("an HTTP request", b"GET / HTTP/1.1\r\n\r\n".to_vec(), "frame_garbage"),
+        ("a header that announces 4 GiB", header(1, u32::MAX), "frame_too_long"),
         (
-            "4 MiB of what only members may send",
+            "a 4 MiB frame that only members may send",
             [header(40, 4 << 20), body].concat(),
             "frame_too_long",
         ),
-        ("half a head", b"WF\0".to_vec(), "frame_bad"),
-        ("a greeting of noise", [header(1, 8), vec![0xff; 8]].concat(), "frame_bad"),
+        ("a truncated header", b"WF\0".to_vec(), "frame_bad"),
+        (
+            "a handshake frame with a garbage payload",
+            [header(1, 8), vec![0xff; 8]].concat(),
+            "frame_bad",
+        ),
     ];
-    let rss = node.agent()?.rss_kib().context("the agent has memory")?;
+    let rss = node.agent()?.rss_kib().context("cannot read the agent's RSS")?;
     for (what, bytes, counter) in &cases {
         let baseline = node.mesh_counter(counter)?;
         for _ in 0..ROUNDS {
@@ -200,10 +210,13 @@ fn garbage_after_a_valid_quic_handshake_changes_nothing() -> Result {
             Ok(true)
         })?;
     }
-    let grown = node.agent()?.rss_kib().context("the agent lives")?.saturating_sub(rss);
-    println!("{} connections of strangers: the agent grew by {grown} KiB", ROUNDS * cases.len());
+    let grown = node.agent()?.rss_kib().context("the agent is not running")?.saturating_sub(rss);
+    println!(
+        "{} connections from unknown peers: the agent grew by {grown} KiB",
+        ROUNDS * cases.len()
+    );
     ensure!(grown < 16 * 1024, "the agent grew by {grown} KiB");
-    ensure!(state_snapshot(node)? == before, "strangers changed the state");
+    ensure!(state_snapshot(node)? == before, "unknown peers changed the state");
     ensure!(node.status()?.health == health, "{:?}", node.status()?.conditions);
     cluster.assert_reachable(&pods)?;
     node.add_pod().map(drop)
@@ -229,13 +242,13 @@ fn changes_need_the_token() -> Result {
                 node.netns().run(|| http::request(local, method, path, token, body))??;
             ensure!(
                 (400..500).contains(&response.code),
-                "{method} {path} without a good token: {} {}",
+                "{method} {path} without a valid token: {} {}",
                 response.code,
                 response.text()
             );
         }
     }
-    ensure!(state_snapshot(node)? == before, "it changed something");
+    ensure!(state_snapshot(node)? == before, "an unauthorized request changed the state");
     Ok(())
 }
 
@@ -253,7 +266,7 @@ fn the_unix_socket_is_root_only_and_has_the_same_checks() -> Result {
         ensure!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{header:?}: {response}");
         Ok(())
     };
-    ensure!(mode()? == 0o600, "others can connect");
+    ensure!(mode()? == 0o600, "other users can connect");
     expect("GET /v1/ready HTTP/1.1\r\nHost: localhost", 200)?;
     expect("GET /v1/ready HTTP/1.1\r\nHost: evil.example", 403)?;
     expect("GET /v1/ready HTTP/1.1\r\nHost: localhost\r\nOrigin: http://evil.example", 403)?;
@@ -263,7 +276,7 @@ fn the_unix_socket_is_root_only_and_has_the_same_checks() -> Result {
     fs::remove_file(&path)?;
     let first = cluster.node(1).add_pod()?;
     cluster.node_mut(1).restart()?;
-    ensure!(mode()? == 0o600, "others can connect after a restart");
+    ensure!(mode()? == 0o600, "other users can connect after a restart");
     expect("GET /v1/ready HTTP/1.1\r\nHost: localhost", 200)?;
     let second = cluster.node(1).add_pod()?;
     cluster.assert_reachable(&[first, second]).map(drop)
@@ -284,8 +297,8 @@ fn slow_clients_do_not_keep_others_waiting() -> Result {
     }
     let start = Instant::now();
     node.add_pod()?;
-    println!("ADD beside 200 slow clients: {:?}", start.elapsed());
-    wait_until("the end of the slow clients", Duration::from_secs(60), || {
+    println!("ADD with 200 slow clients: {:?}", start.elapsed());
+    wait_until("the slow clients to be disconnected", Duration::from_secs(60), || {
         let open = slow
             .iter_mut()
             .filter_map(|stream| stream.read(&mut [0; 512]).err())

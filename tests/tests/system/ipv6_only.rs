@@ -39,7 +39,7 @@ fn pods_reach_each_other_the_nodes_and_the_outside() -> Result {
     let pods = cluster.add_pods(2)?;
     for pod in &pods {
         let own = pod.result.addresses();
-        ensure!(own.len() == 1 && pod.address().is_ipv6(), "one address of IPv6: {own:?}");
+        ensure!(own.len() == 1 && pod.address().is_ipv6(), "expected one IPv6 address: {own:?}");
         let mut conf = pod.shim.conf("1.0.0");
         conf["prevResult"] = pod.result.json.clone();
         cni::call(&pod.shim, "CHECK", &pod.plan, "eth0", conf)?.ok("CHECK")?;
@@ -51,9 +51,9 @@ fn pods_reach_each_other_the_nodes_and_the_outside() -> Result {
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
     let (from, to, mtu) = (&pods[0], pods[3].address(), pods[0].mtu()?);
-    ensure!(mtu == 1430, "1500 of the underlay minus 70 of VXLAN over IPv6, not {mtu}");
-    ensure!(matches!(from.ping_df(to, mtu)?, Ok(true)), "{mtu} bytes pass in one piece");
-    ensure!(from.ping_df(to, mtu + 1)?.is_err(), "one byte more is refused at once");
+    ensure!(mtu == 1430, "expected the underlay's 1500 minus 70 for VXLAN over IPv6, got {mtu}");
+    ensure!(matches!(from.ping_df(to, mtu)?, Ok(true)), "{mtu} bytes must pass unfragmented");
+    ensure!(from.ping_df(to, mtu + 1)?.is_err(), "one more byte must be rejected locally");
     assert_reaches_outside_and_nodes(&cluster)?;
     assert_deleted_pod_unreachable(&cluster)
 }
@@ -87,7 +87,7 @@ fn a_host_port_is_reachable_from_everywhere() -> Result {
 /// Waits until `agent status` succeeds, and returns its output.
 fn wait_status_output(node: &Node) -> Result<String> {
     let mut text = String::new();
-    wait_until(&format!("{} to be well", node.plan.name), CONDITION_TIMEOUT, || {
+    wait_until(&format!("{} to be healthy", node.plan.name), CONDITION_TIMEOUT, || {
         let output = node.netns().run(|| node.spec().command().arg("status").output())??;
         text = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "{text}");
@@ -159,7 +159,7 @@ fn a_restart_of_an_agent_changes_nothing() -> Result {
     ensure!(after.ipam.leases == before.ipam.leases, "{:?}", after.ipam);
     ensure!(before.ipam.blocks.iter().all(|b| after.ipam.blocks.contains(b)), "{:?}", after.ipam);
     let echoed = stream.echoed();
-    wait_until("the stream to go on", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 100))?;
+    wait_until("the stream to continue", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 100))?;
     stream.stop()?;
     pods.push(cluster.node(1).add_pod()?);
     cluster.assert_unique(&pods)?;
@@ -181,7 +181,10 @@ fn bootstrap_requires_a_range_of_the_service_address_family() -> Result {
     cluster.node_mut(1).start()?;
     let condition = wait_condition(cluster.node(1), &Reason::ServiceFamily)?;
     ensure!(condition.message.contains("10.32.0.0/12"), "{condition:?}");
-    ensure!(cluster.api()?.get("configmaps", "kube-system", "weft")?.is_none(), "it founds");
+    ensure!(
+        cluster.api()?.get("configmaps", "kube-system", "weft")?.is_none(),
+        "the node started to bootstrap"
+    );
     RANGE.clone_into(&mut cluster.node_mut(1).spec_mut().range);
     cluster.node_mut(1).restart()?;
     let pods = cluster.add_pods(2)?;

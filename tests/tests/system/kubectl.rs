@@ -104,7 +104,8 @@ fn it_selects_the_agent_of_the_given_node_or_a_ready_one() -> Result {
     ] {
         cluster.expect_exec(arguments, pod, command)?;
     }
-    cluster.expect_rejection(&["--node", "n9", "status"], "node n9; those that do: n1 n2 n3")?;
+    cluster
+        .expect_rejection(&["--node", "n9", "status"], "node n9; nodes with an agent: n1 n2 n3")?;
 
     // If no agent is ready, a running one can still report why. A terminating pod cannot.
     let pods = "net old|n1|uid|True|deleted|started\nnet pending|n2|uid|||\nnet new|n1|uid|False||started\n";
@@ -202,7 +203,7 @@ fn it_forwards_a_port_to_the_web_ui_and_leaves_nothing_running() -> Result {
     for (arguments, port) in [(&["ui"][..], 39000), (&["ui", "--port", "8080"], 8080)] {
         let (code, text) = cluster.weft(arguments)?;
         ensure!(text.starts_with(&format!("http://127.0.0.1:{port}/key/ui\n")), "{text}");
-        ensure!(code == Some(2) && text.ends_with("has ended"), "{text}");
+        ensure!(code == Some(2) && text.ends_with("was closed"), "{text}");
     }
     cluster.expect_rejection(&["ui", "now"], "usage")
 }

@@ -48,17 +48,20 @@ fn five_nodes_that_start_together_bootstrap_one_cluster() -> Result {
     let api = cluster.api()?;
     let ids: BTreeSet<String> =
         cluster.nodes().iter().map(|n| Ok(n.status()?.node.cluster)).collect::<Result<_>>()?;
-    ensure!(ids.len() == 1, "one cluster: {ids:?}");
+    ensure!(ids.len() == 1, "expected one cluster: {ids:?}");
     let id = ids.first().context("no cluster")?;
-    ensure!(!id.is_empty(), "a cluster has an id");
+    ensure!(!id.is_empty(), "the cluster has no ID");
     ensure!(successful_creates(api, "configmaps") == 1, "{}", api.counts());
     ensure!(successful_creates(api, "secrets") == 1, "{}", api.counts());
-    wait_until("the record to name the cluster", CONDITION_TIMEOUT, || {
+    wait_until("the ConfigMap to name the cluster", CONDITION_TIMEOUT, || {
         let bootstrapped = data_entry(api, "configmaps", "founded")?.as_deref() == Some("true");
         Ok(bootstrapped && data_entry(api, "configmaps", "cluster")?.as_ref() == Some(id))
     })?;
-    let bootstrapper = data_entry(api, "configmaps", "founder")?.context("no founder")?;
-    ensure!(cluster.nodes().iter().any(|n| n.plan.name == bootstrapper), "founder {bootstrapper}");
+    let bootstrapper = data_entry(api, "configmaps", "founder")?.context("no bootstrap node")?;
+    ensure!(
+        cluster.nodes().iter().any(|n| n.plan.name == bootstrapper),
+        "unknown bootstrap node {bootstrapper}"
+    );
 
     for node in cluster.nodes() {
         let name = &node.plan.name;
@@ -66,27 +69,30 @@ fn five_nodes_that_start_together_bootstrap_one_cluster() -> Result {
             let alive = node.status()?.mesh.members.into_iter().filter(|m| m.state == "alive");
             Ok(alive.count() == 4)
         })?;
-        ensure!(node.status()?.mesh.keyed, "{name} has the key of the Secret");
+        ensure!(node.status()?.mesh.keyed, "{name} must use the key from the Secret");
         wait_network(api, name)?;
         let object = api.get("nodes", "", name)?.context("no Node")?;
         let underlay = object["metadata"]["annotations"]["weft.io/underlay"].as_str();
         ensure!(underlay.is_some_and(|text| text.contains(&node.plan.address.to_string())));
-        ensure!(objects::condition(&object, "Ready").is_some(), "conditions of others stay");
+        ensure!(
+            objects::condition(&object, "Ready").is_some(),
+            "conditions of other components must be kept"
+        );
     }
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let node_requests: Vec<_> = api.requests().into_iter().filter(is_node_list_or_watch).collect();
     ensure!(node_requests.iter().all(|logged| logged.accept.contains("PartialObjectMetadata")));
-    ensure!(node_requests.len() <= 20, "nobody lists Nodes again and again: {node_requests:?}");
+    ensure!(node_requests.len() <= 20, "Nodes are listed too often: {node_requests:?}");
     ensure!(
         node_requests.iter().all(|logged| logged.user_agent.starts_with("weft/")),
         "{node_requests:?}"
     );
-    println!("founding by five nodes:\n{}", api.counts());
+    println!("bootstrap with five nodes:\n{}", api.counts());
 
     // Deleting the ConfigMap must not bootstrap a second cluster.
     api.delete("configmaps", NAMESPACE, "weft")?;
-    wait_until("the record to be restored", CONDITION_TIMEOUT, || {
+    wait_until("the ConfigMap to be restored", CONDITION_TIMEOUT, || {
         Ok(data_entry(api, "configmaps", "cluster")?.as_ref() == Some(id))
     })?;
     Ok(())
@@ -177,14 +183,14 @@ fn a_deleted_node_is_evicted_and_may_return() -> Result {
     );
     let condition = wait_condition(cluster.node(deleted), &Reason::NodeMissing)?;
     ensure!(condition.message.contains(&name), "{condition:?}");
-    ensure!(owns(cluster.node(leader))?, "a live node is not evicted");
+    ensure!(owns(cluster.node(leader))?, "a live node must not be evicted");
 
     // Now its agent exits too.
     cluster.node_mut(deleted).kill9()?;
     wait_until("the node to be evicted", CONDITION_TIMEOUT, || Ok(!owns(cluster.node(leader))?))
         .with_context(|| cluster.node(leader).log_tail())?;
     let quarantined = cluster.node(leader).status()?.ipam.quarantined;
-    ensure!(quarantined > 0, "its blocks rest");
+    ensure!(quarantined > 0, "its blocks must be quarantined");
     pods.extend(cluster.add_pods_on(&[leader, other])?);
     cluster.assert_unique(&pods)?;
 
@@ -256,11 +262,13 @@ fn votes_move_off_deleted_nodes_before_their_agents_exit() -> Result {
         cluster.node_mut(number).start()?;
     }
     cluster.wait_ready()?;
-    wait_until("the node to be removed by one that never saw its Node", CONDITION_TIMEOUT, || {
-        Ok(!cluster.node(successor).status()?.ipam.owners.iter().any(|owner| owner.id == id))
-    })
+    wait_until(
+        "the node to be removed by a leader that never saw its Node",
+        CONDITION_TIMEOUT,
+        || Ok(!cluster.node(successor).status()?.ipam.owners.iter().any(|owner| owner.id == id)),
+    )
     .with_context(|| cluster.node(successor).log_tail())?;
-    wait_until("the record to forget it", CONDITION_TIMEOUT, || {
+    wait_until("the node to be removed from the ConfigMap", CONDITION_TIMEOUT, || {
         Ok(data_entry(cluster.api()?, "configmaps", "leaving")?.is_none())
     })?;
 
@@ -279,8 +287,9 @@ fn votes_move_off_deleted_nodes_before_their_agents_exit() -> Result {
     for number in pair {
         cluster.api()?.delete("nodes", "", &name(number))?;
     }
-    let survivor = members.into_iter().find(|n| !pair.contains(n)).context("nobody stays")?;
-    wait_until("one of them at most to vote", CONDITION_TIMEOUT, || {
+    let survivor =
+        members.into_iter().find(|n| !pair.contains(n)).context("no remaining member")?;
+    wait_until("at most one deleted node to be a voter", CONDITION_TIMEOUT, || {
         let now = voters(cluster.node(survivor))?;
         Ok(now.len() == 3 && pair.iter().filter(|n| now.contains(&name(**n))).count() <= 1)
     })
@@ -306,7 +315,11 @@ fn the_cluster_works_during_an_api_server_outage() -> Result {
     }
     for node in cluster.nodes() {
         let file = node.spec().state_dir().join("policy.json");
-        wait_until("what is known of policy to be kept", CONDITION_TIMEOUT, || Ok(file.exists()))?;
+        wait_until(
+            "the policy state to be saved to disk",
+            CONDITION_TIMEOUT,
+            || Ok(file.exists()),
+        )?;
     }
     cluster.api()?.stop()?;
     // An agent with saved state starts without the API server, and knows that no policy isolates
@@ -318,7 +331,10 @@ fn the_cluster_works_during_an_api_server_outage() -> Result {
     cluster.assert_reachable(&pods)?;
     for node in cluster.nodes() {
         let condition = wait_condition(node, &Reason::KubernetesAway)?;
-        ensure!(condition.health != Health::Broken, "pods start all the same: {condition:?}");
+        ensure!(
+            condition.health != Health::Broken,
+            "pods still start, so this must not be Broken: {condition:?}"
+        );
         ensure!(node.status()?.kubernetes.is_some_and(|kubernetes| !kubernetes.reachable));
     }
     pods.extend(cluster.add_pods(1)?);
@@ -327,7 +343,10 @@ fn the_cluster_works_during_an_api_server_outage() -> Result {
     for node in cluster.nodes() {
         wait_no_condition(node, &Reason::KubernetesAway)?;
     }
-    println!("no node says that the API server is away: {:?} after its return", start.elapsed());
+    println!(
+        "KubernetesAway cleared on all nodes {:?} after the API server returned",
+        start.elapsed()
+    );
     cluster.assert_reachable(&pods)?;
     Ok(())
 }
@@ -342,7 +361,10 @@ fn a_first_start_waits_for_the_api_server() -> Result {
     let server = cluster.api()?.url();
     for node in cluster.nodes() {
         let condition = wait_condition(node, &Reason::KubernetesAway)?;
-        ensure!(condition.message.contains(&server), "it says who is waited for: {condition:?}");
+        ensure!(
+            condition.message.contains(&server),
+            "the message must name the API server: {condition:?}"
+        );
         ensure!(!node.agent()?.readiness()?.ready);
     }
     cluster.api_mut()?.resume()?;
@@ -373,12 +395,12 @@ fn bootstrap_tolerates_an_unreliable_api_server() -> Result {
     }
     cluster.wait_one_ledger()?;
     let id = cluster.node(1).status()?.node.cluster;
-    wait_until("the record to name the cluster", CONDITION_TIMEOUT, || {
+    wait_until("the ConfigMap to name the cluster", CONDITION_TIMEOUT, || {
         Ok(data_entry(cluster.api()?, "configmaps", "cluster")?.as_ref() == Some(&id))
     })?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
-    println!("founding with a bad server:\n{}", cluster.api()?.counts());
+    println!("bootstrap with an unreliable API server:\n{}", cluster.api()?.counts());
     Ok(())
 }
 
@@ -426,7 +448,10 @@ fn a_late_bootstrap_node_joins_the_other_cluster_once_its_pods_are_gone() -> Res
         condition.health == Health::Broken && condition.message.contains("1 lease"),
         "{condition:?}"
     );
-    ensure!(cluster.node(1).status()?.node.cluster == own, "its pod needs its address");
+    ensure!(
+        cluster.node(1).status()?.node.cluster == own,
+        "the node must stay in its cluster while a pod holds a lease"
+    );
     pod.detach()?.ok("DEL")?;
     wait_until("the old ledger to be set aside", CONDITION_TIMEOUT, || {
         let mut kept = std::fs::read_dir(&state_dir)?.flatten();
@@ -445,14 +470,14 @@ fn the_secret_changes_the_key() -> Result {
     cluster.api()?.edit("secrets", NAMESPACE, "weft", |s| s["data"]["key"] = json!(""))?;
     for node in cluster.nodes() {
         let condition = wait_condition(node, &Reason::KubernetesUnusable)?;
-        ensure!(condition.message.contains("there is no key in it"), "{condition:?}");
+        ensure!(condition.message.contains("it contains no key"), "{condition:?}");
     }
     // The new key is "new!!" plus a newline, in base64. First both keys are valid, then only the
     // new one.
     for (changes, key) in [(1, format!("bmV3ISEK{old}")), (2, "bmV3ISEK".to_owned())] {
         cluster.api()?.edit("secrets", NAMESPACE, "weft", |s| s["data"]["key"] = json!(key))?;
         for node in cluster.nodes() {
-            wait_until("the agent to take the new key", CONDITION_TIMEOUT, || {
+            wait_until("the agent to load the new key", CONDITION_TIMEOUT, || {
                 Ok(node.log().matches("the cluster key has changed").count() >= changes)
             })
             .with_context(|| node.log_tail())?;
@@ -487,7 +512,7 @@ fn missing_permissions_are_reported_in_conditions_and_events() -> Result {
         );
         ensure!(
             condition.health == Health::Broken,
-            "without a key there is no start: {condition:?}"
+            "an agent cannot start without the key: {condition:?}"
         );
     }
     cluster.api()?.remove_rule(secrets);
@@ -496,7 +521,7 @@ fn missing_permissions_are_reported_in_conditions_and_events() -> Result {
     cluster.assert_reachable(&pods)?;
     let api = cluster.api()?;
     for node in cluster.nodes() {
-        wait_until("the other right to be missed", CONDITION_TIMEOUT, || {
+        wait_until("the other missing permission to be reported", CONDITION_TIMEOUT, || {
             let condition = find_condition(&node.status()?, &Reason::KubernetesDenied);
             Ok(condition.is_some_and(|condition| condition.message.contains("nodes/status")))
         })?;
@@ -514,7 +539,7 @@ fn missing_permissions_are_reported_in_conditions_and_events() -> Result {
     for node in cluster.nodes() {
         wait_network(api, &node.plan.name)?;
         wait_no_condition(node, &Reason::KubernetesDenied)?;
-        wait_until("an Event that it is over", CONDITION_TIMEOUT, || {
+        wait_until("an Event for the recovery", CONDITION_TIMEOUT, || {
             Ok(api.events()?.iter().any(|event| {
                 event.reason == "KubernetesDenied"
                     && event.kind == "Normal"
@@ -556,7 +581,9 @@ fn recovery_from_an_outage_causes_no_request_storm() -> Result {
     for node in cluster.nodes() {
         wait_no_condition(node, &Reason::KubernetesAway)?;
     }
-    wait_until("the watches to be back", CONDITION_TIMEOUT, || Ok(watching(&cluster)? >= watched))?;
+    wait_until("the watches to be reestablished", CONDITION_TIMEOUT, || {
+        Ok(watching(&cluster)? >= watched)
+    })?;
     let delta = cluster.api()?.counts().since(&before);
     println!("five nodes after an outage, {} Nodes:\n{delta}", OTHER_NODES + 5);
     let lists = delta.of(Verb::List, "nodes");
@@ -566,6 +593,9 @@ fn recovery_from_an_outage_causes_no_request_storm() -> Result {
     // Budget per agent: every list and watch at most twice, one version request for each of five
     // watches, and three requests every 10 s.
     let rounds = start.elapsed().as_secs() / 10 + 1;
-    ensure!(delta.total().requests <= 5 * (22 + 3 * rounds), "requests are paced:\n{delta}");
+    ensure!(
+        delta.total().requests <= 5 * (22 + 3 * rounds),
+        "requests must be rate-limited:\n{delta}"
+    );
     Ok(())
 }

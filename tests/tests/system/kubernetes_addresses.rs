@@ -25,7 +25,7 @@ fn a_nodes_new_address_is_followed() -> Result {
     node.exec(&["sysctl", "-qw", "net.ipv4.conf.eth0.promote_secondaries=1"])?;
     node.netns().ip(&format!("addr add {new}/{length} dev eth0\n"))?;
     cluster.api()?.edit("nodes", "", "n2", |node| objects::set_addresses(node, &[new.into()]))?;
-    wait_until("n2 to live at its new address", CONDITION_TIMEOUT, || {
+    wait_until("n2 to use its new address", CONDITION_TIMEOUT, || {
         Ok(node.status()?.node.underlay.first() == Some(&new.into()))
     })
     .with_context(|| node.log_tail())?;
@@ -36,7 +36,7 @@ fn a_nodes_new_address_is_followed() -> Result {
 /// Waits until the peers know node 2 at address `new` and its pod is reachable.
 fn wait_moved(cluster: &Cluster, pods: &[Pod], new: IpAddr) -> Result {
     for other in [1, 3] {
-        wait_until("the others to know it", CONDITION_TIMEOUT, || {
+        wait_until("the peers to learn the new address", CONDITION_TIMEOUT, || {
             let members = cluster.node(other).status()?.mesh.members;
             Ok(members.iter().any(|m| m.name == "n2" && m.underlay.first() == Some(&new)))
         })?;

@@ -82,10 +82,13 @@ fn the_agent_falls_back_to_endpoints_if_the_service_address_is_dead() -> Result 
     let real = cluster.api()?.address();
     for node in cluster.nodes() {
         let file = node.spec().state_dir().join("kubernetes.json");
-        wait_until("the endpoints to be remembered", CONDITION_TIMEOUT, || {
+        wait_until("the endpoints to be saved", CONDITION_TIMEOUT, || {
             Ok(std::fs::read_to_string(&file)?.contains(&real.to_string()))
         })?;
-        ensure!(kubernetes_status(node)?.via.is_none(), "the address itself answers");
+        ensure!(
+            kubernetes_status(node)?.via.is_none(),
+            "no fallback is needed while the configured address responds"
+        );
     }
 
     // A service address without kube-proxy: nothing listens there.
@@ -107,10 +110,13 @@ fn the_agent_falls_back_to_endpoints_if_the_service_address_is_dead() -> Result 
             Ok(found.reachable && found.via == Some(real.to_string()))
         })
         .with_context(|| node.log_tail())?;
-        ensure!(kubernetes_status(node)?.server.contains(&dead.to_string()), "what is configured");
+        ensure!(
+            kubernetes_status(node)?.server.contains(&dead.to_string()),
+            "the status must show the configured server"
+        );
         ensure!(
             find_condition(&node.status()?, &Reason::KubernetesAway).is_none(),
-            "it is not away"
+            "KubernetesAway must not be raised"
         );
     }
     let program = binaries::agent()?;
@@ -139,11 +145,11 @@ fn the_agent_falls_back_to_endpoints_if_the_service_address_is_dead() -> Result 
         .with_context(|| node.log_tail())?;
     }
     let delta = cluster.api()?.counts().since(&before);
-    println!("three agents restarted, to an endpoint and back:\n{delta}");
+    println!("three agent restarts, with fallback to an endpoint and back:\n{delta}");
     ensure!(delta.of(Verb::List, "nodes").requests <= 3, "a list per restart at most:\n{delta}");
     drop(proxy);
     for node in cluster.nodes() {
-        wait_until("the endpoint to stand in again", CONDITION_TIMEOUT, || {
+        wait_until("the agent to fall back to the endpoint again", CONDITION_TIMEOUT, || {
             Ok(kubernetes_status(node)?.via == Some(real.to_string()))
         })?;
     }
@@ -195,7 +201,10 @@ fn a_service_cidr_inside_the_pod_cidr_is_reported() -> Result {
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
     let condition = wait_condition(node, &Reason::ServiceOverlap)?;
-    ensure!(condition.health == Health::Broken, "a first start goes no further: {condition:?}");
+    ensure!(
+        condition.health == Health::Broken,
+        "the overlap must block a first start: {condition:?}"
+    );
     ensure!(
         condition.message.contains(SERVICES) && condition.message.contains("10.32.0.0/12"),
         "{condition:?}"
@@ -230,7 +239,7 @@ fn a_service_cidr_inside_the_pod_cidr_is_reported() -> Result {
     cluster.node_mut(2).wait_ready(CONDITION_TIMEOUT)?;
     ensure!(find_condition(&cluster.node(2).status()?, &Reason::ServiceOverlap).is_none());
     let log = cluster.node(2).log();
-    ensure!(!log.contains("servicecidrs"), "nothing is said of it:\n{log}");
+    ensure!(!log.contains("servicecidrs"), "the missing resource must not be logged:\n{log}");
     Ok(())
 }
 
@@ -280,7 +289,7 @@ fn routes_into_the_pod_cidr_block_only_a_first_start() -> Result {
     );
     ensure!(
         !condition.message.contains("10.0.0.0/8"),
-        "that one takes nothing from pods: {condition:?}"
+        "a less specific route is harmless: {condition:?}"
     );
     ensure!(!cluster.node(2).agent()?.readiness()?.ready);
     // Once the route is removed, both nodes recover without a restart.

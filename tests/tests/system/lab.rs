@@ -64,7 +64,7 @@ impl Lab {
     fn terminate(&self, mut child: Child, signal: Signal) -> Result<Option<i32>> {
         kill(Pid::from_raw(child.id().cast_signed()), signal)?;
         let mut code = None;
-        wait_until("the end of the lab", WAIT_TIMEOUT, || {
+        wait_until("the lab to exit", WAIT_TIMEOUT, || {
             let status = child.try_wait()?;
             code = status.and_then(|status| status.code());
             Ok(status.is_some())
@@ -117,7 +117,7 @@ fn an_interrupted_lab_leaves_nothing_behind() -> Result {
         let lab = Lab::new(&format!("i{at}"));
         let child = lab.command(&[])?.spawn()?;
         // The number of namespaces indicates how far the setup has progressed.
-        wait_until("a lab in the making", WAIT_TIMEOUT, || Ok(lab.namespaces() >= when))?;
+        wait_until("the lab setup to progress", WAIT_TIMEOUT, || Ok(lab.namespaces() >= when))?;
         let code =
             lab.terminate(child, if at % 2 == 0 { Signal::SIGINT } else { Signal::SIGTERM })?;
         println!("{:?} after {when} namespaces: exit {code:?}", lab.name);
@@ -130,13 +130,13 @@ fn an_interrupted_lab_leaves_nothing_behind() -> Result {
 fn what_a_crashed_lab_leaves_is_removed_by_the_next() -> Result {
     let lab = Lab::new("k");
     let child = lab.command(&[])?.spawn()?;
-    wait_until("a lab in the making", WAIT_TIMEOUT, || Ok(lab.namespaces() > 3))?;
+    wait_until("the lab setup to progress", WAIT_TIMEOUT, || Ok(lab.namespaces() > 3))?;
     // Hold the lock, or other tests that start now would remove the leftovers before they are
     // checked.
     let registry = File::open("/var/lib/weft-lab/lock")?;
     registry.lock()?;
     lab.terminate(child, Signal::SIGKILL)?;
-    ensure!(lab.namespaces() > 3, "a crash leaves something");
+    ensure!(lab.namespaces() > 3, "a crash must leave namespaces behind");
     drop(registry);
     let other = Lab::new("o");
     other.run(&["--down"])?;
@@ -150,9 +150,12 @@ fn a_kept_lab_runs_until_taken_down() -> Result {
     ensure!(output.status.success(), "{}", output.status);
     ensure!(lab.namespaces() == 5, "{} namespaces", lab.namespaces());
     let second = lab.run(&["--check"])?;
-    ensure!(!second.status.success(), "a second lab of the same name");
+    ensure!(!second.status.success(), "a second lab with the same name must be rejected");
     let agents = netns::list(&format!("{}n1", prefix(&lab.name)));
-    ensure!(agents.iter().any(|namespace| !namespace.processes().is_empty()), "its agents run");
+    ensure!(
+        agents.iter().any(|namespace| !namespace.processes().is_empty()),
+        "the agents must still be running"
+    );
     ensure!(lab.run(&["--down"])?.status.success());
     lab.assert_gone()
 }
@@ -169,7 +172,7 @@ fn bad_arguments_change_nothing() -> Result {
     ] {
         let output = lab.run(arguments)?;
         ensure!(!output.status.success(), "{arguments:?} was accepted");
-        ensure!(!output.stderr.is_empty(), "{arguments:?} was refused without a word");
+        ensure!(!output.stderr.is_empty(), "{arguments:?} was rejected without a message");
         lab.assert_gone()?;
     }
     Ok(())

@@ -67,7 +67,7 @@ fn crates_depend_only_on_lower_layers() -> Result {
     let page = manifest::read(PAGE)?;
     let diagram = page.split("## Crates").nth(1).and_then(|rest| rest.split("```").nth(1));
     let rows: Vec<BTreeSet<&str>> = diagram
-        .context("no picture")?
+        .context("no diagram")?
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().collect())
@@ -77,7 +77,7 @@ fn crates_depend_only_on_lower_layers() -> Result {
         let name = crate_path.trim_start_matches("crates/");
         let Some(own) = row(name) else { continue };
         for other in uses {
-            let other_row = row(other).with_context(|| format!("the picture has no {other}"))?;
+            let other_row = row(other).with_context(|| format!("the diagram has no {other}"))?;
             ensure!(other_row > own, "{name} uses {other}, which is not below it");
         }
     }

@@ -43,9 +43,9 @@ fn every_variable_is_one_the_agent_knows() -> Result {
         .filter_map(|line| line.trim_start_matches([' ', '#']).strip_prefix("- name: "))
         .map(|rest| rest.split_whitespace().next().unwrap_or_default())
         .collect();
-    ensure!(named.len() >= 8, "the env block is found: {named:?}");
+    ensure!(named.len() >= 8, "the env block was not found: {named:?}");
     for name in named {
-        ensure!(known.contains(name), "deploy/daemonset.yaml: the agent knows no {name}");
+        ensure!(known.contains(name), "deploy/daemonset.yaml: the agent has no variable {name}");
     }
     let overlay = documents("examples/overlay/env.yaml")?;
     let env = list_at(&overlay[0], &format!("{CONTAINER_POINTER}/env"))?;
@@ -53,7 +53,7 @@ fn every_variable_is_one_the_agent_knows() -> Result {
         .iter()
         .filter_map(|entry| Some((entry["name"].as_str()?, entry["value"].as_str()?)))
         .collect();
-    ensure!(pairs.len() == env.len(), "every value is text: {env:?}");
+    ensure!(pairs.len() == env.len(), "every value must be a string: {env:?}");
     Config::parse(&MapEnv::new(pairs), &Flags::new())?;
     Ok(())
 }
@@ -64,10 +64,15 @@ fn every_rbac_rule_is_minimal_and_has_a_comment() -> Result {
     let lines: Vec<&str> = text.lines().collect();
     let rules: Vec<usize> =
         (0..lines.len()).filter(|at| lines[*at].starts_with("  - apiGroups:")).collect();
-    ensure!(rules.len() >= 8, "the rules are found");
+    ensure!(rules.len() >= 8, "the rules were not found");
     for at in rules {
         let above = lines[at - 1].trim_start();
-        ensure!(above.starts_with("# "), "line {}: why? `{}`", at + 1, lines[at]);
+        ensure!(
+            above.starts_with("# "),
+            "line {}: the rule needs a comment with its reason: `{}`",
+            at + 1,
+            lines[at]
+        );
     }
     let found = documents("deploy/daemonset.yaml")?;
     for kind in ["ClusterRole", "Role"] {
@@ -79,7 +84,7 @@ fn every_rbac_rule_is_minimal_and_has_a_comment() -> Result {
             );
             ensure!(!verbs.is_empty() && !resources.is_empty() && groups.len() == 1, "{rule}");
             let all = groups.iter().chain(&resources).chain(&verbs).any(|word| *word == "*");
-            ensure!(!all && !verbs.contains("delete"), "more than is needed: {rule}");
+            ensure!(!all && !verbs.contains("delete"), "the rule grants too much: {rule}");
             if resources.contains("secrets") || resources.contains("configmaps") {
                 let names = string_set(&rule["resourceNames"]);
                 if names == BTreeSet::from(["kubeadm-config", "kube-flannel-cfg", "canal-config"]) {
@@ -133,7 +138,7 @@ fn probes_use_existing_routes_and_the_listen_address() -> Result {
         let path = get["path"].as_str().with_context(|| format!("{probe} has no path"))?;
         ensure!(routes.contains(&format!(".route(\"{path}\", get(")), "{probe}: no route {path}");
         let address = format!("{}:{}", get["host"].as_str().unwrap_or_default(), get["port"]);
-        ensure!(address == names::HTTP_ADDR, "{probe} asks {address}");
+        ensure!(address == names::HTTP_ADDR, "{probe} connects to {address}");
         paths.push(path);
     }
     ensure!(paths == ["/healthz", "/healthz", "/status"], "{paths:?}");
@@ -156,7 +161,7 @@ fn directories_are_mounted_where_the_agent_expects_them() -> Result {
         expected.extend((path == DAEMONSETS[0]).then_some(defaults["CNI_CACHE_DIR"]));
         let mut volumes: BTreeMap<&str, &str> = BTreeMap::new();
         for volume in list_at(pod, "/volumes")? {
-            let host = volume["hostPath"]["path"].as_str().context("not of the host")?;
+            let host = volume["hostPath"]["path"].as_str().context("not a hostPath volume")?;
             volumes.insert(volume["name"].as_str().unwrap_or_default(), host);
         }
         let containers = list_at(pod, "/containers")?;
@@ -188,7 +193,10 @@ fn a_label_stops_the_agent_of_one_node() -> Result {
     ] }]);
     ensure!(set.pointer(terms) == Some(&unless), "{set}");
     let page = read("docs/operations.md")?;
-    ensure!(page.contains("kubectl label node NODE weft.io/agent=off"), "operators are told");
+    ensure!(
+        page.contains("kubectl label node NODE weft.io/agent=off"),
+        "the label must be documented"
+    );
     Ok(())
 }
 
@@ -223,7 +231,7 @@ fn the_image_tag_matches_the_crate_version() -> Result {
     let is_current = |tag: &str| tag.starts_with(version) || tag.starts_with("VERSION");
     for path in ["deploy/Dockerfile", "deploy/README.md", "docs/install.md"] {
         let fits = read(path)?.split("/weft:").skip(1).all(is_current);
-        ensure!(fits, "{path}: a command has another version than {expected}");
+        ensure!(fits, "{path}: a command uses a version other than {expected}");
     }
     let overlay = documents("examples/overlay/kustomization.yaml")?;
     ensure!(
@@ -332,7 +340,10 @@ fn pods_have_minimal_privileges_and_no_fields_newer_than_1_20() -> Result {
         // invalid value.
         ensure!(pod["enableServiceLinks"] == false, "{path}");
         ensure!(pod["tolerations"] == serde_json::json!([{ "operator": "Exists" }]), "{path}");
-        ensure!(pod["nodeSelector"]["kubernetes.io/os"] == "linux", "{path}: not for Windows");
+        ensure!(
+            pod["nodeSelector"]["kubernetes.io/os"] == "linux",
+            "{path}: Windows nodes must be excluded"
+        );
         let inits = pod["initContainers"].as_array().into_iter().flatten();
         for container in list_at(pod, "/containers")?.iter().chain(inits) {
             for field in fields(container) {
@@ -399,7 +410,7 @@ fn an_env_block_copied_from_a_weave_net_manifest_works() -> Result {
     for name in ignored {
         let warned =
             config.warnings.iter().any(|w| w.starts_with(&format!("{name} has no effect")));
-        ensure!(warned, "nothing is said of {name}: {:?}", config.warnings);
+        ensure!(warned, "no warning about {name}: {:?}", config.warnings);
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ const TIMINGS: MissingAgentTimings = MissingAgentTimings {
 };
 
 fn node_id(node: &Node) -> Result<NodeId> {
-    node.status()?.node.id.parse().ok().context("no node id")
+    node.status()?.node.id.parse().ok().context("no node ID")
 }
 
 /// Returns the status and reason of the Node's `NetworkUnavailable` condition.
@@ -43,7 +43,7 @@ fn wait_network(api: &ApiServer, node: &str, status: &str, reason: &str) -> Resu
     wait_until(&format!("NetworkUnavailable={status} of {node}"), CONDITION_TIMEOUT, || {
         let condition = network_condition(api, node)?;
         if condition != (status.to_owned(), reason.to_owned()) {
-            bail!("it says {condition:?}");
+            bail!("the condition is {condition:?}");
         }
         Ok(true)
     })?;
@@ -86,7 +86,7 @@ fn run_watchers(
         });
         tokio::select! {
             ended = futures_util::future::try_join_all(watchers) => ended.map(drop),
-            waited = tokio::time::timeout(CONDITION_TIMEOUT, waits) => waited.context("nobody has done it"),
+            waited = tokio::time::timeout(CONDITION_TIMEOUT, waits) => waited.context("the watchers did not act in time"),
         }
     };
     let run = || {
@@ -133,9 +133,15 @@ fn a_missing_agent_keeps_its_pods_and_its_node_is_marked_unavailable() -> Result
     run_watchers(&cluster, &[1, 2], (missing, "n3"), || is_marked(api, "n3"))?;
     ensure!(network_condition(api, "n3")? == ("True".to_owned(), "WeftIsDown".to_owned()));
     let attempts = marks(api) - before;
-    ensure!(attempts == 2, "one member is enough, and tries again at once: {attempts}");
+    ensure!(
+        attempts == 2,
+        "expected one member to patch and to retry once immediately, got {attempts} requests"
+    );
     for others in ["n1", "n2"] {
-        ensure!(network_condition(api, others)?.0 == "False", "{others} has its agent");
+        ensure!(
+            network_condition(api, others)?.0 == "False",
+            "{others} has a running agent and must not be marked"
+        );
     }
     let events_of_kind = |api: &ApiServer, kind: &str| -> Result<Vec<SeenEvent>> {
         let mut all = api.events()?;
@@ -153,7 +159,7 @@ fn a_missing_agent_keeps_its_pods_and_its_node_is_marked_unavailable() -> Result
     cluster.api_mut()?.resume()?;
     let api = cluster.api()?;
     wait_network(api, "n3", "False", "WeftIsUp")?;
-    wait_until("an Event that it is over", CONDITION_TIMEOUT, || {
+    wait_until("an Event for the recovery", CONDITION_TIMEOUT, || {
         Ok(!events_of_kind(api, "Normal")?.is_empty())
     })?;
     Ok(())
@@ -175,7 +181,7 @@ fn an_agent_that_is_unreachable_only_in_the_mesh_is_not_missing() -> Result {
     let pods_queried = || api.requests().iter().any(|logged| logged.query.contains("name%3Dweft"));
     agent("True")?;
     run_watchers(&cluster, &[1], (missing, "n2"), pods_queried)?;
-    ensure!(!is_marked(api, "n2"), "its kubelet finds it ready");
+    ensure!(!is_marked(api, "n2"), "n2 must not be marked while its agent pod is ready");
     agent("False")?;
     let marked = || api.events().is_ok_and(|all| all.iter().any(|e| e.reason == "WeftIsDown"));
     run_watchers(&cluster, &[1], (missing, "n2"), marked)?;

@@ -121,7 +121,7 @@ impl Prometheus {
                     && instance.is_none_or(|instance| alert["labels"]["instance"] == *instance)
             });
             let annotations =
-                &found.with_context(|| format!("there is only {alerts}"))?["annotations"];
+                &found.with_context(|| format!("the current alerts are {alerts}"))?["annotations"];
             ensure!(annotations["runbook_url"] == format!("docs/{page}"), "{annotations}");
             ensure!(!annotations.to_string().contains("error expanding"), "{annotations}");
             Ok(true)

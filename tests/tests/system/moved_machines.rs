@@ -44,7 +44,7 @@ fn wait_member(node: &Node, cluster: &str) -> Result {
 /// Waits until the node has recorded which Kubernetes cluster its weft cluster belongs to.
 fn wait_origin_recorded(node: &Node) -> Result {
     let file = node.spec().state_dir().join("kubernetes.json");
-    wait_until("a node to know which Kubernetes this is", CONDITION_TIMEOUT, || {
+    wait_until("the node to record its Kubernetes cluster", CONDITION_TIMEOUT, || {
         let known: Value = serde_json::from_str(&std::fs::read_to_string(&file)?)?;
         Ok(known["origin"].is_string())
     })
@@ -92,7 +92,10 @@ fn rebuild(moved: &[usize]) -> Result {
             clusters.insert(node.status()?.node.cluster);
         }
     }
-    ensure!(clusters.len() == 1 && !clusters.contains(&old), "one new cluster: {clusters:?}");
+    ensure!(
+        clusters.len() == 1 && !clusters.contains(&old),
+        "expected one new cluster: {clusters:?}"
+    );
     let pods = cluster.add_pods_on(&[moved, &[4][..]].concat())?;
     cluster.assert_reachable(&pods).map(drop)
 }
@@ -122,8 +125,11 @@ fn a_cluster_survives_the_loss_of_etcd_data() -> Result {
     // When this condition appears, the agent has also checked the ConfigMap.
     wait_condition(node, &Reason::NodeMissing)?;
     node.add_pod()?.detach()?.ok("DEL")?;
-    ensure!(node.status()?.node.cluster == old, "it stays what it was");
-    ensure!(api.get("configmaps", "kube-system", "weft")?.is_none(), "no record of it here");
+    ensure!(node.status()?.node.cluster == old, "the node must stay in its cluster");
+    ensure!(
+        api.get("configmaps", "kube-system", "weft")?.is_none(),
+        "the agent must not create a ConfigMap in this Kubernetes"
+    );
     Ok(())
 }
 
@@ -135,7 +141,7 @@ fn a_cluster_survives_the_restore_of_an_earlier_kubernetes() -> Result {
     wait_origin_recorded(cluster.node(1))?;
     let mine = cluster.node(1).status()?.node.cluster;
     let mut contacts = String::new();
-    wait_until("the record to say where its voters are", CONDITION_TIMEOUT, || {
+    wait_until("the ConfigMap to list the voters' addresses", CONDITION_TIMEOUT, || {
         let record = cluster.api()?.get("configmaps", "kube-system", "weft")?;
         let published = record.as_ref().and_then(|record| record["data"]["contacts"].as_str());
         contacts = published.unwrap_or_default().to_owned();
@@ -157,7 +163,7 @@ fn a_cluster_survives_the_restore_of_an_earlier_kubernetes() -> Result {
         "{condition:?}"
     );
     node.add_pod()?.detach()?.ok("DEL")?;
-    ensure!(node.status()?.node.cluster == mine, "it stays what it was");
+    ensure!(node.status()?.node.cluster == mine, "the node must stay in its cluster");
     // Following the hint clears the condition.
     let advice = format!("kubectl annotate --overwrite node --all weft.io/join={mine}");
     ensure!(condition.hint.contains(&advice), "{condition:?}");
@@ -165,7 +171,7 @@ fn a_cluster_survives_the_restore_of_an_earlier_kubernetes() -> Result {
     api.edit("nodes", "", "n1", mark)?;
     api.delete("configmaps", "kube-system", "weft")?;
     wait_no_condition(node, &Reason::ClusterDiffers)?;
-    wait_until("a record of this cluster", CONDITION_TIMEOUT, || {
+    wait_until("a ConfigMap that names this cluster", CONDITION_TIMEOUT, || {
         let record = api.get("configmaps", "kube-system", "weft")?;
         Ok(record.is_some_and(|record| record["data"]["cluster"] == json!(mine)))
     })
@@ -189,9 +195,9 @@ fn a_running_agent_keeps_its_cluster_if_another_kubernetes_responds() -> Result 
     let condition = wait_condition(cluster.node(1), &Reason::ClusterDiffers)?;
     ensure!(condition.health == Health::Degraded, "{condition:?}");
     cluster.node(1).add_pod()?.detach()?.ok("DEL")?;
-    ensure!(cluster.node(1).status()?.node.cluster == old, "it stays what it was");
+    ensure!(cluster.node(1).status()?.node.cluster == old, "the node must stay in its cluster");
     let record = cluster.api()?.get("configmaps", "kube-system", "weft")?;
-    ensure!(record.is_none(), "no record of it there");
+    ensure!(record.is_none(), "the agent must not create a ConfigMap in the other Kubernetes");
     cluster.api()?.stop()?;
     cluster.api()?.restore(original);
     cluster.api_mut()?.resume()?;
@@ -214,7 +220,7 @@ fn a_moved_machine_joins_the_cluster_of_its_new_kubernetes() -> Result {
     cluster.node_mut(4).wait_ready(CONDITION_TIMEOUT)?;
     let old = cluster.node(1).status()?.node.cluster;
     let new = cluster.node(4).status()?.node.cluster;
-    ensure!(old != new, "two clusters: {old}");
+    ensure!(old != new, "expected two clusters: {old}");
 
     // Node 2 was drained before the move, so no lease prevents it from leaving.
     move_to(&api, &kubeconfig, cluster.node_mut(2))?;
@@ -224,19 +230,25 @@ fn a_moved_machine_joins_the_cluster_of_its_new_kubernetes() -> Result {
     wait_member(cluster.node(2), &new)?;
     let kept = std::fs::read_dir(cluster.node(2).spec().state_dir())?.flatten();
     let kept = kept.filter(|entry| entry.path().join("consensus.redb").exists());
-    ensure!(kept.count() == 1, "the old ledger is kept");
+    ensure!(kept.count() == 1, "the old ledger must be kept");
     let condition = wait_condition(cluster.node(3), &Reason::ClusterDiffers)?;
     ensure!(
         condition.health == Health::Broken && condition.message.contains("1 lease"),
         "{condition:?}"
     );
     ensure!(!cluster.node(3).agent()?.readiness()?.ready);
-    ensure!(cluster.node(3).add_pod().is_err(), "it would be in the old network");
+    ensure!(
+        cluster.node(3).add_pod().is_err(),
+        "a new pod would get an address of the old cluster"
+    );
     let cluster_annotation = |name: &str| -> Result<Value> {
         let node = api.get("nodes", "", name)?.context("no Node")?;
         Ok(node["metadata"]["annotations"]["weft.io/cluster"].clone())
     };
-    ensure!(cluster_annotation("n3")?.is_null(), "not marked with a cluster that is not here");
+    ensure!(
+        cluster_annotation("n3")?.is_null(),
+        "the Node must not be annotated with a foreign cluster"
+    );
     pod.detach()?.ok("DEL")?;
     wait_member(cluster.node(3), &new)?;
 
@@ -254,7 +266,7 @@ fn a_moved_machine_joins_the_cluster_of_its_new_kubernetes() -> Result {
     cluster.api_mut()?.resume()?;
     let condition = wait_condition(cluster.node(1), &Reason::ClusterDiffers)?;
     ensure!(condition.health == Health::Degraded, "{condition:?}");
-    ensure!(cluster.node(1).status()?.node.cluster == old, "it stays what it was");
+    ensure!(cluster.node(1).status()?.node.cluster == old, "the node must stay in its cluster");
     cluster.node(1).add_pod()?.detach()?.ok("DEL")?;
     // Following the hint moves the node.
     let advice = format!("kubectl annotate --overwrite node n1 weft.io/join={new}");
@@ -263,7 +275,10 @@ fn a_moved_machine_joins_the_cluster_of_its_new_kubernetes() -> Result {
     cluster.api()?.edit("nodes", "", "n1", mark)?;
     wait_member(cluster.node(1), &new)?;
     let node = cluster.api()?.get("nodes", "", "n1")?.context("no Node")?;
-    ensure!(node["metadata"]["annotations"]["weft.io/join"].is_null(), "said once: {node}");
+    ensure!(
+        node["metadata"]["annotations"]["weft.io/join"].is_null(),
+        "the join annotation must be removed after use: {node}"
+    );
     let pods = cluster.add_pods(1)?;
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods).map(drop)

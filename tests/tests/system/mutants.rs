@@ -29,7 +29,7 @@ fn every_mutant_still_applies() {
                 let (_, hunk) = hunk.split_once('\n').unwrap();
                 assert!(
                     source.contains(&preimage(hunk)),
-                    "{} no longer fits {file}: make the patch anew",
+                    "{} no longer applies to {file}: regenerate the patch",
                     path.display()
                 );
                 hunks += 1;
@@ -37,5 +37,5 @@ fn every_mutant_still_applies() {
         }
         assert!(hunks > 0, "{} changes nothing", path.display());
     }
-    assert!(count >= 10, "{count} mutants only");
+    assert!(count >= 10, "only {count} mutants");
 }

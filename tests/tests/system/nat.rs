@@ -54,14 +54,18 @@ fn start_agents(cluster: &mut Cluster) -> Result {
 
 /// Waits until every agent gets a status response from every other agent.
 fn wait_all_respond(cluster: &Cluster) -> Result<Duration> {
-    wait_until("all agents to answer each other", CONVERGENCE_TIMEOUT, || {
+    wait_until("all agents to respond to each other", CONVERGENCE_TIMEOUT, || {
         for node in cluster.nodes() {
             let all: ClusterStatus =
                 serde_json::from_str(&node.request("GET", "/v1/cluster", b"")?.text())?;
             let silent: Vec<_> =
                 all.nodes.iter().filter(|it| !it.answers).map(|it| &it.name).collect();
-            ensure!(silent.is_empty(), "{} misses {silent:?}", node.plan.name);
-            ensure!(all.nodes.len() == cluster.nodes().len(), "{} knows too few", node.plan.name);
+            ensure!(silent.is_empty(), "{} gets no response from {silent:?}", node.plan.name);
+            ensure!(
+                all.nodes.len() == cluster.nodes().len(),
+                "{} knows too few nodes",
+                node.plan.name
+            );
         }
         Ok(true)
     })
@@ -76,25 +80,32 @@ fn ten_agents_in_four_sites_form_one_cluster() -> Result {
     let started = Instant::now();
     let (mut cluster, routers) = start_cluster("prefer", &THREE_SITES)?;
     wait_all_respond(&cluster)?;
-    println!("all pairs of agents after {:?}", started.elapsed());
+    println!("all agents connected after {:?}", started.elapsed());
     ensure!(!is_behind_nat(cluster.node(1)) && cluster.nodes()[1..].iter().all(is_behind_nat));
     ensure!(cluster.node(1).mesh_counter("packets_relayed")? > 0);
     let pods = cluster.add_pods(1)?;
     cluster.assert_unique(&pods)?;
     cluster.wait_one_ledger()?;
     for node in cluster.nodes() {
-        wait_until("a route to every node, and no twin", CONVERGENCE_TIMEOUT, || {
-            let status = node.status()?;
-            Ok(find_condition(&status, &Reason::PeerIsSelf).is_none()
-                && status.dataplane.routes >= 9)
-        })?;
+        wait_until(
+            "a route to every node, and no PeerIsSelf condition",
+            CONVERGENCE_TIMEOUT,
+            || {
+                let status = node.status()?;
+                Ok(find_condition(&status, &Reason::PeerIsSelf).is_none()
+                    && status.dataplane.routes >= 9)
+            },
+        )?;
     }
     routers[0].restart_as(200)?;
-    println!("a router has a new address: all pairs after {:?}", wait_all_respond(&cluster)?);
+    println!(
+        "router address changed: all agents connected after {:?}",
+        wait_all_respond(&cluster)?
+    );
     cluster.node_mut(5).restart()?;
-    println!("an agent has restarted: all pairs after {:?}", wait_all_respond(&cluster)?);
+    println!("agent restarted: all agents connected after {:?}", wait_all_respond(&cluster)?);
     cluster.node_mut(1).restart()?;
-    println!("the relay has restarted: all pairs after {:?}", wait_all_respond(&cluster)?);
+    println!("relay restarted: all agents connected after {:?}", wait_all_respond(&cluster)?);
     Ok(())
 }
 
@@ -134,7 +145,7 @@ fn on_kubernetes_only_encryption_needs_to_be_configured() -> Result {
         cluster.node_mut(number).wait_ready(CONVERGENCE_TIMEOUT)?;
     }
     wait_all_respond(&cluster)?;
-    wait_until("three voters, and contacts that all reach", CONVERGENCE_TIMEOUT, || {
+    wait_until("three voters, and all connections established", CONVERGENCE_TIMEOUT, || {
         let status = cluster.node(1).status()?;
         let voters = status.consensus.voters.len();
         for node in cluster.nodes() {
@@ -144,7 +155,7 @@ fn on_kubernetes_only_encryption_needs_to_be_configured() -> Result {
             let mut faults = status.conditions.iter().filter(|it| it.health != Health::Ok);
             ensure!(faults.all(|it| tolerated.contains(&it.reason)), "{:?}", status.conditions);
             let failed = status.mesh.connections.iter().find(|it| !it.is_established());
-            ensure!(failed.is_none(), "{} calls in vain: {failed:?}", node.plan.name);
+            ensure!(failed.is_none(), "{} has a failing connection: {failed:?}", node.plan.name);
         }
         Ok(voters >= 3)
     })
@@ -161,7 +172,7 @@ fn the_reachable_node_may_itself_be_behind_a_router() -> Result {
     routers.collect::<Result<Vec<_>>>()?[0].forward_ports()?;
     start_agents(&mut cluster)?;
     wait_all_respond(&cluster)?;
-    wait_until("all to know that they are behind NAT", CONVERGENCE_TIMEOUT, || {
+    wait_until("all nodes to detect that they are behind NAT", CONVERGENCE_TIMEOUT, || {
         Ok(cluster.nodes().iter().all(is_behind_nat))
     })?;
     cluster.node_mut(1).restart()?;
@@ -180,7 +191,7 @@ fn a_node_that_is_reached_at_its_own_address_keeps_it() -> Result {
         "table ip hide {{ chain out {{ type nat hook postrouting priority 90; udp dport 6783 snat to {other}:7000; }}; }}"
     )])?;
     start_agents(&mut cluster)?;
-    cluster.node(2).wait_log(&["reached at its own address"], CONVERGENCE_TIMEOUT)?;
+    cluster.node(2).wait_log(&["can reach it at its own address"], CONVERGENCE_TIMEOUT)?;
     ensure!(!is_behind_nat(cluster.node(2)));
     Ok(())
 }
@@ -198,10 +209,10 @@ fn with_encryption_pods_reach_each_other_through_routers() -> Result {
     let pods = cluster.add_pods(1)?;
     let logs = |cluster: &Cluster| cluster.nodes().iter().map(Node::log_tail).collect::<String>();
     wait_all_reach(&pods, CONVERGENCE_TIMEOUT).with_context(|| logs(&cluster))?;
-    println!("all pairs of pods after {:?}", started.elapsed());
+    println!("all pods connected after {:?}", started.elapsed());
     // No relay is needed within a site or between routers that preserve ports.
     let took =
-        wait_until("direct tunnels where they can be, and all well", CONVERGENCE_TIMEOUT, || {
+        wait_until("direct tunnels where possible, and health Ok", CONVERGENCE_TIMEOUT, || {
             let status = cluster.node(2).status()?;
             let members = status.mesh.members.iter();
             let relayed: Vec<_> =
@@ -213,7 +224,10 @@ fn with_encryption_pods_reach_each_other_through_routers() -> Result {
     println!("direct where possible {took:?} later");
     for to in [3, 4] {
         bulk(&pods[1], &pods[to], 200_000)?;
-        ensure!(pods[1].ping_df(pods[to].address(), pods[1].mtu()?)??, "a packet of full size");
+        ensure!(
+            pods[1].ping_df(pods[to].address(), pods[1].mtu()?)??,
+            "an MTU-sized packet must pass"
+        );
     }
 
     let ping = |to: usize| Pinger::start(&pods[1], pods[to].address(), Duration::from_millis(50));
@@ -224,12 +238,12 @@ fn with_encryption_pods_reach_each_other_through_routers() -> Result {
     wait_all_respond(&cluster)?;
     for ping in pings {
         let stats = ping.stop()?;
-        ensure!(stats.lost.is_empty(), "a restart: {stats:?}");
+        ensure!(stats.lost.is_empty(), "packets were lost during the restart: {stats:?}");
     }
 
     routers[0].restart_as(200)?;
     let took = wait_all_reach(&pods, CONVERGENCE_TIMEOUT).with_context(|| logs(&cluster))?;
-    println!("a router has a new address: all pairs after {took:?}");
+    println!("router address changed: all pods connected after {took:?}");
     Ok(())
 }
 
@@ -251,8 +265,8 @@ fn pods_of_ten_nodes_in_four_sites_survive_router_restarts() -> Result {
         let callers: Vec<_> = callers.map(|(_, pod)| pod).collect();
         wait_reach_parallel(&callers, &all, CONVERGENCE_TIMEOUT).with_context(logs)?;
         wait_reach_parallel(&all, &all, CONVERGENCE_TIMEOUT).with_context(logs)?;
-        println!("all pairs of pods {:.1?} after {after}", since.elapsed());
-        wait_until("all to be well", CONVERGENCE_TIMEOUT, || {
+        println!("all pods connected {:.1?} after {after}", since.elapsed());
+        wait_until("all nodes to be healthy", CONVERGENCE_TIMEOUT, || {
             for node in cluster.nodes() {
                 let status = node.status()?;
                 ensure!(status.health == Health::Ok, "{}: {:?}", node.plan.name, status.conditions);

@@ -25,7 +25,7 @@ fn serve_configz(listener: &TcpListener, range: &str) -> Result {
     let Ok((mut client, _)) = listener.accept() else { return Ok(()) };
     // Read the request first, because closing with unread data would reset the connection.
     let length = client.read(&mut [0; 1024])?;
-    ensure!(length > 0, "an empty question");
+    ensure!(length > 0, "an empty request");
     let config = format!("{{\"kubeproxy.config.k8s.io\":{{\"clusterCIDR\":\"{range}\"}}}}");
     client.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{config}").as_bytes())?;
     Ok(())
@@ -44,7 +44,7 @@ fn foreign_pods_and_a_conflicting_cluster_cidr_are_reported() -> Result {
 
     let proxy = bind_kube_proxy(node)?;
     for (range, conflicts) in [("10.42.0.0/16", true), ("10.0.0.0/8", false)] {
-        wait_until(&format!("the agent to judge {range}"), CONDITION_TIMEOUT, || {
+        wait_until(&format!("the agent to evaluate {range}"), CONDITION_TIMEOUT, || {
             serve_configz(&proxy, range)?;
             Ok(find_condition(&node.status()?, &Reason::ClusterCidr).is_some() == conflicts)
         })?;
@@ -67,9 +67,12 @@ fn a_conflict_with_kube_proxys_cluster_cidr_blocks_bootstrap() -> Result {
     })?;
     ensure!(
         condition.is_some_and(|condition| condition.hint.contains(CLUSTER_CIDR)),
-        "the range to take is named"
+        "the hint must name kube-proxy's CIDR"
     );
-    ensure!(cluster.api()?.get("configmaps", "kube-system", "weft")?.is_none(), "it founds");
+    ensure!(
+        cluster.api()?.get("configmaps", "kube-system", "weft")?.is_none(),
+        "the node started to bootstrap"
+    );
     // Once kube-proxy is gone, nothing conflicts with the pod CIDR.
     drop(proxy);
     cluster.node_mut(1).wait_ready(2 * CONDITION_TIMEOUT).map(drop)
@@ -126,11 +129,11 @@ fn a_kernel_without_lightweight_tunnels_is_enough() -> Result {
     let before = tunnel(&cluster)?;
     cluster.node_mut(1).restart()?;
     cluster.assert_reachable(&pods)?;
-    ensure!(tunnel(&cluster)? == before, "another device: {}", tunnel(&cluster)?);
+    ensure!(tunnel(&cluster)? == before, "the device was recreated: {}", tunnel(&cluster)?);
 
     cluster.node_mut(1).spec_mut().env.retain(|(name, _)| name != NO_LWTUNNEL_VAR);
     cluster.node_mut(1).restart()?;
     cluster.assert_reachable(&pods)?;
-    ensure!(encapsulates(&cluster, 1)?, "the usual way again");
+    ensure!(encapsulates(&cluster, 1)?, "the node must use lightweight tunnels now");
     Ok(())
 }

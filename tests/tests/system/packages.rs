@@ -201,7 +201,9 @@ fn the_lab_runs_outside_the_checkout() -> Result {
     let log = output(Command::new(&link).args(options).current_dir("/"))?;
     ensure!(log.contains("2/2 pairs reachable"), "{log}");
     fs::remove_file(home.join("weft"))?;
-    let error = output(Command::new(&link).args(options)).err().context("it has no plugin")?;
+    let error = output(Command::new(&link).args(options))
+        .err()
+        .context("the lab ran without the plugin")?;
     ensure!(error.to_string().contains("weft-cni-shim"), "{error}");
     Ok(())
 }
@@ -275,7 +277,7 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
         command
     };
     ensure!(output(&mut script())?.trim() == VERSION);
-    ensure!(output(script().arg("soon")).is_err(), "that is no version");
+    ensure!(output(script().arg("soon")).is_err(), "an invalid version was accepted");
     output(script().arg(NEXT_VERSION))?;
     ensure!(output(&mut script())?.trim() == NEXT_VERSION);
     let found = |text: &str| {
@@ -298,7 +300,10 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     }
     let package = out.join(format!("weft_{NEXT_VERSION}_amd64.deb"));
     let version = output(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?;
-    ensure!(version.trim() == "9.8.7~rc.1", "{version}: the release itself would be no upgrade");
+    ensure!(
+        version.trim() == "9.8.7~rc.1",
+        "{version}: the final release would not count as an upgrade"
+    );
     Ok(())
 }
 

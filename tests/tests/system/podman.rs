@@ -28,7 +28,7 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
     wait_until("ping across nodes", WAIT_TIMEOUT, || ping(&server.to_string()).map(|_| true))?;
     there
         .exec("server", &["ping", "-c", "1", "-W", "2", &client.to_string()])
-        .context("and the other way")?;
+        .context("ping in the other direction")?;
 
     let get = |from: &weft_tests::Node, to: SocketAddr| -> Result<u16> {
         Ok(from.netns().run(|| http::request(to, "GET", "/nothing", None, b""))??.code)
@@ -52,7 +52,7 @@ fn containers_reach_each_other_and_publish_ports() -> Result {
     there.remove("server")?;
     one.wait_clean(leases[0], 0)?;
     two.wait_clean(leases[1], 0)?;
-    ensure!(get(one, published).is_err(), "the published port is closed");
+    ensure!(get(one, published).is_err(), "the published port must be closed");
     let rules = two.exec(&["nft", "list", "ruleset"])?;
     ensure!(!rules.contains("8080"), "a rule for the port is left: {rules}");
     Ok(())

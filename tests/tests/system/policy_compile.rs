@@ -85,13 +85,16 @@ fn apply_delta(state: &mut PolicyState, delta: &Delta) {
     for (id, kind) in &delta.new_sets {
         assert!(
             state.sets.insert(id.clone(), (*kind, BTreeSet::new())).is_none(),
-            "{id:?} is there"
+            "{id:?} already exists"
         );
     }
     for (id, elements) in &delta.add {
         assert!(!elements.is_empty());
         for element in elements {
-            assert!(state.sets.get_mut(id).unwrap().1.insert(*element), "{element:?} is in {id:?}");
+            assert!(
+                state.sets.get_mut(id).unwrap().1.insert(*element),
+                "{element:?} is already in {id:?}"
+            );
         }
     }
     for (id, elements) in &delta.remove {
@@ -101,20 +104,20 @@ fn apply_delta(state: &mut PolicyState, delta: &Delta) {
         }
     }
     for (id, chain) in &delta.new_chains {
-        assert!(state.chains.insert(id.clone(), chain.clone()).is_none(), "{id:?} is there");
+        assert!(state.chains.insert(id.clone(), chain.clone()).is_none(), "{id:?} already exists");
     }
     for (address, subject) in &delta.subjects {
         let old = match subject {
             Some(subject) => state.subjects.insert(*address, subject.clone()),
             None => state.subjects.remove(address),
         };
-        assert_ne!(old.as_ref(), subject.as_ref(), "no change");
+        assert_ne!(old.as_ref(), subject.as_ref(), "the delta does not change the subject");
     }
     for id in &delta.old_chains {
-        assert!(state.chains.remove(id).is_some(), "{id:?} is not there");
+        assert!(state.chains.remove(id).is_some(), "{id:?} does not exist");
     }
     for id in &delta.old_sets {
-        assert!(state.sets.remove(id).is_some(), "{id:?} is not there");
+        assert!(state.sets.remove(id).is_some(), "{id:?} does not exist");
     }
 }
 
@@ -136,7 +139,7 @@ fn check_invariants(state: &PolicyState) {
             chains.insert(id.clone());
         }
     }
-    assert!(state.chains.keys().eq(chains.iter()), "chains in use are all there, and no others");
+    assert!(state.chains.keys().eq(chains.iter()), "exactly the chains in use must exist");
     let mut sets = BTreeSet::new();
     for (id, Chain { admin, main, .. }) in &state.chains {
         assert!(name_ok(&id.0), "{id:?}");
@@ -161,7 +164,7 @@ fn check_invariants(state: &PolicyState) {
             }
         }
     }
-    assert!(state.sets.keys().eq(sets.iter()), "sets in use are all there, and no others");
+    assert!(state.sets.keys().eq(sets.iter()), "exactly the sets in use must exist");
     for (id, (kind, elements)) in &state.sets {
         assert!(name_ok(&id.0), "{id:?}");
         for element in elements {
@@ -225,7 +228,11 @@ impl Cluster {
                     check_invariants(world.state());
                 }
             }
-            assert_eq!(old, *world.state(), "{name}: old state and delta make the new state");
+            assert_eq!(
+                old,
+                *world.state(),
+                "{name}: the old state plus the deltas must equal the new state"
+            );
         }
     }
 
@@ -240,7 +247,11 @@ impl Cluster {
             let mut state = PolicyState::default();
             apply_delta(&mut state, &delta);
             assert_eq!(state, *fresh.state());
-            assert_eq!(fresh.state(), world.state(), "{name}: the same knowledge, the same state");
+            assert_eq!(
+                fresh.state(),
+                world.state(),
+                "{name}: the same objects must yield the same state"
+            );
             check_invariants(world.state());
         }
     }
@@ -386,7 +397,7 @@ fn random_worlds_match_the_api_semantics() {
         running.into_iter().map(|thread| thread.join().unwrap()).sum()
     });
     println!(
-        "{} worlds, {cells} cells, all as the API says",
+        "{} worlds, {cells} cells, all match the API semantics",
         histories * WORLDS_PER_HISTORY as u64
     );
 }
@@ -427,9 +438,9 @@ fn every_field_and_every_pair_of_fields() {
         distinct_tables.insert(table.iter().map(|cell| cell.allowed).collect::<Vec<bool>>());
     }
     println!(
-        "{} cases, {} different tables, {denied} refused cells",
+        "{} cases, {} distinct tables, {denied} denied cells",
         cases.len(),
         distinct_tables.len()
     );
-    assert!(distinct_tables.len() >= 100, "the cases tell the fields apart");
+    assert!(distinct_tables.len() >= 100, "the cases must distinguish the fields");
 }

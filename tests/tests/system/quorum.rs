@@ -27,7 +27,10 @@ fn a_minority_of_voters_grants_no_block_and_reports_why() -> Result {
     })?;
     let mut owned = 0;
     let rejection = loop {
-        ensure!(owned < MAX_FILLER_PODS, "{owned} pods without quorum, and still no end");
+        ensure!(
+            owned < MAX_FILLER_PODS,
+            "{owned} pods were added without quorum, and ADD still succeeds"
+        );
         match cluster.node(1).add_pod() {
             Ok(pod) => {
                 pods.push(pod);
@@ -37,12 +40,15 @@ fn a_minority_of_voters_grants_no_block_and_reports_why() -> Result {
         }
     };
     println!("two of three voters dead: {owned} more pods from owned blocks, then: {rejection}");
-    ensure!(owned > 0, "pods still start from owned blocks");
-    ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
+    ensure!(owned > 0, "pods must still start from owned blocks");
+    ensure!(
+        rejection.contains("code 11"),
+        "expected code 11, so that the runtime retries: {rejection}"
+    );
     let reason = rejection.to_lowercase();
     ensure!(
         ["quorum", "majority", "voter"].iter().any(|word| reason.contains(word)),
-        "the refusal says what it waits for: {rejection}"
+        "the error must name the missing quorum: {rejection}"
     );
 
     cluster.node_mut(2).restart()?;
@@ -65,14 +71,17 @@ fn a_partitioned_node_catches_up_with_the_ledger() -> Result {
     let mut pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     cluster.node(3).cut()?;
-    wait_until("node 1 to miss node 3", Duration::from_secs(30), || {
+    wait_until("node 1 to see node 3 as not alive", Duration::from_secs(30), || {
         let status = cluster.node(1).status()?;
         Ok(status.mesh.members.iter().any(|m| m.name == "n3" && m.state != "alive"))
     })?;
     let cause = wait_condition(cluster.node(3), &Reason::NoUnderlay)?;
     ensure!(cause.message.starts_with("eth0 has no carrier"), "{}", cause.message);
     ensure!(cause.health == weft_proto::api::Health::Broken, "{cause:?}");
-    ensure!(cluster.node(3).request("GET", "/status", b"")?.code == 200, "its pod stays ready");
+    ensure!(
+        cluster.node(3).request("GET", "/status", b"")?.code == 200,
+        "the agent's pod must stay ready"
+    );
     // The majority commits an entry that node 3 must replicate later.
     let response = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
     ensure!(response.code == 204, "{response:?}");
@@ -88,19 +97,19 @@ fn a_partitioned_node_catches_up_with_the_ledger() -> Result {
     let reached = cluster.assert_reachable(&pods)?;
     wait_no_condition(cluster.node(3), &Reason::NoUnderlay)?;
     record_fault(
-        "a node cut off, then connected again",
+        "a node partitioned, then reconnected",
         "pods start on both sides, from blocks owned there",
         &format!(
-            "one ledger {} after the repair, all pods reached {}",
+            "ledgers converged {} after the repair, all pods reachable after {}",
             human_duration(ledger),
             human_duration(reached)
         ),
     );
-    wait_until("all members alive for all", Duration::from_secs(60), || {
+    wait_until("every node to see all members alive", Duration::from_secs(60), || {
         for node in cluster.nodes() {
             let status = node.status()?;
             if let Some(member) = status.mesh.members.iter().find(|m| m.state != "alive") {
-                bail!("{} thinks {} is {}", status.node.name, member.name, member.state);
+                bail!("{} sees {} as {}", status.node.name, member.name, member.state);
             }
         }
         Ok(true)
@@ -135,20 +144,20 @@ fn a_node_with_an_unfinished_leave_leases_no_address_until_quorum_returns() -> R
     ensure!(response.code == 503 && text.contains("not finished"), "{} {text}", response.code);
     // The command may be in the node's Raft log, and may be committed once there is a majority.
     cluster.node_mut(1).start()?;
-    wait_until("node 1 to say why it waits", Duration::from_secs(30), || {
+    wait_until("node 1 to report why it is not ready", Duration::from_secs(30), || {
         let reasons = cluster.node(1).agent()?.readiness()?.reasons;
         ensure!(reasons.iter().any(|reason| reason.contains("DELETE /peer")), "{reasons:?}");
         Ok(true)
     })?;
     let rejection = cluster.node(1).add_pod().map(drop);
-    ensure!(rejection.is_err(), "a pod has an address that may be gone");
+    ensure!(rejection.is_err(), "a pod got an address from a block that the node may lose");
     for other in [2, 3] {
         cluster.node_mut(other).start()?;
     }
     let ready = cluster.wait_ready()?;
     record_fault(
         "`DELETE /peer` without a majority, then a restart",
-        "no pod gets an address of blocks that may be gone",
+        "no pod gets an address from blocks that the node may lose",
         &format!("ready {} after the other voters had started", human_duration(ready)),
     );
     let pods = cluster.add_pods(2)?;

@@ -43,16 +43,16 @@ fn exercise_node_lifecycle() -> Result<BTreeSet<String>> {
     };
     api.delete("nodes", "", name)?;
     wait_condition(node, &Reason::NodeMissing)?;
-    wait_until("an Event of it", CONDITION_TIMEOUT, || has_event("Warning"))?;
+    wait_until("a Warning Event", CONDITION_TIMEOUT, || has_event("Warning"))?;
     api.put(&objects::node(name, node.plan.address))?;
     wait_no_condition(node, &Reason::NodeMissing)?;
-    wait_until("an Event of its end", CONDITION_TIMEOUT, || has_event("Normal"))?;
+    wait_until("an Event for the recovery", CONDITION_TIMEOUT, || has_event("Normal"))?;
     api.delete("nodes", "", name)?;
-    wait_until("an Event to be counted", CONDITION_TIMEOUT, || {
+    wait_until("an Event's count to be updated", CONDITION_TIMEOUT, || {
         Ok(api.counts().of(Verb::Patch, "events.events.k8s.io").requests > 0)
     })
     .with_context(|| node.log_tail())?;
-    ensure!(denied_requests(api).is_empty(), "refused: {:?}", denied_requests(api));
+    ensure!(denied_requests(api).is_empty(), "denied: {:?}", denied_requests(api));
     Ok(api.unused_permissions())
 }
 
@@ -84,7 +84,7 @@ fn exercise_network_policy() -> Result<BTreeSet<String>> {
         "metadata": {"namespace": "shop", "name": "front"},
         "spec": {"clusterIP": "10.96.0.9", "ports": [{"port": 80}]}}))?;
     node.request("GET", "/v1/policy/explain?from=shop/front&to=10.96.0.9&port=80", b"")?;
-    ensure!(denied_requests(&lab.api).is_empty(), "refused: {:?}", denied_requests(&lab.api));
+    ensure!(denied_requests(&lab.api).is_empty(), "denied: {:?}", denied_requests(&lab.api));
     Ok(lab.api.unused_permissions())
 }
 
@@ -92,8 +92,8 @@ fn exercise_network_policy() -> Result<BTreeSet<String>> {
 fn every_permission_of_the_manifest_is_used() -> Result {
     let (node, policy) = (exercise_node_lifecycle()?, exercise_network_policy()?);
     let unused: Vec<_> = node.intersection(&policy).collect();
-    ensure!(unused.is_empty(), "rights that nobody needs: {unused:?}");
-    ensure!(!node.is_empty(), "some are needed for policy only");
+    ensure!(unused.is_empty(), "unused permissions: {unused:?}");
+    ensure!(!node.is_empty(), "some permissions should be needed only for network policy");
     Ok(())
 }
 

@@ -16,9 +16,9 @@ fn pods_reach_each_other_with_every_size() -> Result {
 
     let (a, b) = (&pods[0], &pods[5]);
     let mtu = a.mtu()?;
-    ensure!(mtu == 1450, "1500 of the underlay minus 50 of VXLAN, not {mtu}");
-    ensure!(matches!(a.ping_df(b.address(), mtu)?, Ok(true)), "{mtu} bytes with DF pass");
-    ensure!(a.ping_df(b.address(), mtu + 1)?.is_err(), "one byte more is refused at once");
+    ensure!(mtu == 1450, "expected the underlay's 1500 minus 50 for VXLAN, got {mtu}");
+    ensure!(matches!(a.ping_df(b.address(), mtu)?, Ok(true)), "{mtu} bytes with DF must pass");
+    ensure!(a.ping_df(b.address(), mtu + 1)?.is_err(), "one more byte must be rejected locally");
 
     let bytes = match std::env::var("WEFT_BULK_BYTES") {
         Ok(text) => text.parse()?,
@@ -49,7 +49,7 @@ pub(crate) fn assert_deleted_pod_unreachable(cluster: &Cluster) -> Result {
         ("the node itself", cluster.node(1).netns()),
         ("another node", cluster.node(2).netns()),
     ] {
-        println!("{who} is told after {:?}", stream::expect_unreachable(&client, deleted)?);
+        println!("{who} gets the error after {:?}", stream::expect_unreachable(&client, deleted)?);
     }
     Ok(())
 }

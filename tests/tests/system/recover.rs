@@ -36,7 +36,7 @@ fn add_pods_until_failure(node: &Node, pods: &mut Vec<Pod>) -> Result<String> {
             Err(error) => return Ok(format!("{error:#}")),
         }
     }
-    anyhow::bail!("{MAX_FILLER_PODS} pods without quorum, and no end")
+    anyhow::bail!("{MAX_FILLER_PODS} pods were added without quorum, and ADD still succeeds")
 }
 
 #[test]
@@ -61,20 +61,26 @@ fn a_survivor_rebuilds_the_quorum_and_keeps_its_blocks() -> Result {
     })?;
     let rejection = add_pods_until_failure(node, &mut pods)?;
     println!("without quorum, after {} pods: {rejection}", pods.len());
-    ensure!(rejection.contains("code 11"), "a runtime must try again: {rejection}");
+    ensure!(
+        rejection.contains("code 11"),
+        "expected code 11, so that the runtime retries: {rejection}"
+    );
     let reason = rejection.to_lowercase();
-    ensure!(reason.contains("quorum") || reason.contains("voter"), "it says why: {rejection}");
+    ensure!(
+        reason.contains("quorum") || reason.contains("voter"),
+        "the error must name the cause: {rejection}"
+    );
     let before = node.status()?;
 
     let response = node.request("POST", "/v1/recover", b"")?;
     ensure!(response.code == 400, "without consent: {} {}", response.code, response.text());
     let (code, text) = run_recover(node, &[])?;
     println!("{text}");
-    ensure!(code == Some(1), "nothing was done: {code:?}");
+    ensure!(code == Some(1), "expected exit code 1 without --yes: {code:?}");
     for part in ["n2", "n3", "STATE_DIR", "--yes"] {
         ensure!(text.contains(part), "{part} is not mentioned: {text}");
     }
-    ensure!(!node.status()?.consensus.quorum, "asking changed something");
+    ensure!(!node.status()?.consensus.quorum, "recover without consent restored the quorum");
 
     let (code, text) = run_recover(node, &["--yes"])?;
     println!("{text}");
@@ -87,7 +93,7 @@ fn a_survivor_rebuilds_the_quorum_and_keeps_its_blocks() -> Result {
     pods.push(added.context("a pod")?);
     let after = node.status()?;
     ensure!(after.consensus.quorum, "still no quorum: {:?}", after.consensus);
-    ensure!(after.node.cluster == before.node.cluster, "another cluster");
+    ensure!(after.node.cluster == before.node.cluster, "the cluster ID changed");
     ensure!(
         before.ipam.blocks.iter().all(|block| after.ipam.blocks.contains(block)),
         "blocks were lost: {:?}, then {:?}",
@@ -118,7 +124,7 @@ fn a_survivor_rebuilds_the_quorum_and_keeps_its_blocks() -> Result {
     let sample = [pods[0].clone(), pods[pods.len() - 2].clone(), pods[pods.len() - 1].clone()];
     cluster.assert_reachable(&sample)?;
     record_fault(
-        "most voters lost for good",
+        "majority of the voters lost permanently",
         "`agent recover` on a survivor keeps all blocks and leases",
         &format!("a new block {} after the recovery", human_duration(granted)),
     );

@@ -30,7 +30,7 @@ fn assert_node_3_rejected(cluster: &mut Cluster, parts: &[&str]) -> Result {
     cluster.node_mut(3).start()?;
     let node = cluster.node(3);
     let mut line = None;
-    wait_until(&format!("a refusal that says {parts:?}"), Duration::from_secs(30), || {
+    wait_until(&format!("a rejection that contains {parts:?}"), Duration::from_secs(30), || {
         if node.agent()?.readiness().is_ok_and(|readiness| readiness.ready) {
             bail!("the node is ready");
         }
@@ -42,7 +42,7 @@ fn assert_node_3_rejected(cluster: &mut Cluster, parts: &[&str]) -> Result {
     println!("{}", line.unwrap_or_default());
     for number in [1, 2] {
         let status = cluster.node(number).status()?;
-        ensure!(status.ipam.owners.len() <= 2, "the refused node owns blocks: {:?}", status.ipam);
+        ensure!(status.ipam.owners.len() <= 2, "the rejected node owns blocks: {:?}", status.ipam);
     }
     cluster.add_pods_on(&[1, 2]).map(drop)
 }
@@ -83,7 +83,7 @@ fn a_different_range_is_rejected() -> Result {
     assert_node_3_rejected(&mut cluster, &["10.32.0.0/12", "10.64.0.0/12"])?;
     // Until a node has joined, it does not know the cluster's ranges.
     let response = cluster.node(3).request("PUT", "/ip/vm/10.64.0.9/12?wait=100ms", b"")?;
-    ensure!(response.code == 503, "not for later: {response:?}");
+    ensure!(response.code == 503, "expected 503 (try again later): {response:?}");
     Ok(())
 }
 
@@ -97,7 +97,10 @@ fn a_range_that_overlaps_a_host_route_is_rejected() -> Result {
     let routes = format!("route del 10.40.0.0/16\nroute add 10.0.0.0/8 via {gateway}\n");
     cluster.node(3).netns().ip(&routes)?;
     cluster.node_mut(3).restart()?;
-    ensure!(!cluster.node(3).log().contains("new identity"), "it had none before");
+    ensure!(
+        !cluster.node(3).log().contains("new identity"),
+        "the node had no previous identity to replace"
+    );
     // A member cannot switch to another range, so it starts and only raises a condition.
     cluster.node(3).netns().ip(&format!("route add 10.40.0.0/16 via {gateway}\n"))?;
     cluster.node_mut(3).restart()?;
@@ -110,7 +113,7 @@ fn a_range_that_overlaps_a_host_route_is_rejected() -> Result {
 fn a_range_that_overlaps_the_underlay_is_rejected() -> Result {
     let mut cluster = Cluster::builder().nodes(1).range("172.31.0.0/16").no_wait().start()?;
     let node = cluster.node_mut(1);
-    wait_until("a refusal", WAIT_TIMEOUT, || {
+    wait_until("a rejection", WAIT_TIMEOUT, || {
         let text = diagnostics(node);
         let reported =
             text.lines().any(|l| l.contains("172.31.0.0/16") && l.contains("172.31.117."));
@@ -138,7 +141,7 @@ fn a_default_range_that_contains_a_host_in_use_is_rejected() -> Result {
     cluster.node_mut(3).spec_mut().env.retain(|(name, _)| name != "HTTPS_PROXY");
     assert_node_3_rejected(
         &mut cluster,
-        &["10.40.0.9/32 (connected to port", "who sets IPALLOC_RANGE"],
+        &["10.40.0.9/32 (connected to port", "set IPALLOC_RANGE to it explicitly"],
     )?;
     cluster.node_mut(3).spec_mut().env.push(("IPALLOC_RANGE".into(), "10.32.0.0/12".into()));
     cluster.node_mut(3).start()?;
@@ -185,7 +188,7 @@ fn every_bad_variable_is_named() -> Result {
         let exit = match node.wait_exit(WAIT_TIMEOUT) {
             Ok(exit) => exit,
             Err(_) => {
-                failures.push(format!("{name}={value}: started all the same"));
+                failures.push(format!("{name}={value}: the agent started anyway"));
                 node.kill9()?;
                 continue;
             }
@@ -196,7 +199,8 @@ fn every_bad_variable_is_named() -> Result {
             failures.push(format!("{name}={value}: exit {exit:?}"));
         }
         if !log.contains(name) || !log.contains(value) {
-            failures.push(format!("{name}={value}: the message does not say both: {log}"));
+            failures
+                .push(format!("{name}={value}: the message lacks the name or the value: {log}"));
         }
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));

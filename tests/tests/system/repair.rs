@@ -69,15 +69,19 @@ fn deleted_objects_are_restored() -> Result {
             // Only masqueraded packets get a reply from outside.
             Ok(pods[1].ping(outside)?.is_some() && rules()? == tables && addresses()? == address)
         };
-        wait_until(&format!("all traffic back after `{what}`"), WAIT_TIMEOUT, is_restored)
-            .with_context(|| node.log_tail())?;
+        wait_until(
+            &format!("all traffic to be restored after `{what}`"),
+            WAIT_TIMEOUT,
+            is_restored,
+        )
+        .with_context(|| node.log_tail())?;
         let traffic = start.elapsed();
         // Pings do not reveal missing anti-spoofing state, so audit the kernel too.
         audit::wait_exactly(node, &[&pods[0], &pods[1]])
             .with_context(|| format!("after `{what}`"))?;
         let [traffic, all] = [traffic, start.elapsed()].map(|took| took.as_secs_f64() * 1000.0);
-        println!("{what}: traffic back after {traffic:.1} ms, all after {all:.1} ms");
+        println!("{what}: traffic restored after {traffic:.1} ms, all state after {all:.1} ms");
     }
-    ensure!(node.agent()?.pid() == pid, "without a restart");
+    ensure!(node.agent()?.pid() == pid, "the agent must not have restarted");
     Ok(())
 }

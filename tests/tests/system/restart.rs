@@ -25,7 +25,7 @@ fn traffic_and_leases_survive_kill_9_and_sigterm() -> Result {
     cluster.assert_reachable(&pods)?;
     cluster.wait_one_ledger()?;
     let before = leases_and_blocks(cluster.node(1))?;
-    ensure!(!before.0.is_empty() && !before.1.is_empty(), "there is something to keep");
+    ensure!(!before.0.is_empty() && !before.1.is_empty(), "the node must have leases and blocks");
 
     let ping = Pinger::start(&pods[0], pods[1].address(), Duration::from_millis(1))?;
     let stream = SteadyStream::start(&pods[0], &pods[1])?;
@@ -48,7 +48,7 @@ fn traffic_and_leases_survive_kill_9_and_sigterm() -> Result {
         "leases and blocks are the same after SIGTERM"
     );
     let echoed = stream.echoed();
-    wait_until("traffic after it all", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 200))?;
+    wait_until("traffic after both restarts", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 200))?;
 
     let words = stream.stop()?;
     let tally = ping.stop()?;
@@ -66,18 +66,23 @@ fn traffic_and_leases_survive_kill_9_and_sigterm() -> Result {
 fn a_restart_preserves_the_age_of_conditions() -> Result {
     let mut cluster = Cluster::builder().start()?;
     cluster.node_mut(3).kill9()?;
-    let before = wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no time")?;
+    let before =
+        wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no since_s")?;
     let seen = Instant::now();
     let kept = cluster.node(1).spec().run_dir().join("conditions.json");
-    wait_until("it to be written down", WAIT_TIMEOUT, || {
+    wait_until("the condition to be saved to disk", WAIT_TIMEOUT, || {
         Ok(std::fs::read_to_string(&kept)?.contains("PeerDead"))
     })?;
     cluster.node_mut(1).restart()?;
-    let after = wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no time")?;
+    let after =
+        wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no since_s")?;
     let least = before + seen.elapsed().as_secs();
-    println!("for {before} s, then, after the restart, for {after} s");
+    println!("condition age: {before} s before the restart, {after} s after it");
     // Each of the three times is truncated to whole seconds.
-    ensure!(after + 3 >= least, "for {before} s, then for {after} s instead of {least} s");
+    ensure!(
+        after + 3 >= least,
+        "the age was {before} s, and is now {after} s instead of {least} s"
+    );
     Ok(())
 }
 
@@ -115,7 +120,7 @@ fn a_live_node_that_was_removed_rejoins_with_its_pods() -> Result {
     // The node that removed it must learn that it rejoined, and route to the blocks that it
     // reclaimed.
     cluster.node(2).wait_log(&["joined again"], CONDITION_TIMEOUT)?;
-    wait_until("the blocks claimed back", CONDITION_TIMEOUT, || {
+    wait_until("the blocks to be reclaimed", CONDITION_TIMEOUT, || {
         Ok(cluster.node(1).status()?.ipam.blocks.iter().any(|b| b.contains(&pods[0].address())))
     })?;
     for pod in &pods[1..] {
@@ -123,9 +128,9 @@ fn a_live_node_that_was_removed_rejoins_with_its_pods() -> Result {
         pod.wait_ping(pods[0].address(), CONDITION_TIMEOUT)?;
     }
     record_fault(
-        "a living node removed with `rmpeer` (forced)",
-        "it joins again, and gets its blocks back",
-        &format!("its pods reached {} after the removal", human_duration(start.elapsed())),
+        "a live node removed with `rmpeer` (forced)",
+        "it rejoins and reclaims its blocks",
+        &format!("its pods are reachable {} after the removal", human_duration(start.elapsed())),
     );
     Ok(())
 }
@@ -142,7 +147,7 @@ fn a_node_removed_while_down_leases_nothing_from_reassigned_blocks() -> Result {
         cluster.node(1).request("DELETE", &format!("/v1/peers/{name}?force=true"), b"")?;
     ensure!(response.code == 200, "{response:?}");
     let mut pods: Vec<Pod> = Vec::new();
-    wait_until("others to get what it had", CONDITION_TIMEOUT, || {
+    wait_until("other nodes to acquire its blocks", CONDITION_TIMEOUT, || {
         // ADD fails while the last free addresses are in quarantine.
         pods.extend(cluster.node(1 + pods.len() % 2).add_pod());
         Ok(pods.iter().any(|pod| former.iter().any(|block| block.contains(&pod.address()))))
@@ -151,7 +156,10 @@ fn a_node_removed_while_down_leases_nothing_from_reassigned_blocks() -> Result {
     // If no address is left, the ADD fails, which is acceptable too.
     match cluster.node(3).add_pod() {
         Ok(pod) => pods.push(pod),
-        Err(error) => ensure!(error.to_string().contains("code 11"), "not for later: {error:#}"),
+        Err(error) => ensure!(
+            error.to_string().contains("code 11"),
+            "expected code 11 (try again later): {error:#}"
+        ),
     }
     cluster.assert_unique(&pods)
 }

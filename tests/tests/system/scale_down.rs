@@ -28,11 +28,11 @@ fn voters(node: &Node) -> Result<BTreeSet<String>> {
 /// their numbers.
 fn wait_voters(cluster: &Cluster, among: &[usize], count: usize) -> Result<Vec<usize>> {
     let mut all = Vec::new();
-    wait_until(&format!("{count} voters on record"), RECOVERY_TIMEOUT, || {
+    wait_until(&format!("{count} voters in the ConfigMap"), RECOVERY_TIMEOUT, || {
         let names = voters(cluster.node(among[0]))?;
         all = among.iter().copied().filter(|n| names.contains(&format!("n{n}"))).collect();
         let record =
-            cluster.api()?.get("configmaps", "kube-system", "weft")?.context("no record")?;
+            cluster.api()?.get("configmaps", "kube-system", "weft")?.context("no ConfigMap")?;
         let listed = record["data"]["voters"].as_str().unwrap_or_default().to_owned();
         let ids = all.iter().map(|n| Ok(cluster.node(*n).status()?.node.id));
         let ids = ids.collect::<Result<Vec<_>>>()?;
@@ -50,7 +50,7 @@ fn wait_voters(cluster: &Cluster, among: &[usize], count: usize) -> Result<Vec<u
 /// loss.
 fn wait_recovered(node: &Node, before: u64) -> Result {
     wait_until(
-        &format!("{} to go on without the lost voters", node.plan.name),
+        &format!("{} to recover without the lost voters", node.plan.name),
         RECOVERY_TIMEOUT,
         || {
             let consensus = node.status()?.consensus;
@@ -91,13 +91,13 @@ fn three_of_five_voters_are_removed_at_once_and_then_again() -> Result {
             let condition = wait_condition(cluster.node(remaining[0]), &Reason::NoQuorum)?;
             ensure!(
                 condition.hint.contains("kubectl delete node"),
-                "it says what helps: {condition:?}"
+                "the hint must name the fix: {condition:?}"
             );
             std::thread::sleep(silence);
             let applied = cluster.node(remaining[0]).status()?.consensus.applied;
             ensure!(
                 applied < RECOVERY_POSITION_JUMP,
-                "nobody goes on while the machines may come back"
+                "no node may recover while the machines could still return"
             );
         }
         for number in &removed {
@@ -121,11 +121,11 @@ fn three_of_five_voters_are_removed_at_once_and_then_again() -> Result {
         .iter()
         .map(|n| Ok(cluster.node(*n).status()?.node.cluster))
         .collect::<Result<_>>()?;
-    ensure!(ids.len() == 1, "one cluster: {ids:?}");
+    ensure!(ids.len() == 1, "expected one cluster: {ids:?}");
     cluster.assert_unique(&pods)?;
     record_fault(
         "three of five voters' machines removed at once, their Nodes later; then again",
-        "pods run; the survivors go on by themselves",
+        "pods keep running; the survivors recover automatically",
         &format!("new blocks {} after the Nodes were deleted", figures.join(" and ")),
     );
     Ok(())
@@ -166,21 +166,21 @@ fn votes_move_off_machines_that_are_about_to_be_removed() -> Result {
         let name = format!("n{number}");
         cluster.api()?.edit("nodes", "", &name, |node| node["spec"]["taints"] = taint.clone())?;
     }
-    let survivor = all.into_iter().find(|n| !marked.contains(n)).context("nobody stays")?;
-    let moved = wait_until("votes to leave them", RECOVERY_TIMEOUT, || {
+    let survivor = all.into_iter().find(|n| !marked.contains(n)).context("no remaining node")?;
+    let moved = wait_until("the votes to move off the tainted nodes", RECOVERY_TIMEOUT, || {
         let now = voters(cluster.node(survivor))?;
-        ensure!(!marked.iter().any(|n| now.contains(&format!("n{n}"))), "{now:?} vote");
+        ensure!(!marked.iter().any(|n| now.contains(&format!("n{n}"))), "the voters are {now:?}");
         Ok(true)
     })
     .with_context(|| cluster.node(survivor).log_tail())?;
-    println!("three votes have left {} after the marks", human_duration(moved));
+    println!("three votes moved {} after the taints were set", human_duration(moved));
     for number in &marked {
         remove_machine(&mut cluster, *number)?;
     }
     add_pods_until_new_block(cluster.node(survivor))?;
     ensure!(
         cluster.node(survivor).status()?.consensus.applied < RECOVERY_POSITION_JUMP,
-        "nothing had to be recovered"
+        "no recovery should have been needed"
     );
     Ok(())
 }
@@ -207,23 +207,25 @@ fn a_minority_does_not_recover_while_the_majority_is_alive() -> Result {
     let minority_has_quorum = |cluster: &Cluster| -> Result<bool> {
         Ok(minority.iter().any(|n| cluster.node(*n).status().is_ok_and(|s| s.consensus.quorum)))
     };
-    wait_until("the few to see that they are", RECOVERY_TIMEOUT, || {
+    wait_until("the minority to lose its quorum", RECOVERY_TIMEOUT, || {
         Ok(!minority_has_quorum(&cluster)?)
     })?;
     for number in majority {
         cluster.api()?.delete("nodes", "", &format!("n{number}"))?;
     }
-    let vetoed = || majority.iter().any(|n| cluster.node(*n).log().contains("a majority: refused"));
-    wait_until("the living to object", RECOVERY_TIMEOUT, || Ok(vetoed()))
+    let vetoed = || {
+        majority.iter().any(|n| cluster.node(*n).log().contains("the cluster still has a quorum"))
+    };
+    wait_until("the majority to veto the recovery", RECOVERY_TIMEOUT, || Ok(vetoed()))
         .with_context(|| cluster.node(minority[0]).log_tail())?;
     std::thread::sleep(Duration::from_secs(20));
-    ensure!(!minority_has_quorum(&cluster)?, "two histories");
+    ensure!(!minority_has_quorum(&cluster)?, "split brain: the minority recovered");
     ensure!(find_condition(&cluster.node(minority[0]).status()?, &Reason::NoQuorum).is_some());
     // Kubernetes terminates the agents of deleted Nodes.
     for number in majority {
         cluster.node_mut(*number).kill9()?;
     }
-    wait_until("the few to go on", 2 * RECOVERY_TIMEOUT, || minority_has_quorum(&cluster))
+    wait_until("the minority to recover", 2 * RECOVERY_TIMEOUT, || minority_has_quorum(&cluster))
         .with_context(|| cluster.node(minority[0]).log_tail())?;
     add_pods_until_new_block(cluster.node(minority[0])).map(drop)
 }

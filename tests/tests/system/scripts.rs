@@ -84,7 +84,7 @@ fn one_image_is_cross_built_for_two_architectures() -> Result {
     ];
     let machine = MockMachine::new(&tools)?;
     machine.run("deploy/image/build.sh", &["amd64", "arm64"])?;
-    ensure!(machine.calls("apt-get")? == 0, "nothing is missing");
+    ensure!(machine.calls("apt-get")? == 0, "no package should be installed");
     for one in ["x86_64", "aarch64"] {
         let triple = format!("{one}-unknown-linux-gnu");
         ensure!(machine.calls(&format!("rustup target add {triple}"))? == 1, "{one}");
@@ -93,8 +93,11 @@ fn one_image_is_cross_built_for_two_architectures() -> Result {
     }
     let (one, other) = ("target/x86_64-unknown-linux-gnu", "target/aarch64-unknown-linux-gnu");
     let both = format!("--bin-dir {one}/release --bin-dir {other}/release");
-    ensure!(machine.calls(&both)? == 1, "one image");
-    ensure!(machine.run("deploy/image/build.sh", &["sparc"]).is_err(), "there is none for it");
+    ensure!(machine.calls(&both)? == 1, "expected one image");
+    ensure!(
+        machine.run("deploy/image/build.sh", &["sparc"]).is_err(),
+        "an unsupported architecture was accepted"
+    );
 
     // Simulates Debian's toolchain, without rustup. A missing target for the last architecture must
     // be reported before the first one is built.
@@ -104,7 +107,7 @@ fn one_image_is_cross_built_for_two_architectures() -> Result {
     let error = machine.run("deploy/image/build.sh", &["amd64", "arm64"]).err();
     let message = error.map(|error| error.to_string()).unwrap_or_default();
     ensure!(message.contains("https://rustup.rs"), "{message}");
-    ensure!(machine.calls("cargo build")? == 0, "it cannot be built");
+    ensure!(machine.calls("cargo build")? == 0, "no build may start");
     Ok(())
 }
 
@@ -115,11 +118,14 @@ fn setup_waits_for_the_apt_lock() -> Result {
     let busy = "[ -e free ] || { touch free; echo 'E: Could not get lock /x' >&2; exit 100; }";
     let machine = MockMachine::new(&[gcc, ("cargo", ""), ("apt-get", busy)])?;
     machine.run("tests/setup.sh", &["build"])?;
-    ensure!(machine.calls("apt-get -q update")? == 2, "it waits");
-    ensure!(machine.calls("libc6-dev")? > 0, "it installs");
+    ensure!(machine.calls("apt-get -q update")? == 2, "the script must retry while apt is locked");
+    ensure!(machine.calls("libc6-dev")? > 0, "the script must install the package");
     let machine = MockMachine::new(&[gcc, ("cargo", ""), ("apt-get", "exit 100")])?;
-    ensure!(machine.run("tests/setup.sh", &["build"]).is_err(), "there are no packages");
-    ensure!(machine.calls("apt-get")? == 1, "waiting does not help");
+    ensure!(
+        machine.run("tests/setup.sh", &["build"]).is_err(),
+        "the failure of apt-get was ignored"
+    );
+    ensure!(machine.calls("apt-get")? == 1, "other apt errors must not be retried");
     Ok(())
 }
 
@@ -240,7 +246,7 @@ fn a_test_that_passes_gets_one_line() -> Result {
         ensure!(shown.contains(line), "{line}: {shown}");
     }
     let all = fs::read_to_string(machine.0.join("target/weft-tests.log"))?;
-    ensure!(all.contains("round trip: 19 us"), "figures are kept");
+    ensure!(all.contains("round trip: 19 us"), "the log must keep the measurements");
     Ok(())
 }
 

@@ -40,7 +40,7 @@ fn observed_source(from: &Netns, to: SocketAddr) -> Result<IpAddr> {
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
-    text.parse().with_context(|| format!("the server said `{text}`"))
+    text.parse().with_context(|| format!("the server replied `{text}`"))
 }
 
 /// Retries until a connection succeeds, then checks its source address against `expected`.
@@ -193,7 +193,7 @@ impl Testbed {
         let service = SocketAddr::new(CLUSTER_IP.parse()?, 80);
         for client in [&self.pods[0], &self.pods[2]] {
             let took = stream::expect_unreachable(&client.netns(), service)?;
-            println!("{} is told after {took:?}", client.plan.name);
+            println!("{} gets the error after {took:?}", client.plan.name);
         }
         Ok(())
     }
@@ -277,7 +277,7 @@ fn pod_traffic_passes_a_forward_chain_with_a_drop_policy() -> Result {
     testbed.verify_service_paths()?;
     testbed.verify_node_pod_paths()?;
     for node in testbed.cluster.nodes() {
-        ensure!(has_drop_policy(node)?, "the policy is not ours to change");
+        ensure!(has_drop_policy(node)?, "weft must not change the chain's policy");
         let reasons: Vec<_> = node.status()?.conditions.into_iter().map(|c| c.reason).collect();
         ensure!(!reasons.contains(&Reason::ForwardDrop), "{reasons:?}");
         // The agent also restores its rules after other software flushes the chain.
@@ -306,7 +306,7 @@ fn with_forward_accept_off_a_drop_policy_is_reported() -> Result {
     let rules = node.exec(&["iptables-nft", "-S", "FORWARD"])?;
     ensure!(rules.trim() == "-P FORWARD DROP", "{rules}");
     let pods = cluster.add_pods(1)?;
-    ensure!(pods[0].ping(pods[1].address())?.is_none(), "it drops");
+    ensure!(pods[0].ping(pods[1].address())?.is_none(), "the packet must be dropped");
     // The command in the hint fixes the problem.
     node.exec(&["sh", "-c", &hint.replace("iptables", "iptables-nft")])?;
     pods[0].wait_ping(pods[1].address(), WAIT_TIMEOUT)?;

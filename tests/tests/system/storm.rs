@@ -41,7 +41,10 @@ fn put_node_with_pod(api: &ApiServer, number: usize) -> Result {
 /// Checks that each agent listed all pods at most once, in addition to listing its own pods.
 fn ensure_pods_listed_once(delta: &Counts) -> Result {
     let limit = AGENTS as u64 * ((OTHER_NODES as u64).div_ceil(LIST_PAGE_SIZE) + 1);
-    ensure!(delta.of(Verb::List, "pods").requests <= limit, "each lists pods once:\n{delta}");
+    ensure!(
+        delta.of(Verb::List, "pods").requests <= limit,
+        "each agent may list pods only once:\n{delta}"
+    );
     Ok(())
 }
 
@@ -95,7 +98,10 @@ fn five_thousand_nodes_cause_no_request_storm() -> Result {
     // One list for each voter, and one for the bootstrap node.
     ensure_node_lists(&delta, VOTERS + 1)?;
     let pods = delta.of(Verb::List, "pods");
-    ensure!(pods.bytes <= pods.requests * 1024, "each lists its own pods, of which it has none");
+    ensure!(
+        pods.bytes <= pods.requests * 1024,
+        "each agent must list only its own pods, and has none"
+    );
 
     // When idle, the agents send no lists and only a few small requests.
     let rounds = 3 * REQUESTS_PER_ROUND * AGENTS as u64;
@@ -105,12 +111,15 @@ fn five_thousand_nodes_cause_no_request_storm() -> Result {
         Ok(delta.of(Verb::Get, "secrets").requests * REQUESTS_PER_ROUND >= rounds)
     })?;
     let delta = cluster.api()?.counts().since(&before);
-    println!("three rounds at rest:\n{delta}");
-    ensure!(delta.of(Verb::List, "nodes").requests == 0, "nobody lists:\n{delta}");
+    println!("three idle rounds:\n{delta}");
+    ensure!(
+        delta.of(Verb::List, "nodes").requests == 0,
+        "idle agents must not list Nodes:\n{delta}"
+    );
     let total = delta.total();
     ensure!(total.requests <= 2 * rounds, "a round is {REQUESTS_PER_ROUND} requests:\n{delta}");
     // The largest response is the agent's own Node.
-    ensure!(total.bytes <= total.requests * 8192, "small answers:\n{delta}");
+    ensure!(total.bytes <= total.requests * 8192, "responses must be small:\n{delta}");
 
     apply_first_policies(&cluster)?;
 
@@ -118,7 +127,7 @@ fn five_thousand_nodes_cause_no_request_storm() -> Result {
     let before = cluster.api()?.counts();
     let watched = total_watches(cluster.api()?);
     cluster.api()?.close_watches();
-    wait_until("watches again", WAIT_TIMEOUT, || {
+    wait_until("the watches to be reestablished", WAIT_TIMEOUT, || {
         let again = cluster.api()?.counts().since(&before).of(Verb::Watch, "nodes");
         Ok(again.requests >= VOTERS && total_watches(cluster.api()?) >= watched)
     })?;
@@ -126,7 +135,7 @@ fn five_thousand_nodes_cause_no_request_storm() -> Result {
     println!("connections broke:\n{delta}");
     ensure!(count_lists(&delta) == 0, "watches are resumed:\n{delta}");
     let nodes = watches_of(cluster.api()?, "nodes") as u64;
-    ensure!(nodes <= VOTERS, "{nodes} agents watch Nodes, and no policy speaks of them");
+    ensure!(nodes <= VOTERS, "{nodes} agents watch Nodes, although no policy refers to them");
 
     // After a short outage, the watches can resume.
     let before = simulate_outage(&mut cluster, watched, false)?;
@@ -166,7 +175,7 @@ fn simulate_outage(cluster: &mut Cluster, watched: usize, long: bool) -> Result<
     for node in cluster.nodes() {
         wait_api(node, true)?;
     }
-    wait_until("the watches to be back", WAIT_TIMEOUT, || {
+    wait_until("the watches to be reestablished", WAIT_TIMEOUT, || {
         Ok(total_watches(cluster.api()?) >= watched)
     })?;
     Ok(before)

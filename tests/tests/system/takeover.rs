@@ -68,12 +68,12 @@ pub(crate) fn stop_traffic(traffic: Vec<Traffic>) -> Result<()> {
     let threads: Vec<_> =
         traffic.into_iter().map(|pair| std::thread::spawn(move || pair.stop())).collect();
     for thread in threads {
-        match thread.join().map_err(|_| anyhow!("it panicked"))? {
+        match thread.join().map_err(|_| anyhow!("a traffic thread panicked"))? {
             Ok(outage) => longest = longest.max(outage),
             Err(error) => broken.push(error),
         }
     }
-    println!("longest pause: {longest:?}");
+    println!("longest outage: {longest:?}");
     ensure!(broken.is_empty(), "{broken:#?}");
     Ok(())
 }
@@ -172,14 +172,14 @@ fn migrate_node_by_node(network: PreviousCni) -> Result<()> {
     }
     // A pod that the previous plugin attaches after the migration is migrated too.
     let late = previous_cni::add_pod(&cluster, network, 1, 77)?;
-    wait_until("the late pod is taken over", WAIT_TIMEOUT, || {
+    wait_until("the late pod to be migrated", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
     })?;
     new[2].wait_ping(late.address, WAIT_TIMEOUT)?;
     if network == PreviousCni::Flannel {
         assert_weft_conflist_first(&cluster)?;
     }
-    wait_until("the node is well, with a note", WAIT_TIMEOUT, || {
+    wait_until("health Ok with an OldNetwork condition", WAIT_TIMEOUT, || {
         let status = cluster.node(1).status()?;
         let old = status.conditions.iter().any(|it| it.reason == Reason::OldNetwork);
         ensure!(status.health == Health::Ok, "{:?}", status.conditions);
@@ -192,8 +192,9 @@ fn migrate_node_by_node(network: PreviousCni) -> Result<()> {
     let broken = shim.pod("CHECK", &pods[0].plan)?.message();
     ensure!(broken.contains("has lost address"), "{broken}");
     shim.pod("DEL", &pods[0].plan)?.ok("DEL of an old pod")?;
-    let left =
-        wait_until("its device is gone", WAIT_TIMEOUT, || Ok(cluster.node(1).veths()?.len() == 3));
+    let left = wait_until("its veth to be deleted", WAIT_TIMEOUT, || {
+        Ok(cluster.node(1).veths()?.len() == 3)
+    });
     left?;
     if network == PreviousCni::Flannel {
         assert_duplicate_address_reported(&cluster, &old, new[0].address())?;
@@ -222,7 +223,7 @@ fn assert_duplicate_address_reported(
     let IpAddr::V4(taken) = taken else { bail!("no IPv4") };
     let clash = previous_cni::add_pod(cluster, old.network, 1, usize::from(taken.octets()[3]))?;
     previous_cni::add_pod(cluster, old.network, 1, 78)?;
-    wait_until("one pod is taken over, and the other named", WAIT_TIMEOUT, || {
+    wait_until("one pod to be migrated and the other to be reported", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         let named = conditions.iter().any(|it| it.message.contains(&clash.plan.name));
         ensure!(named, "{conditions:?}");
@@ -248,12 +249,12 @@ fn flannel_is_not_removed_while_it_runs() -> Result<()> {
     let remake = "for n in $(seq 100); do ip link add flannel.1 type bridge; sleep 0.1; done; true";
     let agent = std::thread::spawn(move || netns.exec(&["sh", "-c", remake]));
     cluster.node_mut(1).start()?;
-    wait_until("flannel is told of", WAIT_TIMEOUT, || {
+    wait_until("the running flanneld to be reported", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|it| it.message.contains("still runs on this node")))
     })?;
-    agent.join().map_err(|_| anyhow!("it panicked"))??;
-    wait_until("it is gone", WAIT_TIMEOUT, || {
+    agent.join().map_err(|_| anyhow!("the fake flanneld panicked"))??;
+    wait_until("flannel's interfaces to be removed", WAIT_TIMEOUT, || {
         Ok(!cluster.node(1).exec(&["ip", "-br", "link"])?.contains("flannel"))
     })
     .map(drop)
@@ -287,7 +288,7 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
     set_takeover(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    wait_until("the pods are back on their bridge", WAIT_TIMEOUT, || {
+    wait_until("the pods to be back on their bridge", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 2)
     })?;
     // Outside of Kubernetes, an agent with nothing to do exits.
@@ -302,7 +303,7 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
     set_takeover(&mut cluster, 1, "on");
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's again", WAIT_TIMEOUT, || {
+    wait_until("the pods to be migrated again", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
     })?;
     cluster.wait_one_ledger()?;
@@ -311,13 +312,13 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
         cluster.node_mut(number).terminate()?;
         cluster.node_mut(number).start()?;
         if !old.agents.is_empty() {
-            wait_until("its agent, which still runs, is told of", WAIT_TIMEOUT, || {
+            wait_until("the previous plugin's running agent to be reported", WAIT_TIMEOUT, || {
                 let conditions = cluster.node(number).status()?.conditions;
                 Ok(conditions.iter().any(|it| it.message.contains("still runs on this node")))
             })?;
             old.agents.clear();
         }
-        wait_until("what the old network has left is gone", WAIT_TIMEOUT, || {
+        wait_until("the previous plugin's interfaces to be removed", WAIT_TIMEOUT, || {
             let links = cluster.node(number).exec(&["ip", "-br", "link"])?;
             Ok(["cni0", "flannel", "weave", "vethwe-"].iter().all(|name| !links.contains(name)))
         })?;
@@ -331,9 +332,12 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
     }
     for node in cluster.nodes() {
         let routes = node.exec(&["ip", "route", "show", "root", "10.0.0.0/8", "proto", "boot"])?;
-        ensure!(routes.trim().is_empty(), "the old network has left {routes}");
+        ensure!(routes.trim().is_empty(), "routes of the previous plugin remain: {routes}");
         let cached = fs::read_dir(node.spec().directory.join(CACHE_DIR_NAME).join("results"))?;
-        ensure!(cached.count() == 0, "the runtime still knows the old network");
+        ensure!(
+            cached.count() == 0,
+            "the runtime's cache still has results of the previous plugin"
+        );
     }
     Ok(())
 }
@@ -343,15 +347,15 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
 fn undo_restores_weave_net_although_its_agent_has_exited() -> Result<()> {
     let (mut cluster, mut old) = start_migrated_cluster(PreviousCni::Weave)?;
     let netns = cluster.node(1).netns();
-    let account = old.agents.remove(0).stop().context("it panicked")?;
+    let account = old.agents.remove(0).stop().context("the fake Weave Net panicked")?;
     // A node is ready as soon as it can accept an ADD, which may be before it has its routes.
-    wait_until("weft's routes, which keep that agent from starting", WAIT_TIMEOUT, || {
+    wait_until("weft's routes, which keep Weave Net's agent from starting", WAIT_TIMEOUT, || {
         Ok(netns.exec(&["ip", "route"])?.contains("10.32.0.0/26"))
     })?;
     set_takeover(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
-    wait_until("the pods are back on their bridge", WAIT_TIMEOUT, || {
+    wait_until("the pods to be back on their bridge", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 2)
     })?;
     cluster.node_mut(1).wait_exit(WAIT_TIMEOUT)?;
@@ -381,7 +385,7 @@ fn preview_then_migrate(network: PreviousCni) -> Result<()> {
     let mut cluster = cluster.env("TAKEOVER", "wait").stopped().start()?;
     let old = previous_cni::set_up(&mut cluster, network, 2)?;
     cluster.node_mut(1).start()?;
-    wait_until("the agent tells of the old network", WAIT_TIMEOUT, || {
+    wait_until("the agent to report the previous CNI plugin", WAIT_TIMEOUT, || {
         let status = cluster.node(1).status()?;
         let is_reported =
             |it: &Condition| it.reason == Reason::OldNetwork && it.message.contains("its 2 pods");
@@ -395,7 +399,7 @@ fn preview_then_migrate(network: PreviousCni) -> Result<()> {
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's", WAIT_TIMEOUT, || {
+    wait_until("the pods to be migrated", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
     })?;
     stop_traffic(traffic)
@@ -441,7 +445,7 @@ fn weave_net_and_weft_never_allocate_the_same_address() -> Result<()> {
     cluster.wait_ready()?;
     let own = cluster.node(1).add_pod()?;
     let late = previous_cni::add_pod(&cluster, network, 1, 0)?;
-    wait_until("the late pod is taken over", WAIT_TIMEOUT, || {
+    wait_until("the late pod to be migrated", WAIT_TIMEOUT, || {
         Ok(unmigrated_pods(&cluster, &old, 1)? == 0)
     })?;
     cluster.node(1).shim().pod("DEL", &old.pods[0].plan)?.ok("DEL of an old pod")?;
@@ -452,12 +456,9 @@ fn weave_net_and_weft_never_allocate_the_same_address() -> Result<()> {
     let mut used = BTreeSet::from([own.address(), late.address, old.pods[1].address]);
     for _ in 0..4 {
         let new = previous_cni::add_pod(&cluster, network, 1, 0)?;
-        ensure!(used.insert(new.address), "{} has two pods", new.address);
+        ensure!(used.insert(new.address), "{} was allocated to two pods", new.address);
         own.wait_ping(new.address, WAIT_TIMEOUT)?;
     }
-    ensure!(
-        used.contains(&old.pods[0].address),
-        "the address of the pod that is gone stays in use"
-    );
+    ensure!(used.contains(&old.pods[0].address), "the address of the deleted pod was not released");
     Ok(())
 }

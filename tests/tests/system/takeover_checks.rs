@@ -27,7 +27,7 @@ fn start_waiting_cluster(builder: Builder, nodes: usize) -> Result<(Cluster, Pre
     let old = previous_cni::set_up(&mut cluster, FLANNEL, 1)?;
     (1..=nodes).try_for_each(|number| cluster.node_mut(number).start())?;
     for node in cluster.nodes() {
-        wait_until("the agents to meet", WAIT_TIMEOUT, || {
+        wait_until("the agents to discover each other", WAIT_TIMEOUT, || {
             Ok(node.status()?.mesh.members.iter().filter(|it| it.is_alive()).count() >= nodes - 1)
         })?;
     }
@@ -63,11 +63,11 @@ fn the_check_probes_the_tunnel_port() -> Result<()> {
     takeover_fails(n1, &["--all"], &closed)?;
     ensure!(
         unmigrated_pods(&cluster, &old, 1)? + unmigrated_pods(&cluster, &old, 2)? == 2,
-        "a node changed"
+        "a node was migrated"
     );
     // An agent caches its last result for a moment.
     let wait_rejection = |parts: &[&str]| {
-        wait_until("the refusal", WAIT_TIMEOUT, || {
+        wait_until("the check to fail", WAIT_TIMEOUT, || {
             takeover_fails(n1, &["--check"], parts).map(|()| true)
         })
     };
@@ -124,7 +124,7 @@ fn verify_takeover_waits(number: usize, rule: &str, expected: &str) -> Result<()
     reopened?;
     let report = report.context("the command did not report the lost packets")?;
     ensure!(report.contains("takeover --undo n2"), "{report}");
-    ensure!(untouched? == 1, "n3 changed while n2 was cut off");
+    ensure!(untouched? == 1, "n3 was migrated while n2 was cut off");
     ensure!(status.success() && unmigrated_pods(&cluster, &old, 3)? == 0, "{status}");
     Ok(())
 }
@@ -165,7 +165,7 @@ fn wait_old_agent(cluster: &Cluster, running: bool) -> Result<()> {
     wait_until("the old agent's state to be reported", WAIT_TIMEOUT, || {
         let nodes: Vec<NodeTakeover> =
             cluster.node(1).request("GET", "/v1/takeover", b"")?.json()?;
-        let last = nodes.last().filter(|it| it.stage.is_some()).context("no answer")?;
+        let last = nodes.last().filter(|it| it.stage.is_some()).context("no response")?;
         Ok(last.old_agent.as_ref().is_some_and(|it| it.running) == running)
     })
     .map(drop)

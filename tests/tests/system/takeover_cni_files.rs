@@ -73,7 +73,7 @@ fn start_pod(node: &Node, conflist: &Value, bin_dir: &Path, peer: &OldPod) -> Re
         };
         result = Shim { exe, ..node.shim() }.call(&call)?.ok("ADD")?.json;
     }
-    wait_until("the new pod reaches an old one", WAIT_TIMEOUT, || {
+    wait_until("the new pod to reach an old one", WAIT_TIMEOUT, || {
         netns.exec(&["ping", "-c1", "-W1", &peer.address.to_string()]).map(|_| true)
     })?;
     Ok(netns)
@@ -229,7 +229,10 @@ fn the_thick_multus_names_a_file_that_outlives_the_takeover() -> Result {
     fs::write(dir.join(MULTUS_CONF), thick_multus(FLANNEL_CONFLIST).to_string())?;
     cluster.node_mut(1).restart()?;
     let condition = wait_condition(cluster.node(1), &Reason::CniNotFirst)?;
-    ensure!(format!("{condition:?}").contains("Multus delegates to another"), "{condition:?}");
+    ensure!(
+        format!("{condition:?}").contains("makes Multus delegate to a network other than weft"),
+        "{condition:?}"
+    );
     Ok(())
 }
 

@@ -87,13 +87,13 @@ fn migrate_undo_and_finish(network: PreviousCni, kubernetes: bool) -> Result<()>
     let (mut cluster, mut old) = start_waiting_cluster(network, kubernetes)?;
     let output = takeover_succeeds(cluster.node(2), &["--check"])?;
     ensure!(
-        output.contains("takeover --all") && output.matches("can change over").count() == 3,
+        output.contains("takeover --all") && output.matches("can migrate").count() == 3,
         "{output}"
     );
-    ensure!(unmigrated_per_node(&cluster, &old)? == [2; 3], "something has changed");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [2; 3], "--check migrated pods");
     let traffic = start_all_pairs(&old.pods)?;
     takeover_succeeds(cluster.node(2), &["--all"])?;
-    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods were migrated");
     cluster.wait_ready()?;
     let repeated = takeover_succeeds(cluster.node(3), &["--all"])?;
     ensure!(repeated.matches("already").count() == 3, "{repeated}");
@@ -106,7 +106,7 @@ fn migrate_undo_and_finish(network: PreviousCni, kubernetes: bool) -> Result<()>
     let (near, far) = (cluster.node(1).view(), cluster.node(3).view());
     let other = std::thread::spawn(move || takeover_succeeds(&far, &["--all"]));
     takeover_succeeds(&near, &["--all"])?;
-    other.join().map_err(|_| anyhow!("it panicked"))??;
+    other.join().map_err(|_| anyhow!("the second command's thread panicked"))??;
     let (code, output) = run_takeover(cluster.node(1), &["--finish"])?;
     ensure!(code == Some(64) && output.contains("--all"), "{output}");
     if !old.agents.is_empty() {
@@ -117,7 +117,7 @@ fn migrate_undo_and_finish(network: PreviousCni, kubernetes: bool) -> Result<()>
         ensure!(code == Some(1) && output.contains("n3: weave-net still runs"), "{output}");
         cluster.node(1).exec(&["ip", "link", "show", "weave"])?;
         old.agents.clear();
-        wait_until("no agent of Weave Net to be reported", WAIT_TIMEOUT, || {
+        wait_until("no Weave Net agent to be reported", WAIT_TIMEOUT, || {
             let nodes: Vec<NodeTakeover> =
                 cluster.node(1).request("GET", "/v1/takeover", b"")?.json()?;
             Ok(nodes.iter().all(|node| node.old_agent.is_none()))
@@ -153,11 +153,11 @@ fn an_interrupted_takeover_can_be_completed() -> Result<()> {
     // The command migrates the nodes that it can, and reports the rest.
     let (code, output) = run_takeover(cluster.node(1), &["--all"])?;
     ensure!(code == Some(1) && output.contains("stopped at n3"), "{output}");
-    ensure!(unmigrated_per_node(&cluster, &old)? == [0, 0, 2], "n1 has not changed over");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [0, 0, 2], "n1 was not migrated");
     cluster.node_mut(3).start()?;
     wait_stages(cluster.node(1), &[Some(Stage::Over), Some(Stage::Over), Some(Stage::Before)])?;
     takeover_succeeds(cluster.node(1), &["n3"])?;
-    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "n3 has not changed over");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "n3 was not migrated");
     stop_traffic(traffic)
 }
 
@@ -176,7 +176,7 @@ fn a_takeover_survives_an_api_server_outage() -> Result<()> {
     cluster.api_mut()?.resume()?;
     wait_stages(cluster.node(1), &[Some(Stage::Over), Some(Stage::Over), Some(Stage::Before)])?;
     takeover_succeeds(cluster.node(1), &["--all"])?;
-    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods were migrated");
     stop_traffic(traffic)
 }
 
@@ -209,7 +209,7 @@ fn reboot_during_migration(network: PreviousCni) -> Result<()> {
         new.wait_ping(pod.address, WAIT_TIMEOUT)?;
     }
     takeover_succeeds(cluster.node(2), &["--all"])?;
-    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods were migrated");
     stop_traffic(traffic)
 }
 

@@ -66,7 +66,7 @@ fn the_nodes_internal_ip_is_read_before_the_uplink_is_compared() -> Result {
     cluster.node(1).netns().ip("route replace default via 192.168.77.2\n")?;
     set_env(&mut cluster, "TAKEOVER", "on");
     cluster.node_mut(1).start()?;
-    wait_until("the InternalIP is found on another interface", WAIT_TIMEOUT, || {
+    wait_until("the InternalIP to be found on another interface", WAIT_TIMEOUT, || {
         let conditions = cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|it| it.hint.contains("but weft would use eth0")))
     })?;
@@ -109,7 +109,7 @@ fn two_nodes_with_one_subnet_are_not_taken_over() -> Result {
         cluster.node_mut(number).start()?;
     }
     let node = cluster.node(1);
-    wait_until("both nodes have an obstacle", WAIT_TIMEOUT, || {
+    wait_until("both nodes to report an obstacle", WAIT_TIMEOUT, || {
         let nodes: Vec<NodeTakeover> = node.request("GET", "/v1/takeover", b"")?.json()?;
         Ok(nodes.iter().filter(|node| !node.obstacles.is_empty()).count() == 2)
     })?;

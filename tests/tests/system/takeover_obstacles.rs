@@ -22,7 +22,7 @@ pub(crate) fn unmigrated_node(network: PreviousCni) -> Result<(Cluster, Previous
 
 /// Returns the obstacles that `agent takeover` prints on a node.
 pub(crate) fn obstacles(node: &Node) -> Result<String> {
-    report_lines(node, "in the way")
+    report_lines(node, "blocked")
 }
 
 /// Returns the notes that `agent takeover` prints on a node.
@@ -35,7 +35,7 @@ fn report_lines(node: &Node, prefix: &str) -> Result<String> {
     command.arg("takeover");
     let Output { status, stdout, .. } = node.netns().run(|| command.output())??;
     let text = String::from_utf8_lossy(&stdout);
-    ensure!(status.success() != text.contains("\nin the way"), "{status}: {text}");
+    ensure!(status.success() != text.contains("\nblocked"), "{status}: {text}");
     Ok(text.lines().filter(|line| line.starts_with(prefix)).collect::<Vec<_>>().join("\n"))
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn take_over(cluster: &mut Cluster) -> Result<()> {
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
     let dir = cluster.node(1).spec().conf_dir();
-    wait_until("weft's configuration is active", WAIT_TIMEOUT, || {
+    wait_until("weft's configuration to be active", WAIT_TIMEOUT, || {
         Ok(dir.join("00-weft.conflist").exists() && !dir.join("10-flannel.conflist").exists())
     })
     .map(drop)
@@ -70,10 +70,10 @@ pub(crate) fn finish(cluster: &mut Cluster) -> Result<()> {
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    wait_until("the agent runs without the old network", WAIT_TIMEOUT, || {
+    wait_until("the agent to run without the previous CNI plugin", WAIT_TIMEOUT, || {
         let log = node.log();
         Ok(log
-            .split_once("is removed from this node")
+            .split_once("was removed from this node")
             .is_some_and(|(_, rest)| rest.contains("agent is up")))
     })?;
     cluster.wait_ready().map(drop)
@@ -92,13 +92,13 @@ fn canal_is_not_taken_over_while_calico_node_runs() -> Result<()> {
     let node = cluster.node(1);
     let felix = node.netns().run(|| TcpListener::bind("127.0.0.1:9099"))??;
     let output = obstacles(node)?;
-    ensure!(output.contains("calico-node runs"), "{output}");
+    ensure!(output.contains("calico-node is running"), "{output}");
     drop(felix);
     assert_eq!(obstacles(node)?, "");
     // Plain Calico has the same plugins, but its own routing.
     node.exec(&["ip", "link", "del", "flannel.1"])?;
     let output = obstacles(node)?;
-    ensure!(output.contains("no VXLAN device of flannel's"), "{output}");
+    ensure!(output.contains("no flannel VXLAN device"), "{output}");
     Ok(())
 }
 
@@ -111,7 +111,7 @@ fn traffic_that_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
         node.exec(&["sh", "-c", &add])
     };
     policy("192.168.7.0/24")?;
-    assert_eq!(obstacles(node)?, "", "the policy is of a VPN");
+    assert_eq!(obstacles(node)?, "", "the xfrm policy belongs to a VPN, not to flannel");
     policy("10.244.2.0/24")?;
     let output = obstacles(node)?;
     ensure!(output.contains("backend ipsec"), "{output}");
@@ -124,7 +124,7 @@ fn traffic_that_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
 #[test]
 fn traffic_that_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
     let (mut cluster, mut old) = unmigrated_node(PreviousCni::Weave)?;
-    let mut account = old.agents.remove(0).stop().context("it panicked")?;
+    let mut account = old.agents.remove(0).stop().context("the fake Weave Net panicked")?;
     account.has_password = true;
     // Under `cargo test`, a child that another test has forked holds these sockets until exec.
     wait_until("the stopped agent's ports to be free", WAIT_TIMEOUT, || {
@@ -198,11 +198,14 @@ fn flannel_and_weft_neither_duplicate_nor_leak_addresses() -> Result<()> {
         let container = format!("new-{ip}");
         host_local(node, "ADD", &container, Some(ip)).map(|allocated| allocated.is_some())
     };
-    ensure!(!is_free(running.address)? && !is_free(own.address())?, "an address has two pods");
-    ensure!(is_free(deleted.address)?, "the address of the pod that is gone stays in use");
+    ensure!(
+        !is_free(running.address)? && !is_free(own.address())?,
+        "an address was allocated to two pods"
+    );
+    ensure!(is_free(deleted.address)?, "the address of the deleted pod was not released");
     // flannel's plugin delegates a DEL only if it has a cached configuration for the container.
     ensure!(flannel_cache.join(&own.plan.container_id).exists());
     host_local(node, "DEL", &own.plan.container_id, None)?;
-    ensure!(is_free(own.address())?, "the address of weft's pod stays in use");
+    ensure!(is_free(own.address())?, "the address of weft's pod was not released");
     Ok(())
 }

@@ -140,7 +140,7 @@ fn a_second_takeover_forgets_pods_that_were_deleted_meanwhile() -> Result<()> {
     portmap(node, "DEL", deleted, 8080)?;
     delete_pod(node, &deleted.plan)?;
     delete_pod(node, &new_pod)?;
-    wait_until("weft's last host port rule to go with its pod", WAIT_TIMEOUT, || {
+    wait_until("weft's last host port rule to be removed with its pod", WAIT_TIMEOUT, || {
         Ok(!node.exec(&["nft", "list", "tables"])?.contains("inet weft"))
     })?;
     // One successor gets the same address, and both get the same host ports.

@@ -48,7 +48,7 @@ fn run_attack<T>(
     pods: &[Pod],
     attack: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let memory = |node: &Node| node.agent()?.rss_kib().context("the agent lives");
+    let memory = |node: &Node| node.agent()?.rss_kib().context("the agent is not running");
     let blocks =
         |node: &Node| -> Result<String> { Ok(format!("{:?}", node.status()?.ipam.blocks)) };
     let honest = &cluster.nodes()[..2];
@@ -58,8 +58,13 @@ fn run_attack<T>(
     let result = attack()?;
     let tally = pinger.stop()?;
     for (node, (baseline, owned)) in honest.iter().zip(before) {
-        let peak = node.agent()?.peak_kib().context("the agent lives")?;
-        println!("{what}: {} had {} MiB, {} at most", node.plan.name, baseline >> 10, peak >> 10);
+        let peak = node.agent()?.peak_kib().context("the agent is not running")?;
+        println!(
+            "{what}: {} used {} MiB, with a peak of {}",
+            node.plan.name,
+            baseline >> 10,
+            peak >> 10
+        );
         ensure!(
             peak < baseline + MAX_RSS_GROWTH_KIB,
             "{} grew from {baseline} to {peak} KiB",
@@ -100,21 +105,23 @@ fn a_man_in_the_middle_cannot_relay_key_proofs() -> Result {
     let middle = MitmProxy::start(&underlay, here, there)?;
     cluster.node_mut(3).start()?;
     let cluster = cluster;
-    run_attack("the middle", &cluster, &pods, || {
-        wait_until("greetings that were passed on", WAIT_TIMEOUT, || Ok(middle.forwarded() >= 2))?;
-        wait_until("both ends to notice", WAIT_TIMEOUT, || {
+    run_attack("man in the middle", &cluster, &pods, || {
+        wait_until("handshake messages to be relayed", WAIT_TIMEOUT, || {
+            Ok(middle.forwarded() >= 2)
+        })?;
+        wait_until("both ends to detect it", WAIT_TIMEOUT, || {
             Ok(cluster.node(1).mesh_counter("wrong_key")? > 0
                 && cluster.node(3).mesh_counter("wrong_key")? > 0)
         })
     })?;
-    println!("passed on {} greetings", middle.forwarded());
+    println!("relayed {} handshake messages", middle.forwarded());
     let names = |node: &Node| -> Result<Vec<String>> {
         Ok(node.status()?.mesh.members.into_iter().map(|m| m.name).collect())
     };
     ensure!(names(cluster.node(1))? == ["n2"], "{:?}", names(cluster.node(1)));
     ensure!(names(cluster.node(3))?.is_empty(), "{:?}", names(cluster.node(3)));
     let readiness = cluster.node(3).agent()?.readiness();
-    ensure!(!readiness.is_ok_and(|r| r.ready), "node 3 serves pods");
+    ensure!(!readiness.is_ok_and(|r| r.ready), "node 3 is ready");
     Ok(())
 }
 
@@ -178,7 +185,7 @@ fn a_malicious_member_cannot_redirect_packets_or_take_blocks() -> Result {
     let genuine = fetch_record(&attacker, &connection, victim)?;
     let genuine_own = fetch_record(&attacker, &connection, witness)?;
     let forged_underlay = vec![cluster.plan.gateway];
-    run_attack("the liar", &cluster, &pods, || {
+    run_attack("malicious member", &cluster, &pods, || {
         for round in 1..=30_u64 {
             // Forge the victim's address, the receiver's own address, and the attacker's name.
             let records = vec![
@@ -233,13 +240,13 @@ fn a_malicious_member_cannot_redirect_packets_or_take_blocks() -> Result {
                 let propose = Propose { request, op: op.clone(), hops };
                 let response = attacker.request(&connection, &Frame::new(&propose)?)?;
                 let failure: Failure =
-                    response.decode().with_context(|| format!("{op:?} was done"))?;
+                    response.decode().with_context(|| format!("{op:?} was accepted"))?;
                 ensure!(failure.code == Failure::BAD_REQUEST, "{op:?}: {}", failure.message);
             }
         }
         Ok(())
     })?;
-    wait_until("what is hearsay to be counted", WAIT_TIMEOUT, || {
+    wait_until("the forged records to be counted", WAIT_TIMEOUT, || {
         Ok(node.mesh_counter("record_hearsay")? > 0 && node.mesh_counter("record_refused")? > 0)
     })?;
     for (a, b) in [(1, 2), (2, 1)] {
@@ -257,7 +264,7 @@ fn a_malicious_member_cannot_redirect_packets_or_take_blocks() -> Result {
         ensure!(same.len() == 1, "{} members are named {}", same.len(), other.name);
         ensure!(same[0].underlay == [other.address], "{:?}", same[0].underlay);
     }
-    ensure!(nexthops()? == routes, "packets go elsewhere: {}", nexthops()?);
+    ensure!(nexthops()? == routes, "the nexthops changed: {}", nexthops()?);
     let kept = cluster.node(2).status()?.ipam.blocks;
     ensure!(kept.contains(&block), "the block is gone: {kept:?}");
     Ok(())
@@ -283,15 +290,15 @@ fn unfinished_messages_and_unread_replies_use_bounded_memory() -> Result {
         NodeRecord { ledger_index: u64::MAX, ..fake }
     })?;
     let full_sync = full_sync_request()?;
-    wait_until("the tales to be believed", WAIT_TIMEOUT, || {
+    wait_until("the fake nodes to be accepted", WAIT_TIMEOUT, || {
         let reply: SyncPartReply = attacker.request(&connection, &full_sync)?.decode()?;
         Ok(reply.records.len() >= FAKE_NODES as usize)
     })?;
 
-    let unread = run_attack("unread answers", &cluster, &pods, || {
+    let unread = run_attack("unread replies", &cluster, &pods, || {
         let mut streams = attacker.open_many(&connection, &full_sync.to_bytes(), STREAMS)?;
         streams.iter_mut().try_for_each(|(send, _)| send.finish())?;
-        wait_until("no room for more answers", WAIT_TIMEOUT, || {
+        wait_until("the reply budget to be exhausted", WAIT_TIMEOUT, || {
             Ok(node.mesh_counter("reply_no_room")? > 0)
         })?;
         Ok(streams)
@@ -301,14 +308,14 @@ fn unfinished_messages_and_unread_replies_use_bounded_memory() -> Result {
     let long = Frame { kind: SyncPart::KIND, version: 1, payload: vec![0; 2 << 20] };
     let mut bytes = long.to_bytes();
     bytes.pop();
-    run_attack("messages without an end", &cluster, &pods, || {
+    run_attack("unfinished messages", &cluster, &pods, || {
         let unfinished = attacker.open_many(&connection, &bytes, STREAMS)?;
-        wait_until("no room for more messages", WAIT_TIMEOUT, || {
+        wait_until("the receive budget to be exhausted", WAIT_TIMEOUT, || {
             Ok(node.mesh_counter("frame_no_room")? > 0)
         })?;
         // Small messages still get through.
         let echo = Frame::new(&Echo(vec![5]))?;
-        ensure!(attacker.request(&connection, &echo)? == echo, "another answer");
+        ensure!(attacker.request(&connection, &echo)? == echo, "wrong echo reply");
         Ok(unfinished)
     })
     .map(drop)
@@ -321,16 +328,17 @@ fn the_mesh_survives_a_connection_flood() -> Result {
     let to = SocketAddr::from((cluster.node(1).plan.address, names::MESH_PORT));
     let stranger = RoguePeer::new(&cluster.underlay())?;
     let started = Instant::now();
-    let handshakes = run_attack("the flood", &cluster, &pods, || {
+    let handshakes = run_attack("mesh flood", &cluster, &pods, || {
         Ok(stranger.flood(to, 200, |count| count < CONNECTIONS))
     })?;
     let (overflow, retry) =
         (cluster.node(1).mesh_counter("overflow")?, cluster.node(1).mesh_counter("retry")?);
     println!(
-        "{CONNECTIONS} connections in {:?}: {handshakes} with TLS, {overflow} refused, {retry} asked to prove their address",
+        "{CONNECTIONS} connections in {:?}: {handshakes} completed TLS, {overflow} rejected, \
+         {retry} got a QUIC Retry",
         started.elapsed()
     );
-    ensure!(overflow + retry > 0, "the flood was none");
+    ensure!(overflow + retry > 0, "the flood did not reach any limit");
     // A node can join during the flood, although the flooded node is its only known peer.
     let newcomer = cluster.node_mut(3);
     newcomer.spec_mut().peers = to.ip().to_string();
@@ -373,12 +381,17 @@ fn the_local_api_survives_a_connection_flood() -> Result {
     cluster.assert_reachable(&pods)?;
     let node = cluster.node(1);
     let local: SocketAddr = names::HTTP_ADDR.parse()?;
-    run_attack("the API's flood", &cluster, &pods, || {
+    run_attack("API flood", &cluster, &pods, || {
         let open = flood_http(&node.netns(), local, "/report", CONNECTIONS)?;
         // The plugin is still served.
-        wait_until("an ADD beside them", WAIT_TIMEOUT, || Ok(node.add_pod().is_ok())).map(|took| {
-            println!("ADD beside {} open connections of {CONNECTIONS}: after {took:?}", open.len());
-        })
+        wait_until("an ADD during the flood", WAIT_TIMEOUT, || Ok(node.add_pod().is_ok())).map(
+            |took| {
+                println!(
+                    "ADD with {} of {CONNECTIONS} connections open: after {took:?}",
+                    open.len()
+                );
+            },
+        )
     })?;
     wait_healthy(cluster.nodes())
 }
@@ -393,7 +406,7 @@ fn the_metrics_port_survives_a_connection_flood() -> Result {
     let port = names::METRICS_ADDR.parse::<SocketAddr>()?.port();
     let metrics = SocketAddr::from((node.plan.address, port));
     let outside = cluster.underlay();
-    let open = run_attack("the metrics' flood", &cluster, &pods, || {
+    let open = run_attack("metrics flood", &cluster, &pods, || {
         flood_http(&outside, metrics, "/metrics", 1000)
     })?;
     drop(open);
@@ -424,7 +437,7 @@ fn unprivileged_processes_and_web_pages_cannot_change_anything() -> Result {
     for name in ["token", "identity.key", "consensus.redb", "leases.json"] {
         let path = secrets.iter().find(|path| path.ends_with(name)).context(name)?;
         let read = Command::new("cat").arg(path).uid(NOBODY_ID).gid(NOBODY_ID).output()?;
-        ensure!(!read.status.success(), "nobody can read {}", path.display());
+        ensure!(!read.status.success(), "the user `nobody` can read {}", path.display());
     }
     // Without the token, the API is read-only.
     let local: SocketAddr = names::HTTP_ADDR.parse()?;
@@ -442,8 +455,8 @@ fn unprivileged_processes_and_web_pages_cannot_change_anything() -> Result {
         let mut response = Vec::new();
         stream.read_to_end(&mut response)?;
         let text = String::from_utf8_lossy(&response).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").context("no answer")?;
-        let code = head.split(' ').nth(1).context("no code")?.parse()?;
+        let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
+        let code = head.split(' ').nth(1).context("no status code")?.parse()?;
         Ok(http::Response { code, head: head.to_owned(), body: body.as_bytes().to_vec() })
     };
     let host = "Host: 127.0.0.1:6784\r\n";
@@ -481,7 +494,7 @@ fn unprivileged_processes_and_web_pages_cannot_change_anything() -> Result {
         }
     }
     if node.status()?.ipam.leases != leases {
-        bail!("something changed");
+        bail!("the number of leases changed");
     }
     Ok(())
 }
@@ -517,17 +530,17 @@ fn a_process_that_took_the_api_port_gets_no_plugin_requests() -> Result {
     squatter.set_nonblocking(true)?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    wait_until("a pod, by the socket file", WAIT_TIMEOUT, || Ok(node.add_pod().is_ok()))?;
-    ensure!(squatter.accept().is_err(), "the plugin has asked the thief");
+    wait_until("an ADD over the unix socket", WAIT_TIMEOUT, || Ok(node.add_pod().is_ok()))?;
+    ensure!(squatter.accept().is_err(), "the plugin connected to the foreign process");
     let spec = node.spec();
-    wait_until("the agent to say so", WAIT_TIMEOUT, || {
+    wait_until("the agent to report ApiPortTaken", WAIT_TIMEOUT, || {
         let mut status = Command::new(&spec.exe);
         status.arg("status").env("HTTP_ADDR", port.to_string()).env("RUN_DIR", spec.run_dir());
         let output = node.netns().run(|| status.output())??;
         Ok(String::from_utf8_lossy(&output.stdout).contains("ApiPortTaken"))
     })?;
     drop(squatter);
-    wait_until("the agent to take its port", WAIT_TIMEOUT, || {
+    wait_until("the agent to bind its port", WAIT_TIMEOUT, || {
         Ok(node.status()?.conditions.iter().all(|c| c.reason != Reason::ApiPortTaken))
     })
     .map(drop)

@@ -52,7 +52,7 @@ fn tar(what: &[&str]) -> Result {
 }
 
 fn path_str(path: &Path) -> Result<&str> {
-    path.to_str().with_context(|| format!("{} is no text", path.display()))
+    path.to_str().with_context(|| format!("{} is not valid UTF-8", path.display()))
 }
 
 /// Archives all nodes' files and their expected state into a fixture. The agents must have exited.
@@ -101,7 +101,8 @@ fn kubernetes_cluster() -> Builder {
 #[ignore = "records files of another version: make upgrade-fixture FROM=…"]
 fn record() -> Result {
     let old = binaries::previous()?;
-    let name = std::env::var("WEFT_FIXTURE").context("WEFT_FIXTURE names what is recorded")?;
+    let name =
+        std::env::var("WEFT_FIXTURE").context("set WEFT_FIXTURE to the name of the fixture")?;
     let into = fixtures().join(name);
     let mut cluster = standalone_cluster().binaries(&old).start()?;
     for _ in 0..6 {
@@ -124,7 +125,7 @@ fn record() -> Result {
     cluster.node_mut(1).restart()?;
     cluster.wait_one_ledger()?;
     let mut last = Vec::new();
-    wait_until("nothing under way", Duration::from_secs(30), || {
+    wait_until("the state to settle", Duration::from_secs(30), || {
         let now = cluster.nodes().iter().map(node_state).collect::<Result<Vec<_>>>()?;
         let same = now == last;
         last = now;
@@ -139,7 +140,7 @@ fn record() -> Result {
     let mut cluster = kubernetes_cluster().binaries(&old).start()?;
     cluster.add_pods(3)?;
     let cache_file = cluster.node(1).spec().state_dir().join("kubernetes.json");
-    wait_until("all that the API server can say", Duration::from_secs(60), || {
+    wait_until("the Kubernetes state to be saved", Duration::from_secs(60), || {
         let known: Value = serde_json::from_slice(&fs::read(&cache_file)?)?;
         let contacts = known["contacts"].as_array().is_some_and(|list| !list.is_empty());
         Ok(known["cluster"].is_string() && contacts)
@@ -159,7 +160,7 @@ fn fixture_dirs(kind: &str) -> Result<Vec<PathBuf>> {
         ensure!(path.is_dir(), "{} is missing", path.display());
         all.push(path);
     }
-    ensure!(!all.is_empty(), "no files are kept in {}", fixtures().display());
+    ensure!(!all.is_empty(), "no fixtures in {}", fixtures().display());
     all.sort();
     Ok(all)
 }
@@ -182,9 +183,9 @@ fn assert_all_files_read(node: &Node) -> Result {
     Ok(())
 }
 
-const FORMAT_CHANGE_HINT: &str = "this version reads files of an earlier one differently. If that is meant, \
-    the files have a new form: raise STATE_FORMAT in agent/src/daemon/state_format.rs, and read the old form, too \
-    (ARCHITECTURE.md, Versions)";
+const FORMAT_CHANGE_HINT: &str = "this version reads the files of an earlier one differently. If that is intended, the files \
+     have a new format: increase the format version in agent/src/daemon/state_format.rs, and \
+     keep reading the old format (ARCHITECTURE.md, Versions)";
 
 /// Checks that the recorded state is intact. A node may have gained a block, because nodes request
 /// blocks in advance.
@@ -216,7 +217,7 @@ fn files_of_earlier_versions_are_read_completely() -> Result {
             assert_all_files_read(node)?;
         }
         for (node, before) in cluster.nodes().iter().zip(sessions) {
-            ensure!(session(node)? > before, "a life is numbered higher than the one before");
+            ensure!(session(node)? > before, "the session number must increase with each run");
         }
         // Addresses that are in use are not leased again.
         let used: BTreeSet<IpAddr> = before.iter().flat_map(leased_addresses).collect();
@@ -270,7 +271,7 @@ fn read_tree(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 
 #[test]
 fn files_of_a_later_version_are_rejected_by_name_and_left_unchanged() -> Result {
-    let from = fixture_dirs("plain")?.pop().context("some")?;
+    let from = fixture_dirs("plain")?.pop().context("no fixture")?;
     let mut cluster = standalone_cluster().stopped().start()?;
     restore_fixture(&cluster, &from)?;
     let node = cluster.node_mut(1);
@@ -282,10 +283,10 @@ fn files_of_a_later_version_are_rejected_by_name_and_left_unchanged() -> Result 
     ensure!(code == Some(1), "exit {code:?}");
     let log = node.log();
     for part in ["form 77", "weft 7.7.7", "Nothing was changed", path_str(&state.join("form"))?] {
-        ensure!(log.contains(part), "`{part}` is not said: {log}");
+        ensure!(log.contains(part), "`{part}` is missing from the log: {log}");
     }
     ensure!((read_tree(&state)?, read_tree(&run)?) == before, "something was changed");
     let links = node.exec(&["ip", "-o", "link"])?;
-    ensure!(!links.contains(": weft"), "not even in the kernel: {links}");
+    ensure!(!links.contains(": weft"), "the agent created interfaces: {links}");
     Ok(())
 }

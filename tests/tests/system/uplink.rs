@@ -143,7 +143,7 @@ fn network_policy_still_knows_nodes_by_their_internal_ips() -> Result {
 fn a_cidr_wins_over_node_ip_and_the_peers_public_addresses() -> Result {
     let mut cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
-    ensure!(public_frames(&cluster, &pods)? > 0, "the tap sees the public link");
+    ensure!(public_frames(&cluster, &pods)? > 0, "the tap must see traffic on the public link");
     add_private_link(&cluster)?;
     restart_on_private_link(&mut cluster)?;
     wait_until("traffic to leave the public link", CONDITION_TIMEOUT, || {

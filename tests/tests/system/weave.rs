@@ -32,7 +32,7 @@ fn every_node_allocates_addresses_from_a_requested_subnet() -> Result {
         let address = allocate(node, id, SUBNET)?;
         ensure!(subnet.contains(&address), "{address} is not in {SUBNET}");
         ensure!(held.insert(address), "{address} was handed out twice");
-        ensure!(allocate(node, id, SUBNET)? == address, "{id} has an address already");
+        ensure!(allocate(node, id, SUBNET)? == address, "{id} must get the same address again");
     }
     // Concurrent anonymous allocations from a subnet that no node owns yet.
     let node = cluster.node(1);
@@ -85,7 +85,10 @@ fn scripts_can_look_up_but_not_release_pod_and_node_addresses() -> Result {
     ensure!(targets.len() == before.mesh.targets.len() + 1, "{targets:?}");
     let forgotten = call("POST", "/forget", "peer=192.0.2.9:6783")?;
     ensure!(forgotten.0 == 200, "{forgotten:?}");
-    ensure!(node.status()?.mesh.targets == before.mesh.targets, "it is called all the same");
+    ensure!(
+        node.status()?.mesh.targets == before.mesh.targets,
+        "the forgotten peer is still a target"
+    );
     Ok(())
 }
 
@@ -132,7 +135,7 @@ fn attach_and_detach(node: &Node, pod: &Pod, inside: &Netns, process: u32) -> Re
     let address = response.addresses().first().context("no address")?.addr();
     pod.wait_ping(address, WAIT_TIMEOUT)?;
     let outside = inside.exec(&["ip", "route", "show", "default"])?;
-    ensure!(outside.contains("via 192.0.2.1 dev eth0"), "its way to the outside: {outside}");
+    ensure!(outside.contains("via 192.0.2.1 dev eth0"), "the default route changed: {outside}");
     call("DEL")?.ok("DEL")?;
     node.wait_clean(before, 0).map(drop)
 }

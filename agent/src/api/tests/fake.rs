@@ -444,5 +444,7 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), poll).await.expect("it never comes true");
+    tokio::time::timeout(Duration::from_secs(20), poll)
+        .await
+        .expect("timed out waiting for the condition");
 }

@@ -31,12 +31,7 @@ const ROUTES: &[(&str, &str, u16, Option<&str>)] = &[
     ("POST", "/ip/internal", 500, Some("internal: because\n")),
     ("POST", "/ip/exhausted", 503, Some("exhausted: because\n")),
     ("POST", "/ip/notready", 503, Some("notready: because\n")),
-    (
-        "POST",
-        "/ip/a%20b",
-        400,
-        Some("invalid id: 1 to 255 characters without blanks are expected\n"),
-    ),
+    ("POST", "/ip/a%20b", 400, Some("invalid id: expected 1 to 255 characters without spaces\n")),
     ("GET", "/ip/two", 200, Some("10.32.0.5/12 10.32.0.6/12")),
     ("GET", "/ip/c1", 200, Some("")),
     ("GET", "/ip/c1/10.32.1.0/24", 200, Some("")),

@@ -56,7 +56,7 @@ fn run(client: &Client, args: &CaptureArgs) -> anyhow::Result<()> {
     for (end, other) in &ends {
         let location = end.node.clone().zip(end.pod.clone()).zip(end.addresses.first());
         let ((node, name), address) =
-            location.with_context(|| format!("{end} is no pod of a node that answers"))?;
+            location.with_context(|| format!("{end} is not a pod on a reachable node"))?;
         request.ends.push((
             *address,
             other.map(|Endpoint { addresses, .. }| addresses.clone()).unwrap_or_default(),
@@ -115,7 +115,10 @@ fn run(client: &Client, args: &CaptureArgs) -> anyhow::Result<()> {
         if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) }
     })?;
     let more = if lost > 0 {
-        format!("; at least {lost} more came too fast: name a peer or --port")
+        format!(
+            "; at least {lost} more came too fast and were dropped: narrow the capture with a \
+             peer or --port"
+        )
     } else {
         String::new()
     };

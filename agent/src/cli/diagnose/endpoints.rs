@@ -50,7 +50,7 @@ pub(super) fn locate(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
     }
     if matches.len() > 1 {
         bail!(
-            "`{name}` may be {}: give its namespace, or its address",
+            "`{name}` is ambiguous, it may be {}: give its namespace, or its address",
             join_first(matches.iter(), 4)
         );
     }
@@ -58,10 +58,10 @@ pub(super) fn locate(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
         name.parse().ok().map(|ip| Endpoint { node: None, pod: None, addresses: vec![ip] });
     matches.pop().or(external).with_context(|| match unreachable.is_empty() {
         true => {
-            format!("no node has a pod `{name}`; it may have ended, or use the network of its host")
+            format!("no node has a pod `{name}`; it may have exited, or use the host network")
         }
         false => format!(
-            "no node that answers has a pod `{name}`; not asked: {}",
+            "no reachable node has a pod `{name}`; could not query: {}",
             join_first(unreachable.iter(), 4)
         ),
     })

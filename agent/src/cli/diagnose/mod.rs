@@ -48,7 +48,7 @@ fn parse_reply<T: DeserializeOwned>(reply: &NodeReply) -> Result<T, StepError> {
     // each type instead of two.
     let json = reply.answer.as_ref().map_err(Clone::clone)?.to_string();
     serde_json::from_slice(json.as_bytes())
-        .map_err(|error| StepError::Rejected(format!("its answer cannot be read: {error}")))
+        .map_err(|error| StepError::Rejected(format!("cannot parse its reply: {error}")))
 }
 
 /// Converts the result of a diagnosis to an exit code. An error gives 2, because 1 means a negative
@@ -66,6 +66,9 @@ fn exit_code(result: anyhow::Result<bool>) -> ExitCode {
 /// Locks stdout for binary data, and fails if it is a terminal. The data goes to stdout because the
 /// agent's container has no place for a file.
 fn binary_output(what: &str) -> anyhow::Result<io::StdoutLock<'static>> {
-    anyhow::ensure!(!io::stdout().is_terminal(), "this writes {what}");
+    anyhow::ensure!(
+        !io::stdout().is_terminal(),
+        "stdout is a terminal, but this command writes {what}"
+    );
     Ok(io::stdout().lock())
 }

@@ -141,12 +141,13 @@ fn write_archive(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
     let contents = if args.no_names { "addresses" } else { "names and addresses" };
     let size = pluralize(nodes.len().saturating_sub(missing.len()), "node");
     print_stderr(&format!(
-        "The archive has {size}, with {contents} and without keys. Read it before you send it."
+        "The archive has {size}, with {contents} and without keys. Review it before you share it."
     ));
     if !missing.is_empty() {
         let missing = sanitize(&join_first(missing.iter(), 6));
         print_stderr(&format!(
-            "Missing: {missing}. Add the logs of these agents, and `agent report` from there."
+            "Missing: {missing}. Attach the logs of these agents, and the output of `agent \
+             report` on those nodes."
         ));
     }
     Ok(missing.is_empty())

@@ -42,9 +42,10 @@ pub(in crate::cli) struct TestArgs {
 }
 
 fn parse_server(text: &str) -> Result<(String, SocketAddr), String> {
-    let mut resolved =
-        text.to_socket_addrs().map_err(|error| format!("{error}; write 192.0.2.1:443"))?;
-    let first = resolved.next().ok_or("this name has no address")?;
+    let mut resolved = text
+        .to_socket_addrs()
+        .map_err(|error| format!("{error}; expected HOST:PORT, such as 192.0.2.1:443"))?;
+    let first = resolved.next().ok_or("the name does not resolve to any address")?;
     // Prefer IPv4: few nodes lack it, but many have no IPv6 route.
     let address = [first].into_iter().chain(resolved).find(SocketAddr::is_ipv4).unwrap_or(first);
     Ok((text.to_owned(), address))
@@ -52,7 +53,7 @@ fn parse_server(text: &str) -> Result<(String, SocketAddr), String> {
 
 fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
     let plain = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
-    plain.or_else(|_| text.parse()).map_err(|_| "an address is expected, as 10.96.0.10")
+    plain.or_else(|_| text.parse()).map_err(|_| "expected an IP address, such as 10.96.0.10")
 }
 
 fn parse_dns_name(text: &str) -> Result<String, String> {
@@ -67,7 +68,7 @@ pub(in crate::cli) fn test(client: &Client, args: &TestArgs) -> ExitCode {
 fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
     ensure!(
         args.to.len() + args.dns.len() <= MAX_EXTERNAL_TARGETS,
-        "--to and --dns: at most {MAX_EXTERNAL_TARGETS} in all"
+        "--to and --dns: at most {MAX_EXTERNAL_TARGETS} servers in total"
     );
     let start = Instant::now();
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
@@ -114,7 +115,8 @@ pub(super) fn run_test_steps(
     };
     ensure!(
         size <= MAX_NODES,
-        "a test has at most {MAX_NODES} nodes, not {size}: name them, as in `agent test n1 n2`"
+        "a test can include at most {MAX_NODES} nodes, not {size}: name the nodes to test, as in \
+         `agent test n1 n2`"
     );
     let run = rand::random();
     test.plan.run = run;
@@ -134,7 +136,7 @@ pub(super) fn run_test_steps(
     if participants.is_empty() {
         let first = test.nodes.first().context("there are no nodes")?;
         let why = first.participant.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        bail!("no node takes part; {}: {why}", first.name);
+        bail!("no node can take part in the test; {}: {why}", first.name);
     }
     test.make_plan();
     let sent =

@@ -55,7 +55,7 @@ fn parse_port(text: &str) -> Result<(u16, usize), &'static str> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = PROTOCOLS.iter().position(|(name, _)| name.eq_ignore_ascii_case(protocol));
     let port = number.parse().ok().filter(|port| *port > 0).zip(protocol);
-    port.ok_or("a port from 1 to 65535 is expected, as 80, 53/udp or 9/sctp")
+    port.ok_or("expected a port from 1 to 65535, such as 80, 53/udp or 9/sctp")
 }
 
 /// A node that the packet visits, or the path between two nodes, with the steps that happen there.
@@ -104,7 +104,7 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
     let flow = Flow { from: pair.0, to: pair.1, protocol: number, port };
     let protocol = protocol.to_uppercase();
     let node =
-        from.node.clone().with_context(|| format!("{from} is no pod or node that answers"))?;
+        from.node.clone().with_context(|| format!("{from} is not a reachable pod or node"))?;
 
     let destination = match to.pod {
         Some(_) => Destination::Direct,
@@ -121,13 +121,13 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
         (None, Some(why)) => (2, format!("UNKNOWN: {why}.")),
         (None, None) => {
             let what = if route.watched { "nothing" } else { "no route or policy" };
-            let until = if route.leaves { " to the edge of the pod network" } else { "" };
+            let until = if route.leaves { " up to the edge of the pod network" } else { "" };
             let more = if args.watch.is_some() {
                 ""
             } else {
                 " --watch also shows firewalls and kube-proxy's rules."
             };
-            (0, format!("PASSES: {what} is in its way{until}.{more}"))
+            (0, format!("PASSES: {what} blocks it{until}.{more}"))
         }
     };
     let title = format!("{from} → {to}, {protocol} {port}");
@@ -157,7 +157,7 @@ fn resolve(
     let query = Query { to, protocol: protocol.to_owned(), client_node: Some(node.to_owned()) };
     let replies =
         run_on_nodes(client, &[node.to_owned()], &Request::Resolve(query), RESOLVE_TIMEOUT)?;
-    Ok(parse_reply(replies.first().context("there is no reply")?).unwrap_or_else(|why| {
+    Ok(parse_reply(replies.first().context("the agent returned no reply")?).unwrap_or_else(|why| {
         Destination::Unknown(format!("{node} cannot tell whether {to} is a service: {why}"))
     }))
 }
@@ -287,18 +287,21 @@ fn trace_hops(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<R
             &Request::TraceHop(flow),
             HOP_TIMEOUT,
         )?;
-        let mut hop: Hop = match parse_reply(replies.first().context("there is no reply")?) {
-            Ok(hop) => hop,
-            Err(why) => {
-                bail!("the way leads to {node}, which cannot be asked: {why}; try `agent test`")
-            }
-        };
+        let mut hop: Hop =
+            match parse_reply(replies.first().context("the agent returned no reply")?) {
+                Ok(hop) => hop,
+                Err(why) => {
+                    bail!(
+                        "the path leads to {node}, which cannot be queried: {why}; try `agent test`"
+                    )
+                }
+            };
         let next = hop.next.take();
         if let Some(next) = next.as_ref().filter(|_| stages.len() + 1 == MAX_HOPS) {
             hop.steps.push(Step::new(
                 "route",
                 false,
-                format!("it leads on to {next}, but no packet is relayed twice"),
+                format!("the next hop is {next}, but a packet is never relayed twice"),
             ));
         }
         stages.push((node, hop.steps));
@@ -343,10 +346,15 @@ fn watch_packet(
     for (node, steps) in stages {
         let reply =
             replies.iter().find(|reply| reply.node == *node).context("a reply is missing")?;
-        let seen: Vec<Step> = parse_reply(reply).with_context(|| format!("{node} cannot watch"))?;
+        let seen: Vec<Step> =
+            parse_reply(reply).with_context(|| format!("{node} cannot watch for packets"))?;
         if seen.is_empty() {
             // It is not a network failure if the client sent nothing.
-            steps.push(Step::new("seen", !sent, format!("no such packet came within {seconds} s")));
+            steps.push(Step::new(
+                "seen",
+                !sent,
+                format!("no matching packet arrived within {seconds} s"),
+            ));
         }
         // After NAT, the next node cannot recognize the packet.
         sent = matches!(&seen[..], [only] if only.passes);

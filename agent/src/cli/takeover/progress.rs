@@ -36,7 +36,7 @@ pub(super) fn plan_order<'a>(
             nodes.iter().filter(unmigrated).map(|node| node.name.as_str()).collect();
         if !unmigrated.is_empty() {
             return Err(format!(
-                "nothing was removed, as not all nodes have changed over: {}",
+                "nothing was removed, because these nodes have not migrated: {}",
                 join_first(unmigrated.iter(), MAX_LISTED_NAMES)
             ));
         }
@@ -48,7 +48,10 @@ pub(super) fn plan_order<'a>(
         .map(|node| format!("{}: {}", node.name, node.obstacles.join("; ")))
         .collect();
     if !blocked.is_empty() {
-        return Err(format!("nothing was changed, as this is in the way:\n{}", blocked.join("\n")));
+        return Err(format!(
+            "nothing was changed, because the migration is blocked:\n{}",
+            blocked.join("\n")
+        ));
     }
     chosen.sort_by_key(|node| (node.stage.is_none(), &node.name));
     if desired == Takeover::On {
@@ -110,7 +113,10 @@ pub(super) fn check_old_agents(
     let more = running.len().saturating_sub(MAX_LISTED_NAMES);
     running.truncate(MAX_LISTED_NAMES);
     running.extend((more > 0).then(|| format!("and {more} more nodes")));
-    Err(format!("nothing was removed, because the old network still runs:\n{}", running.join("\n")))
+    Err(format!(
+        "nothing was removed, because the previous CNI plugin is still running:\n{}",
+        running.join("\n")
+    ))
 }
 
 /// Returns why the node's paths to and from other nodes are not verified, or `None` if they are. A
@@ -187,7 +193,7 @@ pub(super) fn evaluate_step(
     }
     if stage != target_stage(desired) && stage != Stage::None {
         return problem.unwrap_or_else(|| match now.obstacles.is_empty() {
-            true => pending("it is not there yet".to_owned()),
+            true => pending("the step is still in progress".to_owned()),
             false => pending(sanitize(&now.obstacles.join("; "))),
         });
     }
@@ -201,7 +207,7 @@ pub(super) fn evaluate_step(
         .collect();
     if !lost.is_empty() {
         return pending(format!(
-            "its pods {} do not answer any more",
+            "its pods {} no longer respond",
             join_first(lost.iter(), MAX_LISTED_NAMES)
         ));
     }
@@ -278,8 +284,8 @@ mod tests {
         };
         assert!(finish(&nodes, &["n1"]).unwrap_err().ends_with(": n2"));
         nodes[1].stage = None;
-        assert!(finish(&nodes, &[]).is_err(), "nobody knows what it needs");
-        assert_eq!(finish(&nodes, &["n1"]), Ok(1), "but somebody says so");
+        assert!(finish(&nodes, &[]).is_err(), "an unresponsive node may still need the tunnels");
+        assert_eq!(finish(&nodes, &["n1"]), Ok(1), "naming the nodes overrides that");
         nodes[1].stage = Some(Stage::None);
         assert_eq!(finish(&nodes, &[]), Ok(2));
     }
@@ -289,7 +295,7 @@ mod tests {
         let before = node("n1", Some(Stage::Before));
         let over = node("n1", Some(Stage::Over));
         let on = |now: &NodeTakeover| evaluate_step(&before, now, Takeover::On);
-        assert_eq!(on(&over), Progress::Done, "one pod was silent before");
+        assert_eq!(on(&over), Progress::Done, "one pod was already unresponsive before the step");
         assert!(matches!(on(&before), Progress::Pending { .. }));
         let mut lost = over.clone();
         lost.pods[0].answers = false;
@@ -297,7 +303,7 @@ mod tests {
         assert!(why.contains("default/p2"), "{why}");
         let mut gone = over.clone();
         gone.pods.clear();
-        assert_eq!(on(&gone), Progress::Done, "pods end at any time");
+        assert_eq!(on(&gone), Progress::Done, "pods can exit at any time");
         assert_eq!(
             on(&NodeTakeover { bootstrapping: true, ..over.clone() }),
             Progress::Bootstrapping
@@ -332,7 +338,10 @@ mod tests {
         for kind in [PathKind::Inbound, PathKind::Outbound] {
             assert!(done(vec![path(kind, true)], vec![path(kind, true)]));
             assert!(!done(vec![path(kind, true)], vec![path(kind, false)]));
-            assert!(!done(vec![path(kind, true)], vec![]), "it has met no peer since its restart");
+            assert!(
+                !done(vec![path(kind, true)], vec![]),
+                "it has not reached any peer since its restart"
+            );
             assert!(done(vec![path(kind, false)], vec![path(kind, false)]), "it never worked");
         }
         assert!(!done(vec![], vec![path(PathKind::Tunnel, false)]));

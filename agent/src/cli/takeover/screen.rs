@@ -26,7 +26,7 @@ pub(super) fn takeover_command(names: &[&str], desired: Takeover) -> String {
 /// Returns a hint that says how to get a node's detailed status.
 pub(super) fn status_hint(name: &str) -> String {
     match cli_name() {
-        "agent" => format!("`agent status` on {name} says more"),
+        "agent" => format!("run `agent status` on {name} for details"),
         tool => format!("{tool} --node {name} status"),
     }
 }
@@ -56,17 +56,17 @@ fn describe_state(node: &NodeTakeover) -> String {
     let problem = node.problem.as_ref().map(|it| sanitize(&format!("{}; {}", it.message, it.hint)));
     match (node.stage, problem) {
         (None, problem) => problem.unwrap_or_else(|| "its agent does not answer".to_owned()),
-        (Some(Stage::None), _) => "has no other network".to_owned(),
+        (Some(Stage::None), _) => "has no other CNI plugin".to_owned(),
         (Some(Stage::Before), _) if !node.obstacles.is_empty() => {
-            format!("in the way: {}", sanitize(&node.obstacles.join("; ")))
+            format!("blocked: {}", sanitize(&node.obstacles.join("; ")))
         }
-        (Some(Stage::Before), _) => format!("can change over with its running pods{unresponsive}"),
+        (Some(Stage::Before), _) => format!("can migrate with its running pods{unresponsive}"),
         (Some(Stage::Over), None) => {
             let old_agent = node.old_agent.as_ref().filter(|agent| agent.running);
             let old_agent = old_agent.map(|agent| format!("; {}", sanitize(&agent.message)));
-            format!("has changed over{unresponsive}{}", old_agent.unwrap_or_default())
+            format!("has migrated{unresponsive}{}", old_agent.unwrap_or_default())
         }
-        (Some(Stage::Over), Some(problem)) => format!("has changed over, but {problem}"),
+        (Some(Stage::Over), Some(problem)) => format!("has migrated, but {problem}"),
     }
 }
 
@@ -77,11 +77,12 @@ pub(super) fn next_step_hint(nodes: &[NodeTakeover]) -> Option<String> {
     }
     let find_at_stage = |stage| nodes.iter().find(|node| node.stage == Some(stage));
     if find_at_stage(Stage::Before).is_some() {
-        return Some(format!("to change over: {}", takeover_command(&[], Takeover::On)));
+        return Some(format!("to migrate: {}", takeover_command(&[], Takeover::On)));
     }
-    let network = find_at_stage(Stage::Over)?.network.as_deref().unwrap_or("the old network");
+    let network =
+        find_at_stage(Stage::Over)?.network.as_deref().unwrap_or("the previous CNI plugin");
     Some(format!(
-        "all nodes have changed over. When you have deleted the DaemonSet of {}: {}",
+        "all nodes have migrated. After you have deleted the DaemonSet of {}, run: {}",
         sanitize(network),
         takeover_command(&[], Takeover::Finish)
     ))
@@ -90,16 +91,16 @@ pub(super) fn next_step_hint(nodes: &[NodeTakeover]) -> Option<String> {
 /// Describes the step that a node has completed.
 pub(super) fn describe_step(before: &NodeTakeover, desired: Takeover, seconds: u64) -> String {
     let pods = pluralize(before.pods.len(), "pod");
-    let network = sanitize(before.network.as_deref().unwrap_or("another network"));
+    let network = sanitize(before.network.as_deref().unwrap_or("the previous CNI plugin"));
     if before.stage == Some(Stage::None) {
-        return "has no other network".to_owned();
+        return "has no other CNI plugin".to_owned();
     }
     match (desired, before.stage) {
-        (Takeover::On, Some(Stage::Over)) => "has changed over already".to_owned(),
-        (Takeover::On, _) => format!("{pods} of {network} changed over in {seconds} s"),
-        (Takeover::Finish, _) => format!("{network} is removed"),
-        (_, Some(Stage::Before)) => format!("its pods are those of {network}"),
-        _ => format!("{pods} went back to {network} in {seconds} s"),
+        (Takeover::On, Some(Stage::Over)) => "has already migrated".to_owned(),
+        (Takeover::On, _) => format!("{pods} migrated from {network} in {seconds} s"),
+        (Takeover::Finish, _) => format!("{network} was removed"),
+        (_, Some(Stage::Before)) => format!("its pods already use {network}"),
+        _ => format!("{pods} rolled back to {network} in {seconds} s"),
     }
 }
 
@@ -116,11 +117,11 @@ mod tests {
     fn table_lists_each_node_and_the_next_command() {
         let mut nodes = vec![node("n1", Some(Stage::Over)), node("n2", Some(Stage::Before))];
         let text = table(&nodes);
-        assert!(text.contains("n2    flannel  0     can change over"), "{text}");
-        assert!(text.ends_with("to change over: agent takeover --all\n"), "{text}");
+        assert!(text.contains("n2    flannel  0     can migrate"), "{text}");
+        assert!(text.ends_with("to migrate: agent takeover --all\n"), "{text}");
         nodes[1].obstacles.push("ENCRYPTION is on".into());
         let text = table(&nodes);
-        assert!(text.contains("in the way: ENCRYPTION is on") && !text.contains("--all"), "{text}");
+        assert!(text.contains("blocked: ENCRYPTION is on") && !text.contains("--all"), "{text}");
         nodes[1] = node("n2", None);
         assert!(table(&nodes).contains("does not answer"));
         nodes[1] = node("n2", Some(Stage::None));

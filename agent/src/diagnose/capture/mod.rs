@@ -123,9 +123,13 @@ impl Captures {
         requester: Requester,
     ) -> Result<Packets, String> {
         let mut all = lock(&self.0);
-        let capture = all.get_mut(&id).filter(|capture| capture.requester == requester).ok_or_else(|| {
-            format!("the capture has ended: its agent has restarted, or nothing was read for {FETCH_TIMEOUT:?}")
-        })?;
+        let capture =
+            all.get_mut(&id).filter(|capture| capture.requester == requester).ok_or_else(|| {
+                format!(
+                    "the capture has ended: the node's agent restarted, or no packets were fetched \
+                 for {FETCH_TIMEOUT:?}"
+                )
+            })?;
         (capture.bytes, capture.last_fetch) = (0, Instant::now());
         let packets = std::mem::take(&mut capture.buffered);
         if last {
@@ -205,18 +209,18 @@ pub(super) async fn begin(
 ) -> Result<bool, String> {
     let CaptureSpec { id, ends, port } = spec;
     if ends.len() > 2 || ends.iter().any(|(_, peers)| peers.len() > 2) {
-        return Err("a capture has at most two ends, with two addresses each".to_owned());
+        return Err("a capture supports at most two endpoints, with two addresses each".to_owned());
     }
     let own = |(end, (pod, peers))| Some((end, locate::host_veth(app, pod)?, peers));
     let ends: Vec<(usize, String, Vec<IpAddr>)> =
         ends.into_iter().enumerate().filter_map(own).collect();
     if ends.is_empty() {
-        return Err("the pod is not there any more".to_owned());
+        return Err("the pod no longer exists".to_owned());
     }
     let (all, (started_tx, started_rx)) =
         (Arc::clone(&app.health.diagnostics.captures.0), oneshot::channel());
     if lock(&all).contains_key(&id) {
-        return Err("this capture runs already".to_owned());
+        return Err("this capture is already running".to_owned());
     }
     tap::spawn(app, move || {
         let mut started_tx = Some(started_tx);
@@ -252,7 +256,7 @@ pub(super) async fn begin(
         .await
         .map_err(|error| error.to_string())?
         .map_err(|why| tap::rejection_message(&why))?;
-    tracing::info!("packets of a pod are being captured, for a command on {requester}");
+    tracing::info!("capturing a pod's packets for a command on {requester}");
     Ok(requester == Requester::ThisNode)
 }
 
@@ -281,6 +285,9 @@ mod tests {
         assert!(captures.fetch(7, true, Requester::Node(NodeId([1; 16]))).is_err());
         let Packets { packets, lost } = captures.fetch(7, true, Requester::ThisNode).unwrap();
         assert_eq!((packets.len(), lost, packets[0].end, packets[0].sent), (18, 87, 1, true));
-        assert!(captures.fetch(7, false, Requester::ThisNode).is_err(), "that was the last");
+        assert!(
+            captures.fetch(7, false, Requester::ThisNode).is_err(),
+            "the previous fetch stopped the capture"
+        );
     }
 }

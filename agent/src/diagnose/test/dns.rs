@@ -18,8 +18,9 @@ pub(crate) fn encode_query(name: &str) -> Result<Vec<u8>, String> {
         let plain = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
         let length = u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length));
         let length = length.filter(|_| plain && name.len() <= 253);
-        bytes
-            .push(length.ok_or("a DNS name is expected, as kubernetes.default.svc.cluster.local")?);
+        bytes.push(
+            length.ok_or("a DNS name is expected, such as kubernetes.default.svc.cluster.local")?,
+        );
         bytes.extend(label.as_bytes());
     }
     // Type A, class IN. A name that has only an IPv6 address also gets a NOERROR response.
@@ -37,10 +38,10 @@ pub(in crate::diagnose) fn parse_response(
     let failed = |why: &str| Outcome::Failed(why.to_owned());
     (flags & 0x80 != 0).then(|| match code & 0x0f {
         0 => Outcome::Open(rtt_us),
-        2 => failed("the server answers SERVFAIL"),
+        2 => failed("the server returned SERVFAIL"),
         3 => failed("the server does not know the name (NXDOMAIN)"),
-        5 => failed("the server answers REFUSED"),
-        other => failed(&format!("the server answers with code {other}")),
+        5 => failed("the server returned REFUSED"),
+        other => failed(&format!("the server returned response code {other}")),
     })
 }
 

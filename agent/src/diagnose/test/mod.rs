@@ -128,7 +128,7 @@ pub(super) async fn begin(app: &App, run: u64) -> Result<Participant, String> {
     let own: Vec<IpAddr> = Family::ALL.into_iter().filter_map(of).collect();
     if own.is_empty() {
         return Err(
-            "it has no address in the pod network yet: `agent status` there says why".into()
+            "it has no overlay address yet: run `agent status` on that node to see why".into()
         );
     }
     let ports = app.health.diagnostics.tests.begin(run, &own)?;
@@ -196,11 +196,12 @@ impl Plan {
             || self.peers.len().max(self.tcp.len()) > 2 * MAX_NODES + MAX_EXTERNAL_TARGETS + 1
         {
             return Err(format!(
-                "a test has at most {MAX_NODES} nodes and {MAX_EXTERNAL_TARGETS} other addresses"
+                "a test supports at most {MAX_NODES} nodes and {MAX_EXTERNAL_TARGETS} other \
+                 addresses"
             ));
         }
         if let Some((stray, _)) = self.peers.iter().find(|(at, _)| !in_pod_cidr(at.ip())) {
-            return Err(format!("{stray} is not in the pod network, as this node knows it"));
+            return Err(format!("{stray} is not in the pod CIDR known to this node"));
         }
         targets().find_map(|to| connect::forbidden_reason(*to)).map_or(Ok(()), Err)
     }
@@ -239,6 +240,6 @@ mod tests {
         assert!(check(tcp("192.0.2.1:80", 10)).unwrap_err().contains("at most"));
         assert!(check(tcp("127.0.0.1:80", 1)).unwrap_err().contains("loopback"));
         let stray = Plan { peers: vec![(at("192.0.2.1:53"), 1450)], ..Plan::default() };
-        assert!(check(stray).unwrap_err().contains("not in the pod network"));
+        assert!(check(stray).unwrap_err().contains("not in the pod CIDR"));
     }
 }

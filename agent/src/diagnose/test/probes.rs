@@ -141,10 +141,10 @@ impl Runs {
     pub(super) fn begin(&self, id: u64, own: &[IpAddr]) -> Result<Vec<SocketAddr>, String> {
         let mut runs = lock(&self.0);
         if runs.len() >= MAX_RUNS || runs.contains_key(&id) {
-            return Err(format!("it takes part in other tests: try again in {RUN_TIMEOUT:?}"));
+            return Err(format!("it is busy with other tests: try again in {RUN_TIMEOUT:?}"));
         }
         let open = |ip: &IpAddr| {
-            open_socket(*ip).map_err(|e| format!("it cannot open a port at {ip}: {e}"))
+            open_socket(*ip).map_err(|e| format!("it cannot open a UDP port on {ip}: {e}"))
         };
         let addresses = own.iter().cycle().take(own.len() * SOURCE_PORTS);
         let sockets = addresses.map(open).collect::<Result<Vec<_>, _>>()?;
@@ -165,7 +165,7 @@ impl Runs {
 
     pub(super) fn get(&self, id: u64) -> Result<Arc<Run>, String> {
         let run = lock(&self.0).get(&id).cloned();
-        run.ok_or_else(|| "its agent has restarted during the test, or given up waiting".to_owned())
+        run.ok_or_else(|| "its agent restarted during the test, or the test timed out".to_owned())
     }
 
     /// Closes the ports and returns the counts of received probes.

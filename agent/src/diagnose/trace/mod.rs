@@ -98,9 +98,9 @@ fn route_step(prefix: &str, to: IpAddr, lookup: &Result<RouteLookup, NetlinkErro
             "no pod has this address, or the node does not forward"
         }
         Err(why) if why.errno == EINVAL => {
-            "no node owns this address, or rp_filter refuses the sender"
+            "no node owns this address, or rp_filter rejects the source address"
         }
-        Err(_) => "`agent status` there may say why",
+        Err(_) => "run `agent status` on that node for a possible cause",
     };
     let error = lookup.as_ref().err().map(ToString::to_string).unwrap_or_default();
     Step::new("route", false, format!("{prefix}no route to {to} ({error}): {why}"))
@@ -146,7 +146,7 @@ async fn policy_step(app: &App, flow: Flow, direction: &str) -> Step {
             let notes = if side.allowed { &[][..] } else { &explanation.notes };
             step(side.allowed, [&lines[..], notes].concat().join("; "))
         }
-        Err(why) => step(true, format!("{direction} is not judged: {why}")),
+        Err(why) => step(true, format!("{direction} could not be evaluated: {why}")),
     }
 }
 
@@ -156,7 +156,9 @@ async fn port_step(app: &App, flow: Flow) -> Step {
     let to = SocketAddr::new(flow.to, flow.port);
     let outcome = connect::try_tcp(&app.own_addresses(), to, connect::CONNECT_TIMEOUT).await;
     let message = match &outcome {
-        Outcome::Open(_) => format!("TCP {} is open: tried from its node, {outcome}", flow.port),
+        Outcome::Open(_) => {
+            format!("TCP {} is open: tested from the pod's node, {outcome}", flow.port)
+        }
         Outcome::Closed(_) => {
             format!(
                 "nothing listens at {to}: check the port, and that the server is not bound to loopback"
@@ -176,7 +178,7 @@ pub(super) async fn trace_hop(app: &App, flow: Flow) -> Result<Hop, String> {
     let is_own =
         app.own_addresses().contains(&flow.from) || app.dataplane.addresses().contains(&flow.from);
     let kernel = super::read_kernel(app, move || lookup_flow(flow, &devices, is_own)).await?;
-    let kernel = kernel.map_err(|why| format!("its kernel does not answer: {why}"))?;
+    let kernel = kernel.map_err(|why| format!("cannot query its kernel: {why}"))?;
 
     let mut hop = Hop::default();
     if let Some(link) = &kernel.from {
@@ -186,8 +188,10 @@ pub(super) async fn trace_hop(app: &App, flow: Flow) -> Result<Hop, String> {
     let Ok(lookup) = &kernel.route else { return Ok(hop) };
     if let Some(link) = &kernel.to {
         if lookup.device != link.name {
-            let message =
-                format!("it leads to {}, but the pod is behind {}", lookup.device, link.name);
+            let message = format!(
+                "the route leads to {}, but the pod is behind {}",
+                lookup.device, link.name
+            );
             hop.steps.push(Step::new("route", false, message));
         }
         hop.steps.extend([policy_step(app, flow, "ingress").await, device_step(link)]);
@@ -209,7 +213,8 @@ pub(super) async fn trace_hop(app: &App, flow: Flow) -> Result<Hop, String> {
         (hop.next, hop.leaves_overlay) = (next.map(|node| view.name_of(node)), !in_pod_cidr);
         if in_pod_cidr && next.is_none() {
             let message = format!(
-                "it leaves by {}, and not for another node: this route is not weft's",
+                "the packet leaves through {} instead of going to another node: this route was \
+                 not installed by weft",
                 lookup.device
             );
             hop.steps.push(Step::new("route", false, message));

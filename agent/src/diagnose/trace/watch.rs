@@ -136,7 +136,8 @@ pub(in crate::diagnose) fn events_to_steps(events: &[Event], own: &str, flow: Fl
         None => seen(
             false,
             format!(
-                "a packet {passes} and goes no further: a route, rp_filter or iptables-legacy ends it"
+                "a packet {passes} and goes no further: a route, rp_filter or iptables-legacy \
+                 drops it"
             ),
         ),
     });

@@ -31,7 +31,7 @@ const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// Returns a condition if the API server has been unreachable for the whole grace period.
 pub(crate) fn api_server_down(kube: &Kube) -> Option<Condition> {
     kube.outage_duration().filter(|downtime| *downtime >= OUTAGE_GRACE_PERIOD)?;
-    let why = kube.status(None).last_error.unwrap_or_else(|| "no answer yet".to_owned());
+    let why = kube.status(None).last_error.unwrap_or_else(|| "no response yet".to_owned());
     Some(outage_condition(kube.server(), &why))
 }
 
@@ -42,12 +42,12 @@ fn outage_condition(server: &str, why: &str) -> Condition {
         if hint.is_some() { Health::Degraded } else { Health::Ok },
         Reason::KubernetesAway,
         format!(
-            "the API server {server} does not answer ({why}); pods run and start, nodes that were \
-             deleted are not noticed"
+            "the API server {server} does not answer ({why}); pods still run and start, but \
+             deleted Nodes are not detected"
         ),
         hint.unwrap_or(
-            "bring the API server back; if only this node does not reach it: check the way \
-                 there, or set KUBE_APISERVER to an address that works without kube-proxy",
+            "restore the API server; if only this node cannot reach it, check the network \
+                 path, or set KUBE_APISERVER to an address that works without kube-proxy",
         )
         .to_owned(),
     )
@@ -70,7 +70,7 @@ pub(crate) fn access_denied(kube: &Kube) -> Option<Condition> {
         Health::Degraded,
         Reason::KubernetesDenied,
         format!(
-            "the API server does not let this agent {} ({first}: {why})",
+            "the API server does not allow this agent to {} ({first}: {why})",
             permissions.join(", ")
         ),
         format!("apply the RBAC rules of deploy/daemonset.yaml; missing: {}", rules.join("; ")),
@@ -106,12 +106,13 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
         KubeError::Unavailable(why) | KubeError::ConnectFailed(why) => Condition::new(
             Health::Broken,
             Reason::KubernetesAway,
-            format!("this first start waits for the API server {server} ({what}): {why}"),
+            format!("the first start is waiting for the API server {server} ({what}): {why}"),
             hint_for_error(why)
                 .unwrap_or(
-                    "see that the API server runs; if that is the address of a service, this node \
-                     needs a default route and kube-proxy (`kubectl -n kube-system get pod -o wide -l \
-                     k8s-app=kube-proxy`); or set KUBE_APISERVER to the API server's own address",
+                    "check that the API server is running; if this is a Service address, this \
+                     node needs a default route and kube-proxy (`kubectl -n kube-system get pod \
+                     -o wide -l k8s-app=kube-proxy`); or set KUBE_APISERVER to the API server's \
+                     own address",
                 )
                 .to_owned(),
         ),
@@ -119,7 +120,7 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
             Health::Broken,
             Reason::KubernetesUnusable,
             format!("{what}: {other}"),
-            "the message says what to correct",
+            "correct the problem named in the message",
         ),
     }
 }
@@ -143,8 +144,8 @@ pub(crate) fn api_server_overlap(servers: &[SocketAddr], ranges: &[IpNet]) -> Op
         Health::Broken,
         Reason::RangeOverlap,
         format!(
-            "the pod network {range} contains the address {server} of the API server, which this \
-             node could not reach any more"
+            "the pod CIDR {range} contains the address {server} of the API server, which would \
+             become unreachable from this node"
         ),
         "choose an IPALLOC_RANGE that no host uses, the same on every node",
     ))
@@ -160,9 +161,10 @@ pub(crate) fn range_overlap(error: &anyhow::Error) -> Condition {
         Health::Broken,
         Reason::RangeOverlap,
         format!("{error:#}"),
-        "if that is of flannel, Canal or Weave Net, and its pods are to keep running: TAKEOVER=wait says how. If another \
-         pod network has left it behind (cni0, flannel.1, weave): reboot this node, as its pods must \
-         start anew; the start goes on by itself once nothing is in the way",
+        "if this belongs to flannel, Canal or Weave Net and its pods must keep running: \
+         TAKEOVER=wait shows how to migrate. If it is left over from a previous CNI plugin \
+         (cni0, flannel.1, weave): reboot this node, because its pods must be recreated; startup \
+         continues automatically once the overlap is gone",
     )
 }
 
@@ -196,7 +198,8 @@ pub(crate) fn host_paths_missing(config: &Config, mountinfo: &str) -> Option<Con
             if cni { Health::Broken } else { Health::Degraded },
             Reason::HostPathMissing,
             format!(
-                "not mounted from the host: {}; the runtime does not see it, or it is lost with the pod",
+                "not mounted from the host: {}; the container runtime cannot see it, or it is \
+                 lost when the pod is deleted",
                 descriptions.join(", ")
             ),
             "mount these directories as hostPath volumes, as deploy/daemonset.yaml does",
@@ -211,13 +214,15 @@ pub(crate) fn cluster_unreachable(kube: &Kube, record: &Record, port: u16) -> Co
         Health::Broken,
         Reason::ClusterSilent,
         format!(
-            "ConfigMap {place} says that {} founded a cluster, but no member of it answers (tried: {})",
+            "ConfigMap {place} records that {} bootstrapped a cluster, but none of its members \
+             responds (tried: {})",
             record.bootstrapper,
             if record.contacts.is_empty() { "-".to_owned() } else { record.contacts.join(" ") }
         ),
         format!(
-            "start the agents of its members, and open UDP {port}; only if their STATE_DIRs are all lost: \
-             `kubectl -n {} delete configmap {OBJECT_NAME}`, then a new cluster is founded",
+            "start the agents on its members, and open UDP {port}; only if all of their \
+             STATE_DIRs are lost: `kubectl -n {} delete configmap {OBJECT_NAME}`, which \
+             bootstraps a new cluster",
             kube.namespace()
         ),
     )
@@ -235,7 +240,8 @@ pub(crate) fn duplicate_node_ip(
         Health::Broken,
         Reason::PeerIsSelf,
         format!(
-            "{bootstrapper}, which founded the cluster, has the same InternalIP as this node: {address}"
+            "{bootstrapper}, which bootstrapped the cluster, has the same InternalIP as this \
+             node: {address}"
         ),
         "set the kubelet's --node-ip on each node to an address that no other node has",
     ))
@@ -247,12 +253,12 @@ pub(crate) fn record_missing(kube: &Kube, cluster: ClusterId) -> Condition {
         Health::Broken,
         Reason::ClusterUnrecorded,
         format!(
-            "ConfigMap {}/{OBJECT_NAME} is not there, but Nodes name cluster {cluster}: waiting for a member to \
-             restore the record",
+            "ConfigMap {}/{OBJECT_NAME} does not exist, but Nodes are annotated with cluster \
+             {cluster}: waiting for a member to restore it",
             kube.namespace()
         ),
-        "start the agents of its members; if that cluster is gone for good: `kubectl annotate node --all \
-         weft.io/cluster-`",
+        "start the agents on its members; if that cluster is permanently gone: `kubectl annotate \
+         node --all weft.io/cluster-`",
     )
 }
 
@@ -266,10 +272,11 @@ pub(crate) fn cluster_mismatch(kube: &Kube, mine: ClusterId, theirs: ClusterId) 
             kube.namespace()
         ),
         format!(
-            "if the record is right: `kubectl drain {node} --ignore-daemonsets --delete-emptydir-data`, \
-             then `kubectl annotate --overwrite node {node} {JOIN}={theirs}`, and its agent joins that \
-             cluster; at the end `kubectl uncordon {node}`; if it is a remnant: {}, then \
-             `kubectl -n {} delete configmap {OBJECT_NAME}`, and members restore it",
+            "if the ConfigMap is correct: `kubectl drain {node} --ignore-daemonsets \
+             --delete-emptydir-data`, then `kubectl annotate --overwrite node {node} \
+             {JOIN}={theirs}`, which makes the agent join that cluster, and finally `kubectl \
+             uncordon {node}`; if it is stale: {}, then `kubectl -n {} delete configmap \
+             {OBJECT_NAME}`, and the members recreate it",
             stay_command(mine),
             kube.namespace(),
             node = kube.node_name(),
@@ -290,13 +297,14 @@ pub(crate) fn kubernetes_changed(kube: &Kube, mine: ClusterId) -> Condition {
         Health::Degraded,
         Reason::ClusterDiffers,
         format!(
-            "{} is the API server of another Kubernetes than before, without a record of cluster {mine}: \
-             this node stays a member of it",
+            "the API server {} now belongs to a different Kubernetes cluster, which has no \
+             record of cluster {mine}: this node stays a member of {mine}",
             kube.server()
         ),
         format!(
-            "see where that address leads, and whether etcd began anew, or was restored; if this cluster \
-             is to go on there: {}; if not, restart the agent, and it joins the cluster that is there",
+            "check where that address leads, and whether etcd was reset or restored; to keep \
+             this cluster there: {}; otherwise restart the agent, and it joins the cluster that \
+             is there",
             stay_command(mine)
         ),
     )
@@ -304,7 +312,10 @@ pub(crate) fn kubernetes_changed(kube: &Kube, mine: ClusterId) -> Condition {
 
 /// Describes the cluster to join, which may not exist yet.
 pub(crate) fn describe_target(theirs: Option<ClusterId>) -> String {
-    theirs.map_or_else(|| "that of this Kubernetes".to_owned(), |theirs| theirs.to_string())
+    theirs.map_or_else(
+        || "the one in this Kubernetes cluster".to_owned(),
+        |theirs| theirs.to_string(),
+    )
 }
 
 /// Returns the condition for a node that must join the cluster in this Kubernetes, but started pods
@@ -318,14 +329,15 @@ pub(crate) fn leases_block_move(
         Health::Broken,
         Reason::ClusterDiffers,
         format!(
-            "this node has {} of cluster {mine}, and is to join {}: new pods wait until it has",
+            "this node has {} of cluster {mine}, but must join {}: new pods wait until it has \
+             joined",
             pluralize(leases, "lease"),
             describe_target(theirs)
         ),
         format!(
-            "delete the pods that `agent ps` lists on this node; its agent then joins by itself. If this \
-             machine has not moved, see which API server answers; if that was only restored: {}, and it \
-             stays what it is",
+            "delete the pods that `agent ps` lists on this node; its agent then joins \
+             automatically. If this machine has not moved, check which API server responds; if \
+             that server was only restored from a backup: {}, and the node stays in its cluster",
             stay_command(mine)
         ),
     )
@@ -368,7 +380,7 @@ pub(crate) fn eviction_blocked(name: &str, why: &str) -> Condition {
         Health::Degraded,
         Reason::NodeGone,
         format!("the Node of {name} is gone, but it keeps its blocks: {why}"),
-        format!("if that machine is off for good: `agent rmpeer {name} --force`"),
+        format!("if that machine is permanently off: `agent rmpeer {name} --force`"),
     )
 }
 
@@ -378,9 +390,12 @@ pub(crate) fn node_gone(names: &[String]) -> Option<Condition> {
         Condition::new(
             Health::Degraded,
             Reason::NodeGone,
-            format!("the Node of {} is gone, but its agent is alive: it keeps its blocks", names.join(", ")),
-            "restart its kubelet to bring the Node back; if the machine is to go, stop its agent: it is then \
-             removed by itself",
+            format!(
+                "the Node of {} is gone, but its agent is alive: it keeps its blocks",
+                names.join(", ")
+            ),
+            "restart its kubelet to recreate the Node; to decommission the machine, stop its \
+             agent, and it is then removed automatically",
         )
     })
 }
@@ -427,12 +442,15 @@ mod tests {
         let all_found =
             |node_ips: &[IpAddr], used: &[IpAddr]| addresses_changed(node_ips, node_ips, used);
         assert!(all_found(&[b], &[a]) && all_found(&[b], &[]));
-        assert!(all_found(&[a, a6], &[a]), "it has come after the agent");
+        assert!(all_found(&[a, a6], &[a]), "added after the agent started");
         assert!(all_found(&[a6, a], &[a, a6]));
         assert!(!all_found(&[a], &[a, a6]), "it may come back");
-        assert!(!addresses_changed(&[a6, a], &[a], &[a6, a]), "so may the first");
-        assert!(!addresses_changed(&[b], &[], &[a]), "none is of this machine");
-        assert!(!addresses_changed(&[b, a], &[a], &[a]), "only one ever was");
+        assert!(
+            !addresses_changed(&[a6, a], &[a], &[a6, a]),
+            "the primary address may come back too"
+        );
+        assert!(!addresses_changed(&[b], &[], &[a]), "none is on this machine");
+        assert!(!addresses_changed(&[b, a], &[a], &[a]), "only one was ever on this machine");
     }
 
     #[test]

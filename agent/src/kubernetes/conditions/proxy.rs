@@ -60,8 +60,8 @@ pub(crate) fn added_cidr_mismatch(
     let hint = cidr_mismatch(pods, &[range])?.hint;
     let expected = format_ranges(pods);
     Some(format!(
-        "kube-proxy expects pods in {expected} (clusterCIDR), not in {range}, which could not be taken \
-         back: first {hint}"
+        "kube-proxy expects pods in {expected} (clusterCIDR), not in {range}, and an added range \
+         cannot be removed: first {hint}"
     ))
 }
 
@@ -81,7 +81,7 @@ fn check_cluster_cidr(pods: &[IpNet], ranges: &[IpNet]) -> Option<Misconfigurati
     })?;
     Some(Misconfiguration {
         why: format!(
-            "expects pods in {} (clusterCIDR), and the pod network is {range}",
+            "expects pods in {} (clusterCIDR), but the pod CIDR is {range}",
             format_ranges(pods)
         ),
         change: format!("clusterCIDR to {COVERING_RANGE}"),
@@ -89,7 +89,7 @@ fn check_cluster_cidr(pods: &[IpNet], ranges: &[IpNet]) -> Option<Misconfigurati
 }
 
 /// Used instead of a literal value when ranges may have been added, or will be.
-const COVERING_RANGE: &str = "a range that holds the whole pod network";
+const COVERING_RANGE: &str = "a range that contains all pod CIDRs";
 
 fn describe_cause(cause: &MasqueradeCause, ranges: &[IpNet]) -> Misconfiguration {
     let by_range = || {
@@ -112,14 +112,15 @@ fn describe_cause(cause: &MasqueradeCause, ranges: &[IpNet]) -> Misconfiguration
             by_range(),
         ),
         MasqueradeCause::Bridge => (
-            "expects pods behind a bridge (detectLocalMode BridgeInterface), where weft has none"
+            "expects pods behind a bridge (detectLocalMode BridgeInterface), but weft has no \
+             bridge"
                 .to_owned(),
             by_range(),
         ),
         MasqueradeCause::Prefix(prefix) => (
             format!(
-                "expects pods at interfaces named {prefix}… (interfaceNamePrefix), and weft's are named \
-                 {VETH_PREFIX}…"
+                "expects pods on interfaces named {prefix}… (interfaceNamePrefix), but weft's \
+                 are named {VETH_PREFIX}…"
             ),
             format!("interfaceNamePrefix (under detectLocal) to {VETH_PREFIX}"),
         ),
@@ -142,8 +143,8 @@ fn condition(problems: &[Misconfiguration]) -> Condition {
         Health::Degraded,
         Reason::ClusterCidr,
         format!(
-            "kube-proxy {}: pods reach services with their node's address, and network policy refuses \
-             them",
+            "kube-proxy {}: pod traffic to Services is masqueraded to the node's address, so \
+             network policy denies it",
             join(|problem| &problem.why, ", and ")
         ),
         format!(
@@ -186,7 +187,11 @@ mod tests {
         );
         assert_eq!((when_adding("10.40.0.0/16"), when_adding("fd00:10::/48")), (None, None));
         let outside = nets("10.128.0.0/16");
-        assert_eq!(added_cidr_mismatch(&pods, &outside, outside[0]), None, "it was so before");
+        assert_eq!(
+            added_cidr_mismatch(&pods, &outside, outside[0]),
+            None,
+            "the mismatch already existed"
+        );
         let overlap = || cluster_ip_overlap(Some("10.43.0.1"), &nets("10.32.0.0/12")).unwrap();
         assert!(
             with_cluster_cidr_hint(overlap(), &nets("10.42.0.0/16")).hint.contains("10.42.0.0/16")
@@ -200,7 +205,7 @@ mod tests {
         let ranges = nets(&["10.32.0.0/12", "fd00:10::/48"]);
         let told = |pods: &[&str], hiding: &[MasqueradeCause]| {
             let told = Settings { cluster_cidrs: nets(pods), masquerade_causes: hiding.to_vec() };
-            assert_eq!(pods_masqueraded(&told, &[]), None, "there is no pod network");
+            assert_eq!(pods_masqueraded(&told, &[]), None, "there is no pod CIDR");
             pods_masqueraded(&told, &ranges)
         };
         assert_eq!(told(&["10.0.0.0/8"], &[]), None);

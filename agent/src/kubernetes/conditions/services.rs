@@ -11,8 +11,8 @@ pub(crate) fn cluster_ip_overlap(host: Option<&str>, ranges: &[IpNet]) -> Option
     let service: IpAddr = host?.parse().ok()?;
     let range = ranges.iter().find(|range| range.contains(&service))?;
     Some(overlap_condition(format!(
-        "the pod network {range} contains the address {service} of the API server's service: pods \
-         and services would share addresses"
+        "the pod CIDR {range} contains the address {service} of the API server's Service: pods \
+         and Services would share addresses"
     )))
 }
 
@@ -20,7 +20,7 @@ pub(crate) fn cluster_ip_overlap(host: Option<&str>, ranges: &[IpNet]) -> Option
 pub(crate) fn service_cidr_overlap(services: &[IpNet], ranges: &[IpNet]) -> Option<Condition> {
     let (range, service) = find_overlap(services, ranges)?;
     Some(overlap_condition(format!(
-        "the pod network {range} overlaps {service}, which the cluster's services use"
+        "the pod CIDR {range} overlaps {service}, which the cluster's services use"
     )))
 }
 
@@ -39,16 +39,15 @@ pub(crate) fn running_cluster_overlap(
         find_overlap(services, ranges).map(|(_, service)| service).filter(|net| !is_default(net));
     let hint = match added {
         Some(service) => format!(
-            "`kubectl get servicecidrs` tells which one has {service}: `kubectl delete servicecidr NAME`, \
-             and make the services anew that have addresses of it: it goes with the last of them"
+            "`kubectl get servicecidrs` shows which one has {service}: `kubectl delete \
+             servicecidr NAME`, then recreate the Services that have addresses from it; the \
+             deletion completes when the last of them is gone"
         ),
         // Kubernetes recreates the default ServiceCIDR, and its own Service is in it.
-        None => {
-            "if the API server's --service-cluster-ip-range was changed, put it back; else the pod \
-                 network is what must change: remove weft from all nodes, and install it with an \
-                 IPALLOC_RANGE outside the services' range"
-                .to_owned()
-        }
+        None => "if the API server's --service-cluster-ip-range was changed, revert it; otherwise \
+             the pod CIDR must change: remove weft from all nodes, and reinstall it with an \
+             IPALLOC_RANGE outside the service CIDR"
+            .to_owned(),
     };
     Some(Condition { hint, ..found })
 }
@@ -65,7 +64,7 @@ fn overlap_condition(message: String) -> Condition {
         Health::Broken,
         Reason::ServiceOverlap,
         message,
-        "choose an IPALLOC_RANGE outside the cluster's service range, the same on every node",
+        "choose an IPALLOC_RANGE outside the cluster's service CIDR, the same on every node",
     )
 }
 
@@ -85,13 +84,14 @@ pub(crate) fn service_family_mismatch(
         Health::Broken,
         Reason::ServiceFamily,
         format!(
-            "the cluster's services have {family} addresses, as {service}, and the pod network {} has \
-             none: pods reach no service, and so no DNS",
+            "the cluster's Services have {family} addresses, such as {service}, but the pod CIDR \
+             {} has none: pods cannot reach any Service, including DNS",
             format_ranges(ranges)
         ),
         format!(
-            "for a new cluster, set an IPALLOC_RANGE with {family}, the same on every node; where pods \
-             run already, `agent grow` adds an {family} range, and pods that start later have both"
+            "for a new cluster, set an IPALLOC_RANGE with {family}, the same on every node; if \
+             pods are already running, `agent grow` adds an {family} range, and pods that start \
+             later get both families"
         ),
     ))
 }

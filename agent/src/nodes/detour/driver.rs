@@ -250,7 +250,7 @@ async fn store(app: &App, mut changes: watch::Receiver<Detours>) {
     while changes.changed().await.is_ok() {
         let (detours, dir) = (changes.borrow_and_update().clone(), app.config.state_dir.clone());
         if let Ok(Err(error)) = machine::blocking(move || detours.store(&dir)).await {
-            tracing::warn!("detours are not stored, so a restart would interrupt them: {error}");
+            tracing::warn!("cannot save detours, so a restart would interrupt them: {error}");
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
@@ -277,9 +277,9 @@ impl App {
             let peer = view.name_of(*node);
             match detours.via(*node).map(|relay| view.name_of(relay)) {
                 Some(via) => {
-                    tracing::warn!(%peer, %via, "its tunnel loses packets: they take a detour");
+                    tracing::warn!(%peer, %via, "the direct tunnel to this peer loses packets; taking a detour");
                 }
-                None => tracing::info!(%peer, "its packets go through the direct tunnel again"),
+                None => tracing::info!(%peer, "traffic to this peer uses the direct tunnel again"),
             }
         }
         self.probe_soon(changed.into_iter());

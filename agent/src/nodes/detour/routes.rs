@@ -33,7 +33,7 @@ pub(crate) struct Detours(BTreeMap<NodeId, Detour>);
 impl Detours {
     /// Loads the detours of a previous agent run.
     pub(crate) fn open(state_dir: &Path) -> Self {
-        files::read_json_or_none(&state_dir.join(DETOURS_FILE), "detours are found anew")
+        files::read_json_or_none(&state_dir.join(DETOURS_FILE), "rediscovering detours")
             .unwrap_or_default()
     }
 
@@ -112,7 +112,8 @@ impl Detours {
             message.push_str(&format!(". Only the direction from {from} to {to} is blocked"));
         }
         let hint = format!(
-            "nothing is urgent, and packets return to it by themselves. To mend it, {}",
+            "not urgent: traffic returns to the direct tunnel automatically once it works. To \
+             fix it, {}",
             hint()
         );
         Some(Condition::new(Health::Ok, Reason::Detour, message, hint))

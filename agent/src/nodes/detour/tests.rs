@@ -237,7 +237,7 @@ fn a_tunnel_with_30_percent_loss_is_bypassed_within_three_seconds() {
     };
     let mut times: Vec<_> = (0..1000).map(run).collect();
     times.sort();
-    println!("median {:?}, 99 in 100 {:?}, longest {:?}", times[500], times[989], times[999]);
+    println!("median {:?}, p99 {:?}, max {:?}", times[500], times[989], times[999]);
     assert!(times[989] <= secs(3) && times[999] < secs(6));
 }
 
@@ -245,7 +245,7 @@ fn a_tunnel_with_30_percent_loss_is_bypassed_within_three_seconds() {
 fn two_hundred_nodes_survive_the_loss_of_20_percent_of_their_tunnels() {
     let mut world = World::new(200, 1);
     let before = world.rate(secs(2));
-    assert!(before <= World::new(10, 1).rate(secs(2)), "{before}: more than among ten");
+    assert!(before <= World::new(10, 1).rate(secs(2)), "{before}: more than with ten nodes");
     for (a, b) in (0..200).flat_map(|a| (0..a).map(move |b| (a, b))) {
         if world.rng.random_bool(0.2) {
             world.break_both(a, b, Fault::Cut);
@@ -260,7 +260,7 @@ fn two_hundred_nodes_survive_the_loss_of_20_percent_of_their_tunnels() {
     world.run(secs(2));
     world.changes = 0;
     let after = world.rate(secs(5));
-    println!("probes of a node in a second: {before:.1} before, {after:.1} after");
+    println!("probes per node and second: {before:.1} before, {after:.1} after");
     assert!(after <= before, "{after}");
     assert_eq!((world.changes, world.detours()), (0, world.faults.len()));
     let busiest = |node: &Paths| {

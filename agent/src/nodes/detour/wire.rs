@@ -163,7 +163,11 @@ mod tests {
             let bytes = message.encode();
             assert_eq!(Message::decode(&bytes), Some(message));
             assert!((0..bytes.len()).all(|end| Message::decode(&bytes[..end]).is_none()));
-            assert_eq!(Packet::decode(&bytes), None, "the version before takes it for no probe");
+            assert_eq!(
+                Packet::decode(&bytes),
+                None,
+                "the previous release must not parse it as a probe"
+            );
         }
         assert_eq!(Message::decode(&Packet::Request(1).encode(64)), None);
     }

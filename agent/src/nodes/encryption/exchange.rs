@@ -315,8 +315,9 @@ impl KeyExchange {
                 Err(e) => {
                     if !std::mem::replace(&mut failed, true) {
                         tracing::warn!(
-                            "cannot write {KEYS_FILE} to STATE_DIR: {e}; unless that is mended, this \
-                             node encrypts after a restart only once others have told it their keys"
+                            "cannot write {KEYS_FILE} to STATE_DIR: {e}; until this is fixed, \
+                             after a restart this node cannot encrypt before it has received the \
+                             other nodes' keys"
                         );
                     }
                 }

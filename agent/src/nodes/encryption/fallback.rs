@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(
             table.start_pause(secs(700), PEER, 1, secs(1 << 32)),
             MAX_PAUSE_DURATION,
-            "whatever a peer says"
+            "capped, whatever the peer requests"
         );
     }
 

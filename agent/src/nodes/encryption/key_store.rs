@@ -36,7 +36,7 @@ impl KeyStore {
     pub(crate) fn open(state_dir: &Path) -> Self {
         let path = state_dir.join(KEYS_FILE);
         let known: Option<Vec<TunnelKey>> =
-            files::read_json_or_none(&path, "the other nodes are asked for their keys");
+            files::read_json_or_none(&path, "requesting the keys from the other nodes");
         let mut store = Self { path, ..Self::default() };
         for statement in known.unwrap_or_default() {
             store.try_insert(statement, |_| true);
@@ -153,7 +153,7 @@ mod tests {
         let [node, outsider] = identities();
         let mut store = KeyStore::default();
         let is_allowed = |id: NodeId| id == node.node();
-        assert!(!store.try_insert(signed(&outsider, 5, 1), is_allowed), "no member");
+        assert!(!store.try_insert(signed(&outsider, 5, 1), is_allowed), "not a member");
         assert!(store.try_insert(signed(&node, 5, 2), is_allowed));
         assert!(!store.try_insert(signed(&node, 5, 2), is_allowed), "known");
         assert!(

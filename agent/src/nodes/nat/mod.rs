@@ -104,7 +104,8 @@ async fn detect(app: &App) {
             Some(true) => {
                 if reached_by.is_empty() {
                     let seen_at = link.observed.ip();
-                    tracing::info!(%seen_at, "this node is seen elsewhere, but reached at its own address");
+                    tracing::info!(%seen_at, "peers see this node at a translated address, but can reach it at its \
+                         own address");
                 }
                 reached_by.insert(link.node);
             }
@@ -113,7 +114,7 @@ async fn detect(app: &App) {
                 let address = virtual_address(&app.me.0);
                 app.mesh.update_record(Box::new(move |record| record.underlay.push(address)));
                 let (seen_at, by) = (link.observed.ip(), app.mesh.view().name_of(link.node));
-                tracing::info!(%seen_at, %by, %address, "this node is behind NAT, and takes a virtual address");
+                tracing::info!(%seen_at, %by, %address, "this node is behind NAT; using a virtual address");
                 return;
             }
             None => {}

@@ -96,9 +96,12 @@ pub(crate) fn condition(peers: &[(String, u16)], own: u16, healthy: usize) -> Op
         Health::Degraded,
         Reason::DataPath,
         format!(
-            "VXLAN_PORT differs, so no packet gets to other nodes' pods: {names}, this node {own}"
+            "VXLAN_PORT differs, so pods on these nodes are unreachable: {names}, this node {own}"
         ),
-        format!("{hint}; while it is being changed on all nodes, this ends with the last one"),
+        format!(
+            "{hint}; during a cluster-wide change of the port, this clears once the last node is \
+             updated"
+        ),
     ))
 }
 

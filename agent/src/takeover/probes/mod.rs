@@ -74,7 +74,7 @@ impl Service for ProbeService {
             require_key(mesh)?;
             let TakeoverProbe { json } = frame.decode()?;
             let request = serde_json::from_slice(&json)
-                .map_err(|_| failure(Failure::UNKNOWN_KIND, "this probe is not known here"))?;
+                .map_err(|_| failure(Failure::UNKNOWN_KIND, "unknown probe type"))?;
             let json = match request {
                 Request::SendDatagrams { nonce, size } => serde_json::to_vec(
                     &tunnel_port::send(agent.settings(), mesh, from, nonce, size).await,

@@ -68,10 +68,10 @@ fn request(method: &str, path: &str) -> Result<Vec<u8>> {
     };
     let response =
         send().with_context(|| format!("Weave Net's agent does not answer at {API_ADDRESS}"))?;
-    let (code, body) = parse(&response).context("what answers is not Weave Net's agent")?;
+    let (code, body) = parse(&response).context("the response is not from Weave Net's agent")?;
     if !(200..300).contains(&code) {
         let message = String::from_utf8_lossy(body);
-        bail!("Weave Net's agent refuses {method} {path}: {code} {}", message.trim());
+        bail!("Weave Net's agent rejected {method} {path}: {code} {}", message.trim());
     }
     Ok(body.to_vec())
 }

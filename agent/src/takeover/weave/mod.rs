@@ -55,7 +55,7 @@ pub(super) fn examine(config: &Config, plan: &mut Plan) {
         Ok(report) => report,
         Err(error) => {
             return add_obstacle(format!(
-                "{error:#}; it has to run until all nodes have changed over"
+                "{error:#}; it must keep running until all nodes have migrated"
             ));
         }
     };
@@ -66,9 +66,7 @@ pub(super) fn examine(config: &Config, plan: &mut Plan) {
         }
     }
     if config.direct_routing {
-        add_obstacle(
-            "DIRECT_ROUTING is on: turn it on when all nodes have changed over".to_owned(),
-        );
+        add_obstacle("DIRECT_ROUTING is on: turn it off until all nodes have migrated".to_owned());
     }
     if report.router.encryption && config.encryption != EncryptionMode::Require {
         add_obstacle(
@@ -79,12 +77,12 @@ pub(super) fn examine(config: &Config, plan: &mut Plan) {
     }
     if !device_names().is_ok_and(|names| names.contains(BRIDGE_VETH)) {
         add_obstacle(format!(
-            "its bridge has no {BRIDGE_VETH}, so it is not wired in a way that weft knows"
+            "Weave Net's bridge has no {BRIDGE_VETH}, which is not a setup that weft supports"
         ));
     }
     let range = config.ranges.iter().find(|range| range.contains(&gateway.addr()));
     let (Some(range), true) = (range, report.ipam.is_some()) else {
-        return add_obstacle("Weave Net gives out no addresses of IPALLOC_RANGE".to_owned());
+        return add_obstacle("Weave Net does not allocate addresses from IPALLOC_RANGE".to_owned());
     };
     let pods = plan.pods.iter().flat_map(|pod| pod.alias.addresses.iter().copied());
     let used = pods.chain([gateway.addr()]).filter_map(ipv4);
@@ -93,8 +91,8 @@ pub(super) fn examine(config: &Config, plan: &mut Plan) {
         Err(shared) => {
             let shared: Vec<IpNet> = shared.into_iter().map(IpNet::from).collect();
             plan.obstacles.push(format!(
-                "weft gives a block of addresses to one node, and in Weave Net this one shares {} with \
-                 others: {REPLACE_HINT}",
+                "weft assigns each address block to a single node, but in Weave Net this node \
+                 shares {} with other nodes: {REPLACE_HINT}",
                 format_ranges(&shared)
             ));
         }
@@ -129,8 +127,8 @@ pub(super) fn is_agent_running(config: &Config) -> bool {
 
 fn port_conflict(variable: &str) -> String {
     format!(
-        "{variable} is a port of Weave Net, which goes on running until all nodes have changed over: \
-         docs/moving-in.md has free ones"
+        "{variable} is a port of Weave Net, which keeps running until all nodes have migrated: \
+         docs/moving-in.md lists free ones"
     )
 }
 

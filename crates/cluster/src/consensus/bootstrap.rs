@@ -174,15 +174,16 @@ pub(crate) fn check_seat_claim(
     holder: impl Fn(RaftId) -> Option<NodeId>,
 ) -> Result<(), String> {
     let Some(seat) = claims else {
-        return Err("it is not known yet which founding seat you claim".to_owned());
+        return Err("the bootstrap seat that it claims is not known yet".to_owned());
     };
     if seat == mine {
-        return Err(format!("founding seat {} is this node's own", seat.short()));
+        return Err(format!("bootstrap seat {} belongs to this node", seat.short()));
     }
     match holder(seat) {
         None => Ok(()),
         Some(holder) => Err(format!(
-            "founding seat {} belongs to node {}: who lost its disk joins once the cluster is founded",
+            "bootstrap seat {} belongs to node {}: a node that lost its disk can join once the \
+             cluster is bootstrapped",
             seat.short(),
             holder.short()
         )),
@@ -211,9 +212,9 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
     }
     if let Some(seen_member) = seen_member {
         return Step::Wait(WaitReason::new(
-            format!("{seen_member} belongs to a cluster that has not let this node in yet"),
-            "wait a few seconds: this node joins it by itself; if it stays so, `agent status \
-             connections` says why connections are refused",
+            format!("{seen_member} belongs to a cluster that has not admitted this node yet"),
+            "wait a few seconds: this node joins automatically; if it does not, `agent status \
+             connections` shows why connections are rejected",
         ));
     }
     let missing = |counted: &dyn Fn(&RaftId) -> bool| -> Vec<&str> {
@@ -225,7 +226,8 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
     let Some(mine) = plan.own_seat else {
         if plan.members.is_empty() {
             return Step::Wait(WaitReason::without_hint(
-                "no cluster found yet; this node does not found one (observer): waiting for a member that knows it",
+                "no cluster found yet; this node is an observer and does not bootstrap one: \
+                 waiting for a member of a cluster",
             ));
         }
         let claims = |seat: &RaftId| responses.iter().any(|a| a.state.raft_id == Some(*seat));
@@ -236,7 +238,7 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
         return Step::Wait(match reason {
             Some(reason) => reason,
             None if missing.is_empty() => {
-                WaitReason::without_hint("waiting for the founders to form the cluster")
+                WaitReason::without_hint("waiting for the bootstrap nodes to form the cluster")
             }
             None => round.explain_missing(plan.seats.len(), &missing, None),
         });
@@ -258,10 +260,14 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
         if !missing.is_empty() || !grace_expired {
             let all = wait_reasons::format_names(missing.iter().copied());
             return Step::Wait(WaitReason::new(
-                format!("{} has begun a founding without this node (missing: {all})", started.name),
                 format!(
-                    "wait: once it is complete, this node joins by itself. If it does not complete, all \
-                     founders have to answer: start the agents of {all}"
+                    "{} has started a bootstrap without this node (missing: {all})",
+                    started.name
+                ),
+                format!(
+                    "wait: this node joins automatically once the bootstrap completes. If it \
+                     does not complete, all bootstrap nodes must respond: start the agents of \
+                     {all}"
                 ),
             ));
         }

@@ -68,7 +68,7 @@ fn unlisted_own_address_is_an_error() {
 fn bootstrap_needs_a_majority_and_lists_missing_nodes() {
     let me = plan(&["a", "b", "c"], "a");
     let Step::Wait(reason) = step(&me, &[], true) else { panic!() };
-    assert_eq!(reason.why, "1 of 3 founders reached, 2 are needed; missing b, c");
+    assert_eq!(reason.why, "1 of 3 bootstrap nodes reached, 2 are needed; missing b, c");
     let b = response(&plan(&["a", "b", "c"], "b"), 2);
     assert!(matches!(step(&me, std::slice::from_ref(&b), true), Step::Initialize { .. }));
     assert!(matches!(step(&me, &[b], false), Step::Wait(_)));
@@ -184,7 +184,7 @@ fn concurrent_initialization_excludes_no_node_forever() {
     // While one member is missing, the others cannot know which nodes it has counted.
     for at in 1..4 {
         let Step::Wait(reason) = model.round(at, |to| to != at % 3 + 1) else { panic!() };
-        assert!(reason.why.contains("has begun a founding without this node"), "{reason:?}");
+        assert!(reason.why.contains("has started a bootstrap without this node"), "{reason:?}");
         let missing = ["b", "c", "d"][at % 3];
         assert!(reason.why.ends_with(&format!("(missing: {missing})")), "{reason:?}");
     }
@@ -323,10 +323,10 @@ fn node_missing_from_the_list_is_reported() {
     // Of the three addresses, only the first is listed correctly.
     let nodes = ["192.0.2.3", "192.0.2.1"];
     let reason = first_wait_reason(&list, &nodes, &lost);
-    assert!(reason.why.contains("does not name this node (192.0.2.3)"), "{reason:?}");
-    assert!(reason.hint.unwrap().starts_with("write 192.0.2.3 into KUBE_PEERS"));
+    assert!(reason.why.contains("does not list this node (192.0.2.3)"), "{reason:?}");
+    assert!(reason.hint.unwrap().starts_with("add 192.0.2.3 to KUBE_PEERS"));
     let reason = first_wait_reason(&list, &["192.0.2.1", "192.0.2.3"], &lost);
-    assert!(reason.why.contains("this node does not name n2 (192.0.2.3)"), "{reason:?}");
+    assert!(reason.why.contains("this node does not list n2 (192.0.2.3)"), "{reason:?}");
     let reason = first_wait_reason(&list, &["192.0.2.2", "192.0.2.3"], &lost);
     assert!(reason.why.contains("(192.0.2.2)") && reason.why.contains("(192.0.2.3)"), "{reason:?}");
     // If every node omits only itself, the lists end up identical.

@@ -155,9 +155,7 @@ async fn wait_for_bootstrap(core: Arc<Core>) {
 }
 
 fn query_failure(e: &FrameError) -> WaitReason {
-    WaitReason::without_hint(format!(
-        "the other members cannot be asked whether there is a cluster: {e}"
-    ))
+    WaitReason::without_hint(format!("cannot query the other members for an existing cluster: {e}"))
 }
 
 impl Core {
@@ -255,7 +253,7 @@ impl Core {
             let view = self.net.view();
             let claims = view.members.get(&from).and_then(|m| m.record.raft_id);
             if let Err(why) = check_seat_claim(mine, claims, |seat| self.voting.seats.get(seat)) {
-                tracing::debug!(node = %view.name_of(from), "left out of the founding: {why}");
+                tracing::debug!(node = %view.name_of(from), "excluded from the bootstrap: {why}");
                 raft_id = None;
             }
         }
@@ -279,8 +277,8 @@ fn explain_rejection(why: &Rejection) -> WaitReason {
             )
         }
         Rejection::NameTaken { name, .. } => format!(
-            "set another NODE_NAME on one of the two machines that are called {name}, and restart \
-             its agent; if the other one is gone, wait: this node takes its place by itself"
+            "set a different NODE_NAME on one of the two machines named {name}, and restart its \
+             agent; if the other machine is gone, wait: this node replaces it automatically"
         ),
         _ => return WaitReason::without_hint(why.to_string()),
     };
@@ -326,17 +324,19 @@ pub(crate) async fn join(core: Arc<Core>) {
             }
         }
         tracing::warn!(
-            "this node was removed from the cluster: its blocks are gone, pods with addresses of them must restart; joining as a new member"
+            "this node was removed from the cluster: it has lost its blocks, and pods with \
+             addresses from them must restart; joining as a new member"
         );
         let quarantine = Duration::from_millis(core.replication.replica.ledger().quarantine_ms());
         let delay = evictions.next_delay(since.elapsed(), quarantine);
         if !delay.is_zero() {
             core.set_join_wait(Some(WaitReason::new(
                 format!(
-                    "this node was removed from the cluster again: it joins within {} min, or when its agent is restarted",
+                    "this node was removed from the cluster again: it rejoins within {} min, or \
+                     when its agent is restarted",
                     delay.as_secs().div_ceil(60).max(1)
                 ),
-                "if the node is to go, stop its agent; if not, wait, or restart the agent",
+                "if the node should leave, stop its agent; otherwise wait, or restart the agent",
             )));
             tokio::select! {
                 () = core.stopped() => return,
@@ -372,7 +372,7 @@ async fn join_once(core: &Arc<Core>) -> bool {
                 Duration::from_secs(5)
             }
             Ok((_, other)) => {
-                let why = format!("unexpected answer to Join: {other:?}");
+                let why = format!("unexpected response to Join: {other:?}");
                 core.set_join_wait(Some(WaitReason::without_hint(why)));
                 request = None;
                 Duration::from_secs(5)
@@ -402,6 +402,6 @@ mod tests {
         let all = all.map(|for_| evictions.next_delay(for_, quarantine).as_secs());
         assert_eq!(all, [0, 60, 300, 300, 0, 60]);
         let delay = evictions.next_delay(soon, quarantine / 10);
-        assert_eq!(delay.as_secs(), 30, "it is back before others get its addresses");
+        assert_eq!(delay.as_secs(), 30, "the node must rejoin before its addresses are reassigned");
     }
 }

@@ -148,11 +148,11 @@ impl Core {
             // The previous leader had already bootstrapped the ledger.
             Ok((_, Outcome::Rejected(Rejection::AlreadyBootstrapped { .. }))) => {}
             Ok((_, Outcome::Rejected(why))) => {
-                let why = format!("no cluster can be founded: {why}");
+                let why = format!("cannot bootstrap the cluster: {why}");
                 self.set_bootstrap_wait(Some(WaitReason::new(why, "correct IPALLOC_RANGE")));
             }
-            Ok((at, _)) => tracing::info!(position = at, "cluster founded"),
-            Err(why) => tracing::debug!("founding entry: {why}"),
+            Ok((at, _)) => tracing::info!(position = at, "cluster bootstrapped"),
+            Err(why) => tracing::debug!("bootstrap entry not committed: {why}"),
         }
     }
 
@@ -249,7 +249,7 @@ impl Core {
     ) {
         let times = log_sampler.add(1, Instant::now().into_std());
         if let Some(times) = times {
-            tracing::info!(times, ?change, "voters change");
+            tracing::info!(times, ?change, "changing Raft membership");
         }
         let view = self.net.view();
         let work = async {

@@ -10,7 +10,10 @@ use weft_proto::wire::v1::Failure;
 pub enum StoreError {
     /// The file exists but is corrupt.
     #[error(
-        "the consensus store {path} is damaged ({why}); nothing was changed. Move the whole state directory away: the node then joins as a new one, and its old blocks come free after `agent rmpeer`. Do not put back an older copy: the node would forget what it has confirmed",
+        "the consensus store {path} is damaged ({why}); nothing was changed. Move the whole \
+         state directory away: the node then joins as a new node, and `agent rmpeer` releases \
+         its old blocks. Do not restore an older copy: the node would lose votes and log entries \
+         that it has acknowledged",
         path = .path.display()
     )]
     Damaged {
@@ -33,7 +36,8 @@ pub enum StoreError {
         why: String,
     },
     /// The file belongs to a different node identity.
-    #[error("the consensus store {path} belongs to node {stored}, this is node {me}: the state directory was mixed with another one; give every node its own", path = .path.display())]
+    #[error("the consensus store {path} belongs to node {stored}, but this is node {me}: the state \
+         directory contains files of another node; give every node its own directory", path = .path.display())]
     OtherNode {
         /// Path of the store.
         path: PathBuf,
@@ -51,7 +55,7 @@ pub enum ConsensusError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The list of bootstrap members is invalid.
-    #[error("founding members: {0}")]
+    #[error("invalid bootstrap member list: {0}")]
     Bootstrap(String),
     /// openraft failed to start.
     #[error("the consensus engine did not start: {0}")]

@@ -180,9 +180,11 @@ impl ConsensusHandle {
     pub(crate) fn set_suspended(&self, suspended: bool) {
         let before = self.core.voting.suspended.swap(suspended, Ordering::Relaxed);
         if suspended && !before {
-            tracing::warn!("no part in decisions: another machine runs as this node");
+            tracing::warn!(
+                "suspending participation in consensus: another machine runs as this node"
+            );
         } else if before && !suspended {
-            tracing::info!("the others know this node: it takes part in decisions");
+            tracing::info!("peers have confirmed this node's identity: participating in consensus");
         }
     }
 
@@ -244,7 +246,7 @@ impl ConsensusHandle {
         stored.or_else(|| match self.core.running()?.metrics().running_state {
             // `Stopped` is a deliberate shutdown.
             Ok(()) | Err(openraft::error::Fatal::Stopped) => None,
-            Err(fatal) => Some(format!("the consensus engine has ended: {fatal}")),
+            Err(fatal) => Some(format!("the consensus engine has stopped: {fatal}")),
         })
     }
 

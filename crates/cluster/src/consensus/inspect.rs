@@ -71,7 +71,8 @@ impl ConsensusHandle {
             .map(|(id, at)| (short(*id), at.map(|at| at.index)))
             .collect();
         format!(
-            "seat {} {:?} term {} leader {:?} log {:?} applied {:?} voters {voters:?} of entry {:?}, matched {matched:?}, counts {} ledger {ledger}",
+            "seat {} {:?} term {} leader {:?} log {:?} applied {:?} voters {voters:?} of entry \
+             {:?}, matched {matched:?}, active {} ledger {ledger}",
             running.seated.raft_id.short(),
             m.state,
             m.current_term,

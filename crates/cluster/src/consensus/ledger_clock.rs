@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(removal.at_ms, 10_000);
         clock.mark_abandoned(removal);
         let after = clock.begin(1, false, &log.ledger, 19_000, at(9_000)).unwrap();
-        assert_eq!(after.at_ms, 10_000, "the clock stands");
+        assert_eq!(after.at_ms, 10_000, "the clock must not advance");
         log.apply(removal.at_ms, Op::Evict { node: node(1) });
         log.apply(after.at_ms, join(2));
         clock.observe(&log.ledger, at(9_500));
@@ -334,8 +334,16 @@ mod tests {
         let stamp = |clock: &mut LedgerClock, evicts, wall, now| {
             clock.begin(1, evicts, &log.ledger, wall, at(now)).map(|ticket| ticket.at_ms)
         };
-        assert_eq!(stamp(&mut clock, false, 20_000, 10_000), Some(10_500), "half of the rest");
-        assert_eq!(stamp(&mut clock, false, 20_500, 10_500), Some(20_500), "the rest is over");
+        assert_eq!(
+            stamp(&mut clock, false, 20_000, 10_000),
+            Some(10_500),
+            "halfway through the quarantine"
+        );
+        assert_eq!(
+            stamp(&mut clock, false, 20_500, 10_500),
+            Some(20_500),
+            "the quarantine is over"
+        );
         // A rejected eviction does not hold back the clock.
         let removal = clock.begin(1, true, &log.ledger, 20_600, at(10_600)).unwrap();
         clock.mark_rejected(removal);
@@ -361,6 +369,9 @@ mod tests {
         assert!(stamps.len() as u64 >= QUARANTINE_MS / 2, "{} removals", stamps.len());
         assert!(stamps.windows(2).all(|two| two[0] < two[1]));
         let ends = stamps[0] + QUARANTINE_MS;
-        assert!(stamps.iter().all(|at| *at < ends), "none ends another's rest");
+        assert!(
+            stamps.iter().all(|at| *at < ends),
+            "no eviction may end the quarantine of another"
+        );
     }
 }

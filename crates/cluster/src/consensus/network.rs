@@ -113,13 +113,13 @@ impl SeatClient {
     {
         let Network { net, seats, replica, seated, suspended } = &self.network;
         if suspended.load(Ordering::Relaxed) {
-            return Err(undelivered("another machine may sit in this seat"));
+            return Err(undelivered("another machine may hold this seat"));
         }
         if is_recovery_jump(reach.map(|id| id.index), replica.head().index) {
-            return Err(undelivered("left behind by a recovery elsewhere"));
+            return Err(undelivered("superseded by a recovery on another node"));
         }
         let Some(node) = seats.resolve(self.target, &self.seat, &net.view()) else {
-            return Err(undelivered(format!("nobody is known in seat {}", self.seat)));
+            return Err(undelivered(format!("no node is known to hold seat {}", self.seat)));
         };
         let body = encode(request).map_err(|e| undelivered(e.to_string()))?;
         let message = Raft {

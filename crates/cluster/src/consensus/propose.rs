@@ -55,7 +55,7 @@ impl Core {
                     }
                     // A recovery may have dropped the entry if no survivor had it. Send the same
                     // request to the current leader.
-                    last = Some("the cluster was recovered meanwhile".to_owned());
+                    last = Some("the cluster was recovered in the meantime".to_owned());
                 }
                 Err(why) => last = Some(why),
             }
@@ -151,10 +151,14 @@ impl Core {
     ) -> Result<(u64, Outcome), String> {
         let deadline = Instant::now() + timeout;
         if !running.wait_until_applied(timeout).await {
-            return Err(format!("the new leader knew not all that is decided within {timeout:?}"));
+            return Err(format!(
+                "the new leader did not apply all committed entries within {timeout:?}"
+            ));
         }
         if !running.wait_for_capacity(deadline).await {
-            return Err("no majority answers, and enough waits for one already".to_owned());
+            return Err(
+                "no majority responds, and too many entries are already uncommitted".to_owned()
+            );
         }
         let op = self.resolve_replace(op);
         let evicts = matches!(op, Op::Evict { .. } | Op::Join { replace: true, .. });
@@ -179,7 +183,8 @@ impl Core {
             wall_ms,
             Instant::now(),
         );
-        let ticket = ticket.ok_or("too many nodes were removed at once: others rest first")?;
+        let ticket = ticket
+            .ok_or("too many nodes were removed at once: an earlier quarantine must end first")?;
         let in_flight = InFlightWrite { core: self, ticket };
         let command = Command { request, at_ms: ticket.at_ms, op };
         let write = running.engine.client_write(Proposal(command));
@@ -196,7 +201,7 @@ impl Core {
                 in_flight.mark_committed();
                 match done.data.0 {
                     Some(outcome) => Ok((position(Some(&done.log_id)), outcome)),
-                    None => Err("the log gave no outcome".to_owned()),
+                    None => Err("the log entry produced no outcome".to_owned()),
                 }
             }
         }
@@ -216,7 +221,9 @@ impl Core {
                 return Ok((now.head().index, outcome));
             }
             if !matches!(tokio::time::timeout_at(deadline, ledger.changed()).await, Ok(Ok(()))) {
-                return Err("it is written, and no majority has answered yet".to_owned());
+                return Err(
+                    "the entry is in the log, but no majority has acknowledged it yet".to_owned()
+                );
             }
         }
     }
@@ -293,11 +300,13 @@ impl Core {
             let name = self.net.view().name_of(from);
             let times = lock(&self.proposals.impersonation_log).add(1, Instant::now().into_std());
             if let Some(times) = times {
-                tracing::warn!(times, %from, "refused: {name} proposes in the name of another node");
+                tracing::warn!(times, %from, "rejected a proposal that {name} made on behalf of another node");
             }
             return Err(failure(
                 Failure::BAD_REQUEST,
-                format!("{name} proposes in the name of another node; a node asks for itself only"),
+                format!(
+                    "{name} proposed on behalf of another node; a node may only propose for itself"
+                ),
             ));
         }
         if self.is_leader(&running) {
@@ -308,7 +317,7 @@ impl Core {
                 .map_err(|why| no_leader(self.no_quorum(Some(why)).to_string()));
         }
         if message.hops >= MAX_HOPS {
-            return Err(no_leader("passed on too often; the leader is changing".to_owned()));
+            return Err(no_leader("forwarded too many times; the leader is changing".to_owned()));
         }
         // The leader accepts forwarded proposals only from current seat holders, not from former
         // ones.
@@ -357,8 +366,8 @@ fn explain_no_quorum(voters: Vec<VoterStatus>, last: Option<String>) -> String {
     }
     // Either an election is in progress, or most voters have slow or full disks.
     format!(
-        "all voters answer, but decide nothing; if it stays so, look for SlowDisk and StoreFailed in \
-         `agent status` on {}",
+        "all voters are reachable, but nothing is being committed; if this persists, look for \
+         SlowDisk and StoreFailed in `agent status` on {}",
         names(living)
     )
 }
@@ -451,7 +460,7 @@ mod tests {
         written.add(request(1), 7, start);
         written.add(request(1), 7, late - Duration::from_secs(1));
         assert!(written.has(&request(1), 7, start) && !written.has(&request(2), 7, start));
-        assert!(!written.has(&request(1), 8, start), "another leader may have cut it off");
+        assert!(!written.has(&request(1), 8, start), "another leader may have truncated it");
         assert!(!written.has(&request(1), 7, late));
         written.add(request(2), 8, late);
         assert_eq!(written.0.len(), 1);
@@ -478,8 +487,8 @@ mod tests {
             ]
         };
         assert!(ops(me).into_iter().all(|op| allowed(me, op)));
-        assert!(!ops(other).into_iter().any(|op| allowed(me, op)), "blocks of another");
-        assert!(!ops(me).into_iter().any(|op| allowed(other, op)), "requests of another");
+        assert!(!ops(other).into_iter().any(|op| allowed(me, op)), "another node's blocks");
+        assert!(!ops(me).into_iter().any(|op| allowed(other, op)), "another node's request IDs");
         assert!(allowed(me, Op::Evict { node: other }) && allowed(me, Op::Grow { range: prefix }));
         let (cluster, ranges) = (weft_proto::id::ClusterId([7; 16]), vec![prefix]);
         assert!(!allowed(me, Op::Bootstrap { cluster, ranges, quarantine_ms: 1 }));

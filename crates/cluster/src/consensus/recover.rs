@@ -38,17 +38,17 @@ pub enum RecoverError {
     Healthy(String),
     /// A majority of the voters is reachable and only lacks a leader at the moment.
     #[error(
-        "most voters can be reached ({0}): they elect a leader within seconds; if they are not to \
-         count any more, stop their agents first"
+        "a majority of the voters is reachable ({0}) and will elect a leader within seconds; to \
+         recover without them, stop their agents first"
     )]
     Majority(String),
     /// This node is not a voter. Gossip reports enough live voters, but they did not commit its
     /// test proposal.
     #[error(
-        "this node has no vote and goes by what the mesh says: that {voters} vote, and reach each \
-         other. Asked now, they decided nothing ({why}). They know whether there is a quorum: run \
-         `agent recover` on one of them; if their ledgers are lost and they are not to count any \
-         more, stop their agents first"
+        "this node is not a voter and relies on mesh gossip, which reports that {voters} are \
+         voters and can reach each other. They did not commit a test proposal ({why}). Only they \
+         know whether there is a quorum: run `agent recover` on one of them; if their ledgers \
+         are lost and you want to recover without them, stop their agents first"
     )]
     QuorumUnknown {
         /// Names of the voters that are believed to be alive.
@@ -58,20 +58,21 @@ pub enum RecoverError {
     },
     /// Another machine may be running as this node.
     #[error(
-        "another machine runs as this node, with a copy of its state directory, or nobody has been \
-         asked yet (that takes three seconds after a start): recover on another survivor, or settle \
-         first which of the two is to be this node (`agent status`)"
+        "another machine runs as this node with a copy of its state directory, or the peers have \
+         not been checked yet (that takes three seconds after startup): recover on another \
+         survivor, or first decide which of the two machines is this node (`agent status`)"
     )]
     DuplicateIdentity,
     /// This node has no ledger to recover from.
     #[error(
-        "this node knows no ledger: recover from a node that was a member, or let the cluster be founded as usual"
+        "this node has no ledger: recover from a node that was a member, or let the cluster \
+         bootstrap as usual"
     )]
     NoLedger,
     /// Another survivor recovered the cluster first.
     #[error(
-        "the cluster was recovered on another node, and this one follows it from now on; if it still \
-         has no quorum in half a minute, ask again"
+        "the cluster was recovered on another node, which this node now follows; if there is \
+         still no quorum after 30 seconds, try again"
     )]
     RecoveredElsewhere,
     /// The store or the engine failed.
@@ -163,7 +164,7 @@ impl Core {
             .await
             .map_err(|e| ConsensusError::Engine(e.to_string()))?;
         self.launch(seated).await?;
-        tracing::warn!(position = end, "re-founded from this node's ledger");
+        tracing::warn!(position = end, "recovered the cluster from this node's ledger");
         Ok(end)
     }
 
@@ -186,7 +187,7 @@ impl Core {
                 Ok(after) if after.index > before.index => {}
                 Ok(_) => return,
                 Err(why) => {
-                    tracing::warn!(node = %view.name_of(node), "recovery could not ask: {why}");
+                    tracing::warn!(node = %view.name_of(node), "recovery could not pull the ledger: {why}");
                     return;
                 }
             }

@@ -31,7 +31,7 @@ const MAX_DELTA_ENTRIES: usize = 256;
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ApplyError {
     /// The entries belong to another cluster.
-    #[error("ledger entries of cluster {theirs} offered, this node is in cluster {ours}")]
+    #[error("received ledger entries of cluster {theirs}, but this node is in cluster {ours}")]
     OtherCluster {
         /// This node's cluster ID.
         ours: String,
@@ -39,7 +39,7 @@ pub(crate) enum ApplyError {
         theirs: String,
     },
     /// There is a gap between this replica and the entries.
-    #[error("ledger entries from position {first} offered, this replica is at {at}")]
+    #[error("received ledger entries starting at position {first}, but this replica is at {at}")]
     Gap {
         /// Position of the first received entry.
         first: u64,
@@ -47,7 +47,7 @@ pub(crate) enum ApplyError {
         at: u64,
     },
     /// The entries are inconsistent.
-    #[error("ledger entries do not fit together: {0}")]
+    #[error("inconsistent ledger entries: {0}")]
     Inconsistent(String),
     /// The disk failed.
     #[error(transparent)]
@@ -162,7 +162,7 @@ impl Replica {
         if self.rejected.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(
                 from = %from, cluster = %format_cluster(head.cluster), ours = %format_cluster(self.head().cluster),
-                "a member of another cluster talks to this node; its ledger is refused"
+                "a member of another cluster contacted this node; rejecting its ledger"
             );
         }
     }
@@ -257,7 +257,7 @@ impl Replica {
         }
         if delta.cluster.is_none() || delta.first == 0 {
             return Err(self.count_rejection(ApplyError::Inconsistent(
-                "entries without a cluster".to_owned(),
+                "entries without a cluster ID".to_owned(),
             )));
         }
         self.apply_entries(delta.cluster, delta.first, delta.entries).await
@@ -272,7 +272,7 @@ impl Replica {
             .map_err(|e| self.count_rejection(ApplyError::Inconsistent(e.to_string())))?;
         if ledger.head() != snapshot.head || snapshot.head.cluster.is_none() {
             return Err(self.count_rejection(ApplyError::Inconsistent(
-                "a snapshot with another head".to_owned(),
+                "the snapshot does not match its head".to_owned(),
             )));
         }
         self.apply_snapshot(ledger, snapshot.state).await

@@ -53,7 +53,7 @@ impl Service for ConsensusService {
                 }
                 kind => Err(failure(
                     Failure::UNKNOWN_KIND,
-                    format!("kind {kind} is not a request of consensus"),
+                    format!("kind {kind} is not a consensus request"),
                 )),
             }
         })
@@ -63,7 +63,7 @@ impl Service for ConsensusService {
 impl Core {
     async fn on_raft(self: &Arc<Self>, from: NodeId, message: &Raft) -> Result<RaftReply, Failure> {
         if self.is_suspended() {
-            let why = "another machine may sit in this seat: neither votes before that is known";
+            let why = "another machine may hold this seat: neither votes until that is resolved";
             return Err(failure(Failure::NO_LEADER, why));
         }
         let running = match self.running() {
@@ -91,7 +91,8 @@ impl Core {
             return Err(failure(
                 Failure::CLUSTER,
                 format!(
-                    "founding members differ: this node takes part in founding {}, the message is of {}; set the same KUBE_PEERS on every node",
+                    "bootstrap member lists differ: this node takes part in bootstrap {}, but \
+                     the message belongs to {}; set the same KUBE_PEERS on every node",
                     seated.bootstrap_id.short(),
                     message.bootstrap_id.short()
                 ),
@@ -100,7 +101,10 @@ impl Core {
         if seated.raft_id != message.to {
             return Err(failure(
                 Failure::BAD_REQUEST,
-                format!("seat {} is not here, this is seat {}", message.to, seated.raft_id),
+                format!(
+                    "the message is for seat {}, but this node holds seat {}",
+                    message.to, seated.raft_id
+                ),
             ));
         }
         self.voting
@@ -131,7 +135,7 @@ impl Core {
     ) -> Result<Arc<RunningEngine>, Failure> {
         let not_yet = |why: &str| Err(failure(Failure::NO_LEADER, why));
         if message.to != seat_of_node(self.net.me()) {
-            return not_yet("this node has not taken part in the founding (yet)");
+            return not_yet("this node has not taken part in the bootstrap (yet)");
         }
         if !self.is_or_was_member(from) {
             return not_yet("this node does not know the cluster of the sender yet");

@@ -135,7 +135,7 @@ impl Core {
         }
         let delta: LedgerDelta = response.decode().map_err(|e| text(&e))?;
         if !delta.entries.is_empty() && delta.first != after.index + 1 {
-            return Err(format!("asked for {}, got {}", after.index + 1, delta.first));
+            return Err(format!("requested position {}, got {}", after.index + 1, delta.first));
         }
         self.replication.replica.apply_delta(delta).await.map_err(|e| text(&e))
     }

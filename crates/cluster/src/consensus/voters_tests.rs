@@ -76,7 +76,7 @@ fn converge(s: &mut MembershipView, check: impl Fn(&MembershipView, &BTreeSet<Ra
             }
         }
     }
-    panic!("never comes to rest: {s:?}");
+    panic!("does not converge: {s:?}");
 }
 
 /// Returns the voters after convergence.

@@ -11,7 +11,7 @@ use super::bootstrap::{BootstrapPlan, PeerResponse, seat_of_address, truncate_me
 /// Maximum number of entries listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
 /// Common ending of the hints that tell the operator to correct the member list.
-const RESTART_HINT: &str = "the same list on every node, then restart the agents";
+const RESTART_HINT: &str = "use the same list on every node, then restart the agents";
 
 /// The reason for a wait, and the remedy if waiting alone is not enough.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,16 +97,17 @@ impl QueryRound<'_> {
         let are: Vec<String> =
             found.iter().map(|(entry, name)| format!("{entry} is {name}")).collect();
         let own = if host(first).parse::<IpAddr>().is_ok() {
-            "the address that it finds itself (NODE_IP, or that of the default route)"
+            "the address that it detects for itself (NODE_IP, or that of the default route)"
         } else {
-            "its NODE_NAME, or its address"
+            "its NODE_NAME or its address"
         };
         Some(WaitReason::new(
             format!(
-                "KUBE_PEERS names founders otherwise than they know themselves: {}",
+                "KUBE_PEERS lists bootstrap nodes by names or addresses that they do not use for \
+                 themselves: {}",
                 format_names(are.iter().map(String::as_str))
             ),
-            format!("write each founder into KUBE_PEERS by {own}, {RESTART_HINT}"),
+            format!("list each bootstrap node in KUBE_PEERS by {own}; {RESTART_HINT}"),
         ))
     }
 
@@ -120,9 +121,9 @@ impl QueryRound<'_> {
     ) -> WaitReason {
         let progress = match reached {
             Some((reached, need)) => {
-                format!("{reached} of {total} founders reached, {need} are needed")
+                format!("{reached} of {total} bootstrap nodes reached, {need} are needed")
             }
-            None => "waiting for the founders to form the cluster".to_owned(),
+            None => "waiting for the bootstrap nodes to form the cluster".to_owned(),
         };
         let reason = |entry: &&str| self.peer(entry)?.as_ref().err().map(String::as_str);
         let reasons: Vec<&str> = missing.iter().filter_map(reason).take(MAX_LISTED).collect();
@@ -135,14 +136,14 @@ impl QueryRound<'_> {
         let unknown: Vec<&str> = missing.iter().filter(is_unknown).copied().collect();
         let Some(first) = unknown.first() else {
             let hint = format!(
-                "start the agents of {all}, and let UDP pass between all nodes on the mesh's port \
+                "start the agents of {all}, and allow UDP between all nodes on the mesh port \
                  (MESH_PORT); or correct KUBE_PEERS, {RESTART_HINT}"
             );
             return WaitReason::new(why, hint);
         };
         let hint = format!(
-            "make {} known on every node, so that `getent hosts {}` finds it; or write the nodes' \
-             addresses into KUBE_PEERS, {RESTART_HINT}",
+            "make {} resolvable on every node, so that `getent hosts {}` succeeds; or put the \
+             nodes' addresses in KUBE_PEERS, {RESTART_HINT}",
             format_names(unknown.iter().copied()),
             host(first)
         );
@@ -161,13 +162,13 @@ pub(super) fn explain_list_mismatch(plan: &BootstrapPlan, other: &PeerResponse) 
     let mut explained = !both.is_empty();
     for entry in ours.difference(&theirs) {
         explained &= plan.own_entry.as_deref() == Some(entry);
-        unnamed.push((*entry, format!("{} does not name this node", other.name)));
+        unnamed.push((*entry, format!("{} does not list this node", other.name)));
     }
     let theirs_only: Vec<&str> = theirs.difference(&ours).copied().collect();
     for entry in &theirs_only {
         let itself = other.state.raft_id.is_none_or(|seat| seat == seat_of_address(entry));
         explained &= itself && theirs_only.len() == 1;
-        unnamed.push((entry, format!("this node does not name {}", other.name)));
+        unnamed.push((entry, format!("this node does not list {}", other.name)));
     }
     if explained && !unnamed.is_empty() {
         let words: Vec<String> = unnamed
@@ -176,15 +177,13 @@ pub(super) fn explain_list_mismatch(plan: &BootstrapPlan, other: &PeerResponse) 
             .collect();
         let add = format_names(unnamed.iter().map(|(entry, _)| *entry));
         return WaitReason::new(
-            format!("{}; both name {}", words.join(", and "), format_names(both)),
-            format!(
-                "write {add} into KUBE_PEERS, perhaps in place of a wrong entry, {RESTART_HINT}"
-            ),
+            format!("{}; both list {}", words.join(", and "), format_names(both)),
+            format!("add {add} to KUBE_PEERS, possibly in place of a wrong entry; {RESTART_HINT}"),
         );
     }
     WaitReason::new(
         format!(
-            "founding members differ: this node was given [{}], {} was given [{}]",
+            "bootstrap member lists differ: this node has [{}], {} has [{}]",
             truncate_members(&plan.members).join(", "),
             other.name,
             other.state.members.join(", ")
@@ -201,9 +200,10 @@ pub(super) fn explain_seat_conflict(
 ) -> WaitReason {
     let label = plan.seats.get(&seat).map_or("?", |s| s.label.as_str());
     WaitReason::new(
-        format!("two nodes claim the founding seat {label}: {} is one of them", other.name),
+        format!("two nodes claim the bootstrap seat {label}: {} is one of them", other.name),
         format!(
-            "find the other node that is {label}, and give it an address and a NODE_NAME of its own"
+            "find the other node that identifies itself as {label}, and give it its own address \
+             and NODE_NAME"
         ),
     )
 }

@@ -148,7 +148,7 @@ mod tests {
                 uptime: Duration::from_secs(*seconds),
                 timeout,
                 duplicate: inputs.contains("copied"),
-                admitted: inputs.contains("let in"),
+                admitted: inputs.contains("admitted"),
                 voters_responded: inputs.contains("voters"),
                 caught_up: inputs.contains("ledger"),
             });
@@ -161,39 +161,40 @@ mod tests {
     #[test]
     fn waits_for_peers_until_the_timeout() {
         let nobody = [(0, "", Verifying, true), (2, "", Verifying, true), (3, "", Open, false)];
-        let state = check("nobody is there", true, VERDICT_TIMEOUT, &nobody);
+        let state = check("no peer responds", true, VERDICT_TIMEOUT, &nobody);
         assert_eq!(state.poll_interval(), Some(IDLE_POLL_INTERVAL));
         let late = [
             (2, "", Verifying, true),
             (3, "", Waiting, false),
             (59, "", Waiting, false),
             (60, "", Open, false),
-            (100, "let in", CatchingUp, false),
-            (101, "let in, ledger", Open, false),
+            (100, "admitted", CatchingUp, false),
+            (101, "admitted, ledger", Open, false),
             (102, "", Open, false),
         ];
-        let state = check("its blocks may be others'", true, EXTENDED_VERDICT_TIMEOUT, &late);
+        let state =
+            check("its blocks may have been reassigned", true, EXTENDED_VERDICT_TIMEOUT, &late);
         assert_eq!(state.poll_interval(), None);
         let responsive = [
             (0, "", Verifying, true),
-            (1, "let in", CatchingUp, true),
-            (2, "let in, voters", CatchingUp, false),
-            (4, "let in, voters, ledger", Open, false),
+            (1, "admitted", CatchingUp, true),
+            (2, "admitted, voters", CatchingUp, false),
+            (4, "admitted, voters, ledger", Open, false),
         ];
-        check("others answer", true, VERDICT_TIMEOUT, &responsive);
+        check("peers respond", true, VERDICT_TIMEOUT, &responsive);
         let no_position = [
-            (1, "let in, voters", CatchingUp, false),
-            (10, "let in", CatchingUp, false),
-            (11, "let in", Open, false),
+            (1, "admitted, voters", CatchingUp, false),
+            (10, "admitted", CatchingUp, false),
+            (11, "admitted", Open, false),
         ];
-        check("nobody tells how far the ledger is", true, VERDICT_TIMEOUT, &no_position);
+        check("no peer reports a ledger position", true, VERDICT_TIMEOUT, &no_position);
         let cut_off = [
-            (1, "let in, voters", CatchingUp, false),
+            (1, "admitted, voters", CatchingUp, false),
             (2, "", Waiting, false),
-            (5, "let in", CatchingUp, false),
-            (6, "let in, ledger", Open, false),
+            (5, "admitted", CatchingUp, false),
+            (6, "admitted, ledger", Open, false),
         ];
-        check("it is cut off while it learns", true, VERDICT_TIMEOUT, &cut_off);
+        check("it is partitioned while catching up", true, VERDICT_TIMEOUT, &cut_off);
         check(
             "it is the only node",
             false,
@@ -207,9 +208,9 @@ mod tests {
         let steps = [
             (0, "copied, voters, ledger", Duplicate, true),
             (700, "copied", Duplicate, true),
-            (701, "let in, ledger", CatchingUp, false),
-            (702, "let in, ledger", Open, false),
-            (800, "copied, let in", Duplicate, true),
+            (701, "admitted, ledger", CatchingUp, false),
+            (702, "admitted, ledger", Open, false),
+            (800, "copied, admitted", Duplicate, true),
             (801, "", Open, false),
         ];
         for has_peers in [true, false] {

@@ -32,9 +32,9 @@ const FILE: &str = "copied.json";
 /// Delay between attempts to write the marker file.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The remedy for the operator, whichever of the two machines is the right one.
-pub const DUPLICATE_HINT: &str = "decide which machine is to be this node, and stop the other, or give that one \
-     its own NODE_NAME and an empty STATE_DIR. This one goes on by itself once the others let it \
-     in: they do when the other has been silent for QUARANTINE";
+pub const DUPLICATE_HINT: &str = "decide which machine should be this node, and either stop the other or give it its own \
+     NODE_NAME and an empty STATE_DIR. This machine resumes automatically once its peers admit \
+     it, which they do when the other has been unreachable for QUARANTINE";
 
 /// Loads the duplicate-identity verdict that an earlier run persisted.
 pub fn load_marker(state_dir: &Path) -> Option<DuplicateIdentity> {
@@ -94,8 +94,9 @@ impl MarkerState {
 /// Returns the error message for requests that are rejected because of a duplicate identity.
 fn rejection_message(node: &str, duplicate: &DuplicateIdentity) -> String {
     format!(
-        "node `{node}` gives out no addresses here: another machine runs with a copy of its state \
-         directory, and the pods of both would get the same ones. LogDedup by {}; {DUPLICATE_HINT}",
+        "node `{node}` allocates no addresses on this machine: another machine runs with a copy \
+         of its state directory, and the pods of both would get the same addresses. Reported by \
+         {}; {DUPLICATE_HINT}",
         duplicate.message
     )
 }
@@ -189,10 +190,13 @@ impl IdentityGuard {
             }
             match (before, admission.stage) {
                 (Stage::Verifying, Stage::Waiting) => {
-                    tracing::warn!("no other node answers yet: {VERIFYING_MESSAGE}");
+                    tracing::warn!("no other node has responded yet: {VERIFYING_MESSAGE}");
                 }
                 (_, Stage::Open) if before != Stage::Open && !inputs.admitted => {
-                    tracing::info!("no other node answers; going on from what this node owns");
+                    tracing::info!(
+                        "no other node responds; continuing with the blocks that this node last \
+                         owned"
+                    );
                 }
                 _ => {}
             }
@@ -224,7 +228,10 @@ impl IdentityGuard {
                 };
                 if let Some(why) = marker.record_write(by, result, Instant::now()) {
                     let path = self.state_dir.join(FILE);
-                    tracing::warn!("{}: {why}; a restart will not know of it", path.display());
+                    tracing::warn!(
+                        "{}: {why}; the duplicate-identity state will not survive a restart",
+                        path.display()
+                    );
                 }
                 due = marker.next_write(by, Instant::now());
             }
@@ -304,11 +311,11 @@ mod tests {
         let closed = || matches!(ipam.gate(), AllocationGate::Closed(_));
         until("the gate is closed", closed).await;
         mesh.0.send_replace(None);
-        until("it is let in", || !closed()).await;
+        until("it is readmitted", || !closed()).await;
         assert_eq!(
             ipam.gate(),
             AllocationGate::Verifying,
-            "what was said before it was kept out is old"
+            "the position reported before it was blocked is stale"
         );
         report_head();
         until("the gate is open", || ipam.gate() == AllocationGate::Open).await;
@@ -341,9 +348,10 @@ mod tests {
                 if waits { AllocationGate::Verifying } else { AllocationGate::Open }
             );
             tokio::time::sleep(EXTENDED_VERDICT_TIMEOUT).await;
-            assert_eq!(ipam.gate(), AllocationGate::Open, "perhaps nobody is there");
+            assert_eq!(ipam.gate(), AllocationGate::Open, "all peers may be down");
             mesh.1.store(true, Ordering::Relaxed);
-            until("it learns what it owns", || ipam.gate() == AllocationGate::Verifying).await;
+            until("it catches up with the ledger", || ipam.gate() == AllocationGate::Verifying)
+                .await;
             consensus.on_head(peer, ledger.head());
             until("the gate is open", || ipam.gate() == AllocationGate::Open).await;
         }
@@ -363,7 +371,7 @@ mod tests {
         guard.close(node.id);
         tokio::spawn(guard.run(|_| {}));
         let others = || consensus.other_voters().is_some_and(|others| !others.is_empty());
-        until("it knows them", others).await;
+        until("it knows the other voters", others).await;
         assert!(matches!(consensus.recover().await, Err(RecoverError::DuplicateIdentity)));
     }
 
@@ -384,7 +392,11 @@ mod tests {
         let later = start + Duration::from_secs(60);
         assert_eq!(marker.record_write(by, Ok(()), later), None);
         assert_eq!(marker.next_write(by, later), None);
-        assert_eq!(marker.next_write(None, later), Some(later), "it is over: the file has to go");
+        assert_eq!(
+            marker.next_write(None, later),
+            Some(later),
+            "the conflict is over, so the file must be removed"
+        );
     }
 
     #[test]
@@ -399,7 +411,7 @@ mod tests {
         save_marker(&dir, None).unwrap();
         assert_eq!(load_marker(&dir), None);
         std::fs::write(dir.join(FILE), "{").unwrap();
-        assert_eq!(load_marker(&dir), None, "spoilt: as if it had not been");
+        assert_eq!(load_marker(&dir), None, "a corrupt file counts as absent");
         let text = rejection_message("n1", &duplicate);
         for part in ["`n1`", "192.0.2.2", "NODE_NAME", "STATE_DIR"] {
             assert!(text.contains(part), "{text}");

@@ -54,9 +54,9 @@ pub fn commit_key(state_dir: &Path) -> Result<()> {
 fn move_aside(file: &Path, missing: &Path) -> Result<()> {
     let mut aside = file.as_os_str().to_owned();
     aside.push(format!(".lost-{}", now_ms()));
-    fs::rename(file, &aside).with_context(|| format!("cannot set {} aside", file.display()))?;
+    fs::rename(file, &aside).with_context(|| format!("cannot move {} aside", file.display()))?;
     tracing::warn!(
-        "{} is missing: this node starts anew under a new identity; {} was that of the old one, \
+        "{} is missing: this node starts with a new identity; {} belonged to the old identity \
          and is kept as {}",
         missing.display(),
         file.display(),
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(start(), first);
         fs::remove_file(&key).unwrap();
         let second = start();
-        assert!(second != first && !log.exists(), "a new node would not start from that log");
+        assert!(second != first && !log.exists(), "a new identity must not start from the old log");
         let kept = |name: &str| {
             let names = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
             names.filter(|found| found.to_str().unwrap().starts_with(name)).count()

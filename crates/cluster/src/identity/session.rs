@@ -12,7 +12,7 @@ use weft_host::machine::{self, now_ms};
 /// run, even if the clock was set back.
 pub fn session(state_dir: &Path) -> Result<u64> {
     let path = state_dir.join("session");
-    let last = files::read_json_or_none(&path, "this life is numbered by clock and ledger");
+    let last = files::read_json_or_none(&path, "this run is numbered by clock and ledger instead");
     let last: u64 = last.unwrap_or(0);
     // The random increment keeps two machines with the same state directory and no clock from
     // getting the same number.

@@ -62,7 +62,8 @@ impl Tombstone {
 
 /// The store could not be read or written.
 #[derive(Debug, thiserror::Error)]
-#[error("lease store {}: {what}: {source}; leases must be on disk before they are answered: free space on, or fix the rights of, its directory", .path.display())]
+#[error("lease store {}: {what}: {source}; leases must be written before they are granted: free \
+     space in its directory, or fix the directory's permissions", .path.display())]
 pub struct JournalError {
     path: PathBuf,
     what: &'static str,

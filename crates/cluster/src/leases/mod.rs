@@ -134,9 +134,8 @@ impl FamilyState {
 }
 
 /// Explains why requests wait at [`AllocationGate::Verifying`].
-pub const VERIFYING_MESSAGE: &str = "the other nodes are being asked whether this node still owns its \
-     addresses, and whether another machine runs as this one; if none answers, pods wait for a \
-     minute at most";
+pub const VERIFYING_MESSAGE: &str = "checking with the other nodes whether this node still owns its addresses, and whether \
+     another machine runs as this node; if none responds, pods wait for at most one minute";
 
 /// Whether addresses may be allocated at all. They may not if another machine runs as this node,
 /// because it would allocate the same ones.
@@ -172,13 +171,13 @@ impl Leaving {
             Self::No => None,
             // Caused by `DELETE /peer`, or by a move to another cluster.
             Self::Yes => Some(
-                "this node has left its cluster, and gives out no addresses; `agent status` says \
-                 how it joins again",
+                "this node has left its cluster and allocates no addresses; `agent status` shows \
+                 how to rejoin",
             ),
             Self::Unsettled => Some(
                 "this node was leaving the cluster (DELETE /peer) when its agent restarted: \
-                 addresses wait until a majority of the voters has decided whether its blocks \
-                 are gone; `agent status` names voters that do not answer",
+                 allocation is blocked until a majority of the voters has decided whether it \
+                 keeps its blocks; `agent status` lists the voters that do not respond",
             ),
         }
     }
@@ -303,7 +302,7 @@ impl IpamService {
                 Ok(()) => true,
                 Err(held) => {
                     tracing::error!(lease = %key, %address, by = %held.by,
-                        "lease store names two holders of one address; the first keeps it");
+                        "lease store has two holders for one address; the first keeps it");
                     false
                 }
             });

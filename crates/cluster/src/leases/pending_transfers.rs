@@ -37,7 +37,7 @@ pub struct PendingTransfers {
 
 /// The file of pending transfers cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {source}; addresses promised to other nodes are kept there: {}", .path.display(), self.hint())]
+#[error("{}: {source}; this file records pending address transfers to other nodes: {}", .path.display(), self.hint())]
 pub struct TransferFileError {
     path: PathBuf,
     source: io::Error,
@@ -47,9 +47,9 @@ impl TransferFileError {
     fn hint(&self) -> &'static str {
         if self.source.kind() == io::ErrorKind::InvalidData {
             "if it cannot be restored, move it away and start the agent while the other nodes \
-             run: by then every promise is in the ledger or void"
+             are running: by then every transfer is either committed or void"
         } else {
-            "free space on, or fix the rights of, its directory"
+            "free space in its directory, or fix the directory's permissions"
         }
     }
 }

@@ -170,7 +170,7 @@ impl Supplier {
                 Outcome::Rejected(_) if is_retry => continue,
                 Outcome::Rejected(Rejection::Exhausted { .. }) => Ok(false),
                 Outcome::Rejected(refusal) => Err(refusal.to_string()),
-                other => Err(format!("unexpected answer of the ledger: {other:?}")),
+                other => Err(format!("unexpected response from the ledger: {other:?}")),
             };
         }
     }
@@ -291,12 +291,12 @@ impl Supplier {
         let mut reasons = Vec::new();
         for donor in rank_donors(candidates, MAX_DONORS) {
             if Instant::now() >= deadline {
-                reasons.push("the others were not asked for want of time".to_owned());
+                reasons.push("timed out before the remaining nodes were asked".to_owned());
                 break;
             }
             match self.request_donation(donor.node, family).await {
                 Ok(prefix) => {
-                    tracing::info!(%prefix, from = %view.name_of(donor.node), "addresses handed over");
+                    tracing::info!(%prefix, from = %view.name_of(donor.node), "received addresses from another node");
                     self.service.sync_with_ledger(&self.client.ledger());
                     return Ok(());
                 }
@@ -343,21 +343,20 @@ impl Supplier {
         let mut text = format!("no address is left in {}: every block is owned", ranges.join(","));
         if !reasons.is_empty() {
             let listed = join_first(reasons.iter(), MAX_LISTED_NODES);
-            text.push_str(&format!(", and nobody can spare any ({listed})"));
+            text.push_str(&format!(", and no other node can spare any ({listed})"));
         }
         let dead: Vec<String> =
             owners.iter().filter(|n| !view.is_alive(**n)).map(|n| view.name_of(*n)).collect();
         if !dead.is_empty() {
             text.push_str(&format!(
-                "; unreachable owners: {} (gone for good? `agent rmpeer NAME` gives their addresses back)",
+                "; unreachable owners: {} (if one is permanently gone, `agent rmpeer NAME` \
+                 releases its addresses)",
                 join_first(dead.iter(), MAX_LISTED_NODES)
             ));
         }
         let quarantined = ledger.quarantined(family);
         if quarantined > 0 {
-            text.push_str(&format!(
-                "; {quarantined} addresses of removed nodes rest in quarantine"
-            ));
+            text.push_str(&format!("; {quarantined} addresses of removed nodes are in quarantine"));
         }
         text.push_str("; delete pods, or widen the range with `agent grow`");
         text

@@ -90,7 +90,10 @@ impl Donations {
         for transfer in pending.list() {
             let withheld = service.lock().table.withhold(transfer.prefix);
             if let Err(e) = withheld {
-                tracing::error!("{e}: it is promised to node {}; not handed over", transfer.to);
+                tracing::error!(
+                    "{e}: it has a pending transfer to node {}, which is skipped",
+                    transfer.to
+                );
                 transfers.stuck.insert(transfer.prefix);
             }
         }
@@ -122,7 +125,7 @@ impl Donations {
             if let Ok(DonateReply::Given { prefix, .. }) =
                 self.persist_and_commit(transfer, guard).await
             {
-                tracing::info!(%prefix, "idle fragment given back");
+                tracing::info!(%prefix, "returned an idle fragment to the ledger");
             }
         }
     }
@@ -150,7 +153,7 @@ impl Donations {
         for transfer in self.pending.list() {
             let Some(guard) = self.try_lock(transfer.prefix) else { continue };
             if let Err(e) = self.commit_transfer(transfer, guard).await {
-                tracing::debug!(prefix = %transfer.prefix, "promise still open: {e}");
+                tracing::debug!(prefix = %transfer.prefix, "transfer still pending: {e}");
             }
         }
     }
@@ -165,13 +168,15 @@ impl Donations {
         if self.has_stalled_transfer() {
             // Return an error instead of `Nothing`, because a node that wants a specific address
             // retries after an error.
-            let why = "what it promised before waits for room on its disk, or for a majority";
+            let why = "an earlier transfer is still waiting for disk space or for a quorum";
             return Err(why.into());
         }
         let (transfer, guard) = {
             let mut state = self.service.lock();
             if state.gate != AllocationGate::Open {
-                return Err("another machine may run as this node, and use them".into());
+                return Err(
+                    "another machine may be running as this node and using these addresses".into(),
+                );
             }
             // Addresses that have just arrived may exceed what the local requests are waiting for.
             let family = Family::from_flag(request.ipv6);
@@ -182,7 +187,9 @@ impl Donations {
             let Some(prefix) = state.table.pick_donation(family, request.address) else {
                 return Ok(DonateReply::Nothing { why: "none free".into() });
             };
-            let guard = self.try_lock(prefix).ok_or("it is just changing hands: try again")?;
+            let guard = self
+                .try_lock(prefix)
+                .ok_or("the prefix is being transferred right now; try again")?;
             state.table.withhold(prefix).map_err(|e| e.to_string())?;
             (PendingTransfer { prefix, to }, guard)
         };
@@ -271,7 +278,7 @@ impl Donations {
         guard: TransferGuard,
     ) -> Result<DonateReply, String> {
         if !self.pending.list().contains(&transfer) {
-            return Err("already settled".to_owned());
+            return Err("the transfer is already complete".to_owned());
         }
         let (from, prefix) = (self.service.me, transfer.prefix);
         let is_release = transfer.to == from;
@@ -302,7 +309,7 @@ impl Donations {
                 Ok(DonateReply::Given { prefix, index })
             }
             Outcome::Rejected(refusal) => Ok(DonateReply::Nothing { why: refusal.to_string() }),
-            other => Err(format!("unexpected answer of the ledger: {other:?}")),
+            other => Err(format!("unexpected response from the ledger: {other:?}")),
         }
     }
 

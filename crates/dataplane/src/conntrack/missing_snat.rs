@@ -38,16 +38,19 @@ pub(crate) fn flush_missing_snat(intent: &Intent) {
         Ok(count) => {
             tracing::info!(
                 count,
-                "connections ended that began without weft's rules: the next packet gets an answer"
+                "deleted conntrack entries of connections that started without weft's rules; \
+                 their next packet will be masqueraded"
             );
         }
         Err(error) => tracing::warn!(
             %error,
-            "what pods began to send to the outside without weft's rules may go on without an answer"
+            "cannot delete conntrack entries; egress connections that started without weft's \
+             rules may keep getting no replies"
         ),
     };
     if let Err(error) = std::thread::Builder::new().name("begun-ct".to_owned()).spawn(work) {
-        tracing::warn!(%error, "cannot start a thread to end connections that began without weft's rules");
+        tracing::warn!(%error, "cannot start the thread that deletes conntrack entries of connections that started \
+             without weft's rules");
     }
 }
 
@@ -139,12 +142,12 @@ mod tests {
         assert!(needs_snat("10.32.0.2", "198.51.100.1") && needs_snat("fd00:32::2", "2001:db8::9"));
         assert!(needs_snat("10.32.0.2", "192.0.2.2"), "another node");
         assert!(!needs_snat("10.32.0.2", "192.0.2.1"), "its own node");
-        assert!(!needs_snat("10.32.0.2", "10.33.0.9"), "a pod, perhaps by a service");
+        assert!(!needs_snat("10.32.0.2", "10.33.0.9"), "a pod, possibly through a service");
         assert!(!needs_snat("10.32.0.2", "224.0.0.251") && !needs_snat("fd00:32::2", "ff05::2"));
         assert!(!needs_snat("198.51.100.1", "10.32.0.2"), "a client of a host port");
         // Through a service, whose address determined the node's source address.
         assert!(needs_snat("192.0.2.1", "10.33.0.9") && needs_snat("2001:db8::1", "fd00:32::9:1"));
-        assert!(!needs_snat("192.0.2.1", "10.32.0.2"), "to a pod of its own there is no tunnel");
+        assert!(!needs_snat("192.0.2.1", "10.32.0.2"), "traffic to a local pod uses no tunnel");
         assert!(!needs_snat("10.32.0.1", "10.33.0.9"));
     }
 

@@ -51,7 +51,7 @@ impl Driver {
         let (gone, mut failures): (Vec<_>, Vec<_>) =
             failures.into_iter().partition(|error| error.missing_host_veth().is_some());
         if !gone.is_empty() {
-            tracing::debug!(count = gone.len(), "devices of pods went since the last look");
+            tracing::debug!(count = gone.len(), "pod veths were deleted since the last reconcile");
             let names = gone.iter().filter_map(OpError::missing_host_veth).map(str::to_owned);
             self.cache.observed.drop_host_veths(&names.collect_tree());
             self.schedule.reconcile_at =
@@ -60,7 +60,10 @@ impl Driver {
         if !failures.is_empty() && !tunnels::are_devices_unchanged(&self.cache.observed.links) {
             // Reading the kernel state takes time. A device that was deleted meanwhile is not a
             // kernel error, and the next reconcile restores it.
-            tracing::debug!(count = failures.len(), "a device of ours went since the last look");
+            tracing::debug!(
+                count = failures.len(),
+                "a weft device was deleted since the last reconcile"
+            );
             failures.clear();
             self.debounce_reconcile();
         }
@@ -75,7 +78,7 @@ impl Driver {
                 Instant::now(),
             ) {
                 let (count, hint) = (failures.len(), hints::op_condition(first).hint);
-                tracing::warn!(count, error = %first, %hint, "the kernel refused changes");
+                tracing::warn!(count, error = %first, %hint, "the kernel rejected changes");
             }
             self.schedule.reconcile_at =
                 self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
@@ -89,7 +92,7 @@ impl Driver {
     /// Switches from lightweight tunnels to FDB entries.
     pub(crate) fn fall_back_to_fdb(&mut self) {
         tracing::info!(
-            "this kernel has no lightweight tunnels (CONFIG_LWTUNNEL): forwarding entries do instead"
+            "this kernel has no lightweight tunnels (CONFIG_LWTUNNEL): using FDB entries instead"
         );
         self.config.lightweight = false;
         self.schedule.reconcile_at = Instant::now();

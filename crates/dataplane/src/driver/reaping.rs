@@ -100,12 +100,15 @@ impl Driver {
         self.cache.observed.drop_host_veths(&names);
         let spawned = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || {
             if let Err(error) = reaper::reap(&indexes) {
-                tracing::warn!(%error, count = indexes.len(), "released interfaces not deleted");
+                tracing::warn!(%error, count = indexes.len(), "cannot delete the veths of released pods");
             }
         });
         match spawned {
             Ok(worker) => self.removal.running = Some(ReapJob { worker, keys }),
-            Err(error) => tracing::warn!(%error, "released interfaces not deleted yet"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start the thread that deletes the veths of released pods; they remain \
+                 for now")
+            }
         }
     }
 }

@@ -52,7 +52,7 @@ impl Driver {
             self.diagnostics.errors.clear();
             self.diagnostics.conditions.remove("apply");
             if self.diagnostics.failure_log.resolve_all() {
-                tracing::info!("the kernel refuses nothing any more");
+                tracing::info!("the kernel no longer rejects any changes");
             }
         }
         self.reconcile_adopted_pods();
@@ -139,9 +139,14 @@ impl Driver {
             previous_cni.into_iter().flat_map(|previous_cni| previous_cni.bridge_device(links)),
         );
         match takeover::sync_ingress_chains(&mut self.sockets.nft, &devices) {
-            Ok(true) => self.record_repair(1, "frames for the MACs of another network"),
+            Ok(true) => {
+                self.record_repair(1, "restore rules for the MACs of the previous CNI plugin")
+            }
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "pods of the network before may not reach all"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot update the rules for adopted pods; pods of the previous CNI plugin may \
+                 have limited connectivity")
+            }
         }
     }
 
@@ -156,7 +161,7 @@ impl Driver {
                 self.diagnostics.conditions.insert("forward", all);
                 self.diagnostics.firewall = found.default_deny;
             }
-            Err(error) => tracing::debug!(%error, "others' forward chains not read"),
+            Err(error) => tracing::debug!(%error, "cannot read foreign forward chains"),
         }
     }
 
@@ -176,7 +181,7 @@ impl Driver {
         );
         match cni_chains::conditions(&mut self.sockets.nft, ranges, &chains, thorough) {
             Ok(found) => drop(self.diagnostics.conditions.insert("others", found)),
-            Err(error) => tracing::debug!(%error, "another network's rules not read"),
+            Err(error) => tracing::debug!(%error, "cannot read the rules of other CNI plugins"),
         }
     }
 
@@ -197,7 +202,7 @@ impl Driver {
             return Ok(found);
         }
         forward_chains::apply(&mut self.sockets.nft, &edits)?;
-        let what = "accepts in iptables' FORWARD chain";
+        let what = "update accept rules in iptables' FORWARD chain";
         self.record_repair(edits.len(), what);
         self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
         forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)
@@ -223,8 +228,8 @@ impl Driver {
         self.cache.observed.host.weft_enabled_forwarding = true;
         if let Err(error) = std::fs::write(&marker, "") {
             tracing::warn!(
-                "cannot write {}: {error}; devices that come later may miss their IPv6 router: \
-                 make RUN_DIR writable, and set their accept_ra to 2",
+                "cannot write {}: {error}; interfaces that are created later may ignore IPv6 \
+                 router advertisements: make RUN_DIR writable, and set their accept_ra to 2",
                 marker.display()
             );
         }
@@ -239,7 +244,7 @@ impl Driver {
             .map_err(|e| netlink_error("read the kernel's state", &e))?;
         let Some(mut observed) = observed else { return Ok(false) };
         let rules = transaction::observe(&mut self.sockets.nft)
-            .map_err(|e| nftables_error("read the rule set", e))?;
+            .map_err(|e| nftables_error("read the ruleset", e))?;
         if let Some(before) = &self.config.previous_cni {
             before.exclude_from(&mut observed.host);
         }

@@ -121,7 +121,8 @@ impl TimeoutCorrector {
         let skip_nat = self.inherited_corrected;
         let work = move || {
             correct_entries(timeouts, skip_nat).unwrap_or_else(|error| {
-                tracing::warn!(%error, "fast path: idle connections may be reset after some minutes");
+                tracing::warn!(%error, "fast path: failed to correct conntrack timeouts; idle connections may be \
+                     reset after a few minutes");
                 true
             })
         };

@@ -1,5 +1,5 @@
 //! Access to loaded maps and programs without bpf(2), and the clock that the programs use.
-#![allow(unsafe_code, reason = "mmap(2) and that clock have no safe way")]
+#![allow(unsafe_code, reason = "there is no safe API for mmap(2) or the coarse clock")]
 
 use std::io::{Error, Result};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -53,7 +53,7 @@ impl Program {
     pub(super) fn from_fd(fd: OwnedFd) -> Result<Self> {
         let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))?;
         let id = fdinfo.lines().find_map(|line| line.strip_prefix("prog_id:")?.trim().parse().ok());
-        let id = id.ok_or_else(|| Error::other("the kernel does not tell a program's number"))?;
+        let id = id.ok_or_else(|| Error::other("no eBPF program ID in /proc/self/fdinfo"))?;
         Ok(Self { fd, id })
     }
 }

@@ -75,7 +75,11 @@ impl Programs {
     /// Takes the descriptors in the order of [`build_bundle`], and passes the maps to `flows`.
     fn new(loaded: Vec<OwnedFd>, ipv6: bool, flows: &Flows) -> io::Result<Self> {
         let mut loaded = loaded.into_iter();
-        let mut next = || loaded.next().ok_or_else(|| io::Error::other("a part is missing"));
+        let mut next = || {
+            loaded
+                .next()
+                .ok_or_else(|| io::Error::other("a descriptor of the eBPF bundle is missing"))
+        };
         let state = MappedArray::new(&next()?, STATE_SIZE as usize)?;
         let (mut tables, mut programs) = (Vec::new(), Vec::new());
         for layout in layouts(ipv6) {
@@ -148,7 +152,7 @@ impl LoadState {
         }
         // Debug level is enough, because a full `RUN_DIR` raises its own condition.
         if let Err(error) = request.ensure_files() {
-            tracing::debug!(%error, "fast path: cannot ask the plugin");
+            tracing::debug!(%error, "fast path: cannot write the eBPF load request for the CNI plugin");
         }
         false
     }
@@ -202,6 +206,6 @@ fn describe_load_error(error: &io::Error) -> String {
         Some(EPERM) => "this host forbids bpf(2)".to_owned(),
         Some(ENOSYS) => "this kernel has no eBPF".to_owned(),
         Some(EINVAL) => "this kernel's eBPF is older than Linux 5.12".to_owned(),
-        _ => format!("the kernel took no program: {error}"),
+        _ => format!("failed to load the eBPF programs: {error}"),
     }
 }

@@ -100,8 +100,11 @@ impl FastPath {
         nft: &mut NetlinkSocket,
     ) -> Self {
         let enabled = requested && is_supported(nft);
-        let reason =
-            if requested { "this kernel has no conntrack marks or labels" } else { "by FAST_PATH" };
+        let reason = if requested {
+            "this kernel does not support conntrack marks or labels"
+        } else {
+            "by FAST_PATH"
+        };
         Self {
             flows,
             load_state: LoadState::Off(reason.to_owned()),
@@ -215,7 +218,7 @@ impl FastPath {
         self.filters.in_sync = *result.as_ref().unwrap_or(&self.is_on());
         let failure = result.err().map(|error| error.to_string());
         if let Some(error) = self.filters.record_outcome(failure, Instant::now()) {
-            tracing::warn!(%error, "fast path");
+            tracing::warn!(%error, "fast path: failed to update tc filters");
         }
     }
 
@@ -279,7 +282,7 @@ impl FastPath {
     /// Returns the state of the fast path as `agent status` shows it.
     pub(crate) fn describe(&self) -> String {
         let FilterStatus { slow_pods, reasons, error, .. } = &self.filters;
-        let reasons = reasons.iter().flat_map(|reason| [", for ", reason]).collect::<String>();
+        let reasons = reasons.iter().flat_map(|reason| [", due to ", reason]).collect::<String>();
         match (&self.load_state, error) {
             (LoadState::Off(why), _) => format!("off: {why}"),
             (LoadState::Requested(_), _) => {

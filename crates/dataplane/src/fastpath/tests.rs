@@ -101,7 +101,10 @@ fn an_error_that_persists_for_a_day_is_logged_once() {
     let logged = passes.filter(|now| status.record_outcome(error(), *now).is_some()).count();
     assert_eq!(logged, 1);
     assert_eq!(status.record_outcome(None, start), None);
-    assert!(status.record_outcome(error(), start).is_some(), "it was over, and is there again");
+    assert!(
+        status.record_outcome(error(), start).is_some(),
+        "an error that recurs after a success is logged again"
+    );
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn net_from_prefix(bytes: &[u8], family: Family) -> Option<IpNet> {
 fn chain_condition(tool: &str, chain: &str) -> Condition {
     let (what, hint) = if chain == KUBE_ROUTER_CHAIN.1 {
         (
-            "another program enforces network policy, too, and refuses what comes from nodes",
+            "another program also enforces network policy, and denies traffic from nodes",
             format!(
                 "start k3s with --disable-network-policy; then: `for c in INPUT FORWARD OUTPUT; do \
                  {tool} -F KUBE-ROUTER-$c; done`"
@@ -138,8 +138,8 @@ fn chain_condition(tool: &str, chain: &str) -> Condition {
         )
     } else {
         (
-            "another network has left rules that hide pods behind their node: network policy \
-             refuses what they send",
+            "a previous CNI plugin left rules that masquerade pods as their node, so network \
+             policy denies their traffic",
             format!("`{tool} -t nat -F {chain}`; or reboot the node"),
         )
     };

@@ -23,11 +23,12 @@ fn usage_condition(count: u64, max: u64) -> Option<Condition> {
     if max == 0 || count.saturating_mul(100) < max.saturating_mul(WARN_THRESHOLD_PERCENT) {
         return None;
     }
-    let when = if count < max { " soon" } else { "" };
-    let message = format!("{count} of {max} connections tracked: new ones are dropped{when}");
+    let when = if count < max { " once it is full" } else { "" };
+    let message =
+        format!("conntrack table has {count} of {max} entries: new connections are dropped{when}");
     let hint = format!(
-        "`sysctl -w net.netfilter.nf_conntrack_max={}`; kube-proxy sets it anew when it starts, so \
-         raise its conntrack.maxPerCore, too; `conntrack -L` shows whose they are",
+        "run `sysctl -w net.netfilter.nf_conntrack_max={}`; kube-proxy resets this value when it \
+         starts, so also raise its conntrack.maxPerCore; `conntrack -L` lists the connections",
         max.saturating_mul(2)
     );
     Some(desired::condition(Reason::ConntrackFull, message, &hint))
@@ -45,7 +46,7 @@ mod tests {
         assert_eq!(condition.reason, Reason::ConntrackFull);
         assert!(condition.message.contains("95000 of 100000"), "{}", condition.message);
         assert!(condition.hint.contains("nf_conntrack_max=200000"), "{}", condition.hint);
-        assert!(condition.message.ends_with("dropped soon"), "{}", condition.message);
+        assert!(condition.message.ends_with("dropped once it is full"), "{}", condition.message);
         assert!(
             usage_condition(100_000, 100_000)
                 .is_some_and(|condition| condition.message.ends_with("are dropped"))

@@ -424,8 +424,8 @@ pub fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> Vec<Cond
             let (family, table, chain) = (family_name(b.family), &b.table, &b.chain);
             let how = if b.policy_drop { "has policy drop" } else { "ends with a drop" };
             let message = format!(
-                "chain {family} {table} {chain} on the forward hook {how}, and no rule there lets \
-                 pod traffic pass; an accept of weft's cannot overrule it"
+                "chain {family} {table} {chain} on the forward hook {how}, and has no rule that \
+                 accepts pod traffic; weft's own accept rules cannot override it"
             );
             condition(
                 Reason::ForwardDrop,
@@ -487,7 +487,7 @@ mod tests {
         assert_eq!(
             reachable_allowed(&effects, "open"),
             BTreeSet::from([range]),
-            "a map may lead there"
+            "a verdict map may jump there"
         );
         assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     }

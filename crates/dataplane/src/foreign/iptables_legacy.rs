@@ -3,7 +3,7 @@
 //!
 //! These tables are not part of nftables. They are read with `getsockopt`, as the `iptables-legacy`
 //! binary does, in the network namespace of the calling thread.
-#![allow(unsafe_code, reason = "getsockopt with structures that no crate has")]
+#![allow(unsafe_code, reason = "getsockopt with structures that no crate defines")]
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,8 +43,8 @@ pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
     let to_condition = |family| {
         let tool = binary_name(family);
         let message = format!(
-            "{tool}'s FORWARD chain has policy DROP, and no rule there lets pod traffic pass; an \
-             accept of weft's cannot overrule it"
+            "{tool}'s FORWARD chain has policy DROP, and has no rule that accepts pod traffic; \
+             weft's own accept rules cannot override it"
         );
         let hint = format!(
             "`{tool} -I FORWARD -i {BRIDGE}+ -j ACCEPT && {tool} -I FORWARD -o {BRIDGE}+ -j ACCEPT`"
@@ -86,7 +86,7 @@ pub(crate) fn read_table_for_hook(
         return None;
     }
     query_table(family, name, hook).unwrap_or_else(|error| {
-        tracing::debug!(%error, "table {name} of {} not read", binary_name(family));
+        tracing::debug!(%error, "failed to read table {name} of {}", binary_name(family));
         None
     })
 }
@@ -312,7 +312,10 @@ mod tests {
         let forward = (2 * ENTRY_LEN, 3 * ENTRY_LEN);
         assert!(drops_pod_traffic(&table("docker0"), forward, Family::V4));
         assert!(!drops_pod_traffic(&table("weft+"), forward, Family::V4));
-        assert!(drops_pod_traffic(&table("weft"), forward, Family::V4), "that is the bridge alone");
+        assert!(
+            drops_pod_traffic(&table("weft"), forward, Family::V4),
+            "that rule matches only the bridge"
+        );
         assert!(
             !drops_pod_traffic(&table("docker0"), (2 * ENTRY_LEN, 4 * ENTRY_LEN), Family::V4),
             "its policy accepts"

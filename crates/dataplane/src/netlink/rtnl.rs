@@ -301,7 +301,7 @@ fn vxlan_link_message(name: &str, spec: &LinkSpec) -> LinkMessage {
 }
 
 fn no_reply_error() -> NetlinkError {
-    NetlinkError { seq: 0, errno: nix::libc::EIO, text: "the kernel has not answered".to_owned() }
+    NetlinkError { seq: 0, errno: nix::libc::EIO, text: "no reply from the kernel".to_owned() }
 }
 
 fn to_kernel_error(error: &Error) -> NetlinkError {

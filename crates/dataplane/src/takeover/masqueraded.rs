@@ -82,9 +82,7 @@ fn drop_untracked_tcp() -> Option<NetlinkSocket> {
         }
     }
     let committed = batch.commit();
-    committed
-        .inspect_err(|error| tracing::debug!(%error, "a busy connection may be reset"))
-        .ok()?;
+    committed.inspect_err(|error| tracing::debug!(%error, "cannot drop packets while conntrack entries are recreated; a busy connection may be reset")).ok()?;
     Some(socket)
 }
 

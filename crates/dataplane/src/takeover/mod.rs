@@ -167,8 +167,12 @@ pub(crate) fn prepare_route_changes(nft: &mut NetlinkSocket, ops: &[Op]) {
 fn unbind_connections(nft: &mut NetlinkSocket, to: &[IpNet]) {
     match masqueraded::unbind(nft, to) {
         Ok(0) => {}
-        Ok(count) => tracing::debug!(count, "connections go on by other devices"),
-        Err(error) => tracing::warn!(%error, "connections by node ports may break"),
+        Ok(count) => {
+            tracing::debug!(count, "recreated masqueraded conntrack entries for a route change")
+        }
+        Err(error) => {
+            tracing::warn!(%error, "failed to recreate masqueraded conntrack entries; NodePort connections may break")
+        }
     }
 }
 
@@ -270,7 +274,7 @@ impl Migrator {
         let master = self.index(bridge);
         let ports = pods.iter().flat_map(|pod| {
             let dev = veth_name(pod);
-            let attach = self.set_link_up(&dev, "put on its bridge", move |w| {
+            let attach = self.set_link_up(&dev, "attach to its bridge", move |w| {
                 w.attr_u32(IFLA_MASTER, master);
                 w.attr_u32(IFLA_GROUP, 0);
                 devconf::write_proxy_arp(w, false);
@@ -414,7 +418,7 @@ impl Migrator {
     }
 
     fn detach_from_bridge(&self, dev: &str) -> Change<'static> {
-        self.set_link(dev, "take off its bridge", |w| {
+        self.set_link(dev, "detach from its bridge", |w| {
             w.attr_u32(IFLA_MASTER, 0);
             w.attr_u32(IFLA_GROUP, POD_GROUP);
         })
@@ -424,12 +428,12 @@ impl Migrator {
     /// bridge takes the MAC of one of its ports.
     fn pin_bridge_mac(&self, bridge: &str) -> Change<'static> {
         let mac = self.links.get(bridge).map(|link| link.mac).unwrap_or_default();
-        self.set_link(bridge, "keep the address", move |w| w.attr(1, &mac))
+        self.set_link(bridge, "pin the MAC address", move |w| w.attr(1, &mac))
     }
 
     /// Makes a bridge answer ARP requests for the pods that have left it.
     fn enable_proxy_arp(&self, bridge: &str, shared: bool) -> Change<'static> {
-        self.set_link(bridge, "answer for pods", move |w| {
+        self.set_link(bridge, "enable proxy ARP", move |w| {
             if shared {
                 devconf::write_local_proxy_arp(w);
             } else {
@@ -451,7 +455,7 @@ impl Migrator {
                 if on { (RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE) } else { (RTM_DELNEIGH, 0) };
             w.message(kind, flags | NLM_F_ACK, seq, |w| write_fdb_entry(w, index, &mac));
         };
-        (format!("hand frames of {bridge} to the node"), Box::new(change))
+        (format!("update a local FDB entry of {bridge}"), Box::new(change))
     }
 
     fn apply(&mut self, ops: &[Op]) -> Result<(), DataplaneError> {
@@ -496,7 +500,7 @@ pub(crate) fn adopted_devices(links: &BTreeMap<String, Link>, mac: Mac) -> Devic
 fn accept_any_mac(nft: &mut NetlinkSocket, devices: &Devices<'_>) -> Result<(), DataplaneError> {
     sync_ingress_chains(nft, devices)
         .map(drop)
-        .map_err(|e| netlink_error("take frames for other MACs", &e))
+        .map_err(|e| netlink_error("accept frames for the MACs that pods have cached", &e))
 }
 
 fn neighbor_ops(pod: &Alias, dev: &str) -> Vec<Op> {

@@ -197,7 +197,7 @@ impl Predecessor {
             }
             rules::remove_stale_host_ports(&mut migrator.nft)
                 .and_then(|()| rules::remove_agent_rules(&mut migrator.nft))
-                .map_err(|e| netlink_error("remove the other network's rules", &e))
+                .map_err(|e| netlink_error("remove the previous CNI plugin's rules", &e))
         })?
     }
 

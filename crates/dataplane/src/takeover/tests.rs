@@ -66,8 +66,8 @@ fn a_node_without_pods_derives_its_subnet_from_its_tunnel() {
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
          ip link add flannel.1 type vxlan id 1 dev eth0 dstport 8472 && ip link set flannel.1 up
          ip addr add 10.244.3.0/32 dev flannel.1");
-    assert_eq!(gateways(flannel()), "", "nobody says how much it is");
-    assert_eq!(gateways(canal()), "10.244.3.1/24", "nobody ever will");
+    assert_eq!(gateways(flannel()), "", "the subnet size is not known yet");
+    assert_eq!(gateways(canal()), "10.244.3.1/24", "without a bridge, the default size is assumed");
     node.sh("ip route add blackhole 10.244.3.0/25");
     assert_eq!(gateways(canal()), "10.244.3.1/25");
     node.sh("ip route del 10.244.3.0/25");

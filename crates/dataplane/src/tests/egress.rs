@@ -47,7 +47,9 @@ impl Fixture {
             pods.push(attach(&node, &handle, &mut intent, &key, &pod));
         }
         for server in ["192.0.2.254", "2001:db8::254"] {
-            eventually("the wire", || pods[0].try_sh(&format!("ping -q -c1 -W1 {server}")).0);
+            eventually("underlay connectivity", || {
+                pods[0].try_sh(&format!("ping -q -c1 -W1 {server}")).0
+            });
         }
         Self { node, outside, handle: Some(handle), intent, pods }
     }
@@ -95,7 +97,7 @@ fn connections_started_without_rules_are_masqueraded_once_rules_return() {
         assert_eq!(
             source_seen_by(&clients[client], &servers[server]).ip(),
             ip(own),
-            "nobody translates it"
+            "no SNAT without rules"
         );
     }
     // A connection that gets replies anyway must keep its source address, because its peer would
@@ -125,15 +127,13 @@ fn connections_started_without_rules_are_masqueraded_once_rules_return() {
         nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         TcpStream::connect_timeout(&"192.0.2.254:4000".parse().unwrap(), SOCKET_TIMEOUT).unwrap();
     });
-    eventually("all to be under way", || {
+    eventually("all connections to have conntrack entries", || {
         let tracked = fixture.node.sh("conntrack -L -s 10.32.0.2 2>/dev/null");
         tracked.contains("icmp") && tracked.contains("SYN_SENT")
     });
     fixture.restart_agent();
     for (client, server, own) in [(0, 0, "192.0.2.1"), (1, 1, "2001:db8::1")] {
-        eventually("translation", || {
-            source_seen_by(&clients[client], &servers[server]).ip() == ip(own)
-        });
+        eventually("SNAT", || source_seen_by(&clients[client], &servers[server]).ip() == ip(own));
     }
     assert_eq!(source_seen_by(&answered, &servers[0]), from);
     assert_eq!(listener.accept().unwrap().1.ip(), ip("192.0.2.1"));
@@ -205,7 +205,7 @@ s = socket.socket(2, 3, 1); s.sendto(icmp(total(icmp(0))), ('{to}', 0))\""
     };
     fixture.pods[0].sh(&send_invalid("192.0.2.254"));
     fixture.pods[0].sh(&send_invalid("10.32.0.3"));
-    eventually("what goes to a pod", || zero_counters(&fixture.pods[1]) == 1);
+    eventually("the packets to the other pod", || zero_counters(&fixture.pods[1]) == 1);
     let external_counters = fixture.outside.sh("nft list table inet t");
     assert_eq!(zero_counters(&fixture.outside), 2, "{external_counters}");
     // Packets with a valid connection still pass.

@@ -29,14 +29,11 @@ fn lost_events_trigger_a_reconcile() {
     let mut events = ns.run(|| Events::open(Source::Route).unwrap());
     assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]));
     routes(10);
-    assert!(
-        !has_relevant_event(&mut events, &[1, 2, 3], &[]),
-        "what does not concern us is no reason"
-    );
+    assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]), "irrelevant events trigger nothing");
     routes(20_000);
-    assert!(has_relevant_event(&mut events, &[1, 2, 3], &[]), "more than the buffer holds");
+    assert!(has_relevant_event(&mut events, &[1, 2, 3], &[]), "the receive buffer overflowed");
     routes(10);
-    assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]), "once told, all is as before");
+    assert!(!has_relevant_event(&mut events, &[1, 2, 3], &[]), "an overflow is reported only once");
 }
 
 #[test]
@@ -58,7 +55,10 @@ fn harmful_sysctl_change_triggers_a_reconcile() {
                 "{name} of {device}"
             );
             set(name, value);
-            assert!(!has_relevant_event(&mut events, &[], &[device]), "{name} is as it should be");
+            assert!(
+                !has_relevant_event(&mut events, &[], &[device]),
+                "{name} has the correct value"
+            );
         }
     }
 }

@@ -168,7 +168,7 @@ fn pods_reach_each_other_and_nothing_else_passes() {
         a.try_sh("ping -q -c1 -W1 10.32.1.3").0
     };
     assert!(!with_mac("0a:58:0a:20:01:03"));
-    eventually("an answer to its own MAC", || with_mac("0a:58:0a:20:01:02"));
+    eventually("a reply with the pod's own MAC", || with_mac("0a:58:0a:20:01:02"));
 }
 
 /// Models a connection to a service that kube-proxy does not masquerade: the source address is

@@ -69,7 +69,9 @@ fn restart_adopts_existing_tunnel_state() {
     apply_intent(&handle, &intent());
     assert!(!tunnel_state(&ns).contains("weft-vx6"), "{}", tunnel_state(&ns));
     apply_intent(&handle, &all);
-    eventually("it comes back", || normalize(tunnel_state(&ns)) == normalize(before.clone()));
+    eventually("the IPv6 tunnel to be restored", || {
+        normalize(tunnel_state(&ns)) == normalize(before.clone())
+    });
     drop(handle);
     ns.run(|| cleanup().unwrap());
     assert_eq!(tunnel_state(&ns), "");

@@ -194,7 +194,7 @@ fn forged_flow_started_without_rules_is_dropped_once_they_return() {
     assert_eq!(recv_text(&mesh), "a pod");
     let handle = ns.start(config());
     apply_intent(&handle, &intent);
-    eventually("the end of it", || {
+    eventually("the forged packets to be dropped", || {
         forger.send_to(b"a pod", &at).unwrap();
         send_to(&ns, ("192.0.2.1", MESH_PORT), b"true");
         let first = recv_text(&mesh);
@@ -222,7 +222,7 @@ fn required_encryption_drops_unencrypted_tunnel_traffic() {
     let (key, pod) = pod("c1", "10.32.0.2");
     let pod_ns = attach(&ns, &handle, &mut intent, &key, &pod);
     // Resolve the MACs on both sides now, so that no later packet is queued.
-    eventually("the wire", || ns.try_sh("ping -q -c1 -W1 192.0.2.2").0);
+    eventually("underlay connectivity", || ns.try_sh("ping -q -c1 -W1 192.0.2.2").0);
 
     // The routes into WireGuard are missing, as if they had been deleted.
     let peer = bind_udp(&outside, "192.0.2.2:6784");
@@ -316,7 +316,9 @@ fn malformed_datagram_does_not_bypass_the_rules() {
     let mut intent = intent();
     let (key, pod) = pod("c1", "fd00:32::2");
     let pod_ns = attach(&ns, &handle, &mut intent, &key, &pod);
-    eventually("its address", || !ns.sh("ip addr show dev weft").contains("tentative"));
+    eventually("the bridge's IPv6 address", || {
+        !ns.sh("ip addr show dev weft").contains("tentative")
+    });
     let (other, mesh) = (bind_udp(&ns, "[::]:4000"), bind_udp(&ns, &format!("[::]:{MESH_PORT}")));
     for length in [0, 14] {
         for port in [MESH_PORT, 4000] {
@@ -324,7 +326,7 @@ fn malformed_datagram_does_not_bypass_the_rules() {
         }
     }
     // Linux 6.18 delivers both kinds of datagram, but 7.3 does not.
-    assert_eq!(recv_text(&other), "forged", "it is well made");
+    assert_eq!(recv_text(&other), "forged", "control: the kernel delivers this datagram");
     ns.run(|| {
         let socket = UdpSocket::bind("[::]:0").unwrap();
         socket.send_to(b"true", ("fd00:32::1", MESH_PORT)).unwrap();
@@ -355,7 +357,7 @@ fn pod_cannot_create_neighbor_entries_on_its_node() {
          for file in */rp_filter all/arp_ignore {host}/arp_ignore; do echo 0 >$file; done"
     ));
     send_arp(7);
-    eventually("a neighbour that nobody is", || neighbors().contains("192.0.2.7 "));
+    eventually("a forged neighbor entry", || neighbors().contains("192.0.2.7 "));
     let handle = ns.start(config());
     apply_intent(&handle, &intent);
     send_arp(8);

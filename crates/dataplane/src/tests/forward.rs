@@ -47,11 +47,11 @@ fn a_forward_chain_that_drops_gets_two_accepts() {
     let handle = start(&ns);
     let with_accepts =
         || list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|two| two == ACCEPTS);
-    eventually("the accepts", with_accepts);
+    eventually("the accept rules", with_accepts);
     let all = list_forward_chain(&ns, "iptables-nft");
     assert_eq!(all[0], "-P FORWARD DROP");
     assert_eq!(all[3..], ["-A FORWARD -j DOCKER-USER", "-A FORWARD -i docker0 -j ACCEPT"]);
-    eventually("no complaint", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
     // iptables can restore its own saved rules.
     ns.sh("iptables-nft-save > /dev/null && iptables-nft-save -c | iptables-nft-restore -c");
     assert!(with_accepts());
@@ -71,12 +71,14 @@ fn a_forward_chain_that_drops_gets_two_accepts() {
     // The IPv6 chain has not dropped anything so far.
     assert_eq!(list_forward_chain(&ns, "ip6tables-nft"), ["-P FORWARD ACCEPT"]);
     ns.sh("ip6tables-nft -P FORWARD DROP");
-    eventually("of IPv6, too", || list_forward_chain(&ns, "ip6tables-nft").len() == 3);
+    eventually("the IPv6 accept rules", || list_forward_chain(&ns, "ip6tables-nft").len() == 3);
 
     // The accept rules are removed when they are no longer needed, and foreign rules are unchanged.
     ns.sh("iptables-nft -P FORWARD ACCEPT");
     let left = ["-P FORWARD ACCEPT", "-A FORWARD -i br7 -j ACCEPT"];
-    eventually("withdrawn", || list_forward_chain(&ns, "iptables-nft") == left);
+    eventually("the accept rules to be removed", || {
+        list_forward_chain(&ns, "iptables-nft") == left
+    });
     stop(handle);
     // Stopping the agent keeps the accept rules, but cleanup removes them.
     assert_eq!(list_forward_chain(&ns, "ip6tables-nft")[1..], ACCEPTS);
@@ -91,10 +93,10 @@ fn accepts_precede_catch_all_drops_but_not_selective_ones() {
     ns.sh("iptables-nft -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT &&
            iptables-nft -A FORWARD -j REJECT --reject-with icmp-host-prohibited");
     let handle = start(&ns);
-    eventually("the accepts", || {
+    eventually("the accept rules", || {
         list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
-    eventually("no complaint", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
     // A selective drop rule is intentional, so it keeps its position.
     ns.sh("iptables-nft -I FORWARD -s 203.0.113.9 -j DROP");
     trigger_reconcile(&ns);
@@ -104,7 +106,7 @@ fn accepts_precede_catch_all_drops_but_not_selective_ones() {
     assert_eq!(all[2..4], ACCEPTS);
     // A catch-all drop is what the accept rules must override.
     ns.sh("iptables-nft -I FORWARD -j DROP");
-    eventually("first again", || {
+    eventually("the accept rules to be first again", || {
         list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
     assert!(forward_drops(&handle).is_empty());
@@ -119,14 +121,16 @@ fn input_accept_does_not_count_as_forward_accept() {
            iptables-nft -A ufw-user-input -s 10.32.0.0/12 -j ACCEPT &&
            iptables-nft -A FORWARD -j ufw-user-forward && iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
-    eventually("the accepts", || {
+    eventually("the accept rules", || {
         list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
     // This rule, as `ufw route allow` adds it, makes weft's accept rules unnecessary.
     ns.sh("iptables-nft -A ufw-user-forward -s 10.32.0.0/12 -j ACCEPT");
     trigger_reconcile(&ns);
     let left = ["-P FORWARD DROP", "-A FORWARD -j ufw-user-forward"];
-    eventually("withdrawn", || list_forward_chain(&ns, "iptables-nft") == left);
+    eventually("the accept rules to be removed", || {
+        list_forward_chain(&ns, "iptables-nft") == left
+    });
     assert!(forward_drops(&handle).is_empty());
 }
 
@@ -139,7 +143,7 @@ fn verdict_map_is_not_assumed_to_reach_input_rules() {
            'chain passage {' 'type filter hook forward priority 0; policy drop;' \
            'ct state vmap { established : accept, related : accept }' '}' '}' | nft -f -");
     let handle = start(&ns);
-    eventually("told", || forward_drops(&handle).len() == 1);
+    eventually("the condition", || forward_drops(&handle).len() == 1);
     assert!(forward_drops(&handle).remove(0).contains("inet strict passage"));
 }
 
@@ -199,13 +203,13 @@ fn firewall_that_trusts_only_the_bridge_is_reported() {
            'type filter hook forward priority 10; policy accept;' 'jump zones' 'reject' '}' \
            'chain zones {' 'iifname weft accept' 'iifname weft-vx accept' '}' '}' | nft -f -");
     let handle = start(&ns);
-    eventually("told", || forward_drops(&handle).len() == 1);
+    eventually("the condition", || forward_drops(&handle).len() == 1);
     let text = forward_drops(&handle).remove(0);
     assert!(text.contains("--zone=trusted --add-interface=weft+ "), "{text}");
     // Add the rule that firewalld creates for that command.
     ns.sh("nft insert rule inet firewalld zones iifname '\"weft*\"' accept");
     trigger_reconcile(&ns);
-    eventually("remedied", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
 }
 
 #[test]
@@ -213,10 +217,10 @@ fn disabling_forward_accept_removes_the_accept_rules() {
     let ns = node("fwd");
     ns.sh("iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
-    eventually("the accepts", || list_forward_chain(&ns, "iptables-nft").len() == 3);
+    eventually("the accept rules", || list_forward_chain(&ns, "iptables-nft").len() == 3);
     stop(handle);
     let handle = start_with(&ns, false);
-    eventually("taken back and told", || {
+    eventually("the accept rules to be removed and the condition raised", || {
         list_forward_chain(&ns, "iptables-nft").len() == 1 && forward_drops(&handle).len() == 1
     });
 }
@@ -230,7 +234,7 @@ fn trigger_reconcile(ns: &Ns) {
 fn wait_for_reconcile(ns: &Ns, handle: &DataplaneHandle) {
     ns.sh("ip addr add 192.0.2.78/24 dev eth0");
     let new = "192.0.2.78".parse().unwrap();
-    eventually("a look", || handle.addresses().contains(&new));
+    eventually("a reconcile", || handle.addresses().contains(&new));
     ns.sh("ip addr del 192.0.2.78/24 dev eth0");
 }
 
@@ -252,7 +256,7 @@ fn foreign_drop_policy_is_reported_with_a_working_fix() {
            nft add chain ip filter FORWARD '{ type filter hook forward priority 0; policy drop; }' &&
            nft add rule ip filter FORWARD iifname docker0 accept");
     let handle = start_with(&ns, false);
-    eventually("told", || forward_drops(&handle).len() == 1);
+    eventually("the condition", || forward_drops(&handle).len() == 1);
     let text = forward_drops(&handle).remove(0);
     assert!(text.contains("ip filter FORWARD") && text.contains("policy drop"), "{text}");
     // The hint is a command, and running it clears the condition.
@@ -263,7 +267,7 @@ fn foreign_drop_policy_is_reported_with_a_working_fix() {
         ns.sh("nft insert rule ip filter FORWARD iifname '\"weft*\"' accept");
     }
     trigger_reconcile(&ns);
-    eventually("remedied", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
 }
 
 #[test]
@@ -274,23 +278,23 @@ fn final_drop_is_reported_until_pod_traffic_is_accepted() {
            'type filter hook forward priority 10; policy accept;' 'ct state established accept' \
            'counter drop' '}' '}' | nft -f -");
     trigger_reconcile(&ns);
-    eventually("told", || forward_drops(&handle).len() == 1);
+    eventually("the condition", || forward_drops(&handle).len() == 1);
     let text = forward_drops(&handle).remove(0);
     assert!(text.contains("inet strict passage") && text.contains("ends with a drop"), "{text}");
     let command = text.lines().nth(1).unwrap().to_owned();
     ns.sh(&command);
     trigger_reconcile(&ns);
-    eventually("remedied", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
     // Accepting by address works as well as accepting by interface.
     ns.sh("nft flush chain inet strict passage && nft add rule inet strict passage counter drop");
     trigger_reconcile(&ns);
-    eventually("told again", || forward_drops(&handle).len() == 1);
+    eventually("the condition to return", || forward_drops(&handle).len() == 1);
     ns.sh("nft insert rule inet strict passage ip saddr 10.32.0.0/12 accept");
     wait_for_reconcile(&ns, &handle);
-    assert_eq!(forward_drops(&handle).len(), 1, "it says nothing of IPv6");
+    assert_eq!(forward_drops(&handle).len(), 1, "the rule does not cover IPv6");
     ns.sh("nft insert rule inet strict passage ip6 saddr fd00:32::/64 accept");
     trigger_reconcile(&ns);
-    eventually("remedied again", || forward_drops(&handle).is_empty());
+    eventually("the condition to clear again", || forward_drops(&handle).is_empty());
 }
 
 #[test]
@@ -304,7 +308,7 @@ fn harmless_chains_are_not_reported() {
            nft add chain ip filter other '{ type filter hook output priority 1; policy accept; }'");
     let handle = start(&ns);
     trigger_reconcile(&ns);
-    eventually("quiet", || handle.status().in_sync);
+    eventually("in sync", || handle.status().in_sync);
     assert_eq!(handle.conditions(), Vec::new());
     // These chains are named in diagnostics when traffic from or to other nodes fails.
     eventually("the firewall", || {
@@ -319,8 +323,12 @@ fn iptables_legacy_drop_is_reported() {
     ns.sh("iptables-legacy -w -S && ip6tables-legacy -w -S");
     let handle = start(&ns);
     trigger_reconcile(&ns);
-    eventually("quiet", || handle.status().in_sync);
-    assert_eq!(forward_drops(&handle), Vec::<String>::new(), "its tables are there, and accept");
+    eventually("in sync", || handle.status().in_sync);
+    assert_eq!(
+        forward_drops(&handle),
+        Vec::<String>::new(),
+        "the legacy tables exist but accept everything"
+    );
     for tool in ["iptables-legacy -w", "ip6tables-legacy -w"] {
         ns.sh(&format!(
             "{tool} -A INPUT -i weft+ -j ACCEPT && {tool} -A FORWARD -i docker0 -j ACCEPT &&
@@ -331,7 +339,7 @@ fn iptables_legacy_drop_is_reported() {
         let text = forward_drops(&handle).remove(0);
         ns.sh(&text.lines().nth(1).unwrap().replace("-legacy", "-legacy -w"));
         trigger_reconcile(&ns);
-        eventually("remedied", || forward_drops(&handle).is_empty());
+        eventually("the condition to clear", || forward_drops(&handle).is_empty());
     }
 }
 
@@ -358,10 +366,10 @@ fn leftover_rules_are_reported(tools: &[&str]) {
     let handle = start(&ns);
     let reported = || condition_texts(&Reason::OtherNetwork, &handle);
     // The WEAVE chain is not reported, because it matches none of weft's ranges.
-    eventually("told", || reported().len() == 2 * tools.len());
+    eventually("the conditions", || reported().len() == 2 * tools.len());
     for tool in tools {
         ns.sh(&format!("{tool} -t nat -F FLANNEL-POSTRTG && {tool} -F KUBE-ROUTER-FORWARD"));
     }
     trigger_reconcile(&ns);
-    eventually("gone", || reported().is_empty());
+    eventually("the conditions to clear", || reported().is_empty());
 }

@@ -38,7 +38,7 @@ fn address_on_loopback_or_dummy_uses_the_uplink_mtu() {
     };
     let found =
         |observed: &Observed, dev: &str| overlay_mtu(observed, Some(dev), OVERHEAD4, None).value;
-    assert_eq!(found(&observed, "lo"), 1450, "no way out is known");
+    assert_eq!(found(&observed, "lo"), 1450, "no default route is known");
     for dev in ["eth0", "eth1"] {
         observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
@@ -89,11 +89,11 @@ fn address_is_reported_when_all_of_its_uplinks_are_down() {
         all.collect::<Vec<_>>()
     };
     let without_lo = ["10.9.0.1: eth0 has no carrier", "198.51.100.1: bond0.7 is down"];
-    assert_eq!(found(&observed), without_lo, "of the first, no way out is known");
+    assert_eq!(found(&observed), without_lo, "the address on lo has no known uplink");
     for dev in ["eth0", "eth1"] {
         observed.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
-    assert_eq!(found(&observed), without_lo, "one wire is enough");
+    assert_eq!(found(&observed), without_lo, "one working uplink is enough");
     observed.links.get_mut("eth1").unwrap().carrier = false;
     let all = found(&observed);
     assert!(all.contains(&"192.0.2.1: eth0 has no carrier, eth1 has no carrier".into()), "{all:?}");
@@ -107,9 +107,9 @@ fn carrier_loss_and_recovery_are_detected() {
     let why = || handle.uplink_failure("192.0.2.1".parse().unwrap());
     assert_eq!(why(), None);
     ns.sh("ip link set far down");
-    eventually("cut off", || why().as_deref() == Some("eth0 has no carrier"));
+    eventually("carrier loss", || why().as_deref() == Some("eth0 has no carrier"));
     ns.sh("ip link set far up");
-    eventually("back", || why().is_none());
+    eventually("carrier recovery", || why().is_none());
 }
 
 /// Every node has the service addresses, on a dummy device that is down.
@@ -214,7 +214,7 @@ fn the_static_address_is_preferred() {
     assert_eq!(handle.underlay(), vec!["2001:db8::1".parse::<IpAddr>().unwrap()]);
     ns.sh("ip addr del 2001:db8::1/64 dev eth0");
     let next = vec!["2001:db8::aa".parse::<IpAddr>().unwrap()];
-    eventually("the advertised one, not the virtual one", || handle.underlay() == next);
+    eventually("the SLAAC address instead of the virtual IP", || handle.underlay() == next);
 }
 
 /// Models a provider that withdraws an address, so that the node must move to the new one.
@@ -235,7 +235,7 @@ fn deprecated_address_is_usable_only_without_a_successor() {
     };
     assert_eq!((global(), handle.addresses().contains(&old)), (vec![new], true));
     ns.sh("ip addr del 2001:db8:1::1/64 dev eth0");
-    eventually("the old one alone", || global() == [old]);
+    eventually("only the deprecated address", || global() == [old]);
 }
 
 #[test]
@@ -259,7 +259,9 @@ fn address_without_a_default_route_is_not_stable() {
     assert_eq!(handle.stable_underlay(), Vec::<IpAddr>::new());
     ns.sh("ip addr add 192.0.2.1/24 dev eth0 && ip route add default via 192.0.2.254");
     let own = vec!["192.0.2.1".parse::<IpAddr>().unwrap()];
-    eventually("its own", || handle.stable_underlay() == own && handle.underlay() == own);
+    eventually("the address of the default route", || {
+        handle.stable_underlay() == own && handle.underlay() == own
+    });
 }
 
 /// Sends a router advertisement with a lifetime of 30 minutes to all nodes on the link (RFC 4861,
@@ -280,7 +282,7 @@ fn advertise(device: u32) {
 fn wait_for_ra_route(ns: &Ns, router: &Ns, far: &str) {
     router.sh(&format!("ip link set {far} up"));
     let index = router.sh(&format!("cat /sys/class/net/{far}/ifindex")).trim().parse().unwrap();
-    eventually("a default route by advertisement", || {
+    eventually("a default route from a router advertisement", || {
         // The router's link-local address must first pass duplicate address detection.
         if !router.sh(&format!("ip -6 addr show dev {far} -tentative")).contains("fe80") {
             return false;
@@ -366,7 +368,7 @@ fn new_device_accepts_ras_after_an_agent_restart() {
     // `RUN_DIR` is emptied. The new address triggers a reconcile.
     std::fs::remove_file(&marker).unwrap();
     ns.sh("ip addr add 192.0.2.50/24 dev eth0");
-    eventually("the note to be back", || marker.exists());
+    eventually("the marker file to be restored", || marker.exists());
     stop(handle);
     // The host's sysctls are reloaded.
     ns.sh("echo 1 >/proc/sys/net/ipv6/conf/default/accept_ra
@@ -480,7 +482,7 @@ fn foreign_snat_takes_precedence_over_masquerading() {
     let server = bind_udp(&outside, "192.0.2.254:4000");
     let client = pod.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     let mut received = None;
-    eventually("the pod to be heard outside", || {
+    eventually("the external host to receive the pod's packet", || {
         let _refused = client.send_to(b"hello", "192.0.2.254:4000");
         received = server.recv_from(&mut [0; 16]).ok();
         received.is_some()
@@ -508,7 +510,7 @@ fn a_host_port_leaves_other_loopback_addresses_to_the_node() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let (_pod, _web) = start_web_pod(&ns, &handle);
     connect(&ns, "127.0.0.53:8080").unwrap();
-    eventually("the resolver to be asked", || resolver.accept().is_ok());
+    eventually("the resolver to get the connection", || resolver.accept().is_ok());
 }
 
 /// A client keeps sending from one socket, as syslog does, while the pod is replaced.
@@ -537,7 +539,7 @@ fn udp_clients_follow_a_host_port_to_its_new_owner() {
         let pod_ns = Ns::new("p");
         wire(&ns, &pod_ns, &key, &new);
         let server = bind_udp(&pod_ns, "0.0.0.0:5140");
-        eventually(&format!("{address} is heard from"), || {
+        eventually(&format!("{address} to receive a packet"), || {
             let _refused = socket.send_to(b"hello", node);
             server.recv_from(&mut [0; 16]).is_ok()
         });
@@ -545,7 +547,7 @@ fn udp_clients_follow_a_host_port_to_its_new_owner() {
         send_to_unused_port();
     }
     let process = bind_udp(&ns, node);
-    eventually("a process of the node, which has the port now, is heard from", || {
+    eventually("the host process that now has the port to receive a packet", || {
         let _refused = socket.send_to(b"hello", node);
         process.recv_from(&mut [0; 16]).is_ok()
     });

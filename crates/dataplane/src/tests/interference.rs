@@ -87,7 +87,7 @@ fn concurrently_deleted_tunnel_is_not_a_kernel_error() {
         let conditions = handle.conditions();
         assert!(!conditions.iter().any(refused), "{conditions:?}");
     }
-    eventually("all is back", || {
+    eventually("everything to be restored", || {
         handle.status().in_sync && ns.sh("ip route").contains("10.32.2.0/26 nhid")
     });
 }
@@ -100,13 +100,13 @@ fn failed_operations_do_not_count_as_repairs() {
     let handle = ns.start(config());
     apply_intent(&handle, &intent());
     let refused = || handle.conditions().iter().any(|c| c.reason == Reason::KernelRefused);
-    eventually("refused", refused);
+    eventually("the KernelRefused condition", refused);
     eventually("the bridge is there", || ns.try_sh("ip addr show weft | grep -q 10.32.0.1").0);
     let repairs = handle.status().repairs;
     for n in 0..8 {
         // A new address triggers a reconcile.
         ns.sh(&format!("ip addr add 203.0.113.{n}/32 dev lo"));
-        eventually("a look", || {
+        eventually("a reconcile", || {
             handle.addresses().contains(&format!("203.0.113.{n}").parse().unwrap())
         });
     }

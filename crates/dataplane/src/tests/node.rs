@@ -91,7 +91,7 @@ fn brings_up_everything_once() {
     // Otherwise late replies from services would reset their connections.
     assert_eq!(ns.sh("cat /proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal"), "1\n");
     // Neither a second reconcile nor a new agent changes anything.
-    eventually("quiet", || handle.status().in_sync);
+    eventually("in sync", || handle.status().in_sync);
     let repairs = handle.status().repairs;
     stop(handle);
     let restarted = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -130,7 +130,7 @@ fn restores_whatever_is_deleted() {
     let _pod_ns = attach(&ns, &handle, &mut intent, &key, &p);
     let host = &p.host_ifname;
     let accept_ra = || ns.sh(&format!("cat /proc/sys/net/ipv6/conf/{host}/accept_ra"));
-    eventually("no router there", || accept_ra() == "0\n");
+    eventually("accept_ra to be disabled", || accept_ra() == "0\n");
     let wired = || {
         ns.try_sh(&format!(
             "ip route show 10.32.0.2; ip neigh show 10.32.0.2 | cut -d' ' -f1-6;
@@ -213,10 +213,13 @@ fn restores_whatever_is_deleted() {
         }
         println!("restored: {tamper} {output}");
     }
-    eventually("quiet", || handle.status().in_sync);
+    eventually("in sync", || handle.status().in_sync);
     let status = handle.status();
     assert!(status.repairs > 20);
-    assert!(status.last_repair.is_some_and(|last| last.ends_with(" UTC")), "it says when");
+    assert!(
+        status.last_repair.is_some_and(|last| last.ends_with(" UTC")),
+        "the last repair has a timestamp"
+    );
 }
 
 /// The previous release used this table for pods on the bridge, which no longer exist.
@@ -266,7 +269,7 @@ fn conflicting_foreign_objects_raise_conditions() {
     ns.sh(
         "ip link del weft; ip link del vx9; ip route del 10.32.2.0/26; ip link set eth0 mtu 1500",
     );
-    eventually("healed", || handle.conditions().is_empty() && handle.mtu() == 1450);
+    eventually("recovery", || handle.conditions().is_empty() && handle.mtu() == 1450);
     assert!(ns.sh("ip route").contains("10.32.2.0/26 nhid"));
 }
 
@@ -319,13 +322,13 @@ fn kernel_error_is_reported_until_it_clears() {
     apply_intent(&handle, &intent());
     eventually("in sync", || handle.status().in_sync);
     let owner = ns.run(lock_table);
-    eventually("refused", || {
+    eventually("the KernelRefused condition", || {
         let conditions = handle.conditions();
         conditions.iter().any(|c| c.reason == Reason::KernelRefused && c.health == Health::Broken)
     });
     assert!(!handle.status().in_sync);
     drop(owner);
-    eventually("healed", || handle.status().in_sync && handle.conditions().is_empty());
+    eventually("recovery", || handle.status().in_sync && handle.conditions().is_empty());
     assert_eq!(handle.status().errors, Vec::<String>::new());
 }
 
@@ -415,7 +418,7 @@ fn scale() {
     let start = std::time::Instant::now();
     apply_intent(&handle, &intent);
     println!("5000 peers: {:?}, errors {:?}", start.elapsed(), handle.status().errors);
-    eventually("quiet", || handle.status().in_sync);
+    eventually("in sync", || handle.status().in_sync);
     let start = std::time::Instant::now();
     assert_eq!(ns.run(|| overlaps(&["192.0.2.1/32".parse().unwrap()], None).unwrap()).len(), 1);
     println!("overlaps with 5000 routes: {:?}", start.elapsed());
@@ -441,6 +444,8 @@ fn scale() {
     println!("idle for 5 s: {} ticks of 10 ms", cpu() - before);
     ns.sh("ip link del weft-vx");
     let start = std::time::Instant::now();
-    eventually("back", || ns.sh("ip route show proto 117 | wc -l").trim() == "5001");
+    eventually("the routes to be restored", || {
+        ns.sh("ip route show proto 117 | wc -l").trim() == "5001"
+    });
     println!("tunnel device deleted with 5000 routes: back after {:?}", start.elapsed());
 }

@@ -27,7 +27,7 @@ pub(crate) fn stop(handle: DataplaneHandle) {
     let flows = handle.flows();
     drop(handle);
     // The thread holds the only other references.
-    eventually("the end of the data plane's thread", || Arc::strong_count(&flows) == 1);
+    eventually("the data plane thread to exit", || Arc::strong_count(&flows) == 1);
 }
 
 pub(crate) fn apply_intent(handle: &DataplaneHandle, intent: &Intent) {

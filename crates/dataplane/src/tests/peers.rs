@@ -247,7 +247,7 @@ fn incremental_updates_match_a_fresh_start_in_the_kernel() {
             "ip nexthop; ip route show proto 117; ip -6 route show proto 117;
              ip neigh show dev {VXLAN} nud permanent | sort"
         );
-        eventually(&format!("the same as after a start: {step:?}"), || {
+        eventually(&format!("the same state as after a fresh start: {step:?}"), || {
             ns.sh(&all) == fresh.sh(&all)
         });
         // The first IPv6 peer changes the MTU, which must not flush any neighbor entry.

@@ -365,7 +365,8 @@ fn dhcp_client_changes_to_a_pod_veth_are_reverted() {
 fn pod_is_detached_from_any_bridge() {
     let (intent, host, mut kernel) = one_pod();
     kernel.links.get_mut(&host).unwrap().has_master = true;
-    let expected = [format!("set host end {host}"), format!("set neighbour 10.32.0.5 on {host}")];
+    let expected =
+        [format!("configure host-side veth {host}"), format!("set neighbor 10.32.0.5 on {host}")];
     assert_eq!(reconcile(&intent, &mut kernel), expected);
     assert!(!kernel.links[&host].has_master);
 }
@@ -386,8 +387,8 @@ fn pods_leave_the_bridge_one_after_another() {
         kernel.links.get_mut(host).unwrap().has_master = true;
         let route = PodRoute { dev: BRIDGE.to_owned(), src: None };
         kernel.pod_routes.insert(host_net(address.parse().unwrap()), route);
-        expected.push(format!("set host end {host}"));
-        expected.push(format!("set neighbour {address} on {host}"));
+        expected.push(format!("configure host-side veth {host}"));
+        expected.push(format!("set neighbor {address} on {host}"));
         expected.push(format!("set pod route {address}/32 on {host}"));
     }
     assert_eq!(reconcile(&intent, &mut kernel), expected);

@@ -308,7 +308,7 @@ mod tests {
         let allowed = ["192.0.2.7/32", "192.0.2.8/32"].map(|net| net.parse().unwrap());
         assert_eq!(peer.allowed, BTreeSet::from(allowed));
         parse(&first.concat(), &[6; 32], &mut device);
-        assert!(!device.has_own_key, "the key is another's");
+        assert!(!device.has_own_key, "the device has a different private key");
     }
 
     #[test]

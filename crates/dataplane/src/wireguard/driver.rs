@@ -97,8 +97,9 @@ impl WireGuardDriver {
     pub fn start(config: Config) -> Result<WireGuardHandle, DataplaneError> {
         let (desired_tx, inbox) = mpsc::channel();
         let (report_tx, report_rx) = watch::channel(Arc::default());
-        let (waker, wakeup) = thread::wakeup_pipe()
-            .map_err(|e| netlink_error("make a pipe to the encryption thread", &e.into()))?;
+        let (waker, wakeup) = thread::wakeup_pipe().map_err(|e| {
+            netlink_error("create the wake-up pipe of the encryption thread", &e.into())
+        })?;
         let make = move || Driver::new(config, (inbox, wakeup), report_tx);
         let started = thread::spawn_driver("encryption", make, Driver::run);
         let started =
@@ -167,7 +168,8 @@ impl Driver {
         let events = Events::open();
         Ok(Self {
             // Subscribe before the first reconciliation, so that no change is missed.
-            events: events.map_err(|e| netlink_error("listen to routing rules", &e.into()))?,
+            events: events
+                .map_err(|e| netlink_error("subscribe to routing rule changes", &e.into()))?,
             kernel: open(config.secret)?,
             inbox,
             wakeup,
@@ -310,7 +312,7 @@ impl Driver {
                 tracing::warn!(%hint, "encryption: {message}");
             }
         } else if self.failure_log.resolve("encryption") {
-            tracing::info!("nothing hinders encryption now");
+            tracing::info!("encryption: the problem is resolved");
         }
         report.conditions = trouble.into_iter().filter(|_| encrypts).collect();
         report.repairs = self.repairs;
@@ -351,7 +353,7 @@ fn failure_condition(
         (Err(why), _) => (format!("cannot read {WIREGUARD}: {why}"), RETRY_HINT.to_owned()),
         (Ok(Some(first)), _) => (format!("cannot encrypt: {first}"), hint(first, config.port)),
         (Ok(None), Some(kind)) => (
-            format!("device {WIREGUARD} exists and is not ours ({kind})"),
+            format!("device {WIREGUARD} exists, but is not a WireGuard device ({kind})"),
             format!("rename or delete it: `ip link del {WIREGUARD}`"),
         ),
         (Ok(None), None) => return None,
@@ -364,18 +366,18 @@ fn failure_condition(
 fn hint(error: &OpError, port: u16) -> String {
     match (&error.op, error.why.errno) {
         (Op::AddDevice, EOPNOTSUPP | ENOENT) => {
-            "this kernel has no WireGuard, which is part of Linux since 5.6: `modprobe wireguard` \
-             on the host. If there is no such module for the kernel that runs: after an update of the \
-             kernel, reboot; else install its package of extra modules"
+            "this kernel has no WireGuard (part of Linux since 5.6): run `modprobe wireguard` on \
+             the host. If the running kernel has no such module, reboot if the kernel was \
+             updated; otherwise install its extra modules package"
                 .to_owned()
         }
         (Op::SetLink(_) | Op::SetIdentity(_), EADDRINUSE) => format!(
-            "another program has UDP port {port}: find it with `ss -ulnp`, or set another \
+            "another program uses UDP port {port}: find it with `ss -ulnp`, or set a different \
              ENCRYPTION_PORT on this node"
         ),
         (Op::AddRule(_), EOPNOTSUPP | EAFNOSUPPORT) => {
-            "this kernel has no routing rules: use one with CONFIG_IP_MULTIPLE_TABLES, and with \
-             CONFIG_IPV6_MULTIPLE_TABLES if nodes reach each other by IPv6"
+            "this kernel does not support routing rules: use one with CONFIG_IP_MULTIPLE_TABLES, \
+             and with CONFIG_IPV6_MULTIPLE_TABLES if nodes reach each other over IPv6"
                 .to_owned()
         }
         _ => RETRY_HINT.to_owned(),
@@ -425,7 +427,7 @@ mod tests {
         };
         let none = condition_for(EncryptionMode::Prefer, Op::AddDevice, EOPNOTSUPP);
         assert!(none.hint.contains("modprobe wireguard"), "{}", none.hint);
-        assert!(none.hint.contains("after an update of the kernel, reboot"), "{}", none.hint);
+        assert!(none.hint.contains("reboot if the kernel was updated"), "{}", none.hint);
         assert_eq!(none.health, Health::Degraded);
         let taken = condition_for(EncryptionMode::Require, Op::SetLink(1440), EADDRINUSE);
         assert!(taken.hint.contains("UDP port 6786"), "{}", taken.hint);

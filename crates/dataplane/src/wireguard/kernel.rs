@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(found(other, |_| {}), Some(other));
         assert_eq!(found(rule(Family::V6), |payload| payload.truncate(20)), None);
         let main = Rule { table: RT_TABLE_MAIN.into(), ..rule(Family::V4) };
-        assert_eq!(found(main, |_| {}), None, "the data plane's");
+        assert_eq!(found(main, |_| {}), None, "a policy routing rule for pods");
     }
 
     /// Uses a veth as a stand-in, because not every kernel has WireGuard.

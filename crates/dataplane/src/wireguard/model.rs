@@ -184,7 +184,9 @@ impl std::fmt::Display for Op {
         match self {
             Self::AddDevice => write!(f, "create link {WIREGUARD}"),
             Self::DelDevice => write!(f, "delete link {WIREGUARD}"),
-            Self::SetIdentity(port) => write!(f, "set key of {WIREGUARD}, and UDP port {port}"),
+            Self::SetIdentity(port) => {
+                write!(f, "set the private key of {WIREGUARD} and UDP port {port}")
+            }
             Self::AddAddress => write!(f, "add an address to {WIREGUARD}"),
             Self::AddVirtualAddress(address) => write!(f, "add {address} to {WIREGUARD}"),
             Self::SetSysctl(path, value) => write!(f, "write {value} to /proc/sys/{path}"),

@@ -304,14 +304,20 @@ fn setting_the_clock_back_does_not_end_a_tunnel() {
         assert_eq!(plan(&config, &wanted, &observed, unix).is_empty(), works);
         works
     };
-    assert!(!poll(NOW - 1000, NOW, 0), "from an earlier life: the stamp is all there is");
+    assert!(
+        !poll(NOW - 1000, NOW, 0),
+        "for a handshake before the first poll, only the timestamp is known"
+    );
     assert!(poll(NOW, NOW, 1));
     assert!(poll(NOW, NOW - 1000, 2));
     assert!(poll(NOW, NOW - 821, 181));
-    assert!(!poll(NOW, NOW - 820, 182), "the peer may refuse new ones until it is made anew");
-    assert!(poll(NOW, NOW + 5000, 231), "this clock is ahead, so it refuses none");
+    assert!(!poll(NOW, NOW - 820, 182), "the peer may reject new handshakes until it is recreated");
+    assert!(poll(NOW, NOW + 5000, 231), "this clock is ahead, so the peer rejects no handshake");
     assert!(!poll(NOW, NOW + 5001, 232));
-    assert!(poll(NOW + 5002, NOW, 233), "set back between the handshake and the look");
+    assert!(
+        poll(NOW + 5002, NOW, 233),
+        "the clock was set back between the handshake and the poll"
+    );
 }
 
 #[test]
@@ -418,8 +424,11 @@ fn off_mode_stops_routing_into_all_tunnels_at_once() {
     assert!(matches!(all[..], [Op::DelRule(_), .., Op::DelDevice]), "{all:?}");
     let ops = run(EncryptionMode::Off, &DesiredTunnels::default(), &mut kernel, NOW);
     assert!(matches!(ops[..3], [Op::DelRule(_), Op::DelRoute(_), Op::DelRoute(_)]), "{ops:?}");
-    assert_eq!(kernel.dev().peers.len(), 2, "others may still send encrypted");
-    assert!(kernel.dev().peers.values().all(|peer| peer.keepalive == 0), "this node does not");
+    assert_eq!(kernel.dev().peers.len(), 2, "peers may still send encrypted packets");
+    assert!(
+        kernel.dev().peers.values().all(|peer| peer.keepalive == 0),
+        "this node sends no keepalives"
+    );
 }
 
 #[test]
@@ -434,8 +443,8 @@ fn the_encryption_rule_stays_ahead_of_foreign_rules() {
     assert_eq!(priorities(32_766), [ENCRYPTION_RULE_PRIORITY]);
     // `wg-quick up` adds two rules, each ahead of all existing ones.
     assert_eq!(priorities(ENCRYPTION_RULE_PRIORITY - 2), [ENCRYPTION_RULE_PRIORITY - 3]);
-    assert_eq!(priorities(32_766), [ENCRYPTION_RULE_PRIORITY], "they are gone");
-    assert_eq!(priorities(1), [1], "0 is for this machine's own addresses");
+    assert_eq!(priorities(32_766), [ENCRYPTION_RULE_PRIORITY], "the foreign rules are gone");
+    assert_eq!(priorities(1), [1], "priority 0 is for table local");
 }
 
 #[test]
@@ -457,7 +466,7 @@ fn decrypted_packets_pass_rp_filter_with_any_host_setting() {
         assert_eq!(kernel.sysctls[&rp_filter()], own);
         assert!(
             !kernel.dev().addresses.is_empty(),
-            "loose lets in nothing by a device without an address"
+            "loose rp_filter drops everything on a device without an address"
         );
     }
 }

@@ -69,11 +69,11 @@ mod tests {
         assert!(!is_silent(0, 5_000, 5_000));
         assert!(
             !is_silent(1, 5_032, 5_000) && !is_silent(60, 5_180, 5_000),
-            "nothing but signs of life"
+            "only keepalives and handshakes"
         );
-        assert!(!is_silent(61, 5_400, 5_000), "it may be on its way");
+        assert!(!is_silent(61, 5_400, 5_000), "the reply may still be in flight");
         assert!(is_silent(62, 5_400, 5_000) && is_silent(63, 9_000, 5_000));
         assert!(!is_silent(64, 9_100, 5_032) && !is_silent(65, 9_900, 9_000));
-        assert!(!is_silent(66, 100, 0), "the peer was made anew");
+        assert!(!is_silent(66, 100, 0), "the peer was recreated");
     }
 }

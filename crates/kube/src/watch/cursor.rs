@@ -256,7 +256,7 @@ mod tests {
         let (mut tries, mut left) = (0, 2000);
         while left > 0 {
             tries += 1;
-            assert!(tries < 30, "{left} pods never come");
+            assert!(tries < 30, "{left} pods never arrive");
             let time = Duration::from_millis(u64::from(cursor.page_size()) * 200);
             let arrived = time < Duration::from_secs(45);
             left -= if arrived { cursor.page_size().min(left) } else { 0 };
@@ -435,8 +435,8 @@ mod tests {
             };
             let ((unstaggered, _), (most, last)) = (peak(0), peak(5000));
             println!(
-                "after {outage} s, forgotten: {expired_version}: at most {most} a second for {last} s; \
-                 {unstaggered} if nobody knew of the others"
+                "after {outage} s, version expired: {expired_version}: at most {most} requests \
+                 per second for {last} s; {unstaggered} without staggering"
             );
             assert!(most <= 900, "{most} in one second");
             assert!(last <= 45, "the last after {last} s");

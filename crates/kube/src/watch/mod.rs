@@ -213,7 +213,7 @@ async fn check_version(api: &ObservedClient, cursor: &mut Cursor) -> Result<Comp
     let response = timeout(RESPONSE_TIMEOUT, response).await;
     api.record("list", "namespaces", response.as_ref().ok());
     let newest = match response
-        .map_err(|_| timeout_failure("a question"))?
+        .map_err(|_| timeout_failure("a resource version check"))?
         .map_err(|e| classify_error(&e))
     {
         Ok(list) => list.metadata.resource_version,
@@ -224,8 +224,8 @@ async fn check_version(api: &ObservedClient, cursor: &mut Cursor) -> Result<Comp
     if cursor.check_server_version(newest.as_deref()) {
         return Ok(Completion::Normal);
     }
-    let why = "the API server was set back to an earlier state";
-    tracing::warn!("{why}: what it has now is listed anew");
+    let why = "the API server was rolled back to an earlier state";
+    tracing::warn!("{why}: listing its current state again");
     Err(Failure::Expired(why.to_owned()).into())
 }
 
@@ -269,7 +269,7 @@ where
             Ok(Err(e)) => return Err(classify_error(&e).into()),
             Ok(Ok(None)) if got_event || start.elapsed() > MIN_WATCH_DURATION => return Ok(ended()),
             Ok(Ok(None)) => {
-                return Err(Failure::Unavailable("a watch ended at once".to_owned()).into());
+                return Err(Failure::Unavailable("a watch ended immediately".to_owned()).into());
             }
             Ok(Ok(Some(event))) => event,
         };
@@ -294,11 +294,11 @@ where
 }
 
 fn build_failure(error: &kube::core::request::Error) -> Failure {
-    Failure::Unavailable(format!("the request cannot be written: {error}"))
+    Failure::Unavailable(format!("cannot build the request: {error}"))
 }
 
 fn timeout_failure(what: &str) -> Failure {
-    Failure::Unavailable(format!("no answer to {what} within {} s", RESPONSE_TIMEOUT.as_secs()))
+    Failure::Unavailable(format!("no response to {what} within {} s", RESPONSE_TIMEOUT.as_secs()))
 }
 
 /// Classifies a client error by its effect on the watch position.

@@ -72,12 +72,12 @@ pub(crate) async fn get_or_dial(state: &Arc<State>, node: NodeId) -> Result<Arc<
     };
     let result = match done.wait_for(Option::is_some).await {
         Ok(result) => result.clone().unwrap_or(Ok(())),
-        Err(_) => Err("the attempt was given up".to_owned()),
+        Err(_) => Err("the connection attempt was canceled".to_owned()),
     };
     result?;
     lock(&state.transport.pool)
         .get(node)
-        .ok_or_else(|| "the connection was lost at once".to_owned())
+        .ok_or_else(|| "the connection was lost immediately".to_owned())
 }
 
 fn record_dial_result(state: &State, node: NodeId, result: &Result<(), String>) {

@@ -30,7 +30,7 @@ pub(super) async fn dial_node(state: &Arc<State>, node: NodeId) -> Result<(), St
     let address = state.transport.side_path.relays().address_of(node);
     match dial(state, address).await {
         Ok(_) => Ok(()),
-        Err(e) => Err(format!("neither at its address, nor through other nodes: {}", e.message())),
+        Err(e) => Err(format!("both direct and relayed connections failed: {}", e.message())),
     }
 }
 

@@ -169,7 +169,7 @@ mod tests {
         let mut targets = Targets::default();
         ["h:7001", "h", "h:7002", "fd00::1"].into_iter().for_each(|t| targets.add(t));
         ["h", "i", "", "[fd00::1]:7001"].into_iter().for_each(|t| targets.remove_matching(t, 7001));
-        assert_eq!(targets.names(), ["h:7001", "h:7002"], "the other was somebody else's");
+        assert_eq!(targets.names(), ["h:7001", "h:7002"], "only the exact match is removed");
         targets.remove_matching("h", 7001);
         assert_eq!(targets.names(), ["h:7002"]);
     }

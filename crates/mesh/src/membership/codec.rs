@@ -47,7 +47,7 @@ pub(crate) const MEMBER_LEN: usize = ID_LEN + 2 + 1;
 pub enum CodecError {
     #[error("packet full")]
     Full,
-    #[error("packet cut short")]
+    #[error("packet truncated")]
     Short,
     #[error("unknown message or state {0}")]
     Unknown(u8),

@@ -263,7 +263,7 @@ mod tests {
         assert_eq!(
             holders.quarantine_wait(X, machine(2), start, QUARANTINE),
             None,
-            "nobody was refused"
+            "no machine was rejected"
         );
         holders.record_rejection(X, machine(2), machine(1), start);
         holders.record_disconnect(X, after(10));
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(
             holders.quarantine_wait(X, machine(2), after(610), QUARANTINE),
             None,
-            "silent for long enough"
+            "the quarantine has expired"
         );
         // Once the clone is admitted, the original is the one that must wait.
         holders.record_admission(X, machine(2), after(610));
@@ -321,19 +321,19 @@ mod tests {
             rejections.evaluate(X, &accepting, at, QUARANTINE).map(|duplicate| duplicate.by)
         };
         let mut rejections = CloneRejections::default();
-        assert_eq!(
-            evaluate(&mut rejections, &[], later),
-            None,
-            "alone, and nobody has said anything"
-        );
+        assert_eq!(evaluate(&mut rejections, &[], later), None, "no peers and no rejections");
         reject(&mut rejections, 1);
         assert_eq!(evaluate(&mut rejections, &[], later), Some(node(1)));
         assert_eq!(
             evaluate(&mut rejections, &[2], later),
             Some(node(1)),
-            "one against one: in doubt no"
+            "a tie makes the node yield"
         );
-        assert_eq!(evaluate(&mut rejections, &[2, 3], later), None, "a single one is outnumbered");
+        assert_eq!(
+            evaluate(&mut rejections, &[2, 3], later),
+            None,
+            "a single rejection is outvoted"
+        );
         // The peer that rejected the node now admits it.
         assert_eq!(evaluate(&mut rejections, &[1], later), None);
         reject(&mut rejections, 1);
@@ -341,14 +341,18 @@ mod tests {
         assert_eq!(
             evaluate(&mut rejections, &[], much_later),
             Some(node(1)),
-            "silence says nothing"
+            "a stale rejection still applies"
         );
-        assert_eq!(evaluate(&mut rejections, &[2], much_later), None, "but another does");
+        assert_eq!(
+            evaluate(&mut rejections, &[2], much_later),
+            None,
+            "an accepting peer overrides it"
+        );
         // A rejection by the other machine itself expires.
         let mut rejections = CloneRejections::default();
         rejections.record(X, "I am you".into(), start);
         assert_eq!(evaluate(&mut rejections, &[], later), Some(X));
-        assert_eq!(evaluate(&mut rejections, &[1], later), None, "it is no judge of its own case");
+        assert_eq!(evaluate(&mut rejections, &[1], later), None, "the other machine has no vote");
         assert_eq!(evaluate(&mut rejections, &[], much_later), None);
     }
 
@@ -362,7 +366,7 @@ mod tests {
         assert_eq!(
             rejections.evaluate(X, &[], later, QUARANTINE),
             None,
-            "node 1 is gone, and it is cut off"
+            "a later partition does not revive it"
         );
     }
 
@@ -373,15 +377,18 @@ mod tests {
         let may_connect = |rejections: &CloneRejections, has_previous_run, admitted, age| {
             rejections.may_connect(node(2), has_previous_run, admitted, age, start)
         };
-        assert!(may_connect(&rejections, false, false, soon), "a node that founds, or joins");
-        assert!(!may_connect(&rejections, true, false, soon), "it may run from a copy");
-        assert!(may_connect(&rejections, true, true, soon), "somebody has let it in");
-        assert!(may_connect(&rejections, true, false, late), "nobody is left who could");
+        assert!(
+            may_connect(&rejections, false, false, soon),
+            "a new node that bootstraps or joins"
+        );
+        assert!(!may_connect(&rejections, true, false, soon), "the node may be a clone");
+        assert!(may_connect(&rejections, true, true, soon), "a peer has admitted the node");
+        assert!(may_connect(&rejections, true, false, late), "no known peer responded in time");
         rejections.record(node(1), String::new(), start);
-        assert!(!may_connect(&rejections, true, true, late), "it does run from a copy");
+        assert!(!may_connect(&rejections, true, true, late), "the node is a clone");
         assert!(
             rejections.may_connect(node(1), true, false, soon, start),
-            "who has refused it is asked again"
+            "a rejecting peer may be retried"
         );
     }
 
@@ -392,7 +399,7 @@ mod tests {
         rejections.restore(DuplicateIdentity { by: node(1), message: String::new() }, start);
         assert!(
             !rejections.is_rejected(start),
-            "an earlier life was: whoever is there now decides"
+            "a restored rejection does not block: current peers decide"
         );
         rejections.record(node(1), String::new(), start);
         assert!(rejections.is_rejected(start));

@@ -74,7 +74,7 @@ mod tests {
         let (trimmed, updates) = strip_known_updates(&trimmed, &trimmed[start..], is_node_3);
         assert!(
             matches!(trimmed, Cow::Borrowed(_)) && updates.len() == 1,
-            "nothing is left to cut"
+            "nothing is left to strip"
         );
         let (old, start) = packet(&[(4, State::Down)]);
         let (trimmed, updates) = strip_known_updates(&old, &old[start..], is_node_3);

@@ -290,13 +290,13 @@ mod tests {
                     _ => Input::Packet(node, packet(&from, me, kind, &all)),
                 };
                 let _ = swim.handle(now, input);
-                prop_assert!(swim.is_index_consistent(), "after what it heard");
+                prop_assert!(swim.is_index_consistent(), "after the input");
                 let day = Duration::from_secs(24 * 3600);
                 now += if kind == 11 { day } else { Duration::from_millis(u64::from(kind) * 400) };
                 swim.tick(now);
-                prop_assert!(swim.is_index_consistent(), "after its timers");
+                prop_assert!(swim.is_index_consistent(), "after the timers");
                 swim.announce(now, &[(node, from.id().session)]);
-                prop_assert!(swim.is_index_consistent(), "after it has greeted strangers");
+                prop_assert!(swim.is_index_consistent(), "after announcing to unknown nodes");
                 while swim.poll().is_some() {}
             }
         }

@@ -108,7 +108,7 @@ mod tests {
                         prop_assert_eq!(found, expected.get(&node).copied());
                     }
                 }
-                prop_assert_eq!(&shared[..], &before[..], "whoever shares it sees no change");
+                prop_assert_eq!(&shared[..], &before[..], "clones do not see the change");
                 let listed: Vec<_> = all.iter().map(|s| (s.node.0[0], s.session)).collect();
                 prop_assert_eq!(listed, expected.clone().into_iter().collect::<Vec<_>>());
             }

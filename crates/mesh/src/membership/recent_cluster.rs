@@ -56,7 +56,7 @@ mod tests {
             proof: [0; 32],
         };
         recent.record(&peer, start);
-        assert_eq!(recent.member(start), None, "it knows of no cluster either");
+        assert_eq!(recent.member(start), None, "the peer belongs to no cluster either");
         peer.cluster = Some(ClusterId([1; 16]));
         recent.record(&peer, start);
         let next_retry = crate::dialling::backoff::retry_delay(100, 1.0) + HANDSHAKE_TIMEOUT;

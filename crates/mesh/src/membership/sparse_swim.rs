@@ -414,7 +414,7 @@ mod tests {
         assert_eq!(alone.live_count(), 0);
         alone.handle(now, member_states(id(2), CLUSTER_SIZE, false)).unwrap();
         assert_eq!(alone.live_count(), usize::from(CLUSTER_SIZE) - 1);
-        assert_eq!(alone.me().rejoins, 1, "the others think it dead");
+        assert_eq!(alone.me().rejoins, 1, "the other members consider it dead");
         let mut rest = sparse_node(now);
         rest.handle(now, member_states(id(2), 1, true)).unwrap();
         assert_eq!(rest.live_count(), usize::from(CLUSTER_SIZE) - 1);
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(
             (informed.live_count(), informed.me().rejoins),
             (48, 0),
-            "who is late is no other part"
+            "a stale view is not a partition"
         );
         // It is a partition if one of the supposedly dead members is connected.
         informed.handle(now, Input::Connected(id(60), 5)).unwrap();
@@ -446,7 +446,7 @@ mod tests {
 
         let mut late = sparse_node(now);
         send_view(&mut late, 49, half(true));
-        assert_eq!(late.live_count(), 99, "three neighbours are too few to judge by");
+        assert_eq!(late.live_count(), 99, "three neighbors are too few to decide");
         (5..=8).for_each(|n| late.handle(now, Input::Connected(id(n), 5)).unwrap());
         send_view(&mut late, 49, half(true));
         assert_eq!(late.live_count(), 48);
@@ -506,9 +506,12 @@ mod tests {
         assert_eq!(known(&swim), MAX_MEMBERS);
         let refutes = |data: &[u8]| SwimCodec.decode_header(data).unwrap().src_incarnation == 1;
         let mut sent = std::iter::from_fn(|| swim.poll());
-        assert!(sent.any(|(_, data)| refutes(&data)), "it is suspected itself");
+        assert!(sent.any(|(_, data)| refutes(&data)), "a suspicion of this node is still refuted");
         let liveness = swim.liveness();
-        assert!([7, 8].iter().all(|n| liveness[&id(*n)] == Liveness::Dead), "news of the others");
+        assert!(
+            [7, 8].iter().all(|n| liveness[&id(*n)] == Liveness::Dead),
+            "updates about known members still apply"
+        );
     }
 
     #[test]

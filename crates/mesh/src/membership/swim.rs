@@ -219,7 +219,7 @@ impl Swim {
         let mut body = data;
         let header = SwimCodec.decode_header(&mut body).map_err(|e| e.to_string())?;
         if header.src.node != from {
-            return Err(format!("packet of {} in the name of {}", from, header.src.node));
+            return Err(format!("packet from {} claims to be from {}", from, header.src.node));
         }
         self.handle_ack(&header.message);
         let me = self.me();

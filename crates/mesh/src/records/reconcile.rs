@@ -117,7 +117,7 @@ impl Records {
     ) -> Result<(SyncPartReply, Vec<MemberState>), Failure> {
         let diff = self.diff_part(&theirs).ok_or_else(|| Failure {
             code: Failure::BAD_REQUEST,
-            message: format!("{} is no number of leaves", theirs.leaf_count),
+            message: format!("{} is not a valid number of leaves", theirs.leaf_count),
         })?;
         let PartDiff { records, wanted, member_states } = diff;
         let peer_states = self.filter_known(theirs.member_states, &wanted);
@@ -248,7 +248,7 @@ mod tests {
             for (node, best) in newest {
                 prop_assert_eq!(left.get(node).map(stamp), Some(best));
             }
-            prop_assert!(!exchange(&mut left, &mut right), "nothing is left to say");
+            prop_assert!(!exchange(&mut left, &mut right), "no differences remain");
         }
     }
 
@@ -297,7 +297,7 @@ mod tests {
         let rejected = store.compare_part(part.clone(), head).unwrap_err();
         assert_eq!(rejected.code, Failure::BAD_REQUEST);
         let (reply, _) = store.compare_part(SyncPart { leaf_count: 1, ..part }, head).unwrap();
-        assert!(reply.records.is_empty(), "leaves that do not exist hold nothing");
+        assert!(reply.records.is_empty(), "nonexistent leaves are empty");
     }
 
     #[test]

@@ -123,7 +123,8 @@ pub(crate) fn merge_records(state: &State, conn: &Conn, mut records: Vec<NodeRec
     if let Some(incarnation) = result.new_incarnation {
         tracing::warn!(
             incarnation,
-            "a former life of this node is known with a later start: did the clock run backwards?"
+            "peers know an earlier run of this node with a later start time: did the clock go \
+             backward?"
         );
         if state.membership.swim.try_send(Input::NewSession(incarnation)).is_err() {
             state.count("swim_dropped");

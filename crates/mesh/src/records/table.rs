@@ -230,7 +230,7 @@ impl Records {
     }
 
     /// Returns the number of records.
-    #[allow(clippy::len_without_is_empty, reason = "the own record is always there")]
+    #[allow(clippy::len_without_is_empty, reason = "the table always has this node's record")]
     pub fn len(&self) -> usize {
         self.records.len()
     }
@@ -290,7 +290,7 @@ impl Records {
         let records = Arc::make_mut(&mut self.records);
         match records.get_mut(&record.node) {
             Some(_) if record.node == self.me && record.incarnation + 1 >= STAMP_LIMIT => {
-                OfferResult::Rejected("a life of this node that no clock can have begun")
+                OfferResult::Rejected("implausible incarnation for this node")
             }
             Some(mine) if record.node == self.me => {
                 let mine = Arc::make_mut(mine);
@@ -317,7 +317,7 @@ impl Records {
         let record = record.into();
         let node = record.node;
         if node == self.me {
-            return OfferResult::Rejected("somebody else speaks as this node");
+            return OfferResult::Rejected("another node claims this node's identity");
         }
         // The node was expired as dead, not evicted. It is sending, so it is alive.
         if self.tombstone(node) == Some(record.incarnation) {

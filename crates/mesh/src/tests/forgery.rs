@@ -85,7 +85,7 @@ fn man_in_the_middle_is_rejected() {
         let proxy = MitmProxy::start(a.address(), attack);
         let targets = vec![proxy.address.to_string()];
         let b = start(MeshConfig { targets, ..config("b") });
-        wait_until("the greeting went through", || proxy.passed.load(Ordering::SeqCst) > 0);
+        wait_until("the hello was forwarded", || proxy.passed.load(Ordering::SeqCst) > 0);
         wait_until("b has noticed", || b.counter("handshake_wrong_key") > 0);
         if attack != Attack::Reflect {
             assert!(a.counter("handshake_wrong_key") > 0, "{attack:?}: a has noticed");
@@ -113,7 +113,7 @@ fn forged_records_of_connected_nodes_are_ignored() {
     wait_all_alive(&nodes);
     let [a, b] = &nodes[..] else { unreachable!() };
     register_echo(b);
-    wait_until("a knows b, and b knows a, from themselves", || {
+    wait_until("a and b have each other's first-hand records", || {
         a.mesh.view().members.len() == 2 && b.mesh.view().members.len() == 2
     });
     let (true_a, true_b) = (record_of(b, a.id()), record_of(a, b.id()));
@@ -124,13 +124,13 @@ fn forged_records_of_connected_nodes_are_ignored() {
         NodeRecord { node: attacker.identity.node(), name: "stranger".into(), ..true_b.clone() };
     // The attacker's record claims b's address, which is allowed, and then b's name, which is not.
     send_rumor(&attacker, &connection, vec![own.clone()]);
-    wait_until("the liar is known", || a.mesh.view().members.contains_key(&own.node));
+    wait_until("the attacker is known", || a.mesh.view().members.contains_key(&own.node));
     send_rumor(
         &attacker,
         &connection,
         vec![NodeRecord { name: "b".into(), version: 9, ..own.clone() }],
     );
-    wait_until("its other name is refused", || a.counter("record_refused") == 1);
+    wait_until("the changed name is rejected", || a.counter("record_refused") == 1);
     // The attacker repeatedly forges the addresses of b and a, with stamps up to the maximum.
     for round in 1..=20 {
         let forged = |of: &NodeRecord, incarnation| NodeRecord {
@@ -152,7 +152,7 @@ fn forged_records_of_connected_nodes_are_ignored() {
         let response = a.block_on(a.mesh.call(b.id(), frame(ECHO_KIND, vec![7]), TEST_TIMEOUT));
         assert_eq!(response.unwrap().payload, [7]);
     }
-    wait_until("a has heard the lies", || a.counter("record_hearsay") >= 20);
+    wait_until("a has received the forged records", || a.counter("record_hearsay") >= 20);
     let fields = |r: &NodeRecord| (r.name.clone(), r.underlay.clone(), r.mesh_port);
     assert_eq!(fields(&record_of(a, b.id())), fields(&true_b));
     assert_eq!(fields(&record_of(b, a.id())), fields(&true_a));
@@ -161,7 +161,7 @@ fn forged_records_of_connected_nodes_are_ignored() {
     let packets = a.counter("swim_bad_packet");
     let bytes = Frame::new(&Swim([&b.id().0[..], &[0; 60]].concat())).unwrap().to_bytes();
     attacker.send_raw(&connection, &bytes);
-    wait_until("the packet is refused", || a.counter("swim_bad_packet") > packets);
+    wait_until("the packet is rejected", || a.counter("swim_bad_packet") > packets);
     assert_eq!(a.liveness_of(b.id()), Some(Liveness::Alive));
 }
 
@@ -179,11 +179,13 @@ fn forged_record_is_corrected_when_its_node_connects() {
         ..own
     };
     send_rumor(&attacker, &connection, vec![forged.clone()]);
-    wait_until("a believes it", || a.mesh.view().members.contains_key(&b.id()));
+    wait_until("a accepts the forged record", || a.mesh.view().members.contains_key(&b.id()));
     assert_eq!(record_of(&a, b.id()).underlay, forged.underlay);
     b.mesh.connect(&[a.target()], false).unwrap();
-    wait_until("a knows better", || record_of(&a, b.id()).mesh_port == b.address().port());
+    wait_until("a has the correct record", || {
+        record_of(&a, b.id()).mesh_port == b.address().port()
+    });
     send_rumor(&attacker, &connection, vec![NodeRecord { version: forged.version + 1, ..forged }]);
-    wait_until("and believes it no more", || a.counter("record_hearsay") > 0);
+    wait_until("a ignores a further forgery", || a.counter("record_hearsay") > 0);
     assert_eq!(record_of(&a, b.id()).mesh_port, b.address().port());
 }

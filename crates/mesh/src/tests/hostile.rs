@@ -121,7 +121,7 @@ impl RawPeer {
 #[track_caller]
 fn assert_still_serves(node: &Node) {
     let friend = start(MeshConfig { targets: vec![node.target()], ..config("friend") });
-    wait_until("a good node still gets in", || {
+    wait_until("a valid node can still join", || {
         node.liveness_of(friend.id()) == Some(Liveness::Alive)
             && friend.liveness_of(node.id()) == Some(Liveness::Alive)
     });
@@ -276,7 +276,7 @@ fn garbage_and_oversized_frames_close_the_connection() {
     peer.send_raw(&connection, &frame(60_000, vec![1, 2, 3]).to_bytes());
     wait_until("skipped", || node.counter("frame_unknown_kind") == 1);
     peer.send_raw(&connection, &Frame::new(&Swim(vec![9; 300])).unwrap().to_bytes());
-    wait_until("refused", || node.counter("swim_bad_packet") >= 1);
+    wait_until("rejected", || node.counter("swim_bad_packet") >= 1);
     let response = peer.request(&connection, &frame(60_000, vec![]));
     assert_eq!(response.decode::<Failure>().unwrap().code, Failure::UNKNOWN_KIND);
     assert_eq!(peer.request(&connection, &frame(ECHO_KIND, vec![5])).payload, [5]);
@@ -330,7 +330,7 @@ fn unfinished_response_does_not_block_anti_entropy() {
             streams.push((send, receive));
         }
     });
-    wait_until("given up", || node.counter("sync_failed") > 0);
+    wait_until("the exchange timed out", || node.counter("sync_failed") > 0);
 }
 
 #[test]
@@ -404,7 +404,7 @@ fn unfinished_large_frames_are_limited_by_the_frame_budget() {
         }
         streams
     });
-    wait_until("no room for the other three", || node.counter("frame_no_room") == 3);
+    wait_until("the other three exceed the budget", || node.counter("frame_no_room") == 3);
     // A peer that sends more of them and fills the connection's window gets write errors.
     let (sender, excess_frame) = (connection.clone(), large_frame());
     let writes = peer.runtime.spawn(async move {
@@ -422,7 +422,7 @@ fn unfinished_large_frames_are_limited_by_the_frame_budget() {
         // The other side has already closed the streams that exceeded the budget.
         let _ = send.reset(0_u32.into());
     }
-    wait_until("room again", || {
+    wait_until("the budget is available again", || {
         peer.send_raw(&connection, &bytes);
         node.counter("frame_unknown_kind") > 0
     });
@@ -450,7 +450,7 @@ fn unread_large_responses_are_limited_by_the_frame_budget() {
         }
         responses
     });
-    wait_until("no room for the other three", || node.counter("reply_no_room") == 3);
+    wait_until("the other three exceed the budget", || node.counter("reply_no_room") == 3);
     // Read them concurrently, because they share one flow control window.
     let read = |mut response: quinn::RecvStream| {
         peer.runtime.spawn(async move { read_frame(&mut response).await.unwrap() })

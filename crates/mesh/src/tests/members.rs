@@ -37,7 +37,7 @@ fn handshake_size_matches_the_scale_simulation() {
     let sent = |here: usize, there: usize| nodes[here].mesh.bytes_sent(nodes[there].id());
     wait_until("both have a connection", || sent(0, 1).is_some() && sent(1, 0).is_some());
     let both = sent(0, 1).unwrap_or(0) + sent(1, 0).unwrap_or(0);
-    println!("a handshake and the first words: {both} bytes");
+    println!("handshake and first frames: {both} bytes");
     let estimated = weft_sim::scale::wire::DIAL + weft_sim::scale::wire::ACCEPT;
     assert!(both > estimated / 3 && both < estimated * 2, "{both} bytes, not {estimated}");
 }
@@ -50,14 +50,14 @@ fn node_without_targets_dials_the_peers_of_its_previous_run() {
     let bind = SocketAddr::from(([127, 0, 0, 3], b.address().port()));
     let saved_addresses = [(b.id(), vec![b.address().ip()])].into();
     let a = start(MeshConfig { bind, saved_addresses, ..config("a") });
-    wait_until("they have met", || a.liveness_of(b.id()) == Some(Liveness::Alive));
+    wait_until("the nodes are connected", || a.liveness_of(b.id()) == Some(Liveness::Alive));
     // A removed node is not dialed forever. The dialer runs once per second.
     std::thread::sleep(Duration::from_millis(2500));
     b.block_on(b.mesh.shutdown());
     wait_until("it is gone", || !a.mesh.is_connected(b.id()));
     a.mesh.remove(b.id());
     let is_dialing = || !lock(&a.mesh.state.dialer.dials).is_empty();
-    wait_until("the last call is over", || !is_dialing());
+    wait_until("the last dial has finished", || !is_dialing());
     std::thread::sleep(Duration::from_millis(2500));
     assert!(!is_dialing());
 }
@@ -69,7 +69,7 @@ fn isolated_node_dials_members_that_it_considers_dead() {
     let b = MeshConfig { targets: vec![a.target()], ..config("b") };
     let first = start(b.clone());
     let (id, bind) = (first.id(), first.address());
-    wait_until("they have met", || a.liveness_of(id) == Some(Liveness::Alive));
+    wait_until("the nodes are connected", || a.liveness_of(id) == Some(Liveness::Alive));
     first.kill();
     wait_until("it is dead", || {
         a.liveness_of(id) == Some(Liveness::Dead) && !a.mesh.is_connected(id)
@@ -77,7 +77,7 @@ fn isolated_node_dials_members_that_it_considers_dead() {
     wait_until("the port is free", || std::net::UdpSocket::bind(bind).is_ok());
     // The restarted node has no peer to dial.
     let _again = start(MeshConfig { bind, session: b.session + 1000, targets: vec![], ..b });
-    wait_until("they have met again", || a.liveness_of(id) == Some(Liveness::Alive));
+    wait_until("the nodes have reconnected", || a.liveness_of(id) == Some(Liveness::Alive));
 }
 
 #[test]
@@ -110,11 +110,11 @@ fn target_that_is_this_node_is_recognized() {
     let node = start(config("a"));
     node.mesh.connect(&[node.target()], false).unwrap();
     // Until the self-connection is detected, the target is shown as connecting.
-    wait_until("the call came back", || node.mesh.status().connections.is_empty());
+    wait_until("the self-connection is detected", || node.mesh.status().connections.is_empty());
     assert_eq!(node.mesh.targets(), [node.target()]);
     assert!(node.mesh.rejections().is_empty());
     assert!(node.mesh.connect(&["a:b:c d".to_owned()], true).unwrap_err().contains("a:b:c d"));
-    assert_eq!(node.mesh.targets(), [node.target()], "nothing changed by a bad list");
+    assert_eq!(node.mesh.targets(), [node.target()], "an invalid list changes nothing");
     node.mesh.remove_targets(&node.mesh.targets());
     assert!(node.mesh.targets().is_empty());
 }
@@ -128,7 +128,7 @@ fn name_with_several_addresses_skips_this_node() {
     // The other address is down, so the target must be retried, not abandoned.
     let down = find(&[unresponsive.local_addr().unwrap(), a.address()]);
     assert!(matches!(down, Err((_, DialError::Failed(_)))));
-    wait_until("past itself to the other", || {
+    wait_until("the other node is found", || {
         find(&[a.address(), b.address()]).is_ok_and(|found| found == (b.id(), b.address()))
     });
 }
@@ -149,12 +149,12 @@ fn a_record_and_the_ledger_head_spread_to_all() {
     });
     let cluster = Some(ClusterId([3; 16]));
     nodes[0].mesh.set_ledger_head(LedgerHead { cluster, index: 7 });
-    wait_until("the head is heard of", || received.load(Ordering::Relaxed) == 7);
+    wait_until("the ledger head is received", || received.load(Ordering::Relaxed) == 7);
     // An evicted member is removed, and its records are rejected although it is still running.
     nodes[0].mesh.remove(id);
     assert!(nodes[0].mesh.removed([id]) == [id] && nodes[0].liveness_of(id).is_none());
     nodes[3].mesh.update_record(Box::new(|r| r.leases = 43));
-    wait_until("refused", || nodes[0].counter("record_refused") > 0);
+    wait_until("rejected", || nodes[0].counter("record_refused") > 0);
     assert!(nodes[0].liveness_of(id).is_none());
     nodes[0].mesh.readmit(id);
     wait_until("back", || nodes[0].liveness_of(id) == Some(Liveness::Alive));
@@ -209,11 +209,11 @@ fn restart_faster_than_any_timeout_replaces_the_old_session() {
     assert_eq!(own.unwrap().payload, [2]);
     let (a, c) = (&nodes[0], &nodes[2]);
     // A call is lost if it still uses the old session's connection.
-    wait_until("an answer of the new life", || {
+    wait_until("the new session responds", || {
         let response = a.block_on(a.mesh.call(c.id(), frame(ECHO_KIND, vec![1]), TEST_TIMEOUT));
         response.is_ok_and(|response| response.payload == [1])
     });
-    wait_until("the record of the new life wins", || {
+    wait_until("the new session's record wins", || {
         nodes.iter().all(|n| {
             n.mesh.view().members[&c.id()].record.incarnation
                 >= c.mesh.view().members[&c.id()].record.incarnation
@@ -244,7 +244,7 @@ fn restarted_node_resets_its_old_connections() {
 fn dialed_node_is_admitted_once_the_dialer_sends_a_frame() {
     let a = start(config("a"));
     let b = start(MeshConfig { targets: vec![a.target()], ..config("b") });
-    wait_until("the caller has told of itself", || a.liveness_of(b.id()).is_some());
+    wait_until("the dialer has sent its record", || a.liveness_of(b.id()).is_some());
     assert!(a.mesh.is_admitted() && a.mesh.peers_with_verdict().contains(&b.id()));
 }
 
@@ -268,7 +268,7 @@ fn calls_succeed_time_out_or_report_an_error() {
     assert_eq!(call(large.clone(), TEST_TIMEOUT).unwrap(), large);
     let late = call(frame(HANG_KIND, vec![]), Duration::from_millis(100));
     assert!(matches!(late, Err(CallError::Timeout { .. })), "{late:?}");
-    wait_until("the service's work is dropped with its caller", || {
+    wait_until("the service is canceled when the caller gives up", || {
         b.counter("request_abandoned") > 0
     });
     let unknown_node =
@@ -297,7 +297,7 @@ fn conn_limit_is_enforced() {
         .iter()
         .map(|name| start(MeshConfig { targets: vec![hub.target()], ..config(name) }))
         .collect();
-    wait_until("two are in, others are told why not", || {
+    wait_until("two are connected and the others are rejected as busy", || {
         hub.established() == 2
             && others.iter().any(|n| n.rejection_message(Failure::BUSY).is_some())
     });
@@ -319,14 +319,16 @@ fn connection_used_only_for_a_holder_query_is_evicted_for_others() {
     hub.mesh.register(&[HolderQuery::KIND], &service);
     let caller = |name: &str| start(MeshConfig { targets: vec![hub.target()], ..config(name) });
     let clients = [caller("b"), caller("c")];
-    wait_until("both are in", || clients.iter().all(|client| client.mesh.is_connected(hub.id())));
+    wait_until("both are connected", || {
+        clients.iter().all(|client| client.mesh.is_connected(hub.id()))
+    });
     let query = Frame::new(&HolderQuery { address: "10.32.0.9".parse().unwrap() }).unwrap();
     for client in &clients {
         let response = client.block_on(client.mesh.call(hub.id(), query.clone(), TEST_TIMEOUT));
         assert_eq!(response.unwrap(), query);
     }
     let other = caller("d");
-    wait_until("another one is let in", || hub.mesh.is_connected(other.id()));
+    wait_until("another node is admitted", || hub.mesh.is_connected(other.id()));
     assert!(hub.established() <= 2);
 }
 
@@ -338,7 +340,7 @@ fn a_node_without_an_address_learns_it() {
         targets: vec![a.target()],
         ..config("b")
     });
-    wait_until("learned and told", || {
+    wait_until("the address is learned and published", || {
         a.mesh.view().members.get(&b.id()).is_some_and(|m| {
             m.record.underlay == [a.address().ip()] && m.record.mesh_port == b.address().port()
         })
@@ -375,7 +377,7 @@ fn nodes_of_a_sparse_mesh_know_and_reach_each_other() {
         meshes.push(runtime.block_on(async { Mesh::start(config) }).unwrap());
     }
     let (ids, me): (Vec<_>, _) = (meshes.iter().map(PeerNet::me).collect(), 17);
-    wait_until("all see all alive", || {
+    wait_until("every node sees all nodes alive", || {
         meshes.iter().all(|m| ids.iter().all(|id| m.view().is_alive(*id)))
     });
     // Unconnected nodes are dialed on demand.

@@ -126,7 +126,7 @@ fn cluster(names: &[&str]) -> Vec<Node> {
 
 #[track_caller]
 fn wait_all_alive(nodes: &[Node]) {
-    wait_until("all see all alive", || {
+    wait_until("every node sees all nodes alive", || {
         nodes.iter().all(|a| nodes.iter().all(|b| a.liveness_of(b.id()) == Some(Liveness::Alive)))
     });
 }

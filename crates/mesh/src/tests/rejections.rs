@@ -11,7 +11,7 @@ use weft_host::lock;
 
 #[track_caller]
 fn wait_rejected_on_both(a: &Node, b: &Node, code: u16) -> String {
-    wait_until("refused on both sides", || {
+    wait_until("rejected on both sides", || {
         a.rejection_message(code).is_some() && b.rejection_message(code).is_some()
     });
     assert_eq!((a.established(), b.established()), (0, 0));
@@ -78,7 +78,7 @@ fn peer_authenticated_with_a_removed_key_is_disconnected() {
     wait_all_alive(&nodes);
     let [a, b] = &nodes[..] else { unreachable!() };
     a.mesh.set_keys(&["new".to_owned()], None);
-    wait_until("its connection ends, and it gets no other", || {
+    wait_until("the connection closes and reconnecting is rejected", || {
         a.established() == 0 && b.rejection_message(Failure::WRONG_KEY).is_some()
     });
 }
@@ -117,7 +117,7 @@ fn member_accepts_a_joining_node_with_a_former_range() {
         if !dials {
             member.mesh.connect(&[other.target()], false).unwrap();
         }
-        wait_until("refused", || other.rejection_message(Failure::RANGE).is_some());
+        wait_until("rejected", || other.rejection_message(Failure::RANGE).is_some());
         wait_until("no connection stays", || other.established() == 0);
         assert!(
             member.liveness_of(other.id()).is_none() && other.liveness_of(member.id()).is_none()
@@ -147,15 +147,19 @@ fn duplicate_name_is_rejected_while_its_holder_is_alive() {
     wait_all_alive(&nodes);
     let session = now_ms() + 1000;
     let twin = start(MeshConfig { session, targets: vec![nodes[0].target()], ..config("a") });
-    wait_until("a refuses its namesake", || twin.rejection_message(Failure::NAME).is_some());
+    wait_until("a rejects a node with its own name", || {
+        twin.rejection_message(Failure::NAME).is_some()
+    });
     let twin = start(MeshConfig { session, targets: vec![nodes[0].target()], ..config("b") });
-    wait_until("a refuses the namesake of b", || twin.rejection_message(Failure::NAME).is_some());
+    wait_until("a rejects a node with b's name", || {
+        twin.rejection_message(Failure::NAME).is_some()
+    });
     assert_eq!(twin.established(), 0);
     assert!(nodes[0].counter("handshake_name") > 0);
     // The name is free once its holder is dead, as needed by a node that lost its state directory.
     let mut nodes = nodes;
     nodes.pop().unwrap().kill();
-    wait_until("the new b is in", || nodes[0].liveness_of(twin.id()) == Some(Liveness::Alive));
+    wait_until("the new b has joined", || nodes[0].liveness_of(twin.id()) == Some(Liveness::Alive));
 }
 
 fn duplicate(node: &Node) -> Option<NodeId> {
@@ -176,12 +180,12 @@ fn clone_is_rejected_and_yields() {
             targets: vec![nodes[dialed].target()],
             ..b.clone()
         });
-        wait_until("refused", || copy.rejection_message(Failure::CLONE).is_some());
-        wait_until("it gives way", || duplicate(&copy) == Some(nodes[dialed].id()));
+        wait_until("rejected", || copy.rejection_message(Failure::CLONE).is_some());
+        wait_until("the clone yields", || duplicate(&copy) == Some(nodes[dialed].id()));
         assert_eq!(copy.established(), 0);
     }
     assert!(nodes[0].mesh.is_connected(nodes[1].id()), "the original is undisturbed");
-    assert!(nodes.iter().all(|node| duplicate(node).is_none()), "and does not give way");
+    assert!(nodes.iter().all(|node| duplicate(node).is_none()), "the original does not yield");
 }
 
 /// A node that joins while a clone is running knows neither of the two machines.
@@ -196,9 +200,11 @@ fn joining_node_does_not_accept_a_clone() {
     let saved_addresses = [(a.id(), vec!["127.0.0.1".parse().unwrap()])].into();
     let targets = vec![newcomer.target(), a.target()];
     let copy = start(MeshConfig { session: b.session + 1, targets, saved_addresses, ..b.clone() });
-    wait_until("the copy gives way", || duplicate(&copy) == Some(a.id()));
+    wait_until("the clone yields", || duplicate(&copy) == Some(a.id()));
     a.mesh.connect(&[newcomer.target()], false).unwrap();
-    wait_until("the newcomer meets the original", || original.mesh.is_connected(newcomer.id()));
+    wait_until("the newcomer connects to the original", || {
+        original.mesh.is_connected(newcomer.id())
+    });
     assert_eq!(copy.established(), 0);
     assert_eq!(duplicate(&original), None);
 }
@@ -209,20 +215,22 @@ fn clone_is_admitted_only_if_the_original_stays_down_for_the_quarantine() {
     let b = MeshConfig { targets: vec![a.target()], ..config("b") };
     let original = start(b.clone());
     let address = original.address();
-    wait_until("the original is in", || a.mesh.is_connected(original.id()));
+    wait_until("the original is connected", || a.mesh.is_connected(original.id()));
     let copy = start(MeshConfig { session: b.session + 1, ..b.clone() });
-    wait_until("the copy gives way", || duplicate(&copy) == Some(a.id()));
+    wait_until("the clone yields", || duplicate(&copy) == Some(a.id()));
     original.kill();
-    let waits =
-        || copy.rejection_message(Failure::CLONE).is_some_and(|m| m.contains("was this node"));
-    wait_until("nobody answers, and the copy waits all the same", waits);
+    let waits = || {
+        copy.rejection_message(Failure::CLONE)
+            .is_some_and(|m| m.contains("had this node's identity"))
+    };
+    wait_until("the clone waits although the original is down", waits);
     wait_until("the port is free", || std::net::UdpSocket::bind(address).is_ok());
     let original = start(MeshConfig { bind: address, session: b.session + 2, ..b });
     wait_until("the original is back", || original.established() == 1);
     assert!(duplicate(&original).is_none() && duplicate(&copy) == Some(a.id()));
     original.kill();
     a.mesh.set_quarantine(Duration::from_millis(1));
-    wait_until("the copy is let in", || copy.established() == 1 && duplicate(&copy).is_none());
+    wait_until("the clone is admitted", || copy.established() == 1 && duplicate(&copy).is_none());
 }
 
 /// A router may SNAT a node's packets to another source address.
@@ -259,7 +267,7 @@ fn saved_clone_rejection_applies_until_a_peer_admits_the_node() {
     let b = start(MeshConfig { duplicate: Some(saved), ..config("b") });
     assert_eq!(duplicate(&b), Some(a.id()));
     b.mesh.connect(&[a.target()], false).unwrap();
-    wait_until("it is let in", || duplicate(&b).is_none());
+    wait_until("the node is admitted", || duplicate(&b).is_none());
 }
 
 #[test]
@@ -267,6 +275,8 @@ fn unauthenticated_clone_rejection_is_ignored() {
     let attacker = hostile::RawPeer::new();
     let at = attacker.reject_all(Failure::CLONE);
     let node = start(MeshConfig { targets: vec![at.to_string()], ..config("a") });
-    wait_until("the lie is told", || node.rejection_message(Failure::CLONE).is_some());
+    wait_until("the forged rejection is received", || {
+        node.rejection_message(Failure::CLONE).is_some()
+    });
     assert_eq!(duplicate(&node), None);
 }

@@ -225,8 +225,8 @@ pub fn check_peer(me: &LocalInfo<'_>, peer: &Hello) -> Result<(), Failure> {
         return reject(
             Failure::CLUSTER,
             format!(
-                "`{}` belongs to cluster {mine}, `{peer_name}` to cluster {other}; \
-                 reset the state directory of the node that shall change over",
+                "`{}` belongs to cluster {mine}, `{peer_name}` to cluster {other}; reset the \
+                 state directory of the node that should switch clusters",
                 me.name
             ),
         );
@@ -237,7 +237,8 @@ pub fn check_peer(me: &LocalInfo<'_>, peer: &Hello) -> Result<(), Failure> {
         return reject(
             Failure::NAME,
             format!(
-                "two nodes are named `{peer_name}`: {} (up first) and {}; set another NODE_NAME on the latter",
+                "two nodes are named `{peer_name}`: {} (started first) and {}; set a different \
+                 NODE_NAME on the latter",
                 older.short(),
                 newer.short()
             ),
@@ -247,7 +248,8 @@ pub fn check_peer(me: &LocalInfo<'_>, peer: &Hello) -> Result<(), Failure> {
         return reject(
             Failure::NAME,
             format!(
-                "the name `{peer_name}` of {} belongs to the live member {}; set another NODE_NAME on the newcomer",
+                "the name `{peer_name}` of {} belongs to the live member {}; set a different \
+                 NODE_NAME on the joining node",
                 peer.node.short(),
                 holder.short()
             ),
@@ -392,7 +394,7 @@ mod tests {
         assert_eq!(number, Failure::RANGE);
         assert!(text.contains("10.32.0.0/12") && text.contains("10.99.0.0/16"), "{text}");
         let behind = Hello { cluster: me().cluster, ..other };
-        assert_eq!(code(&me(), &behind), Ok(()), "its ledger is only older");
+        assert_eq!(code(&me(), &behind), Ok(()), "the member's ledger is merely behind");
         let foreign = Hello { cluster: Some(ClusterId([9; 16])), ..hello() };
         assert_eq!(code(&me(), &foreign).unwrap_err().0, Failure::CLUSTER);
         let twin = Hello { name: "a".to_owned(), ..hello() };

@@ -318,7 +318,7 @@ async fn serve_request(
         let work = handle(state, conn, frame);
         tokio::select! {
             reply = tokio::time::timeout(SERVICE_TIMEOUT, work) => reply.unwrap_or_else(|_| {
-                Err(Failure { code: Failure::INTERNAL, message: format!("not done within {} s", SERVICE_TIMEOUT.as_secs()) })
+                Err(Failure { code: Failure::INTERNAL, message: format!("request not completed within {} s", SERVICE_TIMEOUT.as_secs()) })
             }),
             // The caller has stopped waiting.
             _ = send.stopped() => return state.count("request_abandoned"),
@@ -353,8 +353,8 @@ fn unread_responses_failure(state: &State) -> Failure {
     Failure {
         code: Failure::BUSY,
         message: format!(
-            "`{}` keeps long answers to this node that are not read yet, and has no room for one \
-             more; ask again once they are",
+            "`{}` is still buffering large responses that this node has not read, and has no \
+             room for another; retry once they are read",
             state.own.name
         ),
     }
@@ -400,7 +400,7 @@ async fn handle(
     if frame.is::<DialBack>() {
         let reached = relay::dial_back(state, conn.node).await.ok_or_else(|| Failure {
             code: Failure::BUSY,
-            message: "its record has not come yet".to_owned(),
+            message: "the caller's node record has not arrived yet".to_owned(),
         })?;
         return Ok(Some(Frame::new(&DialBackReply { reached })?));
     }

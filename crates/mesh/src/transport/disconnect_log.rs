@@ -63,7 +63,7 @@ mod tests {
             reconnects += usize::from(log.should_log_connect(flaps));
         }
         assert!((1440..=1450).contains(&lost), "{lost}");
-        assert_eq!(reconnects, lost, "each loss that is told, and its end");
+        assert_eq!(reconnects, lost, "each logged disconnect has a logged reconnect");
         assert!((8630..=8640).contains(&(lost + suppressed)), "{suppressed}");
         // Other nodes are not affected, and the entry eventually expires.
         assert_eq!(log.add(other, at(DAY)), Some(0));

@@ -36,7 +36,7 @@ pub const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub const CLONE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reason why a connection to an unknown node must wait; see
 /// [`crate::membership::duplicate_identity::CloneRejections::may_connect`].
-const NOT_YET_ADMITTED: &str = "first the nodes that were there before must have let this one in";
+const NOT_YET_ADMITTED: &str = "waiting for previously known peers to admit this node first";
 /// Time for in-flight requests to finish on the redundant one of two connections to a peer.
 const DRAIN_PERIOD: Duration = Duration::from_secs(3);
 
@@ -64,7 +64,7 @@ impl DialError {
 fn exporter(quic: &quinn::Connection) -> Result<[u8; 32], DialError> {
     let mut out = [0; 32];
     quic.export_keying_material(&mut out, EXPORTER_LABEL, b"")
-        .map_err(|_| DialError::Failed("TLS gives no exporter".to_owned()))?;
+        .map_err(|_| DialError::Failed("cannot export TLS keying material".to_owned()))?;
     Ok(out)
 }
 
@@ -147,7 +147,7 @@ fn check_hello(state: &State, peer: &Hello) -> Result<(), Failure> {
     if peer.name.is_empty() || peer.name.len() > 253 || peer.ranges.len() > 16 {
         return Err(Failure {
             code: Failure::BAD_REQUEST,
-            message: "hello with an impossible name or too many ranges".to_owned(),
+            message: "hello has an invalid name or too many ranges".to_owned(),
         });
     }
     let ranges = read(&state.cluster.ranges);
@@ -220,8 +220,8 @@ pub(crate) async fn check_clone(
     ) {
         None => Ok(()),
         Some(wait) => reject(format!(
-            "another machine was this node ({}) at {} until {}s ago: a state directory was copied; \
-             if that one stays away, this one is let in after {}s",
+            "another machine had this node's identity ({}) at {} until {}s ago: a state \
+             directory was copied; if that machine stays down, this one is admitted in {}s",
             peer.node.short(),
             wait.holder,
             wait.silent.as_secs(),
@@ -274,8 +274,8 @@ fn on_own_clone(state: &State, other: &Hello, address: SocketAddr) {
         state.record_clone_rejection(
             state.own.me,
             format!(
-                "`{}` at {address}, which started earlier: we have the same identity {}; stop one \
-                 of the two, or empty its STATE_DIR and give it its own NODE_NAME",
+                "`{}` at {address}, which started earlier, has the same identity {} as this \
+                 node; stop one of the two, or empty its STATE_DIR and give it its own NODE_NAME",
                 printable(&other.name, 253),
                 state.own.me.short()
             ),

@@ -118,7 +118,7 @@ mod tests {
         assert!(matches!(connect(&limiter, "192.0.2.3", false), PreAuthDecision::Accept(_)));
         drop((spoofed, flood));
         assert!(matches!(connect(&limiter, "192.0.2.9", false), PreAuthDecision::Accept(_)));
-        assert!(lock(&limiter.0).is_empty(), "nobody is left");
+        assert!(lock(&limiter.0).is_empty(), "no counts remain");
     }
 
     #[test]

@@ -170,7 +170,7 @@ mod tests {
         log.on_connected(NodeId([2; 16]), peer(2, 6783, 2).address);
         assert_eq!(log.active(now + RETRY_WINDOW * 2, |_| true).len(), 1);
         log.on_connected(NodeId([7; 16]), peer(9, 6783, 2).address);
-        assert!(log.active(now, |_| true).is_empty(), "it has an identity of its own now");
+        assert!(log.active(now, |_| true).is_empty(), "the clone has its own identity now");
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(log.active(now + RETRY_WINDOW, is_alive).len(), 1);
         let later = now + RETRY_WINDOW + Duration::from_secs(1);
         assert!(log.active(later, is_alive).is_empty());
-        assert_eq!(log.active(later, |_| false).len(), 1, "nobody has let it in");
+        assert_eq!(log.active(later, |_| false).len(), 1, "no peer has admitted the node");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!   packet. This socket is registered for readability only.
 //! - Each packet postpones the next keep-alive, and each acknowledgment postpones a retransmission.
 //!   A tokio timer that is reset still wakes the agent at the old deadline, only to find that out.
-#![allow(unsafe_code, reason = "AsyncFd has no safe way")]
+#![allow(unsafe_code, reason = "AsyncFd has no safe alternative")]
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -217,7 +217,7 @@ mod tests {
         let (packets, ()) =
             tokio::join!(receive(&there), async { send(&here, &nowhere, b"round") });
         assert_eq!(packets, [b"round"]);
-        assert_eq!(receive(&nowhere).await, [b"round"], "it goes the direct way, too");
+        assert_eq!(receive(&nowhere).await, [b"round"], "the packet also takes the direct path");
     }
 
     #[tokio::test]
@@ -236,7 +236,7 @@ mod tests {
         assert!(poll_fn(|context| Poll::Ready(is_writable(&mut poller, context))).await);
         assert_eq!(receive(&there).await, [b"now"]);
         let writable = tokio::time::timeout(Duration::from_millis(50), here.io.writable());
-        assert!(writable.await.is_err(), "that a packet has left wakes nobody");
+        assert!(writable.await.is_err(), "a sent packet causes no wakeup");
     }
 
     #[tokio::test(start_paused = true)]

@@ -117,7 +117,7 @@ pub(crate) async fn write_frame(stream: &mut SendStream, frame: &Frame) -> Resul
         written = write => written?,
         // While other streams fill the connection's window, quinn does not tell a writer that the
         // peer has stopped its stream, and may never wake it again.
-        _ = stopped => return Err(StreamError::Lost("refused by the peer".to_owned())),
+        _ = stopped => return Err(StreamError::Lost("stream stopped by the peer".to_owned())),
     }
     guard.complete = true;
     guard.stream.finish().map_err(|e| StreamError::Lost(e.to_string()))

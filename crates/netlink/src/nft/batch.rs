@@ -1,5 +1,5 @@
 //! Atomic nftables transactions, and functions that read the contents of a table back.
-#![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
+#![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
 use std::collections::BTreeMap;
 

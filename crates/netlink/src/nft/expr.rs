@@ -7,7 +7,7 @@
 //! two or four bytes from the network and transport headers, four-byte masks, and equality
 //! comparisons of up to sixteen bytes. Everything else needs a much slower function call: interface
 //! matches, conntrack states, set lookups, ordered comparisons, other masks, and verdicts.
-#![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
+#![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
 use std::net::IpAddr;
 

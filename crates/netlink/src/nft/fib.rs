@@ -30,7 +30,7 @@ pub fn is_missing() -> bool {
 /// Probes for `fib`. Call this after the kernel has rejected a ruleset for a missing feature.
 pub fn detect(socket: &mut NetlinkSocket) {
     if !is_missing() && !supports_rule(socket, NFPROTO_INET, Rule::default().fib_source_local()) {
-        tracing::info!("this kernel has no nftables expression `fib`: other rules do instead");
+        tracing::info!("this kernel lacks the nftables `fib` expression; using fallback rules");
         MISSING.store(true, Ordering::Relaxed);
     }
 }

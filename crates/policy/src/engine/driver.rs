@@ -151,7 +151,8 @@ impl Driver {
             }
         };
         // Subscribe before reading the table, so that no change is missed.
-        let events = Events::open(Source::Nftables).map_err(open("listen to nftables"))?;
+        let events =
+            Events::open(Source::Nftables).map_err(open("subscribe to nftables events"))?;
         let mut nft =
             NetlinkSocket::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
         let observed = kernel::read(&mut nft).map_err(|e| nftables_error("read the table", &e))?;
@@ -237,7 +238,7 @@ impl Driver {
 
     fn record_failure(&mut self, error: PolicyError) {
         if self.diagnostics.error_log.should_log("policy", &error.to_string(), Instant::now()) {
-            tracing::error!(%error, "policy not applied");
+            tracing::error!(%error, "failed to apply network policy");
         }
         self.rules.table.in_sync = false;
         self.rules.table.errors = vec![error.to_string()];
@@ -309,7 +310,7 @@ impl Driver {
             self.publish_applied();
         }
         if self.diagnostics.error_log.resolve_all() {
-            tracing::info!("policy is applied again");
+            tracing::info!("network policy is applied again");
         }
     }
 
@@ -338,7 +339,7 @@ impl Driver {
             return Ok(());
         }
         if let Err(error) = self.transact(edit) {
-            tracing::debug!(%error, "the table is not as it was left");
+            tracing::debug!(%error, "incremental update failed; reconciling the policy table");
             return self.reconcile_full();
         }
         Ok(())
@@ -391,7 +392,7 @@ impl Driver {
                         }
                         if let Some(times) = self.diagnostics.repair_log.add(1, Instant::now()) {
                             let (reset, elements) = (edit.reset, edit.element_count());
-                            tracing::info!(times, reset, elements, "table brought up to date");
+                            tracing::info!(times, reset, elements, "reconciled the policy table");
                         }
                     }
                     self.rules.converged = true;
@@ -401,9 +402,9 @@ impl Driver {
                     return Ok(());
                 }
                 Err(error) if is_last_attempt => {
-                    return Err(nftables_error("bring the table up to date", &error));
+                    return Err(nftables_error("reconcile the table", &error));
                 }
-                Err(error) => tracing::debug!(%error, "once more"),
+                Err(error) => tracing::debug!(%error, "transaction failed; retrying"),
             }
         }
         Ok(())

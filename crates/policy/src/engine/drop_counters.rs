@@ -154,9 +154,9 @@ fn format_denial(world: &World, drop: &DeniedPacket) -> String {
             if direction == Direction::Ingress { "ingress" } else { "egress" },
             denial_reason(world, drop, direction),
         ),
-        Cause::Stray => ("stray", "TCP of a connection that is not known".to_owned()),
+        Cause::Stray => ("stray", "TCP packet of an unknown connection".to_owned()),
     };
-    format!("{protocol} from {from} to {to} refused by policy ({direction}): {reason}")
+    format!("{protocol} from {from} to {to} denied by policy ({direction}): {reason}")
 }
 
 impl<K: Ord + Copy> Counters<K> {
@@ -197,7 +197,7 @@ fn denial_reason(world: &World, drop: &DeniedPacket, direction: Direction) -> St
     // it denies everywhere, either before NetworkPolicy or where no NetworkPolicy applies.
     match world.explain(&ExplainQuery::new(from, to, protocol, port)) {
         Ok(explanation) => summarize_explanation(&explanation, direction),
-        Err(_) => "not known here any more".to_owned(),
+        Err(_) => "the connection can no longer be evaluated on this node".to_owned(),
     }
 }
 
@@ -207,7 +207,7 @@ fn summarize_explanation(explanation: &Explanation, direction: Direction) -> Str
         Direction::Egress => &explanation.egress,
     };
     if side.allowed {
-        return "allowed by now".to_owned();
+        return "the current policy allows it".to_owned();
     }
     match &side.reason {
         Reason::Rule { policy, field, .. } => format!("{policy} {field}"),
@@ -219,7 +219,7 @@ fn summarize_explanation(explanation: &Explanation, direction: Direction) -> Str
         | Reason::OwnNode
         | Reason::NoPod
         | Reason::NotSelected
-        | Reason::NotMentioned { .. } => "no policy applies any more".to_owned(),
+        | Reason::NotMentioned { .. } => "no policy applies anymore".to_owned(),
     }
 }
 
@@ -263,14 +263,14 @@ mod tests {
         };
         assert_eq!(
             format_denial(&world, &drop),
-            "tcp from default/a (10.32.0.2:4000) to default/b (10.32.0.3:80) refused by policy \
+            "tcp from default/a (10.32.0.2:4000) to default/b (10.32.0.3:80) denied by policy \
              (ingress): no rule of NetworkPolicy default/closed allows it"
         );
         let ping =
             DeniedPacket { protocol: 1, ports: None, from: "192.0.2.1".parse().unwrap(), ..drop };
         assert_eq!(
             format_denial(&world, &ping),
-            "icmp from 192.0.2.1 to default/b (10.32.0.3) refused by policy (ingress): no rule \
+            "icmp from 192.0.2.1 to default/b (10.32.0.3) denied by policy (ingress): no rule \
              allows this protocol"
         );
         let [overlay, known] = ["10.40.0.1", "192.0.2.2"].map(|ip| ip.parse::<IpAddr>().unwrap());
@@ -278,7 +278,7 @@ mod tests {
         let node = format_denial(&world, &DeniedPacket { from: overlay, ..drop });
         assert!(node.starts_with("tcp from node 192.0.2.2 (10.40.0.1:4000) to "), "{node}");
         let stray = format_denial(&world, &DeniedPacket { cause: Cause::Stray, ..drop });
-        assert!(stray.ends_with("(stray): TCP of a connection that is not known"), "{stray}");
+        assert!(stray.ends_with("(stray): TCP packet of an unknown connection"), "{stray}");
     }
 
     #[test]
@@ -318,6 +318,6 @@ mod tests {
         drop_counters.update([(pod(2), 2009)].into(), [((6, 80), 1003)].into());
         assert_eq!(drop_counters.status().refused_other, 1901);
         drop_counters.update([(pod(2), 2009)].into(), [((6, 80), 1004)].into());
-        assert_eq!(drop_counters.status().refused_other, 1901, "it never shrinks");
+        assert_eq!(drop_counters.status().refused_other, 1901, "the counter never decreases");
     }
 }

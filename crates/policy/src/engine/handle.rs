@@ -137,7 +137,7 @@ impl EngineHandle {
                 why: e.to_string(),
             }
         };
-        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("make a wake-up pipe"))?;
+        let (waker, wakeup) = thread::wakeup_pipe().map_err(io("create a wake-up pipe"))?;
         let shared = Arc::new(Shared {
             inbox: Mutex::default(),
             published: Mutex::default(),
@@ -272,7 +272,9 @@ impl EngineHandle {
                     .map_err(timed_out)??;
             }
             // The pod is treated as unknown until its labels arrive.
-            _ => tracing::info!(%pod, "its labels are not known yet"),
+            _ => {
+                tracing::info!(%pod, "pod labels are not known yet; POLICY_UNKNOWN applies until they arrive")
+            }
         }
         Ok(())
     }

@@ -47,7 +47,8 @@ pub enum PolicyError {
     },
     /// The kernel rejected the rules.
     #[error(
-        "policy: nftables: {what}: {why}; is nf_tables (with sets, log and conntrack) in this kernel?"
+        "policy: nftables: {what}: {why}; check that the kernel supports nf_tables with sets, \
+         log and conntrack"
     )]
     Nftables {
         /// The operation that failed.
@@ -69,7 +70,7 @@ pub enum AdmitError {
     #[error(transparent)]
     Policy(#[from] PolicyError),
     /// The deadline expired. Contains the lease ID.
-    #[error("policy: the rules of {0} are not in the kernel yet; try again")]
+    #[error("policy: timed out waiting for the rules of {0} to be applied; try again")]
     Timeout(String),
 }
 

@@ -26,7 +26,7 @@ impl Driver {
     pub(super) fn publish_report(&mut self) {
         self.schedule.report_at = Some(Instant::now() + REPORT_INTERVAL);
         if let Err(error) = self.diagnostics.drop_counters.read(&mut self.sockets.nft) {
-            tracing::debug!(%error, "counters not read");
+            tracing::debug!(%error, "cannot read the counters of denied packets");
         }
         let state = self.inputs.world.state();
         if let Stage::Synced(tracker) = &self.rules.stage {
@@ -97,17 +97,18 @@ impl Driver {
             out.push(Condition::new(
                 Health::Broken,
                 Reason::PolicyRefused,
-                format!("the kernel does not hold the policy: {error}"),
-                "what was enforced before stays; weft tries again by itself; new pods wait",
+                format!("failed to apply network policy to the kernel: {error}"),
+                "the previous rules stay in effect and weft retries automatically; new pods wait \
+                 until it succeeds",
             ));
         }
         if let Some(why) = &self.sockets.log_error {
             out.push(Condition::new(
                 Health::Ok,
                 Reason::PolicyLog,
-                format!("refused packets are not logged: netlink log group {LOG_GROUP}: {why}"),
-                "policy is enforced and counted; for the log: `modprobe nfnetlink_log`, and let no \
-                 other program use that group",
+                format!("denied packets are not logged: netlink log group {LOG_GROUP}: {why}"),
+                "policy is still enforced and denials are counted; to enable logging, run \
+                 `modprobe nfnetlink_log` and make sure that no other program uses that group",
             ));
         }
         out

@@ -63,7 +63,11 @@ impl World {
         let ingress = connection.explain_direction(Direction::Ingress);
         let allowed = egress.allowed && ingress.allowed;
         if from == to && !allowed {
-            notes.push("through a service; a pod always reaches its own address itself".to_owned());
+            notes.push(
+                "this applies only through a service; a pod can always reach its own address \
+                 directly"
+                    .to_owned(),
+            );
         }
         let protocol = protocol.name().to_owned();
         Ok(Explanation { allowed, unknown: false, egress, ingress, protocol, port, notes })
@@ -106,8 +110,8 @@ impl World {
         let Endpoint::Pod(key) = end else { return None };
         self.known.pod(key).filter(|pod| pod.host_network).map(|_| {
             format!(
-                "{key} uses its node's network: to policies it is the node, which selectors of pods \
-                 never match; an ipBlock with the nodes' addresses does"
+                "{key} uses hostNetwork, so policies treat it as its node: pod selectors never \
+                 match it, but an ipBlock with the node addresses does"
             )
         })
     }

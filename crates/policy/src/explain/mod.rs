@@ -19,10 +19,10 @@ use crate::world::Missing;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExplainError {
     /// The pod is unknown.
-    #[error("pod {0} is not known here; `kubectl get pod` says whether it exists")]
+    #[error("pod {0} is not known to this agent; check with `kubectl get pod` that it exists")]
     NoPod(PodRef),
     /// The pod has no address in the pod network.
-    #[error("pod {0} has no address yet, or is finished")]
+    #[error("pod {0} has no address yet, or has terminated")]
     NoAddress(PodRef),
     /// The endpoints have no address family in common.
     #[error("{0} and {1} have no addresses of the same family")]
@@ -34,7 +34,7 @@ pub enum ExplainError {
 
 fn ports(named: &[String]) -> String {
     match named {
-        [] => "ask for the number instead".to_owned(),
+        [] => "specify the port number instead".to_owned(),
         named => format!("it has {}", named.join(", ")),
     }
 }
@@ -132,7 +132,7 @@ pub struct Explanation {
 }
 
 fn verdict_label(allowed: bool) -> &'static str {
-    if allowed { "allowed" } else { "refused" }
+    if allowed { "allowed" } else { "denied" }
 }
 
 impl Reason {
@@ -153,8 +153,10 @@ impl Reason {
 
     fn describe(&self, pod: &str, direction: &str) -> String {
         match self {
-            Self::Itself => "no NetworkPolicy comes between a pod and itself".to_owned(),
-            Self::OwnNode => "no NetworkPolicy comes between a pod and its own node".to_owned(),
+            Self::Itself => "NetworkPolicy does not apply between a pod and itself".to_owned(),
+            Self::OwnNode => {
+                "NetworkPolicy does not apply between a pod and its own node".to_owned()
+            }
             Self::NoPod => format!("{pod} is not the address of a pod, so no policy applies to it"),
             Self::NotSelected => format!("no policy selects {pod} for {direction}"),
             Self::NotMentioned { policies } => format!(
@@ -169,7 +171,10 @@ impl Reason {
             Self::Unknown { missing } => match missing {
                 Missing::Pod => format!("the labels of {pod} are not known yet"),
                 Missing::OtherUid => {
-                    format!("what is known of {pod} is about an earlier or later pod of that name")
+                    format!(
+                        "the known Pod object for {pod} has a different UID: it is an earlier or \
+                         later pod with the same name"
+                    )
                 }
                 Missing::Namespace => format!("the namespace of {pod} is not known yet"),
             },

@@ -45,7 +45,7 @@ impl NearestRule {
         let differs = match (self.peer, self.port) {
             (true, _) => port.to_owned(),
             (false, true) => other.to_owned(),
-            (false, false) => format!("{other} at {port}"),
+            (false, false) => format!("{other} on {port}"),
         };
         format!("{policy}, {field} allows {allows}, not {differs}")
     }
@@ -58,9 +58,9 @@ pub(super) fn describe_rule(
     fit: RuleMatch,
 ) -> NearestRule {
     let peers = match rule.peers.as_deref() {
-        None => "everybody".to_owned(),
+        None => "any peer".to_owned(),
         // None of the rule's peers could be parsed.
-        Some([]) => "nobody".to_owned(),
+        Some([]) => "no peer".to_owned(),
         Some(peers) => join_first(
             peers.iter().map(|peer| describe_peer(peer, &policy.namespace)),
             MAX_LISTED_ITEMS,
@@ -71,7 +71,7 @@ pub(super) fn describe_rule(
         Some([]) => "no port".to_owned(),
         Some(ports) => join_first(ports.iter().map(describe_port), MAX_LISTED_ITEMS),
     };
-    let allows = format!("{peers} at {ports}");
+    let allows = format!("{peers} on {ports}");
     NearestRule { policy: policy.clone(), field, allows, peer: fit.peer, port: fit.port }
 }
 
@@ -105,7 +105,7 @@ fn describe_peer(peer: &Peer, policy_namespace: &str) -> String {
 
 fn describe_port(port: &Port) -> String {
     match port {
-        Port::Range(protocol, 0 | 1, u16::MAX) => format!("any port of {}", protocol.name()),
+        Port::Range(protocol, 0 | 1, u16::MAX) => format!("any {} port", protocol.name()),
         Port::Range(protocol, first, last) if first == last => {
             format!("{} {first}", protocol.name())
         }

@@ -17,7 +17,7 @@ pub enum Endpoint {
 
 /// The input is neither `namespace/pod` nor an IP address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is neither an address nor namespace/pod; write 10.32.0.7 or default/web-0")]
+#[error("`{0}` is neither an address nor namespace/pod; examples: 10.32.0.7, default/web-0")]
 pub struct ParseEndpointError(pub String);
 
 impl FromStr for Endpoint {
@@ -50,7 +50,8 @@ pub enum PortSpec {
 /// The input is neither a port number nor a port name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is neither a port from 1 to 65535 nor the name of a container port; write 5432, 53/udp or http"
+    "`{0}` is neither a port from 1 to 65535 nor the name of a container port; examples: 5432, \
+     53/udp, http"
 )]
 pub struct ParsePortError(pub String);
 

@@ -91,9 +91,9 @@ pub(super) enum CacheError {
     Unreadable(String),
     #[error("is damaged: {0}")]
     Damaged(String),
-    #[error("is of another version of weft (form {0})")]
+    #[error("was written by another version of weft (format {0})")]
     UnsupportedFormat(u32),
-    #[error("is of another cluster ({0})")]
+    #[error("belongs to another cluster ({0})")]
     OtherCluster(String),
 }
 
@@ -139,7 +139,7 @@ pub(super) fn decode(content: &[u8], cluster: &str) -> Result<LoadedCache, Cache
     let header: Header = serde_json::from_value(header).map_err(|e| damaged(e.to_string()))?;
     let body = body.get(1..).unwrap_or_default();
     if hex(digest(&SHA256, body).as_ref()) != header.sha256 {
-        return Err(damaged("its digest is another".to_owned()));
+        return Err(damaged("checksum mismatch".to_owned()));
     }
     if header.cluster != cluster {
         return Err(CacheError::OtherCluster(header.cluster));
@@ -165,7 +165,7 @@ fn decode_line(line: &[u8]) -> Result<(ObjectId, ParsedObject), String> {
         "cluster-policy" => {
             parse_object(Source::ClusterPolicies, value, ParsedObject::cluster_policy)
         }
-        other => Err(format!("no kind of object: {other}")),
+        other => Err(format!("unknown object kind: {other}")),
     }
 }
 
@@ -184,7 +184,7 @@ fn parse_object<T: serde::de::DeserializeOwned + Trim>(
 pub(super) fn load(path: &Path, cluster: &str) -> Option<LoadedCache> {
     let read = || -> io::Result<Vec<u8>> {
         if std::fs::metadata(path)?.len() > MAX_FILE_SIZE {
-            return Err(io::Error::other("it is too large to be ours"));
+            return Err(io::Error::other("the file is too large to be a policy cache"));
         }
         std::fs::read(path)
     };
@@ -197,8 +197,8 @@ pub(super) fn load(path: &Path, cluster: &str) -> Option<LoadedCache> {
         Ok(cached) => Some(cached),
         Err(why) => {
             tracing::warn!(
-                "{} {why}; it counts as absent: until the API server answers, new pods are \
-                 isolated as POLICY_UNKNOWN says",
+                "{} {why}; it counts as absent: until the API server responds, new pods are \
+                 isolated according to POLICY_UNKNOWN",
                 path.display()
             );
             None

@@ -41,7 +41,7 @@ fn objects_survive_a_round_trip() {
     let Body::Pod(pod) = &found.objects[0].1.body else { panic!("{found:?}") };
     assert_eq!((pod.addresses.len(), &*pod.ports[0].name), (2, "http"));
     let Body::Policy(policy) = &found.objects[3].1.body else { panic!("{found:?}") };
-    assert_eq!(policy.problems.len(), 2, "what is odd about it is told again");
+    assert_eq!(policy.problems.len(), 2, "the problems are reported again");
     assert_eq!(&*found.objects[3].0.1, "shop/odd");
     // Encoding the decoded objects gives the same content.
     let mut cache = ObjectCache::default();

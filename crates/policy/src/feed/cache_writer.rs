@@ -88,7 +88,7 @@ impl CacheWriter {
             Err(error) => {
                 let why = format!("{}: {error}", path.display());
                 if self.failure.is_none() {
-                    tracing::warn!("what is known of policy cannot be kept in {why}");
+                    tracing::warn!("cannot write the policy cache to {why}");
                 }
                 self.failure = Some((now, why));
             }
@@ -100,11 +100,9 @@ impl CacheWriter {
         Some(Condition::new(
             Health::Degraded,
             Reason::PolicyNotKept,
-            format!(
-                "what is known of policy cannot be written to {why}; it is enforced all the same"
-            ),
-            "make room, or the directory writable: else an agent that starts while the API \
-             server is away isolates new pods",
+            format!("cannot write the policy cache to {why}; policy is still enforced"),
+            "free disk space or make the directory writable; otherwise an agent that starts \
+             while the API server is down isolates new pods",
         ))
     }
 }
@@ -184,7 +182,11 @@ fn write_cache(
         // Remove the stale file, which would be trusted no matter how long writes keep failing.
         let _ = std::fs::remove_file(path);
     }
-    tracing::debug!(objects = snapshot.objects.len(), bytes = content.len(), "policy kept");
+    tracing::debug!(
+        objects = snapshot.objects.len(),
+        bytes = content.len(),
+        "policy cache write finished"
+    );
     lock(state).cache_writer.record_write(snapshot.changes, Instant::now(), path, result);
 }
 

@@ -126,7 +126,7 @@ fn a_policy_waits_for_its_peers() {
     assert_eq!(feed.world[&(Kind::Other(Source::Policies), "a/q".to_owned())], 6);
     // The CRD is installed later, and no watch starts twice.
     feed.list(Source::ClusterPolicies, &[("c", 9)]);
-    assert!(feed.core.synced() && feed.watched.len() == 5, "it does not speak of Nodes");
+    assert!(feed.core.synced() && feed.watched.len() == 5, "the policy does not select Nodes");
     feed.receive(Source::ClusterPolicies, Update::Put(object("d", 14)));
     assert_eq!(feed.watched[5..], [Source::Nodes]);
     assert_eq!((feed.core.synced(), feed.world.len()), (false, 4));
@@ -183,7 +183,7 @@ fn a_transient_404_removes_no_policy() {
         feed.receive(Source::ClusterPolicies, Update::Alive(None));
         feed.now += std::time::Duration::from_secs(3600);
         feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
-        assert_eq!(feed.world, guard, "that was long ago");
+        assert_eq!(feed.world, guard, "the earlier 404 must not count");
     }
 }
 
@@ -356,7 +356,7 @@ fn live_objects_replace_cached_ones_atomically() {
     let mut feed = Feed::new();
     feed.core.expect_cache([Source::LocalPods, Source::Namespaces, Source::Policies].into());
     feed.list(Source::LocalPods, &[("a/x", 50)]);
-    assert!(feed.world.is_empty(), "it could be all that will be told for a long time");
+    assert!(feed.world.is_empty(), "a partial sync must not be applied");
     // A CNI ADD fetches its pod and waits for the result, so that is applied.
     feed.receive(Source::LocalPods, Update::Fetched(object("a/new", 60)));
     assert_eq!(feed.world.len(), 1);
@@ -375,7 +375,7 @@ fn live_objects_replace_cached_ones_atomically() {
     feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list(Source::Policies, &[("a/p", 52)]);
     feed.receive(Source::LocalPods, Update::Deleted(object("a/new", 61)));
-    assert!(feed.world == before && !feed.core.synced(), "pods elsewhere are not told yet");
+    assert!(feed.world == before && !feed.core.synced(), "remote pods are not listed yet");
     feed.list(Source::OtherPods, &[("c/z", 53)]);
     assert!(feed.core.synced());
     let mut keys: Vec<_> = feed.world.keys().map(|(_, key)| key.as_str()).collect();
@@ -452,7 +452,7 @@ proptest! {
                 cached.clone_from(&feed.world);
             }
             if feed.core.may_need_cache() {
-                prop_assert_eq!(&feed.world, &cached, "never a mixture");
+                prop_assert_eq!(&feed.world, &cached, "cached and live objects must not mix");
             }
             let source = Source::ALL[source];
             if !feed.watched.contains(&source) {

@@ -67,11 +67,11 @@ impl PolicyVersions {
         policy.problems.push(Problem {
             policy: policy.id.clone(),
             field: fields.min().unwrap_or("spec").to_owned(),
-            what: "the definition (CRD) that is installed now has no such field; the policy is \
-                   enforced as it was written"
+            what: "the installed CRD no longer has this field; the policy is enforced as it was \
+                 originally written"
                 .to_owned(),
-            hint: "write the policy anew without it, or install a definition that has it: the \
-                   experimental channel of the same version may"
+            hint: "rewrite the policy without this field, or install a CRD that has it; the \
+                 experimental channel of the same version may have it"
                 .to_owned(),
         });
         ParsedObject::cluster_policy(policy, Arc::clone(&previous.text))

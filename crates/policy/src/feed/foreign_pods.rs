@@ -68,10 +68,11 @@ impl LocalPodAddresses {
             Health::Degraded,
             Reason::ForeignPod,
             format!(
-                "pods here are on another network, where those of other nodes do not reach them: {}",
+                "pods on this node use another pod network and are unreachable from pods on \
+                 other nodes: {}",
                 join_first(named, MAX_LISTED_PODS)
             ),
-            format!("they get an address of weft when made anew: {}", commands.join("; ")),
+            format!("recreate them so that they get an address from weft: {}", commands.join("; ")),
         ))
     }
 }

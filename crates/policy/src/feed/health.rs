@@ -123,11 +123,12 @@ fn describe_failure(failure: &Failure) -> String {
 
 fn describe_enforcement(synced: bool, cached_at_ms: Option<u64>) -> &'static str {
     match (synced, cached_at_ms) {
-        (true, _) => "policies are enforced as last seen",
+        (true, _) => "the last known policies are enforced",
         (_, Some(_)) => {
-            "policies are enforced as known before the agent started, see `agent status policy`"
+            "the cached policies from before the agent started are enforced, see `agent status \
+             policy`"
         }
-        _ => "what was enforced before stays; new pods are isolated as POLICY_UNKNOWN says",
+        _ => "existing rules stay in effect; new pods are isolated according to POLICY_UNKNOWN",
     }
 }
 
@@ -147,7 +148,7 @@ fn conditions(enforcement: &str, sources: &[SourceState], now: Instant) -> Vec<C
         all.push(Condition::new(
             Health::Degraded,
             Reason::PolicyDenied,
-            format!("the API server lets this agent not read {}; {enforcement}", names.join(", ")),
+            format!("the agent lacks RBAC permission to read {}; {enforcement}", names.join(", ")),
             format!("add to ClusterRole weft: {}", rules.join(", ")),
         ));
     }
@@ -156,10 +157,10 @@ fn conditions(enforcement: &str, sources: &[SourceState], now: Instant) -> Vec<C
             Health::Degraded,
             Reason::PolicyNotServed,
             format!(
-                "the API server does not serve {} any more: those that were known are not enforced",
+                "the API server no longer serves {}: the previously known ones are not enforced",
                 lost.source.name()
             ),
-            "install their definition (CRD) again; if it was removed on purpose, restart the agent",
+            "reinstall their CRD; if it was removed on purpose, restart the agent",
         ));
     }
     let failing = sources
@@ -177,11 +178,11 @@ fn conditions(enforcement: &str, sources: &[SourceState], now: Instant) -> Vec<C
             Health::Degraded,
             Reason::PolicyStale,
             format!(
-                "{} cannot be followed since {seconds} s ({why}); {enforcement}",
+                "cannot watch {} for {seconds} s ({why}); {enforcement}",
                 source.source.name(),
             ),
             hint_for_error(&why)
-                .unwrap_or("bring the API server back, or the way to it; nothing else is needed")
+                .unwrap_or("restore the API server or the network path to it; no other action is needed")
                 .to_owned(),
         ));
     }

@@ -96,16 +96,19 @@ impl ApiPodLookup {
             self.api.record("get", source.resource(), Some(&response));
             match response {
                 Ok(Item { body: Err(why), .. }) => {
-                    tracing::error!(path, "this object cannot be read: {why}");
+                    tracing::error!(path, "cannot parse the object: {why}");
                     return None;
                 }
                 Ok(item) => return Some(item),
                 Err(error) => match classify_error(&error) {
                     Failure::Unavailable(why) | Failure::Busy(why, _) => {
-                        tracing::debug!(path, "no answer: {why}");
+                        tracing::debug!(path, "API server is unavailable: {why}");
                     }
                     other => {
-                        tracing::info!(path, "not known to the API server: {other:?}");
+                        tracing::info!(
+                            path,
+                            "cannot get the object from the API server: {other:?}"
+                        );
                         return None;
                     }
                 },
@@ -163,7 +166,7 @@ mod tests {
         }
         assert!(
             Arc::ptr_eq(&waiting, &join_request(&in_flight, "pods/a")),
-            "one question for both"
+            "both share one request"
         );
         assert!(lock(&in_flight).len() <= 2);
     }

@@ -159,7 +159,9 @@ impl Shared {
             self.engine.set_synced(synced);
         }
         if synced && state.cached_at_ms.take().is_some() {
-            tracing::info!("the API server has told all that matters for policy again");
+            tracing::info!(
+                "policy state is synced with the API server; the policy cache is no longer used"
+            );
         }
         start
     }
@@ -193,7 +195,8 @@ impl Shared {
         let ops = state.core.apply_cache(cached.objects);
         tracing::warn!(
             objects = ops.len(),
-            "the API server has not told what policies there are; those known before are used"
+            "cannot sync policies from the API server yet; using the cached policies from the \
+             previous run"
         );
         state.cached_at_ms = Some(cached.at_ms);
         self.submit_ops(&mut state, ops, EngineHandle::submit_cached);
@@ -453,7 +456,7 @@ fn convert_update<T: DeserializeOwned + Trim>(
             tracing::error!(
                 path = source.path(),
                 object = &*item.key,
-                "this object cannot be read and is passed over: {why}"
+                "skipping an object that cannot be parsed: {why}"
             );
             None
         }

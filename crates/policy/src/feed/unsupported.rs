@@ -62,7 +62,7 @@ pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
             }
             Err(why) => {
                 failures += 1;
-                tracing::debug!(?why, "kinds of policy not looked at");
+                tracing::debug!(?why, "cannot check for unsupported policy kinds");
                 timing::backoff(failures, rand::random())
             }
         };
@@ -120,7 +120,7 @@ async fn fetch<T: DeserializeOwned>(
     let request = request.map_err(|e| Failure::Unavailable(e.to_string()))?;
     let response = timeout(REQUEST_TIMEOUT, api.client.request::<T>(request)).await;
     api.record(verb, resource, response.as_ref().ok());
-    match response.map_err(|_| Failure::Unavailable("no answer in time".to_owned()))? {
+    match response.map_err(|_| Failure::Unavailable("request timed out".to_owned()))? {
         Ok(value) => Ok(Some(value)),
         Err(error) => match classify_error(&error) {
             Failure::Absent | Failure::Forbidden(_) => Ok(None),
@@ -141,22 +141,20 @@ fn condition(found: &UnsupportedPolicies) -> Option<Condition> {
         what.push(format!("{} not enforced", is_or_are(&named.collect::<Vec<_>>())));
         let resources: Vec<_> = found.objects.iter().map(|(at, ..)| PREDECESSORS[*at].1).collect();
         hints.push(format!(
-            "write each as a ClusterNetworkPolicy, which has taken their place (tier Admin, or \
-             Baseline for a BaselineAdminNetworkPolicy; Allow is called Accept, and `ports` \
-             `protocols`), then delete it; `kubectl get {} -o yaml` shows them",
+            "rewrite each as a ClusterNetworkPolicy, which replaces them (use tier Admin, or \
+             Baseline for a BaselineAdminNetworkPolicy; Allow becomes Accept, and `ports` \
+             becomes `protocols`), then delete it; list them with `kubectl get {} -o yaml`",
             resources.join(",")
         ));
     }
     for (at, kinds) in &found.kinds {
         let (network, group, _) = OTHER_CNI_RESOURCES[*at];
         let names: Vec<String> = kinds.iter().map(|kind| format!("{kind}.{group}")).collect();
-        what.push(format!(
-            "this cluster has {network}'s own kinds of policy, which weft does not enforce"
-        ));
+        what.push(format!("this cluster has {network}'s policy CRDs, which weft does not enforce"));
         hints.push(format!(
-            "`kubectl get {} --all-namespaces` shows whether there are any: write them as \
-             NetworkPolicies or ClusterNetworkPolicies; once nothing of {network} runs any more: \
-             `kubectl delete crd {}`",
+            "check for such policies with `kubectl get {} --all-namespaces` and rewrite them as \
+             NetworkPolicies or ClusterNetworkPolicies; once no {network} component is running, \
+             run `kubectl delete crd {}`",
             names.join(","),
             names.join(" ")
         ));

@@ -37,7 +37,8 @@ pub(crate) fn write(socket: &mut NetlinkSocket, edit: &Edit) -> Result<(), Netli
             write_with(socket, edit, false)?;
             WARNED.call_once(|| {
                 tracing::warn!(
-                    "this kernel has no nft_reject_inet: connections that a policy ends are not reset"
+                    "the kernel lacks nft_reject_inet: TCP connections that policy terminates \
+                     are dropped instead of reset"
                 );
             });
             Ok(())

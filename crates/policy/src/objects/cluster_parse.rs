@@ -64,9 +64,9 @@ fn parse_spec(parser: &mut PolicyParser, fields: &Fields<'_>, policy: &mut Clust
     if only_deny {
         parser.report(
             "spec",
-            "it cannot be told where this policy applies: its Deny rules do first and for the \
-             widest meaning, the others not at all",
-            "correct the fields named",
+            "cannot determine where this policy applies: its Deny rules are enforced first and \
+             with the widest scope, and its other rules are ignored",
+            "fix the fields that are reported",
         );
         policy.ingress.retain(|rule| rule.action == Action::Deny);
         policy.egress.retain(|rule| rule.action == Action::Deny);
@@ -77,14 +77,14 @@ fn parse_tier(parser: &mut PolicyParser, value: Option<&Value>) -> ParseResult<T
     match value.and_then(Value::as_str) {
         Some("Admin") => Ok(Tier::Admin),
         Some("Baseline") => Ok(Tier::Baseline),
-        _ => parser.reject("spec.tier", "this is no tier", "use Admin or Baseline"),
+        _ => parser.reject("spec.tier", "invalid tier", "use Admin or Baseline"),
     }
 }
 
 fn parse_priority(parser: &mut PolicyParser, value: Option<&Value>) -> ParseResult<i32> {
     match value.and_then(Value::as_i64).and_then(|n| i32::try_from(n).ok()) {
         Some(priority) if (0..=1000).contains(&priority) => Ok(priority),
-        _ => parser.reject("spec.priority", "this is no priority", "write a number from 0 to 1000"),
+        _ => parser.reject("spec.priority", "invalid priority", "use a number from 0 to 1000"),
     }
 }
 
@@ -100,7 +100,11 @@ fn parse_subject(
             Ok((namespaces, Selector::all()))
         }
         (None, Some(pods)) => parse_namespaced_pods(parser, pods, "spec.subject.pods"),
-        _ => parser.reject("spec.subject", "not exactly one kind", "write `namespaces` or `pods`"),
+        _ => parser.reject(
+            "spec.subject",
+            "exactly one kind of subject is required",
+            "set `namespaces` or `pods`",
+        ),
     }
 }
 
@@ -151,8 +155,9 @@ fn parse_rule(
             understood = false;
             parser.report(
                 &format!("{field}.{name}"),
-                "this field is not known: an Accept matches nothing, another rule denies all",
-                "remove it, or use a weft that knows it",
+                "unknown field: an Accept rule matches nothing, and any other rule denies \
+                 everything",
+                "remove it, or upgrade to a version of weft that supports it",
             );
         }
     }
@@ -163,7 +168,7 @@ fn parse_rule(
         _ => {
             parser.report(
                 &format!("{field}.action"),
-                "this is no action: the rule denies",
+                "invalid action: the rule is treated as Deny",
                 "use Accept, Deny or Pass",
             );
             Action::Deny
@@ -179,7 +184,7 @@ fn parse_rule(
     if peers.valid.is_empty() && peers.invalid == 0 {
         parser.report(
             &format!("{field}.{list}"),
-            "no peers: an Accept matches nothing, another rule denies all",
+            "no peers: an Accept rule matches nothing, and any other rule denies everything",
             "list at least one peer",
         );
     }
@@ -195,7 +200,7 @@ fn parse_rule(
         parser.report(
             &format!("{field}.protocols"),
             "nodes have no named ports",
-            "write the port's number, or a rule of its own for the nodes",
+            "use the port number, or a separate rule for the nodes",
         );
     }
     if protocols.is_some() {
@@ -258,8 +263,8 @@ fn parse_peer(
     let [name] = names[..] else {
         return parser.reject(
             field,
-            "not exactly one kind of peer",
-            "write one of namespaces, pods, nodes and networks",
+            "exactly one kind of peer is required",
+            "set one of namespaces, pods, nodes and networks",
         );
     };
     let value = fields.get(name).unwrap_or(&Value::Null);
@@ -285,8 +290,8 @@ fn parse_peer(
         }
         _ => parser.reject(
             &field,
-            "domain names are not supported: an Accept matches nothing by them",
-            "write networks instead",
+            "domain names are not supported: they match nothing in an Accept rule",
+            "use networks instead",
         ),
     }
 }
@@ -297,8 +302,8 @@ fn parse_protocol(parser: &mut PolicyParser, value: &Value, field: &str) -> Pars
     let [name] = names[..] else {
         return parser.reject(
             field,
-            "not exactly one protocol",
-            "write one of tcp, udp, sctp and destinationNamedPort",
+            "exactly one protocol is required",
+            "set one of tcp, udp, sctp and destinationNamedPort",
         );
     };
     let value = fields.get(name).unwrap_or(&Value::Null);
@@ -314,7 +319,7 @@ fn parse_protocol(parser: &mut PolicyParser, value: &Value, field: &str) -> Pars
     };
     let fields = parser.fields(value, &field, &["destinationPort"])?;
     let Some(port) = fields.get("destinationPort") else {
-        return parser.reject(&field, "nothing to match", "write destinationPort");
+        return parser.reject(&field, "no port to match", "set destinationPort");
     };
     let field = format!("{field}.destinationPort");
     let fields = parser.fields(port, &field, &["number", "range"])?;
@@ -332,10 +337,16 @@ fn parse_protocol(parser: &mut PolicyParser, value: &Value, field: &str) -> Pars
             };
             let (first, last) = (end("start")?, end("end")?);
             if last < first {
-                return parser.reject(&field, "end is before start", "write the lower port first");
+                return parser.reject(
+                    &field,
+                    "end is less than start",
+                    "set start to the lower port",
+                );
             }
             Ok(Port::Range(protocol, first, last))
         }
-        _ => parser.reject(&field, "not exactly one of number and range", "write one of them"),
+        _ => {
+            parser.reject(&field, "exactly one of number and range is required", "set one of them")
+        }
     }
 }

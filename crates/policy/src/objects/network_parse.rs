@@ -39,8 +39,9 @@ fn parse_spec(parser: &mut PolicyParser, spec: &Value) -> Parts {
     let Ok(subject) = parser.selector(fields.get("podSelector"), "spec.podSelector") else {
         parser.report(
             "spec.podSelector",
-            "it cannot be told which pods are meant: all of the namespace are isolated by this policy",
-            "correct the selector",
+            "cannot determine which pods are selected: this policy isolates all pods in the \
+             namespace",
+            "fix the selector",
         );
         return (Selector::all(), in_on.then(Vec::new), out_on.then(Vec::new));
     };
@@ -68,7 +69,7 @@ fn parse_policy_types(
                 unknown = true;
                 parser.report(
                     &format!("spec.policyTypes[{i}]"),
-                    format!("{one} is no policy type; both directions are isolated"),
+                    format!("{one} is not a valid policy type; both directions are isolated"),
                     "use Ingress or Egress",
                 );
             }
@@ -138,13 +139,13 @@ fn parse_peer(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseRes
         (Some(block), None, None) => parse_ip_block(parser, block, &format!("{field}.ipBlock")),
         (Some(_), ..) => parser.reject(
             field,
-            "ipBlock together with a selector: the peer matches nothing",
-            "write two peers",
+            "ipBlock cannot be combined with a selector: the peer matches nothing",
+            "split it into two peers",
         ),
         (None, None, None) => parser.reject(
             field,
             "the peer is empty: it matches nothing",
-            "write podSelector, namespaceSelector or ipBlock; `{}` as a selector means all",
+            "set podSelector, namespaceSelector or ipBlock; the selector `{}` matches everything",
         ),
         (None, ..) => {
             let pods = parser.selector(pods, &format!("{field}.podSelector"))?;
@@ -169,8 +170,8 @@ fn parse_ip_block(parser: &mut PolicyParser, value: &Value, field: &str) -> Pars
         if !block.contains(&net) {
             parser.report(
                 &field,
-                format!("{net} is not inside {block}; what they share is excepted"),
-                "except only parts of cidr",
+                format!("{net} is not inside {block}; only their overlap is excluded"),
+                "list only subnets of cidr in except",
             );
         }
         except.push(net);
@@ -186,13 +187,13 @@ fn parse_port(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseRes
         None if end.is_some() => parser.reject(
             &format!("{field}.endPort"),
             "endPort without port: it matches nothing",
-            "write the first port as `port`",
+            "set `port` to the first port of the range",
         ),
         None => Ok(Port::Range(protocol, 0, u16::MAX)),
         Some(Value::String(_)) if end.is_some() => parser.reject(
             &format!("{field}.endPort"),
             "endPort with a named port: it matches nothing",
-            "write numbers, or leave endPort out",
+            "use port numbers, or remove endPort",
         ),
         Some(Value::String(name)) => {
             parser.port_name(Some(protocol), name, &format!("{field}.port"))
@@ -205,7 +206,7 @@ fn parse_port(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseRes
                 return parser.reject(
                     &format!("{field}.endPort"),
                     format!("{last} is less than port {first}: it matches nothing"),
-                    "write the higher one as endPort",
+                    "set endPort to the higher port",
                 );
             }
             Ok(Port::Range(protocol, first, last))

@@ -47,8 +47,8 @@ impl PolicyParser {
             self.problems.push(Problem {
                 policy: self.id,
                 field: "spec".to_owned(),
-                what: format!("{} more parts cannot be understood", self.omitted),
-                hint: "correct those named first".to_owned(),
+                what: format!("{} more parts are invalid", self.omitted),
+                hint: "fix the reported ones first".to_owned(),
             });
         }
         self.problems
@@ -89,8 +89,8 @@ impl PolicyParser {
             if !known.contains(&name) {
                 return self.reject(
                     &format!("{field}.{name}"),
-                    "this field is not known, so what it is in cannot be understood",
-                    "remove it, or use a weft that knows it",
+                    "unknown field, which makes the enclosing object invalid",
+                    "remove it, or upgrade to a version of weft that supports it",
                 );
             }
         }
@@ -102,8 +102,8 @@ impl PolicyParser {
         for name in spec.names().into_iter().filter(|name| !known.contains(name)) {
             self.report(
                 &format!("spec.{name}"),
-                "this field is not known; the others are enforced",
-                "remove it, or use a weft that knows it",
+                "unknown field; the other fields are enforced",
+                "remove it, or upgrade to a version of weft that supports it",
             );
         }
     }
@@ -111,7 +111,7 @@ impl PolicyParser {
     pub(super) fn object<'v>(&mut self, value: &'v Value, field: &str) -> ParseResult<Fields<'v>> {
         match value {
             Value::Object(map) => Ok(non_null_fields(map)),
-            other => self.reject(field, format!("{other} is not an object"), "write an object"),
+            other => self.reject(field, format!("{other} is not an object"), "use an object"),
         }
     }
 
@@ -124,7 +124,7 @@ impl PolicyParser {
         match value {
             None => Ok(&[]),
             Some(Value::Array(list)) => Ok(list),
-            Some(other) => self.reject(field, format!("{other} is not a list"), "write a list"),
+            Some(other) => self.reject(field, format!("{other} is not a list"), "use a list"),
         }
     }
 
@@ -133,8 +133,8 @@ impl PolicyParser {
             Some(text) if !text.is_empty() => Ok(text),
             _ => self.reject(
                 field,
-                format!("{value} is not a word"),
-                "write a string that is not empty",
+                format!("{value} is not a non-empty string"),
+                "use a non-empty string",
             ),
         }
     }
@@ -150,8 +150,8 @@ impl PolicyParser {
                 let Some(value) = value.as_str() else {
                     return self.reject(
                         &field,
-                        format!("{value} is no label value"),
-                        "write a string",
+                        format!("{value} is not a valid label value"),
+                        "use a string",
                     );
                 };
                 requirements.push(Requirement::In(key.into(), vec![value.into()]));
@@ -174,7 +174,11 @@ impl PolicyParser {
         for value in listed {
             let Some(value) = value.as_str() else {
                 let field = format!("{field}.values");
-                return self.reject(&field, format!("{value} is no label value"), "write strings");
+                return self.reject(
+                    &field,
+                    format!("{value} is not a valid label value"),
+                    "use strings",
+                );
             };
             values.push(value.into());
         }
@@ -192,11 +196,11 @@ impl PolicyParser {
             ("Exists" | "DoesNotExist", false) => self.reject(
                 &format!("{field}.values"),
                 format!("{operator} with values"),
-                "leave `values` out",
+                "remove `values`",
             ),
             _ => self.reject(
                 &format!("{field}.operator"),
-                format!("`{operator}` is no operator"),
+                format!("`{operator}` is not a valid operator"),
                 "use In, NotIn, Exists or DoesNotExist",
             ),
         }
@@ -208,8 +212,8 @@ impl PolicyParser {
             Some(net) => Ok(net.trunc()),
             None => self.reject(
                 field,
-                format!("{value} is no block of addresses"),
-                "write it like 10.0.0.0/8 or fd00::/8",
+                format!("{value} is not a valid CIDR"),
+                "use a CIDR such as 10.0.0.0/8 or fd00::/8",
             ),
         }
     }
@@ -218,7 +222,11 @@ impl PolicyParser {
         let Some(value) = value else { return Ok(Protocol::Tcp) };
         match value.as_str().and_then(Protocol::parse) {
             Some(protocol) => Ok(protocol),
-            None => self.reject(field, format!("{value} is no protocol"), "use TCP, UDP or SCTP"),
+            None => self.reject(
+                field,
+                format!("{value} is not a valid protocol"),
+                "use TCP, UDP or SCTP",
+            ),
         }
     }
 
@@ -226,9 +234,11 @@ impl PolicyParser {
         let port = value.as_u64().and_then(|n| u16::try_from(n).ok()).filter(|port| *port != 0);
         match port {
             Some(port) => Ok(port),
-            None => {
-                self.reject(field, format!("{value} is no port"), "write a number from 1 to 65535")
-            }
+            None => self.reject(
+                field,
+                format!("{value} is not a valid port"),
+                "use a number from 1 to 65535",
+            ),
         }
     }
 
@@ -251,8 +261,8 @@ impl PolicyParser {
         }
         self.reject(
             field,
-            format!("`{name}` can be no container port's name"),
-            "write a number without quotes, or a name of at most 15 characters of a-z, 0-9 and -",
+            format!("`{name}` is not a valid container port name"),
+            "use a number without quotes, or a name of at most 15 characters from a-z, 0-9 and -",
         )
     }
 }

@@ -197,7 +197,7 @@ fn problems_are_bounded_and_the_rest_is_kept() {
     from.push(json!({ "podSelector": {} }));
     let policy = network(&json!({ "ingress": [{ "from": from }] }));
     assert_eq!(policy.problems.len(), 17);
-    assert_eq!(policy.problems[16].what, "9984 more parts cannot be understood");
+    assert_eq!(policy.problems[16].what, "9984 more parts are invalid");
     assert_eq!(policy.ingress.unwrap()[0].peers.as_ref().map(Vec::len), Some(1));
     let text = policy.problems[0].to_string();
     assert!(text.starts_with("NetworkPolicy shop/p: spec.ingress[0].from[0]: "), "{text}");

@@ -155,7 +155,7 @@ fn incremental_updates_converge_to_the_table_of_a_fresh_start() {
             }
         }
         flush(&engine);
-        eventually("told", || {
+        eventually("the report is published", || {
             engine.report().status.enforced && engine.report().status.table.transactions > 0
         });
         let table = engine.report().status.table;
@@ -171,7 +171,7 @@ fn incremental_updates_converge_to_the_table_of_a_fresh_start() {
         restarted.submit(cluster.everything());
         restarted.set_synced(true);
         flush(&restarted);
-        eventually("following", || restarted.report().status.enforced);
+        eventually("policy is enforced", || restarted.report().status.enforced);
         assert_eq!(
             restarted.report().status.table.transactions,
             0,

@@ -152,7 +152,7 @@ fn denied_packets_are_counted_logged_and_explained() {
     let status = report.status;
     let pod = status.pods.iter().find(|p| p.name == "p1").unwrap();
     assert!(pod.ingress.restricted && !pod.egress.restricted);
-    assert!(report.logged <= 2, "the same again is not told again");
+    assert!(report.logged <= 2, "repeats are not logged");
     assert!(status.table.in_sync && status.enforced && status.table.subjects == 2);
     let [from, to] = ["default/p3", "default/p1"].map(|end| end.parse().unwrap());
     let request = engine.explain(ExplainQuery::new(from, to, Protocol::Tcp, 80));
@@ -173,8 +173,8 @@ fn a_flushed_or_modified_table_is_restored() {
         let before = engine.report().status.table.repairs;
         node.ns.sh(&format!("nft {script}"));
         let flushed = std::time::Instant::now();
-        eventually("mended", || engine.report().status.table.repairs > before);
-        eprintln!("mended and told {:?} after `{script}`", flushed.elapsed());
+        eventually("the table is repaired", || engine.report().status.table.repairs > before);
+        eprintln!("repaired and reported {:?} after `{script}`", flushed.elapsed());
         node.check(3, 1, 80, false, false);
         node.check(2, 1, 80, true, false);
     }
@@ -193,10 +193,10 @@ fn connections_opened_while_the_table_was_missing_are_terminated() {
     };
     insert_entry(4000);
     let engine = start_synced(&node, config());
-    eventually("the look at the start is over", || engine.report().established.dropped > 0);
+    eventually("the initial conntrack scan is done", || engine.report().established.dropped > 0);
     insert_entry(4001);
     node.ns.sh("nft flush ruleset");
-    eventually("the other has ended as well", || engine.report().established.dropped > 1);
+    eventually("the second entry is deleted too", || engine.report().established.dropped > 1);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_restart_touches_nothing() {
     engine.submit(cluster());
     engine.set_synced(true);
     flush(&engine);
-    eventually("following", || engine.report().status.enforced);
+    eventually("policy is enforced", || engine.report().status.enforced);
     assert_eq!(engine.report().status.table.transactions, 0);
     let strip_counters = |text: &str| -> Vec<String> {
         text.lines().map(|l| l.split(" counter").next().unwrap_or(l).trim().to_owned()).collect()
@@ -252,7 +252,7 @@ fn no_rule_is_relaxed_before_the_initial_sync() {
     // If the table is flushed in the meantime, restricted pods are isolated.
     let before = engine.report().status.table.repairs;
     node.ns.sh("nft flush ruleset");
-    eventually("closed", || engine.report().status.table.repairs > before);
+    eventually("the table is repaired", || engine.report().status.table.repairs > before);
     node.check(2, 1, 80, false, false);
     node.check(2, 3, 80, true, true);
     // The elements of a deleted pod are removed.
@@ -278,7 +278,7 @@ fn a_pod_added_right_after_startup_waits_for_the_policies() {
         tokio::pin!(admit);
         tokio::select! {
             biased;
-            _ = &mut admit => panic!("it is closed"),
+            _ = &mut admit => panic!("admitted while still isolated"),
             () = std::future::ready(()) => {}
         }
         engine.submit(vec![namespace(), pod(1, &json!({}))]);
@@ -373,7 +373,9 @@ fn a_connection_that_the_next_policy_allows_survives() {
         engine.submit(vec![policy]);
         flush(&engine);
     }
-    eventually("the other has ended", || !passes(&mut denied.0, &mut denied.1, false));
+    eventually("the denied connection is terminated", || {
+        !passes(&mut denied.0, &mut denied.1, false)
+    });
     assert!(passes(&mut allowed.0, &mut allowed.1, true), "{}", node.rules());
 }
 
@@ -482,7 +484,7 @@ fn a_new_pod_is_looked_up_or_isolated() {
     engine.set_synced(true);
     engine.set_local_pods(locals(&[1]));
     admit(&engine, 1);
-    assert_eq!(lookup.calls.load(Ordering::Relaxed), 0, "it is known");
+    assert_eq!(lookup.calls.load(Ordering::Relaxed), 0, "a known pod needs no lookup");
     engine.set_local_pods(locals(&[1, 3]));
     admit(&engine, 3);
     assert_eq!(lookup.calls.load(Ordering::Relaxed), 1);
@@ -551,7 +553,7 @@ fn an_address_family_can_be_added_to_the_pod_network() {
     admit(&engine, 4);
     node.check(2, 4, 80, true, false);
     node.check(3, 4, 80, false, false);
-    eventually("told", || {
+    eventually("the report is published", || {
         engine.report().status.table.in_sync && engine.report().status.pods.len() == 4
     });
     let table = engine.report().status.table;

@@ -199,7 +199,7 @@ fn denied_connections_to_the_node_are_terminated() {
             assert!(!passes(second, first, false), "{}", node.rules());
             assert!(passes(&mut allowed.0, &mut allowed.1, true), "{}", node.rules());
             assert!(passes(&mut allowed.1, &mut allowed.0, true), "{}", node.rules());
-            assert_eq!(engine.report().established.dropped, n, "the others live");
+            assert_eq!(engine.report().established.dropped, n, "the other connections survive");
             drop(probe);
         }
     }

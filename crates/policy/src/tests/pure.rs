@@ -407,7 +407,11 @@ fn only_restrictive_changes_trigger_a_conntrack_scan() {
         tracker.affected(&delta)
     };
     assert_eq!(affected(&fewer, &more), [].into());
-    assert_eq!(affected(&more, &fewer), [ip("10.0.0.3")].into(), "and nobody else's");
+    assert_eq!(
+        affected(&more, &fewer),
+        [ip("10.0.0.3")].into(),
+        "only the removed peer is affected"
+    );
     assert_eq!(affected(&PolicyState::default(), &fewer), [ip("10.0.0.1")].into());
     assert_eq!(affected(&fewer, &PolicyState::default()), [].into());
 }

@@ -175,7 +175,7 @@ fn a_flood_from_one_pod_leaves_room_in_the_log_for_others() {
             logged.extend(log.read());
             logged.iter().filter(|packet| packet.from == node.address(pod, v6)).count()
         };
-        eventually("all of the other told", || of(2) == 2);
+        eventually("both packets of pod 2 are logged", || of(2) == 2);
         assert!(of(3) < 10, "{}", of(3));
     }
 }
@@ -196,7 +196,7 @@ fn ingress_denials_do_not_use_up_the_egress_log_limit() {
         all.iter().for_each(|to| drop(socket.send_to(b"x", SocketAddr::new(*to, 90))));
     });
     let mut logged = BTreeSet::new();
-    eventually("all destinations are told", || {
+    eventually("all destinations are logged", || {
         logged.extend(log.read().iter().map(|packet| packet.to));
         all.iter().all(|to| logged.contains(to))
     });

@@ -51,8 +51,11 @@ fn check_peers(
         out.push(Problem {
             policy: policy.clone(),
             field: field(),
-            what: format!("{net} is {family}, which pods of this cluster do not have: it matches no connection"),
-            hint: "remove it, or give the pod network a range of that family".to_owned(),
+            what: format!(
+                "{net} is {family}, but pods in this cluster have no such addresses: it matches \
+                 no connection"
+            ),
+            hint: "remove it, or add a range of that family to the pod network".to_owned(),
         });
     }
 }

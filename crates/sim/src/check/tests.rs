@@ -74,7 +74,11 @@ fn a_prefix_transferred_just_before_an_eviction_is_not_quarantined() {
 
         let transfer = Op::Transfer { from: A, to: B, prefix: given.into() };
         assert_eq!(fixture.apply_and_publish(1_000, vec![transfer, Op::Evict { node: A }]), None);
-        assert_eq!(fixture.check_use_by(A, kept), None, "what rests may be in use still");
+        assert_eq!(
+            fixture.check_use_by(A, kept),
+            None,
+            "a quarantined address may still be in use"
+        );
 
         // By a clock that runs ahead the quarantine is over, although it has only just begun.
         let early = fixture.apply_and_publish(16_000, vec![Op::Claim { node: B, address: kept }]);
@@ -90,7 +94,7 @@ fn a_block_granted_just_before_an_eviction_counts_as_evicted() {
     let mut fixture = Fixture::bootstrapped();
     let claim = Op::Claim { node: A, address };
     assert_eq!(fixture.apply_and_publish(1_000, vec![claim, Op::Evict { node: A }]), None);
-    assert_eq!(fixture.check_use_by(A, address), None, "it may not have heard of its eviction");
+    assert_eq!(fixture.check_use_by(A, address), None, "the node may not know of its eviction yet");
     assert!(fixture.check_use_by(B, address).is_some_and(|why| why.contains("never taken")));
 }
 
@@ -107,7 +111,7 @@ fn only_a_block_released_by_its_owner_skips_the_quarantine() {
         }
         fixture.apply(1_000, request, release);
         let violation = fixture.apply_and_publish(1_000, Vec::new());
-        assert_eq!(violation.is_some_and(|why| why.contains("without a rest")), !requested);
+        assert_eq!(violation.is_some_and(|why| why.contains("without a quarantine")), !requested);
     }
 }
 

@@ -69,7 +69,7 @@ impl SimMesh {
         }
         self.record_admission(peer.me, ip);
         self.network.trace.log(|| {
-            format!("n{} lets in n{} as {}", self.machine(), peer.machine(), peer.me.short())
+            format!("n{} admits n{} as {}", self.machine(), peer.machine(), peer.me.short())
         });
         lock(&self.gossip.records).on_connected(peer.me);
         let _ = self.gossip.swim.try_send(Input::Connected(peer.me, peer.session));
@@ -88,10 +88,12 @@ impl SimMesh {
         let work = async {
             let peer = network.send_reliably(from, ip).await;
             if peer.machine() == from {
-                return Err("this is this node itself".to_owned());
+                return Err("the address is this node's own".to_owned());
             }
             if !self.may_connect(peer.me) || !peer.may_connect(self.me) {
-                return Err("one has not been let in yet, and the other never met it".to_owned());
+                return Err(
+                    "one node is not admitted yet, and the other does not know it".to_owned()
+                );
             }
             let (serving, hello, own_ip) = (Arc::clone(&peer), self.hello(ip), self.public_ip());
             let caller = Arc::clone(self);
@@ -147,7 +149,8 @@ impl SimMesh {
             self.on_established(&peer, ip, true);
             Ok(peer.me)
         };
-        let node = timeout(HANDSHAKE_TIMEOUT, work).await.map_err(|_| "no answer".to_owned())??;
+        let node =
+            timeout(HANDSHAKE_TIMEOUT, work).await.map_err(|_| "no response".to_owned())??;
         *lock(&self.cluster_info.last_rejection) = None;
         let mesh = Arc::clone(self);
         self.process.spawn(async move { mesh.exchange(node).await });
@@ -178,13 +181,13 @@ impl SimMesh {
             return Ok(());
         }
         if self.addresses_of(node).is_empty() {
-            return Err("nobody knows where it is".to_owned());
+            return Err("no address is known".to_owned());
         }
         let mut running = {
             let mut dials = lock(&self.connections.dials);
             let dial = dials.entry(node).or_default();
             if dial.not_before.is_some_and(|t| t > Instant::now()) {
-                return Err("failed a moment ago".to_owned());
+                return Err("backing off after a failed dial".to_owned());
             }
             match &dial.running {
                 Some(running) => running.clone(),
@@ -304,12 +307,14 @@ mod tests {
         const OTHER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 2));
         type Disruption = fn(&Network, &Arc<SimMesh>, &Arc<SimMesh>);
         let disruptions: [(&str, IpAddr, Disruption); 6] = [
-            ("one way is cut", LOCAL_IP, |network, _, _| network.set_cut(2, 1, true)),
-            ("it moves", LOCAL_IP, |_, other, _| other.move_to(OTHER_IP)),
-            ("it is seen elsewhere", NAT_IP, |network, _, _| network.set_nat_address(2, OTHER_IP)),
-            ("it is seen where it is", NAT_IP, |network, _, _| network.heal()),
-            ("it hangs up", LOCAL_IP, |_, other, _| assert!(other.disconnect(node(1)))),
-            ("it lets in a later life", LOCAL_IP, |_, other, later| {
+            ("one direction is cut", LOCAL_IP, |network, _, _| network.set_cut(2, 1, true)),
+            ("the peer's address changes", LOCAL_IP, |_, other, _| other.move_to(OTHER_IP)),
+            ("the peer's NAT address changes", NAT_IP, |network, _, _| {
+                network.set_nat_address(2, OTHER_IP)
+            }),
+            ("the peer's NAT is removed", NAT_IP, |network, _, _| network.heal()),
+            ("the peer disconnects", LOCAL_IP, |_, other, _| assert!(other.disconnect(node(1)))),
+            ("the peer admits a later session", LOCAL_IP, |_, other, later| {
                 other.on_established(later, later.ip(), false);
             }),
         ];

@@ -125,7 +125,7 @@ impl SimMesh {
                 let (number, is_duplicate) = (self.machine(), verdict.is_some());
                 self.network
                     .trace
-                    .log(|| format!("n{number} takes itself for a copy: {is_duplicate}"));
+                    .log(|| format!("n{number} considers itself a clone: {is_duplicate}"));
             }
             *before = verdict;
             differs

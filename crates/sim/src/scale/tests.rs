@@ -10,8 +10,8 @@ fn a_hundred_nodes_stay_within_traffic_and_time_limits() {
     let mut world = converged_cluster(100);
     let idle = measure_idle(&mut world);
     println!("{idle:?}");
-    assert!(idle.seconds.is_some(), "all see all alive: {idle:?}");
-    assert!(idle.bytes < 2000.0, "at rest: {idle:?}");
+    assert!(idle.seconds.is_some(), "all nodes must see each other as alive: {idle:?}");
+    assert!(idle.bytes < 2000.0, "idle traffic: {idle:?}");
     assert!(idle.connections < 20.0, "no full mesh: {idle:?}");
     let joined = measure_join(&mut world);
     println!("{joined:?}");
@@ -24,7 +24,7 @@ fn a_hundred_nodes_stay_within_traffic_and_time_limits() {
     assert!(healed.seconds.is_some_and(|s| s < 60.0), "heal: {healed:?}");
     // The loss of half the cluster is detected as quickly as that of one node. Gossip must not
     // revive the unreachable nodes.
-    assert!(healed.own_seconds.is_some_and(|s| s < 40.0), "apart: {healed:?}");
+    assert!(healed.own_seconds.is_some_and(|s| s < 40.0), "partition: {healed:?}");
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn ten_nodes_form_a_full_mesh_when_idle() {
     let mut world = converged_cluster(10);
     let idle = measure_idle(&mut world);
     println!("{idle:?}");
-    assert!(idle.seconds.is_some(), "all see all alive: {idle:?}");
-    assert!(idle.bytes < 2000.0, "at rest: {idle:?}");
+    assert!(idle.seconds.is_some(), "all nodes must see each other as alive: {idle:?}");
+    assert!(idle.bytes < 2000.0, "idle traffic: {idle:?}");
     assert!((idle.connections - 9.0).abs() < 0.01, "full mesh: {idle:?}");
     let died = measure_crash(&mut world);
     assert!(died.seconds.is_some_and(|s| s < 15.0), "death: {died:?}");

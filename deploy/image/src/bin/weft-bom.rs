@@ -7,13 +7,14 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use weft_image::{bill_of_materials, notices, source_date};
 
-const USAGE: &str =
-    "usage: cargo metadata --locked --format-version 1 | weft-bom FILE [NAME=VERSION]...
+const USAGE: &str = "\
+usage: cargo metadata --locked --format-version 1 | weft-bom FILE [NAME=VERSION]...
        cargo metadata --locked --format-version 1 | weft-bom --licences
 
-Prints, as CycloneDX, which crates are in weft's programs, and what else was linked into them: FILE
-is Cargo.lock. Or prints the licences of these crates. SOURCE_DATE_EPOCH is the time of the bill;
-without it, 1970.";
+Prints a CycloneDX bill of materials with the crates in weft's binaries, and with the
+other linked libraries given as NAME=VERSION. FILE is Cargo.lock.
+With --licences, prints the licenses of these crates instead.
+SOURCE_DATE_EPOCH sets the bill's timestamp (default: 1970).";
 
 fn main() -> ExitCode {
     match run(&std::env::args().skip(1).collect::<Vec<_>>()) {
@@ -45,5 +46,5 @@ fn run(arguments: &[String]) -> Result<()> {
 fn metadata() -> Result<Value> {
     let mut text = String::new();
     std::io::stdin().read_to_string(&mut text)?;
-    serde_json::from_str(&text).context("the input is no JSON")
+    serde_json::from_str(&text).context("the input is not valid JSON")
 }

@@ -145,7 +145,7 @@ pub(super) fn server(bytes: &[u8]) {
     let lower = with_token.to_ascii_lowercase();
     let contains = |text: &[u8]| lower.windows(text.len()).any(|w| w == text);
     if changes > 0 {
-        assert!(contains(token.reveal().as_bytes()), "it needs the token");
+        assert!(contains(token.reveal().as_bytes()), "a change must require the token");
     }
     // A request from a web page, which has an `Origin` header, must be rejected even with the
     // token.
@@ -208,13 +208,13 @@ pub(super) fn client(bytes: &[u8]) {
         assert!((200..=599).contains(&response.status));
         assert!(response.body.len() <= bytes.len() && response.body.len() <= MAX_BODY_LEN);
     }
-    assert!(!matches!(whole, Ok(None)), "closed is the end");
+    assert!(!matches!(whole, Ok(None)), "a closed connection must yield a response or an error");
     let mut done = None;
     for cut in 0..=bytes.len() {
         match (weft_cni_shim::parse(&bytes[..cut], false), &done) {
             (Ok(Some(response)), None) => done = Some(response),
             (Ok(Some(response)), Some(first)) => assert_eq!(&response, first),
-            (_, Some(_)) => unreachable!("what was complete no longer is"),
+            (_, Some(_)) => unreachable!("a complete response became incomplete"),
             (Ok(None), None) => {}
             (Err(e), None) => {
                 assert!(e.to_string().len() > 10);

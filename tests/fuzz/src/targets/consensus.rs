@@ -22,7 +22,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value: T = decode(bytes).ok()?;
     let first = encode(&value).ok();
     let second = first.as_ref().and_then(|b| decode::<T>(b).ok()).and_then(|v| encode(&v).ok());
-    assert!(first.is_some() && first == second, "a decoded value encodes, and to the same");
+    assert!(first.is_some() && first == second, "a decoded value must survive a round trip");
     Some(value)
 }
 
@@ -33,7 +33,10 @@ pub(super) fn message(bytes: &[u8]) {
     match which % 6 {
         0 => {
             if let Some(append) = round_trip::<AppendEntriesRequest<TypeConfig>>(body) {
-                assert!(append.entries.len() <= body.len(), "entries take room");
+                assert!(
+                    append.entries.len() <= body.len(),
+                    "every entry must take at least one byte"
+                );
             }
         }
         1 => drop(round_trip::<VoteRequest<RaftId>>(body)),

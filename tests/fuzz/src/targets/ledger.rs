@@ -62,9 +62,9 @@ fn assert_invariants(ledger: &Ledger) {
     let blocks: Vec<_> = ledger.blocks().collect();
     let mut ends: BTreeMap<bool, u128> = BTreeMap::new();
     for block in &blocks {
-        assert!(ledger.member(block.owner).is_some(), "{} is owned by a stranger", block.prefix);
+        assert!(ledger.member(block.owner).is_some(), "{} is owned by a non-member", block.prefix);
         assert!(ledger.ranges().iter().any(|range| range.contains(&block.prefix)));
-        assert!(block.epoch <= ledger.head().index, "an epoch of the future");
+        assert!(block.epoch <= ledger.head().index, "a block's epoch is ahead of the ledger");
         let (v6, first, last) = match block.prefix {
             IpNet::V4(net) => {
                 (false, net.network().to_bits().into(), net.broadcast().to_bits().into())
@@ -80,7 +80,7 @@ fn assert_invariants(ledger: &Ledger) {
     let count = names.len();
     names.sort();
     names.dedup();
-    assert_eq!(names.len(), count, "two members of one name");
+    assert_eq!(names.len(), count, "two members have the same name");
     for family in Family::ALL {
         let _ = (ledger.unowned(family), ledger.quarantined(family));
     }
@@ -141,7 +141,7 @@ pub(super) fn delta(bytes: &[u8]) {
     let mut replica = ledger.clone();
     for entry in delta.entries.iter().take(64) {
         let at = ledger.head().index + 1;
-        assert!(ledger.apply(at + 1, entry.as_ref()).is_err(), "a gap is refused");
+        assert!(ledger.apply(at + 1, entry.as_ref()).is_err(), "a gap must be rejected");
         let (first, second) = (ledger.apply(at, entry.as_ref()), replica.apply(at, entry.as_ref()));
         assert!(first.is_ok());
         assert_eq!(first.ok(), second.ok());

@@ -71,12 +71,12 @@ pub(super) fn swim_machine(bytes: &[u8]) {
         swim.tick(now);
         let mut sent = 0;
         while let Some((to, data)) = swim.poll() {
-            assert_ne!(to, ME, "no packet goes to oneself");
+            assert_ne!(to, ME, "no packet may be sent to the node itself");
             assert!(data.len() <= 1100, "a packet fits a datagram");
             sent += 1;
         }
-        assert!(sent <= 256, "{sent} packets for one");
-        assert!(swim.is_index_consistent(), "what it hears is noted as the library takes it");
+        assert!(sent <= 256, "{sent} packets sent in response to one");
+        assert!(swim.is_index_consistent(), "the member index must match foca's member list");
     }
     // Any other session of this node must be an earlier one, and so dead.
     assert!(swim.liveness().get(&ME).is_none_or(|l| *l == Liveness::Dead));
@@ -160,7 +160,10 @@ pub(super) fn records(bytes: &[u8]) {
         );
         if result == OfferResult::OwnSuperseded {
             let mine = own.map(|r| (r.incarnation, r.version));
-            assert!(mine > Some((record.incarnation, record.version)), "the own record overtakes");
+            assert!(
+                mine > Some((record.incarnation, record.version)),
+                "the node's own record must supersede it"
+            );
         }
     }
     assert!(store.len() <= rumor.records.len() + 1);

@@ -20,7 +20,7 @@ pub(super) fn netlink(bytes: &[u8]) {
     let mut seen = 0;
     for message in messages(bytes) {
         seen += weft_netlink::codec::NLMSG_HDRLEN;
-        assert!(seen <= bytes.len(), "every message takes room");
+        assert!(seen <= bytes.len(), "every message must take at least its header's length");
         let _ = observe::parse_link(message.payload);
         let _ = observe::parse_neigh(message.payload, &names);
         let _ = observe::parse_nexthop(message.payload, &names);
@@ -42,7 +42,7 @@ pub(super) fn netlink(bytes: &[u8]) {
 fn check_nested_attrs(bytes: &[u8], depth: usize) {
     let total_len: usize = attrs(bytes).map(|(_, value)| value.len() + 4).sum();
     // The last attribute may lack its padding.
-    assert!(total_len <= bytes.len(), "attributes take room");
+    assert!(total_len <= bytes.len(), "attributes must fit in their buffer");
     if depth < 4 {
         attrs(bytes).for_each(|(_, value)| check_nested_attrs(value, depth + 1));
     }
@@ -69,7 +69,7 @@ pub(super) fn nftables(bytes: &[u8]) {
     }
     let (drops, passes) =
         (forward_chains::drops_everything(bytes), forward_chains::allowed_ranges(bytes, &ranges));
-    assert!(!drops || passes.is_empty(), "who drops everything lets nothing pass");
+    assert!(!drops || passes.is_empty(), "a rule that drops everything cannot accept anything");
 }
 
 /// Fuzzes an iptables-legacy table. The input is the offset of the policy, followed by the entries.

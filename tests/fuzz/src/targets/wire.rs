@@ -120,7 +120,7 @@ pub(super) fn probe(bytes: &[u8]) {
     if let Some(packet) = Packet::decode(bytes) {
         let encoded = packet.encode(bytes.len());
         assert_eq!(Packet::decode(&encoded), Some(packet));
-        assert!(encoded.len() <= bytes.len(), "an answer is no longer than the question");
+        assert!(encoded.len() <= bytes.len(), "a reply must not be longer than the request");
     }
     if let Some((mtu, _)) = bytes.split_first_chunk::<4>() {
         let mtu = u32::from_be_bytes(*mtu);

@@ -1,7 +1,7 @@
 //! Counts the heap allocations of this process. While counting is disabled, the only overhead is
 //! one atomic load per allocation.
 
-#![allow(unsafe_code, reason = "there is no safe way to be an allocator")]
+#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

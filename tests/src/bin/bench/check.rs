@@ -41,10 +41,11 @@ fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
         bail!("hot-path {name} {count} under callgrind: {}: {stderr}", output.status);
     }
     let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));
-    let (_, number) = collected.with_context(|| format!("callgrind counted nothing: {stderr}"))?;
+    let (_, number) =
+        collected.with_context(|| format!("callgrind reported no instruction count: {stderr}"))?;
     let allocated = String::from_utf8_lossy(&output.stdout);
     let parse = |number: &str| -> Result<f64> {
-        number.trim().parse().with_context(|| format!("{name}: counted {number:?}"))
+        number.trim().parse().with_context(|| format!("{name}: invalid count {number:?}"))
     };
     Ok([parse(number)?, parse(&allocated)?])
 }
@@ -88,11 +89,11 @@ pub(crate) fn run() -> Result<ExitCode> {
         }
         std::fs::write(&path, baseline::to_json(&now))
             .with_context(|| format!("cannot write {}", path.display()))?;
-        println!("{} says now what was measured; commit it with the reason", path.display());
+        println!("updated the baseline {}; commit it with the reason", path.display());
         return Ok(ExitCode::SUCCESS);
     }
     let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("{}: make bench-check RENEW=1 writes it", path.display()))?;
+        .with_context(|| format!("{}: create it with make bench-check RENEW=1", path.display()))?;
     let before = baseline::parse(&text).with_context(|| format!("{}", path.display()))?;
     let mut names: Vec<&String> = before.keys().chain(now.keys()).collect();
     names.sort();
@@ -104,12 +105,12 @@ pub(crate) fn run() -> Result<ExitCode> {
         all_ok &= ok;
     }
     if all_ok {
-        println!("nothing has regressed");
+        println!("no regressions");
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "\nregressed: find out why. If it is meant so, make bench-check RENEW=1 on a quiet machine, \
-         and commit {} with the reason.",
+        "\nregression detected: investigate the cause. If it is intended, run make bench-check \
+         RENEW=1 on an idle machine, and commit {} with the reason.",
         path.display()
     );
     Ok(ExitCode::FAILURE)

@@ -30,10 +30,10 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     println!("decode of {} pods          {}", pods.len(), format_ms(start.elapsed()));
 
     for count in [0, 1000, policies] {
-        println!("\n{} pods, {count} policies, {LOCAL_PODS} pods here", pods.len());
+        println!("\n{} pods, {count} policies, {LOCAL_PODS} local pods", pods.len());
         bench_spread_policies(&pods, count)?;
     }
-    println!("\n{} pods, {policies} policies, all of them select one pod here", pods.len());
+    println!("\n{} pods, {policies} policies, all selecting one local pod", pods.len());
     bench_single_namespace(&pods, policies)
 }
 
@@ -66,7 +66,7 @@ fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
         let times = start.elapsed();
         if index < LOCAL_PODS { local.push(times) } else { remote.push(times) }
     }
-    print_latency("label of a pod elsewhere", &mut remote);
+    print_latency("label of a remote pod", &mut remote);
     for n in 0..100 {
         let index = n % LOCAL_PODS;
         let changed: Pod = serde_json::from_value(pod(index, n + 5000))?;
@@ -74,7 +74,7 @@ fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
         world.apply(Change::Pod(changed));
         local.push(start.elapsed());
     }
-    print_latency("label of a pod here", &mut local);
+    print_latency("label of a local pod", &mut local);
     let mut times = Vec::new();
     for n in 0..100 {
         let changed: NetworkPolicy = serde_json::from_value(policy(n + 7, n % NAMESPACES))?;

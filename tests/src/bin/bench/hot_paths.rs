@@ -134,7 +134,7 @@ fn plan_no_changes(count: u32) -> Result<()> {
         observed.apply(&op);
     }
     if !plan(&desired_state, &pods, &observed, false).ops.is_empty() {
-        bail!("a plan that was carried out leaves something to do");
+        bail!("the plan is not empty after applying it");
     }
     for _ in 0..count {
         black_box(plan(black_box(&desired_state), &pods, &observed, false));
@@ -169,7 +169,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
         "lease-allocate" => lease_allocate(count),
         "plan-5000-peers" => plan_no_changes(count),
         "frame-decode" => frame_decode(count),
-        other => bail!("no hot path {other:?}"),
+        other => bail!("unknown hot path {other:?}"),
     });
     println!("{allocated}");
     result

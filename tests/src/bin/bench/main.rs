@@ -19,15 +19,16 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 
 const USAGE: &str =
-    "usage: bench attach|check|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
-  attach                          ADD and DEL against the kernel and the reference plugins
-  check                           what `attach` and `datapath` wrote, and hot paths, against the baseline
-  compile [PODS] [POLICIES]       the policy compiler: time and memory
-  datapath                        packets between pods, against other ways to wire two nodes
+    "\
+usage: bench attach|check|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
+  attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
+  check                           compare `attach`, `datapath` and hot path results with the baseline
+  compile [PODS] [POLICIES]       time and memory of the policy compiler
+  datapath                        pod-to-pod latency and throughput, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
-  hot-path NAME COUNT             a pure hot path so many times, for `check`
-  meshes COUNT                    so many with real QUIC in this process, for `scale quic`
-  packets                         what policies cost new connections and round trips
+  hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
+  meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
+  packets                         effect of policies on connection rate and latency
   scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]   up to 5,000 nodes";
 
 fn main() -> Result<ExitCode> {
@@ -49,7 +50,7 @@ fn main() -> Result<ExitCode> {
         Some("meshes") => scale::quic::run_child(&rest),
         Some("packets") => packets::run(),
         Some("scale") => scale::run(&rest),
-        Some(other) => bail!("no benchmark `{other}`\n{USAGE}"),
+        Some(other) => bail!("unknown benchmark `{other}`\n{USAGE}"),
         None => bail!("{USAGE}"),
     }?;
     Ok(ExitCode::SUCCESS)

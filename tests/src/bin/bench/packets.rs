@@ -41,7 +41,7 @@ pub(crate) fn run() -> Result<()> {
     let [none, .., full] = &labs[..] else { bail!("too few labs") };
     let [bare, pods, all] = full.memory;
     println!(
-        "memory of an agent: {:.1} MiB, {:.2} KiB more per pod, {:.2} KiB more per policy",
+        "agent memory: {:.1} MiB, plus {:.2} KiB per pod and {:.2} KiB per policy",
         bare as f64 / 1024.0,
         pods.saturating_sub(bare) as f64 / PODS as f64,
         all.saturating_sub(pods) as f64 / full.policies as f64
@@ -155,7 +155,7 @@ fn compare(labs: &[LoadedLab]) -> Result<()> {
         }
     }
     println!(
-        "wanted: 0.950 to 1.050 between none and {}\n",
+        "target: a ratio of 0.950 to 1.050 between 0 and {} policies\n",
         POLICY_COUNTS[POLICY_COUNTS.len() - 1]
     );
     Ok(())
@@ -270,7 +270,7 @@ fn median_rtt_us(to: SocketAddr) -> Result<f64> {
 }
 
 fn agent_rss_kib(lab: &PolicyLab) -> Result<u64> {
-    lab.cluster.node(2).agent()?.rss_kib().context("no memory of n2")
+    lab.cluster.node(2).agent()?.rss_kib().context("cannot read the RSS of n2's agent")
 }
 
 /// Measures the time from relabeling the client at the API server until the first packet is
@@ -291,11 +291,11 @@ fn measure_label_change(lab: &PolicyLab, client: &LabPod, server: &Server) -> Re
             (0..2000).map(|_| UdpSocket::bind("0.0.0.0:0")).collect::<std::io::Result<_>>()
         })??;
         let fresh = |s: &UdpSocket| s.local_addr().is_ok_and(|at| !used.contains(&at.port()));
-        let closed = sockets.iter().find(|s| fresh(s)).context("no port that is new")?;
+        let closed = sockets.iter().find(|s| fresh(s)).context("no unused source port")?;
         closed.connect(to)?;
         closed.set_read_timeout(Some(Duration::from_millis(20)))?;
         closed.send(b"!")?;
-        ensure!(closed.recv(&mut [0; 8]).is_err(), "open without the label");
+        ensure!(closed.recv(&mut [0; 8]).is_err(), "traffic is allowed without the label");
         let start = Instant::now();
         set_friend_label(lab, true)?;
         let mut through = None;
@@ -320,8 +320,8 @@ fn measure_label_change(lab: &PolicyLab, client: &LabPod, server: &Server) -> Re
         kernel.push(Duration::from_micros(lab.policy(2)?.table.last_us));
     }
     println!(
-        "one label: from the API server to the first packet p50 {:.1} ms, p99 {:.1} ms \
-         (wanted 50 at p99); its transaction p50 {:.2} ms, p99 {:.2} ms",
+        "label change: API server to first packet p50 {:.1} ms, p99 {:.1} ms (target 50 at p99); \
+         nftables transaction p50 {:.2} ms, p99 {:.2} ms",
         ms(percentile(&times, 50)),
         ms(percentile(&times, 99)),
         ms(percentile(&kernel, 50)),
@@ -347,7 +347,7 @@ fn measure_first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Re
     let [mut closed, mut opened] = [Vec::new(), Vec::new()];
     for _ in 0..20 {
         lab.converge_on(&[2])?;
-        ensure!(is_allowed()?, "closed without a policy");
+        ensure!(is_allowed()?, "traffic is denied without a policy");
         let start = Instant::now();
         lab.api.put(&deny)?;
         while is_allowed()? {
@@ -358,12 +358,13 @@ fn measure_first_policy(lab: &PolicyLab, client: &LabPod, server: &Server) -> Re
         let start = Instant::now();
         lab.api.delete("networkpolicies", "bench", "deny")?;
         while !is_allowed()? {
-            ensure!(start.elapsed() < ENFORCEMENT_TIMEOUT, "the policy is gone, its effect is not");
+            ensure!(start.elapsed() < ENFORCEMENT_TIMEOUT, "the deleted policy is still enforced");
         }
         opened.push(start.elapsed());
     }
     println!(
-        "the first policy, with {PODS} pods: refuses after p50 {:.1} ms, p99 {:.1} ms; its end: after p50 {:.1} ms, p99 {:.1} ms",
+        "first policy, with {PODS} pods: enforced after p50 {:.1} ms, p99 {:.1} ms; deletion \
+         takes effect after p50 {:.1} ms, p99 {:.1} ms",
         ms(percentile(&closed, 50)),
         ms(percentile(&closed, 99)),
         ms(percentile(&opened, 50)),
@@ -384,13 +385,10 @@ fn measure_rebuild(lab: &PolicyLab) -> Result<()> {
     let before = lab.policy(2)?.table.repairs;
     let start = Instant::now();
     lab.cluster.node(2).exec(&["nft", "delete", "table", "inet", "weft-policy"])?;
-    weft_tests::wait_until("the table is back", Duration::from_secs(30), || {
+    weft_tests::wait_until("the table to be rebuilt", Duration::from_secs(30), || {
         let table = lab.policy(2)?.table;
         Ok(table.in_sync && table.repairs > before)
     })?;
-    println!(
-        "deleted table whole again, as the report says, after {:.2} s",
-        start.elapsed().as_secs_f64()
-    );
+    println!("deleted table reported as rebuilt after {:.2} s", start.elapsed().as_secs_f64());
     Ok(())
 }

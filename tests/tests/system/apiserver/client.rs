@@ -37,9 +37,9 @@ pub(crate) fn send(
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        ensure!(reader.read_line(&mut head)? > 0, "the answer ends in its head: {head}");
+        ensure!(reader.read_line(&mut head)? > 0, "the response ends inside its header: {head}");
     }
-    let code = head.split(' ').nth(1).context("no code")?.parse()?;
+    let code = head.split(' ').nth(1).context("no status code")?.parse()?;
     let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
     Ok(HttpResponse { code, head, body: reader, chunked })
 }
@@ -47,9 +47,9 @@ pub(crate) fn send(
 impl HttpResponse {
     pub(crate) fn json(mut self) -> Result<Value> {
         let mut body = String::new();
-        ensure!(!self.chunked, "only watches are sent in pieces");
+        ensure!(!self.chunked, "only watches use chunked encoding");
         self.body.read_to_string(&mut body)?;
-        serde_json::from_str(&body).with_context(|| format!("no JSON: {body}"))
+        serde_json::from_str(&body).with_context(|| format!("not JSON: {body}"))
     }
 
     /// Reads the events in the next chunk of a watch. Returns `None` when the watch has ended.
@@ -57,7 +57,7 @@ impl HttpResponse {
         let mut size = String::new();
         self.body.read_line(&mut size)?;
         if size.is_empty() {
-            bail!("the watch was cut");
+            bail!("the watch connection was closed without a final chunk");
         }
         let size = usize::from_str_radix(size.trim(), 16)?;
         let mut chunk = vec![0; size + 2];
@@ -89,7 +89,7 @@ pub(crate) fn get(server: &ApiServer, path: &str) -> Result<Value> {
 
 pub(crate) fn watch(server: &ApiServer, path: &str) -> Result<HttpResponse> {
     let response = send(server.address(), "GET", path, "", "")?;
-    ensure!(response.code == 200 && response.chunked, "no watch: {}", response.head);
+    ensure!(response.code == 200 && response.chunked, "not a watch response: {}", response.head);
     Ok(response)
 }
 

@@ -47,7 +47,11 @@ fn injects_faults_and_counts_requests() -> Result {
     server.inject(Some(Verb::Delete), "nodes", Effect::LoseResponse, Some(1));
     for code in [504, 404] {
         let deletion = send(server.address(), "DELETE", "/api/v1/nodes/n0", bearer, "")?;
-        ensure!(deletion.code == code, "done, though it was not told: {}", deletion.code);
+        ensure!(
+            deletion.code == code,
+            "the deletion must take effect despite the 504: {}",
+            deletion.code
+        );
     }
 
     // An API group that is not installed returns 404 and is missing from discovery.
@@ -69,7 +73,7 @@ fn injects_faults_and_counts_requests() -> Result {
     open.next_events(1)?;
     let (before, address) = (server.counts(), server.address());
     server.stop()?;
-    ensure!(open.events().is_err(), "watches are cut, not ended");
+    ensure!(open.events().is_err(), "an outage aborts watches instead of ending them cleanly");
     let refused = TcpStream::connect_timeout(&address, REQUEST_TIMEOUT).map_err(|e| e.kind());
     ensure!(matches!(refused, Err(std::io::ErrorKind::ConnectionRefused)), "{refused:?}");
     server.put(&objects::node("n2", "192.0.2.2".parse()?))?;
@@ -86,10 +90,10 @@ fn injects_faults_and_counts_requests() -> Result {
         count.requests == 1 && count.rejected == 0 && count.bytes == body.len() as u64,
         "{delta}"
     );
-    ensure!(delta.total() == count, "nothing else was asked: {delta}");
+    ensure!(delta.total() == count, "there must be no other request: {delta}");
     let last = server.requests().pop().context("no request")?;
     ensure!(last.code == 200 && last.from.is_loopback() && last.resource == "nodes", "{last:?}");
-    ensure!(before.of(Verb::Watch, "nodes").bytes > 0, "bytes of watches count");
+    ensure!(before.of(Verb::Watch, "nodes").bytes > 0, "bytes sent on watches must be counted");
     Ok(())
 }
 
@@ -103,6 +107,9 @@ fn a_node_reaches_it_over_the_underlay() -> Result {
     let get = || cluster.node(1).netns().run(|| send(to, "GET", "/api/v1/namespaces", "", ""))?;
     ensure!(names(&get()?.json()?).contains(&"kube-system"));
     let last = server.requests().pop().context("no request")?;
-    ensure!(last.from == cluster.node(1).plan.address, "the log says who asked: {last:?}");
+    ensure!(
+        last.from == cluster.node(1).plan.address,
+        "the log must record the client address: {last:?}"
+    );
     Ok(())
 }

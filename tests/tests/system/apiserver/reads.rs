@@ -79,7 +79,10 @@ fn watches() -> Result {
     let mut all = watch(&server, &path)?;
     let mut red = watch(&server, "/api/v1/nodes?watch=1&labelSelector=color%3Dred")?;
     let mut one = watch(&server, "/api/v1/nodes?watch=1&fieldSelector=metadata.name%3Dn1")?;
-    ensure!(one.next_events(1)?[0].0 == "ADDED", "without a version, what is there comes first");
+    ensure!(
+        one.next_events(1)?[0].0 == "ADDED",
+        "a watch without a version must start with the existing objects"
+    );
 
     let set_color = |color: &str| {
         server.edit("nodes", "", "n1", |node| node["metadata"]["labels"]["color"] = json!(color))
@@ -92,9 +95,15 @@ fn watches() -> Result {
         events.into_iter().map(|(kind, name, _)| format!("{kind} {name}")).collect()
     };
     let events = all.next_events(4)?;
-    ensure!(events[3].2 == server.revision().to_string(), "a deletion has its own version");
+    ensure!(
+        events[3].2 == server.revision().to_string(),
+        "a deletion must have its own resource version"
+    );
     ensure!(kinds(events) == ["MODIFIED n1", "MODIFIED n1", "ADDED n2", "DELETED n1"]);
-    ensure!(kinds(red.next_events(2)?) == ["ADDED n1", "DELETED n1"], "as far as it is selected");
+    ensure!(
+        kinds(red.next_events(2)?) == ["ADDED n1", "DELETED n1"],
+        "events must follow the label selector"
+    );
     ensure!(kinds(one.next_events(3)?) == ["MODIFIED n1", "MODIFIED n1", "DELETED n1"]);
     // Writes to other resources also advance the bookmark.
     server.put(&objects::config_map("default", "m", &[]))?;
@@ -113,7 +122,7 @@ fn watches() -> Result {
     let mut late = watch(&server, &path)?;
     let error = late.events()?.context("no event")?.remove(0);
     ensure!(error["type"] == "ERROR" && error["object"]["code"] == 410, "{error}");
-    ensure!(late.events()?.is_none(), "a watch ends with its error");
+    ensure!(late.events()?.is_none(), "a watch must end after an error event");
 
     let mut short = watch(&server, &format!("{}&timeoutSeconds=1", path.replace(&version, "0")))?;
     ensure!(kinds(short.next_events(2)?) == ["ADDED n2", "ADDED n3"]);

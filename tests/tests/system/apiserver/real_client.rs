@@ -80,12 +80,12 @@ async fn a_watcher_lists_follows_and_recovers() -> Result {
     let mut events: WatchStream<'_> = pin!(watcher(api, config).default_backoff());
     let (seen, errors) = next_events(&mut events, 7).await?;
     ensure!(seen == ["init", "| n1", "| n2", "| n3", "| n4", "| n5", "done"] && errors.is_empty());
-    ensure!(list_request_count(&server) == 3, "in pages: {}", server.counts());
+    ensure!(list_request_count(&server) == 3, "the list must be paginated: {}", server.counts());
     let requests_full_object =
         |logged: &weft_tests::apiserver::LoggedRequest| !logged.accept.contains("Partial");
     ensure!(
         !server.requests().iter().any(requests_full_object),
-        "metadata alone: {:?}",
+        "only metadata may be requested: {:?}",
         server.requests()
     );
 
@@ -174,7 +174,7 @@ async fn one_of_many_creates_wins() -> Result {
     first.data.get_or_insert_default().insert("founded".to_owned(), "true".to_owned());
     maps.replace("weft", &PostParams::default(), &first).await?;
     let stale_write = maps.replace("weft", &PostParams::default(), &stored).await;
-    let Err(kube::Error::Api(status)) = stale_write else { bail!("a stale write was taken") };
+    let Err(kube::Error::Api(status)) = stale_write else { bail!("a stale write was accepted") };
     ensure!(status.code == 409 && status.reason == "Conflict", "{status:?}");
     Ok(())
 }
@@ -214,7 +214,7 @@ async fn conditions_and_events_arrive() -> Result {
         recorder.publish(&event, &about).await?;
     }
     let seen = server.events()?;
-    ensure!(seen.len() == 1 && seen[0].count == 3, "the same again is counted: {seen:?}");
+    ensure!(seen.len() == 1 && seen[0].count == 3, "repeated events must be aggregated: {seen:?}");
     let about = ("Node".to_owned(), "n1".to_owned());
     ensure!(seen[0].reason == "RangeOverlap" && seen[0].regarding == about, "{seen:?}");
     ensure!(seen[0].note == "the range overlaps" && seen[0].kind == "Warning", "{seen:?}");

@@ -100,7 +100,7 @@ fn writes() -> Result {
             ensure!(response["kind"] == "Status" && response["code"] == code, "{line}: {response}");
         }
         let found = response.pointer(pointer).cloned().unwrap_or_default();
-        ensure!(found == expected_value, "{line}: at {pointer} is {found}: {response}");
+        ensure!(found == expected_value, "{line}: the value at {pointer} is {found}: {response}");
         previous_path = path;
     }
     Ok(())

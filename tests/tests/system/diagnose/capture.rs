@@ -68,7 +68,7 @@ fn captures_full_packets_locally_and_only_headers_on_other_nodes() -> Result {
         ensure!(tcpdump(&no_match)?.is_empty());
         Ok(())
     })?;
-    run_agent(node, "capture 192.0.2.1")?.assert_output(2, &["is no pod"])?;
+    run_agent(node, "capture 192.0.2.1")?.assert_output(2, &["is not a pod"])?;
 
     // More traffic than the capture can handle neither harms the agent nor corrupts the file.
     let flood = std::thread::scope(|scope| {
@@ -76,7 +76,7 @@ fn captures_full_packets_locally_and_only_headers_on_other_nodes() -> Result {
         while !capture.is_finished() {
             stream::bulk(&pods[0], &pods[1], 16 << 20)?;
         }
-        capture.join().map_err(|_| anyhow::anyhow!("it has panicked"))?
+        capture.join().map_err(|_| anyhow::anyhow!("the capture thread panicked"))?
     })?;
     ensure!(flood.code == Some(0) && tcpdump(&flood)?.len() > 10);
     println!(
@@ -91,14 +91,17 @@ fn captures_full_packets_locally_and_only_headers_on_other_nodes() -> Result {
         wait_until("the last capture to end", WAIT_TIMEOUT, || Ok(!has_tap_table(node)?))?;
         let mut capture = agent_command(node, &format!("capture {here}"));
         let mut capture = node.netns().run(|| capture.stdout(Stdio::null()).spawn())??;
-        let started = wait_until("its rules", WAIT_TIMEOUT, || has_tap_table(node));
+        let started =
+            wait_until("the capture rules to be installed", WAIT_TIMEOUT, || has_tap_table(node));
         if kills_agent {
             cluster.node_mut(1).kill9()?;
         }
         capture.kill()?;
         capture.wait()?;
         started?;
-        wait_until("its rules to go", WAIT_TIMEOUT, || Ok(!has_tap_table(cluster.node(1))?))?;
+        wait_until("the capture rules to be removed", WAIT_TIMEOUT, || {
+            Ok(!has_tap_table(cluster.node(1))?)
+        })?;
     }
     Ok(())
 }

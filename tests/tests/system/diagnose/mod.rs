@@ -58,7 +58,10 @@ impl CommandOutput {
     fn assert_output(&self, code: i32, parts: &[&str]) -> Result {
         let missing: Vec<_> = parts.iter().filter(|part| !self.text.contains(**part)).collect();
         let Self { code: got, text, .. } = self;
-        ensure!(*got == Some(code) && missing.is_empty(), "{got:?}, without {missing:?}:\n{text}");
+        ensure!(
+            *got == Some(code) && missing.is_empty(),
+            "exit code {got:?}, missing from the output: {missing:?}:\n{text}"
+        );
         Ok(())
     }
 }
@@ -85,7 +88,7 @@ fn run_agent(node: &Node, line: &str) -> Result<CommandOutput> {
 /// Repeats `agent LINE` until it exits with `code` and its output contains all of `parts`.
 fn wait_for_output(node: &Node, line: &str, code: i32, parts: &[&str]) -> Result {
     weft_tests::wait_until(
-        &format!("`agent {line}` to say {parts:?}"),
+        &format!("`agent {line}` to print {parts:?}"),
         weft_tests::WAIT_TIMEOUT,
         || {
             let output = run_agent(node, line)?;

@@ -65,7 +65,7 @@ fn passes_on_a_healthy_cluster_and_cleans_up() -> Result {
         serde_json::from_slice(&run_agent(node, &format!("{all} -o json"))?.stdout)?;
     let passed = json["checks"].as_array().into_iter().flatten().filter(|it| it["result"] == "ok");
     ensure!(json["passed"] == true && passed.count() == 7, "{json}");
-    wait_until("its ports to be closed", WAIT_TIMEOUT, || {
+    wait_until("the test's ports to be closed", WAIT_TIMEOUT, || {
         Ok(sockets_and_tables(cluster.node(3))? == before)
     })?;
 
@@ -76,7 +76,7 @@ fn passes_on_a_healthy_cluster_and_cleans_up() -> Result {
     set_foreign_firewall(cluster.node(3), Some(("output", "ip daddr 10.96.0.0/16 drop")))?;
     wait_for_output(node, &all, 1, &["service 10.96.0.1:443 does not work from n3", "kube-proxy"])?;
     run_agent(node, "test n9")?.assert_output(2, &["there is no node `n9`"])?;
-    run_agent(node, "test --dns nowhere")?.assert_output(64, &["an address is expected"])?;
+    run_agent(node, "test --dns nowhere")?.assert_output(64, &["expected an IP address"])?;
     run_agent(node, "test --to 127.0.0.1:6784")?.assert_output(1, &["loopback"])
 }
 
@@ -98,16 +98,16 @@ fn reports_failures_between_nodes() -> Result {
             &[(2, 3, "meta length > 1400")],
             &["packets of 1450 bytes are lost", "n2 → n3", "MTU=1350"],
         ),
-        (&[(2, 3, lossy)], &["packets are lost, up to", "on n2 → n3"]),
+        (&[(2, 3, lossy)], &["packet loss of up to", "on n2 → n3"]),
     ] {
         drop_between(&cluster, cuts)?;
         wait_for_output(node, "test", 1, expected)?;
     }
     drop_between(&cluster, &[])?;
     // A firewall reject is easy to mistake for a TCP reset from the pod itself.
-    for (rule, expected) in [("drop", "no answer"), ("reject", "rejected on the way")] {
+    for (rule, expected) in [("drop", "no answer"), ("reject", "rejected in transit")] {
         set_foreign_firewall(cluster.node(2), Some(("forward", rule)))?;
-        wait_for_output(node, "test", 1, &["on n2 is not reached from n1, n3", expected])?;
+        wait_for_output(node, "test", 1, &["on n2 is not reachable from n1, n3", expected])?;
     }
     Ok(())
 }
@@ -134,9 +134,14 @@ fn distinguishes_agent_from_node_failures_and_reports_detours() -> Result {
         node,
         "test",
         1,
-        &["n4: its agent does not answer, nor does its kernel: the node is off"],
+        &["n4: its agent does not answer, nor does its kernel: the node is down"],
     )?;
-    wait_for_output(cluster.node(4), "test", 1, &["this node reaches no other", "NoUnderlay on n4"])
+    wait_for_output(
+        cluster.node(4),
+        "test",
+        1,
+        &["this node cannot reach any other node", "NoUnderlay on n4"],
+    )
 }
 
 #[test]
@@ -172,7 +177,7 @@ fn reports_a_process_that_keeps_deleting_the_tunnel_routes() -> Result {
     let victim = cluster.node(2).netns();
     std::thread::scope(|scope| {
         let waiter = scope.spawn(|| {
-            wait_until("the fight to be named", WAIT_TIMEOUT, || {
+            wait_until("`agent test` to report KernelFight", WAIT_TIMEOUT, || {
                 Ok(run_agent(cluster.node(1), "test")?.text.contains("KernelFight on n2"))
             })
         });
@@ -180,6 +185,6 @@ fn reports_a_process_that_keeps_deleting_the_tunnel_routes() -> Result {
             let _ = victim.ip("route flush proto 117\n");
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
-        waiter.join().map_err(|_| anyhow::anyhow!("it has panicked"))?.map(drop)
+        waiter.join().map_err(|_| anyhow::anyhow!("the waiting thread panicked"))?.map(drop)
     })
 }

@@ -34,11 +34,18 @@ fn reports_the_policy_the_route_and_the_port() -> Result {
 
     let tunnel = format!("encap id 6784 dst {}", lab.cluster.node(2).plan.address);
     let allowed = "ingress allowed by NetworkPolicy shop/only-sql, spec.ingress[0]";
-    let path =
-        ["egress allowed", &tunnel, "n1 ↔ n2", "round trip", allowed, "TCP 5432 is open", "back: "];
+    let path = [
+        "egress allowed",
+        &tunnel,
+        "n1 ↔ n2",
+        "the highest RTT",
+        allowed,
+        "TCP 5432 is open",
+        "back: ",
+    ];
     wait_for_output(node, "trace shop/front db 5432", 0, &path)?;
     wait_for_output(node, "trace front db 5433", 1, &["STOPPED at n2: nothing listens at"])?;
-    let denied = "STOPPED at n2: ingress refused: no rule of NetworkPolicy shop/only-sql";
+    let denied = "STOPPED at n2: ingress denied: no rule of NetworkPolicy shop/only-sql";
     wait_for_output(node, "trace front db 80", 1, &[denied])?;
     while_sending(&Netns::named(&front.plan.netns), (db.address, 7000).into(), b"x", || {
         let expected = ["leaves by weft-vx", "a packet is dropped by network policy"];
@@ -110,9 +117,12 @@ fn follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
     )?;
     let quiet = run_agent(node, &format!("trace {from} {to} 7000/udp --watch 1 -o json"))?;
     let json: serde_json::Value = serde_json::from_slice(&quiet.stdout)?;
-    ensure!(json["hops"][3]["at"] == "n2" && quiet.text.contains("no such packet came"), "{json}");
+    ensure!(
+        json["hops"][3]["at"] == "n2" && quiet.text.contains("no matching packet arrived"),
+        "{json}"
+    );
     for node in cluster.nodes() {
-        wait_until("the rules of the trace to go", WAIT_TIMEOUT, || Ok(!has_tap_table(node)?))?;
+        wait_until("the trace rules to be removed", WAIT_TIMEOUT, || Ok(!has_tap_table(node)?))?;
     }
     Ok(())
 }

@@ -34,14 +34,14 @@ pub(crate) fn run_rounds(cluster: &KubeCluster) -> Result<String> {
         let up = start.elapsed();
         let addresses = workloads::assert_unique_addresses(cluster, &found)?;
         let counted = weft::wait_counts_match(cluster, SCALE_TIMEOUT)?;
-        ensure!(counted == before + POD_COUNT, "{counted} pods, not {before} and {POD_COUNT}");
+        ensure!(counted == before + POD_COUNT, "{counted} pods, expected {before} + {POD_COUNT}");
         used.extend(addresses);
 
         let start = Instant::now();
         scale(cluster, "many", 0)?;
         pods::wait_gone(cluster, "app=many", SCALE_TIMEOUT)?;
         let after = weft::wait_counts_match(cluster, SCALE_TIMEOUT)?;
-        ensure!(after == before, "{after} are left, not {before}");
+        ensure!(after == before, "{after} pods remain, expected {before}");
         times.push(format!("{:.0}/{:.0} s", up.as_secs_f64(), start.elapsed().as_secs_f64()));
     }
     Ok(format!(

@@ -88,8 +88,8 @@ pub(crate) fn api_outage(cluster: &mut KubeCluster) -> Result<String> {
     weft::wait_ready(cluster, RECOVERY_TIMEOUT)?;
     weft::wait_counts_match(cluster, RECOVERY_TIMEOUT)?;
     Ok(format!(
-        "{:.0} s away; {measured}; killed agent serves after {:.1} s; new pod reached after {:.1} s, \
-         that of the killed agent after {:.1} s",
+        "{:.0} s outage; {measured}; killed agent ready after {:.1} s; new pod reached after \
+         {:.1} s, on the killed agent's node after {:.1} s",
         downtime.as_secs_f64(),
         restart_time.as_secs_f64(),
         reached.as_secs_f64(),
@@ -113,8 +113,8 @@ fn during_outage(
     ensure!(policy_status.enforced && policy_status.remembered_ms.is_none(), "{policy_status:?}");
     let old = agent.pid()?;
     kill(Pid::from_raw(old.cast_signed()), Signal::SIGKILL)?;
-    let restart_time = wait_until("another agent that can serve", API_OUTAGE_DURATION, || {
-        ensure!(agent.pid()? != old, "the killed agent is still there");
+    let restart_time = wait_until("a new agent to become ready", API_OUTAGE_DURATION, || {
+        ensure!(agent.pid()? != old, "the killed agent is still running");
         agent.ready()
     })?;
     let mut object = pods::pod("static", pods::spec(&pods::server()), None);
@@ -172,7 +172,7 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
     wait_until("the agent of n3", RECOVERY_TIMEOUT, || {
         let ready = agent.ready();
         if ready.is_err() && agent.veths()? > 0 && agent.ready().is_err() {
-            early = Some("a pod was attached before the agent could serve");
+            early = Some("a pod was attached before the agent was ready");
         }
         ready
     })?;
@@ -180,9 +180,9 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
         bail!("{early}");
     }
     let agent_ready = start.elapsed();
-    cluster
-        .kubectl()
-        .wait("the new boot in the API", RECOVERY_TIMEOUT, || Ok(boot_id(cluster, "n3")? != old))?;
+    cluster.kubectl().wait("the new boot ID in the Node's status", RECOVERY_TIMEOUT, || {
+        Ok(boot_id(cluster, "n3")? != old)
+    })?;
     cluster.wait_ready(RECOVERY_TIMEOUT)?;
     let ready = start.elapsed();
     weft::wait_counts_match(cluster, RECOVERY_TIMEOUT)?;
@@ -197,7 +197,8 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
     let measured = traffic.stop()?;
     let reached = reachability::verify_all(cluster)?;
     Ok(format!(
-        "serves after {:.1} s, Ready {:.1} s, all pods {:.1} s; others: {measured}; reached: {reached}",
+        "agent ready after {:.1} s, Node Ready {:.1} s, all pods {:.1} s; other nodes: \
+         {measured}; reached: {reached}",
         agent_ready.as_secs_f64(),
         ready.as_secs_f64(),
         all.as_secs_f64()
@@ -206,7 +207,7 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
 
 /// Waits until every pod is ready and its addresses in the API match its lease.
 pub(crate) fn wait_pods_match_leases(cluster: &KubeCluster) -> Result {
-    cluster.kubectl().wait("pods with the addresses of their leases", RECOVERY_TIMEOUT, || {
+    cluster.kubectl().wait("pod addresses to match their leases", RECOVERY_TIMEOUT, || {
         let pods = cluster.kubectl().items(&["pods", "-n", "default"])?;
         for node in cluster.nodes() {
             let leases = NodeAgent(node).leases()?;

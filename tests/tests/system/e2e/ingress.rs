@@ -45,7 +45,10 @@ pub(crate) fn verify_routing(cluster: &KubeCluster) -> Result<String> {
     let mut objects = vec![format!("configmap/{NAME}")];
     objects.extend(pods.iter().flat_map(|name| [format!("pod/{name}"), format!("service/{name}")]));
     cluster.kubectl().delete(&objects.iter().map(String::as_str).collect::<Vec<_>>())?;
-    Ok(format!("{count} requests from outside, at host port and node ports: each name its own pod"))
+    Ok(format!(
+        "{count} external requests to the host port and node ports: each host name reached its \
+         own pod"
+    ))
 }
 
 /// Starts nginx on the `first` node and the backends on the `others`.
@@ -92,7 +95,8 @@ fn nginx_config(cluster: &KubeCluster) -> Result<String> {
         let service = Service::fetch(cluster, site)?;
         for family in cluster.families() {
             let listen = SocketAddr::new(family.unspecified(), HTTP_PORT);
-            let to = service.at(*family, 80).context("the ingress needs it")?;
+            let to =
+                service.at(*family, 80).context("the ingress needs a cluster IP in each family")?;
             writeln!(
                 text,
                 "server {{ listen {listen}; server_name {site}.test; \

@@ -20,11 +20,14 @@ pub(crate) fn delete_dead_node(cluster: &mut KubeCluster) -> Result<String> {
     cluster.node_mut(3).power_off()?;
     cluster.kubectl().delete(&["node", "n3"])?;
     let start = Instant::now();
-    cluster.kubectl().wait("resting blocks of n3", MEMBERSHIP_TIMEOUT, || {
+    cluster.kubectl().wait("the blocks of n3 to be quarantined", MEMBERSHIP_TIMEOUT, || {
         for node in &cluster.nodes()[..2] {
             let ipam = NodeAgent(node).status()?.ipam;
-            ensure!(!ipam.owners.iter().any(|o| o.id == id && o.addresses > 0), "n3 owns");
-            ensure!(ipam.quarantined > 0, "nothing rests on {}", node.name());
+            ensure!(
+                !ipam.owners.iter().any(|o| o.id == id && o.addresses > 0),
+                "n3 still owns addresses"
+            );
+            ensure!(ipam.quarantined > 0, "{} reports no quarantined addresses", node.name());
         }
         Ok(true)
     })?;
@@ -46,9 +49,10 @@ pub(crate) fn delete_dead_node(cluster: &mut KubeCluster) -> Result<String> {
     let rejoin_time = start.elapsed();
     let pods = verify_network(cluster)?;
     let quarantined = NodeAgent(cluster.node(1)).status()?.ipam.quarantined;
-    ensure!(quarantined == 0, "{quarantined} addresses still rest");
+    ensure!(quarantined == 0, "{quarantined} addresses are still quarantined");
     Ok(format!(
-        "evicted {:.0} s after the deletion, Ready {:.0} s after its boot, nothing rests; {pods}",
+        "evicted {:.0} s after the deletion, Ready {:.0} s after its boot, nothing quarantined; \
+         {pods}",
         evicted.as_secs_f64(),
         rejoin_time.as_secs_f64()
     ))
@@ -58,7 +62,7 @@ pub(crate) fn delete_dead_node(cluster: &mut KubeCluster) -> Result<String> {
 pub(crate) fn delete_running_node(cluster: &mut KubeCluster) -> Result<String> {
     cluster.kubectl().delete(&["node", "n2"])?;
     let selector = "app in (web,peer)";
-    cluster.kubectl().wait("the end of the pods of n2", MEMBERSHIP_TIMEOUT, || {
+    cluster.kubectl().wait("the pods of n2 to be deleted", MEMBERSHIP_TIMEOUT, || {
         let field = "--field-selector=spec.nodeName=n2";
         let pods = cluster.kubectl().items(&["pods", "-n", "default", "-l", selector, field])?;
         ensure!(pods.is_empty(), "{} are left", pods.len());
@@ -99,15 +103,15 @@ fn verify_network(cluster: &KubeCluster) -> Result<String> {
             ensure!(blocks.insert(block), "block {block} has two owners");
         }
         for address in status.node.overlay {
-            ensure!(addresses.insert(address), "{address} is there twice");
+            ensure!(addresses.insert(address), "{address} is assigned twice");
         }
         for address in agent.leases()?.into_iter().flat_map(|lease| lease.addresses) {
-            ensure!(addresses.insert(address), "{address} is there twice");
+            ensure!(addresses.insert(address), "{address} is assigned twice");
         }
     }
     let reached = reachability::verify_all(cluster)?;
     Ok(format!(
-        "{} addresses in {} blocks, none twice; reached: {reached}",
+        "{} addresses in {} blocks, no duplicates; reached: {reached}",
         addresses.len(),
         blocks.len()
     ))

@@ -34,8 +34,8 @@ fn unused_range(family: Family) -> &'static str {
 #[test]
 #[ignore = "needs Kubernetes: make e2e"]
 fn misconfiguration_is_reported() -> Result {
-    let mut report = Report::new("what is set up wrong is named");
-    let cluster = report.required_step("a cluster without a network", || {
+    let mut report = Report::new("misconfiguration is reported");
+    let cluster = report.required_step("a cluster without a CNI plugin", || {
         let cluster = KubeCluster::start(2, &[weft::image()?])?;
         for (node, which) in [("n1", "first"), ("n2", "second")] {
             let label = format!("{LABEL}={which}");
@@ -50,7 +50,7 @@ fn misconfiguration_is_reported() -> Result {
         let words = [overlapping_range(service), &service.api_service().to_string()];
         wait_reported(&cluster, "n1", "ServiceOverlap", &words)
     });
-    report.step("rights on Nodes missing", || {
+    report.step("RBAC permissions for Nodes missing", || {
         uninstall(&cluster)?;
         let mut manifest = first_manifest(&cluster)?;
         let rules = manifest.object_mut("ClusterRole", "weft")?["rules"].as_array_mut();
@@ -58,12 +58,12 @@ fn misconfiguration_is_reported() -> Result {
         manifest.apply(cluster.kubectl())?;
         wait_reported(&cluster, "n1", "KubernetesDenied", &["nodes"])
     });
-    report.step("rights given: it goes on by itself", || {
+    report.step("permissions granted: the agent recovers", || {
         first_manifest(&cluster)?.apply(cluster.kubectl())?;
-        let elapsed = cluster
-            .kubectl()
-            .wait("an agent that serves", AGENT_TIMEOUT, || NodeAgent(cluster.node(1)).ready())?;
-        Ok(format!("serves after {:.0} s", elapsed.as_secs_f64()))
+        let elapsed = cluster.kubectl().wait("the agent to become ready", AGENT_TIMEOUT, || {
+            NodeAgent(cluster.node(1)).ready()
+        })?;
+        Ok(format!("ready after {:.0} s", elapsed.as_secs_f64()))
     });
     report.step("a hostPath missing", || {
         uninstall(&cluster)?;
@@ -137,7 +137,7 @@ fn uninstall(cluster: &KubeCluster) -> Result {
     let kubectl = cluster.kubectl();
     kubectl.delete(&["daemonset", "weft", "-n", NAMESPACE])?;
     kubectl.delete(&["clusterrole", "weft"])?;
-    kubectl.wait("no pods of weft", AGENT_TIMEOUT, || {
+    kubectl.wait("weft's pods to be deleted", AGENT_TIMEOUT, || {
         Ok(kubectl.items(&["pods", "-n", NAMESPACE, "-l", weft::SELECTOR])?.is_empty())
     })?;
     Ok(())
@@ -178,7 +178,7 @@ fn wait_reported(
         if has(&String::from_utf8_lossy(&status.stdout)) {
             places.push("status");
         }
-        ensure!(places.len() == 3, "named only in {places:?}");
+        ensure!(places.len() == 3, "reported only in {places:?}");
         Ok(true)
     });
     let elapsed = waited.with_context(|| agent_log(cluster))?;

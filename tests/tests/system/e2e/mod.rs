@@ -46,11 +46,11 @@ fn is_short() -> bool {
 #[ignore = "needs Kubernetes: make e2e"]
 fn the_manifest_on_three_nodes() -> Result {
     let mut report = Report::new("weft on Kubernetes, three nodes");
-    let mut cluster = report.required_step("a cluster without a network", || {
+    let mut cluster = report.required_step("a cluster without a CNI plugin", || {
         let cluster = KubeCluster::start(3, &[weft::image()?])?;
         cluster.kubectl().apply(&[workloads::dns_deployment()])?;
         let ready = cluster.ready()?;
-        ensure!(ready.is_empty(), "no node is ready without a network: {ready:?}");
+        ensure!(ready.is_empty(), "no node may be Ready without a CNI plugin: {ready:?}");
         let components = cluster.describe_versions()?;
         Ok((cluster, format!("3 nodes registered, none Ready: {components}")))
     })?;
@@ -69,13 +69,15 @@ fn the_manifest_on_three_nodes() -> Result {
     report.step("an ingress", || ingress::verify_routing(&cluster));
     report.step("rolling restart under traffic", || disruptions::rolling_restart(&cluster));
     report.step("0 → 60 → 0 pods", || churn::run_rounds(&cluster));
-    report.step("API server away", || disruptions::api_outage(&mut cluster));
+    report.step("API server outage", || disruptions::api_outage(&mut cluster));
     if !is_short() {
-        report.step("two agents away for long", || stopped::long_outage(&cluster));
+        report.step("long outage of two agents", || stopped::long_outage(&cluster));
     }
     report.step("reboot of a node", || disruptions::reboot(&mut cluster));
-    report.step("Node deleted, dead, returns", || membership::delete_dead_node(&mut cluster));
-    report.step("Node deleted, alive, returns", || membership::delete_running_node(&mut cluster));
+    report.step("Node deleted while down, rejoins", || membership::delete_dead_node(&mut cluster));
+    report.step("Node deleted while running, rejoins", || {
+        membership::delete_running_node(&mut cluster)
+    });
     report.step("a fourth node joins", || membership::add_node(&mut cluster));
     report.finish()
 }
@@ -99,11 +101,12 @@ fn install(cluster: &KubeCluster) -> Result<((), String)> {
     let all = ready + start.elapsed();
     weft::wait_ready(cluster, CLUSTER_TIMEOUT)?;
     let verdict =
-        if all.as_secs() < INSTALL_TARGET_SECS { "promised" } else { "MORE than promised" };
+        if all.as_secs() < INSTALL_TARGET_SECS { "within target" } else { "ABOVE target" };
     Ok((
         (),
         format!(
-            "all Ready after {:.1} s, waiting pods Running after {:.1} s ({verdict}: {INSTALL_TARGET_SECS} s)",
+            "all Ready after {:.1} s, pending pods Running after {:.1} s ({verdict}: \
+             {INSTALL_TARGET_SECS} s)",
             ready.as_secs_f64(),
             all.as_secs_f64()
         ),

@@ -40,7 +40,7 @@ impl Queries {
                     let waited = start.elapsed();
                     ensure!(
                         waited < RESOLVER_TIMEOUT,
-                        "question {query_count}, after {waited:?}: {error:#}"
+                        "query {query_count}, after {waited:?}: {error:#}"
                     );
                 }
                 longest = longest.max(start.elapsed());
@@ -55,7 +55,7 @@ impl Queries {
     pub(crate) fn stop(self) -> Result<String> {
         self.stop.store(true, Ordering::Relaxed);
         let (query_count, longest) =
-            self.client.join().map_err(|_| anyhow!("the asker panicked"))??;
-        Ok(format!("{query_count} questions answered, each within {:.1} s", longest.as_secs_f64()))
+            self.client.join().map_err(|_| anyhow!("the query thread panicked"))??;
+        Ok(format!("{query_count} queries answered, each within {:.1} s", longest.as_secs_f64()))
     }
 }

@@ -29,7 +29,7 @@ fn expect_source(from: &Netns, to: SocketAddr, expected: IpAddr) -> Result<usize
     let source = observed_source(from, to)?;
     ensure!(
         source == expected,
-        "{to} was reached from {}, as {source}, not {expected}",
+        "{to} was reached from {} with source {source}, expected {expected}",
         from.name()
     );
     Ok(1)
@@ -84,7 +84,7 @@ fn verify(cluster: &KubeCluster, is_selected: fn(&str) -> bool) -> Result<String
     }
     let passed = passed.join("; ");
     if !errors.is_empty() {
-        bail!("{}; fine: {passed}", errors.join("\n    "));
+        bail!("{}; passed: {passed}", errors.join("\n    "));
     }
     Ok(passed)
 }
@@ -294,7 +294,8 @@ pub(crate) fn large_transfers(cluster: &KubeCluster) -> Result<String> {
     let to = pods.iter().find(|pod| pod.pod.name.starts_with("single-")).context("no `single`")?;
     let near = pods.iter().find(|p| p.pod.node == to.pod.node && p.pod.name != to.pod.name);
     let far = pods.iter().find(|p| p.pod.node != to.pod.node);
-    let (near, far) = (near.context("no pod beside it")?, far.context("no pod elsewhere")?);
+    let (near, far) =
+        (near.context("no other pod on the same node")?, far.context("no pod on another node")?);
     let service = Service::fetch(cluster, "single")?;
     let node = cluster.node_named(&far.pod.node)?.netns();
     let mut rates = Vec::new();

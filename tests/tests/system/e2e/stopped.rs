@@ -45,7 +45,7 @@ pub(crate) fn long_outage(cluster: &KubeCluster) -> Result<String> {
     let time_to_taint = result?;
     weft::wait_ready(cluster, STEP_TIMEOUT)?;
     let start = Instant::now();
-    kubectl.wait("nodes that take pods again", STEP_TIMEOUT, || {
+    kubectl.wait("the taints to be removed", STEP_TIMEOUT, || {
         Ok(tainted_nodes(cluster)?.is_empty())
     })?;
     let time_to_untaint = start.elapsed();
@@ -54,8 +54,8 @@ pub(crate) fn long_outage(cluster: &KubeCluster) -> Result<String> {
     pods::wait_gone(cluster, "app=many", STEP_TIMEOUT)?;
     weft::wait_counts_match(cluster, STEP_TIMEOUT)?;
     Ok(format!(
-        "2 of 3 agents away for {} s: all pods stay, new ones elsewhere after {:.0} s, and again \
-         there {:.0} s after the agents; {measured}",
+        "2 of 3 agents down for {} s: no pod evicted, nodes tainted after {:.0} s and untainted \
+         {:.0} s after the agents returned; {measured}",
         outage.as_secs(),
         time_to_taint.as_secs_f64(),
         time_to_untaint.as_secs_f64()
@@ -70,9 +70,8 @@ fn verify_during_outage(
 ) -> Result<Duration> {
     let kubectl = cluster.kubectl();
     let before = running_pods(cluster)?;
-    kubectl.wait("two nodes that take no pods", STEP_TIMEOUT, || {
-        Ok(tainted_nodes(cluster)?.len() == 2)
-    })?;
+    kubectl
+        .wait("two nodes to be tainted", STEP_TIMEOUT, || Ok(tainted_nodes(cluster)?.len() == 2))?;
     let time_to_taint = start.elapsed();
     let tainted_names = tainted_nodes(cluster)?;
     churn::scale(cluster, "many", NEW_POD_COUNT)?;
@@ -83,14 +82,14 @@ fn verify_during_outage(
         cluster.nodes().iter().find(|node| !tainted_names.iter().any(|name| name == node.name()));
     let status = NodeAgent(remaining.context("no node is left")?).status()?;
     let peer_dead = find_condition(&status, &Reason::PeerDead)
-        .context("no agent says that it misses others")?;
+        .context("the remaining agent does not report PeerDead")?;
     for node in &tainted_names {
         ensure!(peer_dead.message.contains(node), "{node} is missing in: {}", peer_dead.message);
         let field = format!("--field-selector=involvedObject.name={node},reason=WeftIsDown");
         let events = kubectl.items(&["events", "-n", "default", &field])?;
-        ensure!(!events.is_empty(), "no Event says why {node} takes no pods");
+        ensure!(!events.is_empty(), "no Event explains why {node} is tainted");
     }
-    wait_until("the end of the absence", outage, || Ok(start.elapsed() >= outage))?;
+    wait_until("the end of the outage", outage, || Ok(start.elapsed() >= outage))?;
     let now = running_pods(cluster)?;
     for (uid, pod) in &before {
         ensure!(now.contains_key(uid), "{pod} is gone");

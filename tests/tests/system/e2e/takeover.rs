@@ -74,9 +74,9 @@ fn migrate(directories: CniDirectories) -> Result {
     report.required_step("takeover --check", || {
         if is_k3s { install_for_k3s(&cluster) } else { install(&cluster) }?;
         let mut output = String::new();
-        kubectl.wait("agents that say what would happen", CLUSTER_TIMEOUT, || {
+        kubectl.wait("every agent to report its migration plan", CLUSTER_TIMEOUT, || {
             output = kubectl.weft(&["takeover", "--check"])?;
-            Ok(output.matches("can change over").count() == cluster.nodes().len())
+            Ok(output.matches("can migrate").count() == cluster.nodes().len())
         })?;
         let ports = bridge_port_counts(&cluster)?;
         ensure!(ports.iter().all(|count| *count > 0), "pods have left their bridge: {ports:?}");
@@ -91,7 +91,7 @@ fn migrate(directories: CniDirectories) -> Result {
             "left on the bridges: {:?}",
             bridge_port_counts(&cluster)?
         );
-        Ok(((), format!("all pods are weft's after {:.0} s", elapsed.as_secs_f64())))
+        Ok(((), format!("all pods are migrated after {:.0} s", elapsed.as_secs_f64())))
     };
     report.required_step("takeover --all", take_over)?;
     report
@@ -99,7 +99,10 @@ fn migrate(directories: CniDirectories) -> Result {
     report.required_step("takeover --undo --all", || {
         kubectl.weft(&["takeover", "--undo", "--all"])?;
         let ports = bridge_port_counts(&cluster)?;
-        ensure!(ports.iter().all(|count| *count > 0), "pods are not back: {ports:?}");
+        ensure!(
+            ports.iter().all(|count| *count > 0),
+            "pods are not back on their bridge: {ports:?}"
+        );
         Ok(((), format!("devices on the bridges: {ports:?}")))
     })?;
     report.required_step("services and host ports after the undo", || verify_ports(&cluster))?;
@@ -117,7 +120,7 @@ fn migrate(directories: CniDirectories) -> Result {
             ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
         }
         assert_pods_unchanged(&before, &cluster)?;
-        Ok(((), format!("{elapsed}; {denied} connections are denied, the others not")))
+        Ok(((), format!("{elapsed}; {denied} connections are denied, the others are allowed")))
     })?;
     report.step("reachability", || reachability::verify_all(&cluster));
     report.step("new pods", || verify_new_pods(&cluster));
@@ -152,7 +155,8 @@ fn verify_uplink(cluster: &KubeCluster) -> Result<String> {
     const BYTES: usize = 8 << 20;
     let pods = workloads::attach(cluster)?;
     let to = pods.first().context("no pod")?;
-    let from = pods.iter().find(|it| it.pod.node != to.pod.node).context("no pod elsewhere")?;
+    let from =
+        pods.iter().find(|it| it.pod.node != to.pod.node).context("no pod on another node")?;
     let counter = format!("/sys/class/net/{}/statistics/tx_bytes", flannel::UPLINK);
     let sent = || -> Result<usize> {
         Ok(cluster.node_named(&from.pod.node)?.exec(&["cat", &counter])?.trim().parse()?)
@@ -161,9 +165,13 @@ fn verify_uplink(cluster: &KubeCluster) -> Result<String> {
         let before = sent()?;
         stream::bulk_in(from, to, to.pod.at(*family, BULK_PORT)?, None, BYTES)?;
         let counted = sent()? - before;
-        ensure!(counted >= BYTES, "{family}: only {counted} bytes left by {}", flannel::UPLINK);
+        ensure!(
+            counted >= BYTES,
+            "{family}: only {counted} bytes were sent on {}",
+            flannel::UPLINK
+        );
     }
-    Ok(format!("{} MiB of each family left by {}", BYTES >> 20, flannel::UPLINK))
+    Ok(format!("{} MiB of each family were sent on {}", BYTES >> 20, flannel::UPLINK))
 }
 
 /// Starts the pod `ported`, which has a host port and a NodePort service. Tests can listen on its
@@ -270,8 +278,8 @@ impl Traffic {
                 ("from another node", far, at),
                 ("by cluster IP, on one node", near, cluster_ip),
                 ("by cluster IP, from another node", far, cluster_ip),
-                ("by the port of its node", outside, node(2, service.node_port()?)),
-                ("by the port of another node", outside, node(3, service.node_port()?)),
+                ("by NodePort on the pod's node", outside, node(2, service.node_port()?)),
+                ("by NodePort on another node", outside, node(3, service.node_port()?)),
                 ("by its host port", outside, node(2, HOST_PORT)),
                 ("from its own node", cluster.node(2).netns(), at),
             ];
@@ -282,7 +290,7 @@ impl Traffic {
             }
             let server = SocketAddr::new(family.control_plane(), EXTERNAL_PORT);
             flows.push((
-                format!("to the outside ({family})"),
+                format!("to an external server ({family})"),
                 SteadyStream::start_in(far, outside, server)?,
             ));
         }

@@ -20,7 +20,8 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
     const BYTES: usize = 64 << 20;
     let pods = workloads::attach(cluster)?;
     let to = pods.iter().find(|pod| pod.pod.name.starts_with("single-")).context("no `single`")?;
-    let from = pods.iter().find(|pod| pod.pod.node != to.pod.node).context("no pod elsewhere")?;
+    let from =
+        pods.iter().find(|pod| pod.pod.node != to.pod.node).context("no pod on another node")?;
     let family = cluster.families()[0];
     let (at, via) =
         (to.pod.at(family, BULK_PORT)?, Service::fetch(cluster, "single")?.at(family, BULK_PORT)?);
@@ -31,7 +32,7 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
         let counts = table.split_whitespace().filter_map(|word| word.strip_prefix("bytes="));
         Ok(counts.filter_map(|count| count.parse::<usize>().ok()).sum())
     };
-    wait_until("a transfer through a service to skip the stack", WAIT_TIMEOUT, || {
+    wait_until("a transfer through a service to take the fast path", WAIT_TIMEOUT, || {
         let before = conntrack_bytes()?;
         stream::bulk_in(from, to, at, Some(via), BYTES)?;
         Ok(conntrack_bytes()?.checked_sub(before).is_some_and(|bytes| bytes < BYTES / 4))
@@ -40,7 +41,7 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
         let state = NodeAgent(node).status()?.dataplane.fast_path;
         ensure!(state == "on", "{}: {state}", node.name());
     }
-    Ok("on, on every node; a transfer through a service takes it".to_owned())
+    Ok("on for every node; a transfer through a service uses it".to_owned())
 }
 
 pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
@@ -67,7 +68,7 @@ pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
     ui.wait()?;
     let page = page?;
     ensure!(page.starts_with("HTTP/1.1 200") && page.contains("<title>"), "{page}");
-    Ok(format!("test, flows, trace, a report of {} kB, the page", report.stdout.len() / 1000))
+    Ok(format!("test, flows, trace, a report of {} kB, the web UI", report.stdout.len() / 1000))
 }
 
 /// Fetches the web UI from the URL that `kubectl weft ui` prints.

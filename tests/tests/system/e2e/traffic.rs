@@ -84,6 +84,6 @@ impl Traffic {
             }
         }
         ensure!(lost.is_empty(), "{}", lost.join("; "));
-        Ok(format!("{sent} echoes on {flows} paths, 0 lost; {echoed} words over TCP"))
+        Ok(format!("{sent} pings on {flows} paths, 0 lost; {echoed} words over TCP"))
     }
 }

@@ -105,7 +105,7 @@ pub(crate) fn assert_unique_addresses(
         families.iter().try_for_each(|family| pod.at(*family, 0).map(drop))?;
     }
     let all: BTreeSet<_> = pods.iter().flat_map(|pod| pod.addresses.clone()).collect();
-    ensure!(all.len() == pods.len() * families.len(), "an address is there twice: {pods:?}");
+    ensure!(all.len() == pods.len() * families.len(), "an address is assigned twice: {pods:?}");
     Ok(all)
 }
 

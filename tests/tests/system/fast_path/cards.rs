@@ -73,7 +73,7 @@ fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
             bulk(&pods[0], &pods[1], 2 << 20)?;
         }
         pods.iter().try_for_each(assert_no_checksum_errors)?;
-        println!("{driver}: well");
+        println!("{driver}: ok");
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
-    wait_vxlan_bypass(cluster.node(1), "a flow in the clear", || flow.exchange_small())?;
+    wait_vxlan_bypass(cluster.node(1), "an unencrypted flow", || flow.exchange_small())?;
     let [one, two] = [1, 2].map(|number| cluster.node(number).plan.address);
     let key = "42".repeat(20);
     for (number, own, other) in [(1, one, two), (2, two, one)] {

@@ -136,9 +136,11 @@ fn a_connection_that_reuses_a_reset_entry_keeps_it() -> Result {
     // The connection returns to the fast path once the agent has seen that the entry is in use
     // again.
     wait_bypassing(node, &mut second)?;
-    wait_until(&format!("port {CLIENT_PORT} to count as established"), WAIT_TIMEOUT, || {
-        Ok(conntrack_timeout_secs(node)? > Some(3600))
-    })?;
+    wait_until(
+        &format!("port {CLIENT_PORT} to get the timeout of an established connection"),
+        WAIT_TIMEOUT,
+        || Ok(conntrack_timeout_secs(node)? > Some(3600)),
+    )?;
     reset_on_close(&second)?;
     drop(second);
     wait_until("the timeout of a closed connection", WAIT_TIMEOUT, || {

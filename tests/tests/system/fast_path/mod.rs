@@ -149,7 +149,7 @@ fn slow_packets_per_200_echoes(node: &Node, streams: &[SteadyStream]) -> Result<
     let sum = || streams.iter().map(SteadyStream::echoed).sum::<u64>();
     let packets = slow_path_packets(node)?;
     let echoed = sum();
-    wait_until("more", WAIT_TIMEOUT, || Ok(sum() > echoed + 200))?;
+    wait_until("200 more echoes", WAIT_TIMEOUT, || Ok(sum() > echoed + 200))?;
     Ok(slow_path_packets(node)? - packets)
 }
 
@@ -232,7 +232,7 @@ fn service_and_direct_connections_from_one_port_stay_separate() -> Result {
         bulk(&pods[0], server, 64 << 20)?;
         bulk(server, &pods[0], 64 << 20)?;
         // Conntrack has seen the start and end of each connection, but not the packets in between.
-        wait_until("no connection to be left", WAIT_TIMEOUT, || {
+        wait_until("no established conntrack entry to remain", WAIT_TIMEOUT, || {
             let table = cluster.node(1).exec(&["cat", "/proc/net/nf_conntrack"])?;
             let own = pods[0].address().to_string();
             let mut left = table.lines().filter(|l| l.contains("ESTABLISHED") && l.contains(&own));
@@ -285,7 +285,9 @@ fn both_families_take_the_fast_path_over_either_underlay() -> Result {
                     WAIT_TIMEOUT,
                     || {
                         let (echoed, packets) = (stream.echoed(), sum()?);
-                        wait_until("more", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 100))?;
+                        wait_until("100 more echoes", WAIT_TIMEOUT, || {
+                            Ok(stream.echoed() > echoed + 100)
+                        })?;
                         Ok(sum()? < packets + 20)
                     },
                 )?;
@@ -340,7 +342,7 @@ fn flows_survive_agent_restarts() -> Result {
         cluster.node_mut(1).spec_mut().env.push(("FAST_PATH".to_owned(), mode.to_owned()));
         cluster.node_mut(1).restart()?;
         ensure!(is_fast_path_on(cluster.node(1))? == (mode == "auto"), "{mode}");
-        wait_echoes("streams with another agent", 200)?;
+        wait_echoes("streams with the restarted agent", 200)?;
         let filters =
             cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "ingress"])?;
         ensure!(filters.contains("weft") == (mode == "auto"), "{mode}: {filters}");
@@ -380,7 +382,7 @@ fn removed_programs_qdiscs_and_map_entries_are_restored() -> Result {
             node.exec(&["tc", "filter", "del", "dev", &device, side])?;
         }
         wait_programs(node)?;
-        wait_recovered("programs were taken away")?;
+        wait_recovered("the programs were detached")?;
     }
     // No packet may be lost so far. Deleting a qdisc, which comes next, does lose packets.
     for flow in datagrams {
@@ -391,12 +393,12 @@ fn removed_programs_qdiscs_and_map_entries_are_restored() -> Result {
         node.exec(&["tc", "qdisc", "del", "dev", &device, "clsact"])?;
     }
     wait_programs(node)?;
-    wait_recovered("their places were taken away")?;
+    wait_recovered("the clsact qdiscs were deleted")?;
     // The fast path must not bypass a bandwidth limit.
     let port = &node.veths()?[0];
     let limit = ["rate", "1gbit", "burst", "1mb", "latency", "10ms"];
     node.exec(&[&["tc", "qdisc", "add", "dev", port, "root", "tbf"][..], &limit].concat())?;
-    wait_until("no programs where a limit is", WAIT_TIMEOUT, || {
+    wait_until("the programs to be detached from the rate-limited veth", WAIT_TIMEOUT, || {
         Ok(!node.exec(&["tc", "filter", "show", "dev", port, "ingress"])?.contains("weft"))
     })?;
     streams.into_iter().try_for_each(|stream| stream.stop().map(drop))
@@ -415,9 +417,13 @@ fn existing_pods_get_the_fast_path_without_packet_loss() -> Result {
     let datagrams = pods[1..].iter().map(start).collect::<Result<Vec<_>>>()?;
     let streams = [SteadyStream::start(&pods[0], &pods[1])?];
     let qdiscs = node.exec(&["tc", "qdisc"])?;
-    ensure!(qdiscs.matches("clsact").count() == 1, "plugins after ours may need none: {qdiscs}");
+    ensure!(
+        qdiscs.matches("clsact").count() == 1,
+        "the veths must have no clsact qdisc yet, because chained plugins may need none there: \
+         {qdiscs}"
+    );
     wait_programs(node)?;
-    wait_streams_fast(node, &streams, "they got a place")?;
+    wait_streams_fast(node, &streams, "the clsact qdiscs were added")?;
     for flow in datagrams {
         let tally = flow.stop()?;
         ensure!(tally.lost.is_empty(), "lost of {}: {:?}", tally.sent, tally.lost);
@@ -466,12 +472,14 @@ fn service_traffic_takes_the_fast_path_only_on_the_node_without_nat() -> Result 
                 let slow_packets_per_100_echoes = |node| -> Result<u64> {
                     let packets = forwarded_packets(node, address)?;
                     let echoed = stream.echoed();
-                    wait_until("more", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 100))?;
+                    wait_until("100 more echoes", WAIT_TIMEOUT, || {
+                        Ok(stream.echoed() > echoed + 100)
+                    })?;
                     Ok(forwarded_packets(node, address)? - packets)
                 };
                 if server.address() == pods[2].address() {
                     wait_until(
-                        &format!("packets by {via} to {at} to skip the stack"),
+                        &format!("packets via {via} to {at} to skip the stack"),
                         WAIT_TIMEOUT,
                         || Ok(slow_packets_per_100_echoes(cluster.node(2))? < 20),
                     )?;
@@ -522,11 +530,15 @@ fn for_an_agent_without_the_right_capability_the_plugin_loads_the_programs() -> 
             cluster.node_mut(1).restart()?;
             wait_fast_path_status(cluster.node(1), WAITING_STATUS)?;
             let packets = slow_packets_per_200_echoes(cluster.node(1), &streams)?;
-            ensure!(packets >= 390, "nobody could void what the old programs know: {packets}");
+            ensure!(
+                packets >= 390,
+                "the old programs must be inactive, because no agent can invalidate their flows: \
+                 {packets}"
+            );
         }
         let node = cluster.node(1);
         // Call STATUS, as containerd 2 does every five seconds.
-        wait_until("the plugin to load them", WAIT_TIMEOUT, || {
+        wait_until("the plugin to load the programs", WAIT_TIMEOUT, || {
             let (shim, netns) = (node.shim(), None);
             let conf = shim.conf("1.1.0");
             shim.call(&CniCall {
@@ -539,11 +551,14 @@ fn for_an_agent_without_the_right_capability_the_plugin_loads_the_programs() -> 
             })?;
             is_fast_path_on(node)
         })?;
-        wait_streams_fast(node, &streams, "the plugin has loaded them")?;
+        wait_streams_fast(node, &streams, "the plugin has loaded the programs")?;
         underlay::wait_uplink_programs(node)?;
         let status = node.status()?;
         ensure!(status.conditions.is_empty() && status.dataplane.repairs == 0, "{status:?}");
-        ensure!(!node.spec().run_dir().join("bpf.request").exists(), "it is asked for again");
+        ensure!(
+            !node.spec().run_dir().join("bpf.request").exists(),
+            "the agent still requests the programs"
+        );
     }
     Ok(())
 }
@@ -561,6 +576,6 @@ fn an_agent_with_the_capabilities_loads_the_programs_itself() -> Result {
     )?;
     wait_fast_path_status(cluster.node(1), "on")?;
     let filters = || cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "egress"]);
-    wait_until("those for IPv6", WAIT_TIMEOUT, || Ok(filters()?.contains("ipv6")))?;
+    wait_until("the IPv6 programs", WAIT_TIMEOUT, || Ok(filters()?.contains("ipv6")))?;
     underlay::wait_uplink_programs(cluster.node(1))
 }

@@ -26,7 +26,7 @@ fn captures_filters_and_rules_move_a_pod_to_the_slow_path() -> Result {
     let (device, address) = (pods[0].host_veth(), pods[0].address());
     let streams = [SteadyStream::start(&pods[1], &pods[0])?];
     let assert_slow_path = |observer: &str| {
-        wait_fast_path_status(node, &format!("on (pods without it: 1, for {observer})"))?;
+        wait_fast_path_status(node, &format!("on (pods without it: 1, due to {observer})"))?;
         let packets = slow_packets_per_200_echoes(node, &streams)?;
         ensure!(packets >= 390, "{observer} has seen {packets} of 400 packets");
         Ok(())
@@ -59,11 +59,11 @@ fn an_nfqueue_reader_moves_all_pods_to_the_slow_path() -> Result {
     let streams = [SteadyStream::start(&pods[0], &pods[1])?];
     wait_streams_fast(node, &streams, "the start")?;
     let reader = node.netns().run(bind_queue)??;
-    wait_fast_path_status(node, "on (pods without it: 2, for a program that reads an NFQUEUE)")?;
+    wait_fast_path_status(node, "on (pods without it: 2, due to a program that reads an NFQUEUE)")?;
     let packets = slow_packets_per_200_echoes(node, &streams)?;
-    ensure!(packets >= 390, "{packets} of 400 packets could have come to the queue");
+    ensure!(packets >= 390, "only {packets} of 400 packets could have reached the queue");
     drop(reader);
-    wait_streams_fast(node, &streams, "the reader has gone")
+    wait_streams_fast(node, &streams, "the reader has exited")
 }
 
 /// Binds to an NFQUEUE, as Suricata does at startup.
@@ -91,7 +91,7 @@ fn a_new_foreign_rule_takes_effect_immediately() -> Result {
     wait_streams_fast(node, &streams, "the start")?;
     node.exec(&["nft", "add rule ip proxy forward meta l4proto tcp drop"])?;
     // The timeout is shorter than the lifetime of a cached flow.
-    wait_until("the stream to stand still", Duration::from_secs(5), || {
+    wait_until("the stream to stall", Duration::from_secs(5), || {
         let echoed = streams[0].echoed();
         std::thread::sleep(Duration::from_secs(1));
         Ok(streams[0].echoed() == echoed)

@@ -48,7 +48,7 @@ fn a_new_policy_stops_connections_on_the_fast_path() -> Result {
     lab.converge()?;
     // The timeout is shorter than the lifetime of a cached flow.
     for stream in &streams {
-        wait_until("the stream to stand still", Duration::from_secs(9), || {
+        wait_until("the stream to stall", Duration::from_secs(9), || {
             let echoed = stream.echoed();
             // Longer than any scheduling delay on a busy machine.
             std::thread::sleep(Duration::from_secs(1));
@@ -207,12 +207,12 @@ fn a_reassigned_address_inherits_no_cached_flow() -> Result {
     for app in ["open", "open", "closed", "open", "closed"] {
         let received = start_udp_server(&server)?;
         for udp_client in &udp_clients {
-            udp_client.wait("answers", &udp_client.replies, 50)?;
+            udp_client.wait("replies", &udp_client.replies, 50)?;
         }
         wait_until("flows to skip the forward hook", WAIT_TIMEOUT, || {
             let packets = slow_path_packets(lab.cluster.node(1))?;
             for udp_client in &udp_clients {
-                udp_client.wait("answers", &udp_client.replies, 100)?;
+                udp_client.wait("replies", &udp_client.replies, 100)?;
             }
             Ok(slow_path_packets(lab.cluster.node(1))? < packets + 40)
         })?;
@@ -224,7 +224,7 @@ fn a_reassigned_address_inherits_no_cached_flow() -> Result {
                 udp_client.wait("datagrams", &udp_client.sent, 500)?;
             }
             let received = received.load(Ordering::Relaxed);
-            ensure!(received == 0, "{received} datagrams reached a pod that nobody may reach");
+            ensure!(received == 0, "{received} datagrams reached an isolated pod");
             server = replace_server(&lab, &server, "open")?;
         }
     }
@@ -243,7 +243,7 @@ fn start_pod(lab: &PolicyLab, name: &str, node: usize, app: &str) -> Result<LabP
 /// conntrack entries to be deleted, which the much longer default lease cooldown normally ensures.
 fn replace_server(lab: &PolicyLab, old: &LabPod, app: &str) -> Result<LabPod> {
     lab.remove("shop", "server", old)?;
-    wait_until("the connections of a pod to end with it", WAIT_TIMEOUT, || {
+    wait_until("the removed pod's conntrack entries to be deleted", WAIT_TIMEOUT, || {
         let table = lab.cluster.node(old.node).exec(&["cat", "/proc/net/nf_conntrack"])?;
         let to = format!("dst={} ", old.address);
         // A client that kept sending until the pod's route was removed may have created another
@@ -252,7 +252,7 @@ fn replace_server(lab: &PolicyLab, old: &LabPod, app: &str) -> Result<LabPod> {
     })?;
     let mut others = Vec::new();
     let found = loop {
-        ensure!(others.len() < 32, "{} is not given out again", old.address);
+        ensure!(others.len() < 32, "{} is not reassigned", old.address);
         let pod = start_pod(lab, "server", old.node, app)?;
         if pod.address == old.address {
             break pod;

@@ -18,7 +18,7 @@ pub(super) fn conntrack_timeout_secs(node: &Node) -> Result<Option<u32>> {
     let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
     let entry = table.lines().find(|line| line.contains(&format!("sport={CLIENT_PORT} ")));
     entry
-        .map(|entry| Ok(entry.split_whitespace().nth(4).context("no time-out")?.parse()?))
+        .map(|entry| Ok(entry.split_whitespace().nth(4).context("no timeout")?.parse()?))
         .transpose()
 }
 
@@ -47,7 +47,7 @@ fn an_idle_connection_is_kept_a_reset_one_expires_and_all_bytes_are_counted() ->
     (0..TRANSFER_MEGABYTES).try_for_each(|_| server.read_exact(&mut megabyte))?;
     let client = sender.join().ok().context("the sender panicked")??;
     let packets = slow_path_packets(node)?;
-    ensure!(packets < TRANSFER_MEGABYTES * 8, "{packets} took the ordinary way");
+    ensure!(packets < TRANSFER_MEGABYTES * 8, "{packets} packets took the slow path");
 
     let (agent, run_dir) = (binaries::agent()?, node.spec().run_dir());
     let listed = node.exec(&[
@@ -67,14 +67,14 @@ fn an_idle_connection_is_kept_a_reset_one_expires_and_all_bytes_are_counted() ->
     let counters = devices.split_once("eth0:").and_then(|(_, rest)| rest.split_whitespace().next());
     ensure!(counters.context("no eth0")?.parse::<u64>()? >> 20 >= TRANSFER_MEGABYTES, "{devices}");
 
-    wait_until("the time-out of an established connection", WAIT_TIMEOUT, || {
+    wait_until("the timeout of an established connection", WAIT_TIMEOUT, || {
         Ok(conntrack_timeout_secs(node)? > Some(3600))
     })?;
     reset_on_close(&client)?;
     drop(client);
     let read_result = server.read(&mut [0]).map_err(|error| error.kind());
     ensure!(read_result == Err(std::io::ErrorKind::ConnectionReset), "{read_result:?}");
-    wait_until("that of a closed one", WAIT_TIMEOUT / 2, || {
+    wait_until("the timeout of a closed connection", WAIT_TIMEOUT / 2, || {
         Ok(conntrack_timeout_secs(node)? <= Some(10))
     })
     .map(drop)
@@ -90,6 +90,6 @@ fn fast_path_turns_off_without_an_agent() -> Result {
     wait_streams_fast(cluster.node(1), &streams, "the start")?;
     cluster.node_mut(1).kill9()?;
     let is_slow_path = || Ok(slow_packets_per_200_echoes(cluster.node(1), &streams)? >= 390);
-    wait_until("the ordinary way", 2 * WAIT_TIMEOUT, is_slow_path)?;
+    wait_until("traffic to take the slow path", 2 * WAIT_TIMEOUT, is_slow_path)?;
     streams.into_iter().try_for_each(|stream| stream.stop().map(drop))
 }

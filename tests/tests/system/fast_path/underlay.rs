@@ -18,7 +18,7 @@ const PACKETS_PER_SAMPLE: u64 = 200;
 
 /// Waits until the tcx programs are attached to the uplink. Expects a dual-stack pod network.
 pub(super) fn wait_uplink_programs(node: &Node) -> Result {
-    wait_until("programs on the device between the nodes", WAIT_TIMEOUT, || {
+    wait_until("programs on the uplink", WAIT_TIMEOUT, || {
         let open = std::fs::read_dir(format!("/proc/{}/fd", node.agent()?.pid()))?;
         let targets = open.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
         let links = targets.filter(|target| target.to_string_lossy().ends_with("link"));
@@ -50,9 +50,9 @@ impl UdpFlow {
         for length in lengths.cycle().take(PACKETS_PER_SAMPLE as usize) {
             let sent: Vec<u8> = (0..length).map(|at| (at * length) as u8).collect();
             self.client.send(&sent)?;
-            let (length, from) = self.server.recv_from(&mut got).context("lost on the way")?;
+            let (length, from) = self.server.recv_from(&mut got).context("the request was lost")?;
             self.server.send_to(&got[..length], from)?;
-            let length = self.client.recv(&mut got).context("lost on the way back")?;
+            let length = self.client.recv(&mut got).context("the reply was lost")?;
             ensure!(got[..length] == sent, "{:?} instead of {sent:?}", &got[..length]);
         }
         Ok(())
@@ -82,7 +82,7 @@ pub(super) fn assert_no_bypass(node: &Node, flow: &UdpFlow, samples: usize) -> R
 pub(super) fn wait_vxlan_bypass(node: &Node, what: &str, traffic: impl Fn() -> Result) -> Result {
     // A traffic error ends the wait and fails it, instead of being retried.
     let mut failed = None;
-    wait_until(&format!("{what} to skip the tunnel's device"), WAIT_TIMEOUT, || {
+    wait_until(&format!("{what} to bypass the VXLAN device"), WAIT_TIMEOUT, || {
         match count_vxlan_packets(node, &traffic) {
             Ok(packets) => Ok(packets.iter().all(|packets| *packets < PACKETS_PER_SAMPLE / 4)),
             Err(error) => Ok(failed.replace(error).is_none()),
@@ -143,12 +143,16 @@ fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
     cluster.assert_reachable(&pods)?;
     let (node, flow) = (cluster.node(1), UdpFlow::new(&pods[0], &pods[1], pods[1].address())?);
     let wait_no_bypass = |cause: &str| {
-        wait_until(&format!("all packets to pass for {cause}"), WAIT_TIMEOUT, || {
-            // Take several samples: until the flow is relearned, its packets pass the device
-            // anyway.
-            assert_no_bypass(node, &flow, 10)?;
-            Ok(true)
-        })
+        wait_until(
+            &format!("all packets to pass the VXLAN device because of {cause}"),
+            WAIT_TIMEOUT,
+            || {
+                // Take several samples: until the flow is relearned, its packets pass the device
+                // anyway.
+                assert_no_bypass(node, &flow, 10)?;
+                Ok(true)
+            },
+        )
     };
     let run = |command: &str| node.exec(&command.split(' ').collect::<Vec<_>>());
     wait_vxlan_bypass(node, "a flow", || flow.exchange_small())?;
@@ -222,12 +226,12 @@ fn host_firewall_blocks_forged_packets_of_a_known_flow() -> Result {
     forge()?;
     let mut got = [0; 8];
     let length = flow.server.recv(&mut got)?;
-    ensure!(&got[..length] == b"forged", "without a firewall it arrives");
+    ensure!(&got[..length] == b"forged", "without a firewall, the forged packet must arrive");
 
     let rule = format!("udp dport {VXLAN_PORT} ip saddr != {} drop", cluster.node(1).plan.address);
     let chain = format!("chain c {{ type filter hook input priority 0; {rule}; }}");
     node.exec(&["nft", &format!("table ip host {{ {chain}; }}")])?;
-    wait_vxlan_bypass(node, "a flow that others send to", || {
+    wait_vxlan_bypass(node, "a flow that also receives forged packets", || {
         flow.exchange([1].into_iter().inspect(|_| drop(forge())))
     })
 }

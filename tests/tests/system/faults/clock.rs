@@ -33,7 +33,7 @@ fn a_clock_set_back_across_a_restart() -> Result {
     cluster.node_mut(1).restart()?;
     let text = std::fs::read_to_string(&session)?;
     let now: u128 = text.split_whitespace().next().unwrap_or_default().parse()?;
-    ensure!(now > future, "a life is numbered higher than every earlier one: {now}");
+    ensure!(now > future, "a session number must exceed all earlier ones: {now}");
     pods.extend(add_pods_until_new_block(cluster.node(1))?);
     wait_all_alive(&cluster)?;
 
@@ -48,10 +48,10 @@ fn a_clock_set_back_across_a_restart() -> Result {
     audit_all(&cluster, &pods)?;
     wait_reachable(&cluster, &pods)?;
     record_fault(
-        "clock set back ten years across a restart, then the life counter lost as well",
-        "requests of the new life count, new blocks are owned, no address twice",
+        "clock set back ten years across a restart, then the session file lost as well",
+        "requests of the new session are accepted, new blocks are granted, no duplicate address",
         &format!(
-            "ready after {}, alive for all {} later",
+            "ready after {}, seen as alive by all {} later",
             human_duration(ready),
             human_duration(alive)
         ),
@@ -105,7 +105,7 @@ fn a_clock_set_back_under_agents() -> Result {
             human_duration(allocation_time)
         ),
         &format!(
-            "ready after {}, alive for all {} later",
+            "ready after {}, seen as alive by all {} later",
             human_duration(ready),
             human_duration(alive)
         ),

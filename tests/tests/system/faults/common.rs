@@ -23,17 +23,17 @@ pub(crate) fn wait_condition(node: &Node, reason: &Reason, parts: &[&str]) -> Re
         let found = conditions
             .iter()
             .any(|c| c.reason == *reason && parts.iter().all(|part| c.message.contains(part)));
-        ensure!(found, "there are {conditions:?}");
+        ensure!(found, "current conditions: {conditions:?}");
         Ok(true)
     })
 }
 
 /// Waits until the node has none of these conditions.
 pub(crate) fn wait_conditions_cleared(node: &Node, reasons: &[Reason]) -> Result<Duration> {
-    wait_until(&format!("{} without {reasons:?}", node.plan.name), FAULT_WAIT_TIMEOUT, || {
+    wait_until(&format!("{} to clear {reasons:?}", node.plan.name), FAULT_WAIT_TIMEOUT, || {
         let mut conditions = node.status()?.conditions;
         conditions.retain(|c| reasons.contains(&c.reason));
-        ensure!(conditions.is_empty(), "there are {conditions:?}");
+        ensure!(conditions.is_empty(), "current conditions: {conditions:?}");
         Ok(true)
     })
 }
@@ -47,11 +47,11 @@ pub(crate) fn member_state(node: &Node, name: &str) -> Result<String> {
 
 /// Waits until every node considers every member alive.
 pub(crate) fn wait_all_alive(cluster: &Cluster) -> Result<Duration> {
-    wait_until("all members alive for all", FAULT_WAIT_TIMEOUT, || {
+    wait_until("every node to see all members as alive", FAULT_WAIT_TIMEOUT, || {
         for node in cluster.nodes() {
             for member in node.status()?.mesh.members {
                 if member.state != "alive" {
-                    bail!("{} thinks {} is {}", node.plan.name, member.name, member.state);
+                    bail!("{} sees {} as {}", node.plan.name, member.name, member.state);
                 }
             }
         }

@@ -40,35 +40,43 @@ impl Drop for ShellLoop {
 const INTERFERENCE_CASES: [(&str, &str, &str); 20] = [
     ("deletes a route", "ip route del BLOCK", "set route"),
     (
-        "adds a route of ours",
+        "adds a route with weft's protocol",
         "ip route replace 10.32.99.0/26 dev weft-vx proto 117",
         "delete route",
     ),
-    ("flushes neighbours", "ip neigh flush dev weft-vx nud all", "set neighbour"),
+    ("flushes neighbors", "ip neigh flush dev weft-vx nud all", "set neighbor"),
     (
-        "adds a neighbour",
+        "adds a neighbor",
         "ip neigh replace 10.32.77.77 lladdr 02:00:00:00:00:01 dev weft-vx nud permanent",
-        "delete neighbour",
+        "delete neighbor",
     ),
     ("flushes nexthops", "ip nexthop flush proto 117", "set nexthop"),
-    ("adds a nexthop of ours", "ip nexthop replace id 7777 dev lo proto 117", "delete nexthop"),
-    ("deletes a pod's route", "ip route del POD", "set pod route"),
-    ("deletes a pod's neighbour", "ip neigh del POD dev HOST", "set neighbour"),
-    ("sets a pod's host end down", "ip link set HOST down", "set host end"),
     (
-        "changes the MAC of a pod's host end",
-        "ip link set HOST address 02:00:00:00:00:01",
-        "set host end",
+        "adds a nexthop with weft's protocol",
+        "ip nexthop replace id 7777 dev lo proto 117",
+        "delete nexthop",
     ),
-    ("takes a pod's host end out of its group", "ip link set HOST group 0", "set host end"),
-    ("puts a pod on the bridge", "ip link set HOST master weft", "set host end"),
-    ("flushes the rule set", "nft flush ruleset", "rule set"),
-    ("deletes the table", "nft delete table inet weft", "rule set"),
-    ("adds a rule", "nft insert rule inet weft forward drop", "rule set"),
+    ("deletes a pod's route", "ip route del POD", "set pod route"),
+    ("deletes a pod's neighbor", "ip neigh del POD dev HOST", "set neighbor"),
+    ("sets a pod's host-side veth down", "ip link set HOST down", "configure host-side veth"),
     (
-        "lets a pod send as another one",
+        "changes the MAC of a pod's host-side veth",
+        "ip link set HOST address 02:00:00:00:00:01",
+        "configure host-side veth",
+    ),
+    (
+        "takes a pod's host-side veth out of its group",
+        "ip link set HOST group 0",
+        "configure host-side veth",
+    ),
+    ("puts a pod on the bridge", "ip link set HOST master weft", "configure host-side veth"),
+    ("flushes the ruleset", "nft flush ruleset", "restore nftables ruleset"),
+    ("deletes the table", "nft delete table inet weft", "restore nftables ruleset"),
+    ("adds a rule", "nft insert rule inet weft forward drop", "restore nftables ruleset"),
+    (
+        "lets a pod spoof another address",
         "nft add element inet weft senders4 '{ \"HOST\" . 10.32.0.99 }'",
-        "rule set",
+        "restore nftables ruleset",
     ),
     ("deletes the tunnel", "ip link del weft-vx", "create link weft-vx"),
     ("deletes the bridge", "ip link del weft", "create link weft"),
@@ -101,7 +109,7 @@ fn repeated_interference_is_reported_and_repaired() -> Result {
             .replace("HOST", &pods[0].host_veth())
             .replace("POD", &pods[0].address().to_string())
             .replace("BLOCK", &block);
-        wait_until("a quiet node", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))?;
+        wait_until("the node to be in sync", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))?;
         let pid = node.agent()?.pid();
         let (start, before, ticks_before) =
             (Instant::now(), node.status()?.dataplane.repairs, process_cpu_ticks(pid)?);
@@ -114,20 +122,20 @@ fn repeated_interference_is_reported_and_repaired() -> Result {
         worst = worst.max(cpu_percent);
         drop(fight);
         let start = Instant::now();
-        wait_until("everything back", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))
+        wait_until("the node to recover", FAULT_WAIT_TIMEOUT, || check_recovered(node, &pods))
             .context(what)?;
         let recovery_time = start.elapsed();
-        ensure!(cpu_percent < 50.0, "{what}: {cpu_percent:.0} % of a processor");
+        ensure!(cpu_percent < 50.0, "{what}: {cpu_percent:.0}% CPU");
         record_fault(
             &format!("another program {what} in a loop"),
             &format!(
-                "`KernelFight` after {}; {:.1} repairs/s, {cpu_percent:.0} % of a processor",
+                "`KernelFight` after {}; {:.1} repairs/s, {cpu_percent:.0}% CPU",
                 human_duration(time_to_report),
                 repairs as f64 / seconds
             ),
             &format!("{} after it stopped", human_duration(recovery_time)),
         );
     }
-    println!("at most {worst:.0} % of a processor");
+    println!("at most {worst:.0}% CPU");
     audit_all(&cluster, &pods)
 }

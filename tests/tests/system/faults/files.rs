@@ -94,7 +94,7 @@ fn start_with_corrupt_files(
     std::fs::write(&node.spec().log, "")?;
     node.start()?;
     let mut ready = false;
-    wait_until(&format!("a word of the agent: {what}"), FAULT_WAIT_TIMEOUT, || {
+    wait_until(&format!("the agent to become ready or exit: {what}"), FAULT_WAIT_TIMEOUT, || {
         ready = node.is_running() && node.agent()?.readiness().is_ok_and(|r| r.ready);
         Ok(ready || !node.is_running())
     })
@@ -151,7 +151,7 @@ fn corrupt_state_files_are_tolerated_or_reported() -> Result {
         let (mut slowest, mut restored) = (Duration::ZERO, Duration::ZERO);
         for corruption in CORRUPTIONS {
             // The agent rewrites the files that it has treated as lost.
-            wait_until(&format!("{names:?} to be there"), FAULT_WAIT_TIMEOUT, || {
+            wait_until(&format!("{names:?} to exist"), FAULT_WAIT_TIMEOUT, || {
                 let has_content =
                     |file: &PathBuf| std::fs::metadata(file).is_ok_and(|m| m.len() > 0);
                 Ok(names == ["promises.json"] || files.iter().all(has_content))
@@ -167,7 +167,7 @@ fn corrupt_state_files_are_tolerated_or_reported() -> Result {
                 std::fs::write(file, corruption.apply(&bytes, &mut rng))?;
                 original.push((file.clone(), bytes));
             }
-            let what = format!("{names:?} spoilt: {corruption:?}");
+            let what = format!("{names:?} corrupted: {corruption:?}");
             let start = Instant::now();
             let ready =
                 start_with_corrupt_files(node, &what, &names, &mut pods).context(what.clone())?;
@@ -176,23 +176,26 @@ fn corrupt_state_files_are_tolerated_or_reported() -> Result {
                 slowest = slowest.max(start.elapsed());
             } else {
                 rejected += 1;
-                ensure!(!must_start, "{what}: it refuses to start");
+                ensure!(!must_start, "{what}: the agent does not start");
                 for (file, bytes) in &original {
                     std::fs::write(file, bytes)?;
                 }
                 restored = restored.max(node.restart()?);
             }
-            ensure!(identity_of(cluster.node(1))?.0 == before.0, "{what}: another identity");
-            ensure!(identity_of(cluster.node(1))?.1 == before.1, "{what}: another cluster");
+            ensure!(identity_of(cluster.node(1))?.0 == before.0, "{what}: the node ID changed");
+            ensure!(identity_of(cluster.node(1))?.1 == before.1, "{what}: the cluster ID changed");
             cluster.assert_unique(&pods)?;
         }
         cluster.wait_one_ledger()?;
         audit_all(&cluster, &pods)?;
         record_fault(
-            &format!("{} empty, cut, one bit flipped, random", names.join(", ")),
-            &format!("{started} times served as before, {rejected} times refused by name"),
+            &format!(
+                "{} emptied, truncated, one bit flipped, overwritten with random bytes",
+                names.join(", ")
+            ),
+            &format!("started normally {started} times, exited naming the file {rejected} times"),
             &match rejected {
-                0 => format!("by itself, at most {}", human_duration(slowest)),
+                0 => format!("automatically, within {}", human_duration(slowest)),
                 _ => format!(
                     "ready at most {} after the file was restored",
                     human_duration(restored)
@@ -226,7 +229,7 @@ fn a_deleted_run_directory_is_recreated() -> Result {
     record_fault(
         "the run directory removed while the agent runs",
         "pods start again, and a restart knows every lease",
-        &format!("token, socket and leases back after {}", human_duration(recovery_time)),
+        &format!("token, socket and leases restored after {}", human_duration(recovery_time)),
     );
     Ok(())
 }

@@ -17,7 +17,8 @@ use crate::faults::common::{
 fn leader_number(cluster: &Cluster) -> Result<usize> {
     let mut found = None;
     wait_until("a leader", FAULT_WAIT_TIMEOUT, || {
-        let leader_name = cluster.node(1).status()?.consensus.leader.context("nobody leads")?;
+        let leader_name =
+            cluster.node(1).status()?.consensus.leader.context("there is no leader")?;
         found = cluster.nodes().iter().position(|node| node.plan.name == leader_name);
         Ok(found.is_some())
     })?;
@@ -38,19 +39,23 @@ fn freeze_and_thaw(
     let here = pods.iter().find(|pod| pod.shim.netns == cluster.node(frozen_node).netns());
     let here = here.context("a pod of the node")?.clone();
     let there = pods.iter().find(|pod| pod.shim.netns == cluster.node(others[0]).netns());
-    let there = there.context("a pod of another")?.clone();
+    let there = there.context("a pod of another node")?.clone();
     let ping = Pinger::start(&here, there.address(), Duration::from_millis(5))?;
     let stream = SteadyStream::start(&there, &here)?;
 
     let start = Instant::now();
     cluster.node(frozen_node).freeze()?;
-    let dead = wait_until(&format!("{name} dead for the others"), FAULT_WAIT_TIMEOUT, || {
-        for other in &others {
-            let state = member_state(cluster.node(*other), &name)?;
-            ensure!(state == "dead", "node {other} thinks {name} is {state}");
-        }
-        Ok(true)
-    })?;
+    let dead = wait_until(
+        &format!("the other nodes to consider {name} dead"),
+        FAULT_WAIT_TIMEOUT,
+        || {
+            for other in &others {
+                let state = member_state(cluster.node(*other), &name)?;
+                ensure!(state == "dead", "node {other} sees {name} as {state}");
+            }
+            Ok(true)
+        },
+    )?;
     // The remaining voters can still grant blocks.
     for other in &others {
         pods.extend(add_pods_until_new_block(cluster.node(*other))?);
@@ -65,19 +70,19 @@ fn freeze_and_thaw(
     pods.push(cluster.node(frozen_node).add_pod()?);
     wait_reachable(cluster, pods)?;
     audit_all(cluster, pods)?;
-    stream.stop().context("TCP across the stopped agent")?;
+    stream.stop().context("TCP through the node of the frozen agent")?;
     let tally = ping.stop()?;
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
     record_fault(
-        &format!("agent of {what} stopped for {}", human_duration(stopped)),
+        &format!("agent of {what} frozen for {}", human_duration(stopped)),
         &format!(
-            "0 of {} packets of its pods lost; dead for the others after {}; they own new blocks, \
-             no address twice",
+            "0 of {} packets of its pods lost; considered dead after {}; the other nodes got new \
+             blocks, no duplicate address",
             tally.sent,
             human_duration(dead)
         ),
         &format!(
-            "alive for all {} after it went on, one ledger {}",
+            "seen as alive by all {} after it resumed, ledgers equal after {}",
             human_duration(alive),
             human_duration(ledger)
         ),

@@ -68,12 +68,12 @@ fn run_with_loss(cluster: &mut Cluster, pods: &mut Vec<Pod>, percent: u32) -> Re
     cluster.wait_one_ledger()?;
     wait_reachable(cluster, pods)?;
     audit_all(cluster, pods)?;
-    ensure!(percent > 10 || dead == 0, "{dead} deaths at {percent} % of loss");
+    ensure!(percent > 10 || dead == 0, "{dead} false deaths at {percent}% loss");
     record_fault(
-        &format!("{percent} % of all packets between nodes lost, by chance"),
+        &format!("{percent}% random packet loss between nodes"),
         &format!(
-            "3 new blocks in {} ({} of {} pings lost), {dead} false deaths in {}, no \
-             address twice; status at the end: {reasons:?}",
+            "3 new blocks in {} ({} of {} pings lost), {dead} false deaths in {}, no duplicate \
+             address; status at the end: {reasons:?}",
             human_duration(allocation_time),
             tally.lost.len(),
             tally.sent,
@@ -105,7 +105,7 @@ fn an_asymmetric_partition_is_reported_and_tolerated() -> Result {
     // Drop everything from node 1 to node 2, and nothing else.
     set_underlay_rules(&cluster, &["iifname n1 oifname n2 counter drop".to_owned()])?;
     let start = Instant::now();
-    wait_until("node 1 or 2 to say so", FAULT_WAIT_TIMEOUT, || {
+    wait_until("node 1 or 2 to report the partition", FAULT_WAIT_TIMEOUT, || {
         for (node, other) in [(1, "n2"), (2, "n1")] {
             for reason in [&Reason::Detour, &Reason::DataPath, &Reason::PeerDead] {
                 let condition_found = find_condition(&cluster.node(node).status()?, reason);
@@ -137,9 +137,9 @@ fn an_asymmetric_partition_is_reported_and_tolerated() -> Result {
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
     record_fault(
-        "asymmetric partition: nothing of node 1 reaches node 2",
+        "asymmetric partition: no packet from node 1 reaches node 2",
         &format!(
-            "status names it after {}; all nodes own new blocks, no address twice",
+            "status reports it after {}; all nodes got new blocks, no duplicate address",
             human_duration(time_to_report)
         ),
         &format!(
@@ -160,13 +160,16 @@ fn a_lower_underlay_mtu_is_detected() -> Result {
     let passes_unfragmented = |pods: &[Pod]| -> Result<bool> {
         Ok(matches!(pods[0].ping_df(pods[1].address(), FULL_PACKET_LEN)?, Ok(true)))
     };
-    ensure!(passes_unfragmented(&pods)?, "a packet of {FULL_PACKET_LEN} bytes at first");
+    ensure!(
+        passes_unfragmented(&pods)?,
+        "a packet of {FULL_PACKET_LEN} bytes must pass at the start"
+    );
 
     // Lower the MTU of the nodes' uplinks.
     for number in [1, 2] {
         cluster.node(number).exec(&["ip", "link", "set", "eth0", "mtu", "1400"])?;
     }
-    let time_to_adapt = wait_until("the status to name the new MTU", FAULT_WAIT_TIMEOUT, || {
+    let time_to_adapt = wait_until("the status to report the new MTU", FAULT_WAIT_TIMEOUT, || {
         let data = cluster.node(1).status()?.dataplane;
         Ok(data.mtu == 1350 && data.mtu_source.contains("1400"))
     })?;
@@ -176,10 +179,10 @@ fn a_lower_underlay_mtu_is_detected() -> Result {
     pods.push(cluster.node(1).add_pod()?);
     ensure!(pods[2].mtu()? == 1350, "a new pod has MTU {}", pods[2].mtu()?);
     record_fault(
-        "MTU of the nodes' devices lowered to 1400 while running",
+        "MTU of the uplinks lowered to 1400 at runtime",
         &format!(
-            "status says 1350, and why, after {}; new pods get it; running pods' TCP adapts \
-             ({:.0} Mbit/s)",
+            "status reports 1350 and its source after {}; new pods get it; running pods' TCP \
+             adapts ({:.0} Mbit/s)",
             human_duration(time_to_adapt),
             bits / 1e6
         ),
@@ -213,11 +216,14 @@ fn a_lower_underlay_mtu_is_detected() -> Result {
         cluster.underlay().ip(&format!("link set {port} mtu 1500\n"))?;
     }
     let recovery_time = wait_conditions_cleared(cluster.node(1), &[Reason::DataPath])?;
-    ensure!(passes_unfragmented(&pods)?, "a packet of {FULL_PACKET_LEN} bytes at last");
+    ensure!(
+        passes_unfragmented(&pods)?,
+        "a packet of {FULL_PACKET_LEN} bytes must pass at the end"
+    );
     record_fault(
-        "MTU lowered in between, where no node sees it",
+        "MTU lowered inside the underlay, where no node sees it",
         &format!(
-            "small packets flow; `DataPath` names the large ones after {}",
+            "small packets pass; `DataPath` reports the large ones after {}",
             human_duration(time_to_report)
         ),
         &format!("clean {} after the repair", human_duration(recovery_time)),

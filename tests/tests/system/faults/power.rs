@@ -40,7 +40,7 @@ fn all_agents_killed_at_once() -> Result {
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
     record_fault(
         "all agents killed at once, a pod deleted meanwhile",
-        &format!("0 of {} packets lost, leases as before, no address twice", tally.sent),
+        &format!("0 of {} packets lost, leases unchanged, no duplicate address", tally.sent),
         &format!(
             "all ready {} after the start, pods added after {}",
             human_duration(ready),
@@ -122,7 +122,7 @@ fn rebooted_nodes_keep_their_blocks_and_drop_their_leases() -> Result {
     audit_all(&cluster, &pods)?;
     record_fault(
         "a node reboots: kernel, /run and pods gone",
-        "no lease of before is left, its blocks are, late DELs succeed",
+        "no old lease remains, the node keeps its blocks, late DELs succeed",
         &format!(
             "ready after {}, new pods reached by all after {}",
             human_duration(ready),
@@ -148,10 +148,10 @@ fn rebooted_nodes_keep_their_blocks_and_drop_their_leases() -> Result {
     wait_reachable(&cluster, &pods)?;
     audit_all(&cluster, &pods)?;
     let last = pods.last().context("pods")?;
-    ensure!(last.mtu()? > 0, "a whole pod");
+    ensure!(last.mtu()? > 0, "the pod must have its interface");
     record_fault(
         "all nodes lose power at once",
-        "cluster, blocks and identities as before, no stale lease, no address twice",
+        "cluster, blocks and identities unchanged, no stale lease, no duplicate address",
         &format!("all ready {} after the start", human_duration(ready)),
     );
     Ok(())

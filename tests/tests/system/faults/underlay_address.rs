@@ -63,8 +63,8 @@ fn underlay_addresses_change_while_running() -> Result {
     cluster.assert_unique(&pods)?;
     record_fault(
         "underlay addresses of two of three nodes change at once (dual stack)",
-        "pods keep their addresses, all reach all in both families, new pods start",
-        &format!("by itself, after {}", human_duration(recovery_time)),
+        "pods keep their addresses and reach each other in both families, new pods start",
+        &format!("automatically, after {}", human_duration(recovery_time)),
     );
 
     // A node with `NODE_IP` does not switch addresses. It reports that its address is missing.
@@ -76,9 +76,9 @@ fn underlay_addresses_change_while_running() -> Result {
     wait_conditions_cleared(cluster.node(3), &[Reason::NoUnderlay])?;
     wait_both_families(&pods)?;
     record_fault(
-        "the address that NODE_IP names is taken from the node",
-        &format!("`NoUnderlay` names it after {}", human_duration(time_to_report)),
-        &format!("{} after it is back", human_duration(start.elapsed())),
+        "the address in NODE_IP is removed from the node",
+        &format!("`NoUnderlay` reports it after {}", human_duration(time_to_report)),
+        &format!("{} after the address is restored", human_duration(start.elapsed())),
     );
     wait_reachable(&cluster, &pods)?;
     let log = cluster.node(1).log();
@@ -114,8 +114,8 @@ fn underlay_addresses_appear_after_the_agents_start() -> Result {
     wait_reachable(&cluster, &pods)?;
     record_fault(
         "agents start before their nodes have an address",
-        "they take the right one when it comes, not that of a Docker bridge",
-        &format!("by itself, ready after {}", human_duration(ready)),
+        "they use the right address when it appears, not that of a Docker bridge",
+        &format!("automatically, ready after {}", human_duration(ready)),
     );
     Ok(())
 }
@@ -140,8 +140,8 @@ fn an_address_change_preserves_every_lease() -> Result {
     audit_all(&cluster, &pods)?;
     record_fault(
         "the underlay address of a node changes",
-        "every lease, route, neighbour and rule as before, no address twice",
-        &format!("by itself, after {}", human_duration(recovery_time)),
+        "every lease, route, neighbor and rule unchanged, no duplicate address",
+        &format!("automatically, after {}", human_duration(recovery_time)),
     );
     Ok(())
 }

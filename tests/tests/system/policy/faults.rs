@@ -31,7 +31,7 @@ fn a_flushed_table_is_restored() -> Result {
             argv.extend(NFT_TABLE_ARGS);
             lab.cluster.node(node).exec(&argv)?;
             let start = Instant::now();
-            wait_until("the table is back", WAIT_TIMEOUT, || {
+            wait_until("the table to be restored", WAIT_TIMEOUT, || {
                 let table = lab.policy(node)?.table;
                 Ok(table.in_sync && table.repairs > before)
             })?;
@@ -39,7 +39,7 @@ fn a_flushed_table_is_restored() -> Result {
         }
         oracle::compare(&mut lab, &format!("after {command} of the table"))?;
     }
-    println!("the table was back after {} ms at the latest", longest.as_millis());
+    println!("the table was restored within {} ms", longest.as_millis());
     Ok(())
 }
 
@@ -70,7 +70,7 @@ fn policy_outlives_the_agent() -> Result {
 
 /// Waits until a node's agent reports that it enforces the policies from its disk cache.
 fn wait_enforcing_from_cache(lab: &PolicyLab, node: usize) -> Result {
-    wait_until("policy from memory", Duration::from_secs(30), || {
+    wait_until("policy to be enforced from the cache", Duration::from_secs(30), || {
         let policy = lab.policy(node)?;
         Ok(policy.remembered_ms.is_some() && !policy.busy && !policy.synced)
     })?;
@@ -83,7 +83,7 @@ fn wait_cache_written(lab: &PolicyLab) -> Result {
     lab.api.put(&objects::namespace("last-of-all", &[]))?;
     for node in 1..=3 {
         let file = lab.cluster.node(node).spec().state_dir().join("policy.json");
-        wait_until("a file of what is known", Duration::from_secs(30), || {
+        wait_until("the policy cache to be written", Duration::from_secs(30), || {
             Ok(std::fs::read_to_string(&file)?.contains("last-of-all"))
         })?;
     }
@@ -112,13 +112,13 @@ fn api_outage_keeps_policies_enforced_and_isolates_unknown_pods() -> Result {
     let first = lab.attach("y", "new", 2, &uid)?;
     let first = lab.add_to_matrix("y", "new", first)?;
     oracle::add_unknown_pod(&mut known, "nowhere", &first);
-    oracle::compare_with(&mut lab, "with a pod that nobody knows", &known)?;
+    oracle::compare_with(&mut lab, "with an unknown pod", &known)?;
 
     // Restart one agent without the API server. Enforcement for the existing pods must not change.
     lab.cluster.node_mut(2).restart()?;
     oracle::compare_with(&mut lab, "after a start without the API server", &known)?;
     wait_enforcing_from_cache(&lab, 2)?;
-    oracle::compare_with(&mut lab, "from memory", &known)?;
+    oracle::compare_with(&mut lab, "from the cache", &known)?;
     // Attach another unknown pod, an unknown pod in a namespace without policies, and a new sandbox
     // of a known pod. The restarted agent must treat them as an agent that kept running would.
     let second = lab.attach("y", "newer", 2, "u-newer")?;
@@ -133,14 +133,16 @@ fn api_outage_keeps_policies_enforced_and_isolates_unknown_pods() -> Result {
     let reattached = lab.attach("y", "a", 2, &old.uid)?;
     let reattached = lab.add_to_matrix("y", "a", reattached)?;
     oracle::update_pod_status(&mut known, "y", "a", &reattached);
-    oracle::compare_with(&mut lab, "with pods that come from memory", &known)?;
+    oracle::compare_with(&mut lab, "with pods attached while running from the cache", &known)?;
     let text = weft_agent::status::policy::render(Some(&lab.policy(2)?));
-    assert!(text.starts_with("policy     ENFORCED FROM MEMORY"), "{text}");
+    assert!(text.starts_with("policy     ENFORCED FROM CACHE"), "{text}");
 
     // If the table is deleted meanwhile, the agent rebuilds it from the cache.
     let before = lab.policy(2)?.table.repairs;
     lab.cluster.node(2).exec(&["nft", "delete", "table", "inet", "weft-policy"])?;
-    wait_until("the table is back", WAIT_TIMEOUT, || Ok(lab.policy(2)?.table.repairs > before))?;
+    wait_until("the table to be restored", WAIT_TIMEOUT, || {
+        Ok(lab.policy(2)?.table.repairs > before)
+    })?;
     oracle::compare_with(&mut lab, "after the table was lost", &known)?;
 
     // When the API server returns, its state applies, including deletions made during the outage.
@@ -179,7 +181,7 @@ fn agents_follow_an_api_server_restored_from_a_backup() -> Result {
     let restored = lab.api.revision();
     lab.api.resume()?;
     for node in 1..=3 {
-        wait_until("what the server has now", Duration::from_secs(60), || {
+        wait_until("the agent to follow the restored server", Duration::from_secs(60), || {
             // Allow a margin, because the agents also write to the server.
             Ok(lab.policy(node)?.sources.iter().all(|s| s.version < restored + 50))
         })?;
@@ -207,7 +209,7 @@ fn an_unusable_policy_cache_is_ignored() -> Result {
     let cluster = foreign.split("\"cluster\":\"").nth(1).and_then(|t| t.split('"').next());
     let cluster = cluster.ok_or_else(|| anyhow::anyhow!("no cluster in {foreign:.200}"))?;
     std::fs::write(file(&lab, 2), foreign.replace(cluster, "another"))?;
-    for (node, word) in [(1, "is damaged"), (2, "is of another cluster")] {
+    for (node, word) in [(1, "is damaged"), (2, "belongs to another cluster")] {
         lab.cluster.node_mut(node).restart()?;
         lab.cluster.node(node).wait_log(&["policy.json", word], Duration::from_secs(30))?;
         // The pod's namespace has no policy, but without a cache the agent cannot know that.
@@ -216,7 +218,7 @@ fn an_unusable_policy_cache_is_ignored() -> Result {
         let unknown_pod = lab.add_to_matrix("free", &name, unknown_pod)?;
         oracle::add_unknown_pod(&mut known, "nowhere", &unknown_pod);
     }
-    oracle::compare_with(&mut lab, "without memory", &known)?;
+    oracle::compare_with(&mut lab, "without a cache", &known)?;
     Ok(())
 }
 
@@ -279,13 +281,13 @@ fn pods_come_and_go_while_policies_change() -> Result {
         let what = format!("round {round}: just attached");
         oracle::assert_no_forbidden_traffic(&mut lab, "y/guest", Some("z"), &what)?;
         if round % 4 == 0 {
-            oracle::check(&mut lab, &format!("round {round}: at rest"))?;
+            oracle::check(&mut lab, &format!("round {round}: converged"))?;
         }
         lab.remove("y", &name, &old)?;
         lab.converge()?;
     }
     lab.pods.remove("y/guest");
-    oracle::check(&mut lab, "in the end")?;
+    oracle::check(&mut lab, "at the end")?;
     println!("{rounds} pods, {inherited} of them with the address of an earlier one");
     Ok(())
 }

@@ -103,11 +103,11 @@ fn apply_random_change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) ->
             for n in 0..cluster {
                 lab.api.put(&cases::cluster_policy(rng, &format!("c{case}-{n}"), &ips))?;
             }
-            Ok(format!("{plain} policies and {cluster} of the cluster"))
+            Ok(format!("{plain} NetworkPolicies and {cluster} ClusterNetworkPolicies"))
         }
         4 => {
             lab.api.put(&cases::network_policy(rng, &format!("p{case}"), &ips))?;
-            Ok("one policy more".to_owned())
+            Ok("one policy added".to_owned())
         }
         5 if !known.is_empty() => {
             let policy = &known[rng.below(known.len())];
@@ -133,14 +133,14 @@ fn apply_random_change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) ->
             lab.api.edit("namespaces", "", namespace, |object| {
                 relabel(object, "ns", namespace, rng)
             })?;
-            Ok(format!("namespace {namespace} relabelled"))
+            Ok(format!("namespace {namespace} relabeled"))
         }
         8 => {
             let names: Vec<String> = lab.pods.keys().cloned().collect();
             let name = &names[rng.below(names.len())];
             let (namespace, pod) = name.split_once('/').unwrap_or_default();
             lab.api.edit("pods", namespace, pod, |object| relabel(object, "pod", pod, rng))?;
-            Ok(format!("pod {name} relabelled"))
+            Ok(format!("pod {name} relabeled"))
         }
         _ => recreate_pod(lab, rng),
     }
@@ -181,7 +181,7 @@ fn recreate_pod(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
     // The other nodes may not know the pod's address yet, but its own node knows its labels.
     lab.mark_running(namespace, pod, &new)?;
     oracle::assert_no_forbidden_traffic(lab, &name, None, &format!("{name} just attached"))?;
-    Ok(format!("{name} made again{}", if reused { " with its old address" } else { "" }))
+    Ok(format!("{name} recreated{}", if reused { " with its old address" } else { "" }))
 }
 
 /// Creates a pod with the same name as `old`, with the same address if possible. Also returns
@@ -244,12 +244,12 @@ fn run_truth_table(mut lab: PolicyLab, mut rng: SeededRng, case_count: Option<us
         open += tally.open;
     }
     println!(
-        "truth table: {case} cases, {cells} cells, {open} open and {} refused, all as the API \
-         says; {reused} addresses came back; {:.1} s",
+        "truth table: {case} cases, {cells} cells, {open} allowed and {} denied, all as \
+         specified; {reused} addresses reused; {:.1} s",
         cells - open,
         start.elapsed().as_secs_f64()
     );
-    assert!(open > 0 && open < cells, "cases that refuse nothing or everything prove nothing");
+    assert!(open > 0 && open < cells, "cases that deny nothing or everything prove nothing");
     Ok(())
 }
 
@@ -270,10 +270,10 @@ fn invalid_policies_fail_closed_and_get_an_event() -> Result {
             ],
         }),
     ))?;
-    let tally = oracle::check(&mut lab, "a policy with odd parts")?;
+    let tally = oracle::check(&mut lab, "a policy with invalid parts")?;
     println!("{} of {} cells are open", tally.open, tally.cells);
     let policy = lab.policy(1)?;
-    assert!(!policy.problems.is_empty(), "nothing is said of the odd parts");
+    assert!(!policy.problems.is_empty(), "the invalid parts are not reported");
     weft_tests::wait_until("an Event on the policy", Duration::from_secs(30), || {
         let events = lab.api.events()?;
         Ok(events.iter().any(|event| {
@@ -286,8 +286,8 @@ fn invalid_policies_fail_closed_and_get_an_event() -> Result {
         "odd",
         json!({ "podSelector": {}, "ingress": [{ "ports": [{ "port": 80 }] }] }),
     ))?;
-    oracle::check(&mut lab, "the policy is mended")?;
-    weft_tests::wait_until("the Event that it is resolved", Duration::from_secs(30), || {
+    oracle::check(&mut lab, "the policy is fixed")?;
+    weft_tests::wait_until("the Event that reports the fix", Duration::from_secs(30), || {
         let events = lab.api.events()?;
         Ok(events.iter().any(|event| {
             event.regarding == ("NetworkPolicy".to_owned(), "odd".to_owned())
@@ -389,11 +389,12 @@ fn every_field_and_every_pair() -> Result {
         open += tally.open;
     }
     println!(
-        "{done} of {} pairs, {cells} cells, {open} open and {} refused, all as the API says; {:.1} s",
+        "{done} of {} pairs, {cells} cells, {open} allowed and {} denied, all as specified; \
+         {:.1} s",
         cases.len(),
         cells - open,
         start.elapsed().as_secs_f64()
     );
-    assert!(open > 0 && open < cells, "cases that refuse nothing or everything prove nothing");
+    assert!(open > 0 && open < cells, "cases that deny nothing or everything prove nothing");
     Ok(())
 }

@@ -81,7 +81,8 @@ pub(crate) fn compare_with(
     let mut text = format!("{what}: {} of {cells} cells are wrong", wrong.len());
     for one in wrong.iter().take(MAX_REPORTED_CELLS) {
         let (protocol, port) = one.protocol_port;
-        let happened = if one.reached { "gets through, must not" } else { "must get through" };
+        let happened =
+            if one.reached { "allowed, but must be denied" } else { "denied, but must be allowed" };
         text.push_str(&format!(
             "\n{} ({}) to {} ({}) {port}/{}: {happened}\n{}",
             one.from,
@@ -143,7 +144,7 @@ pub(crate) fn assert_no_forbidden_traffic(
     if let Some(one) = wrong.first() {
         let (protocol, port) = one.protocol_port;
         bail!(
-            "{what}: {} to {} {port}/{}: gets through, must not\n{}",
+            "{what}: {} to {} {port}/{}: allowed, but must be denied\n{}",
             one.from,
             one.to,
             protocol_name(protocol),

@@ -129,7 +129,7 @@ fn a_cluster_policy_can_deny_access_to_the_pods_own_node() -> Result {
     }
     drop(server);
     oracle::check(&mut fixture.lab, "between pods")?;
-    wait_until("refused packets in the report", WAIT_TIMEOUT, || {
+    wait_until("denied packets in the report", WAIT_TIMEOUT, || {
         Ok(fixture.lab.policy(1)?.refused_out > 0)
     })?;
 
@@ -138,7 +138,7 @@ fn a_cluster_policy_can_deny_access_to_the_pods_own_node() -> Result {
     let closed = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
     fixture.lab.api.put(&objects::network_policy("x", "closed", closed))?;
     fixture.set_admin_egress(&[node_rule("Accept", Some(DNS_PORT)), node_rule("Pass", None)])?;
-    fixture.check("passed on", SSH_PORT, [true, false])?;
+    fixture.check("after a Pass rule", SSH_PORT, [true, false])?;
     fixture.lab.api.delete("clusternetworkpolicies", "", "guard")?;
     fixture.lab.converge()?;
     fixture.check("by NetworkPolicy alone", SSH_PORT, [true, false])
@@ -153,7 +153,7 @@ fn denial_of_the_pods_own_node_outlives_the_agent() -> Result {
     let mut open = fixture.pod.run(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT))??;
     fixture.set_admin_egress(&[node_rule("Deny", None)])?;
     open.set_read_timeout(Some(Duration::from_secs(1)))?;
-    wait_until("the end of an open connection", WAIT_TIMEOUT, || {
+    wait_until("the open connection to be reset", WAIT_TIMEOUT, || {
         use std::io::{ErrorKind, Read, Write};
         let sent = open.write_all(b"x");
         let result = sent.and_then(|()| open.read(&mut [0]).map(drop));
@@ -161,12 +161,12 @@ fn denial_of_the_pods_own_node_outlives_the_agent() -> Result {
         Ok(result.is_err_and(|error| gone.contains(&error.kind())))
     })?;
     fixture.lab.cluster.node_mut(1).kill9()?;
-    ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "open without an agent");
+    ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "allowed without an agent");
     fixture.lab.cluster.node_mut(1).start()?;
     while !fixture.lab.policy(1).is_ok_and(|policy| policy.enforced) {
-        ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "open while an agent starts");
+        ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "allowed while an agent starts");
     }
     fixture.lab.cluster.wait_ready()?;
-    ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "open after the agent's start");
+    ensure!(!can_connect(&fixture.pod, own, SSH_PORT)?, "allowed after the agent's start");
     Ok(())
 }

@@ -43,13 +43,13 @@ fn operators_see_who_is_isolated_and_why() -> Result {
     let mut lab = start_lab()?;
     let closed = json!({ "podSelector": { "matchLabels": { "pod": "a" } } });
     lab.api.put(&objects::network_policy("x", "closed", closed))?;
-    oracle::check(&mut lab, "one closed pod")?;
+    oracle::check(&mut lab, "one isolated pod")?;
 
     // `x/a` is on n1, but any node can explain the verdict.
     for node in [1, 2] {
         let (code, text) = run_agent_cli(&lab, node, &["policy", "explain", "y/a", "x/a", "80"])?;
         assert_eq!(code, 1, "{text}");
-        assert!(text.contains("refused") && text.contains("NetworkPolicy x/closed"), "{text}");
+        assert!(text.contains("denied") && text.contains("NetworkPolicy x/closed"), "{text}");
     }
     let ip = lab.pods["y/a"].address.to_string();
     let (code, text) =
@@ -74,11 +74,7 @@ fn operators_see_who_is_isolated_and_why() -> Result {
     }
 
     // Counters are read every two seconds.
-    wait_until(
-        "refused packets in the report",
-        WAIT_TIMEOUT,
-        || Ok(lab.policy(1)?.refused_in > 0),
-    )?;
+    wait_until("denied packets in the report", WAIT_TIMEOUT, || Ok(lab.policy(1)?.refused_in > 0))?;
     let (_, text) = run_agent_cli(&lab, 1, &["status", "policy"])?;
     println!("{text}");
     let line = text.lines().find(|line| line.contains("x/a")).context("no line for x/a")?;
@@ -102,7 +98,7 @@ fn operators_see_who_is_isolated_and_why() -> Result {
     // Revoke a permission. A condition must name it, and the current policies stay in force.
     lab.api.deny(Verb::Watch, "networkpolicies.networking.k8s.io");
     lab.api.close_watches();
-    wait_until("the condition that names the right", Duration::from_secs(60), || {
+    wait_until("the condition that names the permission", Duration::from_secs(60), || {
         let conditions = lab.cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|c| {
             c.reason == Reason::PolicyDenied
@@ -110,7 +106,7 @@ fn operators_see_who_is_isolated_and_why() -> Result {
                 && c.hint.contains("networkpolicies")
         }))
     })?;
-    oracle::compare(&mut lab, "without the right to watch policies")?;
+    oracle::compare(&mut lab, "without the permission to watch policies")?;
     Ok(())
 }
 
@@ -123,7 +119,7 @@ fn an_ip_block_that_contains_a_node_allows_its_traffic() -> Result {
     let block = json!({ "cidr": format!("{node}/32") });
     let spec = json!({ "podSelector": {}, "ingress": [{ "from": [{ "ipBlock": block }] }] });
     lab.api.put(&objects::network_policy("x", "node", spec))?;
-    oracle::check(&mut lab, "closed to all but a node")?;
+    oracle::check(&mut lab, "only one node allowed")?;
     let pod = lab.pods["x/a"].clone();
     assert_eq!(pod.node, 1);
     let listener = Netns::named(&pod.plan.netns).run(|| TcpListener::bind(("0.0.0.0", 8443)))??;
@@ -134,16 +130,16 @@ fn an_ip_block_that_contains_a_node_allows_its_traffic() -> Result {
         netns.run(|| TcpStream::connect_timeout(&to, timeout))?.context("refused")
     };
     let short_timeout = Duration::from_secs(1);
-    wait_until("the node reaches the pod", Duration::from_secs(30), || {
+    wait_until("the node to reach the pod", Duration::from_secs(30), || {
         dial(&lab, 2, short_timeout).map(|_| true)
     })?;
-    assert!(dial(&lab, 3, short_timeout).is_err(), "the other does not");
+    assert!(dial(&lab, 3, short_timeout).is_err(), "the other node must be denied");
 
     // Restart the agent without gossip. Allowed traffic stays allowed, and connections survive.
     let mut client = dial(&lab, 2, WAIT_TIMEOUT)?;
     let overlay = client.local_addr()?.ip().to_string();
     let cache_file = lab.cluster.node(1).spec().state_dir().join("overlay.json");
-    wait_until("its address on the disk", Duration::from_secs(30), || {
+    wait_until("the node's overlay address to be stored on disk", Duration::from_secs(30), || {
         Ok(std::fs::read_to_string(&cache_file)?.contains(&overlay))
     })?;
     for node in 1..=3 {
@@ -172,7 +168,7 @@ fn a_starting_pod_is_known_on_other_nodes() -> Result {
         json!({ "namespaceSelector": {}, "podSelector": { "matchLabels": { "friend": "yes" } } });
     let spec = json!({ "podSelector": {}, "ingress": [{ "from": [friends] }] });
     lab.api.put(&objects::network_policy("x", "friends", spec))?;
-    oracle::check(&mut lab, "closed to all but friends")?;
+    oracle::check(&mut lab, "only friends allowed")?;
     let server = lab.pods["x/a"].clone();
     let uid = lab.bind("y", "friend", 2, &[("friend", "yes")])?;
     let client = lab.attach("y", "friend", 2, &uid)?;
@@ -183,7 +179,9 @@ fn a_starting_pod_is_known_on_other_nodes() -> Result {
     // The first packet is denied, and makes the server's node ask the client's node which pod sent
     // it.
     let connect = || TcpStream::connect_timeout(&to, WAIT_TIMEOUT);
-    Netns::named(&client.plan.netns).run(connect)?.context("its node has not vouched for it")?;
+    Netns::named(&client.plan.netns)
+        .run(connect)?
+        .context("the client's node has not identified the pod")?;
     Ok(())
 }
 
@@ -212,7 +210,7 @@ fn a_crd_that_is_installed_later_is_detected() -> Result {
     let (code, text) = run_agent_cli(&lab, 1, &["policy", "explain", "x/a", "y/a", "80"])?;
     assert!(code == 1 && text.contains("ClusterNetworkPolicy nobody"), "{text}");
     for node in 1..=3 {
-        wait_until("the kind is followed", Duration::from_secs(30), || {
+        wait_until("the kind to be watched", Duration::from_secs(30), || {
             let sources = lab.policy(node)?.sources;
             Ok(sources.iter().any(|s| s.name == "ClusterNetworkPolicies" && s.objects == 1))
         })?;
@@ -279,7 +277,7 @@ fn unsupported_policy_kinds_are_reported() -> Result {
     }
     lab.cluster.node_mut(1).restart()?;
     let was_denied = |kind| lab.api.counts().of(Verb::List, kind).rejected > 0;
-    wait_until("the questions to be refused", CONDITION_TIMEOUT, || {
+    wait_until("the list requests to be rejected", CONDITION_TIMEOUT, || {
         Ok(kinds.iter().all(|kind| was_denied(kind)))
     })?;
     let mut reported = lab.cluster.node(1).status()?.conditions;

@@ -53,7 +53,7 @@ fn the_status_address_serves_only_what_status_ui_allows() -> Result {
     let mut page = Browser::start(&cluster.node(2).netns())?;
     page.open(&format!("http://{STATUS_ADDR}/ui"))?;
     page.click("[aria-label=Nodes] a", "n1")?;
-    page.wait_text("section", &["Pods", "not shown here (STATUS_UI=nodes)"])?;
+    page.wait_text("section", &["Pods", "not shown on this address (STATUS_UI=nodes)"])?;
     page.wait_text("[aria-label=Paths] tr", &["n1 n2"]).map(drop)
 }
 
@@ -83,7 +83,7 @@ fn agent_ui_proxies_only_ui_requests_and_exits_on_eof() -> Result {
         );
     }
     drop(ui.process.stdin.take());
-    wait_until("its end", WAIT_TIMEOUT, || {
+    wait_until("`agent ui` to exit", WAIT_TIMEOUT, || {
         Ok(ui.process.try_wait()?.is_some_and(|end| end.success()))
     })?;
     Ok(())

@@ -44,9 +44,8 @@ fn measure(what: &str, cluster: &Cluster, viewers: &[&(dyn Fn() -> Result + Sync
         cpu_ticks()?.into_iter().zip(before).map(|(now, before)| (now - before) as f64 / seconds);
     let used: Vec<f64> = used.collect();
     let most = used[1..].iter().copied().reduce(f64::max);
-    let others =
-        most.map(|most| format!(", at most {most:.2} % on the others")).unwrap_or_default();
-    println!("{what}: {:.2} % of a processor on n1{others}", used[0]);
+    let others = most.map(|most| format!(", at most {most:.2}% on the others")).unwrap_or_default();
+    println!("{what}: {:.2}% CPU on n1{others}", used[0]);
     Ok(())
 }
 
@@ -62,9 +61,9 @@ fn poll_map(ui: &UiProcess) -> Result {
 fn web_ui_cost_when_nodes_are_polled_in_turns() -> Result {
     let mut cluster = Cluster::builder().nodes(34).start()?;
     cluster.wait_one_ledger()?;
-    measure("34 nodes, nobody looks", &cluster, &[])?;
+    measure("34 nodes, no viewer", &cluster, &[])?;
     let ui = UiProcess::start(cluster.node(1))?;
-    measure("34 nodes, somebody looks on n1", &cluster, &[&|| poll_map(&ui)])?;
+    measure("34 nodes, one viewer on n1", &cluster, &[&|| poll_map(&ui)])?;
     let network: Network = ui.get("/v1/network")?.json()?;
     let reporting =
         network.nodes.iter().filter(|node| node.health.is_some() && !node.silent).count();
@@ -92,13 +91,13 @@ fn web_ui_cost() -> Result {
         Ok(())
     };
     let flows = || poll("/v1/flows?all=true");
-    measure("nobody looks", &cluster, &[])?;
+    measure("no viewer", &cluster, &[])?;
     let mut viewers: Vec<&(dyn Fn() -> Result + Sync)> = vec![&map; 10];
-    measure("ten look at the map on n1", &cluster, &viewers)?;
+    measure("ten viewers of the map on n1", &cluster, &viewers)?;
     viewers.extend([&flows as &(dyn Fn() -> Result + Sync); 10]);
-    measure("ten look at the flows of all nodes on n1", &cluster, &viewers)?;
-    measure("they have left", &cluster, &[])?;
-    measure("nobody looks again", &cluster, &[])
+    measure("ten viewers of all nodes' flows on n1", &cluster, &viewers)?;
+    measure("just after the viewers left", &cluster, &[])?;
+    measure("no viewer again", &cluster, &[])
 }
 
 #[test]
@@ -110,7 +109,7 @@ fn flow_rate_cost_with_fifty_thousand_connections() -> Result {
         std::thread::sleep(POLL_INTERVAL);
         Ok(())
     };
-    measure("nobody asks", &cluster, &[])?;
+    measure("no requests", &cluster, &[])?;
     // Measure several windows, because the agent reads conntrack only at intervals of many seconds.
-    (0..3).try_for_each(|_| measure("somebody asks every second", &cluster, &[&poll]))
+    (0..3).try_for_each(|_| measure("one request per second", &cluster, &[&poll]))
 }

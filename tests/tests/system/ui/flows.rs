@@ -38,7 +38,7 @@ fn flows_show_names_rates_and_the_rule_behind_a_denial() -> Result {
     let stream = query_database(&lab)?;
     try_denied_connection(&lab)?;
     let (denied, served) = ("test/curl > shop/db refused", "shop/web > shop/db as shop/postgres");
-    wait_until("both, each once", WAIT_TIMEOUT, || {
+    wait_until("both flows, each listed once", WAIT_TIMEOUT, || {
         let all = flow_summaries(&lab, 3, &["--all"])?;
         ensure!(all == [denied, served], "{all:?}");
         Ok(true)
@@ -68,7 +68,10 @@ fn flows_show_names_rates_and_the_rule_behind_a_denial() -> Result {
     lab.cluster.node_mut(3).kill9()?;
     let Flows { flows, notes, .. } = list_flows(lab.cluster.node(2), &["--all"])?;
     ensure!(flows.len() == 2 && notes.len() == 2, "{flows:?} {notes:?}");
-    ensure!(notes[0].starts_with("n3: ") && notes[1].starts_with("services have no"), "{notes:?}");
+    ensure!(
+        notes[0].starts_with("n3: ") && notes[1].starts_with("service names are unavailable"),
+        "{notes:?}"
+    );
     stream.stop().map(drop)
 }
 
@@ -243,9 +246,10 @@ pub(super) fn start_with_many_connections() -> Result<(Cluster, Vec<Pod>)> {
 fn fifty_thousand_connections_are_listed() -> Result {
     let (cluster, _pods) = start_with_many_connections()?;
     let (node, start) = (cluster.node(1), Instant::now());
-    let before = node.agent()?.rss_kib().context("no memory")?;
+    let before = node.agent()?.rss_kib().context("no memory statistics")?;
     let flows = list_flows(node, &["--limit", "2000"])?.flows;
-    let (elapsed, peak) = (start.elapsed(), node.agent()?.peak_kib().context("no memory")?);
+    let (elapsed, peak) =
+        (start.elapsed(), node.agent()?.peak_kib().context("no memory statistics")?);
     println!("50,000 connections: {elapsed:.2?}, {:.1} MiB more", (peak - before) as f64 / 1024.0);
     let udp: Vec<_> = flows.iter().filter(|flow| flow.protocol == "udp").collect();
     assert_eq!(udp.len(), 1000);

@@ -111,7 +111,7 @@ fn five_thousand_nodes_stay_readable() -> Result {
     let (mut page, _cluster) = open_synthetic_ui()?;
     let whole = page.eval(CANVAS_SNAPSHOT_JS)?;
     let first = page.eval("performance.getEntriesByName('drawn')[0].startTime")?;
-    println!("first picture after {:.0} ms", first.as_f64().context("nothing was drawn")?);
+    println!("first frame after {:.0} ms", first.as_f64().context("nothing was drawn")?);
     page.wait_text("[aria-label=Nodes] tbody tr:first-child", &["worker-500 ✕ silent"])?;
     page.wait_text("#summary", &["1 path not encrypted"])?;
     page.wait_text("[aria-label=Paths] tr", &["worker-100 worker-2560 ✕ failing not encrypted"])?;
@@ -122,7 +122,10 @@ fn five_thousand_nodes_stay_readable() -> Result {
     page.mouse("mousePressed", (500.0, 300.0))?;
     page.mouse("mouseMoved", (560.0, 320.0))?;
     page.mouse("mouseReleased", (560.0, 320.0))?;
-    ensure!(whole != zoomed && zoomed != page.eval(CANVAS_SNAPSHOT_JS)?, "the map zooms and moves");
+    ensure!(
+        whole != zoomed && zoomed != page.eval(CANVAS_SNAPSHOT_JS)?,
+        "the map must zoom and pan"
+    );
     let start = Instant::now();
     page.eval(&format!(
         "(async () => {{ for (let n = 0; n < {FRAME_COUNT}; n++) {{
@@ -131,7 +134,7 @@ fn five_thousand_nodes_stay_readable() -> Result {
         }} }})()"
     ))?;
     println!(
-        "it moves at {:.0} frames a second",
+        "the map pans at {:.0} frames per second",
         f64::from(FRAME_COUNT) / start.elapsed().as_secs_f64()
     );
     page.click_at((500.0, 300.0))?;
@@ -143,7 +146,7 @@ fn five_thousand_nodes_stay_readable() -> Result {
     page.click("nav a", "Conditions")?;
     page.wait_text("article", &["DataPath", "and 19 more"])?;
     page.click("nav a", "Addresses")?;
-    page.wait_text("main", &["Owners", "100 of 5,000"])?;
+    page.wait_text("main", &["Block owners", "100 of 5,000"])?;
     page.search("worker-4999")?;
     page.wait_text("[aria-label=Owners] tr", &["worker-4999", "10.41.195.128/25"]).map(drop)
 }

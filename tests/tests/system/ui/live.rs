@@ -26,7 +26,7 @@ fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
     let mut page = ui.browser()?;
     page.wait_text("#summary", &["4 nodes", "seen from n3"])?;
     page.click("nav a", "Matrix")?;
-    page.wait_text(N1_TO_N2_CELL, &["OK", " ms, 0 % lost"])?;
+    page.wait_text(N1_TO_N2_CELL, &["OK", " ms, 0% loss"])?;
 
     drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
     let seen = wait_until("the cell to change", WAIT_TIMEOUT, || {
@@ -42,7 +42,7 @@ fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
     cluster.node_mut(4).kill9()?;
     println!("a node dies: {:.1?}", page.wait_text("[aria-label=Nodes] tr", &["n4 ✕ silent"])?);
     page.click("nav a", "Conditions")?;
-    page.wait_text("article:first-of-type", &["AgentSilent", "n4", "To do:"])?;
+    page.wait_text("article:first-of-type", &["AgentSilent", "n4", "What to do:"])?;
     page.click("summary", "What it means")?;
     page.wait_text("details[open] pre", &["agent"])?;
     // The explanation stays open while the page updates.
@@ -54,9 +54,9 @@ fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
 
     // The page reports when it gets no updates, and recovers by itself.
     cluster.node_mut(3).kill9()?;
-    page.wait_text("#trouble", &["No news", "does not answer"])?;
+    page.wait_text("#trouble", &["Update failed", "does not answer"])?;
     cluster.node_mut(3).start()?;
-    wait_until("news", WAIT_TIMEOUT, || Ok(page.texts("#trouble")? == [""])).map(drop)
+    wait_until("updates to resume", WAIT_TIMEOUT, || Ok(page.texts("#trouble")? == [""])).map(drop)
 }
 
 #[test]
@@ -71,14 +71,14 @@ fn shows_a_policy_denial() -> Result {
         &["shop/web", "shop/db", "5432/tcp", "shop/postgres", "1 open", "kB/s"],
     )?;
     try_denied_connection(&lab)?;
-    let denial = ["test/curl", "shop/db", "refused", "NetworkPolicy shop/only-web"];
-    println!("a policy refuses: {:.1?}", page.wait_text(FLOW_ROWS, &denial)?);
+    let denial = ["test/curl", "shop/db", "denied", "NetworkPolicy shop/only-web"];
+    println!("a policy denies: {:.1?}", page.wait_text(FLOW_ROWS, &denial)?);
 
     page.click("[aria-label=Flows] a", "n2")?;
-    page.wait_text("[aria-label=Pods] tr", &["shop/db", "isolated", "refused", "shop/only-web"])?;
+    page.wait_text("[aria-label=Pods] tr", &["shop/db", "isolated", "denied", "shop/only-web"])?;
     page.wait_text(FLOW_ROWS, &denial)?;
     page.click("nav a", "Flows")?;
-    page.wait_text("h2", &["Who talks to whom"])?;
+    page.wait_text("h2", &["Cluster flows"])?;
     page.search("shop/we")?;
     wait_until("only the flow of that pod", WAIT_TIMEOUT, || {
         let rows = page.texts("[aria-label=Flows] tbody tr")?;
@@ -114,7 +114,7 @@ fn shows_a_full_range_on_a_phone_screen_with_keyboard_navigation() -> Result {
 
     for view in ["conditions", "matrix", "addresses", "flows", "node/n2", "map"] {
         page.open(&format!("{}#{view}", ui.url))?;
-        wait_until(view, WAIT_TIMEOUT, || Ok(!page.texts("#view")?[0].contains("Asking…")))?;
+        wait_until(view, WAIT_TIMEOUT, || Ok(!page.texts("#view")?[0].contains("Loading…")))?;
         let width = page.eval("document.documentElement.scrollWidth")?;
         ensure!(width.as_u64() <= Some(360), "{view} is {width} pixels wide");
     }
@@ -137,7 +137,7 @@ fn a_node_that_waits_for_a_takeover_shows_its_conditions() -> Result {
     (1..=2).try_for_each(|number| cluster.node_mut(number).start())?;
     cluster.node_mut(1).wait_ready(WAIT_TIMEOUT)?;
     let ui = UiProcess::start(cluster.node(1))?;
-    wait_until("what n2 says of itself", WAIT_TIMEOUT, || {
+    wait_until("n2's own conditions", WAIT_TIMEOUT, || {
         let own: Vec<_> =
             cluster.node(2).status()?.conditions.into_iter().map(|it| it.reason).collect();
         let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;
@@ -147,6 +147,9 @@ fn a_node_that_waits_for_a_takeover_shows_its_conditions() -> Result {
         Ok(true)
     })?;
     let notes = ui.get("/v1/flows?all=true")?.json::<Flows>()?.notes;
-    ensure!(notes.iter().any(|note| note.starts_with("n2: its agent is")), "{notes:?}");
+    ensure!(
+        notes.iter().any(|note| note.starts_with("n2: its agent runs an older version")),
+        "{notes:?}"
+    );
     Ok(())
 }

@@ -26,7 +26,7 @@ fn the_domain_is_left_out_and_the_matrix_fits() -> Result {
     let mut page = ui.browser()?;
     page.wait_text("#summary", &["Cluster ", " · 5 nodes", "seen from k8s-worker-01"])?;
     page.click("nav a", "Matrix")?;
-    page.wait_text(".matrix", &["k8s-worker-05", " ms, 0 % lost"])?;
+    page.wait_text(".matrix", &["k8s-worker-05", " ms, 0% loss"])?;
     ensure!(!page.texts(".matrix")?[0].contains("fra1"));
     ensure!(!overflows(&mut page, ".scroll")?, "the matrix does not fit a desktop");
     page.set_screen(390, 700, "light")?;
@@ -52,7 +52,7 @@ fn a_denial_is_visible_on_a_phone() -> Result {
     page.set_screen(360, 700, "light")?;
     page.click("nav a", "Flows")?;
     super::try_denied_connection(&lab)?;
-    page.wait_text("[aria-label=Flows] tr", &["test/curl", "refused", "shop/only-web"])?;
+    page.wait_text("[aria-label=Flows] tr", &["test/curl", "denied", "shop/only-web"])?;
     ensure!(!overflows(&mut page, "[aria-label=Flows]")?, "the flows do not fit");
     Ok(())
 }

@@ -39,7 +39,7 @@ impl UiProcess {
             netns.run(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())??;
         let mut ui = Self { process, netns, url: String::new() };
         let mut lines = BufReader::new(ui.process.stdout.take().context("no pipe")?).lines();
-        ui.url = lines.next().context("`agent ui` has printed no address")??;
+        ui.url = lines.next().context("`agent ui` printed no URL")??;
         Ok(ui)
     }
 
@@ -124,6 +124,6 @@ fn try_denied_connection(lab: &PolicyLab) -> Result {
     let timeout = std::time::Duration::from_millis(100);
     let attempt =
         netns_of(lab, "test/curl").run(|| std::net::TcpStream::connect_timeout(&to, timeout))?;
-    anyhow::ensure!(attempt.is_err(), "it was let in");
+    anyhow::ensure!(attempt.is_err(), "the connection was allowed");
     Ok(())
 }

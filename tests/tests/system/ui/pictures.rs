@@ -21,7 +21,7 @@ fn generate_screenshots() -> Result {
     let relay = wait_detour(&lab.cluster, 1, 3)?;
     let dead = if relay == 5 { 6 } else { 5 };
     lab.cluster.node_mut(dead).kill9()?;
-    page.wait_text("[aria-label=Paths] tr", &["n1 n3 ↷", " 0 % lost"])?;
+    page.wait_text("[aria-label=Paths] tr", &["n1 n3 ↷", " 0% loss"])?;
     page.wait_text("#summary", &["1 silent"])?;
     save_screenshot(&mut page, "map")?;
     page.set_screen(380, 760, "dark")?;
@@ -33,8 +33,8 @@ fn generate_screenshots() -> Result {
     try_denied_connection(&lab)?;
     page.set_screen(1100, 760, "light")?;
     page.open(&format!("{}#node/n2", ui.url))?;
-    page.wait_text("[aria-label=Pods]", &["refused"])?;
-    page.wait_text("[aria-label=Flows]", &["refused", "shop/web"])?;
+    page.wait_text("[aria-label=Pods]", &["denied"])?;
+    page.wait_text("[aria-label=Flows]", &["denied", "shop/web"])?;
     save_screenshot(&mut page, "node")?;
     stream.stop()?;
     save_screenshot(&mut large::open_synthetic_ui()?.0, "large")

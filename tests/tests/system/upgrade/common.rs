@@ -102,7 +102,7 @@ impl UpgradeLab {
             assert_no_errors(node).with_context(|| when.to_owned())?;
         }
         let expected = self.pods.len() - 1;
-        wait_until("everybody alive for everybody", Duration::from_secs(30), || {
+        wait_until("every node to see all members as alive", Duration::from_secs(30), || {
             for node in self.nodes() {
                 let members = node.status()?.mesh.members;
                 let alive = members.iter().filter(|m| m.state == "alive").count();
@@ -236,8 +236,8 @@ impl Traffic {
         let (pings, pings_lost) = tallies(self.pings.into_iter().map(Pinger::stop).collect())?;
         let (udp, udp_lost) = tallies(self.flows.into_iter().map(Datagrams::stop).collect())?;
         let text = format!(
-            "{flows} flows: {pings} echo requests, {pings_lost} lost; {udp} UDP datagrams there \
-             and back, {udp_lost} lost; {words} words echoed by TCP"
+            "{flows} flows: {pings} echo requests, {pings_lost} lost; {udp} UDP round trips, \
+             {udp_lost} lost; {words} words echoed by TCP"
         );
         ensure!(pings > 0 && udp > 0 && words > 0, "no traffic: {text}");
         ensure!(pings_lost + udp_lost == 0, "{text}");

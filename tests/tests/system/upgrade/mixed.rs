@@ -94,19 +94,19 @@ fn evict_and_rejoin(lab: &mut UpgradeLab, number: usize, by: usize, with: &Path)
     node.use_binaries(with);
     node.restart()?;
     let first = lab.pods[number - 1].first().context("a pod")?.address();
-    wait_until("the blocks claimed back", Duration::from_secs(30), || {
+    wait_until("the node to reclaim its blocks", Duration::from_secs(30), || {
         let blocks = lab.cluster.node(number).status()?.ipam.blocks;
         Ok(blocks.iter().any(|block| block.contains(&first)))
     })?;
     ensure!(
         NodeSnapshot::of(lab.cluster.node(number))?.leases == before.leases,
-        "{name} keeps its pods"
+        "{name} must keep its pods"
     );
     Ok(())
 }
 
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn a_mixed_mesh_works_with_a_leader_of_either_version() -> Result {
     let versions = Versions::find()?;
     let mut range = "10.32.0.0/23";
@@ -164,7 +164,7 @@ fn a_mixed_mesh_works_with_a_leader_of_either_version() -> Result {
             }
             Ok(true)
         })?;
-        lab.verify(&format!("{what}, in the end"))?;
+        lab.verify(&format!("{what}, at the end"))?;
     }
     let ends: Vec<_> = lab.pods.iter().filter_map(|pods| pods.last().cloned()).collect();
     lab.cluster.assert_reachable(&ends).map(drop)
@@ -172,7 +172,7 @@ fn a_mixed_mesh_works_with_a_leader_of_either_version() -> Result {
 
 /// When no block is free, nodes transfer addresses that they own to each other.
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn addresses_are_handed_over_between_versions() -> Result {
     let versions = Versions::find()?;
     for requester in [1, 2] {
@@ -189,7 +189,8 @@ fn addresses_are_handed_over_between_versions() -> Result {
         let pods: usize = lab.pods.iter().map(Vec::len).sum();
         ensure!(
             pods == 12,
-            "n{requester} could use all addresses but for {pods} pods: {rejection}"
+            "n{requester} should be able to use all addresses, but there are {pods} pods: \
+             {rejection}"
         );
         lab.verify("full")?;
         println!("n{requester} got all that the other version's node could give: {pods} pods");
@@ -200,7 +201,7 @@ fn addresses_are_handed_over_between_versions() -> Result {
 /// After a downgrade, the previous version must either work or exit with an error that names the
 /// file format.
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn downgrading_one_node_works_or_fails_cleanly() -> Result {
     let Versions { old, new } = Versions::find()?;
     let cluster = Cluster::builder().range("10.32.0.0/23").binaries(&new).start()?;
@@ -225,22 +226,34 @@ fn downgrading_one_node_works_or_fails_cleanly() -> Result {
     node.start()?;
     match node.wait_ready(weft_tests::cluster::READY_TIMEOUT) {
         Ok(elapsed) => {
-            println!("the version before goes on with the same files, ready after {elapsed:?}");
+            println!("the previous version runs with the same files, ready after {elapsed:?}");
             NodeSnapshot::of(lab.cluster.node(2))?.assert_preserves(&snapshot)?;
             lab.add_pod(2)?;
             lab.remove_pod(2)?;
-            lab.verify("after the step back")?;
+            lab.verify("after the downgrade")?;
         }
         Err(error) => {
             let code = node.wait_exit(Duration::ZERO).context(error)?;
-            ensure!(code.is_some_and(|code| code != 0), "it refuses by its exit: {code:?}");
+            ensure!(
+                code.is_some_and(|code| code != 0),
+                "the agent must exit with an error: {code:?}"
+            );
             let log = node.log();
-            ensure!(log.contains("form") && log.contains("weft"), "and says why: {log}");
-            ensure!(read_files(&state)? == files, "a refusal changes nothing on disk");
-            println!("the version before refuses: {}", log.lines().last().unwrap_or_default());
+            ensure!(
+                log.contains("form") && log.contains("weft"),
+                "the log must give the reason: {log}"
+            );
+            ensure!(
+                read_files(&state)? == files,
+                "a rejected downgrade must change nothing on disk"
+            );
+            println!(
+                "the previous version does not start: {}",
+                log.lines().last().unwrap_or_default()
+            );
         }
     }
-    println!("the step back: {}", traffic.stop()?);
+    println!("the downgrade: {}", traffic.stop()?);
     let traffic = Traffic::start(&lab.pods.concat())?;
     if lab.cluster.node_mut(2).is_running() {
         lab.replace_agent(2, &new)?;
@@ -250,7 +263,7 @@ fn downgrading_one_node_works_or_fails_cleanly() -> Result {
         NodeSnapshot::of(lab.cluster.node(2))?.assert_preserves(&snapshot)?;
     }
     lab.add_pod(2)?;
-    lab.verify("forward again")?;
+    lab.verify("after upgrading again")?;
     println!("{}", traffic.stop()?);
     Ok(())
 }

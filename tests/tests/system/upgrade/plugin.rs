@@ -24,7 +24,7 @@ fn call(shim: &Shim, verb: &str, pod: &PodPlan, conf: Value) -> Result<CniOutput
 }
 
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn plugin_and_agent_of_different_versions() -> Result {
     let Versions { old, new } = Versions::find()?;
     for (what, agent, shim, own) in
@@ -37,9 +37,15 @@ fn plugin_and_agent_of_different_versions() -> Result {
         let node = cluster.node(1);
         let other = node.shim();
         let second = node.add_pod()?;
-        ensure!(first.address() != second.address(), "{what}: two addresses");
+        ensure!(
+            first.address() != second.address(),
+            "{what}: the pods must have different addresses"
+        );
         let repeated = Pod::attach(other.clone(), second.plan.clone())?;
-        ensure!(repeated.address() == second.address(), "{what}: ADD again is the same ADD");
+        ensure!(
+            repeated.address() == second.address(),
+            "{what}: a repeated ADD must return the same address"
+        );
         first.wait_ping(second.address(), WAIT_TIMEOUT)?;
         audit::wait_exactly(node, &[&first, &second])?;
         for pod in [&first, &second] {
@@ -74,7 +80,7 @@ fn plugin_and_agent_of_different_versions() -> Result {
         let node = cluster.node(1);
         call(&other, "DEL", &third.plan, other.conf("1.0.0"))?.ok(what)?;
         third.netns().delete()?;
-        ensure!(node.veths()?.is_empty(), "{what}: the plugin removes it itself");
+        ensure!(node.veths()?.is_empty(), "{what}: the plugin must remove the veth itself");
         // STATUS tolerates a missing agent while the ready file shows that the node has served pods
         // since it booted.
         let _ = std::fs::remove_file(node.spec().run_dir().join(READY_FILE));

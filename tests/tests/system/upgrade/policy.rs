@@ -27,7 +27,7 @@ fn replace_agent(lab: &mut PolicyLab, number: usize, with: &std::path::Path) -> 
     node.start()?;
     let mut matrices = 1;
     while !lab.cluster.node(number).agent()?.readiness().is_ok_and(|now| now.ready) {
-        oracle::compare(lab, "while it starts")?;
+        oracle::compare(lab, "while the agent starts")?;
         matrices += 1;
     }
     lab.cluster.wait_ready()?;
@@ -36,17 +36,20 @@ fn replace_agent(lab: &mut PolicyLab, number: usize, with: &std::path::Path) -> 
 }
 
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn policy_is_enforced_across_upgrades_and_downgrades() -> Result {
     let Versions { old, new } = Versions::find()?;
     let mut lab = PolicyLab::start(|b| b.binaries(&old).range("10.32.1.0/25"))?;
     lab.add_nine_pods()?;
     apply_policies(&lab)?;
     let tally = oracle::check(&mut lab, "before")?;
-    ensure!(tally.open > 0 && tally.open < tally.cells, "something is forbidden: {tally:?}");
+    ensure!(
+        tally.open > 0 && tally.open < tally.cells,
+        "the policies must allow some cells and deny others: {tally:?}"
+    );
 
     let mut matrices = replace_agent(&mut lab, 1, &new)?;
-    oracle::check(&mut lab, "one is new")?;
+    oracle::check(&mut lab, "one node upgraded")?;
     // Both versions must also apply a change in the same way.
     lab.api.put(&objects::network_policy(
         "y",
@@ -56,25 +59,23 @@ fn policy_is_enforced_across_upgrades_and_downgrades() -> Result {
     oracle::check(&mut lab, "a policy for both versions")?;
     lab.add("y", "late", 1, &[("pod", "b")])?;
     lab.add("y", "later", 2, &[("pod", "b")])?;
-    oracle::check(&mut lab, "pods at both versions")?;
+    oracle::check(&mut lab, "new pods on both versions")?;
 
     lab.api.stop()?;
     matrices += replace_agent(&mut lab, 2, &new)?;
     lab.api.resume()?;
     matrices += replace_agent(&mut lab, 3, &new)?;
-    oracle::check(&mut lab, "all are new")?;
+    oracle::check(&mut lab, "all nodes upgraded")?;
 
     // The old version must cope with the policy cache that the new version writes.
     let file = lab.cluster.node(1).spec().state_dir().join("policy.json");
-    wait_until(
-        "a file of what is known",
-        std::time::Duration::from_secs(30),
-        || Ok(file.exists()),
-    )?;
+    wait_until("the policy cache to be written", std::time::Duration::from_secs(30), || {
+        Ok(file.exists())
+    })?;
     matrices += replace_agent(&mut lab, 1, &old)?;
-    oracle::check(&mut lab, "one is old again")?;
+    oracle::check(&mut lab, "one node downgraded")?;
     matrices += replace_agent(&mut lab, 1, &new)?;
-    oracle::check(&mut lab, "and new")?;
+    oracle::check(&mut lab, "upgraded again")?;
     println!("{matrices} matrices of {} cells while agents changed", tally.cells);
     Ok(())
 }

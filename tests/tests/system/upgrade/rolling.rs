@@ -29,7 +29,10 @@ fn rolling_upgrade(from: &Path, to: &Path, order: impl Fn(usize) -> [usize; 3]) 
         lab.verify(&format!("after n{number}"))?;
     }
     let now = total_owned_addresses(&lab)?;
-    ensure!(now > owned, "blocks were granted on the way: {owned} addresses, then {now}");
+    ensure!(
+        now > owned,
+        "blocks must be granted during the upgrade: {owned} addresses, then {now}"
+    );
     println!("{}", traffic.stop()?);
     lab.cluster.assert_reachable(&lab.pods.concat()).map(drop)
 }
@@ -51,14 +54,14 @@ fn leader_last(leader: usize) -> [usize; 3] {
 }
 
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn upgrade_leader_first() -> Result {
     let Versions { old, new } = Versions::find()?;
     rolling_upgrade(&old, &new, leader_first)
 }
 
 #[test]
-#[ignore = "needs programs of an earlier version: make test-upgrade"]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
 fn upgrade_leader_last() -> Result {
     let Versions { old, new } = Versions::find()?;
     rolling_upgrade(&old, &new, leader_last)

@@ -134,24 +134,26 @@ impl Test {
             let alone = self.participants().count() == 1 && self.nodes.len() > 2;
             let (more, hint) = match why {
                 StepError::NoResponse if reached.contains(&true) => (
-                    ", but its kernel does, through the tunnel: its pods may be well",
+                    ", but its kernel does, through the tunnel: its pods may be healthy",
                     format!(
-                        "check that the agent runs there, and that UDP {mesh_port} is open to it"
+                        "check that the agent is running on that node, and that UDP {mesh_port} \
+                         is open to it"
                     ),
                 ),
                 StepError::NoResponse if !reached.is_empty() && alone => (
-                    ", nor does its kernel: this node reaches no other, and may be the one that is cut off",
+                    ", nor does its kernel: this node cannot reach any other node, so it may be \
+                     the one that is isolated",
                     "run `agent status` here, and `agent test` on another node".to_owned(),
                 ),
                 StepError::NoResponse if !reached.is_empty() => (
-                    ", nor does its kernel: the node is off, or cut off",
-                    "check its power, its link and its address; then `agent status` there"
+                    ", nor does its kernel: the node is down or unreachable",
+                    "check its power, link and IP address, then run `agent status` on it"
                         .to_owned(),
                 ),
                 StepError::Unsupported => {
                     ("", "`agent status --all` shows versions and states".to_owned())
                 }
-                StepError::NoResponse => ("", "run `agent status` there".to_owned()),
+                StepError::NoResponse => ("", "run `agent status` on that node".to_owned()),
                 // The rejection message already says what to do.
                 StepError::Rejected(_) => ("", String::new()),
             };
@@ -180,8 +182,10 @@ impl Test {
             if !participant.unresponsive_pods.is_empty() {
                 let tried = join_first(participant.unresponsive_pods.iter(), MAX_LISTED_NAMES);
                 let message = format!("pods on {name} do not answer their own node: {tried}");
-                let hint =
-                    format!("run `agent status` on {name}; a firewall there must let weft* pass");
+                let hint = format!(
+                    "run `agent status` on {name}; the firewall on that node must allow \
+                         traffic on weft* interfaces"
+                );
                 checks.push(Check::failed("pods", message, hint));
             }
             tested += usize::from(!participant.pod.is_empty());
@@ -195,10 +199,12 @@ impl Test {
                 let from: Vec<&str> = lost.iter().map(|(from, _)| from.name.as_str()).collect();
                 let from = self.format_nodes(&from);
                 let message = format!(
-                    "pod {pod} on {name} is not reached from {from}, though {name} is: {outcome}"
+                    "pod {pod} on {name} is not reachable from {from}, although {name} itself \
+                     is: {outcome}"
                 );
                 let hint = format!(
-                    "{name} does not forward to its pods, or {} has no route there: run `agent status` on both, and look for a firewall's FORWARD rules on {name}",
+                    "{name} does not forward to its pods, or {} has no route to them: run `agent \
+                     status` on both nodes, and check the firewall's FORWARD rules on {name}",
                     first.name
                 );
                 checks.push(Check::failed("pods", message, hint));
@@ -208,11 +214,12 @@ impl Test {
             let (mark, message) = match tested {
                 0 => (
                     CheckResult::Skipped,
-                    "no node has a pod that network policy leaves open".to_owned(),
+                    "no node has a pod whose ingress is unrestricted by network policy".to_owned(),
                 ),
-                _ if hidden => {
-                    (CheckResult::Skipped, "reached, but not over the paths that fail".to_owned())
-                }
+                _ if hidden => (
+                    CheckResult::Skipped,
+                    "reachable, except over the paths that failed".to_owned(),
+                ),
                 _ => (
                     CheckResult::Ok,
                     format!("every node reaches a pod on each of {}", pluralize(tested, "node")),
@@ -227,10 +234,11 @@ impl Test {
     fn check_servers(&self) -> Vec<Check> {
         const KUBE_PROXY_HINT: &str =
             "check kube-proxy on these nodes: `kubectl -n kube-system get pod -o wide`";
-        const DNS_HINT: &str = "`kubectl -n kube-system get pod -l k8s-app=kube-dns -o wide` shows the \
-                           servers; --name asks for another name";
-        const EXTERNAL_HINT: &str = "try it on such a node itself: if that works, look at masquerading and \
-                               firewalls there; for a service, at kube-proxy and its endpoints";
+        const DNS_HINT: &str = "`kubectl -n kube-system get pod -l k8s-app=kube-dns -o wide` shows the DNS servers; \
+             use --name to query a different name";
+        const EXTERNAL_HINT: &str = "try connecting from the host of an affected node: if that works, check masquerading \
+             and firewalls on that node; for a service, check kube-proxy and the service's \
+             endpoints";
         let skipped = |check, why: &str| Check::new(check, CheckResult::Skipped, why.to_owned());
         let mut checks = vec![match self.service() {
             Some(at) => {
@@ -242,18 +250,18 @@ impl Test {
                     KUBE_PROXY_HINT,
                 )
             }
-            None => skipped("services", "none is known; name one with --to ADDRESS:PORT"),
+            None => skipped("services", "no service is known; specify one with --to ADDRESS:PORT"),
         }];
         for (at, server) in self.plan.dns.iter().enumerate() {
             let tries =
                 self.participants().filter_map(|(node, _)| Some((node, node.sent.dns.get(at)?)));
-            let what = format!("{server} (asked for {})", self.plan.name);
+            let what = format!("{server} (query for {})", self.plan.name);
             checks.push(self.check_server("dns", &what, &tries.collect::<Vec<_>>(), DNS_HINT));
         }
         if self.plan.dns.is_empty() {
             checks.push(skipped(
                 "dns",
-                "name the server with --dns ADDRESS, as `kubectl weft test` does",
+                "specify the server with --dns ADDRESS, as `kubectl weft test` does",
             ));
         }
         for (name, at) in &self.targets {
@@ -267,7 +275,7 @@ impl Test {
             ));
         }
         if self.targets.is_empty() {
-            checks.push(skipped("outside", "name a server with --to HOST:PORT"));
+            checks.push(skipped("outside", "specify a server with --to HOST:PORT"));
         }
         checks
     }

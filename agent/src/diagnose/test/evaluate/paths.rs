@@ -131,12 +131,13 @@ pub(super) fn check_paths(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Check> 
     if !blocked.is_empty() {
         let mut message = format!("no packet arrives on {}", format_paths(&blocked));
         if let Some((from, error)) = blocked.iter().find_map(|it| Some((it.from, it.error?))) {
-            message.push_str(&format!("; the kernel of {from} does not send them: {error}"));
+            message.push_str(&format!("; the kernel of {from} fails to send them: {error}"));
         }
         let ports: BTreeSet<u16> = test.participants().map(|(_, it)| it.vxlan_port).collect_tree();
         let hint = match ports.first() {
             Some(port) if ports.len() == 1 => format!(
-                "open UDP {port} (with ENCRYPTION: its port) in this direction; a firewall on the nodes must also let weft* pass"
+                "open UDP {port} (or the encryption port, if ENCRYPTION is set) in this \
+                 direction; the firewall on the nodes must also allow traffic on weft* interfaces"
             ),
             _ => format!(
                 "set the same VXLAN_PORT on all nodes, not {}",
@@ -146,13 +147,15 @@ pub(super) fn check_paths(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Check> 
         checks.push(Check::failed("small", message, hint));
     }
     if let Some(worst) = lossy.iter().map(figure).max() {
-        let message = format!("packets are lost, up to {worst} %, on {}", format_paths(&lossy));
-        let hint = "`ip -s link` on these nodes shows whether a device drops them; else it is the network between, for example one dead link of a bond or ECMP group";
+        let message = format!("packet loss of up to {worst}% on {}", format_paths(&lossy));
+        let hint = "run `ip -s link` on these nodes to see whether an interface drops packets; \
+             otherwise the loss is in the underlay, for example on a dead link of a bond or ECMP \
+             group";
         checks.push(Check::failed("small", message, hint.to_owned()));
     }
     if checks.is_empty() {
         let max_rtt = format_millis(paths().filter_map(|path| path.rtt_us).max().unwrap_or(0));
-        let message = format!("packets arrive on {all}; the longest round trip is {max_rtt}");
+        let message = format!("packets arrive on {all}; the highest RTT is {max_rtt}");
         checks.push(Check::new("small", CheckResult::Ok, message));
     }
 
@@ -164,15 +167,16 @@ pub(super) fn check_paths(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Check> 
         );
         let hint = match mtu_limited.iter().map(figure).filter(|size| *size > 0).min() {
             Some(fits) => format!(
-                "{fits} bytes arrive: correct the MTU between the nodes, or set MTU={fits} on all"
+                "packets of {fits} bytes arrive: fix the MTU between the nodes, or set \
+                 MTU={fits} on all nodes"
             ),
-            None => "correct the MTU between the nodes, or set a smaller MTU on all".to_owned(),
+            None => "fix the MTU between the nodes, or set a smaller MTU on all nodes".to_owned(),
         };
         Check::failed("large", message, hint)
     } else if faults.is_empty() {
         Check::new("large", CheckResult::Ok, format!("packets of {size} bytes arrive on {all}"))
     } else {
-        Check::new("large", CheckResult::Skipped, "they fare as small ones do".to_owned())
+        Check::new("large", CheckResult::Skipped, "same result as for small packets".to_owned())
     });
     checks
 }

@@ -41,7 +41,7 @@ fn failures(test: &Test) -> Vec<String> {
 fn probe_loss_is_classified() {
     let arrived = |small, large, largest| classify_loss(FULL, ProbeCount { small, large, largest });
     assert_eq!(arrived(25, 25, 1450), None);
-    assert_eq!(arrived(25, 24, 1450), None, "one probe is no fault");
+    assert_eq!(arrived(25, 24, 1450), None, "a single lost probe is ignored");
     assert_eq!(arrived(0, 0, 0), Some(Fault::Blocked));
     assert_eq!(arrived(24, 0, 1350), Some(Fault::MtuTooSmall(1350)));
     assert_eq!(arrived(18, 17, 1450), Some(Fault::Lossy(30)));
@@ -78,5 +78,5 @@ fn a_node_that_drops_out_is_not_reported_as_a_path_failure() {
     let mut test = build_test(3, |_, _| FULL);
     test.nodes[2].participant = Err(StepError::Unsupported);
     test.nodes[2].arrivals.clear();
-    assert_eq!(failures(&test), ["n3: its agent is of an older version, or not up yet"]);
+    assert_eq!(failures(&test), ["n3: its agent runs an older version, or is not ready yet"]);
 }

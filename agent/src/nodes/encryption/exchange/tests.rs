@@ -205,7 +205,7 @@ async fn nothing_is_sent_if_no_node_encrypts() {
     until(Duration::from_secs(1), || one.key_of(b) == Some(([2; 32], PORT))).await;
     assert!(updates.has_changed().unwrap());
     until(Duration::from_secs(10), || lock(&two.store).get(a).is_some()).await;
-    assert_eq!(two.key_of(a), None, "it says that it has none");
+    assert_eq!(two.key_of(a), None, "it announced that it has no key");
     // Requests to the third node went unanswered. Once it starts, its statement arrives.
     assert!(lock(&cluster.sent)[&third] > 0);
     cluster.start(&identities[2], |_| true).announce(Some([3; 32]), PORT);

@@ -253,7 +253,7 @@ impl Db {
                 Ok(Some(SeatAssignment { raft_id, bootstrap_id: founding }))
             }
             (None, None) => Ok(None),
-            _ => Err(self.damaged("a seat without its founding")),
+            _ => Err(self.damaged("a seat is stored without its bootstrap ID")),
         }
     }
 
@@ -271,7 +271,7 @@ impl Db {
 
     /// Releases the seat. Only allowed if it [is unused](Self::is_unused).
     pub(crate) fn release_seat(&self) -> Result<(), StoreError> {
-        self.write("give up a seat", |txn| {
+        self.write("release a seat", |txn| {
             let mut meta = txn.open_table(META)?;
             meta.remove(RAFT_ID)?;
             meta.remove(FOUNDING)?;
@@ -288,7 +288,7 @@ impl Db {
             None => None,
             Some((meta, data)) => Some((self.encode(SNAPSHOT_META, meta)?, data)),
         };
-        self.write("found again", |txn| {
+        self.write("reset after recovery", |txn| {
             txn.open_table(LOG)?.retain(|_, _| false)?;
             txn.open_table(SEATS)?.retain(|_, _| false)?;
             let mut meta = txn.open_table(META)?;

@@ -124,7 +124,7 @@ fn corrupt_file_is_reported_and_left_unchanged() {
         match Db::open(&dir, ME) {
             Err(e @ StoreError::Damaged { .. }) => {
                 assert!(e.to_string().contains("nothing was changed"), "{e}");
-                assert!(e.to_string().contains("Do not put back an older copy"), "{e}");
+                assert!(e.to_string().contains("Do not restore an older copy"), "{e}");
             }
             Err(e) => panic!("{} bytes: {e}", bytes.len()),
             Ok(_) => panic!("{} bytes were accepted", bytes.len()),
@@ -217,7 +217,7 @@ fn corrupt_byte_never_rolls_the_store_back() {
             Err(e) => panic!("byte {at}: {e}"),
         }
     }
-    println!("{same} unharmed, {rejected} refused");
+    println!("{same} unchanged, {rejected} rejected");
     assert!(
         rolled_back.is_empty(),
         "{} of them: {:?}",
@@ -318,7 +318,7 @@ async fn commit_index_is_saved_with_the_next_write_and_cleared_by_a_reset() {
     log.save_committed(id(6)).await.unwrap();
     let seated = SeatAssignment { raft_id: RaftId([2; 16]), bootstrap_id: BootstrapId([2; 16]) };
     db.reset(&Reset { seated, vote: None, snapshot: None }).unwrap();
-    assert_eq!(log.read_committed().await.unwrap(), None, "of a log that is gone");
+    assert_eq!(log.read_committed().await.unwrap(), None, "the reset must clear the commit index");
 }
 
 #[tokio::test]

@@ -82,8 +82,10 @@ async fn single_bootstrap_node_grows_to_three_voters() {
 async fn bootstrap_waits_for_a_majority_and_names_missing_nodes() {
     let world = World::default();
     let a = world.started(1, seats(ABC, "a")).await;
-    until("waits", || a.waiting().contains("1 of 3 founders reached, 2 are needed; missing b, c"))
-        .await;
+    until("waits", || {
+        a.waiting().contains("1 of 3 bootstrap nodes reached, 2 are needed; missing b, c")
+    })
+    .await;
     let op = Op::Acquire { node: a.id, ipv6: false, count: 1 };
     let error = a.h().propose(op, Duration::from_millis(300)).await.unwrap_err().to_string();
     assert!(error.contains("missing b, c"), "{error}");
@@ -93,7 +95,7 @@ async fn bootstrap_waits_for_a_majority_and_names_missing_nodes() {
     // The late bootstrap node joins, and soon votes in a seat of its own.
     nodes.push(world.started(3, seats(ABC, "c")).await);
     all_joined(&nodes).await;
-    until("the late founder votes", || {
+    until("the late bootstrap node is a voter", || {
         let status = nodes[2].h().status();
         status.role != "follower"
             && status.voters.len() == 3
@@ -158,7 +160,7 @@ async fn repeatedly_rejected_join_does_not_grow_the_log() {
     let mut b = world.node(2, BootstrapMode::Observer);
     b.ranges = "10.99.0.0/16";
     world.start(&mut b).await.unwrap();
-    until("it is refused", || b.waiting().contains("10.99.0.0/16")).await;
+    until("the join is rejected", || b.waiting().contains("10.99.0.0/16")).await;
     let before = a.h().ledger().head().index;
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert_eq!(a.h().ledger().head().index, before);
@@ -192,7 +194,8 @@ async fn invalid_range_is_reported_at_bootstrap() {
     let mut node = world.node(1, BootstrapMode::Single);
     node.ranges = "32.0.0.0/3";
     world.start(&mut node).await.unwrap();
-    until("it is named", || node.waiting().contains("no cluster can be founded: ")).await;
+    until("the error is reported", || node.waiting().contains("cannot bootstrap the cluster: "))
+        .await;
     assert!(node.waiting().contains("32.0.0.0/3"));
 }
 
@@ -243,7 +246,8 @@ async fn two_clusters_that_meet_stay_apart() {
     // Both clusters keep working. Heads sent with `notify` are rejected and counted.
     nodes[0].acquire().await;
     nodes[1].acquire().await;
-    until("both refuse", || nodes.iter().all(|n| n.h().rejected_count() > 0)).await;
+    until("both reject the other's head", || nodes.iter().all(|n| n.h().rejected_count() > 0))
+        .await;
     assert_eq!(nodes[0].h().ledger().members().count(), 1);
     assert_eq!(nodes[1].h().ledger().cluster(), theirs.cluster());
 }
@@ -269,8 +273,8 @@ async fn seat_is_bound_to_the_first_node_that_uses_it() {
     };
     assert_eq!(resolved(None), None);
     assert_eq!(resolved(Some(unbound)), Some(second));
-    assert_eq!(resolved(None), Some(second), "it has fallen behind, and has a vote");
-    assert_eq!(resolved(Some(seat)), None, "it sits elsewhere");
+    assert_eq!(resolved(None), Some(second), "a voter that has fallen behind still has its vote");
+    assert_eq!(resolved(Some(seat)), None, "the node advertises another seat");
     // A seat that is the node's own id needs no binding.
     seats.check_binding(super::super::types::seat_of_node(second), second).await.unwrap();
 }

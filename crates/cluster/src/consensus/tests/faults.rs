@@ -69,7 +69,10 @@ async fn lost_quorum_is_reported_and_returns_with_the_voters() {
     assert!(matches!(error, ProposeError::NoQuorum { .. }), "{error}");
     let text = error.to_string();
     assert!(text.contains("n2") && text.contains("n3"), "{text}");
-    until("status says so", || !one.h().status().quorum && one.waiting().contains("n2")).await;
+    until("the status reports the lost quorum", || {
+        !one.h().status().quorum && one.waiting().contains("n2")
+    })
+    .await;
     for node in rest.iter_mut() {
         world.start(node).await.unwrap();
     }
@@ -346,7 +349,7 @@ async fn non_voter_does_not_trust_gossip_about_the_quorum() {
         world.stop(node).await;
         world.forget(node.id);
     }
-    until("the rumors know of one voter only", || {
+    until("gossip reports only one voter", || {
         let status = nodes[3].h().status();
         status.voters.len() == 1 && status.quorum
     })
@@ -409,7 +412,7 @@ async fn seat_change_completes_after_the_caller_is_canceled() {
         _ = core.reseat(old, new) => {}
         () = left => {}
     }
-    until("it sits in the new seat", || core.running().is_some_and(|r| r.seated == new)).await;
+    until("it holds the new seat", || core.running().is_some_and(|r| r.seated == new)).await;
 }
 
 /// The mesh still considers them alive, as it does for a few seconds after a node dies.
@@ -421,7 +424,7 @@ async fn unresponsive_voters_count_as_down() {
     let core = &leader.h().core;
     let seat = |n: &Node| n.h().seat().unwrap();
     nodes[..2].iter().for_each(|n| n.h().set_suspended(true));
-    until("they are silent", || {
+    until("they are unresponsive", || {
         !nodes[..2].iter().any(|n| core.voting.seats.is_responsive(seat(n)))
     })
     .await;
@@ -536,9 +539,9 @@ async fn evicted_node_is_no_longer_tracked_as_down() {
     let mut gone = nodes.remove((leader_of(&nodes) + 1) % 3);
     world.stop(&mut gone).await;
     let absent = |n: &Node| n.h().core.selection.down_since.lock().unwrap().contains_key(&gone.id);
-    until("its absence is noted", || nodes.iter().all(absent)).await;
+    until("the node is tracked as down", || nodes.iter().all(absent)).await;
     nodes[0].h().propose(Op::Evict { node: gone.id }, Duration::from_secs(60)).await.unwrap();
     until("all know", || nodes.iter().all(|n| n.h().ledger().member(gone.id).is_none())).await;
     world.forget(gone.id);
-    until("it is forgotten", || !nodes.iter().any(absent)).await;
+    until("the node is no longer tracked", || !nodes.iter().any(absent)).await;
 }

@@ -18,9 +18,9 @@ use crate::consensus::types::{
 };
 
 const FILE: &str = include_str!("golden.txt");
-const FAILURE_HINT: &str = "the log of every voter and its messages to voters of the version before \
-    have these bytes. Do not change the line: keep reading and writing them, or, for a form of \
-    its own, see ARCHITECTURE.md, Versions";
+const FAILURE_HINT: &str = "these bytes are in the log of every voter and in its messages to voters of the previous \
+     version. Do not change the golden line: keep reading and writing them, or, to introduce a \
+     new format, see ARCHITECTURE.md, Versions";
 
 const NODE: NodeId = NodeId([0x11; 16]);
 const SEAT: RaftId = RaftId([0x55; 16]);
@@ -31,7 +31,7 @@ type Response<T> = Result<T, openraft::error::RaftError<RaftId>>;
 fn line<T: Serialize + DeserializeOwned>(name: &str, value: &T) -> String {
     let bytes = encode(value).unwrap();
     let again = encode(&decode::<T>(&bytes).unwrap()).unwrap();
-    assert_eq!(bytes, again, "{name} reads back");
+    assert_eq!(bytes, again, "{name} must round-trip");
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{name} {hex}")
 }
@@ -129,7 +129,7 @@ fn the_log_and_its_messages_are_frozen() {
     let golden: Vec<_> = FILE.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
     let all = all();
     for (actual, expected) in all.iter().zip(&golden) {
-        assert_eq!(actual, expected, "{FAILURE_HINT}\nall lines of now:\n{}", all.join("\n"));
+        assert_eq!(actual, expected, "{FAILURE_HINT}\nall current lines:\n{}", all.join("\n"));
     }
-    assert_eq!(all.len(), golden.len(), "a line for each\n{}", all.join("\n"));
+    assert_eq!(all.len(), golden.len(), "each value needs one golden line\n{}", all.join("\n"));
 }

@@ -21,7 +21,7 @@ async fn voter_with_a_stopped_engine_is_replaced() {
     let before = membership();
     // Wait for twice the dead-voter timeout.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!(membership(), before, "there is nobody else");
+    assert_eq!(membership(), before, "there is no replacement");
     let _spare = world.started(4, BootstrapMode::Observer).await;
     until("the spare votes", || {
         let voters: Vec<_> = membership().voter_ids().collect();
@@ -62,15 +62,15 @@ async fn voter_with_a_rolled_back_disk_catches_up() {
         let earlier = std::fs::read(&file).unwrap();
         world.start(&mut restored).await.unwrap();
         write(&nodes[leader], batches).await;
-        until("it has all", || applied(&restored) == applied(&nodes[leader])).await;
+        until("it has caught up", || applied(&restored) == applied(&nodes[leader])).await;
         world.stop(&mut restored).await;
         until("its file is free", is_free).await;
         std::fs::write(&file, earlier).unwrap();
         world.start(&mut restored).await.unwrap();
-        until("it has all again", || applied(&restored) == applied(&nodes[leader])).await;
+        until("it has caught up again", || applied(&restored) == applied(&nodes[leader])).await;
         assert_eq!(restored.acquire().await.len(), 1);
         until("all agree", || *restored.h().ledger() == *nodes[leader].h().ledger()).await;
-        assert_eq!(leader_of(&nodes), leader, "nobody else had to lead");
+        assert_eq!(leader_of(&nodes), leader, "the leader must not change");
     }
 }
 

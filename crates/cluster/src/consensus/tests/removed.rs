@@ -64,11 +64,11 @@ async fn a_learner_that_is_not_needed_any_more_follows_again() {
         core.running().is_some_and(|running| core.is_active(&running))
     };
     let seated = || running.metrics().membership_config.membership().get_node(&id).is_some();
-    until("it learns", is_active).await;
+    until("it is an active learner", is_active).await;
     tokio::time::sleep(Duration::from_secs(500)).await;
-    assert!(seated(), "it may be wanted again");
-    until("it is let go", || !seated()).await;
-    until("it knows", || !is_active()).await;
+    assert!(seated(), "it may be needed again");
+    until("it is removed", || !seated()).await;
+    until("it notices its removal", || !is_active()).await;
     assert_eq!(spare.acquire().await.len(), 1);
 }
 
@@ -86,7 +86,7 @@ async fn follower_of_a_stale_leader_gets_the_new_entries() {
         panic!()
     };
     let head = leader.h().core.replication.replica.apply_delta(delta).await.unwrap();
-    until("the other one knows", || follower.h().ledger().head() == head).await;
+    until("the follower has the new entries", || follower.h().ledger().head() == head).await;
 }
 
 /// After the second eviction the node delays its rejoin, so that it can be stopped.

@@ -173,7 +173,7 @@ impl Node {
 pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let limit = Instant::now() + Duration::from_secs(90);
     while !condition() {
-        assert!(Instant::now() < limit, "never: {what}");
+        assert!(Instant::now() < limit, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -161,7 +161,7 @@ async fn unresponsive_donor_is_tried_last_next_time() {
     shared.lock().unresponsive = [2, 3, 4].map(node).into();
     let first = Node::run(&shared, 1, &dir);
     let late = first.add("a").await.unwrap_err();
-    assert!(late.to_string().contains("want of time"), "{late}");
+    assert!(late.to_string().contains("timed out before the remaining nodes"), "{late}");
     first.add("b").await.unwrap();
     check_unique(others.iter().chain([&first]));
 }

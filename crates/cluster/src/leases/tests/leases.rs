@@ -233,7 +233,7 @@ async fn new_sandbox_supersedes_earlier_sandboxes_of_the_pod() {
     service.allocate(&gone, Family::V4, None, &of(&gone, "u1"), ALLOCATE_TIMEOUT).await.unwrap();
     assert!(
         service.superseded_leases(&left, &of(&left, "u1")).is_empty(),
-        "they come in any order"
+        "requests arrive in any order after startup"
     );
     tokio::time::advance(ALLOCATE_TIMEOUT).await;
 
@@ -321,7 +321,7 @@ async fn only_idle_attachments_are_swept() {
     let a = first.add("a").await.unwrap();
     assert!(
         first.service.idle_attachments(Duration::from_secs(60)).is_empty(),
-        "it has just begun"
+        "the agent has just started"
     );
     assert_eq!(first.service.idle_attachments(Duration::ZERO), [key("a")]);
     let busy = IpamService::lock_attachment(&first.service, &key("a")).unwrap();
@@ -349,7 +349,7 @@ async fn leaving_node_allocates_nothing() {
     let claimed = node.service.claim(&own, "10.32.0.9".parse().unwrap(), &LeaseMetadata::default());
     assert!(claimed.is_err());
     node.service.resolve_leave();
-    assert!(node.service.is_leaving(), "for good, in this life");
+    assert!(node.service.is_leaving(), "leaving is permanent for this run");
     // In the next run, allocation is blocked until the outcome is known.
     node.service.set_leave_unsettled();
     assert!(matches!(node.add("late").await, Err(BackendError::NotReady(_))));
@@ -393,8 +393,11 @@ async fn closed_gate_blocks_only_new_allocations() {
     let hurried = node.service.allocate_anonymous(Family::V4, None, Duration::ZERO).await;
     assert_eq!(hurried, Err(BackendError::NotReady(VERIFYING_MESSAGE.to_owned())));
     let (later, ()) = tokio::join!(node.add("later"), async {
-        assert_eq!(node.add("a").await.unwrap(), a, "what is leased is leased");
-        assert!(node.service.lease(&key("later")).is_none(), "a request waits for the answer");
+        assert_eq!(node.add("a").await.unwrap(), a, "existing leases are still served");
+        assert!(
+            node.service.lease(&key("later")).is_none(),
+            "a new request waits for the gate to open"
+        );
         node.service.set_gate(AllocationGate::Open);
     });
     assert_ne!(later.unwrap(), a);

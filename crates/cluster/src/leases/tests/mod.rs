@@ -313,7 +313,11 @@ fn check_unique<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> BTreeSet<IpAdd
             for address in lease.addresses {
                 assert!(held.insert(address), "{address} is leased twice");
                 let owner = ledger.owner_of(address).map(|b| b.owner);
-                assert_eq!(owner, Some(node.env.me), "{address} is leased by a stranger");
+                assert_eq!(
+                    owner,
+                    Some(node.env.me),
+                    "{address} is leased by a node that does not own it"
+                );
             }
         }
     }
@@ -328,5 +332,5 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until: {what}");
 }

@@ -61,7 +61,7 @@ async fn play(steps: Vec<Step>) {
                     (old.supplier.get().unwrap().abort_handle(), Arc::downgrade(&old.service));
                 supplier.abort();
                 drop(old);
-                until("the old life ends", || service.strong_count() == 0).await;
+                until("the old run has stopped", || service.strong_count() == 0).await;
                 nodes.insert(on, Node::run(&shared, number, &dir));
             }
         }

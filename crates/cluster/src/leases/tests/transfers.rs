@@ -66,7 +66,7 @@ async fn crash(behavior: Option<LogBehavior>) -> (Arc<Shared>, TempDir, IpNet) {
 async fn restart_and_check(shared: &Arc<Shared>, dir: &TempDir, prefix: IpNet) {
     let again = Node::start(shared, 1, dir);
     let taken = fill(&again, "a").await;
-    assert!(taken.iter().all(|a| !prefix.contains(a)), "{prefix} was promised");
+    assert!(taken.iter().all(|a| !prefix.contains(a)), "{prefix} has a pending transfer");
     again.donations.retry_pending().await;
     assert_eq!(again.donations.pending_prefixes(), [prefix]);
     assert_eq!(again.service.stats().free4, 0);
@@ -146,7 +146,7 @@ async fn concurrent_retries_propose_a_transfer_once() {
         first.donations.retry_pending(),
         first.donations.retry_pending()
     );
-    assert_eq!(shared.lock().log.len(), sent + 1, "one settler, one proposal");
+    assert_eq!(shared.lock().log.len(), sent + 1, "only one task may propose the transfer");
     assert!(first.donations.pending_prefixes().is_empty());
 }
 
@@ -245,7 +245,7 @@ async fn cancel_after(steps: usize, concurrent_retries: bool) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let withheld: Vec<_> = first.service.lock().table.withheld().collect();
-    panic!("withheld for ever: {withheld:?}");
+    panic!("withheld forever: {withheld:?}");
 }
 
 /// Otherwise, each retry by a requester would withhold half of the addresses left for local pods.
@@ -333,7 +333,7 @@ async fn only_one_fragment_is_returned_at_a_time() {
     assert_eq!(free_after_two_tries().await, 16);
     std::fs::remove_dir(&block).unwrap();
     first.donations.retry_pending().await;
-    assert_eq!(first.service.stats().free4, 17, "it was never promised");
+    assert_eq!(first.service.stats().free4, 17, "the transfer was never persisted");
     shared.set(LogBehavior::NoQuorum);
     assert_eq!(free_after_two_tries().await, 16);
     shared.set(LogBehavior::Commit);

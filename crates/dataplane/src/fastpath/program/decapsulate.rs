@@ -54,27 +54,27 @@ pub(in crate::fastpath) fn decapsulate(
 ) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1).map_value(R1, maps.state).load(B8, R1, R1, StateField::TunnelIfindex as i16);
-    asm.jump(If::Equal, R1, 0, "ordinary").store(B4, R10, STACK_TUNNEL, R1);
+    asm.jump(If::Equal, R1, 0, "slow_path").store(B4, R10, STACK_TUNNEL, R1);
     require_tunnel_packet(asm, layout, vxlan_port);
     inspect_outer(asm);
     asm.alu(Alu::Add, R7, i32::from(OUTER_LEN));
     read_tuple(asm, layout, STACK_ENTRY, (R10, STACK_TUNNEL));
-    asm.jump(If::NotEqual, R9, 0, "ordinary");
+    asm.jump(If::NotEqual, R9, 0, "slow_path");
     lookup_slot(asm, maps, layout, STACK_ENTRY);
-    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "ordinary");
+    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "slow_path");
     read_entry(asm, maps, layout);
     asm.load(B4, R1, R10, STACK_ENTRY + layout.next_hop()).jump(
         If::NotEqual,
         R1,
         NextHop::Pod as i32,
-        "ordinary",
+        "slow_path",
     );
     asm.load(B8, R1, R10, STACK_NEEDS_DEVICE).jump(If::NotEqual, R1, 0, "hold");
     asm.load(B8, R0, R8, layout.outer());
-    jump_by_age(asm, If::Less, REORDER_HOLDOFF, "ordinary");
+    jump_by_age(asm, If::Less, REORDER_HOLDOFF, "slow_path");
     asm.load(B8, R0, R8, layout.vxlan_seen_at());
-    jump_by_age(asm, If::Greater, TUNNEL_BYPASS_TTL, "ordinary");
-    asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "ordinary");
+    jump_by_age(asm, If::Greater, TUNNEL_BYPASS_TTL, "slow_path");
+    asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "slow_path");
     asm.store(B8, R10, STACK_SLOT, R8);
     require_symmetric_replies(asm, maps, layout);
     remove_outer(asm, layout);
@@ -82,8 +82,8 @@ pub(in crate::fastpath) fn decapsulate(
     count_and_rewrite(asm, layout);
     deliver_to_pod(asm, layout);
     asm.label("hold").load(B8, R1, R10, STACK_NOW).store(B8, R8, layout.outer(), R1);
-    asm.label("other").label("ordinary").exit(TC_ACT_UNSPEC);
-    asm.label("broken").exit(TC_ACT_SHOT).build()
+    asm.label("unsupported").label("slow_path").exit(TC_ACT_UNSPEC);
+    asm.label("drop").exit(TC_ACT_SHOT).build()
 }
 
 /// Sets `R7` and `R8` to the bounds of a packet of weft's tunnel, including its inner headers. All
@@ -94,16 +94,16 @@ fn require_tunnel_packet(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
     let fields = || tunnel_fields(vxlan_port).into_iter().chain([inner]);
     let [min_len, max_len] =
         [layout.ports() + UDP_HLEN, layout.tcp_flags() + 1].map(|at| OUTER_LEN + at);
-    asm.load(B4, R9, R6, SKB_LEN).jump(If::Less, R9, i32::from(min_len), "ordinary");
+    asm.load(B4, R9, R6, SKB_LEN).jump(If::Less, R9, i32::from(min_len), "slow_path");
     load_frame_bounds(asm, UDP_LEN_OFFSET, "pull");
-    require_fields(asm, fields().take(2), "ordinary");
+    require_fields(asm, fields().take(2), "slow_path");
     asm.address(R1, R7, max_len).jump(If::Greater, R1, R8, "pull").goto("pulled");
     // Many drivers put only the first headers in the linear data, which is all that programs can
     // read.
     asm.label("pull").jump(If::Less, R9, i32::from(max_len), "all").mov(R9, i32::from(max_len));
     asm.label("all").mov(R1, R6).mov(R2, R9).call(BPF_SKB_PULL_DATA).label("pulled");
-    load_frame_bounds(asm, min_len, "ordinary");
-    require_fields(asm, fields(), "ordinary");
+    load_frame_bounds(asm, min_len, "slow_path");
+    require_fields(asm, fields(), "slow_path");
 }
 
 /// Saves the outer addresses, and whether the packet has any property that the host's stack or the
@@ -142,18 +142,18 @@ fn require_symmetric_replies(asm: &mut Asm, maps: Maps, layout: Layout) {
     asm.load(B4, R2, R10, egress_tuple + layout.ifindex()).alu(Alu::Or, R1, R2);
     asm.store(B4, R10, STACK_REPLY_KEY + layout.ifindex(), R1);
     lookup_slot(asm, maps, layout, STACK_REPLY_KEY);
-    require_equal(asm, (R10, STACK_REPLY_KEY), (R8, 0), layout.tuple_len(), "ordinary");
+    require_equal(asm, (R10, STACK_REPLY_KEY), (R8, 0), layout.tuple_len(), "slow_path");
     copy_words(asm, (R10, STACK_SCRATCH), (R8, layout.entry_hash()), 8);
     read_outer(asm, layout, STACK_SCRATCH);
-    jump_by_age(asm, If::Greater, MAX_REPLY_AGE, "ordinary");
-    require_remote(asm, layout, (R10, STACK_OUTER_ADDRS), "ordinary");
+    jump_by_age(asm, If::Greater, MAX_REPLY_AGE, "slow_path");
+    require_remote(asm, layout, (R10, STACK_OUTER_ADDRS), "slow_path");
     let local_addr = (R10, STACK_SCRATCH + 8 + OUTER_SOURCE);
     require_equal(
         asm,
         local_addr,
         (R10, STACK_OUTER_ADDRS + DADDR_OFFSET - SADDR_OFFSET),
         4,
-        "ordinary",
+        "slow_path",
     );
 }
 
@@ -161,10 +161,10 @@ fn require_symmetric_replies(asm: &mut Asm, maps: Maps, layout: Layout) {
 fn remove_outer(asm: &mut Asm, layout: Layout) {
     let decap_flags = if layout.family == Family::V4 { 1 << 7 } else { 1 << 8 };
     asm.mov(R1, R6).mov(R2, -i32::from(OUTER_LEN)).mov(R3, BPF_ADJ_ROOM_MAC).mov(R4, decap_flags);
-    asm.call(BPF_SKB_ADJUST_ROOM).jump(If::NotEqual, R0, 0, "ordinary");
+    asm.call(BPF_SKB_ADJUST_ROOM).jump(If::NotEqual, R0, 0, "slow_path");
     if layout.family == Family::V6 {
         asm.store_imm(B2, R10, STACK_SCRATCH, ethertype(layout.family).to_be().into());
         store_bytes(asm, ETHERTYPE_OFFSET, STACK_SCRATCH, 2, 0);
     }
-    load_frame_bounds(asm, layout.ports(), "broken");
+    load_frame_bounds(asm, layout.ports(), "drop");
 }

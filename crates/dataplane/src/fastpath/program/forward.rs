@@ -34,26 +34,26 @@ const BPF_F_RECOMPUTE_CSUM: i32 = 1;
 pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1);
-    load_frame_bounds(asm, layout.ports() + UDP_HLEN, "other");
+    load_frame_bounds(asm, layout.ports() + UDP_HLEN, "unsupported");
     read_tuple(asm, layout, STACK_ENTRY, (R6, SKB_IFINDEX));
     lookup_slot(asm, maps, layout, STACK_ENTRY);
-    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "ordinary");
-    asm.jump(If::NotEqual, R9, 0, "turn");
+    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "slow_path");
+    asm.jump(If::NotEqual, R9, 0, "state_change");
     read_entry(asm, maps, layout);
-    asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "ordinary");
+    asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "slow_path");
     require_within_mtu(asm, maps, layout);
     asm.label("fits");
     count_and_rewrite(asm, layout);
     send_to_next_hop(asm, maps, layout, vxlan_port);
     // On SYN, FIN or RST, invalidate the entry: the next connection with these ports may have
     // another destination, or be denied.
-    asm.label("turn")
+    asm.label("state_change")
         .mov(R1, 0)
         .store(B8, R8, layout.learned_at(), R1)
         .alu(Alu::And, R9, SYN)
-        .jump(If::Equal, R9, 0, "ordinary")
+        .jump(If::Equal, R9, 0, "slow_path")
         .store(B8, R8, layout.bytes(), R1);
-    asm.label("ordinary").mov(R0, 0);
+    asm.label("slow_path").mov(R0, 0);
     lookup_value(asm, maps.arrival, "next");
     copy(asm, (R8, 0), (R7, IP_OFFSET), 4);
     copy(asm, (R8, 4), (R7, layout.ports() + 4), 4);
@@ -61,7 +61,7 @@ pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) 
     asm.goto("next");
     // Invalidate the arrival record, so that a reassembled packet is not mistaken for the previous
     // one.
-    asm.label("other").mov(R0, 0);
+    asm.label("unsupported").mov(R0, 0);
     lookup_value(asm, maps.arrival, "next");
     asm.mov(R1, 0).store(B4, R8, ARRIVAL_KEY + layout.ifindex(), R1);
     asm.label("next").exit(TC_ACT_UNSPEC).build()
@@ -73,11 +73,16 @@ pub(super) fn read_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
     let rest = layout.tuple_len();
     copy_words(asm, (R10, STACK_ENTRY + rest), (R8, rest), layout.outer() - rest);
     hash(asm, STACK_ENTRY, layout.entry_hash());
-    asm.load(B8, R1, R10, STACK_ENTRY + layout.entry_hash()).jump(If::NotEqual, R0, R1, "ordinary");
+    asm.load(B8, R1, R10, STACK_ENTRY + layout.entry_hash()).jump(
+        If::NotEqual,
+        R0,
+        R1,
+        "slow_path",
+    );
     asm.load(B8, R9, R10, STACK_ENTRY + layout.learned_at());
     require_valid(asm, maps);
     asm.call(BPF_KTIME_GET_COARSE_NS).store(B8, R10, STACK_NOW, R0).mov(R0, R9);
-    jump_by_age(asm, If::Greater, FLOW_TTL, "ordinary");
+    jump_by_age(asm, If::Greater, FLOW_TTL, "slow_path");
 }
 
 /// Adds the packet to the byte count of the entry in `R8`, and rewrites it as the slow path would.
@@ -101,7 +106,7 @@ fn require_within_mtu(asm: &mut Asm, maps: Maps, layout: Layout) {
         .jump(If::NotEqual, R1, 0, "segments")
         .load(B4, R1, R6, SKB_LEN)
         .alu(Alu::Sub, R1, i32::from(IP_OFFSET))
-        .jump(If::Greater, R1, R5, "ordinary")
+        .jump(If::Greater, R1, R5, "slow_path")
         .goto("fits");
     // For a GSO packet, `R1` is the payload size of each segment, so add the header lengths.
     asm.label("segments")
@@ -110,14 +115,14 @@ fn require_within_mtu(asm: &mut Asm, maps: Maps, layout: Layout) {
         .jump(If::Equal, R2, UDP, "segment")
         .load(B4, R3, R6, SKB_DATA_END)
         .address(R2, R7, layout.tcp_flags() + 1)
-        .jump(If::Greater, R2, R3, "ordinary")
+        .jump(If::Greater, R2, R3, "slow_path")
         .load(B1, R2, R7, layout.tcp_flags() - 1)
         .alu(Alu::Shr, R2, 2)
         .alu(Alu::And, R2, 0x3c)
         .alu(Alu::Add, R1, R2)
         .alu(Alu::Sub, R1, i32::from(UDP_HLEN))
         .label("segment")
-        .jump(If::Greater, R1, R5, "ordinary");
+        .jump(If::Greater, R1, R5, "slow_path");
 }
 
 /// Writes bytes from the stack into the frame. Uses the helper instead of direct packet access,

@@ -27,11 +27,11 @@ pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<
         .mov(R1, 0)
         .store(B4, R6, SKB_PRIORITY, R1)
         .label("parse");
-    load_frame_bounds(asm, layout.ports() + UDP_HLEN, "other");
+    load_frame_bounds(asm, layout.ports() + UDP_HLEN, "unsupported");
     read_tuple(asm, layout, egress_tuple, (R6, SKB_INGRESS_IFINDEX));
-    asm.jump(If::NotEqual, R9, 0, "state change").jump(If::NotEqual, R0, signal, "ordinary");
+    asm.jump(If::NotEqual, R9, 0, "state_change").jump(If::NotEqual, R0, signal, "slow_path");
     // The fast path would lose a mark that another program has set.
-    asm.load(B4, R1, R6, SKB_MARK).jump(If::NotEqual, R1, 0, "ordinary");
+    asm.load(B4, R1, R6, SKB_MARK).jump(If::NotEqual, R1, 0, "slow_path");
     read_arrival(asm, maps, layout);
     copy(asm, (R10, egress_tuple + layout.ifindex()), (R6, SKB_IFINDEX), 4);
     copy(asm, (R10, STACK_ENTRY + layout.macs()), (R7, 0), ETHERTYPE_OFFSET);
@@ -52,9 +52,9 @@ pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<
     require_valid(asm, maps);
     asm.store(B8, R10, STACK_ENTRY + layout.learned_at(), R9);
     write_entry(asm, maps, layout);
-    asm.goto("ordinary").label("state change");
+    asm.goto("slow_path").label("state_change");
     invalidate_reverse_flow(asm, maps, layout);
-    asm.label("other").label("ordinary").exit(TC_ACT_UNSPEC).build()
+    asm.label("unsupported").label("slow_path").exit(TC_ACT_UNSPEC).build()
 }
 
 /// Sends the reply to a SYN, FIN or RST through the slow path. Conntrack must see it: without the
@@ -63,7 +63,7 @@ fn invalidate_reverse_flow(asm: &mut Asm, maps: Maps, layout: Layout) {
     copy_reversed(asm, layout, STACK_ENTRY, STACK_ENTRY + layout.tuple_len());
     copy(asm, (R10, STACK_ENTRY + layout.ifindex()), (R6, SKB_IFINDEX), 4);
     lookup_slot(asm, maps, layout, STACK_ENTRY);
-    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "ordinary");
+    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "slow_path");
     asm.mov(R1, 0).store(B8, R8, layout.learned_at(), R1);
 }
 
@@ -72,11 +72,11 @@ fn invalidate_reverse_flow(asm: &mut Asm, maps: Maps, layout: Layout) {
 fn read_arrival(asm: &mut Asm, maps: Maps, layout: Layout) {
     let egress_tuple = STACK_ENTRY + layout.tuple_len();
     asm.mov(R0, 0);
-    lookup_value(asm, maps.arrival, "ordinary");
+    lookup_value(asm, maps.arrival, "slow_path");
     copy_words(asm, (R10, STACK_ENTRY), (R8, ARRIVAL_KEY), layout.tuple_len());
-    require_equal(asm, (R8, 0), (R7, IP_OFFSET), 4, "ordinary");
-    require_equal(asm, (R8, 4), (R7, layout.ports() + 4), 4, "ordinary");
-    require_equal(asm, (R10, STACK_ENTRY), (R10, egress_tuple), layout.tuple_len(), "ordinary");
+    require_equal(asm, (R8, 0), (R7, IP_OFFSET), 4, "slow_path");
+    require_equal(asm, (R8, 4), (R7, layout.ports() + 4), 4, "slow_path");
+    require_equal(asm, (R10, STACK_ENTRY), (R10, egress_tuple), layout.tuple_len(), "slow_path");
 }
 
 /// Sets `R9` to the `NextHop` of a packet that enters the tunnel, and stores the remote endpoint in
@@ -98,29 +98,29 @@ fn read_tunnel(asm: &mut Asm, layout: Layout) {
             .mov(R3, KEY_SIZE)
             .mov(R4, flags)
             .call(BPF_SKB_GET_TUNNEL_KEY)
-            .jump(If::Equal, R0, 0, "told");
+            .jump(If::Equal, R0, 0, "has_key");
     }
     // Linux before 5.19 does not report the endpoint at all.
-    asm.goto("routed").label("told");
+    asm.goto("routed").label("has_key");
     copy(asm, (R10, STACK_ENTRY + layout.remote()), (R10, STACK_SCRATCH + KEY_ENDPOINT_OFFSET), 16);
     // Packets on a detour have a different VNI than `forward` would give them.
     asm.load(B4, R1, R10, STACK_SCRATCH)
-        .jump(If::Equal, R1, VNI.cast_signed(), "way")
+        .jump(If::Equal, R1, VNI.cast_signed(), "done")
         .label("routed")
         .mov(R9, NextHop::Routed as i32)
-        .label("way");
+        .label("done");
 }
 
 /// Stores the entry, learned at the time in `R9`, in the table, unless another flow uses its slot.
 fn write_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
     lookup_slot(asm, maps, layout, STACK_ENTRY);
-    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "another");
+    require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "collision");
     asm.goto("write")
-        .label("another")
+        .label("collision")
         .load(B8, R1, R8, layout.learned_at())
         .load_imm64(R2, 2 * nanoseconds(FLOW_TTL))
         .alu(Alu::Add, R1, R2)
-        .jump(If::Greater, R1, R9, "ordinary")
+        .jump(If::Greater, R1, R9, "slow_path")
         .mov(R1, 0)
         .store(B8, R8, layout.bytes(), R1)
         .label("write");

@@ -114,25 +114,25 @@ fn read_tuple(asm: &mut Asm, layout: Layout, to: i16, device: (Reg, i16)) {
         If::NotEqual,
         R1,
         i32::from(ethertype(layout.family).to_be()),
-        "other",
+        "unsupported",
     );
     if layout.family == Family::V4 {
         asm.load(B1, R1, R7, IP_OFFSET)
-            .jump(If::NotEqual, R1, VERSION_4_NO_OPTIONS, "other")
+            .jump(If::NotEqual, R1, VERSION_4_NO_OPTIONS, "unsupported")
             .load(B2, R1, R7, IP_FRAG_OFFSET)
-            .jump(If::AnyBit, R1, i32::from(IP_MF_OR_OFFSET.to_be()), "other");
+            .jump(If::AnyBit, R1, i32::from(IP_MF_OR_OFFSET.to_be()), "unsupported");
     }
     copy(asm, (R10, to), (R7, layout.source), layout.ifindex());
     asm.load(B4, R2, device.0, device.1)
         .load(B1, R3, R7, layout.protocol)
         .jump(If::Equal, R3, TCP, "tcp")
-        .jump(If::NotEqual, R3, UDP, "other")
+        .jump(If::NotEqual, R3, UDP, "unsupported")
         .alu(Alu::Or, R2, UDP_BIT)
         .mov(R9, 0)
         .goto("read")
         .label("tcp")
         .address(R1, R7, layout.tcp_flags() + 1)
-        .jump(If::Greater, R1, R8, "other")
+        .jump(If::Greater, R1, R8, "unsupported")
         .load(B1, R9, R7, layout.tcp_flags())
         .alu(Alu::And, R9, FIN | SYN | RST)
         .label("read")
@@ -202,16 +202,16 @@ fn lookup_value(asm: &mut Asm, map: i32, missing: &'static str) {
 fn lookup_slot(asm: &mut Asm, maps: Maps, layout: Layout, key: i16) {
     hash(asm, key, layout.tuple_len());
     asm.alu(Alu::Shr, R0, 64 - TABLE_BITS);
-    lookup_value(asm, maps.flows, "ordinary");
+    lookup_value(asm, maps.flows, "slow_path");
 }
 
 /// Jumps to "slow_path" unless a flow that was learned at the time in `R9` is valid.
 fn require_valid(asm: &mut Asm, maps: Maps) {
     asm.map_value(R1, maps.state)
         .load(B8, R2, R1, StateField::ValidFrom as i16)
-        .jump(If::AtLeast, R2, R9, "ordinary")
+        .jump(If::AtLeast, R2, R9, "slow_path")
         .load(B8, R2, R1, StateField::ValidUntil as i16)
-        .jump(If::Greater, R9, R2, "ordinary");
+        .jump(If::Greater, R9, R2, "slow_path");
 }
 
 /// Compares the age of the timestamp in `R0` with `age`, and jumps if `when` holds. Clobbers `R1`

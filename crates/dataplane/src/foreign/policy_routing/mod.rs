@@ -68,7 +68,7 @@ pub(crate) fn reconcile(
         }
         for old in own.difference(&wanted) {
             if let Err(error) = rule::remove(kernel, *old) {
-                tracing::debug!(%error, "routing rule `{old}` not removed");
+                tracing::debug!(%error, "failed to remove routing rule `{old}`");
             }
         }
     }
@@ -137,15 +137,15 @@ fn diversion_condition(rule: &Rule, found: &Diversion, ranges: &[IpNet]) -> Cond
     condition(
         Reason::RouteOverlap,
         format!(
-            "packets to pods {}: because of a rule (`{ip} rule`, priority {}), the kernel asks {} \
-             before table main, where weft's routes are",
+            "packets to pods {}: because of a routing rule (`{ip} rule`, priority {}), the \
+             kernel evaluates {} before table main, which has weft's routes",
             found.outcome,
             rule.priority,
             rule.describe_target()
         ),
         &format!(
-            "keep the pod network out of that table (Tailscale: `tailscale set \
-             --accept-routes=false`); or have weft's routes asked first: `{ip} rule add to {} \
+            "keep the pod CIDR out of that table (Tailscale: `tailscale set \
+             --accept-routes=false`); or give weft's routes precedence: `{ip} rule add to {} \
              lookup main priority {priority}`",
             range.unwrap_or_default()
         ),
@@ -157,8 +157,8 @@ fn add_failed_condition(own: WeftRule, error: &NetlinkError) -> Condition {
     condition(
         Reason::RouteOverlap,
         format!(
-            "another program's routing rule leads packets for pods past weft's routes, and the \
-             kernel refuses the rule `{own}`, which would help: {error}"
+            "another program's routing rule diverts pod traffic from weft's routes, and the \
+             kernel rejected the rule `{own}`, which would fix that: {error}"
         ),
         hint,
     )

@@ -132,7 +132,7 @@ impl<'a> RouteProber<'a> {
             Err(error) if [ENETUNREACH, EHOSTUNREACH, EACCES].contains(&error.errno) => {
                 return Some(Diversion {
                     to,
-                    outcome: "are refused".to_owned(),
+                    outcome: "are rejected".to_owned(),
                     deliberate: false,
                 });
             }
@@ -145,7 +145,7 @@ impl<'a> RouteProber<'a> {
         let device = route.device.and_then(name_of)?;
         let is_diverted = rule.table == Some(route.table) && !is_weft_device(device);
         let (outcome, deliberate) =
-            (format!("leave by {device}"), route.prefix_len > range.prefix_len());
+            (format!("leave through {device}"), route.prefix_len > range.prefix_len());
         is_diverted.then_some(Diversion { to, outcome, deliberate })
     }
 }

@@ -53,7 +53,7 @@ fn place_rule(
 #[test]
 fn the_rule_goes_directly_before_the_first_diverting_rule() {
     let none = BTreeSet::new();
-    assert_eq!(place_rule(&[], &[], &none), (none.clone(), 0), "nobody needs it");
+    assert_eq!(place_rule(&[], &[], &none), (none.clone(), 0), "no foreign rule");
     assert_eq!(
         place_rule(&[40_000], &[40_000], &none),
         (none.clone(), 0),
@@ -78,13 +78,13 @@ fn a_diverting_rule_at_priority_1_is_reported() {
     let rules = [lookup(1, 7)];
     let find_diversion = |_: &Rule| {
         let to = "10.32.0.5".parse().unwrap();
-        Some(Diversion { to, outcome: "leave by eth1".to_owned(), deliberate: false })
+        Some(Diversion { to, outcome: "leave through eth1".to_owned(), deliberate: false })
     };
     let (wanted, condition) =
         desired_rules(&[net("10.32.0.0/12")], &rules, &BTreeSet::new(), find_diversion);
     assert!(wanted.is_empty());
     let message = condition.unwrap().message;
-    assert!(message.contains("leave by eth1") && message.contains("table 7"), "{message}");
+    assert!(message.contains("leave through eth1") && message.contains("table 7"), "{message}");
 }
 
 /// Sets up a node with two pods and a second address. Everything else is behind `far`.
@@ -124,7 +124,9 @@ fn a_node_replies_to_its_pods_despite_a_per_address_table() {
     // systemd-networkd deletes rules that it does not know in the same way.
     let repairs = handle.status().repairs;
     ns.sh("ip rule del to 10.32.0.0/12 lookup main");
-    eventually("it is back", || reaches(&other, "192.0.2.50") && reaches(&pod, "10.32.0.3"));
+    eventually("the rule is restored", || {
+        reaches(&other, "192.0.2.50") && reaches(&pod, "10.32.0.3")
+    });
     assert!(handle.status().repairs > repairs);
     assert_eq!(handle.conditions(), Vec::new());
     // The next agent keeps the rule, and removes it once the foreign rules are gone.
@@ -132,10 +134,10 @@ fn a_node_replies_to_its_pods_despite_a_per_address_table() {
     stop(handle);
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     apply_intent(&handle, &intent());
-    eventually("a look", || handle.status().in_sync);
+    eventually("a reconciliation", || handle.status().in_sync);
     assert_eq!(rules(&ns), before);
     ns.sh("ip rule del priority 9000 && ip rule del priority 10001");
-    eventually("nobody needs it", || !rules(&ns).contains("proto 117"));
+    eventually("the unneeded rule is removed", || !rules(&ns).contains("proto 117"));
 }
 
 #[test]
@@ -164,7 +166,9 @@ fn a_foreign_route_to_the_whole_pod_cidr_is_overridden() {
     ns.sh("ip route add 10.32.0.0/12 dev far table 52 && ip rule add priority 5270 lookup 52");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     apply_intent(&handle, &intent());
-    eventually("by the tunnel", || ns.sh("ip route get 10.32.2.1").contains("dev weft-vx"));
+    eventually("a route through the tunnel", || {
+        ns.sh("ip route get 10.32.2.1").contains("dev weft-vx")
+    });
     assert!(rules(&ns).contains("5269:\tfrom all to 10.32.0.0/12 lookup main"), "{}", rules(&ns));
     drop(handle);
     ns.run(|| cleanup().unwrap());
@@ -179,16 +183,16 @@ fn a_more_specific_foreign_route_is_reported_but_not_overridden() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     apply_intent(&handle, &intent());
     let found = || handle.conditions().into_iter().find(|c| c.reason == Reason::RouteOverlap);
-    eventually("named", || found().is_some());
+    eventually("the condition is raised", || found().is_some());
     let condition = found().unwrap();
     assert!(
-        condition.message.contains("leave by far") && condition.message.contains("table 100"),
+        condition.message.contains("leave through far") && condition.message.contains("table 100"),
         "{condition:?}"
     );
     assert!(!rules(&ns).contains("proto 117"), "{}", rules(&ns));
-    let (_, command) = condition.hint.rsplit_once("asked first: ").unwrap();
+    let (_, command) = condition.hint.rsplit_once("precedence: ").unwrap();
     ns.sh(command.trim_matches('`'));
-    eventually("healed", || found().is_none());
+    eventually("the condition is cleared", || found().is_none());
 }
 
 #[test]

@@ -153,14 +153,14 @@ fn dead_member_with_a_record_stays_dead_after_a_day() {
     let mut announce_after_a_day = |known: &[(NodeId, u64)]| {
         now += config(8).remove_down_after.unwrap();
         swim.tick(now);
-        assert!(swim.liveness().is_empty(), "the library has forgotten it");
+        assert!(swim.liveness().is_empty(), "foca has removed the member");
         swim.announce(now, known);
         let recipients: Vec<_> = std::iter::from_fn(|| swim.poll()).map(|(to, _)| to).collect();
         (recipients, swim.liveness().get(&id(2)).copied())
     };
     let same = announce_after_a_day(&[(id(2), 5), (id(3), 5)]);
     assert_eq!(same, (vec![id(3)], Some(Liveness::Dead)));
-    assert_eq!(announce_after_a_day(&[(id(2), 6)]), (vec![id(2)], None), "a new life");
+    assert_eq!(announce_after_a_day(&[(id(2), 6)]), (vec![id(2)], None), "a new session");
 }
 
 #[test]

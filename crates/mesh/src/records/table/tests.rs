@@ -100,7 +100,7 @@ fn expired_node_returns_by_sending_its_own_record() {
     let two = NodeId([2; 16]);
     assert_eq!(store.offer(record(2, 5, 1)), OfferResult::Accepted);
     store.expire(two);
-    assert!(matches!(store.offer(record(2, 5, 2)), OfferResult::Rejected(_)), "hearsay");
+    assert!(matches!(store.offer(record(2, 5, 2)), OfferResult::Rejected(_)), "secondhand record");
     assert_eq!(store.offer_first_hand(record(2, 5, 2)), OfferResult::Accepted);
     assert!(!store.is_removed(two));
     // Expiring and then removing a node is equivalent to only removing it.

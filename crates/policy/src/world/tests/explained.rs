@@ -31,11 +31,10 @@ fn explanations_name_policies_and_rules() {
     assert_eq!(explanation.egress.reason, Reason::NoPod);
     assert_eq!(
         explanation.to_string(),
-        "refused: 192.0.2.1 -> shop/web (10.32.0.1) UDP 53\n  \
-         egress   allowed: 192.0.2.1 is not the address of a pod, so no policy applies to it\n  \
-         ingress  refused: no rule of NetworkPolicy shop/clients allows it\n           \
-         NetworkPolicy shop/clients, spec.ingress[0] allows pods with role=client in shop at any \
-         port, not 192.0.2.1\n"
+        "denied: 192.0.2.1 -> shop/web (10.32.0.1) UDP 53\n  egress   allowed: 192.0.2.1 is not \
+         the address of a pod, so no policy applies to it\n  ingress  denied: no rule of \
+         NetworkPolicy shop/clients allows it\n           NetworkPolicy shop/clients, \
+         spec.ingress[0] allows pods with role=client in shop on any port, not 192.0.2.1\n"
     );
     world.apply(cluster_policy(
         "Admin",
@@ -90,8 +89,8 @@ fn the_nearest_rule_shows_what_would_be_allowed() {
         found.map(|n| (n.field, n.peer, n.port)).unwrap(),
         ("spec.ingress[1]".into(), false, true)
     );
-    let line = "NetworkPolicy shop/clients, spec.ingress[1] allows pods with app=backend in shop at \
-                TCP 5432, not shop/front\n";
+    let line = "NetworkPolicy shop/clients, spec.ingress[1] allows pods with app=backend in shop on TCP \
+         5432, not shop/front\n";
     assert!(text.contains(line), "{text}");
     let fronts = json!([{ "namespaceSelector": {}, "podSelector": {} }]);
     world.apply(ingress(json!([
@@ -99,12 +98,12 @@ fn the_nearest_rule_shows_what_would_be_allowed() {
         { "from": fronts, "ports": [{ "port": 80, "endPort": 81 }, { "port": "web" }] },
     ])));
     let line =
-        "spec.ingress[1] allows all pods in all namespaces at TCP 80-81, TCP web, not TCP 5432\n";
+        "spec.ingress[1] allows all pods in all namespaces on TCP 80-81, TCP web, not TCP 5432\n";
     let (_, text) = nearest(&world);
     assert!(text.contains(line), "{text}");
     let block = json!([{ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["10.32.0.0/16"] } }]);
     world.apply(ingress(json!([{ "from": block, "ports": [{ "port": 80 }] }])));
-    let line = "allows 10.0.0.0/8 except 10.32.0.0/16 at TCP 80, not shop/front at TCP 5432\n";
+    let line = "allows 10.0.0.0/8 except 10.32.0.0/16 on TCP 80, not shop/front on TCP 5432\n";
     let (_, text) = nearest(&world);
     assert!(text.contains(line), "{text}");
     // A policy without rules has no nearest rule.
@@ -131,7 +130,9 @@ fn named_ports_are_resolved() {
     assert_eq!(found("shop/web", None, "53").unwrap(), "TCP 53");
     let error = found("shop/web", Some(Protocol::Tcp), "dns").unwrap_err();
     assert_eq!(error, "shop/web has no port named `dns`; it has dns (UDP 53), sql (TCP 5432)");
-    assert!(found("192.0.2.1", None, "http").unwrap_err().ends_with("ask for the number instead"));
+    assert!(
+        found("192.0.2.1", None, "http").unwrap_err().ends_with("specify the port number instead")
+    );
     for bad in ["0", "65536", "-1", "", "a port", "this-name-is-too-long"] {
         assert!(bad.parse::<PortSpec>().is_err(), "{bad}");
     }

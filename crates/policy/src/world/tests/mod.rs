@@ -107,7 +107,7 @@ fn a_truncated_pod_name_is_resolved() {
         let policies = json!({ "podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{}] });
         world.apply(policy("open", policies));
         world.apply(lease("orders-…", uid, B));
-        assert!(!tcp(&world, A, B, 80), "whose it is, is not known yet");
+        assert!(!tcp(&world, A, B, 80), "the pod of the lease is not known yet");
         let others =
             ["orders-of-old", "order"].map(|name| put_pod(&pod(name, &json!({}), "10.32.0.9")));
         world.apply_all(others.into());
@@ -219,7 +219,7 @@ fn a_static_pod_has_the_uid_of_its_manifest() {
     mirror["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "5f2c" });
     world.apply_all(vec![put_pod(&mirror), lease("job-n1", Some("5f2c"), B)]);
     assert!(world.is_known("lease-job-n1-10.32.0.2"));
-    assert!(tcp(&world, B, A, 80), "it has its labels");
+    assert!(tcp(&world, B, A, 80), "the static pod gets the labels of its mirror pod");
     // The manifest changed, and the mirror pod still describes the previous pod.
     world.apply(lease("job-n1", Some("77aa"), B));
     assert!(!world.is_known("lease-job-n1-10.32.0.2") && !tcp(&world, B, A, 80));
@@ -235,7 +235,7 @@ fn the_lease_determines_the_owner_of_an_address() {
         put_pod(&pod("db", &json!({ "app": "db" }), "")),
         lease("db", None, B),
     ]);
-    assert!(!tcp(&world, B, A, 80), "the rights of the pod before it are not its own");
+    assert!(!tcp(&world, B, A, 80), "the new pod must not inherit the access of the old one");
     assert_eq!(world.pod_at(ip(B)), Some(PodRef::new("shop", "db")));
     // The pod is added to the sets before its object has an address.
     world.apply(put_pod(&pod("db", &json!({ "app": "db", "role": "client" }), "")));
@@ -244,7 +244,7 @@ fn the_lease_determines_the_owner_of_an_address() {
         put_pod(&pod("db", &json!({ "app": "db" }), "")),
         Change::LocalGone("lease-db-10.32.0.2".into()),
     ]);
-    assert!(tcp(&world, B, A, 80), "the older has it back, as it is still there");
+    assert!(tcp(&world, B, A, 80), "the old pod still exists and owns the address again");
     world.apply(Change::PodGone(PodRef::new("shop", "old")));
     assert!(!tcp(&world, B, A, 80));
 }
@@ -265,7 +265,7 @@ fn the_newest_non_terminating_pod_owns_a_contested_address() {
     let mut finished = old.clone();
     finished["status"]["phase"] = json!("Succeeded");
     world.apply_all(vec![put_pod(&finished), Change::PodGone(PodRef::new("shop", "new"))]);
-    assert!(!tcp(&world, B, A, 80), "a finished pod gets nothing back");
+    assert!(!tcp(&world, B, A, 80), "a finished pod does not regain the address");
 }
 
 #[test]
@@ -303,16 +303,24 @@ fn chains_stay_short() {
         world.apply(policy(&format!("p{n}"), spec));
     }
     let chain = world.state().chains.values().next().unwrap();
-    assert_eq!(chain.main.len(), 2, "one for all ports, one for the thousand: {chain:?}");
+    assert_eq!(
+        chain.main.len(),
+        2,
+        "expected one rule for all ports and one for the 1,000 peers: {chain:?}"
+    );
     world.apply(put_pod(&pod("one", &json!({ "n": "777" }), B)));
     assert!(tcp(&world, B, A, 81) && !tcp(&world, B, A, 82));
     let open =
         json!({ "podSelector": {}, "ingress": [{ "ports": [{ "port": 80, "endPort": 90 }] }] });
     world.apply(policy("open", open));
     let chain = world.state().chains.values().next().unwrap();
-    assert_eq!(chain.main.len(), 2, "what all may do needs no rule for some: {chain:?}");
+    assert_eq!(
+        chain.main.len(),
+        2,
+        "a rule for any peer subsumes the rules for specific peers: {chain:?}"
+    );
     world.apply(policy("all", json!({ "podSelector": {}, "ingress": [{}] })));
-    assert_eq!(*world.state(), PolicyState::default(), "what refuses nothing needs no chain");
+    assert_eq!(*world.state(), PolicyState::default(), "a chain that denies nothing is omitted");
     assert!(world.local_pod_statuses()[0].ingress.isolated);
     assert_eq!(world.local_pod_statuses()[0].ingress.policies.len(), 103);
 }
@@ -330,7 +338,10 @@ fn ten_thousand_peers_in_one_rule() {
     assert!(tcp(&world, B, A, 80) && tcp(&world, "192.0.77.1", A, 80));
     assert!(!tcp(&world, B, A, 81) && !tcp(&world, "192.1.0.1", A, 80));
     let chain = world.state().chains.values().next().unwrap();
-    assert!(chain.main.len() <= 4, "blocks are two sets, pods as many: {chain:?}");
+    assert!(
+        chain.main.len() <= 4,
+        "expected two sets for the CIDRs and two for the pods: {chain:?}"
+    );
     assert!(world.state().sets.values().any(|(_, elements)| *elements
         == BTreeSet::from([Element::Range(ip("192.0.0.0"), ip("192.0.255.255"))])));
 }
@@ -352,7 +363,7 @@ fn an_ingress_ip_block_with_a_node_matches_its_overlay_address() {
     let [n1, n2, n3] = ["10.32.9.1", "10.32.9.2", "10.32.9.3"];
     assert!(tcp(&world, n1, A, 80) && tcp(&world, "192.0.2.1", A, 80));
     assert!(!tcp(&world, n1, A, 81) && !tcp(&world, n2, A, 80) && !tcp(&world, n3, A, 80));
-    assert!(!tcp(&world, A, n1, 80), "who opens connections there does not mean the node");
+    assert!(!tcp(&world, A, n1, 80), "an egress ipBlock does not match the overlay address");
     // Adding or removing a node changes one element.
     let delta = world.apply(overlay(&[1, 2, 3]));
     assert_eq!(delta.add.values().flatten().collect::<Vec<_>>(), [&Element::Address(ip(n2))]);
@@ -407,7 +418,7 @@ fn a_host_network_pod_is_treated_as_its_node() {
     // The pod is denied although it has the label that the policy requires.
     let explanation = explain(&world, "shop/agent", "shop/web", 80);
     let text = explanation.to_string();
-    assert!(!explanation.allowed && text.contains("shop/agent uses its node's network"), "{text}");
+    assert!(!explanation.allowed && text.contains("shop/agent uses hostNetwork"), "{text}");
     let block = json!({ "cidr": "192.0.2.0/24" });
     world.apply(policy("nodes", json!({ "ingress": [{ "from": [{ "ipBlock": block }] }] })));
     assert!(

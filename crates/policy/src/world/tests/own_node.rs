@@ -43,20 +43,23 @@ fn only_cluster_policies_restrict_traffic_to_the_node() {
     let deny_all = || policy("closed", json!({ "policyTypes": ["Ingress", "Egress"] }));
     world.apply(deny_all());
     assert!(to_node(&world, 22) && to_itself(&world, 80) && !tcp(&world, A, B, 80));
-    assert!(world.state().subjects[&ip(A)].cluster_egress.is_none(), "nothing to ask there");
+    assert!(
+        world.state().subjects[&ip(A)].cluster_egress.is_none(),
+        "no chain is needed for traffic to the node"
+    );
     let rules =
         json!({ "egress": [to_all("Accept", 53), to_all("Pass", 10250), to_all("Deny", 0)] });
     world.apply(cluster_policy("Admin", 1, rules));
     assert!(to_node(&world, 53) && !to_node(&world, 22));
     assert!(to_itself(&world, 53) && !to_itself(&world, 80));
-    assert!(to_node(&world, 10250), "NetworkPolicy would have to allow it, and does");
+    assert!(to_node(&world, 10250), "Pass defers to NetworkPolicy, which always allows the node");
     // The baseline tier is skipped if a NetworkPolicy selects the pod.
     world.apply(cluster_policy("Baseline", 1, json!({ "egress": [to_all("Deny", 0)] })));
     assert!(to_node(&world, 10250));
     world.apply(Change::PolicyGone("shop".into(), "closed".into()));
     assert!(!to_node(&world, 10250) && to_node(&world, 53));
     let subject = &world.state().subjects[&ip(A)];
-    assert_eq!(subject.cluster_egress, subject.egress, "the same rules are one chain");
+    assert_eq!(subject.cluster_egress, subject.egress, "identical rules share one chain");
     world.apply(Change::ClusterPolicyGone("admin-1".into()));
     assert!(!to_node(&world, 53) && !to_itself(&world, 53));
     world.apply(deny_all());

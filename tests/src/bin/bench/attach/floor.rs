@@ -122,7 +122,7 @@ impl Batch {
             pending_acks -= 1;
             let code = message.get(16..20).and_then(|b| b.try_into().ok()).map(i32::from_ne_bytes);
             if code != Some(0) {
-                bail!("the kernel refused the floor's work: {code:?}");
+                bail!("the kernel rejected a netlink request of the floor: {code:?}");
             }
         }
         Ok(reply)
@@ -217,7 +217,7 @@ impl Floor {
             .add(RTM_GETLINK, 0, &ifinfomsg(0, 0), &[(3, &c_string(&name))])
             .run(&host)?;
         let (host_index, pod_index) =
-            indexes(&reply).context("the kernel does not show the pair")?;
+            indexes(&reply).context("the kernel did not report the veth pair")?;
         Batch::default()
             .add(RTM_NEWNEIGH, NLM_F_CREATE_EXCL, &ndmsg(host_index), &[(1, &ip), (2, &mac)])
             .add(

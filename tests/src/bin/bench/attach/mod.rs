@@ -339,7 +339,7 @@ pub(crate) fn run() -> Result<()> {
         println!("round {number} of {count}: {:.0} s", start.elapsed().as_secs_f64());
     }
     bench.wait_for_cleanup()?;
-    println!("no address and no device left behind\n");
+    println!("no addresses or interfaces leaked\n");
     println!("{:<22} {:>9} {:>20}", "ms", "median", "[min, max]");
     let mut figures = serde_json::Map::new();
     for key in rounds.first().into_iter().flat_map(Round::keys) {

@@ -41,7 +41,7 @@ pub(crate) fn run() -> Result<()> {
         Ok(text) => text.parse().with_context(|| format!("ROUNDS={text}: not a number"))?,
         Err(_) => 21,
     };
-    ensure!(rounds > 0, "ROUNDS=0 measures nothing");
+    ensure!(rounds > 0, "ROUNDS must be at least 1");
     // The weft setups must come first, because `measure` compares indices 0 and 1 with all setups.
     let all = [
         setups::weft(WEFT_SETUPS[0], true)?,
@@ -148,8 +148,8 @@ fn underlay_ratio(Line { load, columns, .. }: &Line) -> Option<Ratio> {
 
 fn print(lines: &[Line], rounds: usize) {
     println!(
-        "{rounds} rounds, median [min, max]; the last two columns are weft's figure over theirs in \
-         the same round, above 1 where weft is better\n"
+        "{rounds} rounds, median [min, max]; the last two columns show weft's speedup over each \
+         setup in the same round (above 1 means weft is better)\n"
     );
     println!(
         "{:<10} {:<10} {:<15} {:>26} {:>20} {:>20}",

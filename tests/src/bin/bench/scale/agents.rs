@@ -108,7 +108,7 @@ fn add_fake_member(cluster: &Cluster, to: SocketAddr, number: usize) -> Result<N
         let request = RequestId { node, session: SESSION, seq };
         let reply = peer.request(&connection, &Frame::new(&Propose { request, op, hops: 1 })?)?;
         let reply: ProposeReply = reply.decode().context("the proposal failed")?;
-        ensure!(!matches!(reply.outcome, Outcome::Rejected(_)), "refused: {:?}", reply.outcome);
+        ensure!(!matches!(reply.outcome, Outcome::Rejected(_)), "rejected: {:?}", reply.outcome);
     }
     peer.leave(&connection)?;
     let host = u32::try_from(number)?;
@@ -167,7 +167,7 @@ pub(crate) fn measure(members: usize) -> Result<AgentsRow> {
         })
         .collect();
     let alive = u32::try_from(members)?;
-    wait_until("everybody is routed to by all", Duration::from_secs(90), || {
+    wait_until("all agents to have routes to all members", Duration::from_secs(90), || {
         let part = SyncPart {
             leaf_count: 1,
             leaves: vec![0],

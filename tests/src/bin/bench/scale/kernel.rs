@@ -144,9 +144,10 @@ fn measure_planning(intent: &Intent) -> Result<(Duration, Duration)> {
         let all = plan(&desired(&now, &facts), &no_pods, &observed, false);
         full.push(started.elapsed());
         let started = Instant::now();
-        let changes = diff_peers(&before, &now.peers).context("more than a few differ")?;
+        let changes = diff_peers(&before, &now.peers)
+            .context("too many peers differ for an incremental plan")?;
         let plan = apply_changes(&changes, &facts, &mut desired_state, &observed, false)
-            .context("unusual")?;
+            .context("the change cannot be planned incrementally")?;
         incremental.push(started.elapsed());
         ensure!(plan == all, "{plan:?} is not {all:?}");
         plan.ops.iter().for_each(|op| observed.apply(op));
@@ -208,7 +209,7 @@ pub(crate) fn measure(peers: usize) -> Result<KernelRow> {
     for round in 0..ROUNDS / 4 {
         let wait_idle = || -> Result<Duration> {
             let mut last = own_cpu_time("dataplane")?;
-            wait_until("the data plane is at rest", Duration::from_secs(30), || {
+            wait_until("the data plane to be idle", Duration::from_secs(30), || {
                 std::thread::sleep(Duration::from_millis(700));
                 let now = own_cpu_time("dataplane")?;
                 Ok(std::mem::replace(&mut last, now) == now)
@@ -219,7 +220,7 @@ pub(crate) fn measure(peers: usize) -> Result<KernelRow> {
         let (after, count) = allocations::count_during(|| -> Result<Duration> {
             ip(&format!("addr add 192.0.2.{}/32 dev eth0", round + 1))?;
             let has_run = || -> Result<bool> { Ok(own_cpu_time("dataplane")? > before) };
-            wait_until("it has looked", Duration::from_secs(10), has_run)?;
+            wait_until("a reconciliation", Duration::from_secs(10), has_run)?;
             wait_idle()
         });
         reconciles.push(after? - before);
@@ -231,7 +232,7 @@ pub(crate) fn measure(peers: usize) -> Result<KernelRow> {
         (own_cpu_time("dataplane")? - before).as_secs_f64() / from.elapsed().as_secs_f64();
 
     drop(plane);
-    wait_until("its thread has ended", Duration::from_secs(10), || {
+    wait_until("the data plane thread to exit", Duration::from_secs(10), || {
         Ok(own_cpu_time("dataplane")? == Duration::ZERO)
     })?;
     let started = Instant::now();

@@ -73,11 +73,9 @@ pub(super) fn wait_for_all(
 }
 
 fn wait_for_routes(cluster: &Cluster, nodes: usize, others: usize) -> Result<()> {
-    wait_for_all(
-        "routes to all",
-        nodes,
-        |number| Ok(remote_routes(cluster.node(number))? >= others),
-    )
+    wait_for_all("routes to all nodes", nodes, |number| {
+        Ok(remote_routes(cluster.node(number))? >= others)
+    })
 }
 
 fn mean(values: impl Iterator<Item = f64>, count: usize) -> f64 {
@@ -101,7 +99,7 @@ fn restart_all(cluster: &mut Cluster, nodes: usize) -> Result<(f64, Vec<f64>)> {
     for number in 1..=nodes {
         cluster.node_mut(number).wait_ready(CONVERGENCE_TIMEOUT)?;
     }
-    wait_for_all("agents that take all for alive", nodes, |number| {
+    wait_for_all("all agents to consider all members alive", nodes, |number| {
         let members = cluster.node(number).status()?.mesh.members;
         Ok(members.iter().filter(|other| other.state == "alive").count() + 1 >= nodes)
     })?;
@@ -161,7 +159,7 @@ pub(crate) fn measure(nodes: usize) -> Result<LivingRow> {
     let name = cluster.node(nodes + 1).plan.name.clone();
     cluster.node_mut(nodes + 1).kill9()?;
     let start = Instant::now();
-    wait_for_all("all have noticed", nodes, |number| {
+    wait_for_all("all agents to detect the failure", nodes, |number| {
         let members = cluster.node(number).status()?.mesh.members;
         Ok(members.iter().any(|member| member.name == name && member.state == "dead"))
     })?;

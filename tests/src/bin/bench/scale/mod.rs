@@ -72,7 +72,7 @@ fn parse_options(arguments: &[String]) -> Result<Options> {
     };
     let mut args = arguments.iter().cloned();
     while let Some(arg) = args.next() {
-        let mut value = || args.next().with_context(|| format!("{arg} wants a value"));
+        let mut value = || args.next().with_context(|| format!("{arg} requires a value"));
         match arg.as_str() {
             part if PARTS.contains(&part) => options.parts.push(arg),
             "--nodes" => {
@@ -86,12 +86,12 @@ fn parse_options(arguments: &[String]) -> Result<Options> {
             "--scenes" => {
                 options.scenes = value()?.split(',').map(str::to_owned).collect();
                 if let Some(other) = options.scenes.iter().find(|s| !SCENES.contains(&s.as_str())) {
-                    bail!("`{other}` is no scene; there are {}", SCENES.join(", "));
+                    bail!("unknown scene `{other}`; expected one of {}", SCENES.join(", "));
                 }
             }
             "--slow" => options.slow = value()?.parse()?,
             "--out" => options.out = value()?.into(),
-            other => bail!("`{other}` is no option, and none of {}", PARTS.join(", ")),
+            other => bail!("`{other}` is neither an option nor one of {}", PARTS.join(", ")),
         }
     }
     if options.parts.is_empty() {
@@ -306,7 +306,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
                         format_seconds(q.death_s),
                     );
                     if let Some(why) = &q.gave_out {
-                        println!("         the machine gave out: {why}");
+                        println!("         the machine could not finish: {why}");
                     }
                     upsert_row(&mut rows, q, |row| row.nodes);
                     all["quic"] = serde_json::to_value(&rows)?;

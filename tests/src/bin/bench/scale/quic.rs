@@ -64,7 +64,7 @@ pub(crate) struct QuicRow {
 pub(crate) fn measure(nodes: usize) -> Result<QuicRow> {
     let namespace = Namespace::new()?;
     let program = std::env::current_exe()?;
-    let program = program.to_str().context("this program has an odd path")?;
+    let program = program.to_str().context("the path of this executable is not valid UTF-8")?;
     match namespace.0.exec(&[program, "meshes", &nodes.to_string()]) {
         Ok(row) => Ok(serde_json::from_str(&row)?),
         Err(error) => {
@@ -77,7 +77,7 @@ pub(crate) fn measure(nodes: usize) -> Result<QuicRow> {
 pub(crate) fn run_child(arguments: &[String]) -> Result<()> {
     let [nodes] = arguments else { bail!("usage: bench meshes COUNT") };
     let mut row = QuicRow { nodes: nodes.parse()?, ..QuicRow::default() };
-    ensure!(row.nodes > 0, "no mesh is nothing to measure");
+    ensure!(row.nodes > 0, "COUNT must be at least 1");
     if let Err(error) = run_scenarios(&mut row) {
         row.gave_out = Some(format!("{error:#}"));
     }
@@ -158,8 +158,8 @@ fn describe_failure(meshes: &[MeshHandle], cpus: usize) -> Result<String> {
         }
     }
     Ok(format!(
-        "{busy:.1} of {cpus} processors busy; in all views together {unknown} without a \
-         record and {dead} not alive; counted by all since they started: {counters:?}"
+        "{busy:.1} of {cpus} CPUs busy; across all views, {unknown} members have no record and \
+         {dead} are not alive; counters summed over all meshes since start: {counters:?}"
     ))
 }
 
@@ -181,13 +181,13 @@ fn start_in_batches(runtimes: &[Handle], nodes: usize) -> Result<Vec<MeshHandle>
             meshes.push(start(&runtimes[number % runtimes.len()], number, &seeds)?);
         }
         let known = |number: usize| Ok(count_alive(&meshes[number - 1]) == now);
-        if let Err(error) = wait_for_all("meshes that know all", now, known) {
+        if let Err(error) = wait_for_all("all meshes to know all members", now, known) {
             return Err(error
                 .context(format!("{now} meshes, {}", describe_failure(&meshes, runtimes.len())?)));
         }
         if now < nodes {
             // Ignore a timeout: the next batch shows how far the machine can go.
-            let _ = wait_until("time to spare", CATCH_UP_TIMEOUT, || {
+            let _ = wait_until("spare CPU capacity", CATCH_UP_TIMEOUT, || {
                 Ok(measure_load(Duration::from_millis(500))?.0
                     < MAX_CPU_UTILIZATION * runtimes.len() as f64)
             });
@@ -220,7 +220,8 @@ fn run_scenarios(row: &mut QuicRow) -> Result<()> {
     let cpus = runtimes.len();
     ensure!(
         busy < MAX_CPU_UTILIZATION * cpus as f64,
-        "{busy:.1} of {cpus} processors are busy at rest: further times would be theirs"
+        "{busy:.1} of {cpus} CPUs are busy while idle: further timings would only measure CPU \
+         contention"
     );
 
     // A separate runtime lets this mesh stop abruptly, without notifying its peers.
@@ -228,15 +229,15 @@ fn run_scenarios(row: &mut QuicRow) -> Result<()> {
     let started = Instant::now();
     let seeds: Vec<usize> = (1..=SEED_NODES.min(nodes)).collect();
     let last = start(victim_runtime.handle(), nodes + 1, &seeds)?;
-    wait_for_all("a new one that knows all", 1, |_| Ok(count_alive(&last) > nodes))?;
+    wait_for_all("the new mesh to know all members", 1, |_| Ok(count_alive(&last) > nodes))?;
     row.own_join_s = Some(started.elapsed().as_secs_f64());
     let knows = |number: usize| meshes[number - 1].view().is_alive(last.me());
-    wait_for_all("meshes that know the new one", nodes, |number| Ok(knows(number)))?;
+    wait_for_all("all meshes to know the new one", nodes, |number| Ok(knows(number)))?;
     row.join_s = Some(started.elapsed().as_secs_f64());
 
     victim_runtime.shutdown_background();
     let started = Instant::now();
-    wait_for_all("meshes that miss the dead one", nodes, |number| Ok(!knows(number)))?;
+    wait_for_all("all meshes to detect the failure", nodes, |number| Ok(!knows(number)))?;
     row.death_s = Some(started.elapsed().as_secs_f64());
     Ok(())
 }
