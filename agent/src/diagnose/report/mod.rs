@@ -73,18 +73,20 @@ pub(super) async fn gather(app: &App, names: bool) -> Result<Files, String> {
 }
 
 /// Redacts key fingerprints, which appear in the log and in conditions and could be used to verify
-/// guessed keys. A fingerprint is eight hexadecimal digits within a few words after the word
-/// "fingerprint".
+/// guessed keys. A fingerprint is any word of eight hexadecimal digits that follows
+/// "fingerprint" in the same log line or JSON string.
 fn redact_fingerprints(text: &str) -> String {
-    let (mut out, mut near) = (String::with_capacity(text.len()), 0_u8);
-    for word in text.split_inclusive(' ') {
-        let digits = word.bytes().take_while(u8::is_ascii_hexdigit).count();
-        if near > 0 && digits == 8 {
-            out.extend(["(secret)", &word[digits..]]);
-        } else {
-            out.push_str(word);
+    let mut out = String::with_capacity(text.len());
+    for message in text.split_inclusive(['\n', '"']) {
+        let (before, after) =
+            message.split_at(message.find("fingerprint").unwrap_or(message.len()));
+        out.push_str(before);
+        for word in after.split_inclusive(' ') {
+            match word.bytes().take_while(u8::is_ascii_hexdigit).count() {
+                8 => out.extend(["(secret)", &word[8..]]),
+                _ => out.push_str(word),
+            }
         }
-        near = if word.contains("fingerprint") { 6 } else { near.saturating_sub(1) };
     }
     out
 }
@@ -119,5 +121,14 @@ mod tests {
         let text = "node 4fe76d7d: the fingerprint of this node's is de561e1b\"}";
         let left = "node 4fe76d7d: the fingerprint of this node's is (secret)\"}";
         assert_eq!(redact_fingerprints(text), left);
+    }
+
+    #[test]
+    fn redaction_extends_to_the_end_of_the_message_and_no_further() {
+        let hint = "`agent config` there shows the fingerprint of its key, which on this node is";
+        for end in ["\n", "\",\"message\":\""] {
+            let text = format!("{hint} de561e1b{end}node 4fe76d7d");
+            assert_eq!(redact_fingerprints(&text), format!("{hint} (secret){end}node 4fe76d7d"));
+        }
     }
 }
