@@ -80,6 +80,17 @@ impl Route {
         steps.find(|(_, step)| !step.passes)
     }
 
+    /// Returns why the trace does not prove that the connection passes, even if no step blocks it.
+    fn unknown_reason(&self) -> Option<&String> {
+        let mut steps = self.stages.iter().flat_map(|(_, steps)| steps);
+        self.unknown.as_ref().or_else(|| steps.find(|step| step.unknown).map(|step| &step.message))
+    }
+
+    /// Returns true if every step was evaluated and none blocks the packet.
+    fn passes(&self) -> bool {
+        self.first_blocking_step().is_none() && self.unknown_reason().is_none()
+    }
+
     fn prepend(&mut self, steps: impl IntoIterator<Item = Step>) {
         if let Some((_, first)) = self.stages.first_mut() {
             first.splice(..0, steps);
@@ -116,7 +127,7 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
         None => tracer.predict(&destination)?,
     };
 
-    let (code, summary) = match (route.first_blocking_step(), &route.unknown) {
+    let (code, summary) = match (route.first_blocking_step(), route.unknown_reason()) {
         (Some((at, step)), _) => (1, format!("STOPPED at {at}: {}.", step.message)),
         (None, Some(why)) => (2, format!("UNKNOWN: {why}.")),
         (None, None) => {
@@ -192,13 +203,13 @@ impl Tracer<'_> {
             let traced = backends.iter().take(MAX_ENDPOINTS);
             let routes = traced.map(|backend| Ok((self.trace_to(backend.address)?, backend)));
             let routes: Vec<_> = routes.collect::<anyhow::Result<_>>()?;
-            let stopped =
-                routes.iter().filter(|(route, _)| route.first_blocking_step().is_some()).count();
+            let passing = routes.iter().filter(|(route, _)| route.passes()).count();
             let total = routes.len();
-            if let Some((worst, backend)) =
-                routes.into_iter().min_by_key(|it| it.0.first_blocking_step().is_none())
+            if let Some((worst, backend)) = routes
+                .into_iter()
+                .min_by_key(|(route, _)| (route.first_blocking_step().is_none(), route.passes()))
             {
-                let (passing, shown) = (total - stopped, backend.address);
+                let shown = backend.address;
                 message = format!("{message}; {passing} of {total} pass; shown: {shown}");
                 route = worst;
             }
@@ -368,10 +379,35 @@ fn render(title: &str, stages: &[Stage], summary: &str) -> String {
     let mut lines = vec![title.to_owned()];
     for (at, steps) in stages {
         lines.extend([String::new(), at.clone()]);
-        for Step { step, passes, message, .. } in steps {
-            lines.push(format!("  {:<6}{step:<8}{message}", if *passes { "ok" } else { "STOP" }));
+        for Step { step, passes, unknown, message, .. } in steps {
+            let result = match (passes, unknown) {
+                (false, _) => "STOP",
+                (true, true) => "?",
+                (true, false) => "ok",
+            };
+            lines.push(format!("  {result:<6}{step:<8}{message}"));
         }
     }
     lines.extend([String::new(), summary.to_owned()]);
     lines.iter().map(|line| sanitize(line) + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_that_was_not_evaluated_makes_the_result_unknown() {
+        let route_step = Step::new("route", true, "via n2".to_owned());
+        let stages = vec![("n1".to_owned(), vec![route_step])];
+        let mut route = Route { stages, ..Route::default() };
+        assert!(route.passes());
+
+        let reason = "ingress could not be evaluated".to_owned();
+        let json = serde_json::to_string(&Step::unknown("policy", reason.clone())).unwrap();
+        route.stages.push(("n2".to_owned(), vec![serde_json::from_str(&json).unwrap()]));
+        assert!(!route.passes());
+        assert_eq!(route.unknown_reason(), Some(&reason));
+        assert!(render("", &route.stages, "").contains("  ?     policy  ingress"));
+    }
 }

@@ -34,7 +34,11 @@ pub(crate) struct Flow {
 pub(crate) struct Step {
     /// `device`, `policy`, `route`, `path`, `port`, `service` or `seen`.
     pub(crate) step: String,
+    /// False if the step blocks the packet.
     pub(crate) passes: bool,
+    /// True if the step could not be evaluated, so it may block the packet despite `passes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) unknown: bool,
     pub(crate) message: String,
     /// The new destination, if this step applies DNAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,7 +48,12 @@ pub(crate) struct Step {
 
 impl Step {
     pub(crate) fn new(step: &str, passes: bool, message: String) -> Self {
-        Self { step: step.to_owned(), passes, message, dnat_to: None }
+        Self { step: step.to_owned(), passes, unknown: false, message, dnat_to: None }
+    }
+
+    /// Creates a step that could not be evaluated.
+    pub(crate) fn unknown(step: &str, message: String) -> Self {
+        Self { unknown: true, ..Self::new(step, true, message) }
     }
 }
 
@@ -146,7 +155,7 @@ async fn policy_step(app: &App, flow: Flow, direction: &str) -> Step {
             let notes = if side.allowed { &[][..] } else { &explanation.notes };
             step(side.allowed, [&lines[..], notes].concat().join("; "))
         }
-        Err(why) => step(true, format!("{direction} could not be evaluated: {why}")),
+        Err(why) => Step::unknown("policy", format!("{direction} could not be evaluated: {why}")),
     }
 }
 
