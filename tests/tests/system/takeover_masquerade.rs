@@ -100,7 +100,7 @@ fn exceptions_of_ip_masq_agent_are_kept_and_undo_forgets_them() -> Result {
 }
 
 #[test]
-fn both_iptables_backends_are_evaluated() -> Result {
+fn iptables_nft_and_iptables_legacy_are_evaluated() -> Result {
     let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
     let exemption = "-A POSTROUTING -s 10.244.0.0/16 -d 192.168.0.0/20 -j ACCEPT";
@@ -134,7 +134,7 @@ fn both_iptables_backends_are_evaluated() -> Result {
 
 /// k3s masquerades IPv6 only with `--flannel-ipv6-masq`.
 #[test]
-fn address_families_are_evaluated_separately() -> Result {
+fn families_are_evaluated_separately_in_nftables_and_iptables_legacy() -> Result {
     let (cluster, _old) = unmigrated_node(PreviousCni::FlannelDualStack)?;
     let node = cluster.node(1);
     let table = "table inet flannel { chain postrtg { type nat hook postrouting priority 100;
