@@ -167,11 +167,12 @@ fn fixture_dirs(kind: &str) -> Result<Vec<PathBuf>> {
 
 /// Checks that the agent logged no file as damaged or lost.
 fn assert_all_files_read(node: &Node) -> Result {
-    const FAILURE_PHRASES: [&str; 6] = [
+    const FAILURE_PHRASES: [&str; 7] = [
         "damaged",
         "empty book",
         "learned anew",
         "asked again",
+        "waits for a new request",
         "counts as absent",
         "numbered by clock",
     ];
