@@ -34,11 +34,11 @@ build() {
 }
 
 # Runs fresh seeds until the first failure, without shrinking it. If a mutant needs too many
-# coincidences to be found that way, the first line of its patch says "a schedule that is kept", and
+# coincidences to be found that way, the first line of its patch says "a stored schedule", and
 # the saved regression schedules run too.
 simulate() {
     local fresh=1
-    ! head -1 "$here/${3:-}.patch" 2>/dev/null | grep -q 'a schedule that is kept' || fresh=
+    ! head -1 "$here/${3:-}.patch" 2>/dev/null | grep -q 'a stored schedule' || fresh=
     SIM_SECONDS=$seconds SIM_NODES=${MUTANT_NODES:-5} SIM_FROM=1 SIM_FRESH=$fresh SIM_FIRST=1 \
         "$1" --ignored --exact --nocapture tests::sim >"$2" 2>&1
 }
