@@ -134,7 +134,8 @@ pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
         match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
             Ok(Ok(refused)) => flows = refused,
             _ => {
-                notes.push("denied flows are missing: the network policy engine is busy".to_owned())
+                notes
+                    .push("denied flows are missing: the network policy engine is busy".to_owned());
             }
         }
         flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));

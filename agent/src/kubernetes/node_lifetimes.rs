@@ -56,7 +56,7 @@ impl RemovalTracker {
                 RemovalStatus::Imminent => drop(lifetimes.insert(*node, NodeLifetime::Leaving)),
                 RemovalStatus::Possible => drop(lifetimes.insert(*node, NodeLifetime::MayLeave)),
                 RemovalStatus::NotPlanned if flagged => {
-                    drop(lifetimes.insert(*node, NodeLifetime::MayLeave))
+                    lifetimes.insert(*node, NodeLifetime::MayLeave);
                 }
                 RemovalStatus::NotPlanned => {}
             }

@@ -262,7 +262,7 @@ fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
                 w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
                 w.raw(&index(dev).to_ne_bytes());
                 w.attr_ip(2, PLACEHOLDER_ADDR.into());
-            })
+            });
         }
         Op::DelDefault(route) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
             w.raw(&[route.family.af_number(), 0, 0, 0, RT_TABLE_MAIN, 0, RT_SCOPE_NOWHERE, 0]);
@@ -293,7 +293,7 @@ pub(crate) fn set_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr, mac
 pub(crate) fn hold_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr) {
     let state = nix::libc::NUD_INCOMPLETE;
     w.message(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK, seq, |w| {
-        write_neighbor(w, ip, index, state)
+        write_neighbor(w, ip, index, state);
     });
 }
 

@@ -238,7 +238,7 @@ impl TokenFile {
             match Self::read(&self.path) {
                 Ok(token) => last.0 = token,
                 Err(why) => {
-                    tracing::debug!("cannot reload the token, keeping the previous one: {why}")
+                    tracing::debug!("cannot reload the token, keeping the previous one: {why}");
                 }
             }
             last.1 = now;

@@ -96,7 +96,7 @@ impl Kube {
             let next = page.metadata.continue_.filter(|token| !token.is_empty());
             match next {
                 Some(token) if found.len() < TARGET_CONTACT_COUNT => {
-                    params = params.continue_token(&token)
+                    params = params.continue_token(&token);
                 }
                 _ => break,
             }

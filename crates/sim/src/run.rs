@@ -431,7 +431,7 @@ async fn perform(world: &Arc<World>, action: Action) {
             world.node(n).machine.set_fail_on_vote(true);
         }
         Action::PowerLossOnDonation(n) if exists(n) => {
-            world.node(n).machine.set_fail_on_donation(true)
+            world.node(n).machine.set_fail_on_donation(true);
         }
         Action::DropResponses(k) => {
             let conditions = world.network.conditions();

@@ -106,7 +106,7 @@ impl AddressSpace {
         match self.held.remove(&key).map(|held| held.by) {
             Some(Holder::Owned { owner, .. }) => drop(self.by_owner.remove(&(owner, key))),
             Some(Holder::Quarantined { until_ms, .. }) => {
-                drop(self.by_expiry.remove(&(until_ms, key)))
+                self.by_expiry.remove(&(until_ms, key));
             }
             None => {}
         }

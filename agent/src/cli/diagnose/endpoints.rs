@@ -43,7 +43,7 @@ pub(super) fn locate(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
                     node: Some(reply.node.clone()),
                     pod,
                     addresses,
-                }))
+                }));
             }
             Err(why) => unreachable.push(format!("{} ({why})", reply.node)),
         }

@@ -107,7 +107,7 @@ impl Driver {
             Ok(worker) => self.removal.running = Some(ReapJob { worker, keys }),
             Err(error) => {
                 tracing::warn!(%error, "cannot start the thread that deletes the veths of released pods; they remain \
-                 for now")
+                 for now");
             }
         }
     }

@@ -140,12 +140,12 @@ impl Driver {
         );
         match takeover::sync_ingress_chains(&mut self.sockets.nft, &devices) {
             Ok(true) => {
-                self.record_repair(1, "restore rules for the MACs of the previous CNI plugin")
+                self.record_repair(1, "restore rules for the MACs of the previous CNI plugin");
             }
             Ok(false) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot update the rules for adopted pods; pods of the previous CNI plugin may \
-                 have limited connectivity")
+                 have limited connectivity");
             }
         }
     }

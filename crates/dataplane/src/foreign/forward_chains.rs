@@ -100,11 +100,11 @@ pub(crate) fn observe(
         match hook {
             NF_INET_FORWARD => found.forward.push(chain),
             NF_INET_LOCAL_IN if chain.is_default_deny() => {
-                found.default_deny.extend([chain.full_name()])
+                found.default_deny.extend([chain.full_name()]);
             }
             // firewalld's output chain accepts by default, so only the policy counts here.
             NF_INET_LOCAL_OUT if chain.policy_drop => {
-                found.default_deny.extend([chain.full_name()])
+                found.default_deny.extend([chain.full_name()]);
             }
             _ => {}
         }

@@ -40,7 +40,7 @@ fn delete_route(route: &HostRoute) -> Change<'static> {
     let net = route.net;
     let change = move |w: &mut Writer, seq: u32| {
         w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
-            write_route(w, net, RT_SCOPE_NOWHERE, RTN_UNSPEC)
+            write_route(w, net, RT_SCOPE_NOWHERE, RTN_UNSPEC);
         });
     };
     (format!("remove {route}"), Box::new(change))

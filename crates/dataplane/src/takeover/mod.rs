@@ -168,10 +168,10 @@ fn unbind_connections(nft: &mut NetlinkSocket, to: &[IpNet]) {
     match masqueraded::unbind(nft, to) {
         Ok(0) => {}
         Ok(count) => {
-            tracing::debug!(count, "recreated masqueraded conntrack entries for a route change")
+            tracing::debug!(count, "recreated masqueraded conntrack entries for a route change");
         }
         Err(error) => {
-            tracing::warn!(%error, "failed to recreate masqueraded conntrack entries; NodePort connections may break")
+            tracing::warn!(%error, "failed to recreate masqueraded conntrack entries; NodePort connections may break");
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) fn suspend(
             if !rules.is_empty() {
                 let mut batch = Batch::new(socket, NFTABLES_TABLE);
                 batch.add_in_family(NEWCHAIN, NLM_F_CREATE, family, |w| {
-                    write_chain(w, suspended, None)
+                    write_chain(w, suspended, None);
                 });
                 rules.iter().for_each(|rule| rule.move_to(&mut batch, suspended));
                 batch.commit()?;

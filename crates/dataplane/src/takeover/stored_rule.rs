@@ -89,7 +89,7 @@ impl StoredRule {
     pub(super) fn move_to(&self, batch: &mut Batch<'_>, chain: &str) {
         self.delete(batch);
         batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, |w| {
-            self.write(w, chain)
+            self.write(w, chain);
         });
     }
 

@@ -181,7 +181,7 @@ fn parse_peer(bytes: &[u8], device: &mut Device) {
         match kind {
             WGPEER_A_ENDPOINT => peer.endpoint = parse_endpoint(value),
             WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL => {
-                peer.keepalive = u16_at(value, 0).unwrap_or_default()
+                peer.keepalive = u16_at(value, 0).unwrap_or_default();
             }
             // The seconds field of `struct __kernel_timespec`.
             WGPEER_A_LAST_HANDSHAKE_TIME => peer.handshake = read_u64(value),

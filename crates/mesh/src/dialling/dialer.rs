@@ -268,7 +268,7 @@ pub(crate) async fn dial_first(state: &Arc<State>, addresses: Vec<SocketAddr>) -
         match dial(state, address).await {
             Ok(node) => return Ok((node, address)),
             Err(DialError::SelfConnection) => {
-                own = Some((Some(address), DialError::SelfConnection))
+                own = Some((Some(address), DialError::SelfConnection));
             }
             Err(why) => last = Some((Some(address), why)),
         }

@@ -38,7 +38,7 @@ fn handshake_size_matches_the_scale_simulation() {
     wait_until("both have a connection", || sent(0, 1).is_some() && sent(1, 0).is_some());
     let both = sent(0, 1).unwrap_or(0) + sent(1, 0).unwrap_or(0);
     println!("handshake and first frames: {both} bytes");
-    let estimated = weft_sim::scale::wire::DIAL + weft_sim::scale::wire::ACCEPT;
+    let estimated = weft_sim::scale::wire::DIAL_BYTES + weft_sim::scale::wire::ACCEPT_BYTES;
     assert!(both > estimated / 3 && both < estimated * 2, "{both} bytes, not {estimated}");
 }
 

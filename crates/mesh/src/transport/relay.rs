@@ -76,7 +76,7 @@ pub(crate) async fn send_loop(state: Arc<State>, mut packets: mpsc::Receiver<(Ip
         match recent.and_then(|(relay, _)| direct_conn(&state, relay)) {
             Some(relay) => forward(&state, relay, frame),
             None => {
-                candidates(&state, node).for_each(|relay| forward(&state, relay, frame.clone()))
+                candidates(&state, node).for_each(|relay| forward(&state, relay, frame.clone()));
             }
         }
     }

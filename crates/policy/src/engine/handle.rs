@@ -273,7 +273,7 @@ impl EngineHandle {
             }
             // The pod is treated as unknown until its labels arrive.
             _ => {
-                tracing::info!(%pod, "pod labels are not known yet; POLICY_UNKNOWN applies until they arrive")
+                tracing::info!(%pod, "pod labels are not known yet; POLICY_UNKNOWN applies until they arrive");
             }
         }
         Ok(())

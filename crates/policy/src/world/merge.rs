@@ -182,7 +182,7 @@ fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs
             PeerKey::Any => out.push(Peers::Any),
             PeerKey::Group(group) => groups.push(group),
             PeerKey::Nodes(selector) => {
-                out.push(Peers::Set(define_set(SetDef::Nodes(selector), sets)))
+                out.push(Peers::Set(define_set(SetDef::Nodes(selector), sets)));
             }
             PeerKey::Ranges(more) => spans = spans.union(&more),
         }

@@ -143,7 +143,7 @@ impl SimMesh {
             };
             verdict
                 .inspect_err(|failure| {
-                    *lock(&self.cluster_info.last_rejection) = Some(failure.clone())
+                    *lock(&self.cluster_info.last_rejection) = Some(failure.clone());
                 })
                 .map_err(|failure| failure.message)?;
             self.on_established(&peer, ip, true);
@@ -310,7 +310,7 @@ mod tests {
             ("one direction is cut", LOCAL_IP, |network, _, _| network.set_cut(2, 1, true)),
             ("the peer's address changes", LOCAL_IP, |_, other, _| other.move_to(OTHER_IP)),
             ("the peer's NAT address changes", NAT_IP, |network, _, _| {
-                network.set_nat_address(2, OTHER_IP)
+                network.set_nat_address(2, OTHER_IP);
             }),
             ("the peer's NAT is removed", NAT_IP, |network, _, _| network.heal()),
             ("the peer disconnects", LOCAL_IP, |_, other, _| assert!(other.disconnect(node(1)))),

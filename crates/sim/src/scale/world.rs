@@ -261,7 +261,7 @@ impl World {
                 }
             }
             Event::DialTarget(target_index, failures) => {
-                self.maintain_target(host, target_index, failures)
+                self.maintain_target(host, target_index, failures);
             }
             Event::DialFinished(node, ok) => self.on_dial_finished(host, node, ok),
         }

@@ -131,7 +131,7 @@ fn apply_random_change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) ->
         7 => {
             let namespace = ["x", "y", "z"][rng.below(3)];
             lab.api.edit("namespaces", "", namespace, |object| {
-                relabel(object, "ns", namespace, rng)
+                relabel(object, "ns", namespace, rng);
             })?;
             Ok(format!("namespace {namespace} relabeled"))
         }

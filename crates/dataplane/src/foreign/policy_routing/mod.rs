@@ -122,7 +122,7 @@ fn desired_rules(
                 return (at(rule.priority - 1), unfixed);
             }
             Some(found) => {
-                unfixed = unfixed.or_else(|| Some(diversion_condition(rule, &found, ranges)))
+                unfixed = unfixed.or_else(|| Some(diversion_condition(rule, &found, ranges)));
             }
             None => {}
         }
