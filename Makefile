@@ -38,7 +38,7 @@
 #   make fmt                      format the code
 #   make scripts                  run shellcheck, zizmor (GitHub workflows), and the web UI's format,
 #                                 lint and type checks
-#   make pictures                 take the screenshots for docs/ui.md, in a browser against a lab
+#   make pictures                 take the screenshots for docs/observability.md, in a browser against a lab
 #   make upgrade-fixture FROM=v0.1.0   record that version's state files for later upgrade tests; run
 #                                 it for every release
 #   make clean-lab                remove labs that were kept, or left behind by a crash

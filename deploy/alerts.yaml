@@ -77,7 +77,7 @@ groups:
           severity: warning
         annotations:
           summary: "weft: packet loss between {{ $labels.instance }} and other nodes"
-          runbook_url: docs/troubleshooting.md#all-works-but-slowly
+          runbook_url: docs/troubleshooting.md#high-latency-or-packet-loss
           description: >-
             Connections work, but slowly. Run `ip -s link` and `ethtool -S DEVICE` on the node.
       - alert: WeftDetour

@@ -30,7 +30,7 @@ pub(super) fn ready_to_migrate(network: &Network, plan: &Plan) -> Condition {
             network.plugin,
             plan.pods.len()
         ),
-        "`agent takeover --all` migrates the nodes one at a time: docs/moving-in.md".to_owned(),
+        "`agent takeover --all` migrates the nodes one at a time: docs/migration.md".to_owned(),
     )
 }
 

@@ -41,7 +41,7 @@ pub(super) fn examine(kind: NetworkKind, config: &Config, plan: &mut Plan) -> Re
     if kind == NetworkKind::Canal && is_felix_running() {
         plan.obstacles.push(
             "Canal's container calico-node is running, and would break the connections of \
-             migrating pods: remove it from the DaemonSet, as described in docs/moving-in.md"
+             migrating pods: remove it from the DaemonSet, as described in docs/migration.md"
                 .to_owned(),
         );
     }

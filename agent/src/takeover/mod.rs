@@ -58,7 +58,7 @@ use weft_host::files;
 /// finished or undone.
 const RECORD_FILE: &str = "takeover.json";
 const UNSUPPORTED: &str = "weft can only take over pods of flannel, Canal and Weave Net in their standard setup: \
-     docs/install.md, \"Replace another network\"";
+     docs/install.md, \"Replace another CNI plugin\"";
 /// Delay before a migration step is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the voters may take to commit a proposal.
@@ -411,7 +411,7 @@ pub(crate) async fn run_migration(app: Arc<App>, record: TakeoverRecord) {
             }
             Ok(Ok(false)) => {}
             Ok(Err(error)) => {
-                tracing::warn!("cannot take over pods of {}: {error:#}", record.plugin)
+                tracing::warn!("cannot take over pods of {}: {error:#}", record.plugin);
             }
             Err(error) => tracing::warn!("cannot take over pods of {}: {error}", record.plugin),
         }

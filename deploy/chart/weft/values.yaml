@@ -32,7 +32,7 @@ updateStrategy: {}                  # {rollingUpdate: {maxUnavailable: 10%}} or 
 cni:
   binDir: ""                        # OpenShift: /var/lib/cni/bin
   confDir: ""                       # OpenShift: /var/run/multus/cni/net.d
-  # For a migration during which the runtime switches directories: docs/moving-in.md, "k3s".
+  # For a migration during which the runtime switches directories: docs/migration.md, "k3s".
   k3sFlannel: false                 # true: the next two default to the directories of k3s's flannel
   oldBinDir: ""
   oldConfDir: ""

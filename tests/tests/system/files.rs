@@ -191,3 +191,24 @@ fn the_readme_links_to_every_page() -> Result {
     }
     Ok(())
 }
+
+/// Messages, manifests and comments refer to pages by their path from the repository root.
+#[test]
+fn every_page_named_in_sources_and_manifests_exists() -> Result {
+    let mut paths = Vec::new();
+    for extension in ["rs", "yaml"] {
+        collect_files(&manifest::path(""), extension, &mut paths)?;
+    }
+    let mut references = 0;
+    for path in paths {
+        let text = std::fs::read_to_string(&path)?;
+        let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
+        let pages = words.map(|word| word.trim_end_matches('.'));
+        for page in pages.filter(|word| word.starts_with("docs/") && word.ends_with(".md")) {
+            ensure!(manifest::path(page).is_file(), "{}: {page} does not exist", path.display());
+            references += 1;
+        }
+    }
+    ensure!(references > 20, "only {references} references were found");
+    Ok(())
+}

@@ -22,7 +22,8 @@ fn workspace_dependencies(manifest: &str) -> BTreeSet<&str> {
 
 /// Parses the crate table into each crate's documented dependencies.
 fn parse_crate_table(page: &str) -> BTreeMap<&str, BTreeSet<&str>> {
-    let table = page.split("| room | job | uses |").nth(1).unwrap_or_default();
+    let table =
+        page.split("| directory | responsibility | depends on |").nth(1).unwrap_or_default();
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
     let cells = rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>());
     cells

@@ -212,7 +212,7 @@ fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
         &cluster,
         &[1, 2, 4, 5].map(|from| (from, 3, "udp dport 6784 numgen random mod 10 < 2")),
     )?;
-    fires("WeftPacketsLost", Some(3), "troubleshooting.md#all-works-but-slowly")?;
+    fires("WeftPacketsLost", Some(3), "troubleshooting.md#high-latency-or-packet-loss")?;
     ensure!(fired == rule_names(&rules, "alert"), "each alert needs a fault here");
 
     let dashboard: Value = serde_json::from_str(&manifest::read("deploy/dashboard.json")?)?;

@@ -164,7 +164,7 @@ fn a_node_removed_while_down_leases_nothing_from_reassigned_blocks() -> Result {
     cluster.assert_unique(&pods)
 }
 
-/// Follows the key rotation steps in `SECURITY.md`. An agent that restarts afterward knows only the
+/// Follows the key rotation steps in `docs/operations.md`. An agent that restarts afterward knows only the
 /// new key.
 #[test]
 fn the_cluster_key_is_changed_in_its_file_while_agents_run() -> Result {

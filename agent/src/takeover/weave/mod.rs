@@ -128,7 +128,7 @@ pub(super) fn is_agent_running(config: &Config) -> bool {
 fn port_conflict(variable: &str) -> String {
     format!(
         "{variable} is a port of Weave Net, which keeps running until all nodes have migrated: \
-         docs/moving-in.md lists free ones"
+         docs/migration.md lists free ones"
     )
 }
 

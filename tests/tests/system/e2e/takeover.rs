@@ -1,4 +1,4 @@
-//! Migration from flannel, following docs/moving-in.md. Running pods must not be affected.
+//! Migration from flannel, following docs/migration.md. Running pods must not be affected.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Generates the screenshots of docs/ui.md: `make pictures`.
+//! Generates the screenshots of docs/observability.md: `make pictures`.
 
 use weft_tests::browser::Browser;
 use weft_tests::{Result, manifest};
