@@ -231,8 +231,8 @@ impl Condition {
         }
     }
 
-    /// Sets the subjects. The condition counts as ongoing while it still affects any of them, even
-    /// if its text changes.
+    /// Sets the subjects that this condition affects. The condition counts as ongoing while it
+    /// still affects any of them, even if its text changes.
     #[must_use]
     pub fn about(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.about = subjects.into_iter().map(Into::into).collect();
@@ -563,7 +563,7 @@ pub struct DataplaneStatus {
     pub fast_path: String,
 }
 
-/// The results of overlay probes.
+/// The results of the probes that test the pod network between this node and its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OverlayStatus {
     /// Named probe counters: `sent`, `answered`, `lost`, ….

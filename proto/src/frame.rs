@@ -21,7 +21,7 @@ const MAGIC: [u8; 2] = *b"WF";
 
 /// A message type that can be encoded in a frame.
 pub trait Message: Serialize + DeserializeOwned {
-    /// Number that identifies the kind. It is never reused.
+    /// Number that identifies this message type on the wire. It is never reused.
     const KIND: u16;
     /// Version of the payload's layout.
     const VERSION: u8;

@@ -96,7 +96,7 @@ pub enum Op {
     },
 }
 
-/// A block and its owner.
+/// A part of a pod CIDR, and the node that owns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Block {
     /// Aligned part of a range.

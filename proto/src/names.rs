@@ -21,7 +21,8 @@ pub const METRICS_ADDR: &str = "[::]:6782";
 pub const ALPN: &[u8] = b"weft/1";
 /// The overlay's only VXLAN network identifier (24 bits). weft has no assigned value.
 pub const VNI: u32 = 6784;
-/// VNI of packets on a detour while they travel to the relay node.
+/// VNI of packets that bypass a failing tunnel through a third node, while they travel to that
+/// relay node.
 pub const RELAY_VNI: u32 = 6785;
 /// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can
 /// distinguish probes from other traffic. It also keeps a full local queue from being mistaken for
@@ -84,8 +85,8 @@ pub const IPV4_DEVCONF_ROUTE_LOCALNET: u16 = 26;
 pub const RT_PROTOCOL: u8 = 117;
 /// Routing table with the routes through the WireGuard device.
 pub const ENCRYPTION_TABLE: u32 = 6784;
-/// Priority of the routing rule that sends tunnel packets to that table. If other software has
-/// rules with a lower number, weft uses one less than the lowest of those.
+/// Priority of the routing rule that sends tunnel packets to [`ENCRYPTION_TABLE`]. If other
+/// software has rules with a lower number, weft uses one less than the lowest of those.
 pub const ENCRYPTION_RULE_PRIORITY: u32 = 117;
 /// Name of the nftables table, in the `inet` family.
 pub const NFT_TABLE: &str = "weft";
@@ -96,7 +97,8 @@ pub const POD_GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// IPv6 gateway of every pod.
 pub const POD_GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x77, 0x6566, 0x7402);
 
-/// Holder ID of the lease for a node's own address. The name comes from Weave Net.
+/// The ID under which a node's own overlay address is leased, in place of a container ID. The name
+/// comes from Weave Net.
 pub const EXPOSE_ID: &str = "weave:expose";
 
 /// Bytes VXLAN adds on an IPv4 underlay: Ethernet 14, IPv4 20, UDP 8, VXLAN 8.

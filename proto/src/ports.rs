@@ -6,10 +6,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::{fs, io};
 
-/// The state column of a listening socket.
+/// The state column of a listening socket in `/proc/net/tcp`.
 const TCP_LISTEN: &str = "0A";
 
-/// Returns the concatenated TCP tables of the calling thread's network namespace.
+/// Returns the concatenated `/proc` socket tables `tcp` and `tcp6` of the calling thread's network
+/// namespace.
 pub fn read_tcp_tables() -> io::Result<String> {
     let table = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     // `tcp6` does not exist if IPv6 is disabled.

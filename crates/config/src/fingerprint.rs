@@ -6,12 +6,12 @@ use ring::pbkdf2;
 
 use super::keys::bare_key;
 
-/// Makes each brute-force guess cost tens of milliseconds, because a fingerprint may end up in a
-/// chat or a ticket.
+/// Iterations of the hash behind a cluster key's fingerprint. They make each brute-force guess cost
+/// tens of milliseconds, because a fingerprint may end up in a chat or a ticket.
 const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
-/// Returns eight hex digits that identify the key and reveal nothing else about it. The result is
-/// the same on every node, however the key is quoted or padded.
+/// Returns eight hex digits that identify the cluster key and reveal nothing else about it. The
+/// result is the same on every node, however the key is quoted or padded.
 pub fn fingerprint(key: &str) -> String {
     let mut digest = [0; 4];
     pbkdf2::derive(

@@ -14,13 +14,13 @@ use super::value::Parsed;
 use super::vars::VARS;
 use super::words::is_blank;
 
-/// Prefixes that the key may have in an env file.
+/// Prefixes that the cluster key may have in an env file.
 const KEY_PREFIXES: [&str; 2] = ["PASSWORD=", "WEAVE_PASSWORD="];
 
-/// Shorter keys are too easy to guess.
+/// Length below which a cluster key causes a warning, because it is too easy to guess.
 const MIN_STRONG_KEY_LEN: usize = 20;
 
-/// Parses one key per line. The first key returned is the signing key.
+/// Parses one cluster key per line. The first key returned is the signing key.
 pub fn parse_keys(text: &str) -> Parsed<Vec<String>> {
     let lines = text.split('\n').map(|line| line.trim_end_matches('\r'));
     let lines: Vec<_> = lines.filter(|line| !line.trim_matches(is_blank).is_empty()).collect();
@@ -70,8 +70,8 @@ pub fn has_comment_key(keys: &[String]) -> bool {
     keys.iter().any(|key| is_comment(key))
 }
 
-/// Returns the comment above the real key, if there is one. It is easy to guess, so it must be
-/// accepted only from existing members.
+/// Returns the comment line of a key file that is also accepted as a cluster key, if there is one
+/// above the real key. It is easy to guess, so it must be accepted only from existing members.
 pub fn member_only_key(keys: &[String]) -> Option<&str> {
     keys.iter().skip(1).map(String::as_str).find(|key| is_comment(key))
 }

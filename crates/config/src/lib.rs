@@ -308,7 +308,7 @@ impl Config {
     }
 }
 
-/// See [`Config::endpoint`].
+/// The settings that a CLI command needs to connect to the local agent. See [`Config::endpoint`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// Address of the local API.
@@ -317,7 +317,7 @@ pub struct Endpoint {
     pub run_dir: PathBuf,
 }
 
-/// The accepted values of `TAKEOVER`.
+/// The accepted values of `TAKEOVER`, the setting that controls migration from another CNI plugin.
 pub const TAKEOVER: [(&str, Takeover); 5] = [
     ("off", Takeover::Off),
     ("wait", Takeover::Wait),

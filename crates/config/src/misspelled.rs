@@ -86,7 +86,8 @@ fn suggest(name: &str) -> Option<&'static str> {
     effective.filter_map(distance).min().map(|(_, meant)| meant)
 }
 
-/// Drops case, separators and the product's name as a prefix.
+/// Normalizes a variable name for comparison: drops case, separators and the product's name as a
+/// prefix.
 fn normalize(name: &str) -> Vec<u8> {
     let name = name.to_ascii_uppercase().replace(['-', '.'], "_");
     let name = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);

@@ -11,7 +11,7 @@ use super::words::split_list;
 /// Longest interface name that Linux allows (`IFNAMSIZ` - 1).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 
-/// One entry of `UPLINK`.
+/// One entry of `UPLINK`, the setting that selects the interface for traffic between nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UplinkSelector {
     /// An interface name, in which `*` matches any text and `?` matches one character.

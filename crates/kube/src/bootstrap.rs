@@ -21,9 +21,11 @@ use weft_proto::id::{ClusterId, NodeId};
 
 use super::recovery::RecoveryRecord;
 
-/// A claim that has not been renewed for this long may be taken over.
+/// Time without renewal after which another node may take over a node's claim to bootstrap the
+/// cluster.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node may bootstrap only if it renewed its claim within this time.
+/// Maximum time since a node last renewed its claim in the `weft` ConfigMap for it to bootstrap the
+/// cluster.
 pub const MAX_CLAIM_AGE: Duration = Duration::from_secs(6);
 
 /// The contents of the `weft` ConfigMap.
@@ -52,7 +54,7 @@ pub struct Record {
     pub renewals: u64,
 }
 
-/// The local node, as a participant in the election.
+/// The local node, as a participant in the election of the node that bootstraps the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapCandidate {
     /// Node name.
@@ -63,7 +65,7 @@ pub struct BootstrapCandidate {
     pub cluster: Option<ClusterId>,
 }
 
-/// The next action in the election.
+/// The next action in the election of the node that bootstraps the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapStep {
     /// Create the record. On a conflict, read it again.
@@ -78,8 +80,9 @@ pub enum BootstrapStep {
     ClusterMismatch(ClusterId),
 }
 
-/// Returns the next step. `unchanged_for` is how long the record has been unchanged, by this node's
-/// clock. `fresh` is true if this node wrote its claim within [`MAX_CLAIM_AGE`].
+/// Returns the next step in the election of the bootstrap node. `unchanged_for` is how long the
+/// `weft` ConfigMap has been unchanged, by this node's clock. `fresh` is true if this node wrote
+/// its claim within [`MAX_CLAIM_AGE`].
 pub fn decide(
     seen: Option<&Record>,
     me: &BootstrapCandidate,

@@ -38,7 +38,7 @@ pub struct Cache {
     pub had_node: BTreeSet<NodeId>,
 }
 
-/// The cache and its file.
+/// The last known values from the API server, and the file that keeps them across restarts.
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,

@@ -13,11 +13,12 @@ use super::fallback::{Connectivity, Connector, Sender};
 use super::kubeconfig;
 use weft_config::Kubernetes;
 
-/// Timeout for connecting, including all fallback endpoints and the TLS handshake.
+/// Timeout for connecting to the API server, including all fallback endpoints and the TLS
+/// handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for sending a request.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(295);
-/// Files that are mounted into a pod that has a service account.
+/// Path of the token that is mounted into a pod that has a service account.
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 const CA_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
 

@@ -13,11 +13,12 @@ use super::node::{CLUSTER, Node, UNDERLAY};
 use super::{ApiPermission, Kube, KubeError};
 use weft_config::is_target;
 
-/// Number of contacts that is enough to discover all other nodes through gossip.
+/// Number of contacts (peer addresses to dial first) that is enough to discover all other nodes
+/// through gossip.
 pub const TARGET_CONTACT_COUNT: usize = 16;
 /// Number of Nodes per list request.
 const PAGE_SIZE: u32 = 500;
-/// Maximum number of contacts that are accepted from any one source.
+/// Maximum number of contacts (peer addresses to dial first) that are accepted from any one source.
 const MAX_CONTACTS: usize = 64;
 
 /// Parses a list of `HOST` or `HOST:PORT` entries, separated by spaces or commas. Skips malformed
@@ -30,13 +31,15 @@ pub fn parse(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Formats the contact that other nodes use to dial this address. The default mesh port is omitted.
+/// Formats an address and port as a contact, the text that other nodes use to dial this node. The
+/// default mesh port is omitted.
 pub fn contact(address: IpAddr, port: u16) -> String {
     if port == MESH_PORT { address.to_string() } else { SocketAddr::new(address, port).to_string() }
 }
 
-/// Converts a contact to a dial target for this node. A contact without a port means [`MESH_PORT`],
-/// whereas a target without a port means this node's configured port.
+/// Converts a contact (a peer's published address) to a dial target for this node. A contact
+/// without a port means [`MESH_PORT`], whereas a target without a port means this node's configured
+/// port.
 pub fn target(contact: &str, own_port: u16) -> String {
     match contact.parse() {
         Ok(address) if own_port != MESH_PORT => SocketAddr::new(address, MESH_PORT).to_string(),
@@ -44,7 +47,8 @@ pub fn target(contact: &str, own_port: u16) -> String {
     }
 }
 
-/// Returns the contacts and the cluster ID from the annotations of all Nodes except `own`.
+/// Returns the contacts (peer addresses) and the cluster ID from the annotations of all Nodes
+/// except `own`.
 pub fn from_annotations<'a>(
     nodes: impl Iterator<Item = &'a ObjectMeta>,
     own: &str,
@@ -80,8 +84,9 @@ pub fn diff_targets(
 }
 
 impl Kube {
-    /// Returns up to [`TARGET_CONTACT_COUNT`] contacts from the Nodes' annotations in random order,
-    /// and the cluster ID that the annotations name. Stops paging once it has enough.
+    /// Returns up to [`TARGET_CONTACT_COUNT`] contacts (peer addresses) from the Nodes' annotations
+    /// in random order, and the cluster ID that the annotations name. Stops paging once it has
+    /// enough.
     pub async fn discover_contacts(&self) -> Result<(Vec<String>, Option<ClusterId>), KubeError> {
         const LIST: ApiPermission = ApiPermission::cluster("list", "nodes");
         let nodes: Api<Node> = Api::all(self.client());

@@ -17,9 +17,11 @@ use std::time::{Duration, Instant};
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
-/// How long a Node must be missing before its member is evicted.
+/// How long a Node must be missing from the API server before its node is evicted from the weft
+/// cluster.
 pub const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// How long a Node must be missing before its member is considered leaving.
+/// How long a Node must be missing from the API server before its node is considered to be leaving
+/// the weft cluster, so that its Raft vote moves to another node.
 pub const LEAVING_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of former members to remember.
 const MAX_FORMER_MEMBERS: usize = 1000;
@@ -50,7 +52,7 @@ impl Nodes {
     }
 }
 
-/// A member of the ledger.
+/// A member of the weft cluster, as listed in the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Name of the member's node.
@@ -59,7 +61,8 @@ pub struct Member {
     pub alive: bool,
 }
 
-/// The result of [`DepartureTracker::evaluate`].
+/// The members to evict because their Nodes were deleted, and those that are still alive without a
+/// Node. Returned by [`DepartureTracker::evaluate`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// Members to evict, after one more request has confirmed that their Nodes are gone.
@@ -68,7 +71,7 @@ pub struct Verdict {
     pub alive: Vec<String>,
 }
 
-/// Tracks how long each member's Node has been missing.
+/// Tracks how long each member's Node has been missing from the API server.
 #[derive(Debug, Default)]
 pub struct DepartureTracker {
     /// Current and former members that had a Node. Former members are kept because a machine that
@@ -113,8 +116,8 @@ impl DepartureTracker {
         }
     }
 
-    /// Returns the members that are leaving, or `None` if the Node list has not been reliable for
-    /// long enough.
+    /// Returns the members that are leaving because their Nodes were deleted, or `None` if the Node
+    /// list has not been reliable for long enough.
     pub fn leaving(&self, now: Instant) -> Option<BTreeSet<NodeId>> {
         let has_elapsed = |since: Instant| now.saturating_duration_since(since) >= LEAVING_DELAY;
         let absent = self.absent.iter().filter(|(_, since)| has_elapsed(**since));
@@ -128,14 +131,15 @@ impl DepartureTracker {
         &self.had_node
     }
 
-    /// Resets the timers while the Node list is unreliable. Grace periods start over once it is
-    /// reliable again.
+    /// Resets the timers of missing Nodes while the Node list is unreliable. Grace periods start
+    /// over once it is reliable again.
     pub fn reset_timers(&mut self) {
         self.absent.clear();
         self.reliable_since = None;
     }
 
-    /// Compares the Nodes with the members, and returns the members whose grace period has expired.
+    /// Compares the Nodes with the members, and returns the members whose Nodes have been missing
+    /// for the eviction grace period.
     pub fn evaluate(
         &mut self,
         nodes: &Nodes,

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::{ApiPermission, Kube, KubeError, fallback};
 
-/// The API server uses this name for both its EndpointSlice and its Endpoints.
+/// Name of the API server's own Service, and so of both its EndpointSlice and its Endpoints.
 const SERVICE_NAME: &str = "kubernetes";
 const SLICES_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const GET_SLICE: ApiPermission =

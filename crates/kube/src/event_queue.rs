@@ -10,13 +10,15 @@ use weft_proto::api::{Condition, Health};
 
 use weft_host::rate_limit::is_same_message;
 
-/// How long a condition must persist before it is reported. Startup raises some conditions briefly.
+/// How long a health condition must persist before it is published as an Event. Startup raises some
+/// conditions briefly.
 pub const EVENT_DEBOUNCE: Duration = Duration::from_secs(5);
 /// Minimum interval between two Events for one reason whose message changes.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(600);
 /// Interval for repeating an unchanged Event. Most API servers keep Events for an hour.
 pub const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(3000);
-/// Delay before the first repetition, which reveals whether the server still has the first Event.
+/// Delay before an unchanged Event is first repeated. That repetition reveals whether the server
+/// still has the first Event.
 const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(300);
 
 /// An Event to publish.

@@ -17,7 +17,7 @@ use crate::event_queue::{EVENT_REPEAT_INTERVAL, QueuedEvent};
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 
-/// Maximum length of a note that the API accepts, in bytes.
+/// Maximum length of an Event's `note` that the API accepts, in bytes.
 const MAX_NOTE_LEN: usize = 1024;
 /// Maximum length of `reason` and of `reportingInstance`.
 const MAX_FIELD_LEN: usize = 128;
@@ -106,7 +106,8 @@ impl Emitter {
         }
     }
 
-    /// Makes one attempt. The flag is true if it tried to increment the count of an earlier Event.
+    /// Makes one attempt to publish an Event. The returned flag is true if it tried to increment
+    /// the count of an earlier Event.
     async fn try_emit(
         &self,
         object: &ObjectReference,

@@ -32,27 +32,29 @@ use super::{connect, retry_after, timing};
 use weft_host::lock;
 use weft_host::lookup::Resolver;
 
-/// Connect timeout for the configured address if no endpoints are known.
+/// Connect timeout for the API server's configured address if no fallback endpoints are known.
 const SINGLE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connect timeout for each address if there are several.
+/// Connect timeout for each address of the API server if there are several.
 const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the next address is tried in parallel with a pending attempt. It is short because a
 /// starting pod waits only two seconds for its API lookup.
 const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(500);
-/// Number of endpoints to try in addition to the configured address.
+/// Number of API server endpoints to try in addition to the configured address.
 const MAX_FALLBACK_ENDPOINTS: usize = 2;
-/// Interval for retrying the configured address, with ±50% jitter.
+/// Interval for retrying the API server's configured address while a fallback endpoint is in use,
+/// with ±50% jitter.
 const FAILBACK_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of endpoints to remember.
+/// Maximum number of API server endpoints to remember.
 pub(crate) const MAX_KNOWN_ENDPOINTS: usize = 16;
-/// TCP keepalive settings. A watch can be idle for minutes, which looks the same as a server that
-/// has lost power. After this idle time the kernel sends up to [`KEEPALIVE_PROBES`] probes and then
-/// closes the connection.
+/// Idle time before TCP keepalive probes start on a connection to the API server. A watch can be
+/// idle for minutes, which looks the same as a server that has lost power. After this idle time the
+/// kernel sends up to [`KEEPALIVE_PROBES`] probes and then closes the connection.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// A larger response body is not a plausible error message.
+/// Maximum length of an error response's body, in bytes. A larger body is not a plausible error
+/// message.
 const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 /// Identifies the agent in the API server's logs and metrics.
 const WEFT_USER_AGENT: HeaderValue =
@@ -60,14 +62,14 @@ const WEFT_USER_AGENT: HeaderValue =
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An address to connect to.
+/// An address of the API server to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Endpoint {
     Configured,
     Listed(SocketAddr),
 }
 
-/// The endpoint that is in use instead of the configured address.
+/// The API server endpoint that is in use instead of the configured address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Fallback {
     endpoint: SocketAddr,
@@ -79,7 +81,7 @@ struct Fallback {
     failed: (Instant, Instant),
 }
 
-/// The known endpoints, and which of them is in use. Does no I/O.
+/// The known API server endpoints, and which of them is in use. Does no I/O.
 #[derive(Debug, Default)]
 struct EndpointSelector {
     endpoints: Vec<SocketAddr>,
@@ -87,8 +89,8 @@ struct EndpointSelector {
 }
 
 impl EndpointSelector {
-    /// Returns the addresses in the order to try them. `random`, from 0 to 1, spreads agents across
-    /// the endpoints.
+    /// Returns the API server's addresses in the order to try them. `random`, from 0 to 1, spreads
+    /// agents across the endpoints.
     fn order(&self, now: Instant, random: f64) -> Vec<Endpoint> {
         let mut others = self.endpoints.clone();
         if !others.is_empty() {
@@ -152,7 +154,7 @@ pub(crate) struct Connectivity {
 }
 
 impl Connectivity {
-    /// Creates the state for this configured address.
+    /// Creates the connectivity state for the API server with this configured address.
     pub(crate) fn new(server: &str) -> Self {
         Self { server: server.to_owned(), selector: Arc::default(), outages: Arc::default() }
     }
@@ -166,8 +168,8 @@ impl Connectivity {
         lock(&self.selector)
     }
 
-    /// Stores the endpoints. An empty list means that they are unknown, so the previous ones are
-    /// kept.
+    /// Stores the API server's endpoints. An empty list means that they are unknown, so the
+    /// previous ones are kept.
     pub(crate) fn set_endpoints(&self, endpoints: &[SocketAddr]) {
         if !endpoints.is_empty() {
             self.selector().endpoints =
@@ -181,8 +183,8 @@ impl Connectivity {
         self.selector().active.map(|via| via.endpoint)
     }
 
-    /// Returns the same endpoint, and how long connections to the configured address have been
-    /// failing.
+    /// Returns the fallback endpoint in use, if any, and how long connections to the configured
+    /// address have been failing.
     pub(crate) fn fallback(&self) -> Option<(SocketAddr, Duration)> {
         self.selector().fallback()
     }
@@ -336,9 +338,9 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Sends requests. Once a fallback endpoint has been in use for long enough, the next request
-/// closes its connection, so that the following one reconnects and tries the configured address
-/// again.
+/// Sends requests to the API server. Once a fallback endpoint has been in use for long enough, the
+/// next request closes its connection, so that the following one reconnects and tries the
+/// configured address again.
 ///
 /// A connection is also closed after a 5xx or 429 response. Several servers may share one address,
 /// and a connection stays with its server even after new connections have been directed elsewhere.

@@ -10,8 +10,8 @@ use ring::rand::SecureRandom;
 
 use super::{ApiPermission, Kube, KubeError, OBJECT_NAME};
 
-/// Name of the Secret's data entry, which holds one key per line. The first is used for signing,
-/// and all are accepted.
+/// Name of the Secret's data entry, which holds one cluster key per line. The first is used for
+/// signing, and all are accepted.
 pub(crate) const ENTRY: &str = "key";
 
 const GET: ApiPermission = ApiPermission::in_namespace("get", "secrets");
@@ -38,7 +38,7 @@ fn generate_key() -> Result<String, KubeError> {
 }
 
 impl Kube {
-    /// Returns the keys in the Secret, or `None` if the Secret does not exist.
+    /// Returns the cluster keys in the `weft` Secret, or `None` if the Secret does not exist.
     pub async fn keys(&self) -> Result<Option<Vec<String>>, KubeError> {
         let secrets: Api<Secret> = Api::namespaced(self.client(), self.namespace());
         let found = self.request(GET, secrets.get(OBJECT_NAME)).await;
@@ -59,7 +59,8 @@ impl Kube {
         })
     }
 
-    /// Returns the keys in the Secret. If it does not exist, creates it with a new key.
+    /// Returns the cluster keys in the `weft` Secret. If it does not exist, creates it with a new
+    /// key.
     pub async fn get_or_create_keys(&self) -> Result<Vec<String>, KubeError> {
         loop {
             if let Some(keys) = self.keys().await? {
@@ -73,7 +74,7 @@ impl Kube {
         }
     }
 
-    /// Creates the Secret. Returns false if it already exists.
+    /// Creates the `weft` Secret with these cluster keys. Returns false if it already exists.
     pub async fn create_key_secret(&self, keys: &[String]) -> Result<bool, KubeError> {
         let text = ByteString(keys.join("\n").into_bytes());
         let secret = Secret {

@@ -8,7 +8,8 @@ use super::Kube;
 use super::request::ApiPermission;
 
 const GET: ApiPermission = ApiPermission::cluster("get", "namespaces");
-/// This namespace exists for the whole lifetime of a Kubernetes cluster.
+/// The namespace whose UID identifies a Kubernetes cluster, because it exists for the cluster's
+/// whole lifetime.
 const SYSTEM_NAMESPACE: &str = "kube-system";
 
 impl Kube {

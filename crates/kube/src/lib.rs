@@ -61,7 +61,7 @@ use request_stats::RequestStats;
 use weft_config::Config;
 use weft_host::lock;
 
-/// Name of the ConfigMap and of the Secret.
+/// Name of weft's ConfigMap and of the Secret with the cluster keys.
 pub const OBJECT_NAME: &str = "weft";
 
 /// The agent's handle to the API server. Clones share their state.

@@ -32,11 +32,13 @@ use crate::event_queue::QueuedEvent;
 const DISABLE_LABEL: (&str, &str) = ("weft.io/agent", "off");
 /// Label selector for the agents' pods, in the agent's namespace.
 const AGENT_POD_SELECTOR: &str = "name=weft";
-/// Number of members that take turns checking a missing agent's Node.
+/// Number of members that take turns checking the Node of an unresponsive agent.
 const MAX_CHECKERS: usize = 5;
-/// Maximum number of Nodes to check in one pass, in case many agents are down at once.
+/// Maximum number of Nodes with unresponsive agents to check in one pass, in case many agents are
+/// down at once.
 const MAX_CHECKS_PER_PASS: usize = 16;
-/// Limits how long a rate-limited Event can delay the checks of other Nodes.
+/// Timeout for publishing an Event about an unresponsive agent. It limits how long the rate limit
+/// can delay the checks of other Nodes.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timing parameters for detecting missing agents.
@@ -77,9 +79,9 @@ impl Members {
         self.alive.len() >= self.unresponsive.len()
     }
 
-    /// Returns how many live members have their turn before `me` for the `missing` member, or
-    /// `None` if there are too many. Members form a ring that starts after the missing one, which
-    /// spreads the work when many are missing.
+    /// Returns how many live members have their turn before `me` to check the Node of the
+    /// unresponsive member `missing`, or `None` if there are too many. Members form a ring that
+    /// starts after the missing one, which spreads the work when many are missing.
     fn turn_index(&self, me: NodeId, missing: NodeId) -> Option<u32> {
         let after = self.alive.range((Bound::Excluded(missing), Bound::Unbounded));
         let ring = after.chain(self.alive.range(..missing)).take(MAX_CHECKERS);
@@ -87,7 +89,7 @@ impl Members {
     }
 }
 
-/// A member whose Node is due to be checked.
+/// An unresponsive member whose Node is due to be checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PendingCheck {
     member: NodeId,
@@ -119,8 +121,8 @@ impl AbsenceTracker {
         Self { me, timings, absences: BTreeMap::new() }
     }
 
-    /// Returns the Nodes that this member must check now. An Event is repeated after
-    /// `event_interval`.
+    /// Returns the Nodes of unresponsive agents that this member must check now. An Event is
+    /// repeated after `event_interval`.
     fn due(
         &mut self,
         members: &Members,
@@ -274,8 +276,8 @@ impl Kube {
         (!found.is_empty()).then(|| found.iter().any(Pod::is_ready))
     }
 
-    /// Checks the Node of a missing agent, and marks it if necessary. Returns true if an Event was
-    /// published.
+    /// Checks the Node of an unresponsive agent, and marks it `NetworkUnavailable` if necessary.
+    /// Returns true if an Event was published.
     async fn check_node(&self, events: &Emitter, due: &PendingCheck) -> Result<bool, KubeError> {
         let Some(node) = self.node_uncached(&due.name).await? else { return Ok(false) };
         let silent_since = Timestamp::now().checked_sub(due.silent_for);

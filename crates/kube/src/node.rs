@@ -27,11 +27,12 @@ pub const CLUSTER: &str = "weft.io/cluster";
 pub const JOIN: &str = "weft.io/join";
 /// The Node condition that, while true, keeps new pods away without evicting any.
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// Reason that an agent sets when the condition is false.
+/// Reason of the `NetworkUnavailable` condition when an agent sets it to false.
 const REASON_UP: &str = "WeftIsUp";
-/// Reason that an agent sets on its own Node when it is running but pods cannot start.
+/// `NetworkUnavailable` reason that an agent sets on its own Node when it is running but pods
+/// cannot start.
 const REASON_NOT_READY: &str = "WeftIsNotReady";
-/// Reason that other nodes' agents set when this node's agent is missing.
+/// `NetworkUnavailable` reason that other nodes' agents set when this node's agent is missing.
 pub const REASON_DOWN: &str = "WeftIsDown";
 
 /// The fields of a Node that weft uses. This reduces a 33 KB object to less than 1 KB.
@@ -149,8 +150,8 @@ impl Node {
         self.status.conditions.iter().find(|condition| condition.kind == kind)
     }
 
-    /// Returns the condition's reason if software other than weft reports the network as
-    /// unavailable.
+    /// Returns the reason of the `NetworkUnavailable` condition if software other than weft reports
+    /// the network as unavailable.
     pub fn foreign_unavailable_reason(&self) -> Option<&str> {
         let current = self.network_condition().filter(|current| current.status == "True")?;
         Some(current.reason.as_str())
@@ -163,8 +164,9 @@ impl Node {
             .is_some_and(|current| current.status == "True" && current.reason == REASON_DOWN)
     }
 
-    /// Returns a `nodes/status` patch that brings the annotations and the condition to their
-    /// desired state, or `None` if they already match. `now` is in RFC 3339 format.
+    /// Returns a `nodes/status` patch that brings the annotations and the `NetworkUnavailable`
+    /// condition to their desired state, or `None` if they already match. `now` is in RFC 3339
+    /// format.
     pub fn patch(
         &self,
         annotations: &BTreeMap<&'static str, String>,
@@ -185,7 +187,7 @@ impl Node {
         (patch != json!({})).then_some(patch)
     }
 
-    /// Returns the new condition, if it needs to change.
+    /// Returns the new `NetworkUnavailable` condition, if it needs to change.
     fn condition_update(&self, network: &NetworkReport, now: &str) -> Option<Value> {
         let current = self.network_condition();
         let is = |status: &str| current.is_some_and(|current| current.status == status);
@@ -211,7 +213,8 @@ impl Node {
         }
     }
 
-    /// Returns the `status` part of a patch that deletes the condition, if weft wrote it.
+    /// Returns the `status` part of a patch that deletes the `NetworkUnavailable` condition, if
+    /// weft wrote it.
     pub fn delete_condition_patch(&self) -> Option<Value> {
         self.network_condition().filter(|current| {
             [REASON_UP, REASON_NOT_READY, REASON_DOWN].contains(&current.reason.as_str())

@@ -13,16 +13,17 @@ use weft_proto::names::VETH_PREFIX;
 
 /// kube-proxy's default metrics port.
 const METRICS_PORT: u16 = 10249;
-/// Short, because kube-proxy runs on this machine.
+/// Timeout for fetching kube-proxy's `/configz`. It is short because kube-proxy runs on this
+/// machine.
 const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Far more than kube-proxy's response. The limit is needed because any process may bind the port
-/// while kube-proxy is down.
+/// Maximum length of the `/configz` response in bytes, far more than kube-proxy sends. The limit is
+/// needed because any process may bind the port while kube-proxy is down.
 const MAX_RESPONSE_LEN: u64 = 256 << 10;
-/// An update takes kube-proxy down for seconds. If it is unresponsive for longer than this, it is
-/// no longer syncing Services.
+/// How long kube-proxy must be unresponsive to count as stopped, and so as no longer syncing
+/// Services. An update takes it down only for seconds.
 const STOPPED_THRESHOLD: Duration = Duration::from_secs(60);
-/// If kube-proxy is unresponsive for this long, it has been removed rather than restarted, and its
-/// settings no longer apply.
+/// How long the last known settings of an unresponsive kube-proxy still apply. After that, it has
+/// been removed rather than restarted.
 const SETTINGS_TTL: Duration = Duration::from_secs(180);
 
 /// The kube-proxy settings that determine whether pods keep their source address when they connect

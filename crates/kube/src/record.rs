@@ -7,7 +7,7 @@ use kube::core::ObjectMeta;
 use super::bootstrap::Record;
 use super::{ApiPermission, Kube, KubeError, OBJECT_NAME};
 
-/// A record, together with the version at which it was read.
+/// The contents of the `weft` ConfigMap, together with the version at which it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionedRecord {
     /// The parsed contents.
@@ -44,7 +44,7 @@ impl Kube {
         Api::namespaced(self.client(), self.namespace())
     }
 
-    /// Returns the record, or `None` if the ConfigMap does not exist.
+    /// Returns the contents of the `weft` ConfigMap, or `None` if it does not exist.
     pub async fn record(&self) -> Result<Option<VersionedRecord>, KubeError> {
         match self.request(GET, self.config_maps().get(OBJECT_NAME)).await {
             Ok(map) => Ok(Some(from_config_map(&map))),
@@ -53,7 +53,7 @@ impl Kube {
         }
     }
 
-    /// Creates the record. Returns `None` if another agent created it first.
+    /// Creates the `weft` ConfigMap. Returns `None` if another agent created it first.
     pub async fn create_record(
         &self,
         record: &Record,
@@ -66,7 +66,8 @@ impl Kube {
         }
     }
 
-    /// Replaces the record if it is still at `version`. Returns `None` if it has changed.
+    /// Replaces the contents of the `weft` ConfigMap if it is still at `version`. Returns `None` if
+    /// it has changed.
     pub async fn replace_record(
         &self,
         version: &str,

@@ -35,16 +35,18 @@ use weft_proto::id::NodeId;
 
 use super::departed::Member;
 
-/// How long a claim must be visible before it can be converted into a grant.
+/// How long a node's claim to rebuild a lost quorum must be visible in the ConfigMap before it can
+/// be converted into a grant (permission) to do so.
 pub(crate) const OBJECTION_PERIOD: Duration = Duration::from_secs(15);
-/// A grant to recover must be used within this time, or it expires.
+/// How long a node's grant (permission) to rebuild a lost quorum stays valid.
 pub const GRANT_TTL: Duration = Duration::from_secs(10);
-/// How long to wait for another live survivor that makes no progress.
+/// How long to wait for another live node that has begun to rebuild a lost quorum but makes no
+/// progress.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay before claiming again after a claim was revoked.
+/// Delay before a node claims the rebuilding of the quorum again after its claim was revoked.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// A survivor, and the position at which its ledger continues.
+/// The surviving node that rebuilds a lost quorum, and the position at which its ledger continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoveryPoint {
     /// The survivor's node ID.
@@ -110,8 +112,8 @@ impl RecoveryRecord {
     }
 }
 
-/// Returns the record that a leader with a majority should write: its own `voters`, and no claim.
-/// Returns `None` if the record already matches.
+/// Returns the recovery record that a leader with a majority should write: its own `voters`, and no
+/// claim to rebuild the quorum. Returns `None` if the record already matches.
 pub fn reconcile_as_leader(
     seen: &RecoveryRecord,
     voters: &BTreeSet<NodeId>,
@@ -134,7 +136,7 @@ pub enum QuorumAssessment {
     Unknown,
 }
 
-/// A survivor's view of the cluster.
+/// The cluster as seen by a surviving node that decides whether the quorum is lost.
 #[derive(Debug, Clone, Copy)]
 pub struct SurvivorView<'a> {
     /// Name of the survivor's own Node.
@@ -170,7 +172,7 @@ pub fn assess_quorum(votes: &RecoveryRecord, view: SurvivorView<'_>) -> QuorumAs
     if silent.is_empty() { QuorumAssessment::Lost } else { QuorumAssessment::Unresponsive(silent) }
 }
 
-/// The local node, as a candidate for recovery.
+/// The local node, as one of the nodes that may rebuild a lost quorum.
 #[derive(Debug, Clone, Copy)]
 pub struct RecoveryCandidate {
     /// Node ID.
@@ -182,7 +184,8 @@ pub struct RecoveryCandidate {
     pub position_gap: u64,
 }
 
-/// A survivor's next action while the assessment is [`QuorumAssessment::Lost`].
+/// A surviving node's next action to rebuild the quorum, while the assessment is
+/// [`QuorumAssessment::Lost`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecoveryStep {
     /// Do nothing until the next poll.
@@ -193,7 +196,8 @@ pub enum RecoveryStep {
     Recover(u64),
 }
 
-/// A survivor's state between polls. The caller resets it whenever the assessment changes.
+/// The state that a surviving node keeps between polls while it tries to rebuild a lost quorum. The
+/// caller resets it whenever the [`QuorumAssessment`] changes.
 #[derive(Debug, Default)]
 pub struct Survivor {
     /// The record that was last read, and since when it has been unchanged.
@@ -207,22 +211,23 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Returns the position to recover at, if this node currently holds the grant. Relies on the
-    /// record as read, because the response to the write may have been lost.
+    /// Returns the ledger position at which to rebuild the quorum, if this node currently holds the
+    /// grant (permission) to do so. Relies on the record as read, because the response to the write
+    /// may have been lost.
     pub fn granted_position(&self, seen: &RecoveryRecord, now: Instant) -> Option<u64> {
         let (mark, at) = self.requested_grant.filter(|(mark, _)| seen.recovered == Some(*mark))?;
         (now.saturating_duration_since(at) < GRANT_TTL).then_some(mark.at)
     }
 
-    /// Records that the write requested by [`Self::next_step`] succeeded.
+    /// Records that the ConfigMap write requested by [`Self::next_step`] succeeded.
     pub fn record_write(&mut self, votes: &RecoveryRecord, me: RecoveryCandidate, now: Instant) {
         if let Some(claim) = votes.claim.filter(|claim| claim.by == me.id) {
             self.claim = Some((claim, now));
         }
     }
 
-    /// Returns the next step for the record that was just read. `is_alive` returns whether a node
-    /// responds.
+    /// Returns the next step toward rebuilding the quorum, given the record that was just read.
+    /// `is_alive` returns whether a node responds.
     pub fn next_step(
         &mut self,
         seen: &RecoveryRecord,

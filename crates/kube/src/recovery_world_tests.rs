@@ -126,7 +126,8 @@ impl World {
         (voters.contains(&n) && reachable.len() * 2 > voters.len()).then_some(reachable)
     }
 
-    /// A slow server is equally slow for all clients, so writes are never reordered.
+    /// Queues a write to the simulated API server. A slow server is equally slow for all clients,
+    /// so writes are never reordered.
     fn write(&mut self, based_on: u64, votes: RecoveryRecord) {
         let before = self.writes.last().map_or(0, |(at, ..)| *at);
         self.writes.push((before.max(self.now + self.write_latency), based_on, votes));

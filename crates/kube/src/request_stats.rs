@@ -51,7 +51,8 @@ impl RequestStats {
     }
 }
 
-/// What has changed since the previous request.
+/// How the API server's reachability, or its denial of requests, has changed since the previous
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusChange {
     Unchanged,

@@ -12,7 +12,7 @@ use super::{ApiPermission, Kube, KubeError};
 const LIST_SLICES: ApiPermission =
     ApiPermission::in_group("list", "discovery.k8s.io", "endpointslices");
 
-/// The kind of address by which a client reaches the endpoints.
+/// The kind of address by which a client reaches a Service's endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Frontend {
@@ -26,7 +26,7 @@ pub enum Frontend {
     HostPort,
 }
 
-/// An endpoint that receives connections.
+/// A Service endpoint that receives connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backend {
     /// The destination after DNAT.

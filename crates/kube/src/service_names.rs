@@ -13,7 +13,7 @@ use super::{ApiPermission, Kube, KubeError};
 const PATH: &str = "/api/v1/services";
 const LIST: ApiPermission = ApiPermission::cluster("list", "services");
 const PAGE_SIZE: u32 = 500;
-/// Kubernetes is designed for up to 10,000 Services.
+/// Maximum number of pages of Services to list. Kubernetes is designed for up to 10,000 Services.
 const MAX_PAGES: usize = 20;
 
 #[derive(Debug, Default, Deserialize)]
@@ -98,7 +98,8 @@ impl Kube {
         Ok(false)
     }
 
-    /// Makes one list request. A failure does not raise a condition.
+    /// Requests one page of a list from the API server. A failure does not raise a health
+    /// condition.
     pub(crate) async fn list_page<T: DeserializeOwned + Default>(
         &self,
         permission: ApiPermission,

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-/// With fewer agents than this, simultaneous list requests are not a significant load.
+/// Number of agents from which their first list requests are spread out over time. With fewer,
+/// simultaneous list requests are not a significant load.
 const MIN_AGENTS_TO_STAGGER: usize = 100;
 
-/// Returns the interval between poll rounds on a healthy node. It grows with the cluster, so that
-/// all agents together run at most ten rounds per second.
+/// Returns the interval at which a healthy agent polls the API server. It grows with the cluster,
+/// so that all agents together poll at most ten times per second.
 pub fn poll_interval(members: usize) -> Duration {
     let millis = u64::try_from(members).unwrap_or(u64::MAX).saturating_mul(100);
     Duration::from_millis(millis.clamp(10_000, 600_000))
@@ -45,9 +46,9 @@ pub fn backoff(failures: u32, random: f64) -> Duration {
     jitter(Duration::from_millis(500 << steps), random)
 }
 
-/// Like `backoff`, but for the poll rounds of `members` agents. A small cluster puts no significant
-/// load on a server that is down, so its agents retry every few seconds and notice the recovery
-/// quickly.
+/// Like `backoff`, but for failed polls of the API server in a cluster of `members` agents. A small
+/// cluster puts no significant load on a server that is down, so its agents retry every few seconds
+/// and notice the recovery quickly.
 pub fn poll_backoff(failures: u32, members: usize, random: f64) -> Duration {
     let millis = u64::try_from(members).unwrap_or(u64::MAX).saturating_mul(20);
     let max_backoff = Duration::from_millis(millis.clamp(4000, 32_000));

@@ -30,23 +30,26 @@ use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::nft::expr::octets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// Number of entries per verdict request. The policy thread does its other work between requests.
+/// Number of conntrack entries that the policy thread is asked to evaluate in one request. The
+/// policy thread does its other work between requests.
 const VERDICT_BATCH_SIZE: usize = 1000;
-/// Maximum number of entries that one scan deletes. A further scan finds the rest.
+/// Maximum number of conntrack entries that one scan deletes. A further scan finds the rest.
 const MAX_DELETES_PER_SCAN: usize = 100_000;
-/// Up to this many addresses get their own filtered dumps. The kernel skips non-matching entries in
-/// a fraction of the time that it needs to serialize them.
+/// Maximum number of addresses for which a scan uses filtered conntrack dumps instead of a full
+/// one. The kernel skips non-matching entries in a fraction of the time that it needs to serialize
+/// them.
 const MAX_FILTERED_ADDRESSES: usize = 4;
 /// Delay between a change and the scan for connections that it denies. Related policies are created
 /// one after another, as by `kubectl apply`, and the second may allow what the first denies. Tests
 /// use a shorter delay.
 const SCAN_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 2 });
 const MAX_SCAN_ATTEMPTS: u32 = 5;
-/// The cooldown after a scan is this multiple of its duration, so scans take at most 20% of the
-/// time.
+/// The pause after a conntrack scan as a multiple of the scan's duration, so that scans take at
+/// most 20% of the time.
 const SCAN_COOLDOWN_FACTOR: u32 = 4;
 const MAX_SCAN_COOLDOWN: Duration = Duration::from_secs(2);
-/// `TCP_CONNTRACK_ESTABLISHED`, `TCP_CONNTRACK_FIN_WAIT` and `TCP_CONNTRACK_CLOSE_WAIT`.
+/// The conntrack states of an open TCP connection: `TCP_CONNTRACK_ESTABLISHED`,
+/// `TCP_CONNTRACK_FIN_WAIT` and `TCP_CONNTRACK_CLOSE_WAIT`.
 const OPEN_TCP_STATES: [u8; 3] = [3, 4, 5];
 
 /// The addresses and ports of one direction of a connection.
@@ -148,8 +151,8 @@ impl PendingScan {
         self.due_at.map(|at| at.saturating_duration_since(now))
     }
 
-    /// Removes and returns the addresses that are due. Released addresses are always due, because
-    /// another pod may get them soon.
+    /// Removes and returns the addresses whose conntrack scan is due. Released addresses are always
+    /// due, because another pod may get them soon.
     fn take_due(&mut self, now: Instant) -> ScanRequest {
         let mut due =
             ScanRequest { gone: std::mem::take(&mut self.request.gone), ..ScanRequest::default() };
@@ -161,7 +164,7 @@ impl PendingScan {
     }
 }
 
-/// Statistics of one scan.
+/// Statistics of one conntrack scan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ScanOutcome {
     pub scanned: u64,

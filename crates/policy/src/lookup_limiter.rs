@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use weft_host::rate_limit::TokenBucket;
 
-/// Maximum number of concurrent lookups, so that a pod that scans addresses cannot cause a flood.
+/// Maximum number of concurrent lookups that ask another node which pod has an address, so that a
+/// pod that scans addresses cannot cause a flood.
 const MAX_PENDING_LOOKUPS: usize = 16;
-/// Number of nodes that may be dialed for lookups in one burst: a pod must not cause a handshake
-/// for every denied packet. These connections do not count toward `CONN_LIMIT`, because they yield
-/// to other connections.
+/// Number of nodes that may be dialed in one burst to ask which pod has an address: a pod must not
+/// cause a handshake for every denied packet. These connections do not count toward `CONN_LIMIT`,
+/// because they yield to other connections.
 const DIAL_BURST: u32 = 20;
-/// Sustained rate limit: one dial per interval.
+/// Sustained rate limit for dialing nodes to ask which pod has an address: one dial per interval.
 const DIAL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_TRACKED_ADDRESSES: usize = 1024;
 /// Delay before an address whose pod was found is looked up again. The response is only useful once
@@ -22,7 +23,8 @@ const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Delay before an address is looked up again if no pod has it, or if there was no response.
 const NOT_FOUND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Tracks pending and recently completed lookups.
+/// Tracks pending and recently completed lookups, which ask another node which of its pods has an
+/// address.
 #[derive(Debug, Default)]
 pub struct LookupLimiter {
     /// When each address may be looked up again. `None` while its lookup is pending.

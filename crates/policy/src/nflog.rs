@@ -124,7 +124,7 @@ pub(crate) struct NflogReader {
 }
 
 impl NflogReader {
-    /// Binds to the group in the network namespace of the calling thread.
+    /// Binds to the NFLOG group for denied packets in the network namespace of the calling thread.
     pub(crate) fn open() -> Result<Self, NetlinkError> {
         // Configure the group with acknowledged requests, then keep the same socket for reading.
         let mut requests = NetlinkSocket::open(NETLINK_NETFILTER)?;
@@ -184,11 +184,12 @@ pub(crate) struct DropLogLimiter {
 impl DropLogLimiter {
     const INITIAL_BACKOFF: Duration = Duration::from_secs(30);
     const MAX_BACKOFF: Duration = Duration::from_secs(3600);
-    /// The global limit is a burst of `BURST` lines, then one line per `LINE_INTERVAL`.
+    /// Number of log lines about denied packets that all sources together may cause in a burst.
+    /// After that, the limit is one line per `LINE_INTERVAL`.
     const BURST: u32 = 100;
     const LINE_INTERVAL: Duration = Duration::from_secs(10);
-    /// One source gets the global limit divided by this, so that a port scan cannot hide other
-    /// sources.
+    /// One source gets the global limit on log lines about denied packets divided by this, so that
+    /// a port scan cannot hide other sources.
     const SOURCE_SHARE_DIVISOR: u32 = 4;
     const MAX_TRACKED_FLOWS: usize = 1024;
 

@@ -111,7 +111,7 @@ pub enum Peers {
     Set(SetId),
 }
 
-/// Destination ports.
+/// The destination ports that a compiled rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ports {
     /// Every protocol and port, including protocols without ports.
@@ -157,7 +157,8 @@ pub struct Chain {
     pub default_action: Action,
 }
 
-/// The class of connections for which an address has a chain.
+/// A class of connections, such as ingress or egress, for which a pod address has its own policy
+/// chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// Connections from other addresses.
@@ -173,11 +174,11 @@ pub enum Slot {
 }
 
 impl Slot {
-    /// All slots.
+    /// All classes of connections for which a pod address can have a chain.
     pub const ALL: [Self; 4] =
         [Self::Ingress, Self::Egress, Self::ClusterIngress, Self::ClusterEgress];
 
-    /// Returns the direction of the chains in this slot.
+    /// Returns the direction of this class of connections.
     pub fn direction(self) -> Direction {
         match self {
             Self::Ingress | Self::ClusterIngress => Direction::Ingress,
@@ -185,14 +186,15 @@ impl Slot {
         }
     }
 
-    /// Returns true if NetworkPolicy does not apply to this slot.
+    /// Returns true if only ClusterNetworkPolicy, and not NetworkPolicy, applies to this class of
+    /// connections.
     pub(crate) fn is_cluster_only(self) -> bool {
         matches!(self, Self::ClusterIngress | Self::ClusterEgress)
     }
 }
 
 impl From<Direction> for Slot {
-    /// Returns the slot to which all kinds of policy apply.
+    /// Returns the class of connections in this direction to which all kinds of policy apply.
     fn from(direction: Direction) -> Self {
         match direction {
             Direction::Ingress => Self::Ingress,
@@ -201,7 +203,7 @@ impl From<Direction> for Slot {
     }
 }
 
-/// The chains of a restricted local address. At least one is set.
+/// The chains of a local pod address that policy restricts. At least one is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subject {
     /// Chain for [`Slot::Ingress`].
@@ -215,7 +217,7 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Creates a subject by calling `chain_for` for each slot.
+    /// Creates the chains of an address by calling `chain_for` for each class of connections.
     pub fn new(mut chain_for: impl FnMut(Slot) -> Option<ChainId>) -> Self {
         Self {
             ingress: chain_for(Slot::Ingress),
@@ -225,7 +227,7 @@ impl Subject {
         }
     }
 
-    /// Returns the chain for `slot`.
+    /// Returns the chain for one class of connections.
     pub fn chain(&self, slot: Slot) -> Option<&ChainId> {
         let chain = match slot {
             Slot::Ingress => &self.ingress,
@@ -236,7 +238,7 @@ impl Subject {
         chain.as_ref()
     }
 
-    /// Returns all chains with their slots.
+    /// Returns all chains of this address, each with its class of connections.
     pub fn chains(&self) -> impl Iterator<Item = (Slot, &ChainId)> {
         Slot::ALL.into_iter().filter_map(|slot| Some((slot, self.chain(slot)?)))
     }

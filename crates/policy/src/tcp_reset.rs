@@ -34,7 +34,8 @@ use crate::nft::kernel;
 use crate::nft::model::{ChainSpec, Edit};
 use crate::state::Protocol;
 
-/// Exists only during a reset. The kernel deletes it when its netlink socket closes.
+/// Name of the nftables table that exists only while denied TCP connections are being reset. The
+/// kernel deletes it when its netlink socket closes.
 const TABLE: &str = "weft-reset";
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFT_TABLE_F_OWNER: u32 = 2;
@@ -43,24 +44,29 @@ const REWRITE_CHAIN: &str = "rewrite";
 const NF_INET_PRE_ROUTING: u32 = 0;
 const NF_INET_LOCAL_OUT: u32 = 3;
 const PRIORITY_BEFORE_CONNTRACK: i32 = -300;
-/// After conntrack and before DNAT, where a packet still has the addresses that the pod wrote.
+/// Priority of the prerouting chain: after conntrack and before DNAT, where a packet still has the
+/// addresses that the pod wrote.
 const PRIORITY_BEFORE_DNAT: i32 = -150;
-/// Time for a pod to reply. Only sandboxed runtimes need any: the host's kernel replies at once.
+/// Time for a pod to answer an injected SYN with a challenge ACK. Only sandboxed runtimes need any:
+/// the host's kernel replies at once.
 const ACK_TIMEOUT: Duration = Duration::from_millis(100);
-/// A socket sends one challenge ACK per `tcp_invalid_ratelimit`, which defaults to 500 ms.
+/// Delay between the two SYNs that provoke challenge ACKs from a pod. A socket sends one challenge
+/// ACK per `tcp_invalid_ratelimit`, which defaults to 500 ms.
 const CHALLENGE_ACK_INTERVAL: Duration = Duration::from_millis(600);
-/// Bounds the time for which the fast path is paused.
+/// Maximum number of TCP connections to reset at once. It bounds the time for which the fast path
+/// is paused.
 const MAX_CONNECTIONS: usize = 10_000;
 
-/// Connections whose peers have been reset, and whose local ends have not.
+/// Denied TCP connections whose peers have been reset, and whose local ends have not.
 pub(crate) struct PendingReset {
     table_owner: NetlinkSocket,
     connections: Vec<Tuple>,
     probed_at: Instant,
 }
 
-/// Resets the peers. Each tuple is that of the packets that the local pod sends. The conntrack
-/// entries must still exist, and the fast path must be paused.
+/// Sends a TCP reset to the peer of each denied connection of a local pod. Each tuple is that of
+/// the packets that the local pod sends. The conntrack entries must still exist, and the fast path
+/// must be paused.
 pub(crate) fn reset_peers(mut connections: Vec<Tuple>) -> Option<PendingReset> {
     connections.sort_unstable();
     connections.dedup();
@@ -76,7 +82,8 @@ pub(crate) fn reset_peers(mut connections: Vec<Tuple>) -> Option<PendingReset> {
 }
 
 impl PendingReset {
-    /// Resets the local ends. The conntrack entries must have been deleted.
+    /// Resets the local pods' ends of the denied TCP connections. The conntrack entries must have
+    /// been deleted.
     pub(crate) fn reset_local_ends(mut self) {
         let edit = Edit { old_chains: [REWRITE_CHAIN.to_owned()].into(), ..Edit::default() };
         let mut batch = Batch::new(&mut self.table_owner, TABLE);

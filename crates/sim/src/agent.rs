@@ -250,7 +250,7 @@ fn connect_ledger_heads(mesh: &Arc<SimMesh>, consensus: &ConsensusHandle) {
     });
 }
 
-/// Mirrors the agent's `nodes::own_address::maintain`.
+/// Keeps the node's own overlay address leased, like the agent's `nodes::own_address::maintain`.
 async fn maintain_own_address(world: Arc<World>, agent: Arc<Agent>) {
     let mut ledgers = agent.consensus.subscribe();
     loop {
@@ -294,7 +294,8 @@ async fn ensure_own_address(world: &World, agent: &Agent, ledger: &Ledger) -> Re
     Ok(())
 }
 
-/// Mirrors the agent's `pods::sweep::run`.
+/// Periodically releases the leases of pods that are gone and returns unused addresses, like the
+/// agent's `pods::sweep::run`.
 async fn sweep(world: Arc<World>, number: usize, agent: Arc<Agent>) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;

@@ -28,10 +28,11 @@ pub(crate) struct ApiServer {
     pub(crate) recovery_record: (RecoveryRecord, u64),
 }
 
-/// Number of control plane machines. They come first.
+/// Number of control plane machines. They have the lowest machine numbers.
 const CONTROL_PLANE_SIZE: usize = 3;
 
-/// Mirrors the agent's `departures::run`. It keeps no state across agent restarts.
+/// Evicts the members whose Nodes were deleted, like the agent's `departures::run`. It keeps no
+/// state across agent restarts.
 pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<Agent>) {
     let mut departed = DepartureTracker::default();
     let mut nodes = Nodes::default();
@@ -86,7 +87,7 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
     }
 }
 
-/// Mirrors the agent's `round::follow_record`.
+/// Reads the leaving members from the simulated ConfigMap, like the agent's `round::follow_record`.
 fn read_record(world: &World, agent: &Agent, departed: &mut DepartureTracker) {
     let server = world.api.lock().unwrap();
     if !server.down {

@@ -19,13 +19,15 @@ use weft_kube::recovery::{
 };
 use weft_mesh::net::PeerNet;
 
-/// Interval between checks. It includes the time that the real agent spends on tunnel probes.
+/// Interval between checks for a lost quorum. It includes the time that the real agent spends on
+/// tunnel probes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Same value as in the agent, like [`STAGGER_DELAY`].
+/// Minimum time without a quorum before a node tries to rebuild it. This and [`STAGGER_DELAY`] have
+/// the same values as in the agent.
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const STAGGER_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs the recovery loop for the lifetime of the agent.
+/// Runs the loop that rebuilds a lost quorum, for the lifetime of the agent.
 pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: Arc<Agent>) {
     // With a list of bootstrap nodes, there is no cluster record.
     if world.schedule.has_member_list {

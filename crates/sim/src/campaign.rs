@@ -76,12 +76,12 @@ impl Totals {
     }
 }
 
-/// Number of failures after which a campaign stops.
+/// Number of failures after which a campaign (a simulation of many seeds) stops.
 const MAX_FAILURES: usize = 5;
 /// Interval between progress lines. They are the only record of a campaign that is interrupted.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The work that a campaign divides among its workers.
+/// The work that a campaign (a simulation of many seeds) divides among its workers.
 struct Plan {
     regressions: Vec<Schedule>,
     first_seed: u64,

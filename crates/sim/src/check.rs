@@ -113,7 +113,8 @@ impl Checker {
         Arc::clone(&self.lock().newest)
     }
 
-    /// Allows a recovery, which discards whatever the survivors do not know.
+    /// Allows the quorum to be rebuilt, which discards the ledger entries that the surviving nodes
+    /// do not have.
     pub(crate) fn allow_recovery(&self) {
         self.lock().recovery_allowed = true;
     }
@@ -145,15 +146,16 @@ impl Checker {
         self.on_published((machine, node), ledger);
     }
 
-    /// Records a vote that a seat has granted. Of two leaders in one term, the engine lets the one
-    /// with the greater seat win, so the invariant is that a seat's vote never decreases.
+    /// Records a vote that a seat (a voter's Raft ID) has granted. Of two leaders in one term, the
+    /// engine lets the one with the greater seat win, so the invariant is that a seat's vote never
+    /// decreases.
     pub(crate) fn on_vote(&self, seat: Seat, vote: Ballot) {
         let mut state = self.lock();
         let last = state.votes.entry(seat).or_insert(vote);
         *last = vote.max(*last);
     }
 
-    /// Checks the vote that a seat has loaded from disk.
+    /// Checks the vote that a seat (a voter's Raft ID) has loaded from disk.
     pub(crate) fn on_vote_loaded(&self, seat: Seat, vote: Option<Ballot>) {
         let given = self.lock().votes.get(&seat).copied();
         if let Some(given) = given.filter(|given| vote.is_none_or(|vote| vote < *given)) {
@@ -164,7 +166,8 @@ impl Checker {
         }
     }
 
-    /// Records a proposal of an agent run, and checks that its request ID is not reused.
+    /// Records a ledger command that one run of an agent has proposed, and checks that its request
+    /// ID is not reused.
     pub(crate) fn on_request(&self, run_id: u64, request: RequestId, op: &Op) {
         let violation = {
             let mut state = self.lock();
@@ -540,7 +543,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that every response agrees with the history.
+    /// Checks that every response to a ledger command agrees with the ledger's history.
     fn check_responses(&mut self) -> Result<(), String> {
         let mut violation = None;
         let (history, newest) = (&self.history, self.newest.head().index);

@@ -15,12 +15,13 @@ use super::operator;
 use super::world::World;
 use weft_dataplane::model::Observed;
 
-/// Time after which every peer that the clone can reach has rejected it.
+/// Time after which every peer that a machine with a cloned disk can reach has rejected it.
 const CLONE_DETECTION_PERIOD: Duration = Duration::from_secs(10);
-/// Number of peers that must be connected to the original. In a large cluster, a node is only
-/// connected to some of the others.
+/// Number of peers that must be connected to the machine whose disk was cloned. In a large cluster,
+/// a node is only connected to some of the others.
 const MIN_CONNECTED_PEERS: usize = 6;
-/// With a longer packet delay, the original's reply to a liveness probe arrives too late.
+/// Maximum packet delay at which clones are detected, in microseconds. With a longer one, the
+/// original machine's reply to a liveness probe arrives too late.
 const MAX_PACKET_DELAY_US: u64 = 450_000;
 
 /// The state of a machine that runs from a cloned disk.
@@ -106,7 +107,7 @@ impl World {
         node.kernel = Observed::default();
     }
 
-    /// Reinstalls all clones as independent nodes.
+    /// Reinstalls all machines with cloned disks as independent nodes.
     pub(crate) async fn end_clones(self: &Arc<Self>) {
         for (number, clone_info) in self.clones() {
             self.trace
@@ -116,8 +117,8 @@ impl World {
         }
     }
 
-    /// Ends the clones if an original is unreachable for too long, or if the `next` action may
-    /// disconnect it too early.
+    /// Reinstalls the machines with cloned disks if an original machine is unreachable for too
+    /// long, or if the `next` action may disconnect it too early.
     pub(crate) async fn end_unsafe_clones(self: &Arc<Self>, next: Option<Action>) {
         let quarantine = Duration::from_millis(self.schedule.quarantine_ms);
         for (number, clone_info) in self.clones() {

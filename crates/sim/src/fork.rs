@@ -42,7 +42,7 @@ struct ForkPoint {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// Forks the branches of one run and reports their results.
+/// Forks one simulation run into branches with different faults, and reports their results.
 pub(crate) struct Forks {
     out: File,
     /// Number of children at every `chance` action.
@@ -53,7 +53,7 @@ pub(crate) struct Forks {
 }
 
 impl Forks {
-    /// Forks `branch_count` children at every `chance` action until `deadline`.
+    /// Forks `branch_count` children at every `chance` (reseed) action until `deadline`.
     pub(crate) fn new(out: File, branch_count: u64, deadline: Instant) -> Self {
         Self { out, branch_count, deadline, branch: None }
     }
@@ -70,8 +70,8 @@ impl Forks {
         }
     }
 
-    /// Forks children at the `chance` action with this `index`, and waits for each to exit. Returns
-    /// the branch's schedule in a child, and `None` in the parent.
+    /// Forks children at the `chance` (reseed) action with this `index`, and waits for each to
+    /// exit. Returns the branch's schedule in a child, and `None` in the parent.
     pub(crate) fn fork_branches(
         &mut self,
         schedule: &Schedule,

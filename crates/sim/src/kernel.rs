@@ -53,7 +53,8 @@ impl KernelSync {
         }
     }
 
-    /// Mirrors the agent's `daemon::follow::run`.
+    /// Applies changes of the ledger, the membership and the leases to the kernel model, like the
+    /// agent's `daemon::follow::run`.
     pub(crate) async fn follow(mut self) {
         let agent = Arc::clone(&self.agent);
         let mut ledgers = agent.consensus.subscribe();
@@ -116,7 +117,8 @@ impl KernelSync {
         }
     }
 
-    /// Returns false if all inputs of the intent are unchanged since the last call.
+    /// Returns false if all inputs of the desired data plane state are unchanged since the last
+    /// call.
     fn have_inputs_changed(&mut self, ledger: &Arc<Ledger>) -> bool {
         let recently_started = self.agent.started.elapsed() < MAX_SETTLING_PERIOD;
         let now = (self.agent.ipam.generation(), self.agent.mesh.ip(), recently_started);

@@ -79,14 +79,15 @@ impl Machine {
         }
     }
 
-    /// Sets whether the power fails shortly after the next transfer proposal.
+    /// Sets whether the power fails shortly after this machine next proposes to transfer addresses
+    /// to another node.
     pub(crate) fn set_fail_on_donation(&self, on: bool) {
         self.fail_on_donation.store(on, Ordering::Relaxed);
         self.power_loss_pending.store(false, Ordering::Relaxed);
     }
 
-    /// Called when the machine proposes a transfer. A requested power loss follows within 20 ms,
-    /// the time of a few packets.
+    /// Called when the machine proposes to transfer addresses to another node. A requested power
+    /// loss follows within 20 ms, the time of a few packets.
     pub(crate) fn on_donation(&self) {
         if self.fail_on_donation.swap(false, Ordering::Relaxed) {
             let (disk, pending) = (Arc::clone(&self.disk), Arc::clone(&self.power_loss_pending));

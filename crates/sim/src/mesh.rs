@@ -50,7 +50,7 @@ use weft_mesh::transport::auth::{LocalInfo, check_peer};
 use weft_mesh::transport::handshake::HANDSHAKE_TIMEOUT;
 use weft_mesh::transport::tls::QUIC_IDLE_TIMEOUT;
 
-/// Same limit as in `mesh::start`.
+/// Maximum number of concurrent anti-entropy exchanges, as in `mesh::start`.
 const MAX_CONCURRENT_SYNCS: usize = 2;
 const MESH_PORT: u16 = 6783;
 
@@ -132,7 +132,7 @@ struct Gossip {
     duplicate: watch::Sender<Option<DuplicateIdentity>>,
 }
 
-/// The ledger's head, and which machine holds each node identity.
+/// The position of this node's ledger replica, and which machine holds each node identity.
 struct LedgerInfo {
     head: Mutex<LedgerHead>,
     on_head: LedgerHeadListener,
@@ -359,13 +359,14 @@ impl SimMesh {
         }
     }
 
-    /// Marks `nodes` as changed and refreshes the view.
+    /// Marks `nodes` as changed and refreshes the membership view.
     fn mark_changed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         lock(&self.gossip.changed).extend(nodes);
         self.refresh_view();
     }
 
-    /// Updates the view: immediately in a small cluster, and after a short delay in a large one.
+    /// Updates the membership view: immediately in a small cluster, and after a short delay in a
+    /// large one.
     fn refresh_view(&self) {
         if lock(&self.gossip.records).len() <= MAX_EAGER_VIEW_MEMBERS {
             self.update_view();
@@ -374,7 +375,7 @@ impl SimMesh {
         }
     }
 
-    /// Builds the view's entry for `node`.
+    /// Builds the membership view's entry for `node`.
     fn member(&self, node: NodeId) -> Option<Member> {
         let record = lock(&self.gossip.records).get_shared(node).cloned()?;
         let known = lock(&self.gossip.liveness).get(&node).copied();
@@ -388,8 +389,8 @@ impl SimMesh {
         Some(Member { record, liveness })
     }
 
-    /// Updates only the changed entries, because every node has a view of all nodes and changes are
-    /// frequent.
+    /// Updates only the changed entries of the membership view, because every node has a view of
+    /// all nodes and changes are frequent.
     fn update_view(&self) {
         let changed = std::mem::take(&mut *lock(&self.gossip.changed));
         let changed: Vec<_> = changed.into_iter().map(|node| (node, self.member(node))).collect();

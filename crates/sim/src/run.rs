@@ -473,7 +473,7 @@ fn partition(world: &World, mask: u64) {
     }
 }
 
-/// Mirrors the agent's `nodes::remove`.
+/// Makes machine `by` evict machine `target` from the cluster, like the agent's `nodes::remove`.
 pub(super) fn evict(world: &Arc<World>, by: usize, target: usize, force: bool) {
     let Some(agent) = world.agent(by) else { return };
     let ledger = agent.consensus.ledger();
@@ -493,7 +493,7 @@ pub(super) fn evict(world: &Arc<World>, by: usize, target: usize, force: bool) {
     });
 }
 
-/// Mirrors the agent's `Backend::grow`.
+/// Makes machine `on` propose to double the first pod CIDR, like the agent's `Backend::grow`.
 fn grow(world: &Arc<World>, on: usize) {
     let Some(agent) = world.agent(on) else { return };
     let Some(range) = agent.consensus.ledger().ranges().first().copied() else { return };

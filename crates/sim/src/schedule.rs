@@ -112,7 +112,7 @@ impl SeededRng {
     }
 }
 
-/// Most schedules leave the bootstrap undisturbed for this long.
+/// Initial time without faults in most schedules, which leaves the cluster's bootstrap undisturbed.
 const QUIET_PERIOD_MS: u64 = 8_000;
 /// Maximum cluster size at which a rolling restart handles one machine at a time.
 const MAX_SERIAL_RESTART_NODES: usize = 20;
@@ -160,8 +160,8 @@ impl Schedule {
         out
     }
 
-    /// Returns a schedule that equals this one up to the `chance` action at `index`. There it
-    /// reseeds with `number`, followed by a few faults of its own within seconds.
+    /// Returns a schedule that equals this one up to the `chance` (reseed) action at `index`. There
+    /// it reseeds with `number`, followed by a few faults of its own within seconds.
     pub(crate) fn branch(&self, index: usize, number: u64) -> Self {
         let mut rng = SeededRng(number);
         let mut out = self.clone();

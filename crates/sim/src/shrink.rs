@@ -12,7 +12,8 @@ use super::schedule::Schedule;
 /// Maximum time spent on shrinking one schedule.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A smaller cluster legitimately loses state that a larger one keeps.
+/// Minimum number of nodes to which a failing schedule is shrunk. A smaller cluster legitimately
+/// loses state that a larger one keeps.
 const MIN_NODES: usize = 3;
 
 /// Shrinks a failing schedule. Returns the result and the invariant that it violates.

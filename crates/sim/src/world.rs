@@ -28,7 +28,8 @@ use weft_dataplane::model::Observed;
 
 /// Delay before an agent that failed to start is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// With a list of bootstrap nodes, all machines are on it up to this cluster size.
+/// Largest simulated cluster in which all machines are on the list of bootstrap nodes, if it uses
+/// such a list.
 const MAX_FULLY_LISTED_NODES: usize = 20;
 /// Number of bootstrap nodes in a larger cluster.
 const BOOTSTRAP_NODE_COUNT: usize = 5;

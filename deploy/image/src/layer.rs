@@ -9,7 +9,7 @@ use tar::{Builder, EntryType, Header};
 
 use crate::{Binary, sha256};
 
-/// A layer, both uncompressed and compressed.
+/// A container image layer, both uncompressed and compressed.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub(crate) tar: Vec<u8>,

@@ -57,7 +57,7 @@ pub struct NetworkNode {
     pub paths: Vec<Path>,
 }
 
-/// The state of a path, ordered from best to worst.
+/// The state of the pod traffic path between two nodes, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PathState {
@@ -140,7 +140,7 @@ pub struct NodeReport {
     pub pods: Vec<Pod>,
 }
 
-/// A pod, or another holder of addresses.
+/// A pod, or another container that has addresses in the pod network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pod {

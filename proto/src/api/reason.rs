@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Determines the display order of conditions. Causes come first, because fixing an effect instead
-/// can do harm.
+/// Whether a health condition is a cause or an effect of others, which determines the display
+/// order. Causes come first, because fixing an effect instead can do harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// The condition causes others.
@@ -17,7 +17,7 @@ pub enum Place {
     Effect,
 }
 
-/// A property of a reason that affects how the agent handles the condition.
+/// A property of a health condition's [`Reason`] that affects how the agent handles that condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Property {
     /// While the condition is broken, no pod can start even though the agent is ready: the runtime

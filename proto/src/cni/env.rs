@@ -9,7 +9,7 @@ use crate::names::{format_mac, pod_mac};
 /// Prefix of the MACs that [`pod_mac`] derives from IPv4 addresses.
 const POD_MAC_PREFIX: &str = "0a:58:";
 
-/// `CNI_COMMAND`.
+/// The operation that the runtime requests in `CNI_COMMAND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Command {
     /// Attach a container.

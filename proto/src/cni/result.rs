@@ -22,7 +22,7 @@ pub struct CniResult {
     pub dns: Option<Value>,
 }
 
-/// An interface.
+/// An entry of `interfaces` in a CNI result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
     /// Name.
@@ -35,7 +35,7 @@ pub struct Interface {
     pub sandbox: String,
 }
 
-/// An address.
+/// An entry of `ips` in a CNI result: one assigned address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpConfig {
     /// Address and prefix length.
@@ -46,7 +46,7 @@ pub struct IpConfig {
     pub interface: Option<usize>,
 }
 
-/// A route.
+/// An entry of `routes` in a CNI result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// Destination.

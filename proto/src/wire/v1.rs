@@ -70,9 +70,9 @@ pub struct Failure {
 impl Failure {
     /// The proof of the cluster key is wrong.
     pub const WRONG_KEY: u16 = 1;
-    /// `IPALLOC_RANGE` differs.
+    /// Failure code: the two nodes have different pod CIDRs (`IPALLOC_RANGE`).
     pub const RANGE: u16 = 2;
-    /// The name belongs to another live node.
+    /// Failure code: the node name belongs to another live node.
     pub const NAME: u16 = 3;
     /// The peer belongs to another cluster.
     pub const CLUSTER: u16 = 4;
@@ -175,7 +175,7 @@ impl NodeRecord {
     }
 }
 
-/// Gossip that pushes recently changed records to a peer.
+/// Gossip that pushes recently changed node records to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rumor {
     /// The records.
@@ -192,7 +192,8 @@ pub struct SyncSummary {
     pub ledger: LedgerHead,
 }
 
-/// Response to [`SyncSummary`] with the responder's leaf digests. Empty if the roots match.
+/// Anti-entropy response to [`SyncSummary`] with one digest per leaf (a group of nodes). Empty if
+/// both sides have the same overall digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncLeaves {
     /// Leaf digests; their number is a power of two, at most 256. Nodes are assigned to leaves by
@@ -217,7 +218,8 @@ pub struct MemberState {
     pub down: bool,
 }
 
-/// The requester's state for the leaves that differ.
+/// The second request of an anti-entropy exchange: the requester's state for the leaves (groups of
+/// nodes) whose digests differ.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncPart {
     /// Total number of leaves: a power of two, at most 256.
@@ -234,7 +236,8 @@ pub struct SyncPart {
     pub ledger: LedgerHead,
 }
 
-/// Response to [`SyncPart`], covering the same leaves.
+/// Anti-entropy response to [`SyncPart`], with the responder's state for the same leaves (groups of
+/// nodes).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncPartReply {
     /// Records that are newer at the responder.
@@ -321,7 +324,8 @@ pub struct LedgerSnapshot {
 }
 
 /// A consensus message. The body is an openraft request, except for a pre-vote, which asks whether
-/// this seat would vote for another leader now. A pre-vote has no body, and its response is a bool.
+/// the receiving voter would vote for another leader now. A pre-vote has no body, and its response
+/// is a bool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raft {
     /// Prevents mixing up messages from two different bootstraps.
@@ -345,7 +349,8 @@ pub struct RaftReply {
     pub body: Vec<u8>,
 }
 
-/// Sent before bootstrapping, to learn a peer's seat and whether a cluster already exists.
+/// Sent before bootstrapping, to learn a peer's seat (its Raft ID) and whether a cluster already
+/// exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapQuery {
     /// The bootstrap ID that the requester computed.
@@ -354,7 +359,7 @@ pub struct BootstrapQuery {
     pub members: Vec<String>,
 }
 
-/// Response to [`BootstrapQuery`].
+/// Response to [`BootstrapQuery`]: the responder's cluster, if any, and its Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapState {
     /// The cluster this node is part of, if any.
@@ -400,7 +405,7 @@ pub struct Donate {
     pub address: Option<IpAddr>,
 }
 
-/// Response to [`Donate`].
+/// Response to [`Donate`]: the prefix that the peer has transferred, or why it has none to give.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DonateReply {
     /// The transfer was committed.
@@ -428,7 +433,7 @@ pub struct HolderQuery {
     pub address: IpAddr,
 }
 
-/// Response to [`HolderQuery`].
+/// Response to [`HolderQuery`]: the pod that has the queried address, if any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderReply {
     /// `None` if no pod holds the address.
@@ -502,7 +507,7 @@ pub struct TunnelPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryQuery;
 
-/// Response to [`SummaryQuery`].
+/// Response to [`SummaryQuery`]: a node's health summary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// [`crate::api::NodeSummary`] as JSON, so that it can gain fields between versions.
@@ -518,7 +523,7 @@ pub struct ViewQuery {
     pub json: Vec<u8>,
 }
 
-/// Response to [`ViewQuery`].
+/// Response to [`ViewQuery`]: a node's data for the web UI or for `agent flows`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewReply {
     /// [`crate::api::network::NodeReport`] or [`crate::api::flows::Flows`] as JSON.
@@ -570,7 +575,7 @@ pub struct DiagnoseQuery {
     pub json: Vec<u8>,
 }
 
-/// Response to [`DiagnoseQuery`].
+/// Response to [`DiagnoseQuery`]: the result of one step of a diagnostic command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiagnoseReply {
     /// The response as JSON. Its type depends on the request.

@@ -5,18 +5,18 @@ use std::time::Duration;
 use super::super::timing;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Retry interval for the first denials. A server that has just started denies all requests until
-/// it has loaded its RBAC roles, and then denies none.
+/// Retry interval for a list or watch that has only just begun to get 403 responses. A server that
+/// has just started denies all requests until it has loaded its RBAC roles, and then denies none.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(1300);
-/// How long denials are retried at `FAST_RETRY_INTERVAL`.
+/// How long 403 responses are retried at `FAST_RETRY_INTERVAL`.
 const FAST_RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// Retry interval for a resource that is not served or is forbidden. In a large cluster, a resource
 /// that is not served is retried less often.
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Bounds on the number of objects per page of a list.
+/// Maximum number of objects per page of a list.
 const MAX_PAGE_SIZE: u32 = 500;
 const MIN_PAGE_SIZE: u32 = 30;
-/// If a page arrives faster than this, the page size is increased.
+/// Response time for one page of a list below which the page size is increased.
 const FAST_PAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The next request to send to the API server.
@@ -48,7 +48,7 @@ pub enum Failure {
     Unavailable(String),
 }
 
-/// State of one list-and-watch.
+/// The position and retry state of the list-and-watch of one API collection.
 #[derive(Debug, Clone)]
 pub(crate) struct Cursor {
     /// Maximum backoff, before jitter.
@@ -91,7 +91,7 @@ impl Cursor {
         }
     }
 
-    /// Returns the next request.
+    /// Returns the next list or watch request to send.
     pub(crate) fn next_query(&self) -> Query {
         match (&self.resource_version, &self.continue_token) {
             (Some(_), _) if self.needs_version_check => Query::Version,

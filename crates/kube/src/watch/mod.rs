@@ -21,10 +21,11 @@ use super::{KubeError, format_error_chain, timing};
 
 /// Timeout for one page of a list, and for the start of a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A watch is restarted after a random time between half of this and all of it, in seconds.
+/// Maximum duration of a watch, in seconds. Each watch is restarted after a random time between
+/// half of this and all of it.
 const MAX_WATCH_DURATION_S: u32 = 280;
-/// A server that supports bookmarks sends one every minute. If it is silent for longer than this,
-/// it may have died without closing the connection.
+/// Idle timeout of a watch with bookmarks. The server sends one every minute, so after a longer
+/// silence it may have died without closing the connection.
 const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(150);
 /// A watch that ends sooner than this without any event counts as a failure.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
@@ -134,7 +135,7 @@ pub async fn list_and_watch<T, M>(
     }
 }
 
-/// How a request ended if it did not fail.
+/// How a list or watch request ended if it did not fail.
 enum Completion {
     /// It ended as expected, and the next request follows immediately.
     Normal,
@@ -142,7 +143,7 @@ enum Completion {
     Interrupted,
 }
 
-/// Why a request was aborted.
+/// Why a list or watch request was aborted.
 enum Stop {
     /// The receiver was dropped.
     Closed,

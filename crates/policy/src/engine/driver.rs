@@ -42,13 +42,13 @@ use weft_netlink::thread;
 
 /// Interval between checks of the nftables generation, which changes when any table changes.
 const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between full reconciliations if the generation has changed. They catch changes that no
-/// event reported. Otherwise the interval is twice as long.
+/// Interval between full reconciliations of the policy table if the nftables generation ID has
+/// changed. They catch changes that no event reported. Otherwise the interval is twice as long.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
 /// Delay before a failed update is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The startup stage, which determines how the table is updated.
+/// The policy engine's startup stage, which determines how its nftables table is updated.
 pub(super) enum Stage {
     /// The local leases are not known yet, so the table is left untouched.
     Waiting,
@@ -68,7 +68,7 @@ pub(super) struct Sockets {
     pub(crate) log_error: Option<String>,
 }
 
-/// The thread's view of pods and policies.
+/// The policy thread's view of pods and policies.
 pub(super) struct PolicyInputs {
     pub(crate) world: World,
     /// Pods and problems for the report, cached until `world` changes.
@@ -314,7 +314,7 @@ impl Driver {
         }
     }
 
-    /// Updates the table in `Stage::Retaining`.
+    /// Updates the policy table while the previous run's rules are retained (`Stage::Retaining`).
     fn apply_retained(&mut self) -> Result<(), PolicyError> {
         let Stage::Retaining(retained) = &self.rules.stage else { return Ok(()) };
         let edit = self.retained_edit(retained, &self.rules.observed);
@@ -410,8 +410,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Requests a conntrack scan for all restricted addresses. Called after other software changed
-    /// the table, because denied connections may have been opened in the meantime.
+    /// Requests a conntrack scan for all local pod addresses that policy restricts. Called after
+    /// other software changed the table, because denied connections may have been opened in the
+    /// meantime.
     fn rescan_established(&self) {
         let synced = matches!(self.rules.stage, Stage::Synced(_));
         let changed = self.inputs.world.state().subjects.keys().copied().collect_tree();
@@ -429,9 +430,9 @@ impl Driver {
         kernel::read(&mut self.sockets.nft).map_err(|e| nftables_error("read the table", &e))
     }
 
-    /// Queues lookups for addresses that are in the sets of the previous run, but that the API
-    /// server has not reported. This lets their nodes identify the pods before the conntrack scan
-    /// terminates denied connections.
+    /// Queues lookups for addresses that are in the nftables sets of the agent's previous run, but
+    /// that the API server has not reported. This lets their nodes identify the pods before the
+    /// conntrack scan terminates denied connections.
     fn look_up_unknown_addresses(&self) {
         let sets = self.rules.observed.sets.values().filter(|set| !set.shape.is_interval());
         let known: BTreeSet<IpAddr> =

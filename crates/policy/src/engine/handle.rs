@@ -66,7 +66,8 @@ pub(super) struct Inbox {
     pub(super) commands: Vec<Command>,
 }
 
-/// The last inbox generation that the policy thread processed, and the result.
+/// How far the policy thread has processed its input (the inbox's generation counter), and the
+/// result.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Applied {
     pub(super) generation: u64,
@@ -203,9 +204,9 @@ impl EngineHandle {
         *own = Some(lookup);
     }
 
-    /// Waits for addresses that need a lookup at their nodes: either a packet from or to the
-    /// address was denied, or its node identified the pod earlier and that may have changed. Submit
-    /// the result as [`Change::PodAddressReport`].
+    /// Waits for addresses for which their nodes must be asked which pod has them: either a packet
+    /// from or to the address was denied, or its node identified the pod earlier and that may have
+    /// changed. Submit the result as [`Change::PodAddressReport`].
     pub async fn addresses_to_look_up(&self) -> BTreeSet<IpAddr> {
         self.shared().lookup_queue.take().await
     }
@@ -284,7 +285,7 @@ impl EngineHandle {
         lock(&self.shared().published).report.clone()
     }
 
-    /// Returns the engine's current conditions.
+    /// Returns the engine's current health conditions.
     pub fn conditions(&self) -> Vec<Condition> {
         lock(&self.shared().published).conditions.clone()
     }

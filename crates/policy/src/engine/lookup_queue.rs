@@ -9,8 +9,9 @@ use tokio::sync::Notify;
 
 use weft_host::lock;
 
-/// Excess addresses are discarded, because a denied client retries. They are chosen at random, so
-/// that no address starves.
+/// Maximum number of addresses that wait for a lookup of their pod on another node. Excess
+/// addresses are discarded, because a denied client retries. They are chosen at random, so that no
+/// address starves.
 const MAX_QUEUED_ADDRESSES: usize = 256;
 
 #[derive(Default)]

@@ -12,9 +12,10 @@ use crate::objects::Problem;
 use crate::state::Direction;
 use weft_host::lock;
 
-/// Interval at which the counters are read and the report is refreshed.
+/// Interval at which the counters of denied packets are read and the policy status report is
+/// refreshed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay between a change and the next report.
+/// Delay between a change and the next policy status report.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
 
 impl Driver {

@@ -8,11 +8,12 @@ use crate::nflog::{Cause, DeniedPacket, protocol_name};
 use crate::state::Direction;
 
 const MAX_ENTRIES: usize = 256;
-/// Keeps a scanning pod from evicting the entries of other sources.
+/// Maximum number of recently denied flows to keep per source. It keeps a scanning pod from
+/// evicting the entries of other sources.
 const MAX_ENTRIES_PER_SOURCE: usize = 32;
 const ENTRY_TTL: Duration = Duration::from_secs(600);
-/// A packet that arrives after this time invalidates the cached rule, because another rule may have
-/// denied it.
+/// How long the rule that denied a flow stays cached. A later packet invalidates it, because
+/// another rule may have denied that packet.
 const RULE_CACHE_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -50,7 +51,7 @@ impl RecentDenials {
         self.0.push(entry);
     }
 
-    /// Returns the flows, newest first. Pod names are not filled in.
+    /// Returns the recently denied flows, newest first. Pod names are not filled in.
     pub(super) fn list(
         &mut self,
         now: Instant,

@@ -21,9 +21,10 @@ use super::{Body, ParsedObject};
 use crate::feed::foreign_pods::LocalPodAddresses;
 use crate::feed::trimmed_objects::Trim;
 
-/// Version of the file format.
+/// Version of the policy cache file's format.
 const FORMAT_VERSION: u32 = 1;
-/// A larger file cannot be weft's: 100,000 pods take a third of this.
+/// Maximum size of the policy cache file, in bytes. A larger file cannot be weft's: 100,000 pods
+/// take a third of this.
 const MAX_FILE_SIZE: u64 = 128 << 20;
 
 /// The JSON of all objects that were passed to the engine.
@@ -66,7 +67,7 @@ impl ObjectCache {
     }
 }
 
-/// The first line of the file.
+/// The first line of the policy cache file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Header {
     form: u32,

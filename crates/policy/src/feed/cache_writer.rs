@@ -17,15 +17,15 @@ use weft_host::{files, lock};
 /// Name of the policy cache file in `STATE_DIR`. Only its owner can read it.
 pub const CACHE_FILE: &str = "policy.json";
 
-/// How long to wait for an API server that fails or is silent, because it may just be busy or
-/// restarting.
+/// How long to wait for an API server that fails or is silent before using the policy cache. The
+/// server may just be busy or restarting.
 const UNREACHABLE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for an API server that responds slowly.
+/// How long to wait for an API server that responds slowly before using the policy cache.
 const SLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum that a write takes from the token bucket. A large file costs [`MIN_WRITE_INTERVAL`]
-/// per 100 KiB. This limits disk wear in a cluster that changes constantly, while the burst lets
-/// occasional changes be written promptly.
+/// The minimum that a write of the policy cache takes from the token bucket that limits such
+/// writes. A large file costs [`MIN_WRITE_INTERVAL`] per 100 KiB. This limits disk wear in a
+/// cluster that changes constantly, while the burst lets occasional changes be written promptly.
 const MIN_WRITE_COST: Duration = Duration::from_secs(60);
 const WRITE_BURST: u32 = 5;
 /// Interval at which the cache is rewritten without urgent changes, because it records when it was
@@ -58,8 +58,8 @@ pub(super) struct CacheWriter {
 }
 
 impl CacheWriter {
-    /// Returns true if the file should be written now. `changes` is the change count that the file
-    /// should have reached.
+    /// Returns true if the policy cache file should be written now. `changes` is the change count
+    /// that the file should have reached.
     fn is_due(&self, changes: u64, now: Instant) -> bool {
         let since = |then: Instant| now.saturating_duration_since(then);
         if self.failure.as_ref().is_some_and(|(then, _)| since(*then) < WRITE_RETRY_DELAY) {

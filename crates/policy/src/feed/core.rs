@@ -50,7 +50,8 @@ impl Source {
         }
     }
 
-    /// Returns the other source of the same kind of object, if there is one.
+    /// Returns the other watched collection with the same kind of object, if there is one: local
+    /// pods for remote pods, and vice versa.
     fn sibling(self) -> Option<Self> {
         match self {
             Self::LocalPods => Some(Self::OtherPods),
@@ -75,7 +76,8 @@ impl Source {
 const INITIAL_SOURCES: [Source; 4] =
     [Source::LocalPods, Source::Namespaces, Source::Policies, Source::ClusterPolicies];
 
-/// The only property of an object that the core inspects.
+/// Tells whether an API object selects Nodes, which is all that [`Core`] needs to know about its
+/// content.
 pub(super) trait SelectsNodes {
     /// Returns true for a policy that selects Nodes. Node objects are large and change constantly,
     /// so thousands of agents should not watch them without need.
@@ -93,7 +95,7 @@ pub(super) struct Object<B> {
     pub(super) body: Option<B>,
 }
 
-/// A change to pass to the engine.
+/// A change to pass to the policy engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Op<B> {
     /// The object was created or updated.
@@ -102,7 +104,7 @@ pub(super) enum Op<B> {
     Remove(Source, Arc<str>),
 }
 
-/// The result of processing one update.
+/// The result of processing one update from a watch or a GET.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step<B> {
     /// Changes that must be applied together.
@@ -111,7 +113,7 @@ pub(super) struct Step<B> {
     pub(super) start: Vec<Source>,
 }
 
-/// The sync state of one source.
+/// The sync state of one watched API collection.
 #[derive(Debug, Clone, Default)]
 struct SourceProgress {
     watched: bool,
@@ -141,7 +143,7 @@ struct Seen {
     version: u64,
 }
 
-/// The status of one source, for reporting.
+/// The status of one watched API collection, for reporting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SourceState {
     /// The source.
@@ -160,7 +162,8 @@ pub(super) struct SourceState {
     pub(super) last_response: Option<Instant>,
 }
 
-/// The state machine that orders the events of all sources.
+/// The state machine that orders the events of all watched API collections, so that no policy takes
+/// effect before the objects that it may refer to are known.
 #[derive(Debug, Clone)]
 pub(super) struct Core<B> {
     progress: BTreeMap<Source, SourceProgress>,
@@ -189,7 +192,7 @@ struct InitialSync<B> {
 }
 
 impl<B: Clone + SelectsNodes> Core<B> {
-    /// Returns an empty core and the sources to watch first.
+    /// Returns an empty state machine and the API collections to watch first.
     pub(super) fn new() -> (Self, Vec<Source>) {
         let mut core = Self {
             progress: BTreeMap::new(),
@@ -201,8 +204,8 @@ impl<B: Clone + SelectsNodes> Core<B> {
         (core, start)
     }
 
-    /// Announces a cache with objects of these sources, which may be needed later. Must be called
-    /// before the first update.
+    /// Records that a policy cache with objects of these collections exists and may be needed
+    /// later. Must be called before the first update.
     pub(super) fn expect_cache(&mut self, cached_sources: BTreeSet<Source>) {
         self.initial_sync =
             Some(InitialSync { live: BTreeMap::new(), submitted: BTreeSet::new(), cached_sources });
@@ -519,8 +522,8 @@ impl<B: Clone + SelectsNodes> Core<B> {
         }
     }
 
-    /// Marks the dependencies of the existing policies as watched. Returns those that were not
-    /// watched before.
+    /// Marks the API collections that the existing policies depend on as watched. Returns those
+    /// that were not watched before.
     fn watch_dependencies(&mut self) -> Vec<Source> {
         let needed: Vec<_> = [Source::Policies, Source::ClusterPolicies]
             .into_iter()
@@ -531,7 +534,8 @@ impl<B: Clone + SelectsNodes> Core<B> {
         self.mark_watched(&needed)
     }
 
-    /// Emits the deferred policies whose dependencies are complete.
+    /// Emits the deferred policies for which all API collections that they depend on are now
+    /// listed.
     fn release_deferred(&mut self, ops: &mut Vec<Op<B>>) {
         for source in [Source::Policies, Source::ClusterPolicies] {
             if self.is_ready(source) {

@@ -139,7 +139,7 @@ fn a_policy_waits_for_its_peers() {
     assert_eq!(feed.world.len(), 3);
 }
 
-/// For example, a proxy returns 404 while the API server starts.
+/// A 404 can be transient: for example, a proxy returns it while the API server starts.
 #[test]
 fn a_transient_404_removes_no_policy() {
     for cached in [false, true] {
@@ -202,7 +202,8 @@ fn a_policy_that_no_longer_selects_nodes_does_not_wait_for_them() {
     assert_eq!(feed.world[&(Kind::Other(Source::ClusterPolicies), "c".to_owned())], 15);
 }
 
-/// Otherwise neither policy would apply while the Nodes are being listed.
+/// A deleted policy stays while its replacement waits for the Nodes. Otherwise neither policy would
+/// apply while the Nodes are being listed.
 #[test]
 fn a_policy_stays_until_the_one_that_replaces_it_is_in_force() {
     let mut feed = Feed::new();

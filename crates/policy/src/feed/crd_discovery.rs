@@ -16,10 +16,11 @@ use super::core::Source;
 use weft_kube::timing;
 use weft_kube::watch::ObservedClient;
 
-/// Interval between discovery requests in a small cluster.
+/// Interval between API discovery requests for the ClusterNetworkPolicy CRD in a small cluster.
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
-/// Each node adds this to the interval, so that all agents together send at most two requests per
-/// second, until the interval reaches [`MAX_DISCOVERY_INTERVAL`].
+/// Time that each node adds to the interval between checks for the ClusterNetworkPolicy CRD, so
+/// that all agents together send at most two requests per second, until the interval reaches
+/// [`MAX_DISCOVERY_INTERVAL`].
 const DISCOVERY_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 const MAX_DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +53,7 @@ async fn is_served(api: &ObservedClient) -> bool {
     response.is_ok_and(|group| group.is_ok_and(|group| has_supported_version(&group)))
 }
 
-/// Polls API discovery forever, whenever the CRD is absent.
+/// Polls API discovery forever, whenever the ClusterNetworkPolicy CRD is absent.
 pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
     loop {
         sleep(timing::jitter(interval(api.agent_count()), rand::random())).await;
@@ -62,7 +63,8 @@ pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
     }
 }
 
-/// Checks for the CRD now. If it was just installed, waits until its policies are synced.
+/// Checks for the ClusterNetworkPolicy CRD now. If it was just installed, waits until its policies
+/// are synced.
 pub(super) async fn catch_up(api: &ObservedClient, shared: &Shared) {
     if !shared.is_crd_absent() || !is_served(api).await {
         return;

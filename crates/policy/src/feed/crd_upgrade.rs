@@ -26,8 +26,8 @@ struct PolicyVersion {
 }
 
 impl PolicyVersion {
-    /// Returns true if `later` has the same generation but more parse problems, which means that
-    /// fields were pruned.
+    /// Returns true if `later` has the same `metadata.generation` but more parse problems, which
+    /// means that the API server pruned fields after a CRD change.
     fn is_pruned_in(&self, later: &Self) -> bool {
         self.generation.is_some()
             && self.generation == later.generation
@@ -41,7 +41,8 @@ fn generation(text: &str) -> Option<u64> {
 }
 
 impl PolicyVersions {
-    /// Initializes the versions from the cache of the previous run.
+    /// Initializes the accepted version of each ClusterNetworkPolicy from the cache of the agent's
+    /// previous run.
     pub(super) fn load_cached<'a>(&self, parsed: impl Iterator<Item = &'a ParsedObject>) {
         for parsed in parsed {
             if let Body::ClusterPolicy(policy) = &parsed.body {

@@ -13,7 +13,8 @@ use super::{Body, ParsedObject};
 use crate::objects::{Phase, Pod};
 use weft_host::text::join_first;
 
-/// Maximum number of pods that the condition lists. The rest are only counted.
+/// Maximum number of pods to name in the health condition about pods outside the pod CIDRs. The
+/// rest are only counted.
 const MAX_LISTED_PODS: usize = 5;
 
 /// The addresses of the local pods.
@@ -42,8 +43,8 @@ impl LocalPodAddresses {
         }
     }
 
-    /// Returns a condition if any pod has no address in `ranges`. Only the first interface of a pod
-    /// counts, which has at most one address per family.
+    /// Returns a health condition if any pod has no address in `ranges`. Only the first interface
+    /// of a pod counts, which has at most one address per family.
     pub(super) fn foreign_pods(&self, ranges: &[IpNet]) -> Option<Condition> {
         let inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(ip));
         let foreign_pods: Vec<_> =

@@ -8,14 +8,14 @@ use super::core::{Source, SourceState};
 use weft_kube::hint_for_error;
 use weft_kube::watch::Failure;
 
-/// How long a watch may fail before a condition is raised, in seconds.
+/// How long a watch may fail before a health condition is raised, in seconds.
 const OUTAGE_GRACE_PERIOD_S: u64 = 60;
 /// How long a 403 or 404 response counts as transient, in seconds. An API server that has just
 /// started has not loaded its RBAC roles yet.
 pub(super) const REJECTION_GRACE_PERIOD_S: u64 = 20;
 
 impl Source {
-    /// Returns the name that is shown to operators.
+    /// Returns the name of this API collection that is shown to operators.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::LocalPods => "pods of this node",
@@ -73,7 +73,7 @@ impl Source {
     }
 }
 
-/// The status of the feed.
+/// The status of the watches that feed API objects to the policy engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FeedStatus {
     /// All relevant objects of the API server have been passed to the engine.

@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use weft_host::lock;
 use weft_kube::watch::{Failure, ObservedClient, Update, classify_error};
 
-/// Maximum number of concurrent requests. Further requests wait.
+/// Maximum number of concurrent API requests for single pods and namespaces. Further requests wait.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Delay before a request is retried if the API server is unavailable.
 const REQUEST_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -54,8 +54,8 @@ impl ApiPodLookup {
         self.shared.state().core.contains(source, key)
     }
 
-    /// Fetches one object and passes it to the core. Returns true if it exists. Concurrent calls
-    /// for the same object share one request.
+    /// Fetches one object from the API server and passes it on toward the policy engine. Returns
+    /// true if it exists. Concurrent calls for the same object share one request.
     async fn fetch<T: DeserializeOwned + Trim>(
         &self,
         source: Source,

@@ -55,7 +55,7 @@ pub use health::FeedStatus;
 
 /// Capacity of the channel from the watches to the feed. Further events wait in the TCP connection.
 const EVENT_QUEUE_CAPACITY: usize = 256;
-/// Interval between checks of whether to fall back to the cache.
+/// Interval between checks of whether to fall back to the policy cache on disk.
 const CACHE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum backoff between attempts while the API server is down, before jitter.
 const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(15);

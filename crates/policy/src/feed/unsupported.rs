@@ -33,7 +33,7 @@ const OTHER_CNI_RESOURCES: [(&str, &str, &[&str]); 3] = [
     ("Antrea", "crd.antrea.io", &["clusternetworkpolicies", "networkpolicies"]),
 ];
 
-/// The result of one discovery round.
+/// The kinds of policy in the cluster that weft does not enforce, as found by one check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct UnsupportedPolicies {
     /// Existing objects: index into [`PREDECESSORS`], the name of one object, and the number of
@@ -43,8 +43,8 @@ struct UnsupportedPolicies {
     kinds: Vec<(usize, Vec<&'static str>)>,
 }
 
-/// Runs discovery forever: soon after startup, and then rarely. While the condition is raised, it
-/// runs often, so that the condition clears promptly.
+/// Checks forever for kinds of policy that weft does not enforce: soon after startup, and then
+/// rarely. While any are reported, it checks often, so that the health condition clears promptly.
 pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
     let mut failures = 0;
     sleep(timing::write_delay(api.agent_count(), rand::random())).await;
@@ -129,7 +129,8 @@ async fn fetch<T: DeserializeOwned>(
     }
 }
 
-/// Returns the condition that reports `found`, if there is anything to report.
+/// Returns the health condition that reports the unenforced kinds of policy in `found`, if there
+/// are any.
 fn condition(found: &UnsupportedPolicies) -> Option<Condition> {
     let (mut what, mut hints, mut health) = (Vec::new(), Vec::new(), Health::Ok);
     if !found.objects.is_empty() {

@@ -37,15 +37,15 @@ pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
 const NF_INET_LOCAL_IN: u32 = 1;
 const NF_INET_FORWARD: u32 = 2;
 const NF_INET_LOCAL_OUT: u32 = 3;
-/// After IPVS (priorities 98 and 99), which redirects packets for a Service address to a pod. A
-/// packet for a server on this node has that server's address by then.
+/// Priority of the input chain: after IPVS (priorities 98 and 99), which redirects packets for a
+/// Service address to a pod. A packet for a server on this node has that server's address by then.
 const PRIORITY_AFTER_IPVS: i32 = 100;
 
 /// Chain for TCP packets between pods and this node that neither belong to a connection nor open
 /// one.
 pub(super) const LOST_CHAIN: &str = "lost";
 
-/// Determines which base chains are needed.
+/// The facts about local pods that determine which nftables base chains are needed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BaseChainNeeds {
     /// Some pod of this node is restricted.

@@ -14,7 +14,7 @@ pub(crate) const NFT_SET_INTERVAL: u32 = 4;
 const NFT_SET_MAP: u32 = 8;
 pub(crate) const NFT_SET_TIMEOUT: u32 = 16;
 pub(crate) const NFT_SET_EVAL: u32 = 32;
-/// Maximum number of ports with their own counter. The rest are counted together.
+/// Maximum number of ports with their own counter of denied packets. The rest are counted together.
 pub(crate) const MAX_COUNTED_PORTS: u32 = 256;
 /// Timeout of a port counter: one day. Its slot is freed one to two days after the last denied
 /// packet. With a shorter timeout, a port scan would keep creating new counters.
@@ -59,7 +59,7 @@ pub(crate) fn chain_name(direction: Direction, family: Family, id: &ChainId) -> 
     format!("{}{}-{}", direction_name(direction), family.version(), id.0)
 }
 
-/// Returns the shape of a policy set.
+/// Returns the nftables type and flags of a set that policy rules refer to.
 pub(crate) fn shape(kind: SetKind, family: Family) -> Shape {
     let plain = Shape {
         flags: 0,
@@ -81,36 +81,38 @@ pub(crate) fn shape(kind: SetKind, family: Family) -> Shape {
     }
 }
 
-/// Returns the shape of a set of addresses.
+/// Returns the nftables type and flags of a set of addresses.
 pub(crate) fn address_set(family: Family) -> Shape {
     shape(SetKind::Addresses, family)
 }
 
-/// Returns the shape of a verdict map from local addresses to chains.
+/// Returns the nftables type and flags of a verdict map from local addresses to chains.
 pub(crate) fn verdict_map(family: Family) -> Shape {
     Shape { flags: NFT_SET_MAP, verdicts: true, ..shape(SetKind::Addresses, family) }
 }
 
-/// Returns the shape of a set of local addresses with counters for denied packets.
+/// Returns the nftables type and flags of a set of local addresses with counters for denied
+/// packets.
 pub(crate) fn counter_set(family: Family) -> Shape {
     Shape { counted: true, ..shape(SetKind::Addresses, family) }
 }
 
-/// Returns the shape of a set of address pairs.
+/// Returns the nftables type and flags of a set of address pairs.
 pub(crate) fn pair_set(family: Family) -> Shape {
     let plain = address_set(family);
     let key_type = concat(&[plain.key_type, plain.key_type]);
     Shape { key_type, key_len: plain.key_len * 2, ..plain }
 }
 
-/// Returns the shape of a set of 5-tuples.
+/// Returns the nftables type and flags of a set of 5-tuples.
 pub(crate) fn tuple_set(family: Family) -> Shape {
     let plain = address_set(family);
     let key_type = concat(&[plain.key_type, plain.key_type, PROTO, PORT, PORT]);
     Shape { key_type, key_len: plain.key_len * 2 + 12, ..plain }
 }
 
-/// Returns the shape of the dynamic set that counts denied packets by protocol and port.
+/// Returns the nftables type and flags of the dynamic set that counts denied packets by protocol
+/// and port.
 pub(crate) fn denied_port_set() -> Shape {
     Shape {
         flags: NFT_SET_EVAL | NFT_SET_TIMEOUT,
@@ -122,7 +124,8 @@ pub(crate) fn denied_port_set() -> Shape {
     }
 }
 
-/// Returns the shape of a dynamic set that has one log rate limiter per source address.
+/// Returns the nftables type and flags of a dynamic set that has one log rate limiter per source
+/// address.
 pub(crate) fn rate_limit_set(family: Family) -> Shape {
     Shape {
         flags: NFT_SET_EVAL | NFT_SET_TIMEOUT,
@@ -132,12 +135,12 @@ pub(crate) fn rate_limit_set(family: Family) -> Shape {
     }
 }
 
-/// Returns the shape of a set of port ranges.
+/// Returns the nftables type and flags of a set of port ranges.
 pub(crate) fn port_range_set() -> Shape {
     Shape { flags: NFT_SET_INTERVAL, key_type: PORT, key_len: 2, ..protocol_set() }
 }
 
-/// Returns the shape of a set of IP protocol numbers.
+/// Returns the nftables type and flags of a set of IP protocol numbers.
 pub(crate) fn protocol_set() -> Shape {
     Shape { key_type: PROTO, key_len: 1, ..shape(SetKind::Addresses, Family::V4) }
 }
@@ -150,7 +153,7 @@ pub(crate) fn address_key(ip: IpAddr) -> Key {
     key(octets(ip))
 }
 
-/// Returns the key of an address paired with itself.
+/// Returns the set key of an address paired with itself, which matches hairpin connections.
 pub(crate) fn pair_key(ip: IpAddr) -> Key {
     key(octets(ip).repeat(2))
 }

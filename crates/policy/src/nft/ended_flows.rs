@@ -13,12 +13,15 @@ use super::model::{Edit, Shape};
 use crate::conntrack::Entry;
 use crate::state::Protocol;
 
-/// Capacity of the set, per address family.
+/// Capacity of the set that blocks the replies of UDP and SCTP flows that policy has ended, per
+/// address family.
 const MAX_FLOWS: u32 = 262_144;
-/// The default of `nf_conntrack_udp_timeout_stream`, after which the flow would have expired anyway.
+/// How long an idle flow that policy has ended stays in the set that blocks its replies. It is the
+/// default of `nf_conntrack_udp_timeout_stream`, after which the flow would have expired anyway.
 const IDLE_TIMEOUT_MS: u32 = 120_000;
 
-/// Returns the name and shape of the set of reply tuples.
+/// Returns the name, type and flags of the set with the reply tuples of flows that policy has
+/// ended.
 pub(super) fn set(family: Family) -> (String, Shape) {
     let flags = NFT_SET_EVAL | NFT_SET_TIMEOUT;
     (
@@ -31,7 +34,8 @@ fn set_name(family: Family) -> String {
     name("ended", family)
 }
 
-/// Returns the rule that drops the replies of ended flows, for as long as they keep coming.
+/// Returns the rule that drops the replies of flows that policy has ended, for as long as they keep
+/// coming.
 pub(super) fn drop_replies(family: Family) -> Rule {
     let set = set_name(family);
     Rule::default()
@@ -42,7 +46,8 @@ pub(super) fn drop_replies(family: Family) -> Rule {
         .verdict(DROP, None)
 }
 
-/// Returns the edit that adds the UDP and SCTP flows among `denied` to the sets.
+/// Returns the nftables edit that adds the UDP and SCTP flows among `denied` to the sets that block
+/// their replies.
 pub(crate) fn block_replies(denied: &[Entry]) -> Edit {
     let mut edit = Edit::default();
     for Entry { flow, reply, .. } in denied {

@@ -48,8 +48,9 @@ const LOG_BURST: u32 = 100;
 /// Log rate per second and burst for one source. One packet is enough for the agent to look up the
 /// source's pod.
 const SOURCE_LOG_LIMIT: (u64, u32) = (1, 2);
-/// The limit per source for egress denials. It is higher, because a pod may try many destinations,
-/// and the agent looks up each of them.
+/// Log rate per second and burst for one source's egress denials. It is higher than
+/// [`SOURCE_LOG_LIMIT`], because a pod may try many destinations, and the agent looks up each of
+/// them.
 const EGRESS_SOURCE_LOG_LIMIT: (u64, u32) = (5, 10);
 /// Number of bytes that are logged per packet: enough for the network and transport headers.
 const LOG_SNAPLEN: u32 = 128;
@@ -117,7 +118,8 @@ fn log_limit_set_name(family: Family, out: bool) -> String {
     name(if out { "logged-out" } else { "logged" }, family)
 }
 
-/// Returns the name of the set of restricted addresses, each paired with itself.
+/// Returns the name of the set that matches hairpin connections: each address that policy
+/// restricts, paired with itself.
 pub(super) fn hairpin_set_name(family: Family) -> String {
     name("itself", family)
 }
@@ -128,7 +130,7 @@ pub(super) fn to_node_set_name(family: Family) -> String {
     name("near", family)
 }
 
-/// Returns the set elements that every restricted address has, whatever its chains.
+/// Returns the set elements that every address that policy restricts has, whatever its chains.
 pub(crate) fn membership(ip: IpAddr) -> [(String, Key); 3] {
     let family = Family::of(ip);
     [
@@ -138,7 +140,7 @@ pub(crate) fn membership(ip: IpAddr) -> [(String, Key); 3] {
     ]
 }
 
-/// Returns the elements that assign `chain` to an address.
+/// Returns the nftables map and set elements that assign `chain` to an address.
 pub(crate) fn elements_for(
     ip: IpAddr,
     slot: Slot,
@@ -153,7 +155,7 @@ pub(crate) fn elements_for(
 /// A set element as ((set name, key), value).
 pub(crate) type SetEntry = ((String, Key), String);
 
-/// Returns all elements for a restricted address.
+/// Returns all nftables map and set elements for an address that policy restricts.
 pub(crate) fn elements_of(ip: IpAddr, subject: &Subject) -> impl Iterator<Item = SetEntry> {
     let chains = subject.chains().flat_map(move |(slot, id)| {
         elements_for(ip, slot, chain_name(slot.direction(), Family::of(ip), id))
@@ -257,7 +259,7 @@ fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
     rule.load_address(direction == Direction::Egress, family, REG)
 }
 
-/// Returns the rule that jumps to the local pod's chain for `slot`.
+/// Returns the rule that jumps to the local pod's chain for one class of connections (`slot`).
 pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
     load_pod_address(Rule::default().family(family), slot.direction(), family).lookup(
         &map_name(slot, family),
@@ -344,8 +346,8 @@ enum PortMatch {
     Set(Protocol, String),
 }
 
-/// Returns alternatives, one of which must match. A long list of ranges becomes one set per
-/// protocol, with `set` as the prefix of its name.
+/// Converts a rule's ports to alternative nftables matches, one of which must match. A long list of
+/// ranges becomes one set per protocol, with `set` as the prefix of its name.
 fn port_matches(ports: &Ports, set: &str, sets: &mut BTreeMap<String, Set>) -> Vec<PortMatch> {
     let Ports::Listed(list) = ports else { return vec![PortMatch::Any] };
     if list.len() < PORT_SET_THRESHOLD {

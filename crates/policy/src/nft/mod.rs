@@ -16,8 +16,8 @@ pub(crate) mod model;
 pub(crate) mod retained;
 pub(crate) mod track;
 
-/// Name of the table. It is separate from the data plane's, so that each can be repaired
-/// independently.
+/// Name of the nftables table for network policy. It is separate from the data plane's, so that
+/// each can be repaired independently.
 pub(crate) const TABLE: &str = "weft-policy";
 
 /// NFLOG group for denied packets.

@@ -59,12 +59,14 @@ impl RetainedRules {
         self.reassigned.insert(ip);
     }
 
-    /// Returns true if the kernel, rather than the cache, is authoritative for this address.
+    /// Returns true if this address keeps the rules that the agent's previous run left in the
+    /// kernel, rather than getting rules from the policy cache.
     pub(crate) fn is_retained(&self, ip: IpAddr) -> bool {
         !self.table_missing && !self.reassigned.contains(&ip)
     }
 
-    /// Discards the addresses that are not in `local`, and returns them.
+    /// Discards the retained rules of the addresses that are not in `local`, and returns those
+    /// addresses.
     pub(crate) fn prune(&mut self, local: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let gone: BTreeSet<IpAddr> =
             self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect_tree();
@@ -82,8 +84,9 @@ impl RetainedRules {
         self.verdicts.keys().map(|(ip, _)| *ip).collect()
     }
 
-    /// Returns the edit that makes the table match the retained verdicts. A missing chain is
-    /// replaced by a deny chain, because what it allowed is unknown.
+    /// Returns the edit that makes the table match the verdict map entries retained from the
+    /// agent's previous run. A missing chain is replaced by a deny chain, because what it allowed
+    /// is unknown.
     pub(crate) fn edit(&self, observed: &Observed) -> Edit {
         // Exclude the policy-specific sets and chains from the comparison.
         let fixed = fixed_layout();

@@ -15,7 +15,8 @@ use crate::state::{
     Subject,
 };
 
-/// The installed state that is needed to translate a delta: everything except set elements.
+/// The installed policy state, except for set elements, which is needed to translate a [`Delta`]
+/// into an nftables edit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tracker {
     sets: BTreeMap<SetId, SetKind>,
@@ -171,7 +172,7 @@ impl Tracker {
         out
     }
 
-    /// Returns the restricted addresses.
+    /// Returns the local addresses that policy restricts, with their chains.
     pub(crate) fn subjects(&self) -> &BTreeMap<IpAddr, Subject> {
         &self.subjects
     }

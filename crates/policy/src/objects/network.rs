@@ -53,7 +53,7 @@ pub enum Namespaces {
     Matching(Selector),
 }
 
-/// Destination ports.
+/// The destination ports in one entry of a policy rule's port list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Port {
     /// An inclusive port range of one protocol.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 use super::json::{Meta, null_default};
 use super::text::{Labels, Text};
 
-/// `v1/Namespace`.
+/// The fields of a `v1/Namespace` that policy needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace {
     /// `metadata.name`.
@@ -16,7 +16,7 @@ pub struct Namespace {
     pub labels: Labels,
 }
 
-/// `v1/Node`.
+/// The fields of a `v1/Node` that policy needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// `metadata.name`.

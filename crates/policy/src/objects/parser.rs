@@ -9,7 +9,8 @@ use super::text::Text;
 use crate::selector::{Requirement, Selector};
 use crate::state::Protocol;
 
-/// Maximum number of problems per policy. One final entry reports the number of further problems.
+/// Maximum number of parse problems reported per policy. One final entry reports the number of
+/// further problems.
 const MAX_PROBLEMS: usize = 16;
 
 /// Parses the fields of one policy and collects its problems.
@@ -19,7 +20,7 @@ pub(super) struct PolicyParser {
     omitted: usize,
 }
 
-/// Marks a part as invalid. The problem has already been recorded.
+/// Marks a part of a policy as invalid. The problem has already been recorded.
 pub(super) struct Invalid;
 
 pub(super) type ParseResult<T> = Result<T, Invalid>;

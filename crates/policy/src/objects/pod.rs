@@ -67,7 +67,7 @@ impl fmt::Display for PodRef {
     }
 }
 
-/// `v1/Pod`.
+/// The fields of a `v1/Pod` that policy needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
     /// `metadata.namespace` and `.name`.

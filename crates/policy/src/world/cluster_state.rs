@@ -24,7 +24,7 @@ pub(crate) struct NamespaceState {
     pub(crate) policies: BTreeMap<Text, NetworkPolicy>,
 }
 
-/// The claims on an address, and its owner.
+/// The pods and leases that claim an IP address, and the pod that counts as its owner.
 #[derive(Debug, Default)]
 pub(crate) struct AddressState {
     /// Live pods that have the address in their status.
@@ -468,8 +468,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns true if any policy could apply to `slot` of a pod of which only the namespace name
-    /// is known.
+    /// Returns true if any policy could apply to this class of connections (`slot`) for a pod of
+    /// which only the namespace name is known.
     pub(crate) fn could_apply(&self, namespace: &Text, slot: Slot) -> bool {
         let direction = slot.direction();
         let policies = self.namespaces.get(namespace).map(|state| state.policies.values());

@@ -11,8 +11,8 @@ use crate::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
 use weft_host::collections::CollectTree;
 
-/// Up to this many new groups are filled by searching for each group's pods. With more, it is the
-/// other way round: each pod is looked up in the index.
+/// Maximum number of new pod groups (selectors) whose sets are filled by searching for each group's
+/// pods. With more, it is the other way round: each pod is looked up in the index.
 const MAX_GROUPS_FOR_SCAN: usize = 8;
 
 impl CompiledState {
@@ -57,7 +57,7 @@ impl CompiledState {
         }
     }
 
-    /// Recomputes the node sets, except for the new ones in `except`.
+    /// Recomputes the sets of node addresses, except for the new ones in `except`.
     pub(super) fn update_node_sets(
         &mut self,
         known: &ClusterState,
@@ -75,8 +75,8 @@ impl CompiledState {
         }
     }
 
-    /// Updates the changed overlay addresses in the overlay sets, except for the new sets in
-    /// `except`.
+    /// Updates the sets that extend a policy's CIDRs to the overlay addresses of the nodes in them,
+    /// for the overlay addresses that changed, except for the new sets in `except`.
     pub(super) fn update_overlay_sets(
         &mut self,
         known: &ClusterState,

@@ -10,8 +10,9 @@ use crate::objects::{NamedPort, Text};
 use crate::selector::Selector;
 use crate::state::{Action, Direction, Peers, Ports, Protocol, Rule, SetId};
 
-/// Number of groups with the same ports from which one union set replaces a rule per group. A
-/// packet then needs one lookup instead of many, at the cost of storing the elements once more.
+/// Number of pod groups (selectors) with the same ports from which one union set replaces a rule
+/// per group. A packet then needs one lookup instead of many, at the cost of storing the elements
+/// once more.
 const UNION_SET_THRESHOLD: usize = 5;
 
 /// The definitions of the sets that rules refer to.
@@ -25,7 +26,7 @@ enum PeerKey {
     Ranges(AddressSpans),
 }
 
-/// The ports that are matched for one [`PeerKey`].
+/// The ports that the merged rules match for one peer ([`PeerKey`]).
 #[derive(Debug, Clone, Default)]
 struct PortSet {
     all: bool,
@@ -201,7 +202,8 @@ fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs
     out
 }
 
-/// Returns one set per group if there are few groups, and otherwise a single set for all.
+/// Divides pod groups among address sets: one set per group if there are few groups, and otherwise
+/// a single set for all.
 fn partition_groups(groups: Vec<PodGroup>) -> Vec<Vec<PodGroup>> {
     if groups.len() < UNION_SET_THRESHOLD {
         return groups.into_iter().map(|group| vec![group]).collect();

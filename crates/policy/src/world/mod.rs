@@ -111,7 +111,7 @@ pub struct World {
 }
 
 impl World {
-    /// Creates an empty world.
+    /// Creates a state with no pods, namespaces, nodes or policies.
     pub fn new(settings: Settings) -> Self {
         Self { settings, known: ClusterState::default(), compiled: CompiledState::default() }
     }
@@ -159,7 +159,7 @@ impl World {
         self.known.reported.values().flat_map(|reported| reported.from_node.iter().copied())
     }
 
-    /// Returns the well-known address of the node with this overlay address. Intended for log
+    /// Returns the first underlay address of the node with this overlay address. Intended for log
     /// messages.
     pub(crate) fn node_at(&self, overlay: IpAddr) -> Option<IpAddr> {
         self.known.overlay.get(&overlay)?.first().copied()

@@ -8,7 +8,8 @@ use crate::objects::Text;
 use crate::selector::{Requirement, Selector};
 use crate::state::{Action, Chain, ChainId, Direction, Peers, Ports, Rule, SetId};
 
-/// A name is a prefix such as `p-` and 22 base32 characters, which encode 110 bits.
+/// The characters of generated set and chain names. A name is a prefix such as `p-` and 22 base32
+/// characters, which encode 110 bits.
 const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 struct NameHasher(Context);

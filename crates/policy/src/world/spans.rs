@@ -64,7 +64,8 @@ impl Spans {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PortSpans(Spans);
 
-/// Offset between protocols. It leaves a gap, so that spans of two protocols are never adjacent.
+/// Offset between protocols when a protocol and a port are encoded as one number. It leaves a gap,
+/// so that spans of two protocols are never adjacent.
 const PROTOCOL_STRIDE: u128 = 1 << 20;
 
 impl PortSpans {

@@ -30,13 +30,13 @@ impl SimMesh {
         check_peer(&me, peer)
     }
 
-    /// Mirrors part of `handshake::authenticate`.
+    /// Remembers a peer that belongs to a cluster, like part of `handshake::authenticate`.
     fn record_cluster_member(&self, peer: &Hello) {
         lock(&self.cluster_info.recent_member).record(peer, Instant::now().into_std());
     }
 
-    /// Mirrors `State::name_conflict`. A node that is already known by this name is not rejected
-    /// merely because of gossip about another one.
+    /// Returns another live node that has the peer's name, like `State::name_conflict`. A node that
+    /// is already known by this name is not rejected merely because of gossip about another one.
     fn name_conflict(&self, peer: &Hello) -> Option<NodeId> {
         let is_known = lock(&self.gossip.records)
             .get(peer.node)
@@ -157,7 +157,8 @@ impl SimMesh {
         Ok(node)
     }
 
-    /// Mirrors `dialer::dial_node`.
+    /// Dials each known address of `node` and returns true once it is connected, like
+    /// `dialer::dial_node`.
     async fn dial_node(self: &Arc<Self>, node: NodeId) -> bool {
         for ip in self.addresses_of(node) {
             let found = self.dial(ip).await.is_ok_and(|found| found == node);
@@ -168,14 +169,15 @@ impl SimMesh {
         false
     }
 
-    /// Mirrors `State::addresses_of`.
+    /// Returns the addresses in a node's record, or else those saved by the agent's previous run,
+    /// like `State::addresses_of`.
     pub(super) fn addresses_of(&self, node: NodeId) -> Vec<IpAddr> {
         let known = lock(&self.gossip.records).get(node).map(|r| r.underlay.clone());
         known.or_else(|| self.connections.saved_addresses.get(&node).cloned()).unwrap_or_default()
     }
 
-    /// Mirrors `dialer::get_or_dial`. Dials unless a dial is already in progress or the backoff has
-    /// not expired.
+    /// Waits for a connection to `node`, like `dialer::get_or_dial`. Dials unless a dial is already
+    /// in progress or the backoff has not expired.
     pub(super) async fn get_or_dial(self: &Arc<Self>, node: NodeId) -> Result<(), String> {
         if lock(&self.connections.pool).contains_key(&node) {
             return Ok(());
@@ -212,7 +214,8 @@ impl SimMesh {
         }
     }
 
-    /// Mirrors `dialer::record_dial_result`.
+    /// Clears the dial backoff for `node` after a success and extends it after a failure, like
+    /// `dialer::record_dial_result`.
     fn record_dial_result(&self, node: NodeId, found: bool) {
         let mut dials = lock(&self.connections.dials);
         if found {

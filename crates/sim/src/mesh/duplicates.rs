@@ -15,7 +15,8 @@ fn mesh_addr(ip: IpAddr) -> SocketAddr {
 }
 
 impl SimMesh {
-    /// Mirrors `handshake::check_clone`.
+    /// Rejects a peer if another machine responds under its identity, or did so recently, like
+    /// `handshake::check_clone`.
     pub(super) async fn check_clone(
         self: &Arc<Self>,
         peer: &Hello,
@@ -66,7 +67,8 @@ impl SimMesh {
         }
     }
 
-    /// Mirrors `handshake::find_other_holder`.
+    /// Looks for another, unconnected machine with the peer's identity, like
+    /// `handshake::find_other_holder`.
     async fn find_other_holder(self: &Arc<Self>, peer: &Hello, from: IpAddr) -> Option<Conn> {
         let known = lock(&self.gossip.records).get(peer.node).map(|record| record.incarnation);
         let dead =
@@ -87,14 +89,16 @@ impl SimMesh {
         Some(found).filter(|conn| conn.session != peer.session)
     }
 
-    /// Mirrors `handshake::on_own_clone`.
+    /// Handles a handshake with another machine that has this node's identity, like
+    /// `handshake::on_own_clone`. The one that started later yields.
     pub(super) fn on_own_clone(&self, other: &Hello) {
         if self.session >= other.session {
             self.record_clone_rejection(self.me, "the other machine itself".to_owned());
         }
     }
 
-    /// Mirrors `State::record_clone_rejection`.
+    /// Records that the node `by` has rejected this node as a clone, like
+    /// `State::record_clone_rejection`.
     pub(super) fn record_clone_rejection(&self, by: NodeId, message: String) {
         lock(&self.gossip.rejections).record(by, message, now());
         self.update_duplicate_status();
@@ -107,7 +111,8 @@ impl SimMesh {
         confirmed.map(|(node, c)| (*node, c.opened_at.into_std())).collect()
     }
 
-    /// Mirrors `State::update_duplicate_status`.
+    /// Decides from the peers' rejections whether this node considers itself a clone, like
+    /// `State::update_duplicate_status`.
     pub(super) fn update_duplicate_status(&self) {
         // Without a rejection, there is no need to compute which peers accept this node.
         let is_rejected = !lock(&self.gossip.rejections).rejecting_nodes().is_empty();
@@ -132,7 +137,8 @@ impl SimMesh {
         });
     }
 
-    /// Mirrors `State::may_connect`.
+    /// Returns true if this node may already connect to `node`, like `State::may_connect`. Known
+    /// peers come first, because an unknown one would accept a clone.
     pub(super) fn may_connect(&self, node: NodeId) -> bool {
         if self.connections.saved_addresses.contains_key(&node)
             || lock(&self.gossip.records).get(node).is_some()
@@ -147,12 +153,14 @@ impl SimMesh {
         lock(&self.gossip.rejections).may_connect(node, has_saved_peers, admitted, age, now())
     }
 
-    /// Mirrors part of `conn::on_established`.
+    /// Records that the machine at `ip` was accepted under the identity `node`, like part of
+    /// `conn::on_established`.
     pub(super) fn record_admission(&self, node: NodeId, ip: IpAddr) {
         lock(&self.ledger.holders).record_admission(node, mesh_addr(ip), now());
     }
 
-    /// Mirrors part of `conn::on_closed`.
+    /// Records, for clone detection, that the connection to `node` has closed, like part of
+    /// `conn::on_closed`.
     pub(super) fn record_disconnect(&self, node: NodeId) {
         lock(&self.ledger.holders).record_disconnect(node, now());
     }

@@ -3,14 +3,16 @@
 use super::*;
 
 impl SimMesh {
-    /// Mirrors `sync::handle_summary`.
+    /// Answers the first request of an anti-entropy exchange with this node's leaf digests, like
+    /// `sync::handle_summary`.
     pub(super) fn handle_summary(&self, from: NodeId, summary: &SyncSummary) -> SyncLeaves {
         self.ledger.on_head.notify(from, summary.ledger);
         let head = *lock(&self.ledger.head);
         lock(&self.gossip.records).leaves(summary, head)
     }
 
-    /// Mirrors `sync::handle_part`.
+    /// Compares a peer's state for the differing leaves of an anti-entropy exchange with this
+    /// node's, like `sync::handle_part`.
     pub(super) fn handle_part(
         &self,
         from: NodeId,
@@ -55,7 +57,8 @@ impl SimMesh {
         self.merge_member_states(node, alive, member_states);
     }
 
-    /// Mirrors `sync::merge_records`.
+    /// Merges node records from a peer and queues the changed ones for gossip, like
+    /// `sync::merge_records`.
     pub(super) fn merge_records(&self, from: NodeId, records: Vec<NodeRecord>) {
         let records = records.into_iter().map(|record| self.network.intern_record(record));
         let merged = {
@@ -75,7 +78,7 @@ impl SimMesh {
     }
 }
 
-/// Mirrors `sync::rumor_loop`.
+/// Gossips changed node records to random peers, like `sync::rumor_loop`.
 pub(super) async fn rumor_loop(mesh: Arc<SimMesh>) {
     loop {
         mesh.gossip.push_wake.notified().await;
@@ -102,7 +105,7 @@ pub(super) async fn rumor_loop(mesh: Arc<SimMesh>) {
     }
 }
 
-/// Mirrors `sync::anti_entropy_loop`.
+/// Periodically runs an anti-entropy exchange with a random peer, like `sync::anti_entropy_loop`.
 pub(super) async fn anti_entropy(mesh: Arc<SimMesh>) {
     loop {
         tokio::time::sleep(sync_interval(machine::rng().random())).await;

@@ -19,7 +19,7 @@ impl SimMesh {
     }
 }
 
-/// Mirrors `membership::task::run`.
+/// Runs the SWIM membership protocol, like `membership::task::run`.
 pub(super) async fn membership_loop(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<Input>) {
     let mut swim = Swim::new(mesh.me, mesh.session, machine::rng().random());
     let mut next_announce = Instant::now() + ANNOUNCE_INTERVAL;
@@ -82,7 +82,7 @@ pub(super) async fn membership_loop(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiv
     }
 }
 
-/// Mirrors `state::view_loop`.
+/// Updates the membership view whenever it is stale, at a limited rate, like `state::view_loop`.
 pub(super) async fn view_loop(mesh: Arc<SimMesh>) {
     loop {
         mesh.gossip.view_stale.notified().await;
@@ -118,7 +118,8 @@ pub(super) async fn maintain_target(mesh: Arc<SimMesh>, target: usize) {
     }
 }
 
-/// Mirrors `dialer::maintain_loop`.
+/// Periodically drops timed-out connections and dials missing neighbors, like
+/// `dialer::maintain_loop`.
 pub(super) async fn maintain_loop(mesh: Arc<SimMesh>) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;

@@ -81,7 +81,8 @@ fn member_states_len(all: &[MemberState]) -> u64 {
 }
 
 impl Msg {
-    /// Builds a rumor. Its size is computed once for all recipients.
+    /// Builds a gossip message with these node records. Its size is computed once for all
+    /// recipients.
     pub(super) fn rumor(records: &[Arc<NodeRecord>]) -> Self {
         Self::Rumor { bytes: HEADER_LEN as u64 + encoded_len(records), records: records.into() }
     }

@@ -24,7 +24,7 @@ use weft_mesh::transport::handshake::HANDSHAKE_TIMEOUT;
 use weft_mesh::transport::pool::SILENCE_TIMEOUT;
 use weft_mesh::transport::tls::QUIC_IDLE_TIMEOUT;
 
-/// Longer than any scenario. Timers that are due later than this are dropped.
+/// How far ahead SWIM timers are kept; later ones are dropped. It is longer than any scenario.
 const TIMER_HORIZON: Duration = Duration::from_secs(3600);
 
 enum Event {
@@ -39,7 +39,7 @@ enum Event {
     DialFinished(NodeId, bool),
 }
 
-/// An event for one session of a host.
+/// An event for one session (agent run) of a simulated node.
 struct HostEvent {
     host: usize,
     session: u64,
@@ -320,7 +320,7 @@ impl World {
         at
     }
 
-    /// Mirrors `dialer::get_or_dial`.
+    /// Dials a known node unless a dial is in progress or backing off, like `dialer::get_or_dial`.
     fn dial(&mut self, host: usize, to: NodeId) {
         let now = self.now;
         let known = self.hosts[host].records.get(to).is_some() || self.is_target(host, to);
@@ -399,7 +399,7 @@ impl World {
         self.schedule_after(host, wait, Event::DialTarget(target_index, failures + 1));
     }
 
-    /// Mirrors `dialer::maintain_loop`.
+    /// Runs a node's periodic upkeep of its connections, like `dialer::maintain_loop`.
     fn maintain(&mut self, host: usize) {
         self.schedule_after(host, MAINTENANCE_INTERVAL, Event::Maintain);
         let instant = self.instant();
@@ -454,7 +454,7 @@ impl World {
         }
     }
 
-    /// Mirrors `sync::rumor_loop`.
+    /// Gossips a node's changed records to its peers, like `sync::rumor_loop`.
     fn send_rumors(&mut self, host: usize) {
         let node = &mut self.hosts[host];
         node.rumor_due = false;
@@ -562,7 +562,8 @@ impl World {
         }
     }
 
-    /// Mirrors `sync::merge_records`, assuming that all nodes are honest.
+    /// Merges node records from a peer, like `sync::merge_records`, but assumes that all nodes are
+    /// honest.
     fn merge_records(
         &mut self,
         host: usize,

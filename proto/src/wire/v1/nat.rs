@@ -23,7 +23,7 @@ pub struct Relayed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DialBack;
 
-/// Response to [`DialBack`].
+/// Response to [`DialBack`]: whether the peer reached the requester at its advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DialBackReply {
     /// True if the requester responded at that address.
@@ -38,11 +38,11 @@ pub struct EndpointQuery {
 }
 
 impl EndpointQuery {
-    /// Maximum number of nodes in a query.
+    /// Maximum number of nodes in one [`EndpointQuery`].
     pub const MAX_NODES: usize = 256;
 }
 
-/// Response to [`EndpointQuery`], covering the nodes whose tunnels work.
+/// Response to [`EndpointQuery`]: the addresses after NAT of the queried nodes whose tunnels work.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// Each node's address and port after NAT.

@@ -227,7 +227,8 @@ impl Driver {
         gone
     }
 
-    /// Decides how pods that were added during this run are treated in `Stage::Retaining`.
+    /// Decides how pods that were added since the agent started are treated while the previous
+    /// run's rules are retained (`Stage::Retaining`).
     fn restrict_new_pods(&mut self) {
         let Stage::Retaining(retained) = &mut self.rules.stage else { return };
         let deny_unknown = self.config.settings.unknown == UnknownPods::Deny;
