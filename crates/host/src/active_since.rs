@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::collections::CollectTree;
 
-/// The keys for which a condition holds, each with the time at which it started to hold.
+/// A set of keys, each with the time since which it has been continuously active. The caller
+/// defines what "active" means.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveSince<K>(BTreeMap<K, Instant>);
 

@@ -12,7 +12,7 @@ pub use std::fs::{DirBuilder, Permissions, read_dir, remove_dir, remove_dir_all}
 use crate::disk::{Disk, FileId};
 use crate::machine::disk;
 
-/// See [`fs::exists`].
+/// Returns true if `path` exists on the real or simulated disk, like [`fs::exists`].
 pub fn exists(path: &Path) -> io::Result<bool> {
     match disk(path) {
         Some(disk) => Ok(disk.exists(path)),
@@ -20,8 +20,8 @@ pub fn exists(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// See [`fs::metadata`]. For a simulated file only the permissions are meaningful: it is
-/// world-readable.
+/// Returns the metadata of a file, like [`fs::metadata`]. For a simulated file only the permissions
+/// are meaningful: it is world-readable.
 pub fn metadata(path: impl AsRef<Path>) -> io::Result<fs::Metadata> {
     match disk(path.as_ref()) {
         Some(disk) => disk.find(path.as_ref()).and_then(|_| fs::metadata("/dev/null")),
@@ -29,7 +29,7 @@ pub fn metadata(path: impl AsRef<Path>) -> io::Result<fs::Metadata> {
     }
 }
 
-/// See [`fs::remove_file`].
+/// Removes a real or simulated file, like [`fs::remove_file`].
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     match disk(path.as_ref()) {
         Some(disk) => disk.remove(path.as_ref()),
@@ -37,7 +37,7 @@ pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     }
 }
 
-/// See [`fs::rename`].
+/// Renames a real or simulated file, like [`fs::rename`].
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     match disk(from.as_ref()) {
         Some(disk) => disk.rename(from.as_ref(), to.as_ref()),
@@ -45,7 +45,7 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     }
 }
 
-/// See [`fs::read`].
+/// Reads a whole real or simulated file, like [`fs::read`].
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let Some(disk) = disk(path.as_ref()) else { return fs::read(path) };
     let id = disk.find(path.as_ref())?;
@@ -54,7 +54,7 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     Ok(out)
 }
 
-/// See [`fs::set_permissions`].
+/// Sets the permissions of a file, like [`fs::set_permissions`]. Does nothing on a simulated disk.
 pub fn set_permissions(path: &Path, permissions: Permissions) -> io::Result<()> {
     if disk(path).is_some() { Ok(()) } else { fs::set_permissions(path, permissions) }
 }
@@ -100,7 +100,7 @@ impl Metadata {
 }
 
 impl File {
-    /// See [`fs::File::open`].
+    /// Opens a file or directory read-only, like [`fs::File::open`].
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref();
         let Some(disk) = disk(path) else { return fs::File::open(path).map(Self::System) };
@@ -113,7 +113,7 @@ impl File {
         }
     }
 
-    /// See [`fs::File::sync_all`].
+    /// Makes the file or directory durable, like [`fs::File::sync_all`].
     pub fn sync_all(&self) -> io::Result<()> {
         match self {
             Self::System(file) => file.sync_all(),
@@ -122,7 +122,8 @@ impl File {
         }
     }
 
-    /// See [`fs::File::set_permissions`].
+    /// Sets the file's permissions, like [`fs::File::set_permissions`]. Does nothing on a simulated
+    /// disk.
     pub fn set_permissions(&self, permissions: Permissions) -> io::Result<()> {
         match self {
             Self::System(file) => file.set_permissions(permissions),
@@ -130,7 +131,7 @@ impl File {
         }
     }
 
-    /// See [`fs::File::set_len`].
+    /// Truncates or extends the file, like [`fs::File::set_len`].
     pub fn set_len(&self, length: u64) -> io::Result<()> {
         match self {
             Self::System(file) => file.set_len(length),
@@ -139,7 +140,7 @@ impl File {
         }
     }
 
-    /// See [`FileExt::write_all_at`].
+    /// Writes all of `bytes` at offset `at`, like [`FileExt::write_all_at`].
     pub fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         match self {
             Self::System(file) => file.write_all_at(bytes, at),
@@ -149,7 +150,7 @@ impl File {
         }
     }
 
-    /// See [`fs::File::metadata`].
+    /// Returns the file's link count, the only part of [`fs::File::metadata`] that callers need.
     pub fn metadata(&self) -> io::Result<Metadata> {
         match self {
             Self::System(file) => Ok(Metadata { links: file.metadata()?.nlink() }),
@@ -193,40 +194,40 @@ impl OpenOptions {
         Self { system, create: false, create_new: false, truncate: false }
     }
 
-    /// See [`fs::OpenOptions::write`].
+    /// Sets whether to open the file for writing, like [`fs::OpenOptions::write`].
     pub fn write(&mut self, on: bool) -> &mut Self {
         self.system.write(on);
         self
     }
 
-    /// See [`fs::OpenOptions::create`].
+    /// Sets whether to create the file if it is missing, like [`fs::OpenOptions::create`].
     pub fn create(&mut self, on: bool) -> &mut Self {
         self.system.create(on);
         self.create = on;
         self
     }
 
-    /// See [`fs::OpenOptions::create_new`].
+    /// Sets whether to create the file and fail if it exists, like [`fs::OpenOptions::create_new`].
     pub(crate) fn create_new(&mut self, on: bool) -> &mut Self {
         self.system.create_new(on);
         self.create_new = on;
         self
     }
 
-    /// See [`fs::OpenOptions::truncate`].
+    /// Sets whether to truncate an existing file, like [`fs::OpenOptions::truncate`].
     pub fn truncate(&mut self, on: bool) -> &mut Self {
         self.system.truncate(on);
         self.truncate = on;
         self
     }
 
-    /// See [`OpenOptionsExt::mode`].
+    /// Sets the permission bits of a newly created file, like [`OpenOptionsExt::mode`].
     pub fn mode(&mut self, mode: u32) -> &mut Self {
         self.system.mode(mode);
         self
     }
 
-    /// See [`fs::OpenOptions::open`].
+    /// Opens a real or simulated file with these options, like [`fs::OpenOptions::open`].
     pub fn open(&self, path: impl AsRef<Path>) -> io::Result<File> {
         let path = path.as_ref();
         let Some(disk) = disk(path) else { return self.system.open(path).map(File::System) };

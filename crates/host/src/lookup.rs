@@ -11,13 +11,13 @@ use tokio::sync::Semaphore;
 
 use crate::machine;
 
-/// Maximum number of concurrent lookups per [`Resolver`].
+/// Maximum number of concurrent DNS lookups per [`Resolver`].
 const MAX_CONCURRENT_LOOKUPS: usize = 2;
-/// Timeout of one lookup, not counting the wait for a permit.
+/// Timeout of one DNS lookup, not counting the time spent waiting under the concurrency limit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A resolver for one component of the agent. Each has its own concurrency limit, so components do
-/// not wait for each other.
+/// A DNS resolver for one component of the agent. Each has its own concurrency limit, so components
+/// do not wait for each other.
 #[derive(Debug)]
 pub struct Resolver(Semaphore);
 

@@ -76,10 +76,10 @@ struct Topic {
 }
 
 impl LogDedup {
-    /// Minimum interval between two different texts of a topic, and between two onsets of a
-    /// flapping problem.
+    /// Minimum interval between two different log messages about the same topic, and between the
+    /// log lines for a problem that keeps coming back.
     const MIN_LOG_INTERVAL: Duration = Duration::from_secs(600);
-    /// Number of onsets that are logged before the rate limit applies.
+    /// Number of times that a recurring problem is logged before the rate limit applies.
     const MAX_BURST: u32 = 10;
 
     /// Returns true if `text` should be logged now. An unchanged text is logged once, a changed one

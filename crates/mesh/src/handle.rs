@@ -57,8 +57,8 @@ impl MeshHandle {
         }
     }
 
-    /// Adds targets, or replaces all of them. If any is malformed, the error names it and nothing
-    /// changes. Existing connections stay open.
+    /// Adds targets (peer addresses to dial), or replaces all of them. If any is malformed, the
+    /// error names it and nothing changes. Existing connections stay open.
     pub fn connect(&self, list: &[String], replace: bool) -> Result<(), String> {
         let port = self.state.own.port;
         let bad: Vec<String> = list.iter().filter_map(|t| targets::parse(t, port).err()).collect();
@@ -78,7 +78,7 @@ impl MeshHandle {
         Ok(())
     }
 
-    /// Removes targets. Existing connections stay open.
+    /// Removes targets (peer addresses to dial). Existing connections stay open.
     pub fn remove_targets(&self, list: &[String]) {
         {
             let mut targets = lock(&self.state.dialer.targets);
@@ -87,7 +87,7 @@ impl MeshHandle {
         self.state.dialer.targets_changed.notify_one();
     }
 
-    /// Returns the configured targets.
+    /// Returns the configured targets (peer addresses to dial).
     pub fn targets(&self) -> Vec<String> {
         lock(&self.state.dialer.targets).names()
     }
@@ -97,8 +97,8 @@ impl MeshHandle {
         *lock(&self.state.cluster.id) = cluster;
     }
 
-    /// Sets the cluster's ranges, and their values before they were extended, which a joining node
-    /// may still have in its `IPALLOC_RANGE`.
+    /// Sets the cluster's ranges (pod CIDRs), and their values before they were extended, which a
+    /// joining node may still have in its `IPALLOC_RANGE`.
     pub fn set_ranges(&self, ranges: Vec<IpNet>, former: Vec<Vec<IpNet>>) {
         let state = &self.state;
         // Update the former ranges first, so that a valid value is never rejected in between.

@@ -29,10 +29,11 @@ use crate::transport::side_path::SidePath;
 pub use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
 
-/// Up to this many live members, every change rebuilds the view immediately.
+/// Largest number of live members for which every change rebuilds the published membership view
+/// immediately.
 pub const MAX_EAGER_VIEW_MEMBERS: usize = 128;
-/// Delay per member after each view rebuild in larger clusters. Both the cost of a rebuild and the
-/// rate of changes grow with the number of members.
+/// Delay per member after each rebuild of the membership view in larger clusters. Both the cost of
+/// a rebuild and the rate of changes grow with the number of members.
 pub const VIEW_DELAY_PER_MEMBER: Duration = Duration::from_micros(100);
 /// Result of a dial attempt, published to all waiters. `None` while the attempt is in progress.
 pub(crate) type DialResult = Option<Result<(), String>>;
@@ -308,7 +309,8 @@ impl State {
         if connected { Liveness::Alive } else { Liveness::Dead }
     }
 
-    /// Rebuilds the view if the records or the pool have changed since it was built.
+    /// Rebuilds the membership view if the node records or the connection pool have changed since
+    /// it was built.
     pub(crate) fn refresh_stale_view(&self) {
         let inputs =
             (lock(&self.gossip.records).generation(), *self.transport.pool_changed.borrow());
@@ -317,7 +319,8 @@ impl State {
         }
     }
 
-    /// Rebuilds the view after a change: immediately, or after a delay in a large cluster.
+    /// Rebuilds the membership view after a change: immediately, or after a delay in a large
+    /// cluster.
     pub(crate) fn view_changed(&self) {
         if self.membership.alive.load(Ordering::Relaxed) <= MAX_EAGER_VIEW_MEMBERS {
             self.refresh_view();
@@ -326,7 +329,7 @@ impl State {
         }
     }
 
-    /// Rebuilds the view, and notifies watchers if it changed.
+    /// Rebuilds the membership view, and notifies watchers if it changed.
     pub(crate) fn refresh_view(&self) {
         // Serialize rebuilds. Otherwise an older view could be published last and remain until the
         // next change.
@@ -419,7 +422,7 @@ impl State {
     }
 }
 
-/// Rebuilds the view in a large cluster, coalescing many changes into one rebuild.
+/// Rebuilds the membership view in a large cluster, coalescing many changes into one rebuild.
 pub(crate) async fn view_loop(state: Arc<State>) {
     loop {
         state.membership.view_stale.notified().await;

@@ -85,13 +85,15 @@ impl Pool {
         self.fresh.insert(family, first, last);
     }
 
-    /// Returns a stamp that sorts after all earlier stamps with the same time.
+    /// Returns the stamp (time and serial number) for an address that is freed at `now_ms`. It
+    /// sorts after all earlier stamps with the same time.
     pub(super) fn next_stamp(&mut self, now_ms: u64) -> Stamp {
         self.serial += 1;
         (now_ms, self.serial)
     }
 
-    /// Clamps to `now_ms` all stamps from a clock that was ahead. Their order is preserved.
+    /// Clamps to `now_ms` the release times of freed addresses that came from a clock that was
+    /// ahead. Their order is preserved.
     pub(super) fn clamp_stamps(&mut self, now_ms: u64) {
         self.stamps.values_mut().for_each(|stamp| stamp.0 = stamp.0.min(now_ms));
         let freed =

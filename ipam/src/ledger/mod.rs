@@ -155,12 +155,13 @@ impl Ledger {
         self.cluster
     }
 
-    /// Returns the ranges, sorted.
+    /// Returns the cluster's ranges (pod CIDRs), sorted.
     pub fn ranges(&self) -> &[IpNet] {
         &self.ranges
     }
 
-    /// Returns the sets of ranges from before the cluster grew, oldest first.
+    /// Returns the sets of ranges (pod CIDRs) that the cluster had before each extension, oldest
+    /// first.
     pub fn former_ranges(&self) -> &[Vec<IpNet>] {
         &self.former_ranges
     }

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Outcome, Rejection};
 
-/// A request whose sequence number is this far behind its node's newest one is stale.
+/// Size of the per-node window of cached request outcomes. A request whose sequence number is this
+/// far behind its node's newest one is stale.
 pub(super) const WINDOW_SIZE: u64 = 64;
 /// Maximum number of prefixes in one node's cached outcomes. The oldest outcomes are dropped first.
 const MAX_CACHED_PREFIXES: usize = 512;
-/// Maximum number of windows kept for nodes that are not members.
+/// Maximum number of non-member nodes for which a window of request outcomes is kept.
 pub(super) const MAX_NON_MEMBERS: usize = 4096;
 
-/// The cached outcomes for one node's newest session.
+/// The cached outcomes of the ledger requests that one node made in its newest session (agent run).
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Window {
     pub(super) session: u64,
@@ -68,7 +69,8 @@ fn prefix_count(outcome: &Outcome) -> usize {
     }
 }
 
-/// The request windows of all nodes that have made a request.
+/// The cached outcomes of each node's recent ledger requests, so that a retry is never executed
+/// twice.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct RequestCache {
     pub(super) windows: BTreeMap<NodeId, Window>,
@@ -110,7 +112,8 @@ impl RequestCache {
         }
     }
 
-    /// Bounds the number of windows of nodes that are not, or no longer, members.
+    /// Bounds the number of cached request windows of nodes that are not, or no longer, members, by
+    /// dropping the oldest.
     pub(super) fn trim(&mut self, is_member: impl Fn(&NodeId) -> bool, members: usize) {
         if self.windows.len() <= members + MAX_NON_MEMBERS {
             return;

@@ -9,8 +9,8 @@ use weft_proto::id::NodeId;
 
 use crate::net::{Span, block_bits, usable_in_span};
 
-/// A new block is placed near a node's existing blocks if the aligned group of 2^N blocks around
-/// one of them still has room. This is N.
+/// Log2 of the number of blocks in a neighborhood, an aligned group of blocks. A new block is
+/// placed near a node's existing blocks if the neighborhood of one of them still has room.
 const NEIGHBORHOOD_BITS: u8 = 4;
 
 /// The state of a prefix that is not free.
@@ -39,7 +39,8 @@ pub(super) enum Conflict {
 
 type Key = (Family, u128);
 
-/// The held prefixes, with indexes by owner and by quarantine expiry.
+/// The held (owned or quarantined) prefixes of the cluster, with indexes by owner and by quarantine
+/// expiry.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct AddressSpace {
     held: BTreeMap<Key, Held>,
@@ -81,7 +82,7 @@ impl AddressSpace {
         })
     }
 
-    /// Returns the held prefix that contains an address.
+    /// Returns the owned or quarantined prefix that contains an address.
     pub(super) fn lookup(&self, family: Family, number: u128) -> Option<(Span, Holder)> {
         let (&(below, start), held) = self.held.range(..=(family, number)).next_back()?;
         let span = Span { family: below, start, bits: held.bits };
@@ -92,7 +93,8 @@ impl AddressSpace {
         self.gaps(span).next() == Some((span.start, span.last()))
     }
 
-    /// Marks a span as held. The caller must have checked that it is free.
+    /// Marks an aligned prefix as owned or quarantined. The caller must have checked that it is
+    /// free.
     pub(super) fn insert(&mut self, span: Span, by: Holder) {
         let key = (span.family, span.start);
         match by {

@@ -48,7 +48,8 @@ pub enum BootstrapMode {
     Observer,
 }
 
-/// The seats and the ID derived from a [`BootstrapMode`].
+/// The seats (initial Raft voter slots) and the ID of a cluster bootstrap, derived from a
+/// [`BootstrapMode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapPlan {
     /// ID of the bootstrap.
@@ -73,13 +74,13 @@ fn hash(parts: &[&[u8]]) -> [u8; 16] {
     out
 }
 
-/// Returns the bootstrap seat for an address in the member list.
+/// Returns the bootstrap seat (the Raft ID of an initial voter) for an address in the member list.
 pub(crate) fn seat_of_address(address: &str) -> RaftId {
     RaftId(hash(&[b"weft seat", address.as_bytes()]))
 }
 
 impl BootstrapMode {
-    /// Computes the seats and the bootstrap ID.
+    /// Computes the bootstrap plan: the seats (initial Raft voter slots) and the bootstrap ID.
     pub fn plan(&self, me: NodeId, name: &str) -> Result<BootstrapPlan, ConsensusError> {
         match self {
             Self::Single => Ok(BootstrapPlan {
@@ -165,9 +166,9 @@ pub(crate) struct PeerResponse {
     pub state: BootstrapState,
 }
 
-/// Checks whether the node in seat `mine` may reveal that seat to a peer that it has not counted
-/// and that claims the seat `claims`. `holder` returns the node that a seat is bound to. The error
-/// is a human-readable reason.
+/// Checks whether this node, which holds the Raft seat `mine`, may reveal that seat to a peer that
+/// claims the seat `claims` but was not counted toward this node's bootstrap majority. `holder`
+/// returns the node that a seat is bound to. The error is a human-readable reason.
 pub(crate) fn check_seat_claim(
     mine: RaftId,
     claims: Option<RaftId>,
@@ -190,7 +191,7 @@ pub(crate) fn check_seat_claim(
     }
 }
 
-/// The next action of a bootstrap node.
+/// The next action of a node that is trying to bootstrap the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Initialize the log with all seats.
@@ -204,7 +205,8 @@ pub(crate) enum Step {
     Wait(WaitReason),
 }
 
-/// Decides the next step from one round of responses.
+/// Decides whether to initialize the Raft log, follow an existing cluster or wait, given the peers'
+/// responses to one round of bootstrap queries.
 pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
     let QueryRound { me, responses, grace_expired, seen_member, .. } = *round;
     if responses.iter().any(|a| a.state.cluster.is_some()) {
@@ -292,8 +294,8 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
     Step::Initialize { bind: counted.into_iter().collect() }
 }
 
-/// For this long after startup, a missing response may only mean that the peer is not connected
-/// yet.
+/// Time after startup in which a missing response to a bootstrap query may only mean that the peer
+/// is not connected yet.
 pub(crate) const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

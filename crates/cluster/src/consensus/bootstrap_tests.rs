@@ -30,7 +30,7 @@ fn response(plan: &BootstrapPlan, n: u8) -> PeerResponse {
     }
 }
 
-/// Returns the next step of node 1 after these responses.
+/// Returns the next bootstrap step of node 1, given the `responses` of its peers.
 fn step(plan: &BootstrapPlan, responses: &[PeerResponse], grace_expired: bool) -> Step {
     next_step(
         plan,
@@ -74,8 +74,8 @@ fn bootstrap_needs_a_majority_and_lists_missing_nodes() {
     assert!(matches!(step(&me, &[b], false), Step::Wait(_)));
 }
 
-/// The names of the new nodes are still taken, so the cluster rejects them and they reach only each
-/// other.
+/// New nodes that have seen a member of an existing cluster must not bootstrap a second one. Their
+/// names are still taken, so the cluster rejects them and they reach only each other.
 #[test]
 fn node_that_has_seen_a_member_does_not_bootstrap() {
     let list = ["a", "b", "c"];
@@ -102,7 +102,8 @@ fn list_mismatch_reports_both_lists() {
 }
 
 proptest! {
-    /// For a list of any length, the messages fit in a frame and their member list is not empty.
+    /// For a member list of any length, the bootstrap messages fit in a frame and still name at
+    /// least one member.
     #[test]
     fn any_list_fits_the_messages(count in 1usize..3000, length in 1usize..300) {
         let members: Vec<String> = (0..count).map(|n| format!("{n:0length$}")).collect();
@@ -156,7 +157,8 @@ impl BootstrapModel {
         answer
     }
 
-    /// Runs one round of queries, in which only the nodes selected by `reaches` respond.
+    /// Runs one round of bootstrap queries from the node `at`, in which only the nodes selected by
+    /// `reaches` respond.
     fn round(&mut self, at: usize, reaches: impl Fn(usize) -> bool) -> Step {
         let others = (0..self.plans.len()).filter(|to| *to != at && reaches(*to));
         let responses: Vec<_> = others.map(|to| self.query(at, to)).collect();
@@ -266,9 +268,9 @@ proptest! {
     }
 }
 
-/// Returns the wait reason of the first of `nodes` once all have responded to it. All are
-/// configured with `list`, and a node that is not in it adds itself. `peers` maps each entry to the
-/// node that the first one reached there, or to the error.
+/// Returns why the first of `nodes` waits instead of bootstrapping, once all have responded to it.
+/// All are configured with `list`, and a node that is not in it adds itself. `peers` maps each
+/// entry to the node that the first one reached there, or to the error.
 fn first_wait_reason(
     list: &[&str],
     nodes: &[&str],

@@ -23,18 +23,21 @@ use super::wait_reasons::{QueryRound, WaitReason};
 use weft_host::machine;
 use weft_mesh::net::MeshView;
 
-/// Interval between rounds of bootstrap queries.
+/// Interval at which a starting node queries its peers for their bootstrap state.
 const QUERY_INTERVAL: Duration = Duration::from_millis(400);
-/// Interval between the queries of a bootstrap node that has a seat but no leader.
+/// Interval between the bootstrap queries of a node that has a seat (a Raft voter slot) but no
+/// leader.
 const LEADERLESS_QUERY_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for one bootstrap query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Additional delay for each successive bootstrap seat before it starts an election. Candidates
+/// Additional delay for each successive initial voter before it starts a Raft election. Candidates
 /// that start together split the vote, which costs a full election timeout.
 const ELECTION_STAGGER_DELAY: Duration = Duration::from_millis(700);
-/// Maximum number of members queried in one round. Holders of bootstrap seats come first.
+/// Maximum number of members that are queried for their bootstrap state at a time. Nodes with a
+/// bootstrap seat (an initial voter slot) come first.
 const MAX_QUERIED: usize = 64;
-/// The same limit for a node without a bootstrap seat. Otherwise 100 nodes that start together
+/// Maximum number of members that a node without a bootstrap seat (an initial voter slot) queries
+/// for their bootstrap state at a time. Without this lower limit, 100 nodes that start together
 /// would all connect to each other, and on slow machines every handshake would time out.
 const MAX_QUERIED_WITHOUT_SEAT: usize = 16;
 /// Timeout for this node's `Join` proposal.
@@ -44,10 +47,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// `QUARANTINE`, so that the node is back before its pods' addresses can be reassigned.
 const REJOIN_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_secs(60), Duration::from_secs(300)];
-/// Earlier evictions no longer count once the node has been a member for this long.
+/// Time as a member after which this node's earlier evictions no longer lengthen its delay before
+/// rejoining.
 const EVICTION_RESET_PERIOD: Duration = Duration::from_secs(3600);
 
-/// Runs the bootstrap until this node has a seat or follows a cluster.
+/// Runs the cluster bootstrap until this node has a seat (a slot in the Raft membership) or follows
+/// an existing cluster.
 pub(crate) async fn run_bootstrap(core: Arc<Core>) {
     match core.stored_seat().await {
         Ok(Some(seated)) => {
@@ -124,9 +129,9 @@ pub(crate) async fn run_bootstrap(core: Arc<Core>) {
     wait_for_bootstrap(core).await;
 }
 
-/// Waits until the engine delivers the first entries. A node that was down while the others
-/// completed the bootstrap may have lost its seat since, so that no leader will ever contact it. In
-/// that case it follows the others.
+/// Waits until the Raft engine delivers the first ledger entries. A node that was down while the
+/// others completed the bootstrap may have lost its seat since, so that no leader will ever contact
+/// it. In that case it follows the others.
 async fn wait_for_bootstrap(core: Arc<Core>) {
     while let Some(running) =
         core.running().filter(|_| core.replication.replica.head().cluster.is_none())
@@ -196,9 +201,10 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the nodes that may know of a cluster or hold a bootstrap seat. Apart from seat
-    /// holders, a node without a seat queries only peers that it is already connected to: what one
-    /// member knows reaches all of them.
+    /// Returns the nodes to send bootstrap queries to: those that may know of a cluster or hold a
+    /// bootstrap seat (an initial voter slot). Apart from seat holders, a node without a seat
+    /// queries only peers that it is already connected to: what one member knows reaches all of
+    /// them.
     fn query_targets(&self, view: &MeshView) -> Vec<NodeId> {
         let (me, plan) = (self.net.me(), &self.bootstrap.plan);
         let has_seat = |node: &NodeId| {
@@ -241,9 +247,9 @@ impl Core {
         Ok(responses)
     }
 
-    /// Returns this node's bootstrap state, as reported to `from`. The seat is withheld if this
-    /// node knows that `from` must not take the seat that it claims. Then `from` never gets a
-    /// response from every seat.
+    /// Returns this node's bootstrap state, as reported to `from`. This node's Raft seat is
+    /// withheld if this node knows that `from` must not take the seat that it claims. Then `from`
+    /// never gets a response from every seat.
     pub(crate) fn bootstrap_state(&self, from: NodeId) -> BootstrapState {
         let running = self.running();
         let cluster = self.replication.replica.head().cluster;
@@ -285,7 +291,7 @@ fn explain_rejection(why: &Rejection) -> WaitReason {
     WaitReason::new(why.to_string(), hint)
 }
 
-/// Number of recent evictions of this node during this run.
+/// Number of times that this node was recently evicted from the cluster, since the agent started.
 #[derive(Debug, Default)]
 struct Evictions(usize);
 

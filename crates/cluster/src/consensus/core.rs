@@ -67,7 +67,7 @@ pub(crate) struct BootstrapProgress {
     pub(crate) join_wait: Mutex<Option<WaitReason>>,
 }
 
-/// The Raft engine and the mapping from seats to nodes.
+/// The Raft engine and the mapping from seats (slots in the Raft membership) to nodes.
 pub(crate) struct Voting {
     pub(crate) seats: Arc<Seats>,
     pub(crate) engine: watch::Sender<Option<Arc<RunningEngine>>>,
@@ -123,7 +123,7 @@ pub(crate) struct Core {
     pub(crate) proposals: Proposals,
 }
 
-/// Opens the store, creating it if necessary.
+/// Opens the on-disk consensus store, creating it if necessary.
 pub(super) async fn open(state_dir: &Path, me: NodeId) -> Result<Db, ConsensusError> {
     let dir = state_dir.to_owned();
     let opened = weft_host::machine::blocking(move || Db::open(&dir, me)).await;
@@ -131,7 +131,7 @@ pub(super) async fn open(state_dir: &Path, me: NodeId) -> Result<Db, ConsensusEr
 }
 
 impl Core {
-    /// Opens the store and loads the persisted state.
+    /// Opens the consensus store and loads the persisted state.
     pub(crate) async fn load(
         mut config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
@@ -184,13 +184,14 @@ impl Core {
         })
     }
 
-    /// Returns the engine, or `None` if this node has no seat.
+    /// Returns the running Raft engine, or `None` if this node has no seat (it is neither a voter
+    /// nor a learner).
     pub(crate) fn running(&self) -> Option<Arc<RunningEngine>> {
         self.voting.engine.borrow().clone()
     }
 
-    /// Starts the engine in the given seat, unless it is already running. The seat is persisted
-    /// first.
+    /// Starts the Raft engine in the given seat (a slot in the Raft membership), unless it is
+    /// already running. The seat is persisted first.
     pub(crate) async fn start_engine(
         &self,
         seated: SeatAssignment,
@@ -215,12 +216,12 @@ impl Core {
         self.launch(seated).await
     }
 
-    /// Removes and returns the engine so that the caller can stop it.
+    /// Removes and returns the Raft engine so that the caller can stop it.
     pub(crate) fn take_running(&self) -> Option<Arc<RunningEngine>> {
         self.voting.engine.send_replace(None)
     }
 
-    /// Starts the engine in a seat that is already persisted.
+    /// Starts the Raft engine in a seat (a slot in the Raft membership) that is already persisted.
     pub(crate) async fn launch(
         &self,
         seated: SeatAssignment,
@@ -253,14 +254,14 @@ impl Core {
         Ok(running)
     }
 
-    /// Returns true if the engine is the leader and is still active.
+    /// Returns true if this node's Raft engine is the leader and still takes part in the cluster.
     pub(crate) fn is_leader(&self, running: &RunningEngine) -> bool {
         running.is_leader() && self.is_active(running)
     }
 
-    /// Returns true if the engine still takes part in the cluster. It does not if it was
-    /// [superseded](Self::is_superseded), or while this node is suspended. It also does not if it
-    /// predates a recovery: its leader then predates the recovery too, and may still be sending
+    /// Returns true if this node's Raft engine still takes part in the cluster. It does not if it
+    /// was [superseded](Self::is_superseded), or while this node is suspended. It also does not if
+    /// it predates a recovery: its leader then predates the recovery too, and may still be sending
     /// heartbeats.
     pub(crate) fn is_active(&self, running: &RunningEngine) -> bool {
         running.is_in_membership()
@@ -269,9 +270,9 @@ impl Core {
             && !self.is_suspended()
     }
 
-    /// Returns true if the ledger has an entry that the engine's log lacks and the engine has no
-    /// live leader. Such a voter was removed while it was down, and is never notified because the
-    /// current voters do not know it. It could never win an election.
+    /// Returns true if the ledger has an entry that this node's Raft log lacks and its Raft engine
+    /// has no live leader. Such a voter was removed while it was down, and is never notified
+    /// because the current voters do not know it. It could never win an election.
     pub(crate) fn is_superseded(&self, running: &RunningEngine) -> bool {
         let logged = running.metrics().last_log_index.map_or(0, |index| index + 1);
         let lacks_entries =
@@ -279,7 +280,7 @@ impl Core {
         lacks_entries && !running.has_live_leader()
     }
 
-    /// Records whether the engine's log is at least as long as the ledger but has different
+    /// Records whether this node's Raft log is at least as long as the ledger but has different
     /// entries. This happens when a partitioned leader keeps appending entries that are never
     /// committed.
     pub(crate) async fn check_log_divergence(&self, running: &RunningEngine) {
@@ -299,8 +300,9 @@ impl Core {
         running.set_log_diverged(log_diverged);
     }
 
-    /// Returns true if the node that holds a seat is alive. The mesh view no longer has a node that
-    /// was just evicted, but that node still votes, and may lead, as long as it is a voter.
+    /// Returns true if `node`, a Raft voter or learner, is alive. The mesh view no longer has a
+    /// node that was just evicted, but that node still votes, and may lead, as long as it is a
+    /// voter.
     pub(crate) fn is_holder_alive(&self, node: NodeId, view: &MeshView) -> bool {
         match view.members.contains_key(&node) {
             true => view.is_alive(node),
@@ -313,14 +315,15 @@ impl Core {
         self.voting.suspended.load(Ordering::Relaxed)
     }
 
-    /// Publishes this node's seat, or the absence of one, in its mesh record.
+    /// Publishes this node's seat (its slot in the Raft membership), or the absence of one, in the
+    /// node record that the mesh gossips.
     pub(crate) fn publish_seat(&self, seat: Option<RaftId>) {
         self.net.update_record(Box::new(move |record| record.raft_id = seat));
     }
 
-    /// Returns the seat persisted by an earlier run, if the node keeps it. If that run exited
-    /// before it used the seat, other nodes may have bootstrapped since. An unused seat is
-    /// therefore released if the bootstrap plan has changed.
+    /// Returns the seat (the slot in the Raft membership) that an earlier agent run persisted, if
+    /// the node keeps it. If that run exited before it used the seat, other nodes may have
+    /// bootstrapped since. An unused seat is therefore released if the bootstrap plan has changed.
     pub(crate) async fn stored_seat(&self) -> Result<Option<SeatAssignment>, StoreError> {
         // A seat that this node is being invited to right now is also still unused.
         let _guard = self.voting.start_lock.lock().await;
@@ -347,7 +350,8 @@ impl Core {
         }
     }
 
-    /// Returns true if other nodes completed the bootstrap in which this node has a seat.
+    /// Returns true if other nodes completed the cluster bootstrap in which this node has a seat
+    /// (an initial voter slot).
     pub(crate) fn is_bootstrapped_by_peers(&self) -> bool {
         self.bootstrap.bootstrapped_by_peers.load(Ordering::Relaxed)
     }
@@ -411,27 +415,30 @@ impl Core {
         Some(since.elapsed())
     }
 
-    /// Returns the members that are about to leave. See [`super::ConsensusHandle::set_leaving`].
+    /// Returns the members that are about to leave the cluster. See
+    /// [`super::ConsensusHandle::set_leaving`].
     pub(crate) fn leaving(&self) -> Arc<BTreeSet<NodeId>> {
         lock(&self.selection.leaving).clone()
     }
 
-    /// Sets the members that are about to leave.
+    /// Sets the members that are about to leave the cluster.
     pub(crate) fn set_leaving(&self, nodes: BTreeSet<NodeId>) {
         *lock(&self.selection.leaving) = Arc::new(nodes);
     }
 
-    /// Returns the members' expected lifetimes. See [`super::ConsensusHandle::set_lifetimes`].
+    /// Returns how long each member is expected to stay in the cluster. See
+    /// [`super::ConsensusHandle::set_lifetimes`].
     pub(crate) fn lifetimes(&self) -> Arc<BTreeMap<NodeId, NodeLifetime>> {
         lock(&self.selection.lifetimes).clone()
     }
 
-    /// Sets the members' expected lifetimes.
+    /// Sets how long each member is expected to stay in the cluster.
     pub(crate) fn set_lifetimes(&self, lifetimes: BTreeMap<NodeId, NodeLifetime>) {
         *lock(&self.selection.lifetimes) = Arc::new(lifetimes);
     }
 
-    /// See [`super::ConsensusHandle::set_quorum_hint`].
+    /// Returns the hint that the status shows while there is no quorum. See
+    /// [`super::ConsensusHandle::set_quorum_hint`].
     pub(crate) fn quorum_hint(&self) -> Option<String> {
         lock(&self.selection.quorum_hint).clone()
     }
@@ -448,7 +455,7 @@ impl Core {
         let _gone = stop.wait_for(|stop| *stop).await;
     }
 
-    /// Calls the head hook with the current ledger head.
+    /// Passes the current ledger head (cluster ID and position) to the registered callback, if any.
     pub(crate) fn notify_head(&self) {
         let head = self.replication.replica.head();
         if let Some(hook) = lock(&self.replication.head_hook).as_ref() {
@@ -457,8 +464,8 @@ impl Core {
     }
 }
 
-/// Returns the configuration shared by all engines. It is built only once because openraft parses a
-/// command line to get its defaults.
+/// Returns the openraft configuration, which all Raft engines share. It is built only once because
+/// openraft parses a command line to get its defaults.
 fn engine_config() -> Result<Arc<Config>, String> {
     static CONFIG: LazyLock<Result<Arc<Config>, String>> = LazyLock::new(|| {
         let config = Config {

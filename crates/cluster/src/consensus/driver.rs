@@ -30,10 +30,11 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A learner that is at most this many entries behind may be promoted to voter.
 const MAX_LEARNER_LAG: u64 = 64;
-/// A bootstrap seat that no node has claimed is reassigned after this time.
+/// Time after which the leader reassigns a bootstrap seat (an initial voter slot) that no node has
+/// claimed.
 const VACANT_SEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// State that a leader keeps about the seats between reconcile passes.
+/// State that the Raft leader keeps about voters and learners between reconcile passes.
 #[derive(Debug, Default)]
 pub(super) struct LeaderState {
     /// Seats that do not respond, and since when.
@@ -128,8 +129,8 @@ impl Core {
         LossTimeouts { dead: self.config.voter_dead_after, vacant: VACANT_SEAT_TIMEOUT }
     }
 
-    /// Returns the members that have a seat, followed by the `next` best candidates. Empty unless
-    /// this node is the leader.
+    /// Returns the Raft voters and learners, followed by the `next` best candidates for becoming a
+    /// voter. Empty unless this node is the leader.
     pub(crate) fn voters_and_candidates(&self, next: usize) -> Vec<NodeId> {
         let view = lock(&self.selection.last_view);
         let Some(view) = view.as_ref() else { return Vec::new() };

@@ -31,8 +31,8 @@ use weft_mesh::net::{Liveness, PeerNet, Service};
 pub struct Consensus;
 
 impl Consensus {
-    /// Opens the store and starts the tasks. The caller must register the returned service with the
-    /// mesh for [`super::KINDS`].
+    /// Opens the consensus store and starts the consensus tasks. The caller must register the
+    /// returned service with the mesh for [`super::KINDS`].
     pub async fn start(
         config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
@@ -129,8 +129,8 @@ impl ConsensusHandle {
             && self.core.replication.replica.ledger().member(self.core.net.me()).is_some()
     }
 
-    /// Handles a ledger head announced by a peer. The mesh calls this for every head that it
-    /// receives.
+    /// Handles a ledger head (cluster ID and position) announced by a peer. The mesh calls this for
+    /// every head that it receives.
     pub fn on_head(&self, from: NodeId, head: LedgerHead) {
         self.core.on_head(from, head);
     }
@@ -142,13 +142,14 @@ impl ConsensusHandle {
         reported.is_some_and(|index| self.core.replication.replica.head().index >= index)
     }
 
-    /// Discards the ledger position that peers have reported, because this node has been out of
-    /// contact since.
+    /// Discards the ledger position that peers have reported, because it is stale after this node
+    /// was out of contact with them.
     pub(crate) fn reset_peer_position(&self) {
         *lock(&self.core.replication.peer_position) = None;
     }
 
-    /// Calls `hook` with the current head of this replica, and then with every new head.
+    /// Calls `hook` with the current head (cluster ID and position) of the local ledger replica,
+    /// and then with every new head.
     pub fn on_head_changed(&self, hook: impl Fn(LedgerHead) + Send + Sync + 'static) {
         *lock(&self.core.replication.head_hook) = Some(Box::new(hook));
         self.core.notify_head();
@@ -188,21 +189,21 @@ impl ConsensusHandle {
         }
     }
 
-    /// Sets the members that are about to leave, whether or not they are alive. While this node is
-    /// the leader, it ensures that the quorum does not depend on them. A false positive is
-    /// harmless.
+    /// Sets the members that are about to leave the cluster, whether or not they are alive. While
+    /// this node is the leader, it ensures that the quorum does not depend on them. A false
+    /// positive is harmless.
     pub fn set_leaving(&self, nodes: BTreeSet<NodeId>) {
         self.core.set_leaving(nodes);
     }
 
-    /// Sets the members' expected lifetimes, where known. While this node is the leader, it prefers
-    /// long-lived members as voters.
+    /// Sets how long each member is expected to stay in the cluster, where known. While this node
+    /// is the leader, it prefers long-lived members as voters.
     pub fn set_lifetimes(&self, lifetimes: BTreeMap<NodeId, NodeLifetime>) {
         self.core.set_lifetimes(lifetimes);
     }
 
-    /// Returns the members that have a seat, followed by the `next` best candidates. Empty unless
-    /// this node is the leader.
+    /// Returns the Raft voters and learners, followed by the `next` best candidates for becoming a
+    /// voter. Empty unless this node is the leader.
     pub fn voters_and_candidates(&self, next: usize) -> Vec<NodeId> {
         self.core.voters_and_candidates(next)
     }
@@ -223,8 +224,9 @@ impl ConsensusHandle {
         self.core.db.writes().median()
     }
 
-    /// Returns the other voters according to this node's log, or an empty list if this node has no
-    /// seat. Returns `None` while the log of an earlier run is still loading.
+    /// Returns the other voters according to this node's Raft log, or an empty list if this node is
+    /// neither a voter nor a learner. Returns `None` while the log of an earlier run is still
+    /// loading.
     pub fn other_voters(&self) -> Option<Vec<NodeId>> {
         let Some(running) = self.core.running() else {
             return (!self.core.bootstrap.had_seat).then(Vec::new);
@@ -250,8 +252,8 @@ impl ConsensusHandle {
         })
     }
 
-    /// Returns only the role from [`Self::status`], for frequent callers that do not need the list
-    /// of voters.
+    /// Returns only this node's consensus role from [`Self::status`], for frequent callers that do
+    /// not need the list of voters.
     pub fn role(&self) -> &'static str {
         self.core.role()
     }
@@ -261,7 +263,7 @@ impl ConsensusHandle {
         self.core.status()
     }
 
-    /// Stops the tasks and the engine. The on-disk state is kept.
+    /// Stops the consensus tasks and the Raft engine. The on-disk state is kept.
     pub async fn shutdown(&self) {
         self.core.stop.send_replace(true);
         if let Some(running) = self.core.running() {
@@ -277,8 +279,8 @@ impl ConsensusHandle {
 }
 
 impl Core {
-    /// Returns the voters known to this node: from the engine's membership if it is active,
-    /// otherwise from the seats that nodes advertise in the mesh.
+    /// Returns the voters known to this node: from the Raft membership if the local engine is
+    /// active, otherwise from the seats (Raft IDs) that nodes advertise in the mesh.
     pub(crate) fn voters(&self) -> Vec<VoterStatus> {
         let view = self.net.view();
         let alive =

@@ -27,7 +27,7 @@ fn ballot(vote: Vote) -> Ballot {
     (vote.leader_id.term, vote.leader_id.node_id, vote.committed)
 }
 
-/// Returns the bootstrap ID and the target seat if `request` is a vote request.
+/// Returns the bootstrap ID and the recipient's Raft ID if `request` is a vote request.
 pub fn parse_vote_request(request: &Frame) -> Option<(BootstrapId, RaftId)> {
     if request.kind != Raft::KIND {
         return None;
@@ -48,14 +48,14 @@ pub fn parse_vote_response(response: &Frame) -> Option<Ballot> {
 }
 
 impl ConsensusHandle {
-    /// Returns the bootstrap ID, seat and vote that this node has persisted.
+    /// Returns the bootstrap ID, seat (Raft ID) and vote that this node has persisted.
     pub async fn stored_vote(&self) -> Option<(BootstrapId, RaftId, Option<Ballot>)> {
         let seated = self.core.db.run(Db::stored_seat).await.ok()??;
         let vote = self.core.db.run(Db::vote).await.ok()?;
         Some((seated.bootstrap_id, seated.raft_id, vote.map(ballot)))
     }
 
-    /// Returns a human-readable summary of the engine's state.
+    /// Returns a human-readable summary of the Raft engine's state.
     pub fn describe(&self) -> String {
         let ledger = self.core.replication.replica.head().index;
         let Some(running) = self.core.running() else { return format!("no seat, at {ledger}") };
@@ -84,13 +84,13 @@ impl ConsensusHandle {
         )
     }
 
-    /// Returns the seat that this node's engine actually runs in.
+    /// Returns the seat (Raft ID) under which this node's Raft engine actually runs.
     pub fn seat(&self) -> Option<RaftId> {
         self.core.running().map(|running| running.seated.raft_id)
     }
 
-    /// Returns the voter sets known to this node's engine (two during joint consensus), with the
-    /// holder of each seat.
+    /// Returns the voter sets known to this node's Raft engine (two during joint consensus), with
+    /// the node behind each Raft ID.
     pub fn voter_sets(&self) -> Option<Vec<Voters>> {
         let running = self.core.running()?;
         let metrics = running.metrics();

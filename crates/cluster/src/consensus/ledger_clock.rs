@@ -29,10 +29,11 @@ use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 
-/// Milliseconds at the end of a quarantine in which only evictions get timestamps.
+/// Milliseconds at the end of an evicted node's block quarantine that are reserved for the
+/// timestamps of further evictions, so that no two evictions have the same timestamp.
 const EVICTION_RESERVE_MS: u64 = 1_000;
 
-/// State of an in-flight eviction.
+/// State of a node eviction that was proposed to the ledger but is not known to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EvictionState {
     /// The proposer is waiting for the outcome.
@@ -41,7 +42,8 @@ enum EvictionState {
     Abandoned,
 }
 
-/// Issues the timestamps of the entries that this leader writes. See the module documentation.
+/// Issues the timestamps of the ledger entries that this Raft leader writes. See the module
+/// documentation.
 #[derive(Debug, Default)]
 pub(crate) struct LedgerClock {
     /// When this node first saw each quarantine, keyed by former owner and end time.
@@ -54,7 +56,7 @@ pub(crate) struct LedgerClock {
     next: u64,
 }
 
-/// Identifies an entry that is being written.
+/// Identifies a ledger entry that the leader is writing, and carries the timestamp issued for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket {
     number: u64,
@@ -63,7 +65,8 @@ pub(crate) struct Ticket {
 }
 
 impl LedgerClock {
-    /// Records the quarantines of a committed ledger.
+    /// Records when each block quarantine in a committed ledger was first seen, and drops those
+    /// that are gone.
     pub(crate) fn observe(&mut self, ledger: &Ledger, now: Instant) {
         let quarantines: BTreeMap<_, ()> = ledger
             .quarantined_prefixes()
@@ -75,8 +78,9 @@ impl LedgerClock {
         }
     }
 
-    /// Returns, by the monotonic clock, the end of the earliest unexpired quarantine and the time
-    /// to which the ledger clock may advance in any case.
+    /// Returns two bounds for the ledger clock, measured by the monotonic clock: the end of the
+    /// earliest unexpired block quarantine, and the time to which the ledger clock may advance in
+    /// any case.
     fn monotonic_bounds(&self, quarantine_ms: u64, now: Instant) -> (Option<u64>, u64) {
         let known = self.first_seen.iter().map(|((_, until_ms), since)| {
             let elapsed = now.saturating_duration_since(*since).as_millis();
@@ -130,8 +134,8 @@ impl LedgerClock {
         Some(Ticket { number: self.next, at_ms })
     }
 
-    /// Records that the entry was committed. Every earlier entry is then also committed, or never
-    /// will be.
+    /// Records that a ledger entry was committed. Every earlier entry is then also committed, or
+    /// never will be.
     pub(crate) fn mark_committed(&mut self, ticket: Ticket) {
         self.evictions.retain(|number, (_, removal)| {
             *number != ticket.number
@@ -139,14 +143,15 @@ impl LedgerClock {
         });
     }
 
-    /// Records that the proposer has stopped waiting. The entry may still be committed.
+    /// Records that the proposer has stopped waiting for a ledger entry. The entry may still be
+    /// committed.
     pub(crate) fn mark_abandoned(&mut self, ticket: Ticket) {
         if let Some((_, removal)) = self.evictions.get_mut(&ticket.number) {
             *removal = EvictionState::Abandoned;
         }
     }
 
-    /// Records that the entry was not written in this term.
+    /// Records that a ledger entry was not written to the log in this Raft term.
     pub(crate) fn mark_rejected(&mut self, ticket: Ticket) {
         self.evictions.remove(&ticket.number);
     }

@@ -32,11 +32,11 @@ pub(crate) const APPEND: u8 = 1;
 pub(crate) const VOTE: u8 = 2;
 /// Message kind for InstallSnapshot.
 pub(crate) const SNAPSHOT: u8 = 3;
-/// Message kind for a pre-vote, which asks whether a seat would vote for a new leader now. The
-/// engine never sees it.
+/// Message kind for a pre-vote, which asks whether a voter would vote for a new leader now. The
+/// Raft engine never sees it.
 pub(crate) const PRE_VOTE: u8 = 4;
 
-/// Creates the RPC clients for other seats.
+/// Creates the Raft RPC clients for the other voters and learners.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(super) net: Arc<dyn PeerNet>,
@@ -50,14 +50,14 @@ pub(crate) struct Network {
 /// shorter: it gives up after one heartbeat interval and retries.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Sends RPCs to one seat.
+/// Sends Raft RPCs to one seat (a voter or learner).
 struct SeatClient {
     network: Network,
     target: RaftId,
     seat: Seat,
 }
 
-/// The engine's connection to one seat.
+/// The Raft engine's connection to one voter or learner.
 pub(crate) struct RaftConnection {
     client: Arc<SeatClient>,
     pending: Option<PendingAppend>,
@@ -72,7 +72,7 @@ struct PendingAppend {
     response: JoinSet<RpcResult<AppendEntriesResponse<RaftId>>>,
 }
 
-/// Why a message was not delivered. The engine logs it.
+/// Why a Raft message was not delivered. The engine logs it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct DeliveryError(String);
@@ -96,9 +96,9 @@ type RpcResult<T, E = openraft::error::Infallible> =
     Result<T, RPCError<RaftId, Seat, RaftError<RaftId, E>>>;
 
 impl SeatClient {
-    /// Sends an RPC for an engine whose log extends to `reach`. An engine that predates a recovery
-    /// sends nothing: a receiver would accept it as the leader and never learn of the current
-    /// voters.
+    /// Sends a Raft RPC on behalf of the local engine, whose log extends to `reach`. An engine that
+    /// predates a quorum recovery sends nothing: a receiver would accept it as the leader and never
+    /// learn of the current voters.
     async fn send<Q, A, E>(
         &self,
         kind: u8,
@@ -209,7 +209,8 @@ impl RaftNetwork<TypeConfig> for RaftConnection {
     }
 }
 
-/// Handles a message from another seat. All kinds except pre-votes are passed to the engine.
+/// Handles a Raft message from another voter or learner. All kinds except pre-votes are passed to
+/// the engine.
 pub(crate) async fn deliver(running: &RunningEngine, message: &Raft) -> Result<RaftReply, Failure> {
     fn bad(e: impl std::fmt::Display) -> Failure {
         failure(Failure::BAD_REQUEST, format!("consensus message: {e}"))

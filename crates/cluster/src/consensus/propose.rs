@@ -20,9 +20,9 @@ use crate::consensus::ledger_clock::{LedgerClock, Ticket};
 use weft_host::lock;
 use weft_mesh::net::Liveness;
 
-/// Timeout for one attempt with one voter, before the next is tried.
+/// Timeout for sending a proposal to one voter, before the next voter is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between attempts.
+/// Delay between attempts to commit a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(150);
 /// Maximum number of times that a proposal is forwarded.
 const MAX_HOPS: u8 = 3;
@@ -64,7 +64,7 @@ impl Core {
         }
     }
 
-    /// Makes one attempt. Also returns the node that responded.
+    /// Makes one attempt to commit `op` to the ledger. Also returns the node that responded.
     async fn attempt(
         &self,
         request: RequestId,
@@ -236,7 +236,8 @@ impl Core {
         lock(&self.proposals.clock)
     }
 
-    /// Records when each quarantine first appears in the ledger, even while there are no proposals.
+    /// Records when each quarantine of an evicted node's blocks first appears in the ledger, even
+    /// while there are no proposals.
     pub(crate) async fn track_quarantines(self: Arc<Self>) {
         let mut ledgers = self.replication.replica.subscribe();
         loop {
@@ -330,7 +331,8 @@ impl Core {
         self.forward(leader, &onward, ATTEMPT_TIMEOUT).await.map_err(no_leader)
     }
 
-    /// Returns true if `node` holds a seat and may therefore forward the proposals of other nodes.
+    /// Returns true if `node` holds a seat (is a Raft voter or learner) and may therefore forward
+    /// the proposals of other nodes.
     fn holds_seat(&self, running: &RunningEngine, node: NodeId) -> bool {
         let metrics = running.metrics();
         let membership = metrics.membership_config.membership();
@@ -377,7 +379,8 @@ fn explain_no_quorum(voters: Vec<VoterStatus>, last: Option<String>) -> String {
 pub(super) struct TimedOutRequests(BTreeMap<RequestId, (u64, Instant)>);
 
 impl TimedOutRequests {
-    /// After this time the cause cannot be just a slow disk, so the request is written again.
+    /// Time after which a request that is in the log but still uncommitted is written again,
+    /// because the cause cannot be just a slow disk.
     const REWRITE_DELAY: Duration = Duration::from_secs(60);
 
     fn add(&mut self, request: RequestId, term: u64, now: Instant) {
@@ -385,8 +388,8 @@ impl TimedOutRequests {
         self.0.entry(request).or_insert((term, now));
     }
 
-    /// Returns true if the request was recently written in this term. It is then still in the log,
-    /// unless this node is no longer the leader.
+    /// Returns true if the request was recently written to the Raft log in this term. It is then
+    /// still in the log, unless this node is no longer the leader.
     fn has(&self, request: &RequestId, term: u64, now: Instant) -> bool {
         let is_recent = |since| now.saturating_duration_since(since) < Self::REWRITE_DELAY;
         self.0.get(request).is_some_and(|(at, since)| *at == term && is_recent(*since))

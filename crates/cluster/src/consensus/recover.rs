@@ -23,14 +23,16 @@ use weft_mesh::net::MeshView;
 
 /// Timeout for the no-op proposal that tests whether there is a quorum.
 const QUORUM_PROBE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Maximum number of members that a recovery pulls from concurrently.
+/// Maximum number of members from which a quorum recovery pulls ledger entries concurrently.
 const MAX_CONCURRENT_PULLS: usize = 64;
-/// Number of positions that a recovery skips. No replica is ever this far behind otherwise.
+/// Number of ledger positions that a quorum recovery skips, so that other nodes can recognize it.
+/// No replica is ever this far behind otherwise.
 pub const RECOVERY_JUMP: u64 = 1 << 20;
-/// A manual recovery skips up to this multiple of `RECOVERY_JUMP`.
+/// Upper limit of the random multiple of `RECOVERY_JUMP` by which a manual quorum recovery advances
+/// the ledger position.
 const MAX_JUMP_FACTOR: u64 = 1 << 10;
 
-/// Why a recovery was not performed. Nothing was changed.
+/// Why a quorum recovery was not performed. Nothing was changed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RecoverError {
     /// The cluster has a quorum, so a recovery is unnecessary and would do harm.
@@ -80,8 +82,8 @@ pub enum RecoverError {
     Consensus(#[from] ConsensusError),
 }
 
-/// Returns true if only a recovery can explain the gap between a log that ends at `logged` and a
-/// ledger at `head`.
+/// Returns true if only a quorum recovery, which skips many positions, can explain the gap between
+/// a Raft log that ends at `logged` and a ledger at `head`.
 pub(crate) fn is_recovery_jump(logged: Option<u64>, head: u64) -> bool {
     head >= logged.map_or(0, |index| index + 1) + RECOVERY_JUMP / 2
 }
@@ -168,7 +170,7 @@ impl Core {
         Ok(end)
     }
 
-    /// Pulls all entries that reachable members have beyond this replica.
+    /// Pulls all ledger entries that reachable members have beyond this replica.
     async fn pull_from_all_members(&self) {
         let view = self.net.view();
         let others = view.members.keys().filter(|n| **n != self.net.me() && view.is_alive(**n));
@@ -194,7 +196,8 @@ impl Core {
         }
     }
 
-    /// Stops the engine and resets the store to a new seat.
+    /// Stops the Raft engine and resets the consensus store to a new seat (a slot in the Raft
+    /// membership).
     async fn reset_engine(&self, reset: Reset) -> Result<(), ConsensusError> {
         if let Some(running) = self.take_running() {
             // An error means that the engine has already stopped.
@@ -205,7 +208,8 @@ impl Core {
         Ok(())
     }
 
-    /// Moves a former voter that predates a recovery to its seat in the new bootstrap.
+    /// Moves this node, a voter from before a quorum recovery, to its seat (its slot in the Raft
+    /// membership) in the recovered cluster.
     pub(crate) async fn reseat(
         self: &Arc<Self>,
         old: SeatAssignment,
@@ -234,8 +238,8 @@ impl Core {
         self.launch(new).await
     }
 
-    /// Returns true if the ledger has jumped beyond the engine's log, which means that another node
-    /// performed a recovery with the operator's consent.
+    /// Returns true if the ledger has jumped beyond this node's Raft log, which means that another
+    /// node performed a quorum recovery with the operator's consent.
     pub(crate) fn predates_recovery(&self, running: &RunningEngine) -> bool {
         is_recovery_jump(running.metrics().last_log_index, self.replication.replica.head().index)
     }

@@ -20,14 +20,14 @@ use super::error::StoreError;
 use super::store::Db;
 use super::types::Entry;
 
-/// Maximum number of recent entries kept to serve pulls.
+/// Maximum number of recent ledger entries that are kept for peers that need to catch up.
 const MAX_TAIL_ENTRIES: usize = 4096;
-/// Number of entries between two on-disk snapshots.
+/// Number of ledger entries between two on-disk snapshots.
 const ENTRIES_PER_SNAPSHOT: u64 = 1024;
-/// Maximum number of entries in one pull response.
+/// Maximum number of ledger entries in one response to a peer that is catching up.
 const MAX_DELTA_ENTRIES: usize = 256;
 
-/// Why entries were not applied to the replica.
+/// Why ledger entries were not applied to the local replica.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ApplyError {
     /// The entries belong to another cluster.
@@ -54,7 +54,7 @@ pub(crate) enum ApplyError {
     Store(#[from] StoreError),
 }
 
-/// Response to a pull.
+/// Response to a pull, a peer's request for the ledger entries that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PullResponse {
     /// The entries after the requested position.
@@ -101,7 +101,7 @@ fn format_cluster(cluster: Option<ClusterId>) -> String {
 }
 
 impl Replica {
-    /// Loads the replica from disk.
+    /// Loads the ledger replica from disk.
     pub(crate) async fn load(db: Db) -> Result<Self, StoreError> {
         let saved = db.run(Db::load_replica).await?;
         let mut ledger = match saved.snapshot {
@@ -137,12 +137,12 @@ impl Replica {
         self.ledger.borrow().clone()
     }
 
-    /// Returns a receiver that is notified of every change.
+    /// Returns a receiver that is notified of every ledger change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Ledger>> {
         self.ledger.subscribe()
     }
 
-    /// Returns the position and the cluster ID.
+    /// Returns the ledger's position (the number of applied entries) and the cluster ID.
     pub(crate) fn head(&self) -> LedgerHead {
         self.ledger.borrow().head()
     }
@@ -157,7 +157,8 @@ impl Replica {
         error
     }
 
-    /// Counts a head from another cluster as a rejection. Only the first rejection is logged.
+    /// Counts a rejection because a peer sent the ledger head (cluster ID and position) of another
+    /// cluster. Only the first rejection is logged.
     pub(crate) fn reject_foreign_head(&self, from: NodeId, head: LedgerHead) {
         if self.rejected.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(
@@ -250,7 +251,8 @@ impl Replica {
         logs_diverge(log, &tail.entries, self.head().index)
     }
 
-    /// Applies a delta from a peer. It must belong to this cluster and leave no gap.
+    /// Applies a delta (a sequence of ledger entries) from a peer. It must belong to this cluster
+    /// and leave no gap.
     pub(crate) async fn apply_delta(&self, delta: LedgerDelta) -> Result<LedgerHead, ApplyError> {
         if delta.entries.is_empty() {
             return Ok(self.head());

@@ -17,10 +17,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of uncommitted entries while there is no quorum. Proposers retry every few
 /// seconds and the outage may go unattended for days, so the disk would otherwise fill up.
 pub(super) const MAX_UNCOMMITTED_ENTRIES: u64 = 256;
-/// Interval between checks whether another entry may be written.
+/// Interval between checks whether the Raft log has room for another uncommitted entry.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The engine and the seat it runs in.
+/// The running Raft engine and its seat (its slot in the Raft membership).
 pub(crate) struct RunningEngine {
     /// The engine's seat and bootstrap ID.
     pub seated: SeatAssignment,
@@ -54,7 +54,8 @@ impl RunningEngine {
         }
     }
 
-    /// See [`super::core::Core::check_log_divergence`].
+    /// Returns true if this node's Raft log conflicts with the committed ledger. See
+    /// [`super::core::Core::check_log_divergence`].
     pub(super) fn is_log_diverged(&self) -> bool {
         self.log_diverged.load(Ordering::Relaxed)
     }
@@ -83,14 +84,14 @@ impl RunningEngine {
         metrics.running_state.is_ok() && metrics.current_leader == Some(self.seated.raft_id)
     }
 
-    /// Returns true if this seat is a voter in the locally known membership.
+    /// Returns true if this node is a voter in the locally known Raft membership.
     pub(crate) fn is_voter(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();
         metrics.membership_config.voter_ids().any(|id| id == self.seated.raft_id)
     }
 
-    /// Records that a message arrived from seat `from`, if that is the leader.
+    /// Records that a Raft message arrived from `from`, if that is the leader.
     pub(crate) fn record_contact(&self, from: RaftId) {
         if self.engine.metrics().borrow().current_leader == Some(from) {
             *lock(&self.leader_contact) = Instant::now();
@@ -121,7 +122,7 @@ impl RunningEngine {
         metrics.last_log_index >= self.initial_last_index
     }
 
-    /// Returns true if this seat would vote for a new leader now.
+    /// Returns true if this node would vote for a new Raft leader now.
     pub(crate) fn grants_pre_vote(&self) -> bool {
         self.metrics().running_state.is_ok() && !self.has_live_leader()
     }
@@ -157,7 +158,7 @@ impl RunningEngine {
         }
     }
 
-    /// Returns true if the locally known membership contains this seat.
+    /// Returns true if the locally known Raft membership contains this node's Raft ID.
     pub(crate) fn is_in_membership(&self) -> bool {
         let metrics = self.engine.metrics();
         let metrics = metrics.borrow();

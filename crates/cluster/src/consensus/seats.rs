@@ -18,10 +18,11 @@ use super::types::{Seat, seat_of_node};
 use weft_host::lock;
 use weft_mesh::net::MeshView;
 
-/// A seat that has not responded for this long (four heartbeats) may be down.
+/// Time without a response (four heartbeats) after which a Raft voter or learner may be down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The seat bindings, and when each seat last responded.
+/// Tracks which node each seat (a slot in the Raft membership) is bound to, and when each seat last
+/// responded.
 pub(crate) struct Seats {
     db: Db,
     bound: Mutex<BTreeMap<RaftId, NodeId>>,
@@ -30,7 +31,7 @@ pub(crate) struct Seats {
     last_response: Mutex<BTreeMap<RaftId, Instant>>,
 }
 
-/// Why a node could not be bound to a seat.
+/// Why a node could not be bound to a seat (a slot in the Raft membership).
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum SeatError {
     /// The seat is bound to another node.
@@ -49,37 +50,38 @@ pub(crate) enum SeatError {
 }
 
 impl Seats {
-    /// Loads the bindings.
+    /// Loads the bindings of seats (Raft IDs) to nodes from the consensus store.
     pub(crate) async fn load(db: Db) -> Result<Self, StoreError> {
         let bound = db.run(Db::bindings).await?.into_iter().collect_tree();
         let (bound, advertised) = (Mutex::new(bound), Mutex::default());
         Ok(Self { db, bound, advertised, last_response: Mutex::default() })
     }
 
-    /// Clears the in-memory bindings after the store has been reset.
+    /// Clears the in-memory bindings of seats (Raft IDs) to nodes, after the consensus store has
+    /// been reset.
     pub(crate) fn clear(&self) {
         lock(&self.bound).clear();
         lock(&self.advertised).clear();
     }
 
-    /// Returns the node that a seat is bound to.
+    /// Returns the node that a seat (a Raft ID) is bound to.
     pub(crate) fn get(&self, seat: RaftId) -> Option<NodeId> {
         lock(&self.bound).get(&seat).copied()
     }
 
-    /// Returns true if `node` is bound to a bootstrap seat.
+    /// Returns true if `node` is bound to a bootstrap seat (an initial Raft voter slot).
     pub(crate) fn is_bound(&self, node: NodeId) -> bool {
         lock(&self.bound).values().any(|bound| *bound == node)
     }
 
-    /// Returns the holder of a seat in the membership, if it is known.
+    /// Returns the node that holds a seat (a slot in the Raft membership), if it is known.
     pub(crate) fn holder(&self, id: RaftId, seat: &Seat) -> Option<NodeId> {
         seat.node.or_else(|| self.get(id))
     }
 
-    /// Returns the node to contact for a seat: its holder, or else the node that advertises it or
-    /// last did so. A voter that lacks the end of the log stops advertising its seat while it has
-    /// no leader, and without its vote no leader may ever be elected again.
+    /// Returns the node to contact for a seat (a Raft ID): the node that holds it, or else the node
+    /// that advertises it or last did so. A voter that lacks the end of the log stops advertising
+    /// its seat while it has no leader, and without its vote no leader may ever be elected again.
     pub(crate) fn resolve(&self, id: RaftId, seat: &Seat, view: &MeshView) -> Option<NodeId> {
         self.holder(id, seat).or_else(|| {
             let mut advertised = lock(&self.advertised);
@@ -92,16 +94,16 @@ impl Seats {
         })
     }
 
-    /// Returns true if a seat has responded recently. The mesh takes seconds to detect a dead node,
-    /// and does not detect that a node came back without its disk.
+    /// Returns true if a seat (a Raft voter or learner) has responded recently. The mesh takes
+    /// seconds to detect a dead node, and does not detect that a node came back without its disk.
     pub(crate) fn is_responsive(&self, seat: RaftId) -> bool {
         let timeout = RESPONSE_TIMEOUT + self.db.writes().extra_timeout();
         let last_response = lock(&self.last_response);
         last_response.get(&seat).is_some_and(|at| at.elapsed() < timeout)
     }
 
-    /// Records a message from `node` in `seat`. Binds an unbound seat, and fails if the seat is
-    /// bound to another node.
+    /// Records that `node` sent a message under the Raft ID `seat`. Binds an unbound seat, and
+    /// fails if the seat is bound to another node.
     pub(crate) async fn check_binding(&self, seat: RaftId, node: NodeId) -> Result<(), SeatError> {
         if seat != seat_of_node(node) {
             match self.get(seat) {
@@ -118,7 +120,7 @@ impl Seats {
         Ok(())
     }
 
-    /// Persists the bindings, then adds them in memory.
+    /// Persists bindings of seats (Raft IDs) to nodes, then adds them in memory.
     pub(crate) async fn bind(&self, pairs: Vec<(RaftId, NodeId)>) -> Result<(), StoreError> {
         let saved = pairs.clone();
         self.db.run(move |db| db.bind(&saved)).await?;

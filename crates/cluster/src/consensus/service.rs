@@ -126,8 +126,9 @@ impl Core {
         self.replication.replica.ledger().session_of(node).is_some()
     }
 
-    /// Starts the engine on a node without a seat when a node of its cluster sends it the log. The
-    /// node takes the seat derived from its own ID, never a bootstrap seat.
+    /// Starts the Raft engine on a node without a seat (a slot in the Raft membership) when a node
+    /// of its cluster sends it the log. The node takes the seat derived from its own ID, never a
+    /// bootstrap seat.
     async fn accept_invitation(
         &self,
         from: NodeId,

@@ -15,19 +15,20 @@ use super::recover::is_recovery_jump;
 use super::replica::PullResponse;
 use weft_host::lock;
 
-/// Timeout for one pull.
+/// Timeout for one request that pulls ledger entries from a peer.
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between pulls from a random peer, so that a node catches up even if it receives no
-/// heads.
+/// Interval between pulls of ledger entries from a random peer, so that a node catches up even if
+/// no peer announces a newer position.
 const IDLE_PULL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of neighbors that get a new ledger head directly. Anti-entropy reaches the rest.
+/// Number of neighbors that get a new ledger head (cluster ID and position) directly. Anti-entropy
+/// reaches the rest.
 const HEAD_FANOUT: usize = 8;
-/// Placeholder position for a peer that may or may not be ahead.
+/// Placeholder ledger position for a peer that may or may not be ahead.
 pub(crate) const UNKNOWN_POSITION: u64 = u64::MAX;
-/// Capacity of the queue of received heads.
+/// Capacity of the queue of ledger heads (cluster ID and position) that peers have announced.
 pub(crate) const HEAD_QUEUE_CAPACITY: usize = 256;
 
-/// Pulls from peers that are ahead, until the agent stops.
+/// Pulls ledger entries from peers that are ahead, until the agent stops.
 pub(crate) async fn follow_ledger(
     core: Arc<Core>,
     mut heads: mpsc::Receiver<(NodeId, LedgerHead)>,
@@ -47,7 +48,8 @@ pub(crate) async fn follow_ledger(
     }
 }
 
-/// Announces every new head to the hook and to a few neighbors, until the agent stops.
+/// Announces every new ledger head (cluster ID and position) to the local callback and to a few
+/// neighbors, until the agent stops.
 pub(crate) async fn announce_heads(core: Arc<Core>) {
     let mut ledger = core.replication.replica.subscribe();
     loop {
@@ -87,7 +89,8 @@ impl Core {
         self.random_peers(1).pop()
     }
 
-    /// Returns true if the engine will deliver the entries up to `position` itself.
+    /// Returns true if the local Raft engine will deliver the ledger entries up to `position`, so
+    /// that they need not be pulled from a peer.
     fn is_fed_by_engine(&self, position: u64) -> bool {
         self.running().is_some_and(|running| {
             // A node with a seat pulls nothing until it has the first entries of its own cluster,
@@ -100,7 +103,8 @@ impl Core {
         })
     }
 
-    /// Pulls from `from` until this replica has reached `head` or the peer has no more entries.
+    /// Pulls ledger entries from the peer `from` until this replica has reached the position in
+    /// `head` or the peer has no more entries.
     async fn pull_towards(&self, from: NodeId, head: LedgerHead) {
         loop {
             let ours = self.replication.replica.head();
@@ -140,7 +144,7 @@ impl Core {
         self.replication.replica.apply_delta(delta).await.map_err(|e| text(&e))
     }
 
-    /// Serves a pull.
+    /// Responds to a peer's request for the ledger entries that it lacks.
     pub(crate) async fn on_pull(&self, pull: LedgerPull) -> Result<Frame, Failure> {
         match self.replication.replica.serve(pull).await {
             PullResponse::Delta(mut delta) => loop {
@@ -167,7 +171,7 @@ impl Core {
         }
     }
 
-    /// Handles a ledger head announced by a peer.
+    /// Handles a ledger head (cluster ID and position) announced by a peer.
     pub(crate) fn on_head(&self, from: NodeId, head: LedgerHead) {
         let ours = self.replication.replica.head();
         if head.cluster.is_none() {

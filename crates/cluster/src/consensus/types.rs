@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_proto::id::{NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Command, Outcome};
 
-/// A seat's metadata in the Raft membership. It is stored in the log, so its format is frozen.
+/// The metadata of a seat, which is one voter's or learner's slot in the Raft membership. It is
+/// stored in the log, so its format is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Seat {
     /// The address in the bootstrap list, or the node's name when it was added.
@@ -89,7 +90,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, bincode::Error> {
     codec().deserialize(bytes)
 }
 
-/// Returns the seat of a node that has no bootstrap seat, which is its own ID.
+/// Returns the seat (Raft ID) of a node that is not an initial voter, which is its own node ID.
 pub(crate) fn seat_of_node(node: NodeId) -> RaftId {
     RaftId(node.0)
 }

@@ -20,7 +20,7 @@ use weft_proto::id::{NodeId, RaftId};
 
 use super::types::seat_of_node;
 
-/// A seat of the current membership, as the leader sees it.
+/// A seat (a voter or learner slot) of the current Raft membership, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SeatView {
     /// True for a voter, false for a learner.
@@ -96,7 +96,7 @@ pub(crate) enum MembershipChange {
     SetVoters(BTreeSet<RaftId>),
 }
 
-/// Timeouts after which a seat counts as lost.
+/// Timeouts after which a seat (a Raft voter or learner) counts as lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LossTimeouts {
     /// Timeout for a seat that has had a holder.
@@ -105,7 +105,7 @@ pub(crate) struct LossTimeouts {
     pub vacant: Duration,
 }
 
-/// A seat that a node advertises in the mesh.
+/// A seat (a slot in the Raft membership) that a node advertises as its own in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SeatClaim {
     /// The advertising node.
@@ -116,8 +116,8 @@ pub(crate) struct SeatClaim {
     pub dead_for: Option<Duration>,
 }
 
-/// Returns the number of voters for this many members, which is also the number of bootstrap seats
-/// for a list of this length.
+/// Returns the number of voters for this many members, which is also the number of initial voters
+/// for a bootstrap member list of this length.
 pub(crate) fn desired_voters(members: usize) -> usize {
     match members {
         0..=2 => 1,
@@ -131,10 +131,11 @@ fn is_lost(seat: &SeatView, timeouts: LossTimeouts) -> bool {
     seat.dead_for.is_some_and(|for_| for_ >= limit)
 }
 
-/// Filters the claims for a node that has no seat. A dead node may have lost its seat since it
-/// advertised it, so the claims of dead nodes that are no longer `members` are dropped. If more
-/// claims remain than the desired number of voters, those of the longest-dead nodes are dropped
-/// too. `members` is empty while the ledger is unknown.
+/// Filters the Raft seats that peers advertise, so that a node outside the Raft membership can
+/// estimate who the voters are. A dead node may have lost its seat since it advertised it, so the
+/// claims of dead nodes that are no longer `members` are dropped. If more claims remain than the
+/// desired number of voters, those of the longest-dead nodes are dropped too. `members` is empty
+/// while the ledger is unknown.
 pub(crate) fn plausible_claims(
     mut claims: Vec<SeatClaim>,
     members: &BTreeSet<NodeId>,
@@ -152,7 +153,7 @@ pub(crate) fn plausible_claims(
     claims
 }
 
-/// Returns the members that could get a seat, best first.
+/// Returns the members that could be added to the Raft membership, best first.
 pub(crate) fn candidates(s: &MembershipView, timeouts: LossTimeouts) -> Vec<NodeId> {
     // A live node that never took its bootstrap seat may get a seat of its own.
     let holders: BTreeSet<NodeId> =
@@ -227,7 +228,7 @@ impl VoterPool {
         all.filter(move |(at, _)| (set >> at) & 1 == 1).map(|(_, id)| *id)
     }
 
-    /// Returns the penalties of a voter set, the most severe first.
+    /// Returns the penalties by which possible voter sets are ranked, the most severe first.
     fn penalties(&self, set: SeatMask) -> [usize; 5] {
         [
             // The voters that respond and are not leaving are not a majority.

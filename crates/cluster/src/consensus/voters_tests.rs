@@ -54,7 +54,8 @@ fn voters(all: &[u8]) -> Option<MembershipChange> {
     Some(MembershipChange::SetVoters(all.iter().map(|n| seat_of_node(node(*n))).collect()))
 }
 
-/// Applies changes until none is needed. Calls `check` with each new voter set before applying it.
+/// Applies Raft membership changes until none is needed. Calls `check` with each new voter set
+/// before applying it.
 fn converge(s: &mut MembershipView, check: impl Fn(&MembershipView, &BTreeSet<RaftId>)) {
     for _ in 0..60 {
         match next_change(s, LOSS_TIMEOUTS) {
@@ -79,7 +80,7 @@ fn converge(s: &mut MembershipView, check: impl Fn(&MembershipView, &BTreeSet<Ra
     panic!("does not converge: {s:?}");
 }
 
-/// Returns the voters after convergence.
+/// Returns the voters once no further membership change is needed.
 fn final_voters(mut s: MembershipView) -> Vec<u8> {
     converge(&mut s, |_, _| {});
     s.seats.iter().filter(|(_, v)| v.voter).map(|(id, _)| id.0[0]).collect()
@@ -168,7 +169,7 @@ fn votes_move_away_from_leaving_nodes() {
     assert_eq!(final_voters(deleted(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3])), [1, 2, 3]);
 }
 
-/// The leader was evicted and cannot rejoin.
+/// A leader that was evicted and cannot rejoin gives up its vote if another member can replace it.
 #[test]
 fn an_evicted_leader_hands_its_vote_over() {
     assert_eq!(final_voters(membership(&[2], &[1])), [2]);
@@ -265,7 +266,8 @@ fn vacant_bootstrap_seats_are_soon_dropped_or_replaced() {
     assert_eq!(final_voters(s), [1, 2, 5, 6, 7]);
 }
 
-/// Returns whether the seat's holder is staying, or `None` if it is not a member.
+/// Returns whether the node in a Raft seat is staying in the cluster, or `None` if it is not a
+/// member.
 fn is_staying(s: &MembershipView, seat: &SeatView) -> Option<bool> {
     s.members.get(&seat.node?).map(|member| member.lifetime != NodeLifetime::Leaving)
 }

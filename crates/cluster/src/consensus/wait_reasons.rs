@@ -8,12 +8,14 @@ use weft_proto::id::{NodeId, RaftId};
 
 use super::bootstrap::{BootstrapPlan, PeerResponse, seat_of_address, truncate_members};
 
-/// Maximum number of entries listed in one message. The rest are only counted.
+/// Maximum number of nodes or peer list entries named in one message about a blocked bootstrap. The
+/// rest are only counted.
 const MAX_LISTED: usize = 5;
 /// Common ending of the hints that tell the operator to correct the member list.
 const RESTART_HINT: &str = "use the same list on every node, then restart the agents";
 
-/// The reason for a wait, and the remedy if waiting alone is not enough.
+/// Why this node is still waiting to bootstrap or join a cluster, and the remedy if waiting alone
+/// is not enough.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WaitReason {
     /// What the node is waiting for.
@@ -23,18 +25,18 @@ pub(crate) struct WaitReason {
 }
 
 impl WaitReason {
-    /// Creates a reason with a hint.
+    /// Creates a wait reason with a hint that tells the operator what to do.
     pub(crate) fn new(why: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { why: why.into(), hint: Some(hint.into()) }
     }
 
-    /// Creates a reason without a hint.
+    /// Creates a wait reason for which the operator has no specific remedy.
     pub(crate) fn without_hint(why: impl Into<String>) -> Self {
         Self { why: why.into(), hint: None }
     }
 }
 
-/// The results of one round of bootstrap queries.
+/// The results of querying the peers once for their bootstrap state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct QueryRound<'a> {
     /// ID of this node.
@@ -192,7 +194,7 @@ pub(super) fn explain_list_mismatch(plan: &BootstrapPlan, other: &PeerResponse) 
     )
 }
 
-/// Reports that two nodes claim the same seat.
+/// Reports that two nodes claim the same bootstrap seat (initial Raft voter slot).
 pub(super) fn explain_seat_conflict(
     plan: &BootstrapPlan,
     seat: RaftId,

@@ -4,23 +4,25 @@ use std::time::Duration;
 
 use weft_ipam::ledger::Ledger;
 
-/// After startup, a node with peers waits for a verdict from one of them before it allocates
-/// addresses, and from all voters before it votes. It waits at most this long, because all peers
-/// may be down.
+/// Timeout for the peers' verdicts on whether this node is a duplicate of another machine. After
+/// startup, a node with peers waits for a verdict from one of them before it allocates addresses,
+/// and from all voters before it votes. The wait is limited, because all peers may be down.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longer timeout for allocating addresses that may have been reassigned in the meantime. A
-/// switch port or a VPN may come up later than this node.
+/// Longer timeout for a peer's verdict on this node's identity, used if the node's blocks may have
+/// been reassigned while it was down. A switch port or a VPN may come up later than this node.
 pub(super) const EXTENDED_VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an admitted node waits for its ledger to catch up, which tells it what it still owns.
+/// How long a node that a peer has admitted waits for its ledger replica to catch up, which tells
+/// it which blocks it still owns.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between checks for a verdict from a peer.
+/// Interval between checks whether a peer has admitted this node or rejected it as a duplicate.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The poll interval once nothing is blocked on a verdict.
+/// Interval between checks whether a peer has admitted this node, once neither allocation nor
+/// voting waits for that.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns how long to wait for a peer's verdict before allocating addresses. For `was_down`, see
-/// [`IdentityGuard`](super::duplicate::IdentityGuard). If it is false, the machine's network is up
-/// and reachable peers respond quickly.
+/// Returns how long to wait for a peer to admit this node, or reject it as a duplicate, before
+/// allocating addresses. For `was_down`, see [`IdentityGuard`](super::duplicate::IdentityGuard). If
+/// it is false, the machine's network is up and reachable peers respond quickly.
 pub(super) fn verdict_timeout(was_down: bool, ledger: &Ledger, now_ms: u64) -> Duration {
     // If the node was evicted after its last known entry and that entry is recent, its blocks are
     // still quarantined. A clock that is far behind proves nothing. (A node that is a majority on
@@ -29,7 +31,8 @@ pub(super) fn verdict_timeout(was_down: bool, ledger: &Ledger, now_ms: u64) -> D
     if was_down && !still_quarantined { EXTENDED_VERDICT_TIMEOUT } else { VERDICT_TIMEOUT }
 }
 
-/// The inputs of the state machine at one moment.
+/// The current inputs of the state machine that decides whether this node may allocate addresses
+/// and vote.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AdmissionInputs {
     /// Time since startup.
@@ -46,7 +49,8 @@ pub(super) struct AdmissionInputs {
     pub(super) caught_up: bool,
 }
 
-/// The admission stage, which determines whether addresses may be allocated.
+/// How far this node is in being admitted by its peers, which determines whether it may allocate
+/// addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Not yet: no peer has given a verdict on this node since startup.
@@ -62,7 +66,8 @@ pub(super) enum Stage {
     Duplicate,
 }
 
-/// The admission progress of this node.
+/// This node's progress in being admitted by its peers, which it needs to allocate addresses and to
+/// vote.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AdmissionState {
     pub(super) stage: Stage,
@@ -86,7 +91,7 @@ impl AdmissionState {
         }
     }
 
-    /// Returns the next state.
+    /// Returns the admission state that follows from this one and `inputs`.
     pub(super) fn advance(self, inputs: &AdmissionInputs) -> Self {
         let readmitted = self.stage == Stage::Duplicate && !inputs.duplicate;
         // The node may have lost its blocks in the meantime.
@@ -120,7 +125,8 @@ impl AdmissionState {
         self.awaits_voters || matches!(self.stage, Stage::Verifying | Stage::Duplicate)
     }
 
-    /// Returns the delay until the next poll, if polling is needed in addition to notifications.
+    /// Returns the delay until the admission inputs are checked again, if polling is needed in
+    /// addition to notifications.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let waits = matches!(self.stage, Stage::Verifying | Stage::Waiting | Stage::CatchingUp);
         if waits || self.awaits_voters {

@@ -27,11 +27,12 @@ use weft_host::rate_limit::LogDedup;
 use weft_host::{files, machine};
 use weft_mesh::{DuplicateIdentity, MeshHandle};
 
-/// Name of the marker file in `STATE_DIR`.
+/// Name of the marker file in `STATE_DIR` that records that another machine runs as this node.
 const FILE: &str = "copied.json";
-/// Delay between attempts to write the marker file.
+/// Delay between attempts to write the file that marks this node as a duplicate.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The remedy for the operator, whichever of the two machines is the right one.
+/// The remedy that the operator is shown when two machines run as the same node. It applies
+/// whichever of them is the right one.
 pub const DUPLICATE_HINT: &str = "decide which machine should be this node, and either stop the other or give it its own \
      NODE_NAME and an empty STATE_DIR. This machine resumes automatically once its peers admit \
      it, which they do when the other has been unreachable for QUARANTINE";
@@ -53,7 +54,8 @@ fn save_marker(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::
     }
 }
 
-/// Tracks the contents of the marker file and failed attempts to write it.
+/// Tracks the contents of the file that marks this node as a duplicate, and failed attempts to
+/// write it.
 #[derive(Debug, Default)]
 struct MarkerState {
     /// The peer whose verdict the file records. `Some(None)` if the file was removed, and `None`
@@ -65,13 +67,15 @@ struct MarkerState {
 }
 
 impl MarkerState {
-    /// Returns when to write the verdict of peer `by`, or `None` if the file is up to date.
+    /// Returns when to update the marker file so that it names `by` as the peer that rejected this
+    /// node as a duplicate, or `None` if the file is up to date.
     fn next_write(&self, by: Option<NodeId>, now: Instant) -> Option<Instant> {
         let at = self.failed.map_or(now, |failed| now.max(failed + WRITE_RETRY_DELAY));
         (self.by != Some(by)).then_some(at)
     }
 
-    /// Records the result of a write. Returns the error if it should be logged.
+    /// Records the result of writing the duplicate-identity marker file. Returns the error if it
+    /// should be logged.
     fn record_write(
         &mut self,
         by: Option<NodeId>,
@@ -155,7 +159,7 @@ impl IdentityGuard {
         }
     }
 
-    /// Returns true once every other voter has given its verdict on this node.
+    /// Returns true once every other voter has admitted this node or rejected it as a duplicate.
     fn all_voters_responded(&self) -> bool {
         let responded = self.mesh.peers_with_verdict();
         let others = self.consensus.other_voters();
@@ -173,7 +177,8 @@ impl IdentityGuard {
         }
     }
 
-    /// Runs for the lifetime of the agent, and calls `report` on every change of the verdict.
+    /// Blocks and unblocks voting and address allocation for the lifetime of the agent, and calls
+    /// `report` whenever the verdict on whether this node is a duplicate changes.
     pub async fn run(self, report: impl Fn(Option<&DuplicateIdentity>)) {
         let start = Instant::now();
         let mut duplicate = self.mesh.duplicate_identity();

@@ -70,7 +70,7 @@ pub struct JournalError {
     source: io::Error,
 }
 
-/// The contents of the journal at startup.
+/// The contents of the lease journal at startup.
 #[derive(Debug, Default)]
 pub struct JournalContents {
     /// Live leases.
@@ -86,7 +86,7 @@ pub struct JournalContents {
     pub freed: Vec<(IpAddr, u64)>,
 }
 
-/// The open journal.
+/// The open lease journal, a file with one line for each created or released lease.
 #[derive(Debug)]
 pub struct Journal {
     path: PathBuf,
@@ -101,8 +101,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Reads the journal, compacts it and opens it for writing. Unless it was intact, it counts as
-    /// incomplete until [`Self::finish_rebuild`].
+    /// Reads the lease journal, compacts it and opens it for writing. Unless it was intact, it
+    /// counts as incomplete until [`Self::finish_rebuild`].
     pub fn open(path: &Path) -> Result<(Self, JournalContents), JournalError> {
         let contents = read(path)?;
         let rebuilding = !contents.intact;
@@ -281,8 +281,8 @@ struct Freed {
 }
 
 impl Freed {
-    /// Adds an address. Its release time is never earlier than the previous one, even if the clock
-    /// was set back.
+    /// Adds a released address. Its release time is never earlier than the previous one, even if
+    /// the clock was set back.
     fn add(&mut self, address: IpAddr, at_ms: u64) {
         self.latest_ms = self.latest_ms.max(at_ms);
         self.order += 1;

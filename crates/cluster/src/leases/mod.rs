@@ -41,8 +41,8 @@ pub use requests::ClaimFailed;
 pub use supplier::Supplier;
 pub use weft_host::machine::now_ms;
 
-/// How long an exhaustion result stays valid for future requests. The free addresses of other nodes
-/// change without this node being notified.
+/// How long the finding that the cluster has no free address stays valid for future requests. The
+/// free addresses of other nodes change without this node being notified.
 const EXHAUSTION_TTL: Duration = Duration::from_secs(30);
 
 /// Delay before observers react to a lease change. It is longer than an ADD normally takes in the
@@ -76,7 +76,7 @@ pub async fn catch_up(client: &dyn LedgerClient, index: u64) -> Result<(), Strin
     Err(format!("the ledger of this node has not reached position {index} within 3 s"))
 }
 
-/// Metadata about the holder of a lease.
+/// Metadata about the pod and the interface that a lease belongs to.
 #[derive(Debug, Clone, Default)]
 pub struct LeaseMetadata {
     /// The pod, as `namespace/name`.
@@ -96,7 +96,8 @@ pub fn http_key(id: &str) -> AttachmentKey {
     AttachmentKey { container_id: id.to_owned(), ifname: String::new() }
 }
 
-/// The result of a failed refill: why requests for an address family cannot be served right now.
+/// The result of a failed refill of this node's address pool: why requests for an address family
+/// cannot be served right now.
 #[derive(Debug, Clone)]
 struct RefillFailure {
     /// Number of the refill round that failed.
@@ -133,7 +134,8 @@ impl FamilyState {
     }
 }
 
-/// Explains why requests wait at [`AllocationGate::Verifying`].
+/// The message that explains why address requests wait while this node verifies its identity and
+/// its blocks with its peers ([`AllocationGate::Verifying`]).
 pub const VERIFYING_MESSAGE: &str = "checking with the other nodes whether this node still owns its addresses, and whether \
      another machine runs as this node; if none responds, pods wait for at most one minute";
 
@@ -226,7 +228,8 @@ impl State {
         written.map_err(BackendError::Internal)
     }
 
-    /// Clears the failure and the wait reason of each family that has free addresses.
+    /// Clears the last refill failure and the wait reason of each address family that has free
+    /// addresses.
     fn clear_failures(&mut self) {
         for (family, queue) in Family::ALL.into_iter().zip(&mut self.families) {
             if self.table.free_count(family) > 0 {
@@ -393,13 +396,15 @@ impl IpamService {
         self.lock().synced_position
     }
 
-    /// Wakes the waiting requests and the supplier, which may now be able to proceed.
+    /// Wakes the waiting address requests and the task that refills the pool, which may now be able
+    /// to proceed.
     fn wake_all(&self) {
         self.changed.notify_waiters();
         self.refill_needed.iter().for_each(Notify::notify_one);
     }
 
-    /// Stops withholding a prefix. The part that this node still owns becomes free.
+    /// Stops withholding a prefix from allocation after an attempt to transfer it. The part that
+    /// this node still owns becomes free.
     fn unwithhold(&self, prefix: IpNet) {
         {
             let mut state = self.lock();

@@ -15,7 +15,7 @@ use weft_proto::id::NodeId;
 
 use weft_host::{files, lock};
 
-/// A transfer whose outcome is not known yet.
+/// A transfer of a prefix to another node or back to the ledger, whose outcome is not known yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingTransfer {
     /// The prefix being transferred.
@@ -26,7 +26,7 @@ pub struct PendingTransfer {
     pub to: NodeId,
 }
 
-/// The pending transfers and the file that stores them.
+/// The prefix transfers whose outcome is not known yet, and the file that stores them.
 #[derive(Debug)]
 pub struct PendingTransfers {
     path: PathBuf,
@@ -35,7 +35,7 @@ pub struct PendingTransfers {
     write_lock: Mutex<()>,
 }
 
-/// The file of pending transfers cannot be read or written.
+/// The file of pending prefix transfers cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}; this file records pending address transfers to other nodes: {}", .path.display(), self.hint())]
 pub struct TransferFileError {
@@ -55,7 +55,7 @@ impl TransferFileError {
 }
 
 impl PendingTransfers {
-    /// Loads the pending transfers of an earlier run.
+    /// Loads the prefix transfers that an earlier agent run left pending.
     pub fn open(path: &Path) -> Result<Self, TransferFileError> {
         let fail = |source| TransferFileError { path: path.to_owned(), source };
         let pending: Option<_> = files::read_json(path).map_err(fail)?;
@@ -63,17 +63,17 @@ impl PendingTransfers {
         Ok(Self { path: path.to_owned(), pending, write_lock: Mutex::default() })
     }
 
-    /// Returns the transfers that are still pending.
+    /// Returns the prefix transfers that are still pending.
     pub(crate) fn list(&self) -> Vec<PendingTransfer> {
         lock(&self.pending).clone()
     }
 
-    /// Persists a transfer. Blocks until it is on disk.
+    /// Persists a pending prefix transfer. Blocks until it is on disk.
     pub fn add(&self, transfer: PendingTransfer) -> Result<(), TransferFileError> {
         self.change(|pending| pending.push(transfer))
     }
 
-    /// Removes a transfer whose outcome is known. Blocks until the change is on disk.
+    /// Removes a prefix transfer whose outcome is known. Blocks until the change is on disk.
     pub fn remove(&self, transfer: PendingTransfer) -> Result<(), TransferFileError> {
         self.change(|pending| pending.retain(|p| *p != transfer))
     }

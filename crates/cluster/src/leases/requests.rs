@@ -18,9 +18,9 @@ use super::{
 };
 use crate::leases::BackendError;
 
-/// For this long after startup, no sandbox is treated as superseded by another. Plugins that waited
-/// for the agent to start send their requests in any order, and the last may belong to a sandbox
-/// that the runtime has abandoned.
+/// Time after startup in which no pod sandbox is treated as superseded by another sandbox of the
+/// same pod. CNI plugins that waited for the agent to start send their requests in any order, and
+/// the last may belong to a sandbox that the runtime has abandoned.
 const STARTUP_REORDER_WINDOW: Duration = Duration::from_secs(5);
 
 /// Why a specific address could not be leased.
@@ -55,7 +55,8 @@ fn verifying_error() -> BackendError {
     BackendError::NotReady(VERIFYING_MESSAGE.to_owned())
 }
 
-/// Guard for an entry in the wait queue. It removes the entry however the request ends.
+/// Guard for an entry in the queue of requests that wait for a free address. It removes the entry
+/// however the request ends.
 struct Waiter<'a> {
     service: &'a IpamService,
     family: Family,
@@ -182,7 +183,8 @@ impl IpamService {
         (Waiter { service: self, family, number }, since)
     }
 
-    /// Returns the error of a refill round that started after the request did.
+    /// Returns the error of a failed refill of the address pool, if that refill started after the
+    /// request did.
     fn failure_since(&self, family: Family, start: u64) -> Option<BackendError> {
         let state = self.lock();
         let failure = state.families[family as usize].failure.as_ref()?;

@@ -28,22 +28,25 @@ const MAX_DONORS: usize = 32;
 /// Timeout for a proposal. It is longer than it takes to replace an unresponsive leader.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const DONATE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Timeout for all donation requests of one refill round, so that a waiting request gets the result
-/// in time.
+/// Total timeout for asking other nodes to donate addresses during one refill of the pool, so that
+/// a waiting request gets the result in time.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(12);
-/// Initial backoff after a failed prefetch. It doubles with each attempt.
+/// Initial backoff after a failure to acquire a spare block before the address pool runs out. It
+/// doubles with each attempt.
 const MIN_PREFETCH_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_PREFETCH_BACKOFF: Duration = Duration::from_secs(60);
 /// Delay after a proposal that could not be committed, while requests are waiting.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Maximum number of passes over the donors while addresses are moving between nodes.
+/// Maximum number of passes over the donors (nodes that are asked for spare addresses) while
+/// addresses are moving between nodes.
 const MAX_DONOR_PASSES: u32 = 4;
-/// Initial backoff between those passes. It doubles with each pass.
+/// Initial backoff between passes over the nodes that are asked for spare addresses. It doubles
+/// with each pass.
 const DONOR_PASS_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum number of nodes listed in an error. The rest are only counted, because the remedy comes
 /// last and Events are truncated.
 const MAX_LISTED_NODES: usize = 5;
-/// Interval between checks of the pool when there is no notification.
+/// Interval between checks whether the address pool needs a refill, if nothing triggers one sooner.
 const POOL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task that refills the address pool of an [`IpamService`].
@@ -62,7 +65,7 @@ impl std::fmt::Debug for Supplier {
 }
 
 impl Supplier {
-    /// Creates a supplier for `service`.
+    /// Creates the task that refills the address pool of `service`.
     pub fn new(
         service: Arc<IpamService>,
         client: Arc<dyn LedgerClient>,
@@ -71,7 +74,8 @@ impl Supplier {
         Self { service, client, net, unresponsive: Mutex::default() }
     }
 
-    /// Runs for the lifetime of the agent. The address families are refilled independently.
+    /// Keeps the address pool filled for the lifetime of the agent. The address families are
+    /// refilled independently.
     pub async fn run(self) {
         tokio::join!(self.supply(Family::V4), self.supply(Family::V6));
     }
@@ -251,8 +255,8 @@ impl Supplier {
         self.request_from_donors(family, deadline).await.map_err(|(why, _)| why)
     }
 
-    /// Makes one pass over the donors. On failure, returns the reason and whether pods are waiting
-    /// on any donor.
+    /// Asks the donors (nodes that may have spare addresses) for addresses, in a single pass. On
+    /// failure, returns the reason and whether pods are waiting on any donor.
     async fn request_from_donors(
         &self,
         family: Family,

@@ -19,17 +19,18 @@ use weft_host::lock;
 use weft_mesh::net::Service;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Interval between attempts to complete the pending transfers.
+/// Interval between attempts to complete pending transfers of prefixes to other nodes or to the
+/// ledger.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between returns of idle fragments. Each return is replicated to every node, and none is
-/// urgent.
+/// Interval at which idle fragments (unused prefixes smaller than a standard block) are returned to
+/// the ledger. Each return is replicated to every node, and none is urgent.
 const FRAGMENT_RETURN_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The reason that a donor gives if it has nothing to spare now but may have soon. Requesters match
 /// this text.
 pub(super) const PODS_WAITING_REASON: &str = "pods wait for addresses here";
 
-/// In-memory state of the pending transfers, in addition to the file.
+/// In-memory state of the pending prefix transfers, in addition to what is persisted on disk.
 #[derive(Debug, Default)]
 struct TransferState {
     /// Request IDs of the pending transfers. A retry must reuse the ID, so that a late commit of
@@ -49,7 +50,8 @@ struct TransferState {
     timed_out: BTreeSet<IpNet>,
 }
 
-/// Serves [`Donate`] requests and drives every pending transfer to completion.
+/// Serves other nodes' requests for addresses ([`Donate`]) and drives every pending prefix transfer
+/// to completion.
 pub struct Donations {
     service: Arc<IpamService>,
     client: Arc<dyn LedgerClient>,
@@ -63,7 +65,7 @@ impl std::fmt::Debug for Donations {
     }
 }
 
-/// Gives a task exclusive access to one transfer while it is held.
+/// Gives a task exclusive access to one prefix transfer while it is held.
 struct TransferGuard {
     transfers: Arc<Mutex<TransferState>>,
     prefix: IpNet,
@@ -101,8 +103,9 @@ impl Donations {
         Arc::new(Self { service, client, pending, transfers: Arc::new(Mutex::new(transfers)) })
     }
 
-    /// Completes the transfers that an earlier run or a lost quorum left pending. Also returns idle
-    /// fragments, at a per-node offset so that not all nodes do it at once.
+    /// Completes the prefix transfers that an earlier run or a lost quorum left pending. Also
+    /// returns idle block fragments to the ledger, at a per-node offset so that not all nodes do it
+    /// at once.
     pub async fn run(self: Arc<Self>) {
         let [jitter, ..] = self.service.me.0;
         let mut next = Instant::now()
@@ -118,7 +121,8 @@ impl Donations {
         }
     }
 
-    /// Returns one idle fragment of each family to the ledger, if there is one to spare.
+    /// Returns one idle fragment (an unused prefix smaller than a standard block) of each address
+    /// family to the ledger, if there is one to spare.
     pub async fn return_idle_fragments(&self) {
         for family in Family::ALL {
             let Some((transfer, guard)) = self.withhold_surplus(family) else { continue };
@@ -130,7 +134,8 @@ impl Donations {
         }
     }
 
-    /// Withholds a fragment that can be returned to the ledger.
+    /// Selects an unused fragment of a block that can be returned to the ledger, and withholds it
+    /// from allocation.
     fn withhold_surplus(&self, family: Family) -> Option<(PendingTransfer, TransferGuard)> {
         // Return one at a time. Without a quorum or disk space, more and more fragments would be
         // withheld.
@@ -147,7 +152,7 @@ impl Donations {
         Some((PendingTransfer { prefix, to: self.service.me }, guard))
     }
 
-    /// Makes one attempt to complete each pending transfer.
+    /// Makes one attempt to complete each pending prefix transfer.
     pub(crate) async fn retry_pending(&self) {
         self.roll_back_aborted().await;
         for transfer in self.pending.list() {
@@ -196,8 +201,9 @@ impl Donations {
         self.persist_and_commit(transfer, guard).await
     }
 
-    /// Returns true if an earlier transfer can be neither completed nor rolled back. The same would
-    /// happen to new ones, and each would withhold half of the addresses left for local pods.
+    /// Returns true if an earlier prefix transfer can be neither completed nor rolled back. The
+    /// same would happen to new ones, and each would withhold half of the addresses left for local
+    /// pods.
     fn has_stalled_transfer(&self) -> bool {
         let transfers = lock(&self.transfers);
         !transfers.aborted.is_empty() || !transfers.timed_out.is_empty()
@@ -228,7 +234,7 @@ impl Donations {
         self.commit_transfer(transfer, guard).await
     }
 
-    /// Rolls back the transfers that were never proposed.
+    /// Rolls back the prefix transfers that were never proposed to the ledger.
     async fn roll_back_aborted(&self) {
         // They stay listed until they are removed from disk, because another task may hold the
         // guard of one, and this task may be canceled.
@@ -313,7 +319,7 @@ impl Donations {
         }
     }
 
-    /// Returns true if no task is persisting, committing or removing a transfer.
+    /// Returns true if no task is persisting, committing or removing a prefix transfer.
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
         lock(&self.transfers).active.is_empty()

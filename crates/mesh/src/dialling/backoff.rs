@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use super::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 
-/// Backoff after the first failure.
+/// Backoff after the first failed attempt to dial a peer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Maximum backoff, before jitter.
+/// Maximum backoff between attempts to dial a peer, before jitter.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(15);
-/// Multiplier per failure.
+/// Factor by which the dial backoff grows with each consecutive failure.
 const BACKOFF_FACTOR: f64 = 1.6;
-/// Mean interval between dials of the first targets in a list.
+/// Mean interval between dials of the first targets (configured peer addresses) in a list.
 const FAST_DIAL_INTERVAL: Duration = Duration::from_millis(5);
-/// Mean interval between dials of the remaining targets in a long list.
+/// Mean interval between dials of the targets (configured peer addresses) that follow the first few
+/// in a long list.
 const SLOW_DIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// All targets are first dialed within this time.
+/// Maximum delay before the first attempt to dial a target (a configured peer address).
 const MAX_INITIAL_DELAY: Duration = Duration::from_secs(60);
 
-/// Returns the delay before the first attempt to dial one of `targets` targets. `random`, in 0..1,
-/// selects its position in the sequence.
+/// Returns the delay before the first attempt to dial one of `targets` configured peer addresses.
+/// `random`, in 0..1, selects its position in the sequence.
 ///
 /// A few targets of a long list are enough to learn about all other nodes, which then need no
 /// connection. If 100 nodes started together and dialed all targets at once, slow machines would be

@@ -6,18 +6,18 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
-/// Up to this many members, every node connects to every other node.
+/// Largest number of members for which every node connects to every other node.
 pub const MAX_FULL_MESH_SIZE: usize = 16;
 /// Number of connections to random members that a node maintains in a larger cluster.
 pub const MIN_NEIGHBORS: usize = 8;
-/// Idle connections are closed only above this number. If it were equal to [`MIN_NEIGHBORS`], one
-/// end could close its ninth connection, which the other end needs as its eighth and would keep
-/// reopening.
+/// Number of connections above which a node closes idle ones. If it were equal to
+/// [`MIN_NEIGHBORS`], one end could close its ninth connection, which the other end needs as its
+/// eighth and would keep reopening.
 pub(crate) const MAX_NEIGHBORS: usize = 2 * MIN_NEIGHBORS;
 /// Connections that have been idle for this long may be closed.
 const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of dials per maintenance round, so that a restart does not cause a connection
-/// storm.
+/// Maximum number of dials per periodic check of the mesh connections, so that a restart does not
+/// cause a connection storm.
 pub const MAX_DIALS_PER_ROUND: usize = 4;
 
 /// Selects the nodes to dial now from `missing`, the live members that are not connected.

@@ -31,7 +31,7 @@ const NO_ADDRESS: &str = "no address is known";
 /// Interval for retrying a host name that resolves to this node itself. It may resolve to another
 /// node later.
 const SELF_TARGET_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between connection maintenance rounds.
+/// Interval between the periodic checks that open and close mesh connections.
 pub const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 fn has_capacity(state: &State) -> bool {
@@ -120,7 +120,7 @@ async fn dial_node(state: &Arc<State>, node: NodeId) -> Result<(), String> {
     Err(last_error)
 }
 
-/// Runs one dial task per target.
+/// Runs one dial task per target (configured peer address).
 pub(crate) async fn targets_loop(state: Arc<State>) {
     struct Tasks(BTreeMap<u64, AbortHandle>);
     impl Drop for Tasks {
@@ -152,7 +152,8 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
     }
 }
 
-/// Dials one target until it is connected, and again whenever the connection is lost.
+/// Dials one target (a configured peer address) until it is connected, and again whenever the
+/// connection is lost.
 async fn maintain_target(state: Arc<State>, target: String, epoch: u64) {
     let mut changes = state.transport.pool_changed.subscribe();
     let (mut failures, mut was_self) = (0, false);
@@ -210,9 +211,9 @@ async fn maintain_target(state: Arc<State>, target: String, epoch: u64) {
     }
 }
 
-/// Returns true if a target that led to `node` need not be dialed. In a large mesh it is enough to
-/// know that the node is alive: a target list of all nodes must not create a full mesh of
-/// thousands.
+/// Returns true if a target (a configured peer address) that led to `node` need not be dialed. In a
+/// large mesh it is enough to know that the node is alive: a target list of all nodes must not
+/// create a full mesh of thousands.
 fn is_satisfied(state: &State, node: NodeId) -> bool {
     let conns = {
         let pool = lock(&state.transport.pool);

@@ -34,8 +34,8 @@ pub(super) async fn dial_node(state: &Arc<State>, node: NodeId) -> Result<(), St
     }
 }
 
-/// Returns the address at which a target reached `node`. A router may be forwarding that address to
-/// it.
+/// Returns the configured peer address at which this node reached `node`, if any. A router may be
+/// forwarding that address to it.
 fn forwarded_address(state: &State, node: NodeId) -> Option<SocketAddr> {
     let targets = lock(&state.dialer.targets);
     targets.iter().find(|(_, target)| target.phase == Phase::Connected(node))?.1.address

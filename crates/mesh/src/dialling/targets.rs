@@ -8,7 +8,7 @@ use weft_proto::id::NodeId;
 
 use weft_host::lookup::Resolver;
 
-/// Dial state of a target.
+/// Dial state of a target (a configured peer address).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) enum Phase {
     /// Not dialed yet, or being dialed.
@@ -23,7 +23,7 @@ pub(crate) enum Phase {
     LocalNode,
 }
 
-/// The state of one target.
+/// The dial state and the address of one target (a configured peer address).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Target {
     /// Distinguishes this entry from an earlier one with the same name.
@@ -32,7 +32,7 @@ pub(crate) struct Target {
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// All targets, keyed by their configured text.
+/// All targets (configured peer addresses), keyed by the text with which they were configured.
 #[derive(Debug, Default)]
 pub(crate) struct Targets {
     list: BTreeMap<String, Target>,
@@ -52,9 +52,9 @@ impl Targets {
         self.list.remove(target);
     }
 
-    /// Removes the exact target or, if it is not listed, its equivalents: `h` is equivalent to
-    /// `h:6783`. If both forms are listed, one may come from an operator and one from Kubernetes,
-    /// and each removes only its own.
+    /// Removes the exact target (a configured peer address) or, if it is not listed, its
+    /// equivalents: `h` is equivalent to `h:6783`. If both forms are listed, one may come from an
+    /// operator and one from Kubernetes, and each removes only its own.
     pub(crate) fn remove_matching(&mut self, target: &str, default_port: u16) {
         if self.list.remove(target).is_none() {
             let parsed = parse(target, default_port);
@@ -74,7 +74,8 @@ impl Targets {
         self.list.iter()
     }
 
-    /// Modifies the entry if it still has the given `epoch`. Returns false otherwise.
+    /// Applies `change` to the state of a configured peer address, if its entry still has the given
+    /// `epoch`, that is, was not removed and added again. Returns false otherwise.
     pub(crate) fn set(
         &mut self,
         target: &str,

@@ -14,15 +14,16 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use weft_proto::id::NodeId;
 
-/// Maximum number of nodes tracked in each table.
+/// Maximum number of nodes in each of the tables that track duplicate identities.
 const MAX_NODES: usize = 1000;
-/// A rejected machine retries within half of this time (see [`crate::dialling::backoff`]). A
-/// rejection that was not repeated for this long has therefore expired, even if `QUARANTINE` is
-/// shorter.
+/// Time after which the rejection of a machine as a duplicate expires unless it is repeated, even
+/// if `QUARANTINE` is shorter. A rejected machine retries within half of this time (see
+/// [`crate::dialling::backoff`]).
 const REJECTION_TTL: Duration = Duration::from_secs(45);
 /// Maximum number of rejected addresses tracked per identity.
 const MAX_MACHINES: usize = 16;
-/// A peer that dialed this node and then rejects it does so within this time.
+/// Time after connecting within which a peer that dialed this node may still reject it as a
+/// duplicate.
 const LATE_REJECTION_WINDOW: Duration = Duration::from_secs(1);
 /// How long a restarted node waits to be admitted by a peer from its previous run.
 const KNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,7 +83,7 @@ impl IdentityHolders {
         }
     }
 
-    /// Records that the connection to the admitted machine closed at `now`.
+    /// Records that the connection to the machine that was admitted as `node` closed at `now`.
     pub fn record_disconnect(&mut self, node: NodeId, now: Instant) {
         if let Some(entry) = self.0.get_mut(&node) {
             entry.last_seen = entry.last_seen.max(now);
@@ -101,7 +102,7 @@ impl IdentityHolders {
 
     /// Returns the wait that applies before `from` is admitted as `node`, given that no other
     /// machine responds under that identity. Only previously rejected machines must wait, until the
-    /// holder has been unresponsive for `quarantine`.
+    /// machine admitted earlier has been unresponsive for `quarantine`.
     pub fn quarantine_wait(
         &self,
         node: NodeId,

@@ -23,19 +23,20 @@ use crate::membership::codec::{SwimCodec, SwimId};
 use crate::membership::member_index::MemberIndex;
 use crate::membership::member_table::MemberTable;
 
-/// Interval between probes of a random member. Neighbors detect failures sooner, so these probes
-/// are for members without neighbors. Each one costs a connection.
+/// Interval between SWIM probes of a random member in a cluster that is too large for a full mesh.
+/// Neighbors detect failures sooner, so these probes are for members without neighbors. Each one
+/// costs a connection.
 const SPARSE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// Time that such a probe, which must connect first, may take before other members are asked to
-/// probe indirectly.
+/// Time that a SWIM probe in a sparse mesh, which must connect first, may take before other members
+/// are asked to probe indirectly.
 const SPARSE_INDIRECT_PROBE_DELAY: Duration = Duration::from_secs(2);
-/// Time that such a probe may take before the member becomes a suspect.
+/// Time that a SWIM probe in a sparse mesh may take before the member becomes a suspect.
 const SPARSE_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Two views that differ in at least one out of this many members indicate a partition. Smaller
-/// differences are delayed updates.
+/// Threshold for detecting a network partition: two nodes' membership views differ in at least one
+/// out of this many members. Smaller differences are delayed updates.
 const PARTITION_DIVISOR: usize = 8;
-/// Number of members that are contacted to check whether they are alive, out of those that only
-/// this node considers dead.
+/// Number of members that are contacted to check whether they are alive, out of those that this
+/// node considers dead but a peer does not.
 const MAX_DEAD_RECHECKS: usize = 2;
 
 /// The next probe of a random member in a sparse mesh.
@@ -175,7 +176,7 @@ impl Swim {
         self.apply_updates(&[Member::new(*m.id(), m.incarnation(), State::Suspect)], true)
     }
 
-    /// Declares dead the suspects that have not refuted in time.
+    /// Declares dead the suspected members that have not refuted the suspicion in time.
     pub(crate) fn expire_suspects(&mut self, now: Instant) {
         let due: Vec<_> = self
             .peers

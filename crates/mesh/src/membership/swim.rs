@@ -23,24 +23,27 @@ use crate::membership::timer::TimerEntry;
 use crate::net::Liveness;
 use crate::records::table::MAX_RECORDS;
 
-/// Maximum packet size. With the frame header, it fits in a QUIC datagram at QUIC's minimum MTU. It
-/// holds an exact number of members, because even one spare byte makes foca scan all pending
-/// updates.
+/// Maximum size of a SWIM packet. With the frame header, it fits in a QUIC datagram at QUIC's
+/// minimum MTU. It holds an exact number of members, because even one spare byte makes foca scan
+/// all pending updates.
 const MAX_PACKET_LEN: usize = HEADER_LEN + COUNT_LEN + 33 * MEMBER_LEN;
-/// Minimum number of times that an update is gossiped.
+/// Minimum number of times that a membership update is gossiped.
 const MIN_TRANSMISSIONS: u8 = 12;
-/// Above this many members, an update is gossiped [`LARGE_CLUSTER_TRANSMISSIONS`] times.
+/// Number of members above which a membership update is gossiped [`LARGE_CLUSTER_TRANSMISSIONS`]
+/// times.
 const LARGE_CLUSTER_SIZE: u32 = 128;
 const LARGE_CLUSTER_TRANSMISSIONS: u8 = 8;
 /// Maximum number of members, including those that died within the last day. Further members are
 /// ignored, because foca scans the whole list for each update.
 pub(crate) const MAX_MEMBERS: usize = 2 * MAX_RECORDS;
-/// Maximum number of announcements per round to nodes that are known only from their records.
+/// Maximum number of SWIM announcements per [`ANNOUNCE_INTERVAL`] to nodes that are known only from
+/// their gossiped node records.
 const MAX_UNKNOWN_ANNOUNCES: usize = 4;
-/// The index is rebuilt if a batch updates more than one out of this many members.
+/// Threshold for rebuilding the member index instead of updating it: a batch of updates covers more
+/// than one out of this many members.
 const REBUILD_DIVISOR: usize = 8;
 
-/// An input event of the state machine.
+/// An input event of the SWIM state machine.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// A packet from an authenticated peer.

@@ -8,7 +8,8 @@
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
-/// Number of leaves for which checksums are maintained. [`fold`] merges them into fewer.
+/// Number of leaves (buckets of node records, by node id) for which anti-entropy checksums are
+/// maintained. [`fold`] merges them into fewer.
 pub(crate) const MAX_LEAVES: usize = 256;
 
 /// The output function of SplitMix64 (Steele, Lea, Flood 2014).
@@ -37,30 +38,33 @@ pub(crate) fn hash_member_state(member_state: &MemberState) -> u64 {
     hash_fields(member_state.node, [2, member_state.session, rest])
 }
 
-/// Returns the leaf of `node` if there are `leaf_count` leaves.
+/// Returns the leaf (checksum bucket) that `node` falls into if there are `leaf_count` leaves.
 pub(crate) fn leaf(node: NodeId, leaf_count: usize) -> usize {
     usize::from(node.0[0]) * leaf_count / MAX_LEAVES
 }
 
-/// Returns true if [`fold`] can produce this number of leaves. Peers may send any number.
+/// Returns true if [`fold`] can produce this number of leaves (checksum buckets). Peers may send
+/// any number.
 pub(crate) fn is_valid_leaf_count(leaf_count: usize) -> bool {
     leaf_count.is_power_of_two() && leaf_count <= MAX_LEAVES
 }
 
-/// Returns the best number of leaves for this many records. It is of the same order as the number
-/// of records per leaf, so that both the checksum list and a differing leaf are short.
+/// Returns the best number of leaves (checksum buckets) for this many node records. It is of the
+/// same order as the number of records per leaf, so that both the checksum list and a differing
+/// leaf are short.
 pub(crate) fn leaf_count_for(records: usize) -> usize {
     (records.isqrt() * 2).next_power_of_two().clamp(1, MAX_LEAVES)
 }
 
-/// Merges the checksums into `leaf_count` leaves.
+/// Merges the checksums of all [`MAX_LEAVES`] leaves (buckets of node records) into `leaf_count`
+/// checksums by XOR.
 pub(crate) fn fold(sums: &[u64; MAX_LEAVES], leaf_count: usize) -> Vec<u64> {
     sums.chunks(MAX_LEAVES / leaf_count.max(1))
         .map(|chunk| chunk.iter().fold(0, |all, s| all ^ s))
         .collect()
 }
 
-/// Returns the XOR of all leaves.
+/// Returns the root checksum over all node records, which is the XOR of the leaf checksums.
 pub(crate) fn root(sums: &[u64; MAX_LEAVES]) -> u64 {
     sums.iter().fold(0, |all, s| all ^ s)
 }

@@ -11,9 +11,9 @@ use weft_host::lock;
 /// Callback for the ledger positions that peers report.
 pub type HeadCallback = dyn Fn(NodeId, LedgerHead) + Send + Sync;
 
-/// Buffers reported positions until a listener is set. Peers report as soon as they connect,
-/// possibly while this node is still loading its ledger from disk. They may not repeat the report
-/// for a second, and no pod gets an address until it is delivered.
+/// Buffers the ledger positions that peers report until a listener is set. Peers report as soon as
+/// they connect, possibly while this node is still loading its ledger from disk. They may not
+/// repeat the report for a second, and no pod gets an address until it is delivered.
 #[derive(Default)]
 pub struct LedgerHeadListener(Mutex<State>);
 
@@ -24,7 +24,8 @@ struct State {
 }
 
 impl LedgerHeadListener {
-    /// Delivers or buffers a position that a peer has reported.
+    /// Delivers a ledger position that a peer has reported to the listener, or buffers it if none
+    /// is set yet.
     pub fn notify(&self, from: NodeId, head: LedgerHead) {
         let listener = {
             let mut state = lock(&self.0);
@@ -38,7 +39,8 @@ impl LedgerHeadListener {
         }
     }
 
-    /// Sets the listener, and immediately delivers the buffered positions to it.
+    /// Sets the listener for the ledger positions that peers report, and immediately delivers the
+    /// buffered ones to it.
     pub fn listen(&self, listener: Box<HeadCallback>) {
         let listener: Arc<HeadCallback> = Arc::from(listener);
         let pending = {

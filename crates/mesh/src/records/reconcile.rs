@@ -39,7 +39,8 @@ pub struct MergeResult {
     pub(crate) rejected: usize,
 }
 
-/// The differences found for a [`SyncPart`].
+/// The differences between this node's records and those that a peer listed during anti-entropy
+/// ([`SyncPart`]).
 pub struct PartDiff {
     /// Records that are newer on this node.
     pub records: Vec<Arc<NodeRecord>>,
@@ -56,12 +57,15 @@ fn is_same_state(a: &MemberState, b: &MemberState) -> bool {
 }
 
 impl Records {
-    /// Step 1: builds the request with the root checksum.
+    /// Builds the request that starts an anti-entropy exchange (step 1), with the root checksum
+    /// over all node records.
     pub fn summary(&mut self, ledger: LedgerHead) -> SyncSummary {
         SyncSummary { root: digest::root(self.sums()), ledger }
     }
 
-    /// Step 2: responds to a summary. The response has no leaves if the root checksums are equal.
+    /// Responds to a peer's root checksum with the checksums of the leaves, which are buckets of
+    /// node records (anti-entropy step 2). The response has no leaves if the root checksums are
+    /// equal.
     pub fn leaves(&mut self, summary: &SyncSummary, ledger: LedgerHead) -> SyncLeaves {
         let leaf_count = digest::leaf_count_for(self.len());
         let sums = self.sums();
@@ -70,8 +74,9 @@ impl Records {
         SyncLeaves { leaves, ledger }
     }
 
-    /// Step 3: lists what this node has in the differing leaves. Returns `None` if no leaf differs
-    /// or `theirs` is malformed.
+    /// Lists what this node has in the leaves (buckets of node records) whose checksums differ from
+    /// the peer's (anti-entropy step 3). Returns `None` if no leaf differs or `theirs` is
+    /// malformed.
     pub fn part(&mut self, theirs: &SyncLeaves, ledger: LedgerHead) -> Option<SyncPart> {
         let leaf_count = theirs.leaves.len();
         if !digest::is_valid_leaf_count(leaf_count) {
@@ -97,7 +102,8 @@ impl Records {
         })
     }
 
-    /// Returns the records in `leaves`, out of `leaf_count` leaves, sorted by node id.
+    /// Returns the node records that fall into the given `leaves` (checksum buckets), out of
+    /// `leaf_count` leaves, sorted by node id.
     fn records_in_leaves(&self, leaves: &[u16], leaf_count: usize) -> Vec<&Arc<NodeRecord>> {
         let mut chosen = [false; MAX_LEAVES];
         for leaf in leaves {
@@ -108,8 +114,9 @@ impl Records {
         self.iter().filter(|r| chosen[digest::leaf(r.node, leaf_count)]).collect()
     }
 
-    /// Responds to step 3. Also returns the member states in `theirs` for nodes whose records are
-    /// known or requested.
+    /// Responds to a peer's list of record versions (anti-entropy step 3) with the records that the
+    /// peer lacks, and requests those that this node lacks. Also returns the member states in
+    /// `theirs` for nodes whose records are known or requested.
     pub fn compare_part(
         &self,
         theirs: SyncPart,
@@ -128,8 +135,9 @@ impl Records {
         ))
     }
 
-    /// Computes the response to step 3, sharing the stored records instead of copying them. Returns
-    /// `None` if `theirs` is malformed.
+    /// Compares a peer's list of record versions (anti-entropy step 3) with the stored records. The
+    /// result shares those records instead of copying them. Returns `None` if `theirs` is
+    /// malformed.
     pub fn diff_part(&self, theirs: &SyncPart) -> Option<PartDiff> {
         let leaf_count = usize::from(theirs.leaf_count);
         if !digest::is_valid_leaf_count(leaf_count) {
@@ -182,9 +190,9 @@ impl Records {
         result
     }
 
-    /// Returns the records to send to the peer after step 3: those that it requested. If the peer
-    /// sent a newer record about this node than this node has published, `include_own` adds the
-    /// authoritative one.
+    /// Returns the records that the peer requested at the end of an anti-entropy exchange. If the
+    /// peer sent a newer record about this node than this node has published, `include_own` adds
+    /// the authoritative one.
     pub fn records_to_send(&self, wanted: &[NodeId], include_own: bool) -> Vec<NodeRecord> {
         let own = self.own().filter(|_| include_own);
         let wanted = wanted.iter().take(MAX_RECORDS).filter_map(|node| self.get(*node));

@@ -19,36 +19,38 @@ use crate::state::{State, lock};
 use crate::transport::conn;
 use crate::transport::pool::Conn;
 
-/// Number of peers to which new records are pushed.
+/// Number of peers to which new node records are pushed.
 pub const FAN_OUT: usize = 4;
-/// New records are batched for this long before they are pushed.
+/// Time for which new node records are batched before they are pushed to peers.
 pub const COALESCE_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of records per rumor. That stays far below the frame size limit even with the
-/// largest records.
+/// Maximum number of node records per rumor (a gossip message that pushes new records). That stays
+/// far below the frame size limit even with the largest records.
 pub const MAX_RUMOR_RECORDS: usize = 200;
-/// Maximum number of nodes per round that are queried because another peer has a newer record of
-/// them.
+/// Maximum number of nodes that are asked for their own record per anti-entropy interval, because
+/// another peer has a newer record of them.
 pub const MAX_VERIFIES_PER_ROUND: usize = 8;
 /// Timeout of an anti-entropy request.
 pub const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for transferring all differences. It allows for the records of 5,000 nodes at 0.5
-/// Mbit/s.
+/// Timeout for transferring all node records that differ in an anti-entropy exchange. It allows for
+/// the records of 5,000 nodes at 0.5 Mbit/s.
 const FULL_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Splits records into rumor frames of limited size.
+/// Splits node records into rumor frames (gossip messages) of limited size.
 pub fn rumors(records: &[NodeRecord]) -> Vec<Frame> {
     let rumors = records.chunks(MAX_RUMOR_RECORDS).map(|chunk| Rumor { records: chunk.to_vec() });
     rumors.filter_map(|rumor| Frame::new(&rumor).ok()).collect()
 }
 
-/// Responds to a peer's root checksum.
+/// Responds to the root checksum over all node records with which a peer starts an anti-entropy
+/// exchange.
 pub(crate) fn handle_summary(state: &State, conn: &Conn, summary: &SyncSummary) -> SyncLeaves {
     state.gossip.on_head.notify(conn.node, summary.ledger);
     let head = *lock(&state.gossip.head);
     lock(&state.gossip.records).leaves(summary, head)
 }
 
-/// Responds to a peer's list of what it has in the differing leaves.
+/// Responds to the last request of an anti-entropy exchange, in which a peer lists its record
+/// versions for the leaves (checksum buckets) that differ.
 pub(crate) fn handle_part(
     state: &State,
     conn: &Conn,

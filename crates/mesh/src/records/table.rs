@@ -13,17 +13,18 @@ use super::digest::{self, MAX_LEAVES};
 use crate::membership::member_table::MemberTable;
 use weft_host::merge_join::merge_join;
 
-/// Maximum number of records.
+/// Maximum number of node records in the table.
 pub(crate) const MAX_RECORDS: usize = 10_000;
-/// Maximum number of tombstones.
+/// Maximum number of tombstones, which keep gossip from restoring the records of removed nodes.
 const MAX_TOMBSTONES: usize = 10_000;
-/// Maximum number of records in one response. At about 100 bytes each, that is far below the frame
-/// size limit.
+/// Maximum number of node records in one response. At about 100 bytes each, that is far below the
+/// frame size limit.
 const MAX_BATCH: usize = 4_000;
-/// Incarnations and versions from this value up are invalid. No clock or counter reaches them, so
-/// such a record could never be superseded.
+/// Exclusive upper limit for the incarnation (agent start time) and the version of a node record.
+/// No clock or counter reaches it, so a record with such a value could never be superseded.
 const STAMP_LIMIT: u64 = 1 << 53;
-/// A removed node is readmitted if its session started this much later than the removed session.
+/// Milliseconds by which a removed node's new session (agent run) must have started after the
+/// removed one for the node to be readmitted.
 const READMIT_AFTER_MS: u64 = 600_000;
 
 /// The result of offering a record to the table.
@@ -40,7 +41,8 @@ pub enum OfferResult {
     Rejected(&'static str),
 }
 
-/// All records that this node knows.
+/// The table of all node records that this node knows. Each node describes itself in one gossiped
+/// record.
 #[derive(Debug)]
 pub struct Records {
     me: NodeId,
@@ -212,7 +214,8 @@ impl Records {
         member_states
     }
 
-    /// Returns the leaf checksums over all records and the member states of their nodes.
+    /// Returns the anti-entropy checksums, one per leaf (bucket of nodes), over all records and the
+    /// member states of their nodes.
     pub(crate) fn sums(&mut self) -> &[u64; MAX_LEAVES] {
         let (records, member_states) = (&self.records, &self.member_states);
         self.sums.get_or_insert_with(|| {

@@ -8,10 +8,11 @@ use ring::{hkdf, hmac};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Failure, Hello};
 
-/// Label of the TLS exporter, and prefix of the message that each proof signs.
+/// Label of the TLS exporter, and prefix of the message that a node signs to prove that it has the
+/// cluster key.
 pub(crate) const EXPORTER_LABEL: &[u8] = b"weft hello v1";
 
-/// The side of a connection that a proof is for.
+/// The side of a connection that a proof of the cluster key is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The side that dialed.
@@ -38,7 +39,7 @@ pub struct ClusterKeys {
     member_only: Option<usize>,
 }
 
-/// The reason why a proof matches none of this node's keys.
+/// The reason why a peer's proof of the cluster key matches none of this node's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyMismatch {
     /// The two nodes have different keys.
@@ -50,8 +51,8 @@ pub(crate) enum KeyMismatch {
 }
 
 impl KeyMismatch {
-    /// Returns the message that both sides show. `name` is that of the peer whose proof failed;
-    /// this node's own name is only disclosed to members.
+    /// Returns the error message about mismatched cluster keys that both nodes show. `name` is that
+    /// of the peer whose proof failed; this node's own name is only disclosed to members.
     pub(crate) fn message(self, name: &str) -> String {
         match self {
             Self::Differs => {
@@ -99,13 +100,14 @@ impl ClusterKeys {
         self.signing_password.is_some()
     }
 
-    /// Returns the password that signs.
+    /// Returns the password of the cluster key with which this node signs its handshakes.
     pub(crate) fn signing_password(&self) -> Option<&str> {
         self.signing_password.as_deref()
     }
 
-    /// Computes the proof for a connection. The dialing side uses the first key. The accepting side
-    /// uses the key that [`ClusterKeys::verify`] matched, which the peer is known to have.
+    /// Computes the HMAC that proves on one connection that a node has the cluster key. The dialing
+    /// side uses the first key. The accepting side uses the key that [`ClusterKeys::verify`]
+    /// matched, which the peer is known to have.
     pub(crate) fn prove(
         &self,
         key_index: usize,

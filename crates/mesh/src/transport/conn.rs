@@ -147,8 +147,8 @@ macro_rules! log_event {
     };
 }
 
-/// Returns true in a full mesh. In a sparse mesh, connections open and close every minute, which is
-/// not worth logging.
+/// Returns true if the cluster is small enough for every node to connect to every other. In a
+/// sparse mesh, connections open and close every minute, which is not worth logging.
 fn is_full_mesh(state: &State) -> bool {
     state.membership.alive.load(Ordering::Relaxed) <= MAX_FULL_MESH_SIZE
 }

@@ -8,8 +8,8 @@ use weft_proto::id::NodeId;
 
 use weft_host::rate_limit::LogSampler;
 
-/// After this long without a disconnect, a [`LogSampler`] has fully refilled and its entry can be
-/// dropped.
+/// Time without a disconnect after which a node's log rate limiter ([`LogSampler`]) has fully
+/// refilled and can be dropped.
 const ENTRY_TTL: Duration = Duration::from_secs(600);
 
 /// The nodes whose connections were lost recently.

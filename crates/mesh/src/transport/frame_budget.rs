@@ -4,13 +4,14 @@
 use tokio::sync::{Semaphore, SemaphorePermit};
 use weft_proto::frame::MAX_PAYLOAD;
 
-/// Frames up to this length need no budget, because the stream limit already bounds their total
-/// size.
+/// Largest frame length that does not count against a connection's memory budget, because the
+/// stream limit already bounds the total size of such frames.
 const MAX_SMALL_FRAME_LEN: usize = 64 << 10;
-/// Size of the budget. It fits the largest possible frame, or several typical large ones.
+/// Size of a connection's memory budget for large frames, per direction. It fits the largest
+/// possible frame, or several typical large ones.
 const BUDGET_KIB: usize = MAX_PAYLOAD >> 10;
 
-/// The memory budget for one direction of a connection.
+/// The memory budget for large frames in one direction of a connection.
 pub(crate) struct FrameBudget(Semaphore);
 
 impl Default for FrameBudget {

@@ -24,13 +24,13 @@ use futures_util::future::BoxFuture;
 use weft_host::machine::spawn;
 use weft_host::panics::contain_panic;
 
-/// Timeout of a handshake.
+/// Timeout of the handshake in which two nodes authenticate each other.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a handshake frame. Hellos and rejections are short, and their sender is not
 /// authenticated yet.
 const MAX_HANDSHAKE_FRAME_LEN: usize = 64 << 10;
-/// How long a peer may take to show that its older connection is still alive, or to send its proof
-/// after a rejection.
+/// How long a peer may take to show that its older connection is still alive, or to prove that it
+/// has the cluster key after a handshake rejection.
 pub const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for checking whether a node responds at its known addresses.
 pub const CLONE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -18,8 +18,8 @@ use crate::membership::duplicate_identity::is_confirmed;
 use crate::state::lock;
 use crate::transport::frame_budget::FrameBudget;
 
-/// Two connections established within this time are a simultaneous open. A peer that dials again
-/// later has lost the older connection.
+/// Time within which two connections to the same peer count as a simultaneous open. A peer that
+/// dials again later has lost the older connection.
 const SIMULTANEOUS_OPEN_WINDOW: Duration = Duration::from_secs(8);
 /// A connection that has been idle for this long may be evicted to make room for another.
 const MIN_EVICTION_IDLE_TIME: Duration = Duration::from_secs(20);
@@ -32,8 +32,8 @@ pub(crate) const QUERY_KINDS: [u16; 4] =
 /// Time without packets after which the peer becomes a suspect, checked once per second. Both ends
 /// send a keep-alive every 3 s and retransmit it if it is not acknowledged.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Maximum time that counts as silence between two checks of a connection, which are normally just
-/// over a second apart.
+/// Upper limit on how much of the time between two liveness checks of a connection counts as the
+/// peer's silence. The checks are normally just over a second apart.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(1250);
 
 /// Measures how long a connection has received nothing.

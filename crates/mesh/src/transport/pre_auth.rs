@@ -12,9 +12,11 @@ use crate::state::lock;
 
 /// Maximum number of unauthenticated connections.
 const MAX_TOTAL: usize = 64;
-/// Maximum per source address, which belongs to one node or to a few behind NAT.
+/// Maximum number of unauthenticated connections per source address, which belongs to one node or
+/// to a few behind NAT.
 const MAX_PER_ADDRESS: usize = 16;
-/// Maximum per IPv6 /64, in which a host can use any number of addresses.
+/// Maximum number of unauthenticated connections per IPv6 /64, in which a host can use any number
+/// of addresses.
 const MAX_PER_SUBNET: usize = 32;
 
 /// Returns the networks that contain an address, from the widest to the address itself, each with
@@ -34,7 +36,8 @@ fn limits_for(from: IpAddr) -> Vec<(IpNet, usize)> {
 #[derive(Debug, Default)]
 pub(crate) struct PreAuthLimiter(Mutex<BTreeMap<IpNet, usize>>);
 
-/// The decision about a new connection.
+/// Whether a new, unauthenticated connection is accepted, must validate its address first, or
+/// exceeds a limit.
 #[derive(Debug)]
 pub(crate) enum PreAuthDecision {
     /// Accept the connection. It counts until the [`PreAuthConnection`] is dropped.

@@ -12,9 +12,10 @@ use weft_proto::wire::v1::Failure;
 use super::auth::reason;
 use super::handshake::HANDSHAKE_TIMEOUT;
 
-/// Maximum number of stored rejections.
+/// Maximum number of stored handshake rejections.
 const MAX_REJECTIONS: usize = 64;
-/// A rejected node retries after at most 1.5 times [`crate::dialling::backoff::MAX_BACKOFF`], and
+/// Time within which a rejected handshake is repeated if the node is still trying to connect. A
+/// rejected node retries after at most 1.5 times [`crate::dialling::backoff::MAX_BACKOFF`], and
 /// gets a response within the handshake timeout. A rejection older than this was therefore not
 /// repeated.
 const RETRY_WINDOW: Duration =
@@ -55,7 +56,7 @@ pub(crate) struct Peer<'a> {
     pub(crate) keyless: bool,
 }
 
-/// The list of recent rejections.
+/// The list of recent handshake rejections, by this node or by peers.
 #[derive(Debug, Default)]
 pub(crate) struct RejectionLog(Vec<PeerRejection>);
 

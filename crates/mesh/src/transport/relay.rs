@@ -26,12 +26,15 @@ use crate::state::{State, lock};
 /// How long a relay stays selected after a packet has arrived through it. Keep-alives arrive more
 /// often than this.
 const RELAY_TTL: Duration = Duration::from_secs(4);
-/// Number of neighbors that get each packet while no relay is selected.
+/// Number of neighbors that are asked to forward each packet for an unreachable node while none of
+/// them is selected as its relay.
 const MAX_RELAY_CANDIDATES: usize = 3;
-/// Timeout for dialing a node back.
+/// Timeout for dialing a node back at its advertised address, to test whether it is directly
+/// reachable.
 pub(crate) const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maps virtual addresses to nodes and their relays.
+/// Maps virtual addresses, at which QUIC dials nodes that are not directly reachable, to those
+/// nodes and the neighbors that relay for them.
 #[derive(Debug, Default)]
 pub(crate) struct Relays(BTreeMap<IpAddr, Route>);
 

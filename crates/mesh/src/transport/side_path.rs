@@ -14,13 +14,15 @@ use weft_host::lock;
 
 use super::relay::Relays;
 
-/// Maximum number of packets queued for reading, and for relaying.
+/// Maximum number of QUIC packets in each side path queue: those waiting to be read, and those
+/// waiting to be relayed.
 const MAX_QUEUED_PACKETS: usize = 256;
 
 /// A callback that receives every sent packet and its destination.
 pub type Carrier = Box<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 
-/// The queues and hooks that connect the QUIC socket to detours and relays.
+/// The queues and hooks that connect the QUIC socket to paths through a third node: the detours for
+/// pod traffic, and relays.
 #[derive(Default)]
 pub struct SidePath {
     carrier: OnceLock<Carrier>,
@@ -36,7 +38,8 @@ struct Inbox {
 }
 
 impl SidePath {
-    /// Sets the callback for sent packets. Only the first call has an effect.
+    /// Sets the callback that gets a copy of every packet sent on the QUIC socket. Only the first
+    /// call has an effect.
     pub fn attach(&self, carrier: Carrier) {
         let _ = self.carrier.set(carrier);
     }
@@ -53,7 +56,7 @@ impl SidePath {
         reader.into_iter().for_each(Waker::wake);
     }
 
-    /// Locks the table of virtual addresses.
+    /// Locks the table of the virtual addresses at which nodes are dialed through a relay.
     pub(crate) fn relays(&self) -> MutexGuard<'_, Relays> {
         lock(&self.relays)
     }
@@ -80,7 +83,8 @@ impl SidePath {
         true
     }
 
-    /// Passes copies of packets that were sent on the socket to the carrier.
+    /// Passes copies of packets that were sent on the socket to the carrier, the callback that can
+    /// also send them over a detour through a third node.
     pub(super) fn copy_to_carrier<'a>(
         &self,
         to: SocketAddr,

@@ -3,8 +3,8 @@
 use quinn::{ReadExactError, RecvStream, SendStream, VarInt, WriteError};
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header};
 
-/// A body is read in chunks of this size, so that memory use depends on the data received and not
-/// on the length that the header claims.
+/// Size of the chunks in which a frame's body is read, so that memory use depends on the data
+/// received and not on the length that the header claims.
 const CHUNK_SIZE: usize = 64 << 10;
 
 /// An error while reading or writing a frame on a stream.

@@ -10,7 +10,8 @@ use weft_host::fs::{Handle, open_simulated};
 /// repeatedly is already in memory as the ledger.
 const CACHE_SIZE_BYTES: usize = 1 << 20;
 
-/// See [`Database::create`].
+/// Opens or creates a redb database, like [`Database::create`], on the real disk or a simulated
+/// one.
 pub(super) fn create_database(path: &Path) -> Result<Database, DatabaseError> {
     match open_simulated(path, true) {
         Some(file) => Database::builder().create_with_backend(Backend(file?)),
@@ -18,7 +19,7 @@ pub(super) fn create_database(path: &Path) -> Result<Database, DatabaseError> {
     }
 }
 
-/// See [`Database::open`].
+/// Opens an existing redb database, like [`Database::open`], on the real disk or a simulated one.
 pub(super) fn open_database(path: &Path) -> Result<Database, DatabaseError> {
     let Some(file) = open_simulated(path, false) else {
         return Database::builder().set_cache_size(CACHE_SIZE_BYTES).open(path);

@@ -35,7 +35,8 @@ impl LogStore {
 struct TailCache(VecDeque<Entry>);
 
 impl TailCache {
-    /// Matches the maximum size of a replication batch.
+    /// Maximum number of cached Raft log entries. It matches the maximum size of a replication
+    /// batch.
     const MAX_ENTRIES: usize = 64;
 
     fn append(&mut self, entries: Vec<Entry>) {
@@ -70,13 +71,13 @@ fn owned(bound: Bound<&u64>) -> Bound<u64> {
 }
 
 impl Db {
-    /// Returns this seat's persisted vote.
+    /// Returns this node's persisted Raft vote.
     pub(crate) fn vote(&self) -> Result<Option<Vote>, StoreError> {
         self.get_meta(VOTE)
     }
 
-    /// Returns true if this seat has neither voted nor stored an entry, so that no other node
-    /// relies on it.
+    /// Returns true if this node has neither voted nor stored a log entry under its current Raft
+    /// ID, so that no other node relies on it.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         Ok(self.vote()?.is_none() && self.log_state()?.last_log_id.is_none())
     }
@@ -178,8 +179,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(|e| StorageIOError::read_vote(AnyError::error(&e)).into())
     }
 
-    /// Defers the write to the next transaction, usually the one that saves these entries to the
-    /// replica. Losing the commit index only means that entries are applied again.
+    /// Records the Raft commit index, but defers the write to the next transaction, usually the one
+    /// that saves these entries to the replica. Losing the commit index only means that entries are
+    /// applied again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         *self.db.committed() = committed;
         Ok(())

@@ -48,10 +48,10 @@ const SNAPSHOT_META: &str = "snapshot-meta";
 const SNAPSHOT_DATA: &str = "snapshot-data";
 const REPLICA: &str = "replica";
 
-/// Name of the file in the state directory.
+/// Name of the consensus store's file in the state directory.
 pub(crate) const FILE: &str = "consensus.redb";
 
-/// Handle to the store, cheap to clone.
+/// Handle to the on-disk consensus store, cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Db {
     db: Arc<Database>,
@@ -77,7 +77,8 @@ pub(crate) struct SavedReplica {
     pub tail: Vec<(u64, Option<Command>)>,
 }
 
-/// This node's seat, and the bootstrap that it belongs to.
+/// This node's seat (its slot in the Raft membership), and the cluster bootstrap that the seat
+/// belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SeatAssignment {
     /// The Raft ID of the seat.
@@ -86,7 +87,7 @@ pub(crate) struct SeatAssignment {
     pub bootstrap_id: BootstrapId,
 }
 
-/// The contents of the store after a recovery.
+/// The contents of the consensus store after a quorum recovery.
 pub(crate) struct Reset {
     /// The new seat and bootstrap ID.
     pub seated: SeatAssignment,
@@ -140,7 +141,7 @@ impl Db {
         }
     }
 
-    /// Runs a blocking access on a blocking thread.
+    /// Runs the blocking database operation `access` on the blocking thread pool.
     pub(crate) async fn run<T, F>(&self, access: F) -> Result<T, StoreError>
     where
         T: Send + 'static,
@@ -244,7 +245,7 @@ impl Db {
         })
     }
 
-    /// Returns this node's seat assignment, if it has one.
+    /// Returns this node's persisted seat (its slot in the Raft membership), if it has one.
     pub(crate) fn stored_seat(&self) -> Result<Option<SeatAssignment>, StoreError> {
         let raft_id: Option<RaftId> = self.get_meta(RAFT_ID)?;
         let founding: Option<BootstrapId> = self.get_meta(FOUNDING)?;
@@ -257,7 +258,7 @@ impl Db {
         }
     }
 
-    /// Persists this node's seat.
+    /// Persists this node's seat (its slot in the Raft membership).
     pub(crate) fn take_seat(&self, seated: SeatAssignment) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &seated.raft_id)?;
         let founding = self.encode(FOUNDING, &seated.bootstrap_id)?;
@@ -269,7 +270,8 @@ impl Db {
         })
     }
 
-    /// Releases the seat. Only allowed if it [is unused](Self::is_unused).
+    /// Deletes this node's persisted seat (its slot in the Raft membership). Only allowed if it [is
+    /// unused](Self::is_unused).
     pub(crate) fn release_seat(&self) -> Result<(), StoreError> {
         self.write("release a seat", |txn| {
             let mut meta = txn.open_table(META)?;
@@ -279,7 +281,7 @@ impl Db {
         })
     }
 
-    /// Resets the store to a new seat with an empty log.
+    /// Resets the consensus store to a new seat (a slot in the Raft membership) with an empty log.
     pub(crate) fn reset(&self, reset: &Reset) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &reset.seated.raft_id)?;
         let founding = self.encode(FOUNDING, &reset.seated.bootstrap_id)?;
@@ -308,7 +310,7 @@ impl Db {
         })
     }
 
-    /// Returns the node that each bootstrap seat is bound to.
+    /// Returns the node that each bootstrap seat (initial Raft voter slot) is bound to.
     pub(crate) fn bindings(&self) -> Result<Vec<(RaftId, NodeId)>, StoreError> {
         let step = || -> Result<Vec<(RaftId, NodeId)>, redb::Error> {
             let table = self.db.begin_read()?.open_table(SEATS)?;
@@ -322,7 +324,7 @@ impl Db {
         step().map_err(|e| self.record_failure("read seats", &e))
     }
 
-    /// Persists the bindings of seats to nodes.
+    /// Persists the bindings of seats (Raft IDs) to nodes.
     pub(crate) fn bind(&self, pairs: &[(RaftId, NodeId)]) -> Result<(), StoreError> {
         self.write("bind a seat", |txn| {
             let mut seats = txn.open_table(SEATS)?;
