@@ -80,7 +80,7 @@ pub trait Backend: Send + Sync + 'static {
     fn detach(&self, key: AttachmentKey) -> BoxFuture<'_, Result<bool, BackendError>>;
     /// Returns the lease of an attachment, if this node has one. The plugin uses this.
     fn attachment(&self, key: &AttachmentKey) -> Option<LeaseInfo>;
-    /// Returns false until the leases of the previous run have been loaded.
+    /// Returns false until the address leases of the agent's previous run have been loaded.
     fn has_loaded_leases(&self) -> bool {
         true
     }
@@ -113,7 +113,7 @@ pub trait Backend: Send + Sync + 'static {
     fn release_one(&self, id: &str, address: IpAddr) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Weave API `GET /ip`: returns the addresses of every ID.
     fn addresses_by_id(&self) -> BTreeMap<String, Vec<IpNet>>;
-    /// Returns the default subnet, which is the first range.
+    /// Returns the default subnet, which is the cluster's first pod CIDR.
     fn default_subnet(&self) -> Option<IpNet>;
     /// Weave API `GET /ring`: waits until this node has joined the cluster and can acquire blocks.
     fn wait_until_joined(&self, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
@@ -123,7 +123,7 @@ pub trait Backend: Send + Sync + 'static {
     fn connect(&self, targets: Vec<String>, replace: bool) -> Result<(), BackendError>;
     /// Weave API `POST /forget`: removes connection targets.
     fn forget(&self, targets: Vec<String>);
-    /// Weave API `POST /expose/{ip}/{len}`: assigns the address to the bridge.
+    /// Weave API `POST /expose/{ip}/{len}`: assigns the address to weft's bridge on this node.
     fn expose(&self, address: IpNet, skip_nat: bool) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Weave API `DELETE /peer`: leaves the cluster and releases all blocks.
     fn leave(&self) -> BoxFuture<'_, Result<(), BackendError>>;

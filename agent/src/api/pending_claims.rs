@@ -14,9 +14,10 @@ use weft_host::lock;
 use weft_host::machine::spawn;
 
 const MAX_PENDING_CLAIMS: usize = 256;
-/// Timeout for one attempt.
+/// Timeout for one background attempt to claim an address.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay after the first attempt. It doubles after each attempt, up to [`MAX_BACKOFF`].
+/// Delay after the first failed attempt to claim an address. It doubles after each attempt, up to
+/// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -32,8 +33,8 @@ struct Claim {
 pub struct PendingClaims(Mutex<Vec<Claim>>);
 
 impl PendingClaims {
-    /// Starts retrying a claim in the background. Returns false if too many claims are already
-    /// pending.
+    /// Starts retrying the claim of the address `net` for `id` in the background. Returns false if
+    /// too many claims are already pending.
     pub(super) fn add(&self, backend: &Arc<dyn Backend>, id: &str, net: IpNet) -> bool {
         let mut claims = lock(&self.0);
         claims.retain(|claim| !claim.task.is_finished());
@@ -48,7 +49,7 @@ impl PendingClaims {
         true
     }
 
-    /// Returns the number of unfinished claims.
+    /// Returns the number of address claims that are still being retried.
     pub(super) fn count(&self) -> usize {
         let claims = lock(&self.0);
         claims.iter().filter(|claim| !claim.task.is_finished()).count()
@@ -73,8 +74,8 @@ impl PendingClaims {
     }
 }
 
-/// Retries a claim while the backend is not ready. There is no deadline, because the client has
-/// already received a success response and will not retry.
+/// Retries an address claim while the backend is not ready. There is no deadline, because the
+/// client has already received a success response and will not retry.
 async fn retry_claim(backend: Arc<dyn Backend>, id: String, net: IpNet) {
     let mut backoff = INITIAL_BACKOFF;
     loop {

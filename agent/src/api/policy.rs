@@ -15,7 +15,8 @@ use weft_policy::NO_POLICY;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec};
 use weft_policy::state::Protocol;
 
-/// Generous, because the policy engine may be busy applying a large change.
+/// Timeout for explaining a connection's policy verdict. It is generous, because the policy engine
+/// may be busy applying a large change.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/policy`.

@@ -14,8 +14,8 @@ use super::response::{json, metrics as metrics_response, ok, plain_error, unavai
 use super::routes::{Api, not_found, query_param};
 use crate::status::{flows, metrics, report, weave};
 
-/// Shorter than Prometheus's scrape timeout of 10 s, so that slow flow collection does not make a
-/// scrape lose the other metrics.
+/// Timeout for collecting the flow metrics of a scrape. It is shorter than Prometheus's scrape
+/// timeout of 10 s, so that slow flow collection does not make a scrape lose the other metrics.
 const FLOW_METRICS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Returns true if the condition prevents new pods from starting. [`readyz`] and CNI STATUS ignore

@@ -47,8 +47,8 @@ impl Api {
         Self { backend, auth, limits, stats, pending: Arc::default() }
     }
 
-    /// Fails until the leases are loaded, because a client would mistake an empty result for the
-    /// real state.
+    /// Fails until this node's address leases are loaded, because a client would mistake an empty
+    /// result for the real state.
     pub(super) fn require_leases(&self) -> Result<(), BackendError> {
         if self.backend.has_loaded_leases() {
             return Ok(());

@@ -12,7 +12,7 @@ use weft_host::files;
 
 const TOKEN_HEX_DIGITS: usize = 64;
 
-/// A secret of 64 hexadecimal digits.
+/// The access token of the local API: a secret of 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(String);
 

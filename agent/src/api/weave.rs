@@ -18,7 +18,8 @@ use super::response::{
 use super::routes::{Api, form_values, parse_wait, query_param};
 use weft_cluster::leases::BackendError;
 
-/// Weave Net's placeholder for "no ID". The address itself is then used as the ID.
+/// Weave Net's placeholder for "no container ID" in `/ip/{id}` routes. The address itself is then
+/// used as the ID.
 const NO_ID: &str = "_";
 /// Timeout for operations that normally succeed or fail immediately.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,9 +9,9 @@ use clap::{
 
 use weft_config::{Flags, VARS};
 
-/// The variables that client commands need to find the running agent.
+/// The environment variables that client commands need to find the running agent.
 const CLIENT_VARS: &[&str] = &["HTTP_ADDR", "RUN_DIR"];
-/// The commands that accept every variable as a flag.
+/// The commands that accept each of the agent's environment variables as a flag.
 const FULL_CONFIG_COMMANDS: &[&str] = &["run", "config", "takeover", "cleanup"];
 
 /// Node agent and CLI of weft, a CNI plugin for Kubernetes clusters on your own machines

@@ -14,11 +14,14 @@ use crate::api::{self, Token};
 use weft_config::Endpoint;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A loopback connection succeeds immediately unless a firewall drops its packets.
+/// Timeout for connecting to the agent on a loopback address. Such a connection succeeds
+/// immediately unless a firewall drops its packets.
 const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longer than the agent's own timeout for any request that this client sends.
+/// Timeout for reading the agent's response. It is longer than the agent's own timeout for any
+/// request that this client sends.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Generous: a report for thousands of nodes is a few megabytes.
+/// Size limit for a response from the agent. It is generous: a report for thousands of nodes is a
+/// few megabytes.
 const MAX_RESPONSE_BYTES: u64 = 256 * 1024 * 1024;
 
 /// The reason why a request to the agent failed.

@@ -14,7 +14,8 @@ use crate::api::RECOVER_CONFIRM_PARAM;
 use weft_cluster::consensus::RecoverError;
 use weft_host::text::sanitize;
 
-/// Performs the recovery if `yes` is set. Otherwise only describes what it would do.
+/// Rebuilds the Raft quorum from this node if `yes` is set. Otherwise only describes what it would
+/// do.
 pub(super) fn recover(
     client: &Client,
     yes: bool,

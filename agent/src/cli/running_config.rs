@@ -7,7 +7,8 @@ use weft_proto::names::TOKEN_FILE;
 
 use super::client::Client;
 
-/// Variables that shells set for other purposes, and those that only locate the agent.
+/// Settings that are ignored when the caller's configuration is compared with the running agent's:
+/// variables that shells set for other purposes, and those that only locate the agent.
 const IGNORED_SOURCES: [&str; 7] =
     ["HOSTNAME", "RUST_LOG", "KUBECONFIG", "HTTP_ADDR", "RUN_DIR", "--http-addr", "--run-dir"];
 

@@ -29,7 +29,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for an agent that is still starting.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longer than [`POLL_INTERVAL`], because each poll queries all nodes.
+/// Interval between checks of whether the previous CNI plugin's agents have stopped. It is longer
+/// than [`POLL_INTERVAL`], because each poll queries all nodes.
 const OLD_AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const QUERYING_MESSAGE: &str = "querying the agents of all nodes";
 
@@ -195,8 +196,9 @@ fn with_retries<T>(request: impl Fn() -> Result<T, ClientError>) -> Result<T, Cl
     }
 }
 
-/// Requests a step from a node and waits until it is complete. If the node can only be verified
-/// after the other nodes have followed, returns its state before the step.
+/// Requests a migration step (migrate, undo or finish) from a node and waits until it is complete.
+/// If the node can only be verified after the other nodes have followed, returns its state before
+/// the step.
 fn run_step(
     client: &Client,
     node: &str,
@@ -279,7 +281,8 @@ fn await_step(
     }
 }
 
-/// Returns the stage that a node is in after the step.
+/// Returns the migration stage that a node is in after the `desired` step (migrate, undo or
+/// finish).
 fn target_stage(desired: Takeover) -> Stage {
     match desired {
         Takeover::Finish => Stage::None,

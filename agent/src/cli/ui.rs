@@ -69,8 +69,8 @@ pub(super) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
     served
 }
 
-/// Returns the path and query to request from the agent, if `uri` has the key and is one of the web
-/// UI's paths.
+/// Returns the path and query to request from the agent, if `uri` starts with the proxy's secret
+/// `key`, followed by one of the web UI's paths.
 fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
     let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
     let has_key = api::constant_time_eq(key.as_bytes(), given.as_bytes());

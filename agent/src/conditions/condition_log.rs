@@ -13,9 +13,11 @@ use weft_host::rate_limit::LogDedup;
 use weft_host::{aligned_timer, lock};
 use weft_mesh::net::PeerNet;
 
-/// Minimum interval between two checks. Most startup conditions have cleared by the first check.
+/// Minimum interval between two checks for changed conditions to log. Most startup conditions have
+/// cleared by the first check.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Scales the interval with the cluster size, because each check iterates over all members.
+/// Time per cluster member between two checks for changed conditions. The interval grows with the
+/// cluster, because each check iterates over all members.
 const CHECK_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
 /// Periodically logs condition changes and persists the conditions' start times for the next agent

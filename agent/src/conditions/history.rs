@@ -13,7 +13,8 @@ use crate::status::{History, SavedHistory};
 use weft_host::machine::now_ms;
 use weft_host::{files, lock};
 
-/// Name of the file in `RUN_DIR`. A reboot clears that directory, and most conditions too.
+/// Name of the file in `RUN_DIR` that stores when each condition started. A reboot clears that
+/// directory, and most conditions too.
 const HISTORY_FILE: &str = "conditions.json";
 
 /// Tracks the start times of conditions and caches the cluster key's fingerprint.

@@ -35,7 +35,8 @@ fn sorted_names(members: &[&MemberStatus]) -> Vec<String> {
 }
 
 impl UnresponsiveMembers<'_> {
-    /// Returns a single `PeerDead` condition for all missing members.
+    /// Returns a single `PeerDead` condition for all members that have been unresponsive for longer
+    /// than the grace period.
     pub(crate) fn dead_condition(&self, context: &NodeContext<'_>) -> Option<Condition> {
         let names = sorted_names(&self.missing);
         let first = names.first()?;
@@ -70,7 +71,8 @@ impl UnresponsiveMembers<'_> {
         Some(Condition::new(Health::Degraded, Reason::PeerDead, message, hint).about(names))
     }
 
-    /// Returns the names of the missing members whose kernel check result matches.
+    /// Returns the names of the unresponsive members for which `matches` returns true. Its argument
+    /// says whether the member's kernel still responds, if that is known.
     fn names_where(&self, matches: impl Fn(Option<bool>) -> bool) -> Vec<String> {
         let matching = self.missing.iter().filter(|member| matches(member.kernel_answers));
         sorted_names(&matching.copied().collect::<Vec<_>>())

@@ -60,8 +60,8 @@ pub(crate) fn removal_command(name: &str, kubernetes: bool) -> String {
     format!("`{command} {name}`")
 }
 
-/// Adds the conditions derived from rejected connections, consensus and leases to those that the
-/// components reported (`all`). Returns them sorted by severity, worst first.
+/// Adds the conditions derived from rejected connections, consensus and leases to those that other
+/// parts of the agent have raised (`all`). Returns them sorted by severity, worst first.
 pub(crate) fn evaluate(
     mut all: Vec<Condition>,
     context: &NodeContext<'_>,

@@ -23,7 +23,7 @@ pub(crate) const REJECTION_TTL: Duration = Duration::from_secs(300);
 /// How long a rejected non-member is still reported. One that is running redials every few seconds.
 const FOREIGN_REJECTION_TTL: Duration = Duration::from_secs(60);
 
-/// Which side is responsible for a rejection, most urgent first.
+/// Which side is responsible for a rejected mesh connection, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Culprit {
     /// Another node rejects this one, so this node may be misconfigured.
@@ -36,7 +36,8 @@ enum Culprit {
     Foreign,
 }
 
-/// Returns the rejections that need an operator. `BUSY` is excluded because it clears by itself.
+/// Returns the rejected mesh connections that need an operator. `BUSY` is excluded because it
+/// clears by itself.
 fn persistent(rejections: &[PeerRejection]) -> impl Iterator<Item = &PeerRejection> {
     rejections.iter().filter(|r| r.code != Failure::BUSY)
 }
@@ -100,7 +101,8 @@ fn culprit(rejection: &PeerRejection, context: &NodeContext<'_>, has_quorum: boo
     }
 }
 
-/// Returns the name of the cluster member on the other end. A clone of a member does not count.
+/// Returns the name of the cluster member on the other end of a rejected connection. A clone of a
+/// member does not count.
 fn member_name(rejection: &PeerRejection, context: &NodeContext<'_>) -> Option<String> {
     rejection.node.filter(|_| rejection.code != Failure::CLONE).and_then(context.member_name)
 }

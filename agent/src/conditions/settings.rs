@@ -18,7 +18,8 @@ pub(crate) fn unknown_variables(config: &Config) -> Option<Condition> {
     Some(Condition::new(Health::Degraded, Reason::UnknownVariable, message.join(" "), hint))
 }
 
-/// Reports a comment that counts as a cluster key because it is the first line of `keys`' source.
+/// Returns a condition if the first line of the cluster key's file, variable or Secret is a
+/// comment, which then counts as a key.
 pub(crate) fn comment_as_key(keys: &[String]) -> Option<Condition> {
     let (message, hint) = if member_only_key(keys).is_some() {
         (

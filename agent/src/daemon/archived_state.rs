@@ -11,15 +11,15 @@ use crate::daemon::{state_format, state_owner};
 use weft_cluster::leases::now_ms;
 use weft_host::files;
 
-/// Staging directory in `STATE_DIR` that the files are moved to. If it exists at startup, archiving
-/// is not finished.
+/// Staging directory in `STATE_DIR` for archiving the files of a cluster that this node has left.
+/// If it exists at startup, archiving is not finished.
 const STAGING_DIR: &str = "leaving";
 /// Name prefix of an archive directory. A timestamp follows.
 const ARCHIVE_PREFIX: &str = "former-";
 /// Maximum number of archives to keep. A test machine may join a different cluster every day, with
 /// nobody watching its disk usage.
 const MAX_ARCHIVES: usize = 8;
-/// Files that describe the directory rather than the cluster, and are not archived.
+/// Files in `STATE_DIR` that describe the directory rather than the cluster, and are not archived.
 const UNARCHIVED_FILES: [&str; 2] = [state_format::FILE, state_owner::FILE];
 
 /// Makes the next run start without the state of the current cluster.
@@ -27,7 +27,8 @@ pub(crate) fn request_archive(state_dir: &Path) -> io::Result<()> {
     files::create_private_dir(&state_dir.join(STAGING_DIR))
 }
 
-/// Archives the files if a previous run requested it, and returns the path of the archive.
+/// Archives the cluster's files in `STATE_DIR` if a previous agent run requested it, and returns
+/// the path of the archive.
 pub(crate) fn archive_if_requested(state_dir: &Path) -> io::Result<Option<PathBuf>> {
     let staging = state_dir.join(STAGING_DIR);
     if !staging.is_dir() {

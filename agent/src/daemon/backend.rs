@@ -48,9 +48,9 @@ impl Drop for AllocationGuard<'_> {
     }
 }
 
-/// Returns an error message if the release would remove the node's last `own` address of a family.
-/// Without such an address, the node cannot reach pods on other nodes until it has allocated a new
-/// one.
+/// Returns an error message if releasing addresses would remove the node's last overlay address (in
+/// `own`) of an IP family. Without such an address, the node cannot reach pods on other nodes until
+/// it has allocated a new one.
 fn last_address_error(own: &[IpAddr], is_released: impl Fn(IpAddr) -> bool) -> Option<String> {
     let stays =
         |family| own.iter().any(|other| Family::of(*other) == family && !is_released(*other));
@@ -198,8 +198,8 @@ impl App {
     /// Publishes a lease to the data plane, whose rules protect the pod. Right after a start the
     /// data plane accepts no leases yet, so this retries until `deadline`.
     ///
-    /// For an `existing` lease the full intent is published, because the kernel may have rejected
-    /// the lease the first time.
+    /// For an `existing` lease the full desired state (the intent) is published, because the kernel
+    /// may have rejected the lease the first time.
     async fn publish_to_dataplane(
         &self,
         existing: bool,

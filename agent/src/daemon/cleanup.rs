@@ -27,7 +27,8 @@ const API_SERVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// list.
 const BRIDGE_NF_SYSCTLS: [&str; 2] =
     ["net.bridge.bridge-nf-call-iptables", "net.bridge.bridge-nf-call-ip6tables"];
-/// weft sets this sysctl and the following ones to 1. The kernel's default is 0.
+/// The sysctl that enables IPv4 forwarding. weft sets it and the following ones to 1. The kernel's
+/// default is 0.
 const IPV4_FORWARD_SYSCTL: &str = "net.ipv4.ip_forward";
 const IPV6_FORWARD_SYSCTL: &str = "net.ipv6.conf.all.forwarding";
 const CONNTRACK_SYSCTLS: [&str; 4] = [

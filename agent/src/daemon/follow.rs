@@ -23,9 +23,9 @@ use weft_mesh::net::{MeshView, PeerNet};
 pub const VIEW_BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between two writes of a file that has an entry for each member.
 pub const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the full intent is republished after a start, until
-/// [`super::MAX_SETTLING_PERIOD`] has passed. Settling ends on a timeout, and no event signals
-/// that.
+/// Interval at which the data plane's full desired state is republished after a start, until
+/// [`super::MAX_SETTLING_PERIOD`] has passed. That period, in which no kernel object is removed,
+/// ends on a timeout, and no event signals that.
 pub const SETTLING_PUBLISH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Returns the cooldown after writing a file that has one entry for each of `members` members.
@@ -80,7 +80,7 @@ pub(crate) async fn run(app: Arc<App>) {
     }
 }
 
-/// The state that [`run`] keeps between changes.
+/// The state that [`run`] keeps between changes of the ledger, the members and the leases.
 struct Follower<'a> {
     app: &'a App,
     peer_cache: PeerCache,
@@ -150,8 +150,8 @@ impl<'a> Follower<'a> {
         self.stale |= changed;
     }
 
-    /// Publishes what the data plane lacks: the full intent if it is stale, otherwise only the
-    /// changed leases.
+    /// Publishes what the data plane lacks: the full desired state (the intent) if it is stale,
+    /// otherwise only the changed leases.
     fn publish(&mut self, ledger: &Arc<Ledger>) {
         let app = self.app;
         if !std::mem::take(&mut self.stale) {

@@ -40,7 +40,8 @@ pub fn peers(
     (peers.into_iter().collect(), unknown.into_iter().collect())
 }
 
-/// Returns the intent for one lease, or `None` if the lease has no interface.
+/// Returns the desired data plane state for the pod that holds a lease, or `None` if the lease has
+/// no interface.
 pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
     let mac = pod_mac(*lease.addresses.first()?);
     (!lease.host_ifname.is_empty()).then(|| PodIntent {
@@ -51,7 +52,7 @@ pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
     })
 }
 
-/// Returns the full intent.
+/// Returns the full desired state of this node's data plane: pod CIDRs, blocks, peers and pods.
 pub fn intent<'a>(
     ledger: &Ledger,
     me: NodeId,

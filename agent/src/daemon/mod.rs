@@ -63,7 +63,7 @@ pub const MAX_SETTLING_PERIOD: Duration = Duration::from_secs(60);
 /// and during a leader election.
 pub const PEER_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
-/// The state from which conditions are built.
+/// The state from which this node's health conditions are built.
 pub(crate) struct NodeHealth {
     /// Conditions that the daemon's own loops have raised, keyed by the reason that they check and
     /// by their source. See [`App::set_condition`] and [`App::set_condition_for`].
@@ -95,7 +95,7 @@ pub(crate) struct Overlay {
     pub(crate) table: Mutex<crate::nodes::overlay::OverlayTable>,
 }
 
-/// The lifecycle of the current run of the agent.
+/// When the agent started, whether it has recovered its leases, and whether it must restart.
 pub(crate) struct Lifecycle {
     pub(crate) started: Instant,
     /// False until the leases of the previous run have been recovered.
@@ -164,7 +164,7 @@ impl App {
         self.ipam.addresses(&Self::own_key())
     }
 
-    /// Computes the full intent and publishes it to the data plane.
+    /// Computes the full desired kernel state (the intent) and publishes it to the data plane.
     ///
     /// Does nothing and returns false until the ledger is known and the leases of the previous run
     /// are recovered. The existing kernel state keeps forwarding packets until then.
@@ -190,8 +190,8 @@ impl App {
         true
     }
 
-    /// Publishes only the leases that changed, unless another caller already has. This keeps the
-    /// cost of a CNI ADD independent of the number of pods and peers.
+    /// Publishes to the data plane only the leases that changed, unless another caller already has.
+    /// This keeps the cost of a CNI ADD independent of the number of pods and peers.
     fn publish_leases(&self) -> bool {
         let mut routes = lock(&self.overlay.routes);
         let Some(published) = routes.published else {

@@ -29,7 +29,8 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const KUBECONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the API server must be unreachable before `KUBECONFIG` is reread.
 const API_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
-/// Minimum duration of a run, which limits the restart rate if the store fails again immediately.
+/// Minimum time that the agent runs before it restarts itself. This limits the restart rate if the
+/// consensus store fails again immediately.
 pub const MIN_RUN_DURATION: Duration = Duration::from_secs(5);
 /// Time for in-flight responses to be sent before a restart.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(300);

@@ -378,7 +378,7 @@ pub(crate) fn identity_guard(
     }
 }
 
-/// Starts consensus with this node's seat, and begins to follow the ledger.
+/// Starts this node's Raft instance, registers it with the mesh, and begins to follow the ledger.
 pub(crate) async fn start_consensus(
     config: &Config,
     mesh: &MeshHandle,

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use weft_host::files;
 
-/// The newest format version that this release reads, and the one that it writes.
+/// The newest version of the on-disk state format that this release reads, and the one that it
+/// writes.
 const STATE_FORMAT: u32 = 1;
 /// Name of the version file in `STATE_DIR`.
 pub(crate) const FILE: &str = "form";
@@ -24,7 +25,7 @@ struct FormatMarker {
     weft: String,
 }
 
-/// This release cannot use the files.
+/// The reason why this release cannot use the files in `STATE_DIR`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormatError {
     #[error(
@@ -39,7 +40,8 @@ pub(crate) enum FormatError {
     Io { what: &'static str, path: PathBuf, source: std::io::Error },
 }
 
-/// Fails if the files have a newer format. Otherwise marks them as having the current format.
+/// Fails if the files in `state_dir` have a newer format. Otherwise marks them as having the
+/// current format.
 pub(crate) fn check_and_update(state_dir: &Path) -> Result<(), FormatError> {
     let path = state_dir.join(FILE);
     // Ignore a corrupt version file: the readers of the other files report anything that they

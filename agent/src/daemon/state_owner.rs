@@ -11,17 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use weft_host::files;
 
-/// Name of the owner file in `STATE_DIR`.
+/// Name of the file in `STATE_DIR` that records which node the directory belongs to.
 pub(crate) const FILE: &str = "owner";
 
-/// Contents of the owner file. Later releases may add fields.
+/// Contents of the file that records which node `STATE_DIR` belongs to. Later releases may add
+/// fields.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     /// `NODE_NAME`.
     node: String,
 }
 
-/// This node cannot use the directory.
+/// The reason why this node cannot use `STATE_DIR`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OwnerError {
     #[error(
@@ -37,7 +38,7 @@ pub(crate) enum OwnerError {
     Io { what: &'static str, path: PathBuf, source: std::io::Error },
 }
 
-/// Fails if the directory belongs to another node. Otherwise records this node as its owner.
+/// Fails if `state_dir` belongs to another node. Otherwise records this node as its owner.
 pub(crate) fn check_and_claim(state_dir: &Path, name: &str) -> Result<(), OwnerError> {
     let path = state_dir.join(FILE);
     // Ignore a corrupt owner file: the readers of the other files report any further corruption.

@@ -13,7 +13,8 @@ use tokio::net::TcpSocket;
 
 use crate::nodes::overlay::same_family_pair;
 
-/// Long enough for two SYNs: the kernel retransmits a SYN after one second.
+/// Timeout for a diagnostic TCP connection attempt. It is long enough for two SYNs: the kernel
+/// retransmits a SYN after one second.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1400);
 
 /// The result of a connection attempt.

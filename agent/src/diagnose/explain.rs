@@ -13,7 +13,8 @@ use crate::daemon::App;
 
 const MAX_LISTED_ENDPOINTS: usize = 4;
 
-/// Explains a connection. For a service, returns the explanation of its worst endpoint.
+/// Explains which network policies allow or deny a connection. For a service, returns the
+/// explanation of its worst endpoint.
 pub(crate) async fn explain(
     app: &App,
     question: ExplainQuery,
@@ -65,7 +66,8 @@ fn mark_unknown(mut explanation: Explanation, why: String) -> Explanation {
     explanation
 }
 
-/// Keeps the verdict for an endpoint only if it does not depend on which node performs NAT.
+/// Keeps the policy verdict for a service endpoint only if it does not depend on which node
+/// performs NAT.
 ///
 /// If another node does the DNAT, egress rules see the original destination, as in `direct`. If a
 /// node applies SNAT, ingress rules see that node instead of the client.

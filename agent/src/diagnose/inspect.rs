@@ -21,7 +21,8 @@ pub fn reencode_request(json: &[u8]) -> Option<Vec<u8>> {
     serde_json::to_vec(&request).ok()
 }
 
-/// Returns the messages that `agent test` prints, given a JSON list of each node's three responses.
+/// Returns the messages that `agent test` prints, given a JSON list of each node's responses to the
+/// test's begin, send and end requests.
 pub fn evaluate_test(json: &[u8]) -> Option<Vec<String>> {
     let responses: Vec<(Participant, SendResults, Arrivals)> = serde_json::from_slice(json).ok()?;
     let mut test = Test::default();

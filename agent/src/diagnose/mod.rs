@@ -65,7 +65,7 @@ pub(crate) enum Request {
     CaptureFetch { id: u64, last: bool },
 }
 
-/// The node on which the command runs.
+/// The node on which the operator runs the diagnostic command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Requester {
     ThisNode,

@@ -21,7 +21,7 @@ use crate::daemon::App;
 use crate::nodes::query::{QueryError, other_nodes, query_all, read_json, require_key};
 use crate::nodes::short_name;
 
-/// Upper limit on the time that one node gets for a step.
+/// Upper limit on the time that one node gets for a step of a diagnostic command.
 const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(35);
 /// Maximum number of requests from other nodes that are served concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
@@ -67,8 +67,8 @@ pub enum StepError {
     Rejected(String),
 }
 
-/// Executes a step on the requested nodes, which may include this one. Returns their replies,
-/// sorted by node name.
+/// Executes a step of a diagnostic command on the requested nodes, which may include this one.
+/// Returns their replies, sorted by node name.
 pub(crate) async fn relay(app: &App, order: RelayRequest) -> Result<Vec<NodeReply>, BackendError> {
     let RelayRequest { nodes: named, request, timeout_ms } = order;
     let (own, mut nodes) = (&app.config.node_name, other_nodes(app));

@@ -23,7 +23,7 @@ use crate::daemon::App;
 
 /// Maximum number of concurrent captures and traces on a node.
 const MAX_TAPS: usize = 4;
-/// Maximum interval between checks of whether a tap is still needed.
+/// Maximum interval between checks of whether a tap (a packet capture or trace) is still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The netfilter hook at which a rule sees packets.
@@ -82,8 +82,8 @@ impl Table {
     }
 }
 
-/// Calls `each` with every message from the socket, and periodically with `None`, until it returns
-/// false. The socket joins the multicast `group` before `start` adds the rules.
+/// Calls `each` with every message from the netlink socket, and periodically with `None`, until it
+/// returns false. The socket joins the multicast `group` before `start` adds the rules.
 pub(super) fn listen<T>(
     socket: NetlinkSocket,
     group: Option<u32>,
@@ -113,7 +113,7 @@ pub(super) fn listen<T>(
     Ok(())
 }
 
-/// Limits the number of concurrent taps.
+/// Limits the number of concurrent taps (packet captures and traces).
 pub(super) struct Taps(Arc<Semaphore>);
 
 impl Default for Taps {
@@ -122,8 +122,8 @@ impl Default for Taps {
     }
 }
 
-/// Runs a tap on a dedicated thread, because consensus needs the runtime's threads. The fast path
-/// is paused meanwhile, because its packets bypass nftables.
+/// Runs a tap (a packet capture or trace) on a dedicated thread, because consensus needs the
+/// runtime's threads. The fast path is paused meanwhile, because its packets bypass nftables.
 pub(super) fn spawn(app: &App, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let permit = Arc::clone(&app.health.diagnostics.taps.0).try_acquire_owned();
     let permit = permit.map_err(|_| {
@@ -138,7 +138,8 @@ pub(super) fn spawn(app: &App, work: impl FnOnce() + Send + 'static) -> Result<(
     thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
-/// Returns the message for the operator when the kernel rejects a tap.
+/// Returns the message for the operator when the kernel rejects the nftables rules of a packet
+/// capture or trace.
 pub(super) fn rejection_message(why: &NetlinkError) -> String {
     format!(
         "its kernel rejected the rules for observing packets ({why}); the modules nf_tables, \

@@ -16,12 +16,13 @@ use weft_netlink::conntrack::attributes::{
 use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`.
+/// The conntrack attributes for a source address: `CTA_IP_V4_SRC` and `CTA_IP_V6_SRC`.
 const CTA_IP_SRC: [u16; 2] = [1, 3];
-/// `CTA_IP_V4_DST`, `CTA_IP_V6_DST`.
+/// The conntrack attributes for a destination address: `CTA_IP_V4_DST` and `CTA_IP_V6_DST`.
 const CTA_IP_DST: [u16; 2] = [2, 4];
 const IPS_SEEN_REPLY: u32 = 1 << 1;
-/// `TCP_CONNTRACK_TIME_WAIT`, `TCP_CONNTRACK_CLOSE`.
+/// The conntrack states of a closed TCP connection: `TCP_CONNTRACK_TIME_WAIT` and
+/// `TCP_CONNTRACK_CLOSE`.
 const CLOSED_TCP_STATES: [u8; 2] = [7, 8];
 
 /// An address and a port. The port is 0 for protocols without ports.

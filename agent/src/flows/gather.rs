@@ -19,8 +19,8 @@ use crate::ui::queries::{ViewRequest, find_node, query_view};
 /// whole conntrack table.
 const MAX_QUERIED_NODES: usize = 64;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// With a filter, each node is first queried for at least this many unfiltered flows, which include
-/// all of its denials.
+/// Minimum number of unfiltered flows that are first requested from each node when the list has a
+/// filter. They include all flows that the node has denied.
 const MIN_UNFILTERED_FLOWS: usize = 512;
 
 /// Queries the nodes and merges their flows. For the whole cluster, a node that does not respond is

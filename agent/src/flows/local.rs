@@ -17,17 +17,20 @@ use super::table::{Builder, PodNetwork, Table};
 use super::{Selection, conntrack, names};
 use crate::daemon::App;
 
-/// Interval between the starts of the first two snapshots. Computing rates needs two snapshots.
+/// Interval between the starts of the first two conntrack snapshots. Computing rates needs two
+/// snapshots.
 const INITIAL_DUMP_INTERVAL: Duration = Duration::from_millis(300);
-/// Even with few connections a dump takes about 15 ms, because the kernel walks all hash buckets.
+/// Minimum interval between two dumps of the conntrack table. Even with few connections a dump
+/// takes about 15 ms, because the kernel walks all hash buckets.
 const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(4);
 /// The interval between dumps is at least this multiple of a dump's CPU time. This keeps usage
 /// below 1% of one CPU, regardless of the number of connections and clients.
 const DUMP_INTERVAL_FACTOR: u32 = 125;
-/// How long a snapshot is kept after the next one is due, so that rates can be computed between two
-/// scrapes.
+/// How long a conntrack snapshot is kept after the next one is due, so that rates can be computed
+/// between two scrapes.
 const SNAPSHOT_RETENTION: Duration = Duration::from_secs(90);
-/// Timeout for fetching denials. The policy thread may be busy applying a large change.
+/// Timeout for fetching the flows that network policy has recently denied. The policy thread may be
+/// busy applying a large change.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Snapshot {
@@ -36,7 +39,8 @@ struct Snapshot {
     table: Arc<Table>,
 }
 
-/// The latest snapshot. The lock is held during a dump, so that concurrent requests share one dump.
+/// Holds the latest snapshot of the conntrack table. The lock is held during a dump, so that
+/// concurrent requests share one dump.
 #[derive(Default)]
 pub(super) struct Reader(Arc<tokio::sync::Mutex<Option<Snapshot>>>);
 
@@ -62,7 +66,7 @@ impl Reader {
         machine::blocking(work).await.map_err(|error| error.to_string())?
     }
 
-    /// Drops the snapshot if it has expired. Returns true if none remains.
+    /// Drops the conntrack snapshot if it has expired. Returns true if none remains.
     pub(super) fn expire(&self, now: Instant) -> bool {
         self.0.try_lock().is_ok_and(|mut last| {
             last.take_if(|last| now >= last.next_due + SNAPSHOT_RETENTION);

@@ -43,7 +43,7 @@ pub enum Scope {
     Cluster,
 }
 
-/// Data cached between requests.
+/// The conntrack snapshot and the names that are cached between requests for flows.
 #[derive(Default)]
 pub(crate) struct State {
     reader: local::Reader,

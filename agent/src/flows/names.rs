@@ -76,8 +76,9 @@ fn ends(flows: &mut Flows) -> impl Iterator<Item = &mut FlowEndpoint> {
     flows.flows.iter_mut().flat_map(|flow| [&mut flow.from, &mut flow.to])
 }
 
-/// Sets the names of the unnamed ends that are in `pods`. An idle flow that is older than the pod
-/// stays unnamed, because its conntrack entries are left over from an earlier owner of the address.
+/// Names each unnamed client or server of a flow whose address is in `pods`. An idle flow that is
+/// older than the pod stays unnamed, because its conntrack entries are left over from an earlier
+/// owner of the address.
 pub(super) fn fill_pod_names(flows: &mut [Flow], pods: &Pods) {
     for Flow { from, to, latest_ms, bytes_per_second, .. } in flows {
         let is_active = bytes_per_second.iter().all(|rate| *rate > 0.0);

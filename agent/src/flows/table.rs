@@ -27,7 +27,8 @@ const MAX_CONNECTIONS: usize = 300_000;
 const REPLY_TIMEOUT_MS: u64 = 1000;
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
-/// The addresses that decide which connections are listed.
+/// The pod CIDRs and the nodes' overlay addresses, which decide which connections are listed as
+/// flows.
 #[derive(Debug, Default)]
 pub(super) struct PodNetwork {
     pub(super) ranges: Vec<IpNet>,

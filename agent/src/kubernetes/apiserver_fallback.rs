@@ -11,8 +11,8 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use weft_config::Kubernetes;
 
-/// How long the ClusterIP must fail before it is reported. It is tried about every 30 s, and
-/// kube-proxy may start later than the agent.
+/// How long the API server's ClusterIP must fail before it is reported. It is tried about every
+/// 30 s, and kube-proxy may start later than the agent.
 const CLUSTER_IP_GRACE_PERIOD: Duration = Duration::from_secs(90);
 /// Port of the API server's Service. Any other port means that the server was configured manually.
 const SERVICE_PORT: u16 = 443;

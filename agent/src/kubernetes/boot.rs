@@ -33,7 +33,8 @@ use weft_kube::{Kube, KubeError, contacts, node, proxy, timing};
 /// Interval between checks for an address overlap that blocks startup.
 const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The inputs for the rest of startup.
+/// What the agent must know before it starts the mesh: cluster keys, bootstrap role, first peers
+/// and underlay addresses.
 pub(crate) struct BootParams {
     /// Kubernetes context, if the agent runs under Kubernetes.
     pub(crate) kubernetes: Option<KubeContext>,
@@ -50,7 +51,7 @@ pub(crate) struct BootParams {
 }
 
 impl BootParams {
-    /// Builds the parameters from the configuration alone, for use without Kubernetes.
+    /// Builds the startup parameters from the configuration alone, for use without Kubernetes.
     pub(crate) fn from_config(config: &Config) -> Self {
         Self {
             kubernetes: None,
@@ -122,8 +123,8 @@ pub(crate) fn service_conflict(config: &Config) -> Option<Condition> {
     conditions::cluster_ip_overlap(host, &config.ranges).filter(|_| !has_raft_log(config))
 }
 
-/// Gathers the parameters for a node that must contact its peers without starting fully yet. Never
-/// bootstraps a cluster. `show` is called with the condition that blocks progress.
+/// Gathers the startup parameters for a node that must contact its peers without starting fully
+/// yet. Never bootstraps a cluster. `show` is called with the condition that blocks progress.
 pub(crate) async fn boot_as_observer(
     config: &Config,
     me: NodeId,
@@ -208,7 +209,8 @@ pub(crate) fn show_wait(waits: &StartupConditions, problem: Condition) {
     *waits = vec![problem];
 }
 
-/// Join parameters, from the cache or from the API server.
+/// What a node needs to join the cluster (keys, bootstrap role and peer addresses), from the cache
+/// or from the API server.
 struct JoinInfo {
     keys: Vec<String>,
     bootstrap_role: Option<BootstrapMode>,
@@ -422,7 +424,7 @@ async fn sync_own_node(kube: &Kube, store: &Store, fresh: bool) -> Result<(), Ku
     Ok(())
 }
 
-/// State kept between two reads of the cluster record.
+/// State kept between two reads of the cluster record (the ConfigMap `weft`).
 #[derive(Debug, Default)]
 pub(crate) struct RecordTracker {
     /// The last version that was read, and when it was first seen.
@@ -434,7 +436,7 @@ pub(crate) struct RecordTracker {
 }
 
 impl RecordTracker {
-    /// Returns how long the record has been unchanged.
+    /// Returns how long the cluster record (the ConfigMap `weft`) has been unchanged.
     pub(crate) fn unchanged_for(
         &mut self,
         seen: Option<&VersionedRecord>,
@@ -455,7 +457,8 @@ impl RecordTracker {
         }
     }
 
-    /// Reads the record once and decides on the next step.
+    /// Reads the cluster record (the ConfigMap `weft`) once, and decides on this node's next step
+    /// in bootstrapping or joining the cluster.
     pub(crate) async fn decide(
         &mut self,
         kube: &Kube,
@@ -468,8 +471,9 @@ impl RecordTracker {
         Ok((seen, step))
     }
 
-    /// Creates or replaces the record, and returns true if the write took effect. A claim's age is
-    /// measured from before the request was sent.
+    /// Creates or replaces the cluster record (the ConfigMap `weft`), and returns true if the write
+    /// took effect. The age of a claim to bootstrap the cluster is measured from before the request
+    /// was sent.
     pub(crate) async fn write(
         &mut self,
         kube: &Kube,

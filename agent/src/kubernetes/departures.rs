@@ -46,7 +46,8 @@ impl RejectedEvictions {
     }
 }
 
-/// Runs forever. Does nothing without Kubernetes.
+/// Evicts the members whose Nodes were deleted, and runs automatic quorum recovery. Runs forever.
+/// Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
     let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
     tokio::join!(watch_while_voter(&app, ctx), recovery::run(&app, ctx));
@@ -71,8 +72,8 @@ async fn watch_while_voter(app: &Arc<App>, ctx: &KubeContext) {
     }
 }
 
-/// Evaluates departures until this node stops being a voter, or the Nodes turn out to belong to
-/// another cluster.
+/// Checks for members whose Nodes were deleted, and evicts them if this node is the leader. Runs
+/// until this node stops being a voter, or the Nodes turn out to belong to another cluster.
 async fn evict_departed(app: &Arc<App>, ctx: &KubeContext, nodes: &Mutex<Nodes>) {
     let (mut rejected, log_sampler) = (RejectedEvictions::default(), Mutex::default());
     while app.is_voter() && !ctx.is_unconfirmed() {

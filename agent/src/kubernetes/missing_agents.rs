@@ -6,7 +6,8 @@ use crate::daemon::App;
 use weft_kube::missing_agents::{Members, MissingAgentTimings, watch};
 use weft_mesh::net::PeerNet;
 
-/// Runs forever. Does nothing without Kubernetes.
+/// Marks the Nodes whose agents are down, so that Kubernetes schedules no new pods there. Runs
+/// forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
     let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
     // Until the record has been read, the Nodes may belong to another cluster.

@@ -124,7 +124,8 @@ pub(crate) async fn kube_proxy_conflict(ranges: &[IpNet], range: IpNet) -> Optio
     conditions::added_cidr_mismatch(&proxy::fetch_cluster_cidrs().await?, ranges, range)
 }
 
-/// See [`KubeContext::regained_address`].
+/// Returns one of `node_ips` that is on this machine (`here`), unless one is already `used`. See
+/// [`KubeContext::regained_address`].
 fn regained_address(node_ips: &[IpAddr], used: &[IpAddr], here: &[IpAddr]) -> Option<IpAddr> {
     let is_used = node_ips.iter().any(|ip| used.contains(ip));
     node_ips.iter().copied().find(|ip| !is_used && here.contains(ip))
@@ -153,7 +154,8 @@ pub(crate) fn sockaddr_ip(address: &SockaddrStorage) -> Option<IpAddr> {
 pub(crate) struct BootstrapClaim(Instant);
 
 impl BootstrapClaim {
-    /// Returns true while the claim is too recent for another node to have taken it over.
+    /// Returns true while this node's claim to bootstrap the cluster is too recent for another node
+    /// to have taken it over.
     pub(crate) fn is_fresh(self) -> bool {
         self.0.elapsed() < weft_kube::bootstrap::MAX_CLAIM_AGE
     }

@@ -18,15 +18,18 @@ use weft_kube::nodes::RemovalStatus;
 /// Interval between checks for changed Nodes. An autoscaler gives a machine only five seconds of
 /// notice.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between recomputations of the voters and the next candidates, which iterate over all
-/// members.
+/// Interval between recomputations of the Raft voters and the members that would become voters
+/// next. Each one iterates over all members.
 const ELECTORATE_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of non-voters whose Nodes are checked too.
+/// Number of potential future voters whose Nodes are checked for a planned removal, in addition to
+/// the voters' Nodes.
 const CANDIDATE_COUNT: usize = 3;
-/// How long a former removal candidate gets no vote back, because it may soon be a candidate again.
+/// How long a member gets no Raft vote back after its Node was last marked for possible removal,
+/// because it may soon be marked again.
 const REMOVAL_COOLDOWN: Duration = Duration::from_secs(300);
 
-/// The removal status of some members' Nodes, and when each was last a removal candidate.
+/// Tracks whether the Nodes of some members are about to be removed, for example by an autoscaler,
+/// and when each was last marked for possible removal.
 #[derive(Debug, Default)]
 struct RemovalTracker(BTreeMap<NodeId, (RemovalStatus, Option<Instant>)>);
 
@@ -65,7 +68,8 @@ impl RemovalTracker {
     }
 }
 
-/// Runs for as long as this node is a voter.
+/// While this node is the leader, estimates from their Nodes how long the voters' machines will
+/// exist. Runs for as long as this node is a voter.
 pub(crate) async fn watch(app: &Arc<App>, ctx: &KubeContext, nodes: &Mutex<Nodes>) {
     let mut tracker = RemovalTracker::default();
     let (mut electorate, mut found_at) = (Vec::new(), None::<Instant>);

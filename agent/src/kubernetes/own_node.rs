@@ -26,7 +26,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of corrections of `NetworkUnavailable` after which the conflict counts as persistent.
 const CONFLICT_THRESHOLD: usize = 3;
 
-/// State kept between reconciliations.
+/// State kept between reconciliations of this node's Node object.
 #[derive(Default)]
 pub(crate) struct OwnNodeState {
     cni_config: UnreadConfigCheck,
@@ -45,9 +45,9 @@ struct ConditionConflict {
 }
 
 impl ConditionConflict {
-    /// Records whether this reconciliation had to correct the condition, and returns true while the
-    /// conflict lasts. It ends when no correction was needed for three times the interval between
-    /// the last two.
+    /// Records whether this reconciliation had to correct the Node's `NetworkUnavailable`
+    /// condition, and returns true while another controller keeps setting it. The conflict ends
+    /// when no correction was needed for three times the interval between the last two.
     fn observe(&mut self, corrects: bool, now: Instant) -> bool {
         if let [.., before, last] = self.corrections[..] {
             let quiet = 3 * last.saturating_duration_since(before).max(UNREADY_GRACE_PERIOD / 4);
@@ -63,7 +63,8 @@ impl ConditionConflict {
     }
 }
 
-/// `reason` is the reason that the other controller set.
+/// Builds the condition for another controller that keeps setting `NetworkUnavailable` on this
+/// Node. `reason` is the reason that the other controller set.
 fn conflict_condition(reason: &str) -> Condition {
     Condition::new(
         Health::Degraded,
@@ -78,8 +79,8 @@ fn conflict_condition(reason: &str) -> Condition {
 }
 
 impl OwnNodeState {
-    /// Returns the time of the next reconciliation: `next`, or the end of the grace period if that
-    /// is earlier.
+    /// Returns the time of the next reconciliation of the Node: `next`, or the end of
+    /// [`UNREADY_GRACE_PERIOD`] if that is earlier.
     pub(crate) fn next_check(&self, next: Instant) -> Instant {
         let deadline = self.unready_since.and_then(|since| since.checked_add(UNREADY_GRACE_PERIOD));
         deadline

@@ -47,8 +47,9 @@ pub(super) fn initial_ranges(ledger: &Ledger) -> &[IpNet] {
     ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice)
 }
 
-/// Returns the pod CIDRs that a new node needs to join the cluster of this record. Earlier versions
-/// recorded none, and used the default when `IPALLOC_RANGE` was not set.
+/// Returns the pod CIDRs that a new node needs to join the cluster that this record (the ConfigMap
+/// `weft`) describes. Earlier versions recorded none, and used the default when `IPALLOC_RANGE` was
+/// not set.
 pub(super) fn recorded(record: &Record) -> Option<Vec<IpNet>> {
     let default = || DEFAULT_RANGE.parse().into_iter().collect();
     let cidrs = || if record.pod_cidrs.is_empty() { default() } else { record.pod_cidrs.clone() };
@@ -90,7 +91,7 @@ pub(crate) async fn adopt_from_kubernetes(
     }
 }
 
-/// Completes when discovery returns a different pod CIDR than the one in `config`. A blocked
+/// Completes when Kubernetes reports a different pod CIDR than the one in `config`. A blocked
 /// startup, for example because the default overlaps the service CIDR, must then start over.
 pub(crate) async fn changed(config: &Config, kube: Option<&Kube>) {
     let can_change = is_automatic(config) && config.range_origin() != Some(LEDGER_ORIGIN);
@@ -118,7 +119,8 @@ fn adopt(config: &mut Config, (cidrs, origin): Discovered) {
     config.set_discovered_range(cidrs, origin);
 }
 
-/// Like [`discover`], but gives kube-proxy time to start if the Node shows that a pod CIDR exists.
+/// Discovers the pod CIDR like [`discover`], but gives kube-proxy time to start if the Node shows
+/// that a pod CIDR exists.
 async fn discover_with_retries(
     config: &Config,
     kube: &Kube,
@@ -161,8 +163,8 @@ async fn discover(config: &Config, kube: &Kube) -> Result<Option<Discovered>, Ku
     Ok(cidrs.map(|cidrs| (cidrs, "kubeadm's podSubnet")))
 }
 
-/// Replaces a CIDR that contains the default by the default. One as wide as 10.0.0.0/8 usually
-/// contains nodes and services too.
+/// Replaces each CIDR that contains weft's default pod CIDR with that default. One as wide as
+/// 10.0.0.0/8 usually contains nodes and services too.
 fn narrowed(cidrs: Vec<IpNet>) -> Vec<IpNet> {
     let default: Option<IpNet> = DEFAULT_RANGE.parse().ok();
     cidrs.into_iter().map(|cidr| default.filter(|it| cidr.contains(it)).unwrap_or(cidr)).collect()

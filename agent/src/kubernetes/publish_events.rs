@@ -14,7 +14,8 @@ use weft_kube::timing;
 /// Minimum interval between checks of the conditions.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs forever. Does nothing without Kubernetes.
+/// Publishes the agent's conditions as Events on this node's Node object. Runs forever. Does
+/// nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
     let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
     let events = ctx.events.clone();
@@ -47,7 +48,8 @@ fn leave_to_leader(conditions: &mut Vec<Condition>) {
     conditions.push(Condition::new(Health::Ok, Reason::NodeGone, String::new(), String::new()));
 }
 
-/// Publishes what `conditions` returns. Events that cannot be delivered are retried later.
+/// Publishes the conditions that `conditions` returns as Events on this node's Node. Events that
+/// cannot be delivered are retried later.
 pub(crate) async fn publish(
     events: Emitter,
     conditions: impl Fn() -> (Vec<Condition>, Duration) + Send,

@@ -35,15 +35,15 @@ const NODE_LIST_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_QUERY_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the quorum must be lost before recovery starts. Usually it is only a leader election.
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// Delay between the attempts of successive survivors. They take turns because the first may run a
-/// version without automatic recovery.
+/// Delay between the attempts of successive surviving nodes to rebuild a lost quorum. They take
+/// turns because the first may run a version without automatic recovery.
 const STAGGER_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of unresponsive members that are probed through the tunnel.
 const MAX_TUNNEL_PROBES: usize = 64;
 /// Maximum number of members named in a hint.
 const MAX_LISTED_MEMBERS: usize = 5;
 
-/// State kept between polls.
+/// The state of automatic quorum recovery that is kept between polls.
 #[derive(Default)]
 struct State {
     survivor: Survivor,
@@ -65,7 +65,8 @@ impl State {
     }
 }
 
-/// Runs forever. With a static peer list there is no cluster record, and so no automatic recovery.
+/// Rebuilds the quorum when the machines of most voters are permanently gone. Runs forever. With a
+/// static peer list there is no cluster record, and so no automatic recovery.
 pub(crate) async fn run(app: &Arc<App>, ctx: &KubeContext) {
     if ctx.static_peers {
         return std::future::pending().await;
@@ -118,7 +119,8 @@ fn quorum_hint(unresponsive: &[String], rejected: bool) -> Option<String> {
     ))
 }
 
-/// As the leader of a quorum, records the current voters and revokes any recovery claim.
+/// As the leader of a quorum, writes the current voters to the ConfigMap `weft`, and revokes any
+/// node's claim there to rebuild the quorum.
 async fn publish_voters(app: &App, ctx: &KubeContext, state: &mut State) -> Result<(), KubeError> {
     let members = app.members();
     let voters = voters(app, ctx);
@@ -149,7 +151,7 @@ async fn publish_voters(app: &App, ctx: &KubeContext, state: &mut State) -> Resu
     Ok(())
 }
 
-/// Returns the voters if each of them has or had a Node, and an empty set otherwise.
+/// Returns the Raft voters if each of them has or had a Node, and an empty set otherwise.
 fn voters(app: &App, ctx: &KubeContext) -> BTreeSet<NodeId> {
     let Some(peers) = app.consensus.other_voters() else { return BTreeSet::new() };
     let voters: BTreeSet<NodeId> = peers.into_iter().chain([app.me]).collect_tree();
@@ -163,7 +165,8 @@ fn is_own_cluster(app: &App, record: &Record) -> bool {
         && record.cluster == app.consensus.ledger().cluster()
 }
 
-/// Writes `votes` to the record. Returns false if the record was modified concurrently.
+/// Writes the quorum recovery state (`votes`) to the cluster record, the ConfigMap `weft`. Returns
+/// false if the record was modified concurrently.
 async fn write(
     ctx: &KubeContext,
     version: &str,
@@ -254,7 +257,8 @@ async fn recover(app: &App, at: u64) {
     }
 }
 
-/// Returns how long this node waits so that live members that joined earlier can go first.
+/// Returns how long this node waits before it tries to rebuild the quorum, so that live members
+/// that joined earlier can go first.
 fn stagger_delay(app: &App) -> Duration {
     let (ledger, view) = (app.consensus.ledger(), app.mesh.view());
     let age = |node| ledger.member(node).map(|member| member.joined_at);

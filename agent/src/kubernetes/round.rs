@@ -26,14 +26,18 @@ use weft_kube::{KubeError, proxy, timing};
 use weft_mesh::PeerRejection;
 use weft_mesh::net::PeerNet;
 
-/// Interval between checks for local changes that trigger an immediate round.
+/// Interval between checks for local changes that trigger an immediate reconciliation with the API
+/// server.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between the extra reads of the key that a key mismatch with a peer triggers.
+/// Minimum interval between the extra reads of the cluster key's Secret that a key mismatch with a
+/// peer triggers.
 const MIN_KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a node must be isolated before it looks for contacts beyond those in the record.
+/// How long a node must be without a live peer before it looks for peer addresses beyond those in
+/// the ConfigMap `weft`.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Local state. Any change to it triggers an early round.
+/// The state of this node that the Kubernetes reconcile loop depends on. Any change to it triggers
+/// an early reconciliation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LocalState {
     ready: bool,
@@ -43,7 +47,7 @@ struct LocalState {
     leaving: Option<BTreeSet<NodeId>>,
 }
 
-/// State kept between rounds.
+/// State that the Kubernetes reconcile loop keeps between its rounds.
 #[derive(Default)]
 struct State {
     record: RecordTracker,
@@ -72,6 +76,7 @@ struct State {
     own_node: own_node::OwnNodeState,
 }
 
+/// Periodically reconciles this node's Node, the cluster key's Secret and the ConfigMap `weft`.
 /// Runs forever. Does nothing without Kubernetes.
 pub(crate) async fn run(app: Arc<App>) {
     let Some(ctx) = &app.kubernetes else { return std::future::pending().await };
@@ -156,7 +161,8 @@ fn should_reload_key(rejections: &[PeerRejection], read: Instant, now: Instant) 
         && rejections.iter().any(|r| r.code == Failure::WRONG_KEY && r.last > read)
 }
 
-/// Runs one round. Returns early with an error if the API server is down.
+/// Reconciles the ConfigMap `weft`, the cluster key's Secret and this node's Node once. Returns
+/// early with an error if the API server is down.
 async fn run_round(
     app: &App,
     ctx: &KubeContext,
@@ -219,8 +225,8 @@ async fn run_round(
     Ok(())
 }
 
-/// Propagates only outages. Any other error is reported by its own condition and does not stop the
-/// round.
+/// Propagates only errors that mean an API server outage. Any other error is reported by its own
+/// condition and does not stop the reconciliation.
 fn propagate_outage(result: Result<(), KubeError>) -> Result<(), KubeError> {
     match result {
         Err(error) if error.is_outage() => Err(error),
@@ -432,7 +438,8 @@ async fn write_record(
     Ok(())
 }
 
-/// Handles a record of an existing cluster, or of one that another node is bootstrapping.
+/// Dials the peers that the cluster record (the ConfigMap `weft`) lists and, on the leader, keeps
+/// the record up to date. The cluster exists, or another node is bootstrapping it.
 async fn follow_record(
     app: &App,
     ctx: &KubeContext,
@@ -490,8 +497,8 @@ async fn follow_record(
     Ok(())
 }
 
-/// Returns a condition if every contact is this node's own address, although the bootstrap node has
-/// a different name.
+/// Returns a condition if every peer address in the ConfigMap `weft` is this node's own address,
+/// although the bootstrap node has a different name.
 async fn detect_duplicate_ip(
     app: &App,
     ctx: &KubeContext,
@@ -527,8 +534,8 @@ fn set_targets(app: &App, state: &mut State, desired: &BTreeSet<String>) {
     }
 }
 
-/// Looks for peers in the Node annotations once this node has been isolated for a while, because
-/// all contacts in the record may be gone.
+/// Looks for peers in the Node annotations once this node has had no live peer for a while, because
+/// all peers that the ConfigMap `weft` lists may be gone.
 async fn discover_peers(
     app: &App,
     ctx: &KubeContext,

@@ -11,7 +11,9 @@ use weft_proto::api::{Condition, Health, Reason};
 use crate::pods::cni::CONFLIST;
 use weft_kube::node::Node;
 
-/// The runtime sees a new file immediately, but the Node's status takes several seconds to follow.
+/// How long the Node may report a missing CNI configuration after weft has installed it, before a
+/// condition is raised. The runtime sees a new file immediately, but the Node's status takes
+/// several seconds to follow.
 const NODE_STATUS_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Error messages of containerd, CRI-O and cri-dockerd for a missing CNI configuration, followed by
 /// the one for a missing plugin.
@@ -22,11 +24,13 @@ const RUNTIME_ERRORS: [&str; 4] = [
     "failed to find plugin \"weft\"",
 ];
 
-/// Tracks since when the Node has reported such an error although the configuration is installed.
+/// Tracks since when the Node has reported a missing CNI configuration or plugin, although weft's
+/// configuration is installed.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadConfigCheck(Option<Instant>);
 
 impl UnreadConfigCheck {
+    /// Returns a condition if the Node keeps reporting a missing CNI configuration or plugin.
     /// `installed` is the configuration's directory, once the configuration has been written.
     pub(crate) fn update(
         &mut self,

@@ -15,9 +15,10 @@ use weft_host::lock;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{CallError, Service};
 
-/// Timeout for one node's response. A slower node is reported as unhealthy.
+/// Timeout for one node's response to a status query. A slower node is reported as unhealthy.
 const SUMMARY_TIMEOUT: Duration = Duration::from_millis(1200);
-/// How long a response is cached, because many clients may poll an unhealthy cluster.
+/// How long this node's response to status queries is cached, because many clients may poll an
+/// unhealthy cluster.
 const SUMMARY_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Queries the status of every node, without waiting for members that are known to be down.

@@ -9,7 +9,8 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
 
-/// See [`IdentityGuard::run`].
+/// Raises a condition while another machine runs with this node's identity. See
+/// [`IdentityGuard::run`].
 pub(crate) async fn watch(app: Arc<App>, guard: IdentityGuard) {
     let show = |duplicate: Option<&DuplicateIdentity>| {
         app.set_condition(

@@ -16,7 +16,8 @@ use crate::daemon::App;
 
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// For more new members than this, one list of all Nodes is cheaper than a request for each.
+/// Maximum number of new members whose Nodes are fetched one by one. For more, one list of all
+/// Nodes is cheaper than a request for each.
 const MAX_SINGLE_LOOKUPS: usize = 8;
 
 /// Keeps the InternalIPs in the overlay address table up to date. Never returns.

@@ -19,12 +19,13 @@ use crate::diagnose::connect;
 use crate::diagnose::test::CLOSED_PORT;
 use crate::nodes::overlay::same_family_pair;
 
-/// Long enough for three SYNs of each attempt.
+/// Timeout for a TCP connection attempt to a node's kernel. It is long enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3300);
-/// Parallel attempts. Their source ports differ, so one dead link of a bundle does not drop all.
+/// Number of parallel TCP connection attempts to a node's kernel. Their source ports differ, so one
+/// dead link of a bundle does not drop all.
 const ATTEMPTS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Minimum time between two background checks of one node.
+/// Minimum time between two background checks of whether a node's kernel responds.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_PARALLEL_CHECKS: usize = 16;
 
@@ -45,7 +46,8 @@ impl App {
         Some(join_all((0..ATTEMPTS).map(attempt)).await.iter().any(connect::Outcome::is_reachable))
     }
 
-    /// Copies the results of the background checks into the status of silent members.
+    /// Records in the status of each unresponsive member whether its kernel answered the last
+    /// background check.
     pub(crate) fn add_kernel_checks(&self, members: &mut [MemberStatus]) {
         let checks = lock(&self.overlay.kernel_checks);
         for member in members.iter_mut().filter(|member| !member.is_alive()) {

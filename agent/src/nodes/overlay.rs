@@ -37,9 +37,10 @@ use weft_host::{aligned_timer, files, lock};
 use weft_mesh::net::{MeshView, PeerNet};
 use weft_policy::world::Change;
 
-/// Name of the file in STATE_DIR.
+/// Name of the file in `STATE_DIR` that stores the last known addresses of all members.
 const OVERLAY_FILE: &str = "overlay.json";
-/// The table is polled, because in a large cluster some record is always changing.
+/// Interval between updates of the members' address table. It uses polling, because in a large
+/// cluster some gossip record is always changing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Addresses of a node.
@@ -183,7 +184,8 @@ impl App {
     }
 }
 
-/// Keeps the table up to date and notifies the policy engine, if any, of changes. Never returns.
+/// Keeps the table of the members' addresses up to date and notifies the policy engine, if any, of
+/// changes. Never returns.
 pub(crate) async fn follow(app: Arc<App>) {
     let path: Arc<Path> = app.config.state_dir.join(OVERLAY_FILE).into();
     let notify = |addresses| {
@@ -240,8 +242,8 @@ pub(crate) async fn follow(app: Arc<App>) {
     }
 }
 
-/// Writes the file on a blocking thread, because the disk may be slow. Returns false on failure; a
-/// full disk is reported by the writer of the peer address cache.
+/// Writes the table of the members' addresses to disk on a blocking thread, because the disk may be
+/// slow. Returns false on failure; a full disk is reported by the writer of the peer address cache.
 async fn store(path: &Arc<Path>, table: OverlayTable) -> bool {
     let path = Arc::clone(path);
     let stored = machine::blocking(move || files::replace_json(&path, &table)).await;

@@ -20,7 +20,7 @@ use weft_cluster::leases::{AllocationGate, BackendError, ClaimFailed, LeaseMetad
 use weft_config::Config;
 use weft_mesh::net::PeerNet;
 
-/// Timeout for one attempt to acquire the address.
+/// Timeout for one attempt to acquire this node's own overlay address.
 pub const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ensures that this node has an overlay address in every address family of the cluster.

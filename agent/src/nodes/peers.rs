@@ -18,7 +18,7 @@ use weft_host::merge_join::merge_join;
 use weft_kube::contacts::contact;
 use weft_mesh::net::{Liveness, Member, MeshView};
 
-/// Name of the file in STATE_DIR.
+/// Name of the file in `STATE_DIR` that caches the peers' underlay addresses.
 pub(crate) const PEERS_FILE: &str = "peers.json";
 
 /// Returns the dead nodes that are not in the ledger: they were removed, or another node has taken

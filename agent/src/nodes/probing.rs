@@ -32,11 +32,13 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const TUNNEL_CHECK_TIMEOUT: Duration = Duration::from_millis(3300);
 /// At 30% loss in each direction, all 12 probes of a check are lost once in a few thousand checks.
 const PROBES_PER_BURST: usize = 4;
-/// Bounds the time that a flood on the probe port can consume.
+/// Maximum number of received packets that are handled per tick. It bounds the time that a flood on
+/// the probe port can consume.
 const MAX_PACKETS_PER_TICK: u32 = 4096;
 /// Maximum number of queued packets that are drained from each socket at the start of a tick.
 const MAX_DRAINED_PACKETS: u32 = 256;
-/// Fits a mesh packet on a detour. The padding of large probes may be truncated.
+/// Size of a probe socket's receive buffer. It fits a mesh packet that is relayed through a third
+/// node. The padding of large probes may be truncated.
 const RECV_BUFFER_SIZE: usize = 1536;
 
 /// Probe state and counters.

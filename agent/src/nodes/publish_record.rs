@@ -12,9 +12,10 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats, http_key, next_change};
 use weft_mesh::net::PeerNet;
 
-/// Changes are batched for this long.
+/// How long changes are batched before this node's gossip record is updated.
 const BATCH_DELAY: Duration = Duration::from_secs(2);
-/// Polling is needed because no event signals an MTU change or the end of the rate limit.
+/// Interval between checks of whether this node's gossip record must be updated. Polling is needed
+/// because no event signals an MTU change or the end of the rate limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The fields of the gossip record that this module publishes.
@@ -39,7 +40,8 @@ impl RecordFields {
         }
     }
 
-    /// Returns true if peers need the change to reach this node or to request addresses from it.
+    /// Returns true if peers need the change since the `published` gossip record to reach this node
+    /// or to request addresses from it.
     fn is_urgent(&self, published: Option<&Self>) -> bool {
         let empty = |fields: &Self| (fields.free4 == 0, fields.free6 == 0);
         published.is_none_or(|published| {

@@ -21,7 +21,8 @@ use weft_kube::Kube;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{CallError, PeerNet};
 
-/// Limits concurrency, because each request may need a handshake first.
+/// Maximum number of nodes that are queried at once, because each request may need a handshake
+/// first.
 const MAX_CONCURRENT_QUERIES: usize = 64;
 
 /// An agent that can query other nodes and respond to their queries.

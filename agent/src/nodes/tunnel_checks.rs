@@ -16,9 +16,10 @@ use weft_mesh::net::PeerNet;
 use weft_proto::settings::EncryptionMode;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A running agent responds within this time.
+/// Timeout for a ping to a peer's agent over the mesh. A running agent responds within this time.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limits concurrency, because each check needs a mesh connection to its peer.
+/// Maximum number of WireGuard tunnels that are tested at once, because each check needs a mesh
+/// connection to its peer.
 const MAX_CONCURRENT_CHECKS: usize = 16;
 
 /// Checks the tunnels if plaintext fallback is allowed (`prefer` mode). Never returns.

@@ -19,15 +19,18 @@ use weft_host::aligned_timer;
 use weft_mesh::net::{MeshView, PeerNet};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive polls that must agree, because an address is often removed and re-added at once.
+/// Number of consecutive polls that must show the same change of the underlay address, because an
+/// address is often removed and re-added at once.
 const CONFIRMATION_POLLS: u32 = 3;
-/// The address is *proven* after this many consecutive polls in which it reached all other nodes.
+/// The node's underlay address is *proven* after this many consecutive polls in which it reached
+/// all other nodes.
 const PROVEN_AFTER_POLLS: u32 = 60;
-/// After this many consecutive polls without the address, any other is better than none, even that
-/// of a Docker bridge. Until then, a switch may just be rebooting.
+/// Number of consecutive polls without the node's underlay address after which any other is better
+/// than none, even that of a Docker bridge. Until then, a switch may just be rebooting.
 const MAX_ABSENT_POLLS: u32 = 600;
-/// After this many consecutive polls without a tunnel reply from any node, the address is replaced
-/// by a steady one or, if it has disappeared, by any.
+/// Number of consecutive polls without a tunnel reply from any node after which the underlay
+/// address is replaced: by a steady one (configured, or tied to a default route) or, if it has
+/// disappeared, by any.
 const MAX_ISOLATED_POLLS: u32 = 60;
 
 /// A snapshot of the host's addresses.
@@ -66,16 +69,17 @@ pub(crate) struct AddressTracker {
 }
 
 impl AddressTracker {
-    /// Records the first poll at the moment the address is chosen. The host's address may change
-    /// before the agent is up, and no later poll would then show that the old one ever existed.
+    /// Creates the tracker with the host's addresses at the moment the underlay address is chosen.
+    /// The host's address may change before the agent is up, and no later poll would then show that
+    /// the old one ever existed.
     pub(crate) fn new(chosen: Option<&IpAddr>, seen: &AddressSnapshot) -> Self {
         let mut tracker = Self::default();
         tracker.update(chosen, seen, false);
         tracker
     }
 
-    /// Records one poll. `isolated` means that other nodes are alive, but none replies through its
-    /// tunnel.
+    /// Records one poll of the host's addresses. `isolated` means that other nodes are alive, but
+    /// none replies through its tunnel.
     fn update(&mut self, old: Option<&IpAddr>, seen: &AddressSnapshot, isolated: bool) {
         let is_in = |all: &[IpAddr]| old.is_some_and(|old| all.contains(old));
         let (present, steady) = (is_in(&seen.all), is_in(&seen.steady));
@@ -90,8 +94,10 @@ impl AddressTracker {
         self.held = steady || self.held && self.absent_polls < MAX_ABSENT_POLLS;
     }
 
-    /// Returns `held` for [`replacement_address`]. It expires under isolation: after an outage, a
-    /// node may still use its modem's unreachable address although the wired default route is back.
+    /// Returns true if the underlay address is steady (configured, or tied to a default route), or
+    /// was until recently. This is `held` for [`replacement_address`]. It expires under isolation:
+    /// after an outage, a node may still use its modem's unreachable address although the wired
+    /// default route is back.
     fn is_held(&self) -> bool {
         self.held && self.isolated_polls < MAX_ISOLATED_POLLS
     }
@@ -126,9 +132,9 @@ impl AddressTracker {
     }
 }
 
-/// Returns the address to restart with, if one is better than the first in `used`. `held` means
-/// that the current address is steady, or was until recently. `proven` means that it has reached
-/// all other nodes for a long time.
+/// Returns the underlay address to restart the agent with, if one is better than the first in
+/// `used`. `held` means that the current address is steady, or was until recently. `proven` means
+/// that it has reached all other nodes for a long time.
 fn replacement_address(
     used: &[IpAddr],
     held: bool,
@@ -143,8 +149,8 @@ fn replacement_address(
     }
 }
 
-/// Returns the replacement for an address that has disappeared. Only a steady address replaces one
-/// that was `held`.
+/// Returns the replacement for an underlay address that has disappeared. Only a steady address
+/// (configured, or tied to a default route) replaces one that was `held`.
 fn successor(old: Option<&IpAddr>, held: bool, seen: &AddressSnapshot) -> Option<IpAddr> {
     let new = seen.preferred.first().filter(|new| old != Some(*new))?;
     // A link that is down loses its IPv6 addresses until it is up again, but keeps its IPv4 ones.

@@ -137,8 +137,8 @@ fn with_chained(own: &str, old: &Value, appended: &[Value]) -> Vec<u8> {
     format!("{list:#}\n").into_bytes()
 }
 
-/// Returns the version if it is older than weft's but supports chaining. An administrator has then
-/// set it for a plugin that supports no newer version.
+/// Returns a conflist's `cniVersion` if it is older than weft's but supports chaining. An
+/// administrator has then set it for a plugin that supports no newer version.
 fn pinned_version(version: &Value) -> Option<&'static str> {
     let version = SpecVersion::parse(version.as_str()?).ok()?;
     let before = SpecVersion::V0_3_0..SpecVersion::V0_4_0;

@@ -55,8 +55,9 @@ pub(crate) fn connected() -> UsedNetworks {
     parse_peers(&tables.concat())
 }
 
-/// Like [`connected`], but for the agent's first start. Returns nothing if the range was set
-/// explicitly, because the node may be joining a cluster that has no other range.
+/// Returns the remote addresses of established connections like [`connected`], but only on the
+/// agent's first start. Returns nothing if the pod CIDR was set explicitly, because the node may be
+/// joining a cluster that has no other range.
 pub(crate) fn connected_at_first_start(config: &Config) -> UsedNetworks {
     let by_default = |value: &weft_config::EffectiveValue| {
         value.name == "IPALLOC_RANGE" && value.source == Source::Default

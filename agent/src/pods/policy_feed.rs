@@ -27,7 +27,8 @@ const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Stop trying to publish the Event for a resolved problem after this time.
 const RESOLVED_PROBLEM_TTL: Duration = Duration::from_secs(600);
 
-/// Creates the feed if there are both an API server and a policy engine.
+/// Creates the feed of API objects to the policy engine, if there are both an API server and a
+/// policy engine.
 pub(crate) fn create_feed(
     engine: Option<&EngineHandle>,
     kubernetes: Option<&KubeContext>,

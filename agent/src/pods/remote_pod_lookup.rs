@@ -25,7 +25,8 @@ use weft_policy::lookup_limiter::LookupLimiter;
 use weft_policy::objects::PodRef;
 use weft_policy::world::{Change, PodAddressReport};
 
-/// Timeout for a lookup. A client whose packet was denied retransmits it after one second.
+/// Timeout for asking another node which of its pods has an address. A client whose packet was
+/// denied retransmits it after one second.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks up the addresses that the policy engine requests. Never returns.
@@ -92,8 +93,8 @@ async fn query_holder(
     (address, response.await.map(report))
 }
 
-/// Registers the mesh service that answers lookups. Call this only after all leases of earlier runs
-/// have been recovered.
+/// Registers the mesh service that tells other nodes which local pod has an address. Call this only
+/// after all leases of earlier runs have been recovered.
 pub(crate) fn serve(app: &App) {
     let service: Arc<dyn Service> = Arc::new(LookupService(Arc::clone(&app.ipam)));
     app.mesh.register(&[HolderQuery::KIND], &service);

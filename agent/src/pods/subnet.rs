@@ -16,9 +16,9 @@ use crate::daemon::App;
 use weft_cluster::leases::{AllocationGate, BackendError, LeaseMetadata, http_key, now_ms};
 use weft_mesh::net::PeerNet;
 
-/// Maximum number of blocks from which addresses are requested.
+/// Maximum number of other nodes' blocks from which an address in a given subnet is requested.
 const MAX_CANDIDATE_BLOCKS: usize = 32;
-/// Maximum number of addresses requested from one block.
+/// Maximum number of addresses in one block that are requested from the node that owns it.
 const MAX_CANDIDATES_PER_BLOCK: usize = 4;
 
 /// Returns addresses in `subnet` that can be requested from their owners. Nodes allocate from the

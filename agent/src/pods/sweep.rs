@@ -55,9 +55,9 @@ pub(crate) fn was_down(run_dir: &Path, quarantine: Duration, intact: bool) -> bo
     last.elapsed().unwrap_or_else(|e| e.duration()) > quarantine
 }
 
-/// Recovers the state of an earlier run from the release records and the aliases of existing
-/// interfaces. The aliases are read even if the lease store looks intact: a store truncated at a
-/// line boundary also does, and an address in use could then be allocated twice.
+/// Recovers the leases of an earlier agent run from the records of missed CNI DELs and the aliases
+/// of existing interfaces. The aliases are read even if the lease store looks intact: a store
+/// truncated at a line boundary also does, and an address in use could then be allocated twice.
 pub(crate) async fn recover(app: &Arc<App>, journal: &JournalContents) -> anyhow::Result<()> {
     let released = process_release_records(app, &mut LogSampler::default());
     let is_released = |key: &AttachmentKey| {
@@ -217,8 +217,9 @@ pub(crate) async fn live_attachments(app: &App) -> Result<BTreeSet<AttachmentKey
     Ok(pods.into_iter().map(|pod| pod.alias.key).collect_tree())
 }
 
-/// Returns the attachment that a release record names. An invalid record is deleted. A record that
-/// cannot be read, for example for lack of memory or file descriptors, is kept for the next sweep.
+/// Returns the attachment that a release record names. The plugin writes such a file when a DEL
+/// cannot reach the agent. An invalid record is deleted. A record that cannot be read, for example
+/// for lack of memory or file descriptors, is kept for the next sweep.
 fn read_release_record(path: &Path) -> Option<AttachmentKey> {
     let text = fs::read(path).ok()?;
     let key = serde_json::from_slice(&text).ok();
@@ -236,7 +237,8 @@ fn log_failure(sampler: &mut LogSampler, error: &BackendError) {
     }
 }
 
-/// Frees the leases that the release records name, and returns their keys.
+/// Frees the leases that the release records name, and returns their keys. The plugin writes such a
+/// record when a DEL cannot reach the agent.
 fn process_release_records(app: &App, sampler: &mut LogSampler) -> BTreeSet<AttachmentKey> {
     let mut keys = BTreeSet::new();
     let Ok(entries) = fs::read_dir(app.config.run_dir.join(names::RELEASED_DIR)) else {

@@ -14,8 +14,8 @@ const SILENT: &str = "silent";
 /// The state of a node whose kernel does not respond either.
 const UNREACHABLE: &str = "unreachable";
 
-/// Renders the whole output. On a terminal, rows are truncated to its width, so that each node
-/// takes one line.
+/// Renders the output of `agent status --all`. On a terminal, rows are truncated to its width, so
+/// that each node takes one line.
 pub fn render(cluster: &ClusterStatus, view: View) -> String {
     let mut text = headline(cluster, view);
     let mut rows = vec![["NODE", "STATE", "PODS", "UP", "VERSION", "WHY"].map(str::to_owned)];

@@ -7,7 +7,7 @@ use weft_proto::ledger::format_ranges;
 
 use super::weave;
 
-/// Builds the report document.
+/// Builds the JSON document for Weave Net's `GET /report`.
 pub fn full(status: &Status, readiness: &Readiness, config: &Value, leases: &[LeaseInfo]) -> Value {
     json!({
         "Ready": readiness.ready,

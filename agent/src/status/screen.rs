@@ -26,8 +26,8 @@ pub(super) fn health_label(health: Health) -> &'static str {
     }
 }
 
-/// Renders the whole output. Scripts rely on the first word, which is `OK` for a healthy node even
-/// if it has notes.
+/// Renders the output of `agent status`. Scripts rely on the first word, which is `OK` for a
+/// healthy node even if it has notes.
 pub fn render(status: &Status, view: impl Into<View>) -> String {
     let view = view.into();
     let node = &status.node;

@@ -16,7 +16,8 @@ const RESULT_DIRS: [&str; 3] = ["results", "cache/results", "multus/results"];
 /// Size limit for cache files. Larger files were not written by libcni.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// A pod interface that a CNI plugin has created, as recorded in the cache.
+/// A pod interface that a CNI plugin has created, as recorded in the container runtime's CNI result
+/// cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CachedAttachment {
     pub(crate) key: AttachmentKey,

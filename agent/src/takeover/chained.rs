@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-/// Reference plugins that need no installer.
+/// Chained plugins from the CNI reference set, which need no installer.
 const REFERENCE_PLUGINS: [&str; 5] = ["bandwidth", "firewall", "sbr", "tuning", "vrf"];
 
 /// Returns the plugins after the first one in `conflist`, except those whose work weft does itself.

@@ -42,8 +42,8 @@ pub(crate) fn uses_weave_net(config: &Config) -> bool {
     }
 }
 
-/// Detects a network by its interfaces when [`find_network`] has found no configuration file.
-/// Returns the network's plugin and the obstacle.
+/// Detects another CNI plugin by its interfaces when [`find_network`] has found no configuration
+/// file. Returns the plugin's name and the obstacle to migrating from it.
 pub(super) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'static str, String)>> {
     let files: Vec<String> = cni::conf_dirs(config).flat_map(names).collect();
     if has_raft_log(config) || files.iter().any(|name| name == CONFLIST) {
@@ -72,7 +72,8 @@ pub(super) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'sta
     Ok(Some((plugin, why)))
 }
 
-/// Adds obstacles and notes for the files around the old network's, which is in `dir`.
+/// Adds to the migration plan the obstacles and notes that arise from the CNI configuration files.
+/// `dir` contains the previous CNI plugin's file.
 pub(super) fn examine(config: &Config, dir: &Path, network: &Network, plan: &mut Plan) {
     let conf = read(&dir.join(&network.file));
     plan.notes.extend(chained::notes(&conf));
@@ -98,7 +99,8 @@ pub(super) fn examine(config: &Config, dir: &Path, network: &Network, plan: &mut
     }
 }
 
-/// Returns an obstacle for each file that would sort before weft's once the old one is gone.
+/// Returns a migration obstacle for each CNI configuration file that would sort before weft's once
+/// the previous plugin's file is gone.
 fn leftovers(dir: &Path, network: &Network) -> Vec<String> {
     let names =
         names(dir).into_iter().filter(|name| name.as_str() < CONFLIST && *name != network.file);
@@ -153,7 +155,8 @@ fn examine_multus(path: &Path, conf: &Value, (network, own): (&Network, &Value),
     }
 }
 
-/// Checks that new pods can start both before and after the runtime switches its directories.
+/// Checks that new pods can start both before and after the container runtime switches from the
+/// previous plugin's CNI directories to weft's.
 fn examine_directory_switch(config: &Config, network: &Network, conf: &Value, plan: &mut Plan) {
     if config.old_cni_conf_dir.as_deref().and_then(multus_file).is_some() {
         plan.notes.push(

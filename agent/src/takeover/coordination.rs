@@ -32,14 +32,15 @@ use weft_host::panics::contain_panic;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{CallError, PeerNet, Service};
 
-/// Timeout for one node's response. That node may have to query the old network's agent, all of its
-/// pods, and other nodes.
+/// Timeout for one node's response to a migration request or progress query. That node may have to
+/// query the old network's agent, all of its pods, and other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Timeout for probing a pod. The first packet may be lost, and is retransmitted after a second.
 const POD_PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long a response is reused, because several clients may poll at the same time.
+/// How long this node's response to migration progress queries is reused, because several clients
+/// may poll at the same time.
 const RESPONSE_CACHE_TTL: Duration = Duration::from_millis(500);
-/// Maximum number of pods listed, to keep the response small.
+/// Maximum number of pods listed in a node's migration progress, to keep the response small.
 const MAX_LISTED_PODS: usize = 500;
 /// Timeout for listing the Nodes.
 const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -332,8 +333,8 @@ pub(crate) fn serve(mesh: &MeshHandle, agent: Weak<dyn MeshAgent>) {
     mesh.register(&[TakeoverQuery::KIND], &service);
 }
 
-/// Runs each request to completion, even if the caller has given up. Otherwise, on a slow kernel,
-/// retries would use up all blocking threads.
+/// The mesh service that handles migration requests. It runs each request to completion, even if
+/// the caller has given up. Otherwise, on a slow kernel, retries would use up all blocking threads.
 struct TakeoverService(Arc<RequestHandler>);
 
 struct RequestHandler {

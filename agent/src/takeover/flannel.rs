@@ -27,7 +27,8 @@ const FELIX_HEALTH_PORT: u16 = 9099;
 /// would be 2⁵⁸ blocks.
 const IPV6_SPARE_PREFIX_LEN: u8 = 120;
 
-/// Adds this node's share of the pod CIDR and any obstacles to the plan.
+/// Adds this node's share of the pod CIDR and any obstacles to the plan for migrating from flannel
+/// or Canal.
 pub(super) fn examine(kind: NetworkKind, config: &Config, plan: &mut Plan) -> Result<()> {
     if let Some(backend) = unsupported_backend(&device_names()?, has_ipsec_for(&config.ranges)) {
         // Any other obstacle would only be a consequence of this one.

@@ -17,9 +17,11 @@ use super::TakeoverRecord;
 use super::cache::{self, CachedAttachment};
 use super::networks::NetworkKind;
 
-/// Number of free addresses at the end of the node's subnet that are left to late pods.
+/// Number of free addresses at the end of the node's subnet that are left to pods that the previous
+/// CNI plugin still starts after the migration.
 const LATE_POD_ADDRESSES: usize = 16;
-/// A reservation that is older than this belongs to a finished ADD, or has leaked.
+/// How long an address reservation of `host-local` counts as an ADD in progress. An older one
+/// belongs to a finished ADD, or has leaked.
 const PENDING_ADD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes `host-local` continue near the end of the node's subnet.

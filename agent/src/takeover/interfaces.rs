@@ -11,7 +11,8 @@ use weft_proto::settings::Takeover;
 
 use super::survey::Plan;
 
-/// Adds the obstacles that this node's interfaces show, and the subnets that the node may claim.
+/// Adds to the migration plan the obstacles that flannel's interfaces show, and the subnets that
+/// the node may claim.
 pub(super) fn examine(config: &Config, flannel: &Predecessor, plan: &mut Plan) -> Result<()> {
     let underlay = match config.node_ip {
         Some(address) => vec![address],
@@ -38,7 +39,8 @@ pub(super) fn examine(config: &Config, flannel: &Predecessor, plan: &mut Plan) -
     Ok(())
 }
 
-/// Returns true if a first start with `TAKEOVER=on` would decide before the Node has been read.
+/// Returns true if a first start with `TAKEOVER=on` would decide on the migration before the Node's
+/// address has been read.
 fn awaits_node_address(config: &Config) -> bool {
     let kubernetes = &config.kubernetes;
     let has_api_server = kubernetes.enabled

@@ -12,7 +12,8 @@ use weft_proto::Family;
 
 use super::survey::Plan;
 
-/// File in `STATE_DIR`. It outlives `--finish`, and `--undo` removes it.
+/// File in `STATE_DIR` that stores the masquerading behavior kept from the previous CNI plugin. It
+/// outlives `--finish`, and `--undo` removes it.
 const MASQUERADE_FILE: &str = "takeover-masquerade.json";
 const VARIABLES: [&str; 2] = ["MASQUERADE", "NO_MASQUERADE_CIDRS"];
 
@@ -128,7 +129,8 @@ pub(super) fn examine(config: &Config, expected: bool, plan: &mut Plan) -> Resul
     Ok(())
 }
 
-/// Stores the behavior to keep, or removes the stored one.
+/// Stores the previous CNI plugin's masquerading behavior for weft to keep, or removes the stored
+/// one.
 pub(super) fn store(config: &Config, kept: Option<&Masquerading>) -> Result<()> {
     let path = config.state_dir.join(MASQUERADE_FILE);
     let written = match kept {

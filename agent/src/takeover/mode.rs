@@ -10,7 +10,7 @@ use weft_host::files;
 use weft_proto::api::Stage;
 use weft_proto::settings::Takeover;
 
-/// File in `STATE_DIR` that holds the last request.
+/// File in `STATE_DIR` that holds the last request from `agent takeover`.
 const REQUEST_FILE: &str = "takeover-wish.json";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub(super) fn load_request(state_dir: &Path) -> Option<Takeover> {
     stored.map(|stored| stored.wish)
 }
 
-/// Stores a request. It is on disk when this returns.
+/// Stores the mode that `agent takeover` has requested. It is on disk when this returns.
 pub(super) fn store_request(state_dir: &Path, desired: Takeover) -> io::Result<()> {
     files::replace_json(&state_dir.join(REQUEST_FILE), &StoredRequest { wish: desired })
 }
@@ -36,7 +36,7 @@ pub(crate) fn configured_mode(config: &Config) -> Takeover {
     TAKEOVER.into_iter().find(|(word, _)| *word == given).map(|(_, it)| it).unwrap_or_default()
 }
 
-/// Applies the stored request to this run if `TAKEOVER` is `wait`.
+/// Applies the mode that `agent takeover` last requested to `config`, if `TAKEOVER` is `wait`.
 pub(crate) fn apply_stored_request(config: &mut Config) {
     if config.takeover == Takeover::Wait
         && let Some(desired) = load_request(&config.state_dir)
@@ -45,7 +45,7 @@ pub(crate) fn apply_stored_request(config: &mut Config) {
     }
 }
 
-/// The node state from which a request is decided.
+/// The migration state of a node, which decides how it handles a request from `agent takeover`.
 #[derive(Debug, Clone)]
 pub(super) struct NodeState<'a> {
     pub(super) configured: Takeover,
@@ -58,7 +58,7 @@ pub(super) struct NodeState<'a> {
     pub(super) obstacles: &'a [String],
 }
 
-/// What the node must do for a request.
+/// What the node must do for a request from `agent takeover`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// The node is already in that mode, or moving to it.
@@ -69,7 +69,8 @@ pub(super) enum Step {
     Restart,
 }
 
-/// Decides how a node handles a request. An error says why it is rejected and what to do.
+/// Decides how a node handles a request to migrate, undo or finish. An error says why it is
+/// rejected and what to do.
 pub(super) fn decide(desired: Takeover, state: &NodeState<'_>) -> Result<Step, String> {
     let network = state.network;
     if state.configured != Takeover::Wait {

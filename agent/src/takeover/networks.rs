@@ -61,7 +61,8 @@ impl NetworkKind {
         Predecessor { wiring, tunnel_prefix: tunnels.to_owned(), subnets }
     }
 
-    /// Reads the network's layout on this node, or as much of it as is known before the first pod.
+    /// Reads the previous CNI plugin's interface layout on this node, or as much of it as is known
+    /// before the first pod.
     pub(super) fn read_layout(self, bridge: &str) -> Result<Layout> {
         let predecessor = self.predecessor(bridge, &[]);
         let mut layout = predecessor.read_layout()?;
@@ -93,7 +94,7 @@ impl NetworkKind {
         Ok(())
     }
 
-    /// Adds this node's share of the pod CIDR and any further obstacles to the plan.
+    /// Adds this node's share of the pod CIDR and any further obstacles to the migration plan.
     pub(super) fn examine(self, config: &Config, plan: &mut Plan) -> Result<()> {
         match self {
             Self::Flannel | Self::Canal => flannel::examine(self, config, plan),

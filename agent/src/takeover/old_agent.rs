@@ -21,16 +21,21 @@ const API_TIMEOUT: Duration = Duration::from_secs(3);
 const K3S_ARGS: &str = "k3s.io/node-args";
 const K3S_HINT: &str = "restart k3s with `--flannel-backend=none --disable-network-policy` on the \
      servers, then restart k3s on every other node";
+/// How long to wait for flanneld to repair a changed iptables rule before it counts as stopped.
 /// flanneld checks its iptables rules every 5 s by default.
 const FLANNELD_RESYNC_TIMEOUT: Duration = Duration::from_secs(8);
-/// The flannel embedded in k3s checks them every 50 s.
+/// Like [`FLANNELD_RESYNC_TIMEOUT`], for the flannel embedded in k3s, which checks its iptables
+/// rules every 50 s.
 const K3S_RESYNC_TIMEOUT: Duration = Duration::from_secs(55);
-/// A repair that is noticed this much later than it was due says nothing about the present.
+/// How long after it was due flannel's repair of an iptables rule still shows that flannel is
+/// running. A repair that is noticed later says nothing about the present.
 const REPAIR_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// A file in `RUN_DIR` whose modification time is when the canary was last armed.
+/// A file in `RUN_DIR` whose modification time is when the canary, a change to an iptables rule
+/// that a running flannel repairs, was last armed.
 const CANARY_FILE: &str = "flannel-canary";
 
-/// Returns `None` once the agent is known to have stopped.
+/// Detects whether the previous CNI plugin's agent still runs on this node. Returns `None` once it
+/// is known to have stopped.
 pub(super) async fn detect(
     config: &Config,
     kube: Option<&Kube>,
@@ -99,7 +104,8 @@ fn detect_on_host(
     Ok(evaluate_canary(canary, age, on_k3s))
 }
 
-/// Interprets the canary. `age` is the time since it was armed before this observation.
+/// Decides from the canary (a changed iptables rule that flannel would repair) whether flannel is
+/// running. `age` is the time since the canary was armed before this observation.
 fn evaluate_canary(canary: Canary, age: Option<Duration>, on_k3s: bool) -> Option<OldAgent> {
     let (timeout, hint) = match on_k3s {
         true => (K3S_RESYNC_TIMEOUT, K3S_HINT),

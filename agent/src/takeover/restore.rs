@@ -44,8 +44,8 @@ pub(super) fn return_host_ports(pods: &[Alias]) -> Result<BTreeSet<IpAddr>> {
     Ok(unserved.flat_map(|pod| pod.addresses.iter().copied()).collect())
 }
 
-/// Removes the host ports that an undo has kept once their pods are gone, because the old network
-/// reuses the addresses.
+/// Removes the host port rules that weft kept after an undone migration, once their pods are gone,
+/// because the old network reuses the addresses.
 pub(super) fn prune_host_ports(config: &Config) -> Result<()> {
     let kept = kept_host_ports()?;
     if kept.is_empty() {

@@ -113,8 +113,9 @@ fn range_mismatches(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
     gateways.iter().filter_map(mismatch).chain(more).collect()
 }
 
-/// Makes a plan, and makes it again if it has obstacles and the layout has changed meanwhile. A
-/// device that is adopted or deleted during a survey would otherwise count as unknown.
+/// Makes a migration plan, and makes it again if it has obstacles and the old network's interface
+/// layout has changed meanwhile. A device that is adopted or deleted during a survey would
+/// otherwise count as unknown.
 pub(super) fn with_stable_layout(
     mut read_layout: impl FnMut() -> anyhow::Result<Layout>,
     make_plan: impl Fn(&Layout) -> anyhow::Result<Plan>,

@@ -189,7 +189,7 @@ async fn persist_peers(config: &Config, mesh: &MeshHandle) {
     }
 }
 
-/// Keeps this node's Raft seat and follows the ledger.
+/// Keeps this node taking part in Raft and following the ledger while its agent is in standby.
 async fn run_consensus(agent: &StartingBackend, session: u64) -> Result<()> {
     let (config, mesh) = (agent.settings(), agent.mesh().context("there is no mesh")?);
     let me = mesh.me();

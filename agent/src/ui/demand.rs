@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use weft_host::lock;
 
-/// A flag that stays active for some time after each request. Only one task may wait for it.
+/// A flag that stays active for some time after each request of a web UI client. Only one task may
+/// wait for it.
 #[derive(Default)]
 pub(super) struct Demand {
     until: Mutex<Option<Instant>>,

@@ -14,7 +14,8 @@ use super::rounds::MAX_SMALL_CLUSTER_NODES;
 use crate::daemon::App;
 use crate::nodes::overlay::same_family_pair;
 
-/// A peer replies to eight probes per second, and the agent's regular probes may use six of those.
+/// Interval between the web UI's probes of one peer. A peer replies to eight probes per second, and
+/// the agent's regular probes may use six of those.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PROBES_PER_TICK: usize = 16;
 /// Number of recent probes per peer over which loss is computed.
@@ -24,7 +25,7 @@ const WINDOW_SIZE: usize = 20;
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of consecutive lost probes after which a path counts as failing.
 const FAILURE_THRESHOLD: usize = 3;
-/// How long probing continues after the last request.
+/// How long the probing of peers continues after the last request of a web UI client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The probe results for one peer.
@@ -96,8 +97,8 @@ impl ProbeWindows {
     }
 }
 
-/// Schedules the probes. The agent's regular prober sends them, because peers reply only to its
-/// port.
+/// Schedules the probes that measure packet loss and RTT for the web UI. The agent's regular prober
+/// sends them, because peers reply only to its port.
 #[derive(Default)]
 pub(crate) struct Meter {
     demand: Demand,

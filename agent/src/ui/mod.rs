@@ -44,7 +44,8 @@ pub type Document = Result<Bytes, BackendError>;
 
 /// The data that the web UI and `agent flows` request from an agent.
 pub trait Observer: Send + Sync {
-    /// Returns the cluster overview, as soon as there is a round other than `after`.
+    /// Returns the cluster overview, as soon as the latest round of polling the nodes has a number
+    /// other than `after`.
     fn network(&self, after: u64) -> BoxFuture<'_, Document>;
     /// Returns the details of one node, including its pods.
     fn node(&self, name: String) -> BoxFuture<'_, Document>;

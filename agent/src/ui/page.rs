@@ -2,8 +2,8 @@
 
 const HTML: &str = include_str!("../../page/index.html");
 const STYLE: &str = include_str!("../../page/style.css");
-/// Each module must come after the modules that it imports. They share one scope, so their
-/// top-level names must be unique.
+/// The JavaScript modules of the web UI. Each module must come after the modules that it imports.
+/// They share one scope, so their top-level names must be unique.
 const MODULES: [&str; 10] = [
     include_str!("../../page/names.js"),
     include_str!("../../page/dom.js"),

@@ -136,7 +136,8 @@ pub(super) fn serve(app: &Arc<App>) {
     app.mesh.register(&[ViewQuery::KIND], &service);
 }
 
-/// Holds a weak reference to avoid a cycle: `App` owns the mesh, which owns this service.
+/// The mesh service that answers the web UI queries of other nodes. It holds a weak reference to
+/// avoid a cycle: `App` owns the mesh, which owns this service.
 struct ViewService(Weak<App>);
 
 impl Service for ViewService {

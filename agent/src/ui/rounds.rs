@@ -23,18 +23,20 @@ use crate::daemon::App;
 use crate::nodes::cluster_status::error_summary;
 use crate::nodes::query::{QueryError, other_nodes, read_json};
 
-/// In a cluster of up to this many nodes, every node is queried for all its paths in every round.
+/// Maximum size of a cluster in which the web UI queries every node for all its paths in every
+/// polling round.
 pub(super) const MAX_SMALL_CLUSTER_NODES: usize = 32;
 /// Number of nodes queried per second in larger clusters. Each query may occupy a connection for 20
 /// s, and enough of the default `CONN_LIMIT` must remain for flows and for the agent's own work.
 const QUERIES_PER_SECOND: usize = 4;
-/// A round takes one second per this many nodes, because the document grows with the cluster.
+/// One round of polling the nodes for the web UI takes one second per this many nodes, because the
+/// resulting overview grows with the cluster.
 const NODES_PER_SECOND: usize = 1000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long polling continues after the last request.
+/// How long the polling of nodes continues after the last request of a web UI client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The result of the latest round, with its number.
+/// The cluster overview from the latest round of polling the nodes, with the round's number.
 #[derive(Default)]
 pub(super) struct Rounds {
     demand: Demand,
@@ -42,7 +44,8 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    /// Returns the latest round's document, as soon as its number differs from `after`.
+    /// Returns the cluster overview from the latest round of polling the nodes, as soon as that
+    /// round's number differs from `after`.
     pub(super) async fn wait_for_round(&self, after: u64) -> Document {
         let mut latest = self.latest.subscribe();
         loop {

@@ -16,7 +16,7 @@ use crate::diagnose::Request;
 use crate::diagnose::capture::{CaptureSpec, Packet, Packets, pcapng};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between two fetches while few packets arrive.
+/// Delay between two fetches of captured packets from the agent while few packets arrive.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]

@@ -9,10 +9,12 @@ use crate::cli::client::{Client, url_encode};
 use crate::diagnose::Outcome;
 use crate::diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 
-/// Each explanation lists the cluster's services, so only the first failing nodes get one.
+/// Maximum number of failing nodes for which a network policy explanation is requested. It is small
+/// because each explanation lists the cluster's services.
 const MAX_EXPLAINED_NODES: usize = 8;
 
-/// Updates the hint of each failed `outside` check that a network policy explains.
+/// Updates the hint of each failed `agent test --to` check if a network policy explains the
+/// failure.
 pub(super) fn add_policy_hints(client: &Client, test: &Test, checks: &mut [Check]) {
     let outside = checks.iter_mut().filter(|check| check.check == "outside");
     for (check, (_, to)) in

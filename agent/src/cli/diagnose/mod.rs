@@ -25,7 +25,7 @@ pub(super) use trace::{TraceArgs, trace};
 /// Names of the diagnostic commands, except `report`, which is also a single-node command.
 pub(super) const COMMANDS: &[&str] = &["test", "trace", "capture"];
 
-/// Runs one step on the given nodes, or on all nodes if `nodes` is empty.
+/// Runs one step of a diagnostic command on the given nodes, or on all nodes if `nodes` is empty.
 fn run_on_nodes(
     client: &Client,
     nodes: &[String],

@@ -18,8 +18,8 @@ use crate::diagnose::Request;
 use crate::diagnose::report::Files;
 use crate::diagnose::report::pseudonyms::Pseudonyms;
 
-/// Number of nodes that are queried at once. It is small because their replies pass through the
-/// memory of the local agent.
+/// Number of nodes that `agent report --all` queries at once. It is small because their replies
+/// pass through the memory of the local agent.
 const MAX_CONCURRENT_NODES: usize = 4;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 

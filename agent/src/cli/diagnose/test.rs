@@ -17,11 +17,14 @@ use crate::diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use crate::diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use crate::diagnose::{NodeReply, Request, StepError};
 
-/// Base timeout for the first step. A node that takes longer is excluded from the test.
+/// Base timeout for the first step of `agent test`, in which the nodes open their probe ports. A
+/// node that takes longer is excluded from the test.
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(1800);
-/// Added to [`BEGIN_TIMEOUT`] for each node, because the local agent connects to all of them.
+/// Time that is added to [`BEGIN_TIMEOUT`] for each node, because the local agent connects to all
+/// of them.
 const BEGIN_TIMEOUT_PER_NODE: Duration = Duration::from_millis(30);
-/// Timeout for the other steps. The second step takes 2 s if packets are lost.
+/// Timeout for each of the later steps of `agent test`: sending the probes, and collecting the
+/// counts. Sending takes 2 s if packets are lost.
 const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Args)]
@@ -100,7 +103,8 @@ fn sent_packets(checks: &[Check]) -> bool {
     checks.iter().any(|check| check.result == CheckResult::Ok && check.check != "nodes")
 }
 
-/// Runs the three steps of a test on the given nodes.
+/// Runs `agent test` on the given nodes in three steps: open the probe ports, send the probes, and
+/// collect the counts of received probes.
 pub(super) fn run_test_steps(
     client: &Client,
     nodes: &[String],

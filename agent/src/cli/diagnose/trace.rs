@@ -23,13 +23,14 @@ use crate::diagnose::test::evaluate::{Check, CheckResult, Test};
 use crate::diagnose::trace::{Flow, Hop, MAX_WATCH_SECONDS, Step};
 
 const HOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Covers several requests to the API server and one to another node.
+/// Timeout for finding out whether the destination is a service or a host port. It covers several
+/// requests to the API server and one to another node.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of a service's endpoints that are traced.
 const MAX_ENDPOINTS: usize = 32;
 const SNAT_CAVEAT: &str = "SNAT may replace the client's address on the way, so the rest cannot be \
                            predicted. Trace to an endpoint, or connect and run `agent flows --all`";
-/// A packet visits at most the sender, one relay and the receiver.
+/// Maximum number of nodes that a traced packet visits: the sender, one relay and the receiver.
 const MAX_HOPS: usize = 3;
 const PROTOCOLS: [(&str, u8); 3] = [("tcp", 6), ("udp", 17), ("sctp", 132)];
 
@@ -158,7 +159,8 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-/// Queries the client's node to find out whether the destination is a service or a host port.
+/// Queries the node on which the traced connection starts, to find out whether the destination is a
+/// service or a host port.
 fn resolve(
     client: &Client,
     node: &str,
@@ -274,7 +276,7 @@ impl Tracer<'_> {
         Ok(route)
     }
 
-    /// Inserts the measured path between the first node and the last.
+    /// Inserts into the trace the probe results for the path between its first and last node.
     fn add_path(&mut self, route: &mut Route) -> anyhow::Result<()> {
         let [(first, _), .., (last, _)] = &route.stages[..] else { return Ok(()) };
         let steps = match self.paths.get(last) {
@@ -323,7 +325,8 @@ fn trace_hops(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<R
     }
 }
 
-/// Sends probes between the first and the last node, along the path that their routes select.
+/// Sends probes between the first and the last node of a trace, along the path that their routes
+/// select.
 fn measure_path(client: &Client, first: &str, last: &str) -> anyhow::Result<Vec<Step>> {
     let test = run_test_steps(
         client,

@@ -8,7 +8,8 @@ use weft_proto::api::NodeTakeover;
 /// Maximum number of nodes that a note lists by name. The rest are counted.
 const MAX_NAMED_NODES: usize = 5;
 
-/// Returns one line for each distinct note, with the nodes that it applies to.
+/// Returns one line for each distinct note for the operator about the migration, with the nodes
+/// that it applies to.
 pub(super) fn lines(nodes: &[NodeTakeover]) -> String {
     let mut by_note = BTreeMap::<&str, Vec<&str>>::new();
     for node in nodes {

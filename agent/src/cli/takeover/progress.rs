@@ -17,8 +17,9 @@ use crate::takeover::mode::mode_name;
 /// Maximum number of names in a message. The rest are counted.
 const MAX_LISTED_NAMES: usize = 5;
 
-/// Returns the selected nodes in the order in which they take the step. Unresponsive nodes come
-/// last, so that they do not hold up the others. Fails if the step must not start at all.
+/// Returns the selected nodes in the order in which they take the migration step. Unresponsive
+/// nodes come last, so that they do not hold up the others. Fails if the step must not start at
+/// all.
 pub(super) fn plan_order<'a>(
     nodes: &'a [NodeTakeover],
     names: &NodeNames,
@@ -119,9 +120,9 @@ pub(super) fn check_old_agents(
     ))
 }
 
-/// Returns why the node's paths to and from other nodes are not verified, or `None` if they are. A
-/// TCP probe counts only if it got a reply before the step, because a firewall may always have
-/// dropped it.
+/// Returns why a migrating node's paths to and from other nodes are not verified, or `None` if they
+/// are. A TCP probe counts only if it got a reply before the step, because a firewall may always
+/// have dropped it.
 fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String> {
     let answered_before =
         |path: &PathProbe| before.paths.contains(&PathProbe { answers: true, ..path.clone() });
@@ -146,7 +147,8 @@ fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String>
     isolated.then(|| "no other node has answered its probes yet".to_owned())
 }
 
-/// The progress of a node on the step that was requested from it.
+/// The progress of a node on the migration step (migrate, undo or finish) that was requested from
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
     Done,
@@ -162,7 +164,8 @@ pub(super) enum Progress {
     Superseded(&'static str),
 }
 
-/// Evaluates a node's progress. `before` is its state when the step was requested.
+/// Evaluates a node's progress on a migration step. `before` is its state when the step was
+/// requested.
 pub(super) fn evaluate_step(
     before: &NodeTakeover,
     now: &NodeTakeover,

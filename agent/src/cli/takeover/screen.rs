@@ -12,7 +12,7 @@ fn cli_name() -> &'static str {
     if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() { "kubectl weft" } else { "agent" }
 }
 
-/// Returns the command line that runs the step on these nodes.
+/// Returns the command line that runs the `desired` migration step on these nodes.
 pub(super) fn takeover_command(names: &[&str], desired: Takeover) -> String {
     let option = match desired {
         Takeover::Undo => " --undo",
@@ -70,7 +70,7 @@ fn describe_state(node: &NodeTakeover) -> String {
     }
 }
 
-/// Returns a hint with the next step, if all nodes are ready for it.
+/// Returns a hint with the next migration command to run, if all nodes are ready for it.
 pub(super) fn next_step_hint(nodes: &[NodeTakeover]) -> Option<String> {
     if nodes.iter().any(|node| node.stage.is_none() || !node.obstacles.is_empty()) {
         return None;

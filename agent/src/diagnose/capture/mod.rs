@@ -139,7 +139,8 @@ impl Captures {
     }
 }
 
-/// Builds the rules for one endpoint. A packet that one rule logs skips the remaining rules.
+/// Builds the NFLOG rules that capture the packets of one pod interface. A packet that one rule
+/// logs skips the remaining rules.
 fn build_rules(
     end: usize,
     device: &str,

@@ -103,7 +103,8 @@ pub(crate) struct Routing {
 /// Formats a netlink message as one line.
 type LineFormatter = fn(&BTreeMap<u32, Link>, &[u8]) -> Option<String>;
 
-/// For each dump: its name, request type, request header length and formatter.
+/// The rtnetlink dumps of a diagnostic report, each with its name, request type, request header
+/// length and formatter.
 pub(crate) const DUMPS: [(&str, u16, usize, LineFormatter); 5] = [
     ("addresses", RTM_GETADDR, 8, format_address),
     ("routes", RTM_GETROUTE, 12, format_route),

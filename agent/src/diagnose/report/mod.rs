@@ -17,14 +17,14 @@ pub(crate) use recent_log::LogWriter;
 /// Maximum size of one kernel dump, in bytes. With all nine dumps at this size and the status of
 /// 5,000 nodes, the response still fits in one frame.
 const MAX_DUMP_BYTES: usize = 256 << 10;
-/// Shorter secrets are not redacted: they occur in ordinary text by chance, and the redactions
-/// would reveal them.
+/// Minimum length of a secret that is redacted from a report. Shorter secrets are not redacted:
+/// they occur in ordinary text by chance, and the redactions would reveal them.
 const MIN_SECRET_LEN: usize = 8;
 
-/// Files under `/proc`.
+/// The files under `/proc` that a diagnostic report includes.
 const PROC_FILES: [&str; 5] =
     ["version", "net/snmp", "net/snmp6", "net/stat/nf_conntrack", "net/softnet_stat"];
-/// Files under `/proc/sys/net`.
+/// The sysctls under `/proc/sys/net` that a diagnostic report includes.
 const SYSCTLS: [&str; 11] = [
     "ipv4/ip_forward",
     "ipv4/conf/all/rp_filter",
@@ -42,9 +42,9 @@ const SYSCTLS: [&str; 11] = [
 /// File contents by file name.
 pub(crate) type Files = BTreeMap<String, String>;
 
-/// Collects this node's files. If `names` is false, the kernel dumps omit names. The other files
-/// always contain names, because [`pseudonyms`] needs those of all nodes to replace them
-/// consistently.
+/// Collects this node's files for `agent report --all`. If `names` is false, the kernel dumps omit
+/// names. The other files always contain names, because [`pseudonyms`] needs those of all nodes to
+/// replace them consistently.
 pub(super) async fn gather(app: &App, names: bool) -> Result<Files, String> {
     let run_dir = app.config.run_dir.clone();
     let (mut files, token) =

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use weft_host::lock;
 
-/// Enough for several hundred lines.
+/// Size of the in-memory copy of the agent's recent log: enough for several hundred lines.
 const MAX_LOG_BYTES: usize = 128 << 10;
 
 static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());

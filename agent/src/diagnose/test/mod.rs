@@ -36,7 +36,7 @@ const MAX_CANDIDATE_PODS: usize = 4;
 /// Timeout for connecting to a pod on the same node.
 const LOCAL_POD_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Conditions that explain why packets are lost, or which path they take.
+/// The reasons of the conditions that explain why packets are lost, or which path they take.
 const DATA_PLANE_REASONS: &[Reason] = &[
     Reason::NoUnderlay,
     Reason::ForeignDevice,
@@ -121,7 +121,7 @@ pub(crate) struct SendResults {
 /// Counts of received probes, by sender.
 pub(crate) type Arrivals = Vec<(IpAddr, ProbeCount)>;
 
-/// Runs the first step: opens the probe ports and picks a pod that responds.
+/// Runs the first step of `agent test`: opens the probe ports and picks a pod that responds.
 pub(super) async fn begin(app: &App, run: u64) -> Result<Participant, String> {
     let own = app.own_addresses();
     let of = |family| own.iter().copied().find(|ip| Family::of(*ip) == family);
@@ -172,7 +172,7 @@ pub(super) async fn begin(app: &App, run: u64) -> Result<Participant, String> {
     })
 }
 
-/// Runs the second step: sends the probes, TCP connection attempts and DNS queries.
+/// Runs the second step of `agent test`: sends the probes, TCP connection attempts and DNS queries.
 pub(super) async fn send(app: &App, plan: &Plan) -> Result<SendResults, String> {
     let ledger = app.consensus.ledger();
     plan.validate(|ip| ledger.ranges().iter().any(|range| range.contains(&ip)))?;
@@ -187,8 +187,8 @@ pub(super) async fn send(app: &App, plan: &Plan) -> Result<SendResults, String> 
 }
 
 impl Plan {
-    /// Validates a plan from another node against the limits. `in_pod_cidr` returns whether an
-    /// address is in the pod CIDR.
+    /// Validates a test plan from another node against the limits on its targets. `in_pod_cidr`
+    /// returns whether an address is in the pod CIDR.
     pub(super) fn validate(&self, in_pod_cidr: impl Fn(IpAddr) -> bool) -> Result<(), String> {
         let targets = || self.tcp.iter().chain(&self.dns);
         let external = self.tcp.iter().filter(|to| !in_pod_cidr(to.ip())).count() + self.dns.len();

@@ -22,26 +22,30 @@ use crate::nodes::probe::{Fragmentation, configure_socket, udp_payload};
 const MAX_RUNS: usize = 4;
 /// A test expires after this time if the command does not end it.
 const RUN_TIMEOUT: Duration = Duration::from_secs(40);
-/// Maximum number of rounds per pass. A round sends one small and one full-size probe to each node.
+/// Maximum number of probe rounds in each of a test's two passes. A round sends one small and one
+/// full-size probe to each node.
 const MAX_ROUNDS: usize = 25;
 const ROUND_INTERVAL: Duration = Duration::from_millis(5);
-/// Budget for the first pass: rounds times paths, across the whole cluster. The number of paths
-/// grows quadratically with the number of nodes, and the nodes may be VMs on a single host.
+/// Probe budget for a test's first pass, which covers all paths: rounds times paths, across the
+/// whole cluster. The number of paths grows quadratically with the number of nodes, and the nodes
+/// may be VMs on a single host.
 const FIRST_PASS_BUDGET: usize = 7500;
-/// Budget for the second pass: rounds times paths, per node. The second pass probes only the paths
-/// that lost probes in the first.
+/// Probe budget for a test's second pass: rounds times paths, per node. The second pass probes only
+/// the paths that lost probes in the first.
 const SECOND_PASS_BUDGET: usize = 1500;
-/// For each pass, how long to wait for the next reply. Twice the highest RTT is added to this.
+/// How long to wait for the next probe reply, in a test's first and second pass. Twice the highest
+/// RTT is added to this.
 const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
-/// Maximum total wait for the replies of a pass. The command allows six seconds for the whole step.
+/// Maximum total wait for the replies to one pass of test probes. The command allows six seconds
+/// for the whole step.
 const PASS_TIMEOUT: Duration = Duration::from_millis(2200);
 /// Interval between checks of whether all replies have arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of paths whose MTU is searched, and the number of sizes tried on each.
 const MAX_MTU_SEARCHES: usize = 8;
 const MTU_SEARCH_STEPS: u32 = 100;
-/// Large, because probes to an unreachable node stay queued in the kernel and count against the
-/// socket buffer.
+/// Size of a probe socket's send and receive buffers. It is large, because probes to an unreachable
+/// node stay queued in the kernel and count against the socket buffer.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +56,8 @@ enum Kind {
     MtuSearch,
 }
 
-/// Wire format: test ID, kind, reply flag, size and sender timestamp, followed by padding.
+/// A UDP probe of `agent test`. Its wire format is test ID, kind, reply flag, size and sender
+/// timestamp, followed by padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::diagnose) struct Probe {
     run: u64,
@@ -168,7 +173,7 @@ impl Runs {
         run.ok_or_else(|| "its agent restarted during the test, or the test timed out".to_owned())
     }
 
-    /// Closes the ports and returns the counts of received probes.
+    /// Ends a test: closes its probe ports and returns the counts of received probes.
     pub(crate) fn end(&self, id: u64) -> Result<Arrivals, String> {
         let run = self.get(id)?;
         run.ended.notify_one();

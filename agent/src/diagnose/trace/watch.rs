@@ -23,8 +23,8 @@ pub(crate) const MAX_WATCH_SECONDS: u8 = 30;
 const NFNLGRP_NFTRACE: u32 = 9;
 const NFT_MSG_TRACE: u16 = 10 << 8 | 17;
 const NFT_TRACETYPE_POLICY: u32 = 1;
-/// How long to collect events after the first one. A packet traverses all hooks without delay, so
-/// no events follow after this time.
+/// How long to collect a packet's nftables trace events after the first one. A packet traverses all
+/// hooks without delay, so no events follow after this time.
 const EVENT_WINDOW: Duration = Duration::from_millis(100);
 /// Maximum number of events per packet.
 const MAX_EVENTS: usize = 256;
@@ -77,7 +77,8 @@ pub(in crate::diagnose) fn decode(
     })
 }
 
-/// Converts the events of one packet to steps. `own` is the tap table that marked the packet.
+/// Converts the nftables trace events of one packet to the steps that `agent trace` prints. `own`
+/// is the temporary table that marked the packet.
 pub(in crate::diagnose) fn events_to_steps(events: &[Event], own: &str, flow: Flow) -> Vec<Step> {
     let mut steps = Vec::new();
     let seen = |passes, message| Step::new("seen", passes, message);

@@ -35,7 +35,8 @@ pub(crate) fn api_server_down(kube: &Kube) -> Option<Condition> {
     Some(outage_condition(kube.server(), &why))
 }
 
-/// An API server outage does not degrade this node, but a wrong clock or a bad certificate does.
+/// Builds the condition for an unreachable API server. An outage does not degrade this node, but a
+/// wrong clock or a bad certificate does.
 fn outage_condition(server: &str, why: &str) -> Condition {
     let hint = hint_for_error(why);
     Condition::new(
@@ -207,7 +208,8 @@ pub(crate) fn host_paths_missing(config: &Config, mountinfo: &str) -> Option<Con
     })
 }
 
-/// Returns the condition for a recorded cluster of which no member responds.
+/// Returns the condition for a cluster that the ConfigMap `weft` names, but of which no member
+/// responds.
 pub(crate) fn cluster_unreachable(kube: &Kube, record: &Record, port: u16) -> Condition {
     let place = format!("{}/{OBJECT_NAME}", kube.namespace());
     Condition::new(
@@ -247,7 +249,8 @@ pub(crate) fn duplicate_node_ip(
     ))
 }
 
-/// Returns the condition for Nodes that are annotated with a cluster that has no record.
+/// Returns the condition for Nodes that are annotated with a weft cluster, although the ConfigMap
+/// `weft` does not exist.
 pub(crate) fn record_missing(kube: &Kube, cluster: ClusterId) -> Condition {
     Condition::new(
         Health::Broken,
@@ -262,7 +265,7 @@ pub(crate) fn record_missing(kube: &Kube, cluster: ClusterId) -> Condition {
     )
 }
 
-/// Returns the condition for a record that names another cluster.
+/// Returns the condition for a ConfigMap `weft` that names a different cluster than this node's.
 pub(crate) fn cluster_mismatch(kube: &Kube, mine: ClusterId, theirs: ClusterId) -> Condition {
     Condition::new(
         Health::Degraded,
@@ -285,13 +288,13 @@ pub(crate) fn cluster_mismatch(kube: &Kube, mine: ClusterId, theirs: ClusterId) 
 }
 
 /// Returns the command with which an operator keeps all nodes in their current cluster, regardless
-/// of the record and of the Kubernetes cluster that they were in before.
+/// of the ConfigMap `weft` and of the Kubernetes cluster that they were in before.
 fn stay_command(mine: ClusterId) -> String {
     format!("`kubectl annotate --overwrite node --all {JOIN}={mine}`")
 }
 
 /// Returns the condition for an API server that now belongs to a different Kubernetes cluster,
-/// which has no record.
+/// which has no record of this node's weft cluster.
 pub(crate) fn kubernetes_changed(kube: &Kube, mine: ClusterId) -> Condition {
     Condition::new(
         Health::Degraded,
@@ -318,8 +321,8 @@ pub(crate) fn describe_target(theirs: Option<ClusterId>) -> String {
     )
 }
 
-/// Returns the condition for a node that must join the cluster in this Kubernetes, but started pods
-/// before that was known.
+/// Returns the condition for a node that must join the weft cluster of its current Kubernetes
+/// cluster, but started pods with addresses of its old one before that was known.
 pub(crate) fn leases_block_move(
     mine: ClusterId,
     theirs: Option<ClusterId>,

@@ -88,7 +88,8 @@ fn check_cluster_cidr(pods: &[IpNet], ranges: &[IpNet]) -> Option<Misconfigurati
     })
 }
 
-/// Used instead of a literal value when ranges may have been added, or will be.
+/// The text that hints show instead of a literal `clusterCIDR` when pod CIDRs may have been added,
+/// or will be.
 const COVERING_RANGE: &str = "a range that contains all pod CIDRs";
 
 fn describe_cause(cause: &MasqueradeCause, ranges: &[IpNet]) -> Misconfiguration {

@@ -24,8 +24,9 @@ pub(crate) fn service_cidr_overlap(services: &[IpNet], ranges: &[IpNet]) -> Opti
     )))
 }
 
-/// Runs both overlap checks for a cluster that already has pods. Its ranges cannot change, so the
-/// hint is to move the Services.
+/// Returns a condition if the pod CIDR of a cluster that already has pods overlaps the API server's
+/// Service address or a service CIDR. Its ranges cannot change, so the hint is to move the
+/// Services.
 pub(crate) fn running_cluster_overlap(
     host: Option<&str>,
     services: &[IpNet],

@@ -88,8 +88,8 @@ impl Directory {
         peers.map(|(node, _)| *node).find(|node| matches(*node))
     }
 
-    /// Returns the peers whose first hop was sent packets, and those among them whose first hop
-    /// sent nothing back.
+    /// Returns the peers with outgoing traffic, and those among them with no incoming traffic. Both
+    /// refer to the first hop: the peer itself, or its relay if it is on a detour.
     pub(super) fn active_peers(
         &self,
         traffic: &Traffic,

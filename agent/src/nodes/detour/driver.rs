@@ -23,7 +23,8 @@ use super::wire::Message;
 use crate::daemon::App;
 use crate::nodes::probe::{ReplyLimiter, udp_payload};
 
-/// Limit on replies to one node: a trial needs up to 142 per second, and a port sweep 64.
+/// Rate limit on probe replies to one node: a trial (a comparison of paths) needs up to 142 per
+/// second, and a port sweep 64.
 const MAX_REPLIES_PER_SECOND: u32 = 256;
 
 /// State that the detour task shares with the probe socket and the mesh.
@@ -112,7 +113,8 @@ impl DetourDriver {
         lock(&self.state).sweeps.dead_ports().clone()
     }
 
-    /// See [`Paths::blocked_outbound`].
+    /// Returns the peers whose direct path drops packets only in the direction from this node. See
+    /// [`Paths::blocked_outbound`].
     pub(crate) fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
         lock(&self.state).paths.blocked_outbound(now)
     }
@@ -245,7 +247,8 @@ fn step(app: &App) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
     (state.paths.next_step(), state.paths.detours().clone())
 }
 
-/// Persists the detours separately, so that a slow disk does not delay probes.
+/// Persists the detours (the relay of each peer) in a separate task, so that a slow disk does not
+/// delay probes.
 async fn store(app: &App, mut changes: watch::Receiver<Detours>) {
     while changes.changed().await.is_ok() {
         let (detours, dir) = (changes.borrow_and_update().clone(), app.config.state_dir.clone());

@@ -15,31 +15,36 @@ use super::trial::{MAX_PROBE_TIMEOUT, Outcome, Trial, Via};
 
 /// Interval between probe rounds on paths that carry traffic.
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// This limit holds however many paths exist or fail. Paths are probed round-robin.
+/// Maximum number of regular path probes per [`ROUND_INTERVAL`]. This limit holds however many
+/// paths exist or fail. Paths are probed round-robin.
 const MAX_PROBES_PER_ROUND: usize = 8;
-/// How many of a round's probes may go to bypassed direct paths. Each such path is probed at most
-/// once per [`RECHECK_INTERVAL`].
+/// How many of the probes in each [`ROUND_INTERVAL`] may go to direct paths that a detour bypasses.
+/// Each such path is probed at most once per [`RECHECK_INTERVAL`].
 const MAX_BYPASSED_PROBES: usize = 3;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of additional, immediate probes of suspect peers in a round.
+/// Maximum number of additional, immediate probes per [`ROUND_INTERVAL`] to peers whose path is
+/// suspected to be broken.
 const MAX_SUSPECT_PROBES: usize = 32;
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A late reply that arrives within this time indicates a busy node, not packet loss.
+/// How long to wait for an overdue probe reply. A late reply that arrives within this time
+/// indicates a busy node, not packet loss.
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(5);
-/// Maximum number of relays that a trial compares.
+/// Maximum number of relays that one trial (a comparison of the paths to a peer) probes.
 const MAX_TRIAL_RELAYS: usize = 3;
 const MAX_CONCURRENT_TRIALS: usize = 8;
-/// Burst limit for futile trials (those that change nothing); after that, one per second. A
-/// congested link loses probes to all peers, and must not get more probes as a result.
+/// Burst limit for futile trials (comparisons of the paths to a peer that change nothing); after
+/// that, one per second. A congested link loses probes to all peers, and must not get more probes
+/// as a result.
 const FUTILE_TRIAL_BURST: u32 = 64;
-/// Number of futile trials of one peer that run back to back, each with different relays. After
-/// that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
+/// Number of futile trials (path comparisons that change nothing) for one peer that run back to
+/// back, each with different relays. After that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
 const MAX_IMMEDIATE_TRIALS: u32 = 3;
 const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(16);
-/// Number of consecutive replies that reset the backoff.
+/// Number of consecutive probe replies from a peer that reset the backoff between trials
+/// (comparisons of the paths to it).
 const BACKOFF_RESET_REPLIES: u32 = 8;
-/// How long a direct path must reply before it gets a failback trial. The time doubles if the path
-/// failed within [`RELAPSE_WINDOW`] of the last failback.
+/// How long a bypassed direct path must answer probes before a trial tests whether traffic can fail
+/// back to it. The time doubles if the path failed within [`RELAPSE_WINDOW`] of the last failback.
 const FAILBACK_HOLD_TIME: Duration = Duration::from_secs(20);
 const RELAPSE_WINDOW: Duration = Duration::from_secs(300);
 /// A direct path is blocked one way if this many probes in a row are lost while as many of the peer's
@@ -159,7 +164,8 @@ impl Paths {
         self.detours.retain(|node, relay| is_member(*node) && is_member(*relay));
     }
 
-    /// Marks the path to a peer as suspect. `hint` is a relay that may reach the peer.
+    /// Marks the path to a peer as possibly broken, so that it is probed soon. `hint` is a relay
+    /// that may reach the peer.
     pub fn suspect(&mut self, node: NodeId, hint: Via) {
         self.suspects.insert(node);
         if hint.is_some() {
@@ -190,8 +196,9 @@ impl Paths {
         detoured.filter(|node| self.peers.get(node).is_some_and(is_one_way)).collect()
     }
 
-    /// Queues a trial because the peer has found packet loss on the direct path. Probes travel both
-    /// ways, so this node would find the same, but possibly only seconds later.
+    /// Queues a trial (a comparison of the paths to a peer) because the peer has found packet loss
+    /// on the direct path. Probes travel both ways, so this node would find the same, but possibly
+    /// only seconds later.
     pub fn join_trial(&mut self, now: Duration, node: NodeId) {
         let in_backoff = now < self.peers.entry(node).or_default().next_trial;
         if self.via(node).is_none() && !in_backoff && !self.trials.contains_key(&node) {
@@ -239,7 +246,8 @@ impl Paths {
         }
     }
 
-    /// Sends one probe for each entry of `sizes`, where true means large.
+    /// Sends one probe on the current path to `node` for each entry of `sizes`, where true means
+    /// large.
     fn probe_path_in_use(
         &mut self,
         now: Duration,
@@ -399,7 +407,7 @@ impl Paths {
         }
     }
 
-    /// Returns the paths to compare with the one in use.
+    /// Returns the alternative paths to `node` that are to be compared with the one in use.
     fn candidates(
         &mut self,
         node: NodeId,

@@ -16,7 +16,7 @@ use weft_proto::id::NodeId;
 
 use crate::conditions::MAX_LISTED_NODES;
 
-/// Name of the file in STATE_DIR.
+/// Name of the file in `STATE_DIR` that stores the relay of each peer on a detour.
 const DETOURS_FILE: &str = "detours.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

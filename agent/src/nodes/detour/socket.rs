@@ -32,7 +32,8 @@ impl TunnelSocket {
     }
 }
 
-/// Prefers consecutive ports below an ephemeral one: XOR and CRC hashes spread those evenly.
+/// Opens one UDP socket for each probe source port. Prefers consecutive ports below an ephemeral
+/// one: XOR and CRC hashes spread those evenly.
 fn open_all(like: IpAddr) -> io::Result<Vec<UdpSocket>> {
     let first = open(like, 0)?;
     let base = first.local_addr()?.port();

@@ -17,20 +17,25 @@ use weft_proto::id::NodeId;
 use super::socket::SOURCE_PORTS;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// Passes of a sweep, one for each call of [`PortSweeps::tick`].
+/// Maximum number of passes over all source ports in one sweep, which looks for ports that get no
+/// answer. Each call of [`PortSweeps::tick`] sends one pass.
 const MAX_SWEEP_PASSES: u32 = 6;
-/// A sweep without any answer ends after this many passes.
+/// Number of passes over all source ports after which a port sweep without any answer ends.
 const MAX_SILENT_PASSES: u32 = 3;
-/// A sweep is inconclusive if more ports than this lose some of their probes.
+/// Maximum number of source ports that may lose only some of their probes. With more, a port sweep
+/// is inconclusive.
 const MAX_UNSTEADY_PORTS: usize = 4;
-/// Minimum time between two sweeps of one peer. It doubles with each inconclusive sweep.
+/// Minimum time between two sweeps over the source ports to one peer. It doubles with each
+/// inconclusive sweep.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(320);
-/// Minimum time from the end of a sweep to the next sweep of any peer.
+/// Minimum time from the end of a source port sweep to the next sweep of any peer.
 const SWEEP_COOLDOWN: Duration = Duration::from_secs(3);
-/// A dead link in this node's uplink affects every peer. Naming a few is enough.
+/// Maximum number of peers that are reported as unreachable from some source ports. A dead link in
+/// this node's uplink affects every peer. Naming a few is enough.
 const MAX_FINDINGS: usize = 8;
-/// The low byte of a nonce holds the pass and the port index. The other bits identify the sweep.
+/// Mask for the low byte of a probe's nonce, which holds the pass and the port index. The other
+/// bits identify the port sweep.
 const INDEX_MASK: u64 = 0xff;
 const _: () = assert!(MAX_SWEEP_PASSES as usize * SOURCE_PORTS <= 256 && 256 % SOURCE_PORTS == 0);
 
@@ -52,7 +57,7 @@ enum SweepResult {
 }
 
 impl Sweep {
-    /// Returns `None` while more passes are needed.
+    /// Returns whether the sweep found dead source ports, or `None` while more passes are needed.
     fn result(&self) -> Option<SweepResult> {
         let dead = self.answers.iter().filter(|passes| **passes == 0).count();
         let steady = self
@@ -73,8 +78,8 @@ impl Sweep {
         }
     }
 
-    /// Returns the nonces of the next pass. Each pass starts at another port, so that a policer that
-    /// drops the end of a burst does not always hit the same ports.
+    /// Returns the probe nonces of the next pass over all source ports. Each pass starts at another
+    /// port, so that a policer that drops the end of a burst does not always hit the same ports.
     fn next_pass(&mut self) -> impl Iterator<Item = u64> + use<> {
         let (id, pass) = (self.id, self.passes_sent as usize);
         self.passes_sent += 1;
@@ -90,7 +95,8 @@ struct Backoff {
     inconclusive: u32,
 }
 
-/// Schedules samples and sweeps, and keeps their findings.
+/// Finds tunnel source ports that get no answer: schedules single sample probes and sweeps over all
+/// ports, and keeps their findings.
 #[derive(Debug, Default)]
 pub(super) struct PortSweeps {
     /// The peer and nonce of the sample that awaits its answer.
@@ -154,7 +160,8 @@ impl PortSweeps {
         probes
     }
 
-    /// Picks the suspect, or the peer with a finding to confirm, that has waited longest.
+    /// Picks the peer whose source ports are swept next: the one that has waited longest among
+    /// those that lost a probe or have dead ports to confirm.
     fn pick_peer(&self, now: Duration) -> Option<NodeId> {
         let due_at = |peer: &NodeId| self.backoffs.get(peer).map_or(Duration::ZERO, |it| it.until);
         let suspects = self.suspects.iter().filter(|_| self.dead_ports.len() < MAX_FINDINGS);
@@ -180,7 +187,8 @@ impl PortSweeps {
         };
     }
 
-    /// Records an answer. Returns false if the nonce belongs to no sample or sweep.
+    /// Records the answer to a source port probe. Returns false if the nonce belongs to no sample
+    /// or sweep.
     pub(super) fn record_answer(&mut self, nonce: u64) -> bool {
         if self.sample.take_if(|(_, expected)| *expected == nonce).is_some() {
             return true;

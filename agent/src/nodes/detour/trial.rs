@@ -10,18 +10,20 @@ use weft_proto::id::NodeId;
 /// A path to a peer: through the given relay, or direct if `None`.
 pub type Via = Option<NodeId>;
 
-/// Interval between the probe rounds of a trial.
+/// Interval between the probe rounds of a trial, which compares the paths to one peer.
 const TRIAL_ROUND_INTERVAL: Duration = Duration::from_millis(15);
-/// Rounds needed to abandon a path that drops all packets, or all large ones.
+/// Number of probe rounds needed to abandon a path that drops all packets, or all large ones.
 const SHORT_TRIAL_ROUNDS: u32 = 14;
-/// Rounds needed to evaluate a path with partial loss, or to fail back to the direct path.
+/// Number of probe rounds needed to evaluate a path with partial loss, or to fail back to the
+/// direct path.
 const LONG_TRIAL_ROUNDS: u32 = 50;
-/// Number of losses in a long trial at which a path is abandoned. A path with 30% loss reaches it
-/// in 99% of trials. If all paths are equally bad, at most 1 trial in 500 changes the path.
+/// Number of probes lost in [`LONG_TRIAL_ROUNDS`] rounds at which a path is abandoned. A path with
+/// 30% loss reaches it in 99% of trials. If all paths are equally bad, at most 1 trial in 500
+/// changes the path.
 const LOSS_THRESHOLD: u32 = 8;
-/// Minimum wait for the last replies when the RTTs are known.
+/// Minimum wait for the last probe replies of a path comparison, when the RTTs are known.
 const MIN_FINAL_WAIT: Duration = Duration::from_millis(60);
-/// Maximum time to wait for any reply.
+/// Maximum time to wait for the reply to any path probe.
 pub(super) const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The replies received on one path.
@@ -39,7 +41,7 @@ impl PathStats {
     }
 }
 
-/// The result of a trial.
+/// The result of comparing the paths to a peer: stay on the current path, or switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// No path is known to be better.
@@ -100,7 +102,7 @@ impl Trial {
         !self.failback && self.rounds == LONG_TRIAL_ROUNDS && self.paths[0].via.is_none()
     }
 
-    /// Returns true if some rounds have not been sent yet.
+    /// Returns true if some of the trial's probe rounds have not been sent yet.
     pub(super) fn is_sending(&self) -> bool {
         self.sent < self.rounds
     }

@@ -11,8 +11,8 @@ use weft_proto::names::{PROBE_PORT, RELAY_VNI, VNI, vxlan_mac};
 
 use super::trial::Via;
 
-/// The same prefix as for [overlay probes](crate::nodes::probe::Packet), which use kinds 1 and 2:
-/// `"WP"` and the version.
+/// The first bytes of every message: `"WP"` and the version. They are the same as for [overlay
+/// probes](crate::nodes::probe::Packet), which use kinds 1 and 2.
 const PREFIX: [u8; 3] = *b"WP\x01";
 const KIND_REQUEST: u8 = 3;
 const KIND_REPLY: u8 = 4;

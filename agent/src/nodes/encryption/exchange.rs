@@ -30,25 +30,28 @@ use weft_mesh::Identity;
 use weft_mesh::identity::node_id;
 use weft_mesh::net::{PeerNet, Service};
 
-/// Number of neighbors to which a new statement is forwarded.
+/// Number of neighbors to which a new statement (a node's signed WireGuard key) is forwarded.
 const FAN_OUT: usize = 4;
-/// New statements are batched for this long before they are forwarded.
+/// How long new statements (signed WireGuard keys) are batched before they are forwarded.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// Keeps a gossip message below 64 KiB, a size that a node can always accept.
+/// Maximum number of signed WireGuard keys in one gossip message. It keeps the message below
+/// 64 KiB, a size that a node can always accept.
 const MAX_STATEMENTS_PER_MESSAGE: usize = 200;
 
-/// Interval between rounds of requests.
+/// Interval between rounds of requests for the WireGuard keys of other nodes.
 const FETCH_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval right after startup, when most statements are missing.
+/// Interval between requests for WireGuard keys right after startup, when most are missing.
 const STARTUP_FETCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the startup interval applies.
+/// How long after startup [`STARTUP_FETCH_INTERVAL`] applies.
 const STARTUP_PERIOD: Duration = Duration::from_secs(20);
-/// Maximum backoff between requests for a statement that no peer has.
+/// Maximum backoff between requests for a signed WireGuard key that no peer has.
 const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(60);
-/// Maximum number of neighbors per round that are queried for their own statement.
+/// Maximum number of neighbors that are asked for their own signed WireGuard key in each round of
+/// requests.
 const MAX_DIRECT_REQUESTS: usize = 8;
-/// Number of stored statements that are requested again in each round, because no gossip record
-/// shows that a node has changed its statement within an incarnation.
+/// Number of stored statements (signed WireGuard keys) that are requested again in each round of
+/// requests, because no gossip record shows that a node has changed its statement within an
+/// incarnation.
 const RECHECKS_PER_ROUND: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -131,24 +134,25 @@ impl KeyExchange {
         lock(&self.store).get(node).is_some()
     }
 
-    /// Returns a receiver that changes whenever a statement of another node is stored.
+    /// Returns a receiver that changes whenever a signed WireGuard key of another node is stored.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 
-    /// Requests missing statements, forwards new ones, and persists the key store. Never returns.
+    /// Requests missing statements (signed WireGuard keys), forwards new ones, and persists the key
+    /// store. Never returns.
     pub(crate) async fn run(self: Arc<Self>, is_member: impl Fn(NodeId) -> bool + Send + 'static) {
         tokio::join!(self.forward(), self.fetch(is_member), self.write());
     }
 
-    /// Queues a node's statement for forwarding.
+    /// Queues a node's signed WireGuard key for forwarding to neighbors.
     fn enqueue(&self, node: NodeId, from: Option<NodeId>) {
         lock(&self.outbox).insert(node, from);
         self.outbox_wake.notify_one();
     }
 
-    /// Stores the new statements among `keys`. If they were `solicited`, other nodes have them too,
-    /// so only the sender's own statement is forwarded.
+    /// Stores the new statements (signed WireGuard keys) among `keys`. If they were `solicited`,
+    /// other nodes have them too, so only the sender's own statement is forwarded.
     async fn ingest(&self, from: NodeId, keys: Vec<TunnelKey>, solicited: bool) {
         let (me, view) = (self.net.me(), self.net.view());
         // A neighbor's gossip record may not have arrived yet.
@@ -245,7 +249,8 @@ impl KeyExchange {
         }
     }
 
-    /// Returns this round's requests: the peer to query, and the nodes to query it about.
+    /// Returns the requests for WireGuard keys to send now: the peer to query, and the nodes to
+    /// query it about.
     fn plan_requests(
         &self,
         backoffs: &mut FetchBackoffs,
@@ -332,7 +337,7 @@ impl Service for KeyExchange {
     }
 }
 
-/// Decodes the statements of a message. Fails if there are too many.
+/// Decodes the statements (signed WireGuard keys) in a message. Fails if there are too many.
 fn statements(frame: &Frame) -> Result<Vec<TunnelKey>, FrameError> {
     let TunnelKeys { keys } = frame.decode()?;
     if keys.len() > TunnelKeys::MAX_KEYS {
@@ -342,8 +347,8 @@ fn statements(frame: &Frame) -> Result<Vec<TunnelKey>, FrameError> {
     Ok(keys)
 }
 
-/// Backoff state for each node incarnation whose statement is missing: the time of the next
-/// request, and the delay after it.
+/// Backoff state for each node incarnation whose signed WireGuard key is missing: the time of the
+/// next request, and the delay after it.
 #[derive(Debug, Default)]
 struct FetchBackoffs(BTreeMap<(NodeId, u64), (Instant, Duration)>);
 

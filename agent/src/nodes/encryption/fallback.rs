@@ -11,14 +11,17 @@ use std::time::Duration;
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
-/// Bounds how long an operator who has fixed the firewall waits for encryption to resume.
+/// Maximum time for which a WireGuard tunnel is paused in favor of plaintext. It bounds how long an
+/// operator who has fixed the firewall waits for encryption to resume.
 pub(crate) const MAX_PAUSE_DURATION: Duration = Duration::from_secs(2400);
-/// If probes are still lost after this long in plaintext, the fallback is abandoned.
+/// How long probes may still be lost after a fallback from WireGuard to plaintext, before the
+/// fallback is abandoned.
 const PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long plaintext is not tried again after it did not help.
 const PLAINTEXT_COOLDOWN: Duration = Duration::from_secs(600);
 
-/// A period in which the choice of plaintext or tunnel is fixed, regardless of probe results.
+/// A period in which the choice of plaintext or WireGuard for a peer is fixed, regardless of probe
+/// results.
 #[derive(Debug, Clone, Copy)]
 struct Pause {
     /// Whether packets are sent in plaintext. If false, they use the tunnel: plaintext did not

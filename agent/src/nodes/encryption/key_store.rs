@@ -14,7 +14,7 @@ use super::statement;
 use weft_host::{files, machine};
 use weft_mesh::identity::node_id;
 
-/// Name of the file in STATE_DIR.
+/// Name of the file in `STATE_DIR` that stores the nodes' signed WireGuard keys.
 pub(crate) const KEYS_FILE: &str = "tunnel-keys.json";
 
 /// The latest key statement of each node.
@@ -53,8 +53,8 @@ impl KeyStore {
         Ok(text.len())
     }
 
-    /// Returns true if `statement` is newer than the stored one. A node's first statement is
-    /// accepted only if `is_allowed` returns true for the node.
+    /// Returns true if `statement` (a node's signed WireGuard key) is newer than the stored one. A
+    /// node's first statement is accepted only if `is_allowed` returns true for the node.
     pub(crate) fn would_accept(
         &self,
         statement: &TunnelKey,
@@ -66,8 +66,9 @@ impl KeyStore {
             .map_or_else(|| is_allowed(node), |known| sequence(known) < sequence(statement))
     }
 
-    /// Stores a statement if it is acceptable and correctly signed, and returns true if so. The
-    /// signature is verified last, because that is by far the slowest step.
+    /// Stores a statement (a node's signed WireGuard key) if it is acceptable and correctly signed,
+    /// and returns true if so. The signature is verified last, because that is by far the slowest
+    /// step.
     pub(crate) fn try_insert(
         &mut self,
         statement: TunnelKey,
@@ -83,7 +84,7 @@ impl KeyStore {
         true
     }
 
-    /// Returns the statement of `node`, which may be this node.
+    /// Returns the signed WireGuard key of `node`, which may be this node.
     pub(crate) fn get(&self, node: NodeId) -> Option<&TunnelKey> {
         match &self.own {
             Some((me, statement)) if *me == node => Some(statement),
@@ -91,8 +92,8 @@ impl KeyStore {
         }
     }
 
-    /// Returns those of `incarnations` (node and incarnation) for which no current statement is
-    /// stored.
+    /// Returns those of `incarnations` (node and incarnation) for which no current statement
+    /// (signed WireGuard key) is stored.
     pub(crate) fn missing(
         &self,
         incarnations: impl Iterator<Item = (NodeId, u64)>,
@@ -103,12 +104,13 @@ impl KeyStore {
         incarnations.filter(is_missing).collect()
     }
 
-    /// Returns up to `limit` randomly chosen nodes that have a statement.
+    /// Returns up to `limit` randomly chosen nodes whose statement (signed WireGuard key) is
+    /// stored.
     pub(crate) fn random_nodes(&self, limit: usize) -> Vec<NodeId> {
         self.known.keys().copied().choose_multiple(&mut machine::rng(), limit)
     }
 
-    /// Returns the stored statements of the requested nodes.
+    /// Returns the stored statements (signed WireGuard keys) of the requested nodes.
     pub(crate) fn lookup(&self, request: &TunnelKeyQuery) -> TunnelKeys {
         let nodes: BTreeSet<NodeId> =
             request.nodes.iter().take(TunnelKeys::MAX_KEYS).copied().collect_tree();
@@ -121,12 +123,12 @@ impl KeyStore {
         self.known.values().chain(own).any(|statement| statement.key.is_some())
     }
 
-    /// Removes the statements of non-members.
+    /// Removes the signed WireGuard keys of nodes that are not cluster members.
     pub(crate) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.known.retain(|node, _| is_member(*node));
     }
 
-    /// Sets this node's own statement.
+    /// Sets this node's own statement (its signed WireGuard key).
     pub(crate) fn set_own(&mut self, statement: TunnelKey) {
         self.own = Some((node_id(&statement.identity), statement));
     }

@@ -44,12 +44,14 @@ impl PlaintextFallback {
         lock(&self.fallback).peers()
     }
 
-    /// Completes when the set of those peers may have changed. Supports only one listener.
+    /// Completes when the set of peers whose traffic is sent in plaintext may have changed.
+    /// Supports only one listener.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Returns the peers that need attention now. See [`PauseTable::due_peers`].
+    /// Returns the peers whose WireGuard tunnels must be tested now, or whose restarted agent must
+    /// be told that its tunnel is paused. See [`PauseTable::due_peers`].
     pub(crate) fn due_peers(
         &self,
         live: &BTreeSet<NodeId>,
@@ -99,13 +101,14 @@ impl PlaintextFallback {
     }
 }
 
-/// Returns the duration of a new pause. It is randomized so that pauses that start together do not
-/// end together: each end costs some packets and a test.
+/// Returns the duration of a new pause of a WireGuard tunnel. It is randomized so that pauses that
+/// start together do not end together: each end costs some packets and a test.
 fn random_pause_duration() -> Duration {
     MAX_PAUSE_DURATION.mul_f64(machine::rng().random_range(0.5..1.0))
 }
 
-/// Builds the message, rounding up to whole seconds because zero has a different meaning.
+/// Builds the message that tells a peer how long its tunnel stays paused. Rounds up to whole
+/// seconds, because zero means that a node neither sends nor accepts plaintext.
 fn pause_message(remaining: Duration) -> TunnelPause {
     let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
     TunnelPause { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) }

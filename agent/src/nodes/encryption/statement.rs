@@ -27,7 +27,7 @@ fn signed_bytes(statement: &TunnelKey) -> Vec<u8> {
     .concat()
 }
 
-/// Creates and signs this node's statement.
+/// Creates and signs this node's statement of its WireGuard key and port.
 pub(crate) fn sign(
     identity: &Identity,
     session: u64,
@@ -46,7 +46,7 @@ pub(crate) fn sign(
     TunnelKey { signature: identity.sign(&signed_bytes(&unsigned)), ..unsigned }
 }
 
-/// Verifies the signature and returns the signer. Takes about 50 µs.
+/// Verifies the signature of a WireGuard key statement, and returns the signer. Takes about 50 µs.
 pub(crate) fn verify(statement: &TunnelKey) -> Option<NodeId> {
     let key = UnparsedPublicKey::new(&ED25519, &statement.identity);
     key.verify(&signed_bytes(statement), statement.signature.as_flattened()).ok()?;

@@ -15,14 +15,15 @@ use weft_proto::wire::v1::EndpointQuery;
 
 use super::EndpointGuesses;
 
-/// A tunnel that has received data within this time is left alone.
+/// How long a tunnel to a peer behind NAT must have received nothing before other endpoints are
+/// tried.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long each endpoint is tried: enough for two handshakes from each side.
 const ATTEMPT_DURATION: Duration = Duration::from_secs(12);
-/// Interval between queries to witnesses about a peer. After the first [`ATTEMPT_DURATION`], that
-/// duration becomes the interval.
+/// Interval between queries to neighbors (witnesses) for the endpoint of a peer behind NAT. After
+/// the first [`ATTEMPT_DURATION`], that duration becomes the interval.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of endpoints from witnesses that are kept for a peer.
+/// Maximum number of endpoints reported by neighbors that are kept for a peer behind NAT.
 const MAX_REPORTED_ENDPOINTS: usize = 2;
 
 #[derive(Debug)]
@@ -42,7 +43,8 @@ struct PeerSearch {
 pub(super) struct EndpointSearch(BTreeMap<NodeId, PeerSearch>);
 
 impl EndpointSearch {
-    /// Updates the search from the tunnel state. Returns the peers to query witnesses about.
+    /// Updates the search for endpoints behind NAT from the tunnel state. Returns the peers whose
+    /// endpoints must be requested from neighbors (witnesses).
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -84,8 +86,8 @@ impl EndpointSearch {
         to_query
     }
 
-    /// Records the witnesses' responses about the `queried` peers. `found` lists the best witness
-    /// first.
+    /// Records the endpoints that neighbors (witnesses) have reported for the `queried` peers.
+    /// `found` lists the best witness first.
     pub(super) fn record_responses(
         &mut self,
         now: Instant,

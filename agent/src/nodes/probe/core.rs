@@ -11,11 +11,11 @@ use super::search::MtuSearch;
 
 /// In a small cluster, every peer is probed once in this many ticks.
 const TICKS_PER_ROUND: usize = 5;
-/// Limits round-robin probing, so that an idle node's traffic does not grow with the cluster. A
-/// node that no peer can reach soon detects that itself.
+/// Maximum number of peers that are probed round-robin per tick, so that an idle node's traffic
+/// does not grow with the cluster. A node that no peer can reach soon detects that itself.
 const MAX_PEERS_PER_TICK: usize = 2;
-/// Limit on additional, urgent peers per tick. If the paths to many peers break at once, verdicts
-/// on all of them must not take minutes.
+/// Limit on the peers that are probed urgently in each tick, outside the round-robin order. If the
+/// paths to many peers break at once, verdicts on all of them must not take minutes.
 const MAX_URGENT_PER_TICK: usize = 32;
 /// A healthy peer gets one large probe per this many small ones: in a small cluster, and in a
 /// larger one. A large probe costs as much as 15 small ones.
@@ -135,8 +135,8 @@ impl PeerState {
         self.small.losses == 0 && (!healthy || self.turns.is_multiple_of(every))
     }
 
-    /// Returns the sizes of the probes for the peer's turn, where `None` is a small one. `peers` is
-    /// the number of peers.
+    /// Returns the sizes of the probes to send to this peer now, where `None` is a small one.
+    /// `peers` is the number of peers.
     fn sizes(&mut self, peers: usize) -> Vec<(ProbeKind, Option<u32>)> {
         let mtu = self.peer.mtu;
         let mut sizes = vec![(ProbeKind::Small, None)];

@@ -3,8 +3,8 @@
 /// The size that every network carries (RFC 791). If even that is lost, size is not the problem.
 const MIN_PATH_MTU: u32 = 576;
 
-/// A binary search with one step for each turn of the peer. Each step sends two probes of the same
-/// size, because one may be lost by chance.
+/// A binary search for the path MTU to a peer, with one step each time the peer is probed. Each
+/// step sends two probes of the same size, because one may be lost by chance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MtuSearch {
     /// The largest size that passed, or 0 if none has yet.

@@ -22,12 +22,13 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A running agent responds within this time.
+/// Timeout for querying a peer for its VXLAN port. A running agent responds within this time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Peers are queried rarely: the port is fixed while an agent runs, and the previous release does
-/// not support the query.
+/// Minimum interval between two queries for one peer's VXLAN port. Peers are queried rarely: the
+/// port is fixed while an agent runs, and the previous release does not support the query.
 const REQUERY_INTERVAL: Duration = Duration::from_secs(60);
-/// Limits concurrency, because each query needs a mesh connection.
+/// Maximum number of peers that are queried for their VXLAN port at once, because each query needs
+/// a mesh connection.
 const MAX_QUERIES_PER_POLL: usize = 8;
 
 /// Registers the handler for VXLAN port queries.
@@ -46,7 +47,8 @@ impl Service for PortService {
     }
 }
 
-/// Periodically queries the unreachable peers that are due. Never returns.
+/// Periodically queries the peers that are unreachable through the tunnel for their VXLAN port.
+/// Never returns.
 pub(crate) async fn poll_peers(app: Arc<App>) {
     // When each peer was last queried.
     let mut last_queried = BTreeMap::<NodeId, Instant>::new();

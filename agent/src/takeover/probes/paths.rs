@@ -22,14 +22,16 @@ use crate::takeover::report::{NodeSurvey, inspect_with_adopted};
 
 /// The `discard` port, on which nothing listens.
 const CLOSED_PORT: u16 = 9;
-/// Leaves time for one retransmitted SYN.
+/// Timeout for a TCP probe of an address on another node. It leaves time for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many of a node's pods are probed.
 const MAX_PODS: usize = 3;
-/// The addresses of the pods and the gateway, in both IP families.
+/// Maximum number of addresses that are probed on one node: those of the pods and the gateway, in
+/// both IP families.
 const MAX_TARGETS: usize = 2 * (MAX_PODS + 1);
-/// Several peers ask at once, and one survey of the node serves them all.
+/// How long the list of this node's addresses to probe is cached. Several peers ask at once, and
+/// one survey of the node serves them all.
 const TARGET_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Returns true if the kernel at `address` responds within `timeout`, even with a reset.
@@ -77,6 +79,7 @@ impl Targets {
         Self { pods: reachable_only(pods), gateways: reachable_only(gateways) }
     }
 
+    /// Returns the addresses that peers should probe, without the gateways if `pods_only` is set.
     /// Between migrated nodes only pods count: a host firewall may drop TCP on weft's interfaces,
     /// and the tunnel probes reach the gateways anyway.
     fn addresses(&self, pods_only: bool) -> Vec<IpAddr> {
@@ -100,7 +103,8 @@ fn in_pod_cidr(agent: &dyn MeshAgent, addresses: &[IpAddr]) -> Vec<IpAddr> {
     addresses.iter().filter(inside).take(MAX_TARGETS).copied().collect()
 }
 
-/// Does this node's half of a peer's probe.
+/// Handles a peer's probe request: connects to the peer's `addresses`, and returns the results with
+/// this node's own addresses for the peer to probe.
 pub(super) async fn handle_connect(
     agent: &dyn MeshAgent,
     cache: &TargetCache,

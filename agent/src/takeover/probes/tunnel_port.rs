@@ -27,14 +27,16 @@ use super::{Request, call, sample_peers};
 use crate::nodes::overlay::same_family_pair;
 use crate::nodes::probe::{Fragmentation, MIN_PROBE_LEN, Packet, configure_socket, udp_payload};
 
-/// A peer whose datagrams are missing is asked again, up to this many times in all.
+/// Maximum number of times that a peer is asked to send datagrams to this node's tunnel port, while
+/// they do not arrive.
 const MAX_ROUNDS: usize = 3;
 /// Number of small and of full-size datagrams per round.
 const DATAGRAMS_PER_SIZE: usize = 2;
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long after the peer's response on the mesh its datagrams may still arrive.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The kernel frees the port of a deleted VXLAN device asynchronously, as after an undo.
+/// Delay before binding the tunnel port is retried. The kernel frees the port of a deleted VXLAN
+/// device asynchronously, as after an undo.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const MAX_LISTED_PEERS: usize = 5;
@@ -182,7 +184,8 @@ async fn listen(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
 
 /// Collects the nonces of the datagrams that wait in the socket.
 fn drain(socket: &std::net::UdpSocket, arrived: &mut BTreeSet<u64>) {
-    /// Bounds the work if something else sends to the port.
+    /// Maximum number of datagrams that are read in one call. It bounds the work if something else
+    /// sends to the port.
     const MAX_DATAGRAMS: usize = 4096;
     let mut header = [0; MIN_PROBE_LEN];
     for _ in 0..MAX_DATAGRAMS {
@@ -193,7 +196,7 @@ fn drain(socket: &std::net::UdpSocket, arrived: &mut BTreeSet<u64>) {
     }
 }
 
-/// A peer whose datagrams did not arrive.
+/// A peer whose probe datagrams did not arrive at this node's tunnel port.
 struct Loss {
     peer: String,
     /// The size of the lost datagrams, if small ones did arrive.

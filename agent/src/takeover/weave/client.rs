@@ -12,9 +12,10 @@ use serde::Deserialize;
 use super::ring::Report;
 use weft_host::collections::CollectTree;
 
-/// The API's address, unless `WEAVE_HTTP_ADDR` overrides it.
+/// The address of Weave Net's local HTTP API, unless `WEAVE_HTTP_ADDR` overrides it.
 pub(super) const API_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
-/// Generous, because Weave Net's agent writes to disk before it responds.
+/// Timeout for a request to Weave Net's agent. It is generous, because that agent writes to disk
+/// before it responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 

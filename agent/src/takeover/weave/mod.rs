@@ -27,7 +27,7 @@ use super::survey::{Plan, REPLACE_HINT};
 pub(super) const PLUGIN: &str = "weave-net";
 /// Name prefix of the interfaces between Weave Net's bridge and its tunnels.
 pub(super) const TUNNEL_PREFIX: &str = "vethwe-";
-/// The one of those interfaces that is attached to the bridge.
+/// Name of the veth that connects Weave Net's bridge to its tunnels, on the bridge's side.
 const BRIDGE_VETH: &str = "vethwe-bridge";
 /// Weave Net's ports: the metrics ports of its two agents, then the ports that they need to
 /// operate.
@@ -43,7 +43,8 @@ pub(super) fn host_veth_name(pod: &AttachmentKey) -> String {
     format!("vethwepl{}", pod.container_id.chars().take(7).collect::<String>())
 }
 
-/// Adds the blocks that this node must claim, and any obstacles, to the plan.
+/// Adds the blocks that this node must claim, and any obstacles, to the plan for migrating from
+/// Weave Net.
 pub(super) fn examine(config: &Config, plan: &mut Plan) {
     let Some(gateway) = plan.gateways.first().copied() else { return };
     let mut add_obstacle = |what: String| plan.obstacles.push(what);

@@ -44,7 +44,7 @@ struct Entry {
     peer: String,
 }
 
-/// First and last address of a run that a node owns.
+/// First and last address of a contiguous range that a node owns in Weave Net's IPAM ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Span(u32, u32);
 

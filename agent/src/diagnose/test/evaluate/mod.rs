@@ -79,8 +79,9 @@ impl Test {
         self.participants().find_map(|(_, participant)| participant.service)
     }
 
-    /// Fills in the plan from the results of the first step. A node that does not participate is
-    /// still a TCP target, because its kernel responds if its tunnel works.
+    /// Fills in the traffic that `agent test` will send, from the ports and pods that the nodes
+    /// have reported. A node that does not participate is still a TCP target, because its kernel
+    /// responds if its tunnel works.
     pub(crate) fn make_plan(&mut self) {
         for node in &self.nodes {
             let (ports, mtu, hosts) = match &node.participant {
