@@ -18,11 +18,13 @@ use crate::http::{HttpError, Request, Response, Target, encode_segment, exchange
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a restarting agent to come back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
-/// Short, because DEL can complete without the agent.
+/// Timeout of the agent's response during a CNI DEL. It is short because DEL can complete without
+/// the agent.
 const DEL_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const GC_TIMEOUT: Duration = Duration::from_secs(25);
-/// Extra time for the response, beyond the time that the agent is allowed to wait.
+/// Extra time to receive the agent's response, beyond the time for which the request lets the agent
+/// wait.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Client for this node's agent.
@@ -138,9 +140,9 @@ impl Agent {
         }
     }
 
-    /// Requests addresses for an attachment. Retries while the agent restarts, even if it exits
-    /// during the request, which is idempotent. The agent may also wait for a free address. All of
-    /// this is bounded by `ADD_TIMEOUT`.
+    /// Requests addresses for an attachment (a pod's interface). Retries while the agent restarts,
+    /// even if it exits during the request, which is idempotent. The agent may also wait for a free
+    /// address. All of this is bounded by `ADD_TIMEOUT`.
     pub(crate) fn attach(&self, mut request: AttachRequest) -> Result<Attachment, AgentError> {
         let start = Instant::now();
         let mut backoff = Duration::from_millis(20);
@@ -163,7 +165,8 @@ impl Agent {
         }
     }
 
-    /// Releases an attachment. An unknown attachment counts as released.
+    /// Asks the agent to release the addresses of an attachment (a pod's interface). An unknown
+    /// attachment counts as released.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), AgentError> {
         match self.request("DELETE", &attachment_path(key), &(), DEL_TIMEOUT) {
             Err(error) if !error.is_not_found() => Err(error),

@@ -24,7 +24,8 @@ pub use net::view;
 use verbs::{EarlySetup, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};
 
-/// A GC list of ten thousand attachments is about 1 MiB.
+/// Maximum size of the CNI configuration on standard input. A GC call that lists ten thousand
+/// attachments has about 1 MiB.
 const MAX_INPUT: u64 = 16 << 20;
 
 const SUCCESS: u8 = 0;

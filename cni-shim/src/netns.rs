@@ -22,8 +22,8 @@ pub(crate) struct Sandbox {
     path: String,
 }
 
-/// Available since Linux 4.10. The constant in `libc` has a type that musl's `ioctl` does not
-/// accept.
+/// The ioctl that opens a socket's network namespace, available since Linux 4.10. The constant in
+/// `libc` has a type that musl's `ioctl` does not accept.
 const SIOCGSKNS: u16 = 0x894c;
 
 #[allow(unsafe_code, reason = "nix does not know this request")]
@@ -79,7 +79,7 @@ impl Sandbox {
         Ok(Self { container, host, path: path.to_owned() })
     }
 
-    /// Returns the descriptor for `IFLA_NET_NS_FD`.
+    /// Returns the descriptor of the container's network namespace, for `IFLA_NET_NS_FD`.
     pub(crate) fn fd(&self) -> RawFd {
         self.container.as_raw_fd()
     }

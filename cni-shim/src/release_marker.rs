@@ -14,7 +14,8 @@ fn marker_path(run_dir: &Path, key: &AttachmentKey) -> PathBuf {
     run_dir.join(names::RELEASED_DIR).join(format!("{name}.json"))
 }
 
-/// Writes the marker atomically.
+/// Atomically writes the marker file that tells the agent that this attachment (a pod's interface)
+/// was deleted while the agent was down.
 pub(crate) fn write(run_dir: &Path, key: &AttachmentKey) -> io::Result<()> {
     let path = marker_path(run_dir, key);
     if let Some(dir) = path.parent() {
@@ -37,8 +38,8 @@ pub(crate) fn write(run_dir: &Path, key: &AttachmentKey) -> io::Result<()> {
     written
 }
 
-/// Removes a marker, because the attachment exists again or the agent has been told of its
-/// deletion.
+/// Removes the file that marks an attachment (a pod's interface) as deleted, because the attachment
+/// exists again or the agent has been told of its deletion.
 pub(crate) fn remove(run_dir: &Path, key: &AttachmentKey) {
     let _ = fs::remove_file(marker_path(run_dir, key));
 }

@@ -38,13 +38,14 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_F_NODAD: u8 = 2;
 
-/// The `libc` crate defines this only for glibc.
+/// Route attribute that holds the route's lifetime. The `libc` crate defines it only for glibc.
 const RTA_EXPIRES: u16 = 23;
 const RTNH_F_ONLINK: u32 = 4;
 /// Metric of a fallback route, which loses to any other route to the same destination.
 const FALLBACK_METRIC: u32 = 1_000_000;
 const RTM_F_FIB_MATCH: u32 = 0x2000;
-/// Lifetime of the temporary local route, in seconds. By then the kernel has added its own.
+/// Lifetime of the temporary local route for a container's IPv6 address, in seconds. By then the
+/// kernel has added its own.
 const LOCAL_ROUTE_TTL_SECS: u32 = 2;
 
 const NDA_PROTOCOL: u16 = 12;
@@ -55,7 +56,7 @@ const TC_H_INGRESS_MAJOR: u32 = 0xffff_0000;
 const FRA_SRC: u16 = 2;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// A message without its netlink header.
+/// An rtnetlink request without its `nlmsghdr`.
 #[derive(Debug)]
 pub(crate) struct Message {
     /// Message type (`RTM_*`).
@@ -217,7 +218,8 @@ pub(crate) fn configure_host_veth(
     })
 }
 
-/// `struct tcmsg`: family, padding, index, handle, parent, info.
+/// Builds a request that adds a qdisc to `link`. It starts with `struct tcmsg`: family, padding,
+/// index, handle, parent, info.
 pub(super) fn new_qdisc(
     link: u32,
     handle: u32,

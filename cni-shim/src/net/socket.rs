@@ -15,7 +15,7 @@ use super::message::Message;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLMSGERR_ATTR_MSG: u16 = 1;
-/// Dumps come in datagrams of up to 32 KiB.
+/// Size of the buffer for netlink replies. Dumps come in datagrams of up to 32 KiB.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 /// A request that the kernel rejected.

@@ -20,13 +20,15 @@ const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
-/// The queue holds 1/40 s of traffic, which limits the queuing delay to 25 ms.
+/// Divides the rate limit to give the size of the `tbf` queue: 1/40 s of traffic, which limits the
+/// queuing delay to 25 ms.
 const QUEUE_RATE_DIVISOR: u64 = 40;
-/// Bursts of at least this many bits count as unspecified. Kubernetes has no way to set a burst, so
-/// each runtime sends its own maximum value. Taken literally, that would let gigabytes through at
-/// full speed.
+/// Size in bits from which the burst of a bandwidth limit counts as unspecified. Kubernetes has no
+/// way to set a burst, so each runtime sends its own maximum value. Taken literally, that would let
+/// gigabytes through at full speed.
 const UNSPECIFIED_BURST_BITS: u64 = i32::MAX as u64;
-/// The default burst is 100 ms of traffic, but at least one GSO packet before segmentation.
+/// Divides the rate limit to give the default burst: 100 ms of traffic. The burst is at least one
+/// GSO packet before segmentation.
 const BURST_RATE_DIVISOR: u64 = 10;
 const MIN_DEFAULT_BURST_BYTES: u64 = 64 << 10;
 /// Maximum extra queue space for a burst: two GSO packets.

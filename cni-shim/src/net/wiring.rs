@@ -29,7 +29,7 @@ const IPV6_UNAVAILABLE: &[Errno] = &[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Err
 const CLSACT_UNAVAILABLE: &[Errno] =
     &[Errno::ENOENT, Errno::EOPNOTSUPP, Errno::EINVAL, Errno::EEXIST];
 
-/// The desired state of one attachment.
+/// The desired state of one attachment: a pod's interface and its host-side veth.
 #[derive(Debug)]
 pub(crate) struct Wiring<'a> {
     /// Container ID and interface name.
@@ -60,7 +60,7 @@ pub(crate) struct Wiring<'a> {
     pub fast_path: bool,
 }
 
-/// How to handle the existing state before the attachment is configured.
+/// Which existing veth pairs an ADD deletes or reuses before it configures the pod's interface.
 #[derive(Debug)]
 pub(crate) struct Plan {
     /// Indexes of the host-side veths of stale pairs, which must be deleted.
@@ -133,8 +133,8 @@ impl ExistingState {
         self.bridge.as_ref().filter(|_| self.host_veth.is_none() && self.pod_link.is_none())
     }
 
-    /// Removes the pair that this call created from the observed state. Returns false if the pair
-    /// is no longer as it was created, in which case whatever exists is an ordinary leftover.
+    /// Removes the veth pair that this ADD created from the observed state. Returns false if the
+    /// pair is no longer as it was created, in which case whatever exists is an ordinary leftover.
     pub(crate) fn exclude_own_pair(&mut self, own: &LinkView) -> bool {
         let (Some(end), Some(pod_link)) = (&self.host_veth, &self.pod_link) else { return false };
         let ours = end.index == own.index
@@ -224,8 +224,8 @@ fn dump_routes(pod: &mut Socket, family: u8) -> Result<Vec<RouteView>, KernelErr
 }
 
 impl Plan {
-    /// Builds the plan from the existing state. `is_live` returns whether another attachment is
-    /// still in use. If it is not, its interface may be replaced.
+    /// Decides which of the existing veth pairs to delete or reuse. `is_live` returns whether
+    /// another attachment is still in use. If it is not, its interface may be replaced.
     pub(crate) fn new(
         found: ExistingState,
         host: &mut Socket,
@@ -394,8 +394,9 @@ impl Wiring<'_> {
         Ok(result?)
     }
 
-    /// `known` holds the container's IPv4 routes if they need no new dump. If this is a `repeat`,
-    /// the interface's own routes may already exist.
+    /// Configures the container's interface and its routes. `known` holds the container's IPv4
+    /// routes if they need no new dump. If this is a `repeat`, the interface's own routes may
+    /// already exist.
     fn set_up_pod(
         &self,
         pod: &mut Socket,

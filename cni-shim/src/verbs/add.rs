@@ -190,8 +190,8 @@ fn outcome(
     }
 }
 
-/// Rolls back what this call did. Errors are ignored, because the original error matters more, and
-/// the agent's sweep removes what remains.
+/// Rolls back a failed ADD: deletes its veth pair and releases its addresses. Errors are ignored,
+/// because the original error matters more, and the agent's sweep removes what remains.
 fn undo(env: &Env, conf: &Conf, agent: &Agent, progress: &Progress) {
     if progress.created {
         del::clear_kernel(&env.key);

@@ -19,18 +19,19 @@ use crate::netns::Sandbox;
 
 /// How long kernel state that was read before the agent's response stays valid.
 const MAX_SNAPSHOT_AGE: Duration = Duration::from_millis(500);
-/// Stack size of the helper thread, which only builds a few netlink batches.
+/// Stack size of the thread that creates the veth pair early. It only builds a few netlink batches.
 const WORKER_STACK_BYTES: usize = 256 << 10;
 
-/// The early setup of an ADD, running on a helper thread. Dropping it without `finish` deletes the
-/// pair.
+/// The part of an ADD that runs on a helper thread before the agent responds, mainly creating the
+/// veth pair. Dropping it without `finish` deletes the pair.
 pub(crate) struct EarlySetup {
     sandbox: Result<Arc<Sandbox>, CniError>,
     worker: Option<JoinHandle<Option<Prepared>>>,
 }
 
 impl EarlySetup {
-    /// Starts the helper thread. Errors are reported later, when the ADD reaches the failing step.
+    /// Starts the helper thread that creates the veth pair. Errors are reported later, when the ADD
+    /// reaches the failing step.
     pub(crate) fn new(env: &Env) -> Self {
         let sandbox = Sandbox::open(&env.netns).map(Arc::new);
         // The main thread blocks on the agent, so the kernel runs the agent on that thread's CPU. A
@@ -49,7 +50,7 @@ impl EarlySetup {
         self.sandbox.clone()
     }
 
-    /// Waits for the helper thread and returns its result.
+    /// Waits for the helper thread and returns the sockets and the veth pair that it has set up.
     pub(super) fn finish(mut self) -> Option<Prepared> {
         self.join()
     }
@@ -87,15 +88,15 @@ impl Prepared {
         Ok(Self { host, pod, precreated: None, opened_at: Instant::now() })
     }
 
-    /// Runs on the helper thread. Errors are dropped, because the main thread retries and reports
-    /// them.
+    /// Opens the netlink sockets and creates the veth pair. Runs on the helper thread. Errors are
+    /// dropped, because the main thread retries and reports them.
     fn prepare(host_ifname: &str, ifname: &str, sandbox: &Sandbox) -> Option<Self> {
         let mut prepared = Self::open(sandbox).ok()?;
         prepared.precreated = prepared.create_pair(host_ifname, ifname, sandbox);
         Some(prepared)
     }
 
-    /// Creates the pair with the names that the agent will most likely return.
+    /// Creates the veth pair with the interface names that the agent will most likely return.
     fn create_pair(
         &mut self,
         host_ifname: &str,
@@ -115,13 +116,14 @@ impl Prepared {
         Some((found, end))
     }
 
-    /// Returns true if a pair was created, which must be either used or deleted.
+    /// Returns true if a veth pair was created ahead of the agent's response, which must be either
+    /// used or deleted.
     pub(super) fn has_pair(&self) -> bool {
         self.precreated.is_some()
     }
 
-    /// Returns the existing state without the precreated pair, and that pair if it matches the
-    /// agent's response. A pair that does not match is part of the existing state.
+    /// Returns the existing kernel state without the precreated veth pair, and that pair if it
+    /// matches the agent's response. A pair that does not match is part of the existing state.
     pub(super) fn take_state(
         &mut self,
         env: &Env,
@@ -140,8 +142,8 @@ impl Prepared {
         Ok((found, precreated))
     }
 
-    /// Deletes the pair, because there will be no attachment. Deletes by index, because another
-    /// call for the same attachment may have replaced the pair with its own.
+    /// Deletes the precreated veth pair, because the ADD will not complete. Deletes by index,
+    /// because another call for the same attachment may have replaced the pair with its own.
     fn discard(mut self) {
         if let Some((_, end)) = self.precreated.take() {
             let _ = delete_veth(&mut self.host, end.index);

@@ -10,12 +10,12 @@ use weft_proto::cni::{CniError, CniResult, Command, Conf, Env, Interface, IpConf
 use crate::net::{Socket, bring_lo_up, link_named};
 use crate::netns::Sandbox;
 
-/// The binary name that selects this plugin.
+/// The binary name under which this binary acts as the `loopback` CNI plugin.
 pub(crate) const NAME: &str = "loopback";
 const DEVICE: &str = "lo";
 
-/// Executes any verb except VERSION. DEL has nothing to undo, because `lo` belongs to the
-/// namespace.
+/// Executes any CNI operation of the `loopback` plugin except VERSION. DEL has nothing to undo,
+/// because `lo` belongs to the namespace.
 pub(crate) fn run(env: &Env, conf: &Conf) -> Result<String, CniError> {
     match env.command {
         Command::Add => {

@@ -124,9 +124,9 @@ pub(crate) fn read_host_facts(
     Ok(out.host)
 }
 
-/// Reads the main routing table: weft's routes, and the host facts that follow from the other
-/// routes. Parses raw attributes because this runs on every reconcile: 5,000 routes take 3 ms this
-/// way and 10 ms as typed messages.
+/// Reads the main routing table: weft's routes, and what the other routes reveal about the host.
+/// Parses raw attributes because this runs on every reconcile: 5,000 routes take 3 ms this way and
+/// 10 ms as typed messages.
 pub(crate) fn read_routes(
     raw: &mut NetlinkSocket,
     names: &NamesByIndex<'_>,
@@ -179,7 +179,8 @@ impl ParsedRoute {
         }
     }
 
-    /// Parses a typed message. Returns `None` for irrelevant routes and for cached routes.
+    /// Parses a typed rtnetlink route message. Returns `None` for irrelevant routes and for cached
+    /// routes.
     fn from_message(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
         let family = Family::from_flag(header.address_family == AddressFamily::Inet6);
@@ -206,7 +207,7 @@ impl ParsedRoute {
         (out.is_relevant(table) && !cloned).then_some(out)
     }
 
-    /// Like `from_message`, but parses the raw payload.
+    /// Parses the raw payload of a route message, with the same result as `from_message`.
     fn from_bytes(payload: &[u8]) -> Option<Self> {
         let header = payload.get(..12)?;
         let family = Family::from_flag(header[0] == u8::from(AddressFamily::Inet6));

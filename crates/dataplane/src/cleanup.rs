@@ -70,7 +70,7 @@ pub fn global_addresses() -> Result<Vec<HostAddress>, DataplaneError> {
     Ok(addresses.into_iter().map(with_carrier).collect())
 }
 
-/// Returns the aliases of all pods that have a weft interface on this host.
+/// Returns the parsed interface alias of each of weft's host-side veths, which identifies its pod.
 pub fn list_attachments() -> Result<Vec<Alias>, DataplaneError> {
     let read =
         || observe::all_links(&mut open_kernel()?.raw).map_err(|e| netlink_error("read links", &e));
@@ -120,7 +120,8 @@ pub(crate) fn run_off_runtime<R: Send>(f: impl FnOnce() -> R + Send) -> Result<R
     result.ok_or(DataplaneError::Stopped)
 }
 
-/// Deliberately not generic, because the code that spawns a thread is large.
+/// Runs `work` on a new thread and waits for it. Deliberately not generic, because the code that
+/// spawns a thread is large.
 fn spawn_and_join(work: Box<dyn FnOnce() + Send + '_>) {
     let _ = std::thread::scope(|scope| scope.spawn(work).join());
 }

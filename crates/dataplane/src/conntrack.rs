@@ -53,8 +53,8 @@ pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
     }
 }
 
-/// Deletes entries that bypass the `new` host ports or still use the `old` ones. Returns how many
-/// were deleted.
+/// Deletes UDP conntrack entries that bypass the `new` host ports or still use the `old` ones.
+/// Returns how many were deleted.
 fn delete_stale_entries(new: &[HostPort], old: &[HostPort]) -> Result<u64, NetlinkError> {
     let own = local_addresses(&mut NetlinkSocket::open(NETLINK_ROUTE)?)?;
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
@@ -98,8 +98,8 @@ impl UdpEntry {
         })
     }
 
-    /// Returns true if the entry is for one of the `new` ports but does not lead to its pod, or for
-    /// one of the `old` ports and still leads to its former pod.
+    /// Returns true if the conntrack entry is for one of the `new` host ports but does not lead to
+    /// its pod, or for one of the `old` ports and still leads to its former pod.
     fn is_stale(&self, new: &[HostPort], old: &[HostPort]) -> bool {
         let is_target = |port: &&HostPort| {
             port.port == self.port

@@ -24,7 +24,8 @@ use weft_netlink::devconf::UNKNOWN_MEDIUM;
 /// destination, because a block may be a single address that belongs to a pod.
 pub(crate) const REJECT_ROUTE_METRIC: u32 = 65_535;
 
-/// Node-local inputs to the desired state, in addition to the intent.
+/// Facts about this node, such as its name and underlay addresses, that the desired kernel state
+/// depends on in addition to the agent's [`Intent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
     /// Node name. The bridge's MAC is derived from it.

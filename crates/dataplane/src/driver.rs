@@ -59,11 +59,11 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const SYSCTL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before a change that the kernel rejected is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long the host port chains outlive the last pod with a host port. Such pods are often
-/// replaced.
+/// How long the nftables chains for host ports outlive the last pod with a host port. Such pods are
+/// often replaced.
 const PORT_CHAINS_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The netlink sockets and the thread's wake-up pipe.
+/// The netlink sockets and the wake-up pipe of the data plane thread.
 pub(crate) struct Sockets {
     pub(crate) wakeup: UnixStream,
     pub(crate) kernel: Kernel,
@@ -351,9 +351,10 @@ impl Driver {
         }
     }
 
-    /// Runs `apply` and publishes the result to waiters. Refreshing the report is slow with many
-    /// pods. After an `incremental` change that affected nothing else in the report, the refresh is
-    /// left to the reconcile that follows every attach and release.
+    /// Runs `apply` to change the kernel, and publishes the result to waiting callers. Refreshing
+    /// the status report is slow with many pods. After an `incremental` change that affected
+    /// nothing else in the report, the refresh is left to the reconcile that follows every attach
+    /// and release.
     fn apply_and_notify(
         &mut self,
         generation: u64,
@@ -375,7 +376,8 @@ impl Driver {
         self.shared.applied.send_replace(Applied { generation, result });
     }
 
-    /// Applies a new intent against the cached state, without reading the kernel.
+    /// Applies a new intent (the agent's desired pods and peers) against the cached kernel state,
+    /// without reading the kernel.
     fn apply_intent(&mut self, intent: &Arc<Intent>) -> Result<(), DataplaneError> {
         let similar = self.target.intent.as_ref().filter(|old| {
             old.ranges == intent.ranges
@@ -402,13 +404,13 @@ impl Driver {
         result
     }
 
-    /// Returns true while the desired state may be incomplete. Objects are then removed only if
-    /// something replaces them.
+    /// Returns true while the desired state may be incomplete. Kernel objects are then removed only
+    /// if something replaces them.
     fn defers_removals(&self) -> bool {
         self.target.intent.as_ref().is_none_or(|intent| intent.defer_removals)
     }
 
-    /// Applies the difference between the cached kernel state and the intent.
+    /// Applies the difference between the cached kernel state and the desired state.
     fn sync_all(&mut self) -> Result<(), DataplaneError> {
         let plan = self.plan_all();
         let result = self.apply_rules_and_plan(&plan);
@@ -416,7 +418,7 @@ impl Driver {
         result
     }
 
-    /// Like `sync_all`, but only for pods.
+    /// Applies the difference between the cached kernel state and the desired state, for pods only.
     fn sync_pods(&mut self) -> Result<(), DataplaneError> {
         self.compute_desired_pods();
         let plan = plan_pods(

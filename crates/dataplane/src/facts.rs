@@ -247,7 +247,8 @@ pub fn overlay_mtu(
     }
 }
 
-/// Derives the node facts and the overlay MTU from the observed state.
+/// Derives this node's underlay device and addresses, and the overlay MTU, from the observed kernel
+/// state.
 pub(crate) fn node_facts(
     config: &DataplaneConfig,
     observed: &Observed,

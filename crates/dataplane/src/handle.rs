@@ -34,7 +34,7 @@ pub(crate) enum Command {
     Stop,
 }
 
-/// Input that the thread has not processed yet.
+/// Input from the agent that the data plane thread has not processed yet.
 #[derive(Default)]
 pub(crate) struct Inbox {
     pub intent: Option<Arc<Intent>>,
@@ -49,7 +49,7 @@ pub(crate) struct Inbox {
 /// The new state of a pod, or `None` if it was removed.
 pub(crate) type PodChange = (AttachmentKey, Option<PodIntent>);
 
-/// The state that the thread publishes.
+/// The status, health conditions and host addresses that the data plane thread publishes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Report {
     pub status: DataplaneStatus,
@@ -69,7 +69,8 @@ pub(crate) struct Report {
     pub lightweight: bool,
 }
 
-/// The generation and result of the last intent or change that was applied.
+/// The sequence number and result of the last intent (desired state) or batch of pod changes that
+/// was applied to the kernel.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Applied {
     pub generation: u64,
@@ -139,7 +140,8 @@ impl Dataplane {
 }
 
 impl DataplaneHandle {
-    /// Replaces the intent.
+    /// Replaces the intent: the pod CIDRs, peers and pods that the data plane programs into the
+    /// kernel.
     pub fn set_intent(&self, intent: Intent) {
         let shared = &self.owner.shared;
         {
@@ -151,7 +153,7 @@ impl DataplaneHandle {
         shared.wake();
     }
 
-    /// Applies pod changes on top of the last intent.
+    /// Queues added, changed and removed pods, to be applied on top of the last [`Intent`].
     pub fn change_pods(&self, changes: Vec<PodChange>) {
         let shared = &self.owner.shared;
         {
@@ -232,7 +234,8 @@ impl DataplaneHandle {
         lock(&self.owner.shared.report).firewall.iter().cloned().collect()
     }
 
-    /// Returns true if routes can take detours, which requires lightweight tunnels.
+    /// Returns true if routes can take detours through a third node, which requires lightweight
+    /// tunnels.
     pub fn supports_detours(&self) -> bool {
         lock(&self.owner.shared.report).lightweight
     }

@@ -15,7 +15,7 @@ use weft_netlink::socket::NetlinkError;
 /// Hint for an error whose message already explains the problem.
 pub const RETRY_HINT: &str = "see the error message; weft retries automatically";
 
-/// Returns a hint that applies to any operation.
+/// Returns advice for the operator on an errno that any kernel operation can return.
 fn generic_hint(errno: i32) -> Option<&'static str> {
     Some(match errno {
         EPERM | EACCES => {
@@ -31,7 +31,7 @@ fn generic_hint(errno: i32) -> Option<&'static str> {
     })
 }
 
-/// Returns the hint for a netlink error.
+/// Returns advice for the operator on a netlink error.
 pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
     match errno {
         EAFNOSUPPORT | EPROTONOSUPPORT => {
@@ -41,8 +41,8 @@ pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
     }
 }
 
-/// Returns the hint for an nftables error. A missing kernel module yields ENOENT, like any missing
-/// object.
+/// Returns advice for the operator on an nftables error. A missing kernel module yields ENOENT,
+/// like any missing object.
 pub(crate) fn nftables_hint(errno: i32) -> Option<&'static str> {
     match errno {
         ENOENT | EOPNOTSUPP | EAFNOSUPPORT | EPROTONOSUPPORT => Some(
@@ -55,7 +55,7 @@ pub(crate) fn nftables_hint(errno: i32) -> Option<&'static str> {
     }
 }
 
-/// Returns the condition for a failed operation.
+/// Returns the health condition that reports a failed kernel operation.
 pub(crate) fn op_condition(error: &OpError) -> Condition {
     let errno = error.why.errno;
     let in_use = [EADDRINUSE, EEXIST].contains(&errno);
@@ -83,7 +83,7 @@ pub(crate) fn op_condition(error: &OpError) -> Condition {
     kernel_refused(error.to_string(), hint)
 }
 
-/// Returns the condition for any other data plane error.
+/// Returns the health condition that reports a data plane error other than a failed [`Op`].
 pub(crate) fn error_condition(error: &DataplaneError) -> Condition {
     let (message, hint) = match error {
         DataplaneError::Netlink { what, why } => {

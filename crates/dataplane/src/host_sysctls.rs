@@ -20,8 +20,8 @@ const FILE_NAME: &str = "parameters.json";
 /// value and so need no restoring.
 pub type OriginalSysctls = BTreeMap<String, String>;
 
-/// Reads the recorded values from `run_dir`. Returns `None` if an older release made the changes
-/// without recording them.
+/// Reads from `run_dir` the values that the host's sysctls had before weft changed them. Returns
+/// `None` if an older release made the changes without recording them.
 pub fn read(run_dir: &Path) -> Option<OriginalSysctls> {
     files::read_json_or_none(
         &run_dir.join(FILE_NAME),

@@ -12,7 +12,8 @@ use weft_proto::api::PortMapping;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 
-/// Everything the data plane needs to know.
+/// The agent's input to the data plane: the pod CIDRs, addresses, peers and pods to program into
+/// the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intent {
     /// The pod CIDRs. Empty until the cluster's ranges are known.
@@ -31,7 +32,7 @@ pub struct Intent {
     pub defer_removals: bool,
 }
 
-/// A peer and its blocks.
+/// Another node, and the blocks of pod addresses that are routed to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIntent {
     /// Outer destination address.
@@ -51,7 +52,7 @@ pub struct Relay {
     pub underlay: IpAddr,
 }
 
-/// One attachment of this node.
+/// The desired state of one pod interface (attachment) on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodIntent {
     /// Name of the host-side veth.

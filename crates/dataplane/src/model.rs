@@ -109,11 +109,12 @@ pub struct Nexthop {
     pub via: Via,
 }
 
-/// Text of [`Op::DelDefault`] up to the device name.
+/// Start of the displayed text of [`Op::DelDefault`], which the device name follows.
 pub(crate) const DEL_DEFAULT_PREFIX: &str = "delete default route from ";
 
-/// The address that [`Op::AddPlaceholder`] assigns. It is a loopback address, so it is already
-/// local on every host.
+/// The address that [`Op::AddPlaceholder`] assigns to a pod's veth, so that a DHCP client's address
+/// is not the last one when it is deleted. It is a loopback address, so it is already local on
+/// every host.
 pub(crate) const PLACEHOLDER_ADDR: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
 
 /// Identifies a route by destination and metric.
@@ -132,7 +133,7 @@ pub enum Target {
     Unknown,
 }
 
-/// A route, without its key.
+/// The target and preferred source of a route. Its destination is part of its key in the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// The target.

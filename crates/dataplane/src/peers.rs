@@ -21,7 +21,8 @@ use super::plan::{Plan, plan_peers};
 use super::tunnels::{TUNNEL_DEVICES, tunnel_device};
 use weft_host::merge_join::merge_join;
 
-/// If more peers than this change at once, the whole desired state is recomputed.
+/// Maximum number of changed peers in an incremental update. If more change at once, the whole
+/// desired state is recomputed.
 const MAX_INCREMENTAL_CHANGES: usize = 64;
 
 /// Peers by node ID.
@@ -31,7 +32,8 @@ pub type Peers = BTreeMap<NodeId, PeerIntent>;
 /// removed.
 pub type Change<'a> = (&'a NodeId, Option<&'a PeerIntent>, Option<&'a PeerIntent>);
 
-/// Adds the objects for `peers` to `out`. The peers must be sorted by node ID.
+/// Adds the routes, nexthops, and neighbor and FDB entries for `peers` to `out`. The peers must be
+/// sorted by node ID.
 pub(crate) fn add_peers<'a>(
     peers: impl IntoIterator<Item = (&'a NodeId, &'a PeerIntent)>,
     facts: &NodeFacts,
@@ -123,8 +125,8 @@ fn nexthop_hash(node: &[u8; 16], family: Family) -> u32 {
     NEXTHOP_ID_BASE | (hash & 0x3fff_ffff)
 }
 
-/// Returns `first`, or the next free ID after a rare hash collision. Peers are processed in node ID
-/// order, so the result is deterministic.
+/// Returns the ID for a nexthop object: `first`, or the next free ID after a rare hash collision.
+/// Peers are processed in node ID order, so the result is deterministic.
 fn nexthop_id(first: u32, nexthop: &Nexthop, taken: &BTreeMap<u32, Nexthop>) -> u32 {
     let mut id = first;
     while taken.get(&id).is_some_and(|other| other != nexthop) {

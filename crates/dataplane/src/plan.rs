@@ -27,7 +27,8 @@ use super::tunnels::{TUNNEL_DEVICES, VXLAN6, is_tunnel};
 /// weft's devices other than pod veths.
 const NODE_DEVICES: [&str; 3] = [BRIDGE, VXLAN, VXLAN6];
 
-/// The operations to apply, and the conflicts that were found.
+/// The kernel operations that lead to the desired state, and the conflicts with other software's
+/// objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Operations in the order in which they must be applied.
@@ -36,8 +37,8 @@ pub struct Plan {
     pub conditions: Vec<Condition>,
 }
 
-/// Plans all changes. With `defer_removals`, an object is removed only if something replaces it or
-/// if it rejects packets.
+/// Plans all operations that turn the observed kernel state into the desired state. With
+/// `defer_removals`, an object is removed only if something replaces it or if it rejects packets.
 pub fn plan(
     desired: &Desired,
     pods: &DesiredPods,

@@ -10,17 +10,20 @@ use weft_proto::api::{Condition, Reason};
 use super::desired::condition;
 use super::model::{DEL_DEFAULT_PREFIX, Link, Op};
 
-/// Repairs older than this are forgotten.
+/// Period over which weft's repairs of a kernel object are counted, to detect software that keeps
+/// reverting it.
 const REPAIR_WINDOW: Duration = Duration::from_secs(60);
-/// Number of repairs of one object within the window that indicates a conflict.
+/// Number of repairs of one kernel object within [`REPAIR_WINDOW`] that indicates that other
+/// software keeps reverting it.
 const CONFLICT_THRESHOLD: usize = 5;
-/// Maximum number of repairs that the condition lists.
+/// Maximum number of repairs listed in the health condition about software that keeps reverting
+/// weft's changes.
 const MAX_LISTED_REPAIRS: usize = 3;
-/// Maximum number of repairs tracked at once. Software that reverts more objects is still detected
-/// through the tracked ones.
+/// Maximum number of distinct repairs of kernel objects that are tracked at once. Software that
+/// reverts more objects is still detected through the tracked ones.
 const MAX_TRACKED_REPAIRS: usize = 1024;
 
-/// Hint for a conflict with unknown software.
+/// Advice for the operator when unknown software keeps reverting weft's changes.
 const GENERIC_HINT: &str = "find and stop that program: `nft monitor` shows which process changes rules, and `ip -ts \
      monitor all` shows what else is removed and when. Network managers must ignore the devices \
      weft, weft-vx and weft*, and routes with protocol 117";
@@ -34,7 +37,8 @@ const DHCP_HINT: &str = "a DHCP client is treating pod interfaces as NICs: confi
 /// index distinguishes a later veth of the same name.
 pub(crate) type Repair = (String, u32);
 
-/// The repairs of the last minute, by repaired object.
+/// weft's repairs of kernel objects in the last minute, by object. Frequent repairs reveal software
+/// that keeps reverting them.
 #[derive(Debug, Default)]
 pub(crate) struct RepairConflicts {
     repairs: BTreeMap<Repair, RepairHistory>,
@@ -47,10 +51,10 @@ struct RepairHistory {
     rank: usize,
 }
 
-/// Returns `op` as a repair, or `None` if it does not count as one. While pods are added and
-/// removed (`churn`), reconciles constantly see half-finished state. Operations for a pod are
-/// therefore keyed by its veth index, and those without an existing veth count only if there was no
-/// churn.
+/// Returns the key under which `op` is counted as a repair of a kernel object, or `None` if it does
+/// not count as one. While pods are added and removed (`churn`), reconciles constantly see
+/// half-finished state. Operations for a pod are therefore keyed by its veth index, and those
+/// without an existing veth count only if there was no churn.
 pub(crate) fn as_repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) -> Option<Repair> {
     match op.host_veth().map(|name| links.get(name).map_or(0, |link| link.index)) {
         None => Some((op.to_string(), 0)),
@@ -60,7 +64,7 @@ pub(crate) fn as_repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) ->
 }
 
 impl RepairConflicts {
-    /// Records repairs of objects that were previously correct, in plan order.
+    /// Records repairs of kernel objects that were previously correct, in plan order.
     pub(crate) fn record(&mut self, now: Instant, repairs: impl IntoIterator<Item = Repair>) {
         self.expire(now);
         for (rank, what) in repairs.into_iter().enumerate() {
@@ -76,7 +80,8 @@ impl RepairConflicts {
         }
     }
 
-    /// Returns a condition if any object was repaired too often within the window.
+    /// Returns a health condition if any kernel object was repaired too often within
+    /// [`REPAIR_WINDOW`].
     pub(crate) fn condition(&mut self, now: Instant) -> Option<Condition> {
         self.expire(now);
         let mut contested: Vec<_> = self

@@ -1,4 +1,4 @@
-//! Detects strict `rp_filter_path` on an uplink that other nodes' pods reach without SNAT.
+//! Detects strict `rp_filter` on an uplink that other nodes' pods reach without SNAT.
 //!
 //! Such a packet arrives on the uplink, but the route back to its source leads into the tunnel. The
 //! kernel drops it, so pods cannot reach this node's services, which may include the API server.
@@ -27,7 +27,8 @@ fn affected_interfaces(config: &DataplaneConfig, observed: &Observed) -> Vec<Str
     exempt.flat_map(|(interface, _)| uplinks_of(observed, interface)).map(str::to_owned).collect()
 }
 
-/// Returns the sysctls that [`strict_uplink`] reads. There are none with the default settings.
+/// Returns the paths of the `rp_filter` sysctls that [`strict_uplink`] reads. There are none with
+/// the default settings.
 pub(crate) fn sysctls(config: &DataplaneConfig, observed: &Observed) -> Vec<String> {
     let interfaces = affected_interfaces(config, observed);
     interfaces
@@ -36,7 +37,8 @@ pub(crate) fn sysctls(config: &DataplaneConfig, observed: &Observed) -> Vec<Stri
         .collect()
 }
 
-/// Returns a condition if `rp_filter_path` drops packets from other nodes' pods to this node.
+/// Returns a health condition if strict `rp_filter` drops packets from other nodes' pods to this
+/// node.
 pub(crate) fn strict_uplink(config: &DataplaneConfig, observed: &Observed) -> Option<Condition> {
     let mode =
         |interface: &str| observed.sysctls.get(&rp_filter_path(interface))?.parse::<u8>().ok();

@@ -53,22 +53,22 @@ pub struct AgentSpec {
 }
 
 impl AgentSpec {
-    /// `RUN_DIR`.
+    /// Returns the agent's directory for runtime files, `RUN_DIR`.
     pub fn run_dir(&self) -> PathBuf {
         self.directory.join("run")
     }
 
-    /// `STATE_DIR`.
+    /// Returns the agent's directory for persistent state, `STATE_DIR`.
     pub fn state_dir(&self) -> PathBuf {
         self.directory.join("state")
     }
 
-    /// `CNI_CONF_DIR`.
+    /// Returns the directory in which the agent installs the CNI configuration, `CNI_CONF_DIR`.
     pub fn conf_dir(&self) -> PathBuf {
         self.directory.join("net.d")
     }
 
-    /// `CNI_BIN_DIR`.
+    /// Returns the directory in which the agent installs the CNI plugin, `CNI_BIN_DIR`.
     pub fn bin_dir(&self) -> PathBuf {
         self.exec_dir.join("bin")
     }
@@ -247,12 +247,12 @@ impl Agent {
             .run(|| http::request(address, method, path, token.as_deref().map(str::trim), body))?
     }
 
-    /// `GET /v1/status`.
+    /// Fetches the agent's status with `GET /v1/status`.
     pub fn status(&self) -> Result<Status> {
         self.request("GET", "/v1/status", b"")?.json()
     }
 
-    /// `GET /v1/ready`.
+    /// Fetches the agent's readiness with `GET /v1/ready`.
     pub fn readiness(&self) -> Result<Readiness> {
         self.request("GET", "/v1/ready", b"")?.json()
     }

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::netns;
 use super::topology::prefix;
 
-/// Directory of the registry. It also holds executables, because many machines mount `/run` with
-/// `noexec`.
+/// Directory with one registry file for each lab (test cluster) on this machine. It also holds
+/// executables, because many machines mount `/run` with `noexec`.
 const REGISTRY_DIR: &str = "/var/lib/weft-lab";
 /// Directory for the files that agents write. It is usually a tmpfs: on a disk, every consensus
 /// decision would wait for I/O.

@@ -11,11 +11,11 @@ use anyhow::{Context, Result};
 
 use super::netns::Netns;
 
-/// A connection that gets no reply for this long counts as broken.
+/// Time without a reply after which a test connection between pods counts as broken.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Each connection waits `ECHO_INTERVAL_PER_CONNECTION` times the number of connections between two
-/// requests, but at least this long.
+/// Minimum interval between two echo requests on a test connection. Otherwise the interval is
+/// `ECHO_INTERVAL_PER_CONNECTION` times the number of connections.
 const MIN_ECHO_INTERVAL: Duration = Duration::from_millis(5);
 const ECHO_INTERVAL_PER_CONNECTION: Duration = Duration::from_micros(200);
 

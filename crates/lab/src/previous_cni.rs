@@ -31,7 +31,7 @@ pub enum PreviousCni {
 }
 
 impl PreviousCni {
-    /// Returns the display name.
+    /// Returns the CNI plugin's display name.
     pub fn title(self) -> &'static str {
         match self {
             Self::Flannel | Self::FlannelDualStack => "flannel",
@@ -40,7 +40,7 @@ impl PreviousCni {
         }
     }
 
-    /// Returns the value for `IPALLOC_RANGE`.
+    /// Returns the CNI plugin's pod CIDRs, as the value for `IPALLOC_RANGE`.
     pub fn range(self) -> &'static str {
         match self {
             Self::Flannel | Self::Canal => flannel::RANGE,

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use weft_host::text::join_first;
 
-/// Maximum number of nodes listed by name for each reason. The rest are only counted.
+/// Maximum number of nodes that a progress message lists by name for each reason for not being
+/// ready. The rest are only counted.
 const MAX_LISTED_NODES: usize = 3;
 
 /// Returns `base + per_item * count`. All nodes start at once and share this machine's CPUs, so
@@ -14,7 +15,7 @@ pub(super) fn scaled_timeout(base: Duration, per_item: Duration, count: usize) -
     base + per_item.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// Groups the waiting nodes by reason, one line per reason, the most common first.
+/// Groups the nodes that are not ready by their reason, one line per reason, the most common first.
 pub(super) fn summarize_waiting(waiting: &[(&str, String)]) -> Vec<String> {
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (node, reason) in waiting {

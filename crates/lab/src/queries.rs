@@ -12,7 +12,8 @@ use anyhow::{Context, Result};
 
 use super::netns::Netns;
 
-/// Timeout of each attempt. Like a DNS resolver, the client retries before it gives up.
+/// Timeout of each attempt of a UDP test query. Like a DNS resolver, the client retries before it
+/// gives up.
 const QUERY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a server checks whether it should stop.

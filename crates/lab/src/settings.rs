@@ -20,7 +20,8 @@ const RESERVED_VARS: &[(&str, &str)] = &[
     ("CNI_BIN_DIR", ""),
 ];
 
-/// An `Env` with the variables from `--set` and the real file system.
+/// The environment in which agent settings are validated: the variables from `--set` and the real
+/// file system.
 struct SetEnv<'a>(&'a [(String, String)]);
 
 impl Env for SetEnv<'_> {

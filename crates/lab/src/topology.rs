@@ -8,7 +8,7 @@ use ipnet::IpNet;
 pub const PREFIX: &str = "weftlab-";
 /// Host part of the underlay bridge's address.
 const GATEWAY_HOST: u32 = 1;
-/// Node N has host part 10 + N.
+/// Offset from a node's number to its underlay address: node N has host part 10 + N.
 const NODE_HOST_OFFSET: u32 = 10;
 
 /// The reason why a lab's parameters are invalid.

@@ -94,7 +94,7 @@ pub fn attach(node: &NodePlan, directory: &Path, plan: &mut PodPlan) -> Result<I
     Ok(address)
 }
 
-/// Returns the address of the node itself.
+/// Returns the node's own address in Weave Net's pod CIDR.
 fn first_host(number: usize) -> Ipv4Addr {
     let first = first_address(number);
     if number == 1 { Ipv4Addr::from(u32::from(first) + 1) } else { first }

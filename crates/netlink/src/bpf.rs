@@ -26,11 +26,13 @@ const BPF_PROG_LOAD: i32 = 5;
 const BPF_LINK_CREATE: i32 = 28;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 
-/// Types of the parts of a bundle. Each part is encoded as a netlink attribute.
+/// Types of the parts (maps, programs and links) of a [`Bundle`]. Each part is encoded as a netlink
+/// attribute.
 const PART_MAP: u16 = 1;
 const PART_PROGRAM: u16 = 2;
 const PART_LINK: u16 = 3;
-/// Flag in a part's type: if the part fails to load, loading stops there without an error.
+/// Flag in the type of a [`Bundle`]'s part: if the part fails to load, loading stops there without
+/// an error.
 const PART_OPTIONAL: u16 = 1 << 8;
 const MAX_PARTS: usize = 24;
 const MAX_BUNDLE_BYTES: usize = 64 << 10;
@@ -99,7 +101,8 @@ impl Bundle {
         self.count - 1
     }
 
-    /// Returns the encoded bundle, for [`load`] or for the request file.
+    /// Returns the encoded maps and programs, for [`load`] or for the file that asks the CNI plugin
+    /// to load them.
     pub fn bytes(&self) -> &[u8] {
         self.parts.bytes()
     }
@@ -132,7 +135,8 @@ fn malformed() -> Error {
     Error::from_raw_os_error(libc::EBADMSG)
 }
 
-/// Loads the parts of a bundle and returns their descriptors, in order.
+/// Loads the eBPF maps, programs and links of an encoded [`Bundle`], and returns their descriptors,
+/// in order.
 pub fn load(bundle: &[u8]) -> Result<Vec<OwnedFd>> {
     let mut loaded = Vec::new();
     for (kind, part) in attrs(bundle) {
@@ -186,8 +190,9 @@ fn load_program(part: &[u8], maps: &[OwnedFd]) -> Result<OwnedFd> {
     unsafe { bpf(BPF_PROG_LOAD, &attr) }
 }
 
-/// Loads the bundle that the agent has requested in `run_dir`, and replies with `errno`, the bundle
-/// and its descriptors. Fails if there is no request, which is the usual case.
+/// Loads the bundle of eBPF maps and programs that the agent has requested in `run_dir`, and
+/// replies with `errno`, the bundle and its descriptors. Fails if there is no request, which is the
+/// usual case.
 pub fn serve(run_dir: &Path) -> Result<()> {
     let path = run_dir.join(BPF_REQUEST_FILE);
     let request = File::open(&path)?;
@@ -212,7 +217,8 @@ pub fn serve(run_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the reply of [`serve`] for this bundle, if one has arrived. Does not block.
+/// Returns the descriptors that the CNI plugin has loaded for this eBPF bundle (see [`serve`]), if
+/// its reply has arrived. Does not block.
 pub fn receive(socket: &UnixDatagram, bundle: &[u8]) -> Option<Result<Vec<OwnedFd>>> {
     // One extra byte, so that a truncated reply for a longer bundle cannot match this one.
     let mut reply = vec![0; 4 + bundle.len() + 1];

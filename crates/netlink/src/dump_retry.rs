@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::socket::{NetlinkError, NetlinkSocket};
 
-/// Delays before each retry, because pods start and stop in bursts. They are short because a CNI
-/// ADD that arrives meanwhile has to wait.
+/// Delays before each retry of an interrupted netlink dump, because pods start and stop in bursts.
+/// They are short because a CNI ADD that arrives meanwhile has to wait.
 const RETRY_DELAYS_MS: [u64; 10] = [1, 2, 4, 8, 16, 16, 16, 16, 16, 16];
 /// Number of interrupted dumps after which their union is used. Some software never stops making
 /// changes, such as kube-proxy in IPVS mode, which keeps an address for each of thousands of

@@ -17,13 +17,13 @@ use nix::libc::{
 
 /// States of neighbor entries that were configured explicitly.
 const STATIC_STATES: u16 = NUD_NOARP | NUD_PERMANENT;
-/// States of entries that the kernel has learned. An explicitly deleted entry ends up in none of
-/// them.
+/// States of neighbor entries that the kernel has learned. An explicitly deleted entry ends up in
+/// none of them.
 const DYNAMIC_STATES: u16 = NUD_INCOMPLETE | NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE;
 
-/// Builds the classic BPF filter. It checks only the first message, because the kernel sends one
-/// neighbor notification per datagram. Each jump gives the number of instructions to skip if its
-/// condition is true, and if it is false.
+/// Builds the classic BPF filter that drops notifications about dynamic neighbor entries. It checks
+/// only the first message, because the kernel sends one neighbor notification per datagram. Each
+/// jump gives the number of instructions to skip if its condition is true, and if it is false.
 fn neighbor_filter() -> [sock_filter; 9] {
     // Offsets in `struct nlmsghdr`, and in the `struct ndmsg` that follows it.
     const TYPE_OFFSET: u32 = 4;

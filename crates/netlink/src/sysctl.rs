@@ -7,8 +7,8 @@ use std::path::Path;
 
 use crate::socket::NetlinkError;
 
-/// Directories in which a write is attempted, in this order. A container's `/proc/sys` is read-only
-/// and cannot be mounted over, so the host's is mounted elsewhere.
+/// Directories in which a sysctl write is attempted, in this order. A container's `/proc/sys` is
+/// read-only and cannot be mounted over, so the host's is mounted elsewhere.
 const ROOTS: [&str; 2] = ["/host/proc/sys", "/proc/sys"];
 
 /// Returns the values of those `paths` that exist.
@@ -22,12 +22,12 @@ pub fn read(paths: impl IntoIterator<Item = String>) -> BTreeMap<String, String>
         .collect()
 }
 
-/// Returns whether the parameter exists.
+/// Returns whether the sysctl exists.
 pub fn exists(path: &str) -> bool {
     ROOTS.iter().any(|root| Path::new(root).join(path).exists())
 }
 
-/// Writes a parameter. Succeeds without effect if this kernel does not have it.
+/// Writes a sysctl. Succeeds without effect if this kernel does not have it.
 pub fn write(path: &str, value: &str) -> Result<(), NetlinkError> {
     for root in ROOTS {
         match std::fs::write(format!("{root}/{path}"), value) {

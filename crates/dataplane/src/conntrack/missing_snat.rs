@@ -29,8 +29,8 @@ const CTA_STATUS_MASK: u16 = 26;
 /// Status bits `IPS_SEEN_REPLY` and `IPS_SRC_NAT`.
 const REPLIED_OR_SNAT: u32 = 1 << 1 | 1 << 4;
 
-/// Deletes the entries of connections that started without weft's rules. Called after the whole
-/// ruleset is installed. Runs on its own thread.
+/// Deletes the conntrack entries of connections that lack SNAT because they started without weft's
+/// nftables rules. Called after the whole ruleset is installed. Runs on its own thread.
 pub(crate) fn flush_missing_snat(intent: &Intent) {
     let network = PodNetwork { ranges: intent.ranges.clone(), local_blocks: intent.blocks.clone() };
     let work = move || match network.delete_stale_entries() {

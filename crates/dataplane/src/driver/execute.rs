@@ -89,7 +89,8 @@ impl Driver {
         done
     }
 
-    /// Switches from lightweight tunnels to FDB entries.
+    /// Switches to VXLAN FDB entries for reaching peers, because the kernel lacks lightweight
+    /// tunnels.
     pub(crate) fn fall_back_to_fdb(&mut self) {
         tracing::info!(
             "this kernel has no lightweight tunnels (CONFIG_LWTUNNEL): using FDB entries instead"

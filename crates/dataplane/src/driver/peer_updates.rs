@@ -8,7 +8,8 @@ use super::super::plan::{Plan, plan_pods};
 use super::Driver;
 
 impl Driver {
-    /// Applies an intent that differs from the last one only in peers and pods.
+    /// Updates the kernel for a new intent (the agent's desired state) that differs from `old` only
+    /// in peers and pods.
     pub(crate) fn apply_peer_changes(
         &mut self,
         old: &Intent,

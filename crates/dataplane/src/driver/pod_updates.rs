@@ -20,7 +20,7 @@ use super::reaping::REAP_DELAY;
 use crate::firewall::ruleset::{ElementKey, Elements, pod_elements};
 use crate::firewall::transaction;
 
-/// Applies `changes` to `intent`.
+/// Adds, replaces or removes the pods in `intent`, as `changes` says.
 pub(crate) fn update_intent(intent: &mut Intent, changes: &[PodChange]) {
     for (key, pod) in changes {
         match pod {
@@ -62,7 +62,7 @@ impl ChangedPods {
         })
     }
 
-    /// Merges the changes into the desired state of all pods.
+    /// Merges the changed pods into the desired state of all pods.
     fn merge_into(&self, pods: &mut DesiredPods, elements: &mut Elements) {
         for pod in &self.before {
             pods.remove(&pod.host_ifname);
@@ -110,7 +110,8 @@ impl ChangedPods {
 }
 
 impl Driver {
-    /// Has the same effect as an intent that differs from the last one only in these pods.
+    /// Updates the kernel for these added, changed or removed pods. Has the same effect as an
+    /// intent that differs from the last one only in these pods.
     pub(crate) fn apply_pod_changes(
         &mut self,
         changes: &[PodChange],
@@ -155,7 +156,7 @@ impl Driver {
         result
     }
 
-    /// Adds and removes the set elements of the changed pods in one transaction.
+    /// Adds and removes the nftables set elements of the changed pods in one transaction.
     fn update_elements(
         &mut self,
         changed: &ChangedPods,
@@ -183,7 +184,7 @@ impl Driver {
     }
 }
 
-/// Returns the current and the desired set elements of the changed pods.
+/// Returns the current and the desired nftables set elements of the changed pods.
 fn element_diff(
     changed: &ChangedPods,
     desired: &Elements,

@@ -14,16 +14,17 @@ use super::super::reaper;
 use super::Driver;
 use weft_host::active_since::ActiveSince;
 
-/// How long released veths are collected before they are deleted together.
+/// How long the veths of deleted pods are collected before they are deleted together.
 pub(crate) const REAP_DELAY: Duration = Duration::from_millis(80);
 
-/// Tracks unfinished host-side veths by index. The plugin leaves one behind if it is killed during
-/// an ADD before the agent replies, and the container keeps running.
+/// Tracks the ifindexes of host-side veths that were created but not configured. The plugin leaves
+/// one behind if it is killed during an ADD before the agent replies, and the container keeps
+/// running.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedVeths(ActiveSince<u32>);
 
 impl UnfinishedVeths {
-    /// Updates the tracked veths from the complete list of links.
+    /// Updates the set of unconfigured host-side veths from the complete list of links.
     pub(crate) fn update(&mut self, links: &BTreeMap<String, Link>, now: Instant) {
         let found =
             links.iter().filter(|(name, link)| is_host_ifname(name) && link.is_unfinished());
@@ -35,22 +36,22 @@ impl UnfinishedVeths {
     }
 }
 
-/// A running deletion, and the attachments whose veths it deletes.
+/// A thread that is deleting veths, and the attachments (pod interfaces) that they belong to.
 pub(crate) struct ReapJob {
     worker: JoinHandle<()>,
     keys: BTreeSet<AttachmentKey>,
 }
 
 impl ReapJob {
-    /// Returns true if one of the attachments is in the intent again.
+    /// Returns true if an attachment whose veth this job deletes has been added to `intent` again.
     fn is_reattached(&self, intent: &Intent) -> bool {
         self.keys.iter().any(|key| intent.pods.contains_key(key))
     }
 }
 
 impl Driver {
-    /// Waits for the running deletion if one of its attachments was added again. Otherwise the
-    /// plugin could find and reuse the veth that is being deleted.
+    /// Waits for the thread that deletes veths if one of their pods was attached again. Otherwise
+    /// the plugin could find and reuse the veth that is being deleted.
     pub(crate) fn wait_for_reaper(&mut self) {
         let Some(intent) = &self.target.intent else { return };
         if let Some(reaping) = self.removal.running.take_if(|reaping| reaping.is_reattached(intent))
@@ -78,7 +79,7 @@ impl Driver {
         }
     }
 
-    /// Deletes released veths on a separate thread, because a deletion blocks for many
+    /// Deletes the veths of deleted pods on a separate thread, because a deletion blocks for many
     /// milliseconds.
     pub(crate) fn reap(&mut self) {
         self.removal.reap_at = None;

@@ -26,8 +26,8 @@ use weft_netlink::socket::NetlinkError;
 use weft_netlink::sysctl;
 use weft_proto::names::bridge_mac;
 
-/// An incoming intent or command aborts a reconcile. After this many consecutive aborts, the input
-/// has to wait instead.
+/// Number of consecutive full reconciles that new input from the agent (an intent or a command) may
+/// abort. After that, the input has to wait instead.
 const MAX_CONSECUTIVE_ABORTS: u32 = 3;
 
 impl Driver {
@@ -216,8 +216,9 @@ impl Driver {
         self.diagnostics.last_repair = Some(format!("{what} at {}", format_utc(now_ms())));
     }
 
-    /// Writes the marker file before the plan enables IPv6 forwarding. New devices inherit the
-    /// setting, so without the marker it would look as if the host had always forwarded.
+    /// Writes a marker file that records that weft enabled IPv6 forwarding, if `ops` are about to
+    /// do so. New devices inherit the setting, so without the marker it would look as if the host
+    /// had always forwarded.
     pub(crate) fn write_forwarding_marker(&mut self, ops: &[Op]) {
         let turns_on =
             |op: &Op| matches!(op, Op::SetSysctl(path, _) if *path == ipv6_forwarding_path("all"));
@@ -270,7 +271,7 @@ impl Driver {
     }
 }
 
-/// Returns true if there is unprocessed input.
+/// Returns true if the agent has sent input that the data plane thread has not processed yet.
 fn has_pending_input(wakeup: &UnixStream) -> bool {
     let mut fds = [PollFd::new(wakeup.as_fd(), PollFlags::POLLIN)];
     poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)

@@ -158,7 +158,8 @@ impl Asm {
         self.push_imm64(to, 0, [half(0), half(32)])
     }
 
-    /// Loads a reference to the map with this bundle index, as an argument for a helper call.
+    /// Loads a reference to the eBPF map with this index in the program's `Bundle`, as an argument
+    /// for a helper call.
     pub(crate) fn map(&mut self, to: Reg, map: i32) -> &mut Self {
         self.push_imm64(to, BPF_PSEUDO_MAP_FD, [map, 0])
     }

@@ -83,8 +83,8 @@ pub(super) enum Change {
     Detach,
 }
 
-/// Returns the devices that can have programs: the pods' host-side veths, and the VXLAN device if
-/// it is in external (lightweight tunnel) mode.
+/// Returns the devices that can have fast path programs: the pods' host-side veths, and the VXLAN
+/// device if it is in external (lightweight tunnel) mode.
 pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> {
     let side = |(name, link): (&String, &Link)| {
         // A host-side veth has no alias while its CNI ADD is still in progress.
@@ -103,7 +103,7 @@ pub(super) fn smallest_pod_mtu(links: &BTreeMap<String, Link>) -> u32 {
     pods.map(|(_, link)| link.mtu).min().unwrap_or(0)
 }
 
-/// Returns the ifindex of the uplink, if programs can be attached to it.
+/// Returns the ifindex of the uplink, if eBPF programs can be attached to it.
 pub(super) fn eligible_uplink(config: &DataplaneConfig, observed: &Observed) -> Option<u32> {
     // Link kinds that pass a frame on unchanged. A frame from a bridge may carry the host's
     // conntrack state, which the conntrack in the pod's namespace would inherit.
@@ -117,8 +117,8 @@ pub(super) fn eligible_uplink(config: &DataplaneConfig, observed: &Observed) -> 
     (tunnels && address.addr().is_ipv4() && is_plain && is_ethernet).then_some(link.index)
 }
 
-/// Plans the changes after which exactly the `candidates` that are not `excluded` have the
-/// `desired` programs for their side.
+/// Plans the tc filter changes after which exactly the devices in `candidates` that are not
+/// `excluded` have the `desired` eBPF programs for their side (pod or tunnel).
 pub(super) fn plan_changes(
     candidates: &BTreeMap<u32, Side>,
     excluded: &SlowPathDevices,

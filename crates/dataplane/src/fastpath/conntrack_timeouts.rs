@@ -29,15 +29,18 @@ use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
 
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+/// TCP flags to clear in a conntrack entry whose packets bypassed conntrack:
 /// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`, and `MAXACK_SET`, by which conntrack validates a RST.
 const STALE_FLAGS: u8 = 0x10 | 0x20;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_NAT_MASK: u32 = 1 << 4 | 1 << 5;
 const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED;
-/// The connection marks that earlier versions used, and the labels that replace them.
+/// The connection marks that earlier versions set on fast path connections, and the conntrack
+/// labels that replace them.
 const LEGACY_MARKS: [(u32, u128); 2] = [(6784, LABEL_BYPASSED), (6785, LABELS_RESET)];
 
-/// The states in which an entry may need a correction.
+/// The states in which the conntrack entry of a fast path connection may need its timeout
+/// corrected.
 #[derive(Debug, Clone, Copy)]
 enum ConnectionState {
     Established,
@@ -75,12 +78,14 @@ impl Timeouts {
         })
     }
 
-    /// Returns how often entries must be corrected so that none expires first: 15 s by default.
+    /// Returns how often the conntrack timeouts of fast path connections must be corrected so that
+    /// no entry expires first: 15 s by default.
     fn correction_interval(self) -> Duration {
         Duration::from_secs((self.unacknowledged / 10).min(self.udp / 2).into())
     }
 
-    /// Returns the timeout that an entry would have if conntrack had seen all of its packets.
+    /// Returns the timeout that a conntrack entry would have if conntrack had seen all of its
+    /// packets.
     fn corrected(self, state: ConnectionState, labels: u128) -> u32 {
         match state {
             _ if labels & LABELS_RESET != 0 && labels & LABEL_REVIVED == 0 => self.close,
@@ -91,7 +96,8 @@ impl Timeouts {
     }
 }
 
-/// Schedules the corrections. They run on their own thread: the kernel may track a million connections.
+/// Schedules the corrections to the conntrack timeouts of fast path connections. They run on their
+/// own thread: the kernel may track a million connections.
 #[derive(Default)]
 pub(super) struct TimeoutCorrector {
     last_run: Option<Instant>,
@@ -104,8 +110,8 @@ pub(super) struct TimeoutCorrector {
 }
 
 impl TimeoutCorrector {
-    /// Starts a correction if one is due. Call this every few seconds even if the fast path is off,
-    /// because a previous agent may have used it.
+    /// Starts correcting the conntrack timeouts of fast path connections, if that is due. Call this
+    /// every few seconds even if the fast path is off, because a previous agent may have used it.
     pub(super) fn tick(&mut self, flows: &Flows, now: Instant) {
         if let Some(finished) = self.running.take_if(|thread| thread.is_finished()) {
             self.inherited_corrected |= !finished.join().unwrap_or(true);
@@ -139,7 +145,8 @@ struct Correction {
 }
 
 impl Correction {
-    /// Returns the correction that the entry with these netlink attributes needs, if any.
+    /// Returns the timeout correction that the conntrack entry with these netlink attributes needs,
+    /// if any.
     fn for_entry(body: &[u8], timeouts: Timeouts) -> Option<Self> {
         let mark = attr(body, CTA_MARK).and_then(be32);
         let legacy = LEGACY_MARKS.into_iter().find(|(legacy, _)| mark == Some(*legacy));
@@ -154,8 +161,8 @@ impl Correction {
         Some(Self { timeout, is_legacy: legacy.is_some() })
     }
 
-    /// Writes the attributes of the update. Also clears the labels, so that an idle entry is
-    /// extended only once.
+    /// Writes the attributes that update a conntrack entry's timeout. Also clears the labels, so
+    /// that an idle entry is extended only once.
     fn write(self, w: &mut Writer) {
         w.attr_be32(CTA_TIMEOUT, self.timeout);
         // These flags mostly stay cleared, because later packets are beyond the window that conntrack
@@ -185,7 +192,8 @@ fn connection_state(body: &[u8]) -> Option<ConnectionState> {
     }
 }
 
-/// Corrects all labeled entries. Returns whether some had legacy marks; only those can have NAT.
+/// Corrects the timeouts of all conntrack entries with a fast path label. Returns whether some had
+/// the connection marks of earlier versions; only those can have NAT.
 fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let request = |w: &mut Writer| {

@@ -14,14 +14,16 @@ use weft_netlink::{UDP, bypass};
 use super::kernel::{self, MappedArray};
 use super::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
 
-/// Time after a change during which nothing is learned, because packets that are in flight in the
-/// kernel were handled under the old configuration.
+/// Time after a configuration change during which the fast path learns no flows, because packets
+/// that are in flight in the kernel were handled under the old configuration.
 const LEARN_HOLDOFF: Duration = Duration::from_millis(20);
-/// The programs stop learning this long after the agent's last heartbeat. Without an agent, nothing
-/// would detect packet observers or correct the conntrack entries.
+/// Time after the agent's last heartbeat at which the eBPF programs stop learning flows. Without an
+/// agent, nothing would detect packet captures and other observers, or correct the conntrack
+/// entries.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A handle to the maps of the fast path. Only flows learned since the last change are valid.
+/// A handle to the eBPF maps of the fast path. Only flows learned since the last configuration
+/// change are valid.
 #[derive(Debug, Default)]
 pub struct Flows {
     inner: Mutex<Inner>,
@@ -46,7 +48,8 @@ impl Inner {
         self.state.as_ref()?.words().get(field as usize / 8)
     }
 
-    /// Sets a field of the shared state, and returns its previous value.
+    /// Sets a field of the state that is shared with the eBPF programs, and returns its previous
+    /// value.
     fn set(&self, field: StateField, value: u64) -> u64 {
         self.field(field).map_or(value, |field| field.swap(value, Ordering::SeqCst))
     }
@@ -75,8 +78,8 @@ impl Flows {
         lock(&self.inner).invalidate();
     }
 
-    /// Sends the programs a heartbeat with the MTUs of the tunnel and the pods. Also restores state
-    /// that another process has overwritten.
+    /// Sends the eBPF programs a heartbeat with the MTUs of the tunnel and the pods. Also restores
+    /// state that another process has overwritten.
     pub(super) fn heartbeat(&self, mtu: u32, pod_mtu: u32) {
         let mut inner = lock(&self.inner);
         inner.set(StateField::ValidFrom, inner.valid_from);
@@ -114,8 +117,9 @@ impl Flows {
         PauseGuard(self)
     }
 
-    /// Returns the bytes that conntrack has not counted. The count of a flow is lost once it has
-    /// been idle and another flow has taken its slot in the table.
+    /// Returns the bytes of each flow that took the fast path, which conntrack has not counted. The
+    /// count of a flow is lost once it has been idle and another flow has taken its slot in the
+    /// table.
     pub fn bytes(&self) -> std::io::Result<FlowBytes> {
         let mut found = FlowBytes::new();
         if !self.has_learned() {

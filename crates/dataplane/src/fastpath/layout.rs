@@ -22,7 +22,8 @@ pub(super) const MAX_BYPASS_LEN: i32 = 1024;
 /// single slot; if that slot is in use, the flow stays on the slow path.
 pub(super) const TABLE_BITS: i32 = 15;
 
-/// Offsets of the 64-bit fields in the programs' shared state. Times are in nanoseconds.
+/// Offsets of the 64-bit fields in the state that the eBPF programs share with the agent. Times are
+/// in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 #[repr(i16)]
 pub(super) enum StateField {
@@ -51,7 +52,8 @@ pub(super) const IP_CSUM_OFFSET: i16 = 24;
 /// Length of the outer headers of an IPv4 tunnel: Ethernet, IP, UDP and VXLAN.
 pub(super) const OUTER_LEN: i16 = 50;
 
-/// Flag in the ifindex field of a key that marks a UDP flow. No real ifindex has this bit.
+/// Flag in the ifindex field of a flow table key that marks a UDP flow. No real ifindex has this
+/// bit.
 pub(super) const UDP_BIT: i32 = i32::MIN;
 
 /// Where the packets of a flow are sent.
@@ -90,7 +92,7 @@ impl Layout {
         }
     }
 
-    /// Frame offset of the ports.
+    /// Offset of the TCP or UDP ports in a frame.
     pub(super) const fn ports(self) -> i16 {
         self.source + self.addrs_len
     }
@@ -107,62 +109,66 @@ impl Layout {
         self.ports() + 6
     }
 
-    /// Offset of the ifindex within a tuple.
+    /// Offset of the ifindex within a flow tuple (addresses, ports and ifindex).
     pub(super) const fn ifindex(self) -> i16 {
         self.addrs_len + 4
     }
 
-    /// Length of a tuple, which is also the entry offset of the second tuple.
+    /// Length of a flow tuple (addresses, ports and ifindex), which is also the offset of the
+    /// second tuple in a flow table entry.
     pub(super) const fn tuple_len(self) -> i16 {
         self.addrs_len + 8
     }
 
-    /// Entry offset of the destination and source MACs.
+    /// Offset in a flow table entry of the destination and source MACs.
     pub(super) const fn macs(self) -> i16 {
         2 * self.tuple_len()
     }
 
-    /// Entry offset of the [`NextHop`], which takes four bytes.
+    /// Offset in a flow table entry of the [`NextHop`], which takes four bytes.
     pub(super) const fn next_hop(self) -> i16 {
         self.macs() + 12
     }
 
-    /// Entry offset of the remote tunnel endpoint, in the format of `struct bpf_tunnel_key`.
+    /// Offset in a flow table entry of the remote tunnel endpoint, in the format of
+    /// `struct bpf_tunnel_key`.
     pub(super) const fn remote(self) -> i16 {
         self.macs() + 16
     }
 
-    /// Entry offset of the time at which the flow was learned.
+    /// Offset in a flow table entry of the time at which the flow was learned.
     pub(super) const fn learned_at(self) -> i16 {
         self.remote() + 16
     }
 
-    /// Entry offset of a hash of all preceding fields. CPUs write entries without a lock; a
-    /// partially written entry does not match its hash, and is ignored.
+    /// Offset in a flow table entry of a hash of all preceding fields. CPUs write entries without a
+    /// lock; a partially written entry does not match its hash, and is ignored.
     pub(super) const fn entry_hash(self) -> i16 {
         self.learned_at() + 8
     }
 
-    /// Entry offset of 24 bytes of tunnel state. For a flow into the tunnel, they hold the learned
-    /// outer header fields and the egress ifindex. For a flow out of the tunnel, they hold the time
-    /// of the last packet that only the VXLAN device may decapsulate.
+    /// Offset in a flow table entry of 24 bytes of tunnel state. For a flow into the tunnel, they
+    /// hold the learned outer header fields and the egress ifindex. For a flow out of the tunnel,
+    /// they hold the time of the last packet that only the VXLAN device may decapsulate.
     pub(super) const fn outer(self) -> i16 {
         self.entry_hash() + 8
     }
 
-    /// Entry offset of the time at which a packet last passed through the VXLAN device. For a flow
-    /// into the tunnel, it is XORed with a hash of `entry_hash` and `outer`, so it does not decode
-    /// to a recent time if those are partially written or belong to another flow.
+    /// Offset in a flow table entry of the time at which a packet last passed through the VXLAN
+    /// device. For a flow into the tunnel, it is XORed with a hash of `entry_hash` and `outer`, so
+    /// it does not decode to a recent time if those are partially written or belong to another
+    /// flow.
     pub(super) const fn vxlan_seen_at(self) -> i16 {
         self.outer() + 24
     }
 
-    /// Entry offset of the count of bytes that took the fast path, counted as conntrack would.
+    /// Offset in a flow table entry of the count of bytes that took the fast path, counted as
+    /// conntrack would.
     pub(super) const fn bytes(self) -> i16 {
         self.vxlan_seen_at() + 8
     }
 
-    /// Length of an entry.
+    /// Length of a flow table entry in bytes.
     pub(super) const fn entry_len(self) -> i16 {
         self.bytes() + 8
     }

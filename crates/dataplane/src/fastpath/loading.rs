@@ -20,7 +20,7 @@ use super::kernel::{MappedArray, Program};
 use super::layout::{Layout, STATE_SIZE, TABLE_BITS};
 use super::program::{self, ARRIVAL_SIZE, Maps, Side};
 
-/// The parameters for which the programs are generated.
+/// The parameters for which the fast path's eBPF programs are generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProgramConfig {
     pub(super) ipv6: bool,
@@ -33,8 +33,8 @@ fn layouts(ipv6: bool) -> impl Iterator<Item = Layout> {
     Family::ALL.into_iter().filter(move |family| ipv6 || !family.is_ipv6()).map(Layout::of)
 }
 
-/// Builds the bundle. Its order is: the shared state, two maps and three programs for each family,
-/// then the programs for the uplink.
+/// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: the shared
+/// state, two maps and three programs for each family, then the programs for the uplink.
 fn build_bundle(ProgramConfig { ipv6, vxlan_port, uplink }: ProgramConfig) -> Bundle {
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
     let state = bundle.add_array("weft_state", ArrayKind::Mappable, STATE_SIZE, 1);
@@ -62,7 +62,7 @@ fn build_bundle(ProgramConfig { ipv6, vxlan_port, uplink }: ProgramConfig) -> Bu
     bundle
 }
 
-/// The loaded programs.
+/// The loaded eBPF programs of the fast path.
 pub(super) struct Programs {
     /// For each family: the `forward` program, and the `learn` programs for pods and for the
     /// tunnel.
@@ -72,7 +72,8 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    /// Takes the descriptors in the order of [`build_bundle`], and passes the maps to `flows`.
+    /// Takes the descriptors of the loaded eBPF maps and programs, in the order of
+    /// [`build_bundle`], and passes the maps to `flows`.
     fn new(loaded: Vec<OwnedFd>, ipv6: bool, flows: &Flows) -> io::Result<Self> {
         let mut loaded = loaded.into_iter();
         let mut next = || {
@@ -107,7 +108,7 @@ impl Programs {
     }
 }
 
-/// The progress of loading the programs.
+/// The progress of loading the fast path's eBPF programs.
 pub(super) enum LoadState {
     Loaded(Programs),
     /// The CNI plugin will load the programs at its next invocation.
@@ -117,8 +118,8 @@ pub(super) enum LoadState {
 }
 
 impl LoadState {
-    /// Loads the programs or, if that is not permitted, leaves a request for the plugin in
-    /// `run_dir`.
+    /// Loads the eBPF programs or, if that is not permitted, leaves a request in `run_dir` for the
+    /// CNI plugin to load them.
     pub(super) fn start(config: ProgramConfig, run_dir: Option<&Path>, flows: &Flows) -> Self {
         let (bundle, ipv6) = (build_bundle(config), config.ipv6);
         let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
@@ -142,7 +143,8 @@ impl LoadState {
         programs.map_or_else(|error| Self::Off(describe_load_error(&error)), Self::Loaded)
     }
 
-    /// Receives the plugin's reply, or else keeps the request in place. Returns true on a reply.
+    /// Receives the CNI plugin's reply to the request to load the eBPF programs, or else keeps the
+    /// request in place. Returns true on a reply.
     pub(super) fn poll(&mut self, flows: &Flows) -> bool {
         let Self::Requested(request) = self else { return false };
         let socket = request.socket.as_ref();
@@ -158,7 +160,7 @@ impl LoadState {
     }
 }
 
-/// A pending request that the CNI plugin load a bundle.
+/// A pending request that the CNI plugin load the eBPF maps and programs for the agent.
 pub(super) struct LoadRequest {
     dir: PathBuf,
     bundle: Bundle,
@@ -167,8 +169,9 @@ pub(super) struct LoadRequest {
 }
 
 impl LoadRequest {
-    /// Creates the socket and the request file if they are missing. `RUN_DIR` may have been
-    /// emptied, or a plugin process may have died after taking the request.
+    /// Creates the file that asks the CNI plugin to load the eBPF programs, and the socket for its
+    /// reply, if they are missing. `RUN_DIR` may have been emptied, or a plugin process may have
+    /// died after taking the request.
     fn ensure_files(&mut self) -> io::Result<()> {
         let (socket, request) = (self.dir.join(BPF_SOCKET_FILE), self.dir.join(BPF_REQUEST_FILE));
         let is_first = self.socket.is_none();

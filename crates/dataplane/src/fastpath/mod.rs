@@ -78,8 +78,8 @@ struct FilterStatus {
 }
 
 impl FilterStatus {
-    /// Records the outcome of a pass, and returns the error if it should be logged. Errors are
-    /// deduplicated, because the kernel keeps rejecting the same request.
+    /// Records the outcome of one update of the tc filters, and returns the error if it should be
+    /// logged. Errors are deduplicated, because the kernel keeps rejecting the same request.
     fn record_outcome(&mut self, failure: Option<String>, now: Instant) -> Option<&str> {
         self.error = failure;
         let Some(error) = &self.error else {
@@ -122,14 +122,15 @@ impl FastPath {
         matches!(self.load_state, LoadState::Loaded(_))
     }
 
-    /// Returns whether the nftables rules are needed. They are already needed while the plugin has
-    /// yet to load the programs, because a connection that starts without them can never get a
-    /// conntrack label.
+    /// Returns whether the nftables rules that select connections for the fast path are needed.
+    /// They are already needed while the plugin has yet to load the programs, because a connection
+    /// that starts without them can never get a conntrack label.
     pub(crate) fn needs_rules(&self) -> bool {
         !matches!(self.load_state, LoadState::Off(_))
     }
 
-    /// Loads the programs, unless the current ones suffice. `ipv6` says whether pods have IPv6.
+    /// Loads the fast path's eBPF programs, unless the current ones suffice. `ipv6` says whether
+    /// pods have IPv6.
     pub(crate) fn load(&mut self, config: &DataplaneConfig, observed: &Observed, ipv6: bool) {
         // Keep IPv6 and the last known uplink, because a reload may have to wait for the plugin.
         let desired = ProgramConfig {
@@ -150,15 +151,16 @@ impl FastPath {
         self.flows.invalidate();
     }
 
-    /// Handles a change to any nftables table.
+    /// Invalidates the learned flows and schedules a scan of other software's rules, after a change
+    /// to any nftables table.
     pub(crate) fn rules_changed(&mut self) {
         self.invalidate_flows();
         self.observers.rules_changed = true;
     }
 
-    /// Handles a new read of the kernel's state. The filters are only updated at the next
-    /// [`Self::tick`], because most reads are for a starting pod, and other pods are queued behind
-    /// it.
+    /// Marks the tc filters as outdated after the kernel's devices were read again. The filters are
+    /// only updated at the next [`Self::tick`], because most reads are for a starting pod, and
+    /// other pods are queued behind it.
     pub(crate) fn devices_changed(&mut self, observed: &Observed) {
         self.filters.in_sync &= !self.is_on();
         self.refresh_shared_state(observed);
@@ -175,9 +177,9 @@ impl FastPath {
         self.flows.set_tunnel_bypass(tunnel.map(|tunnel| tunnel.index));
     }
 
-    /// Does the periodic work; call it every few seconds. Returns whether the result of
-    /// [`Self::describe`] may have changed. With `skip_qdiscs`, pods that lack a `clsact` qdisc do
-    /// not get one.
+    /// Does the fast path's periodic maintenance; call it every few seconds. Returns whether the
+    /// result of [`Self::describe`] may have changed. With `skip_qdiscs`, pods that lack a `clsact`
+    /// qdisc do not get one.
     pub(crate) fn tick(
         &mut self,
         route: &mut NetlinkSocket,
@@ -205,7 +207,7 @@ impl FastPath {
         due
     }
 
-    /// Attaches the programs wherever they are missing, and removes all stale filters of weft's.
+    /// Attaches the eBPF programs wherever they are missing, and removes weft's stale tc filters.
     pub(crate) fn reconcile(
         &mut self,
         route: &mut NetlinkSocket,

@@ -10,8 +10,8 @@ use weft_proto::names::{VXLAN, is_host_ifname};
 use crate::foreign::observers::{self, RuleReferences};
 use crate::model::Link;
 
-/// Minimum and maximum time between scans of other software's rules. The periodic scan is needed
-/// because iptables-legacy sends no change notifications.
+/// Minimum and maximum time between scans of other software's firewall rules for mentions of pods.
+/// The periodic scan is needed because iptables-legacy sends no change notifications.
 const MIN_RULE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RULE_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -40,7 +40,8 @@ impl SlowPathReason {
 /// The devices that must stay on the slow path, by ifindex.
 pub(super) type SlowPathDevices = BTreeMap<u32, SlowPathReason>;
 
-/// Detects the observers that are not part of a device's tc state: captures, rules and NFQUEUEs.
+/// Detects software that needs to see pod packets and does not appear in a device's tc state:
+/// packet captures, firewall rules and NFQUEUE readers.
 #[derive(Default)]
 pub(super) struct ObserverDetector {
     rule_refs: RuleReferences,

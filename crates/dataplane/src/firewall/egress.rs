@@ -13,12 +13,14 @@ use weft_netlink::UDP;
 use weft_netlink::nft::expr::{DROP, JUMP, RETURN, Rule};
 use weft_netlink::nft::nat::PortSelection;
 
-/// Chain that drops invalid egress packets. It exists only if some destinations are exempt.
+/// Chain that drops invalid egress packets. It exists only if some destinations are exempt from
+/// masquerading.
 pub(super) const INVALID_CHAIN: &str = "invalid";
 /// The lowest unprivileged port.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
-/// Source ports are not preserved in free port ranges shorter than this. If two pods use the same
-/// source port toward the same server, one of them needs another port from that range.
+/// Minimum length of a range of unreserved ports in which masquerading preserves source ports. If
+/// two pods use the same source port toward the same server, one of them needs another port from
+/// that range.
 const MIN_PORT_RANGE_LEN: u16 = 1024;
 
 /// Adds rules that drop egress packets in conntrack state invalid, such as a late FIN after the

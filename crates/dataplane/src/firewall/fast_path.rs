@@ -16,27 +16,28 @@ use weft_proto::names::BRIDGE;
 
 use super::ruleset::AddRule;
 
-/// Name of the chain that holds these rules.
+/// Name of the chain that holds the rules that select connections for the fast path.
 pub(super) const CHAIN: &str = "busy";
 
-/// Number of packets after which a connection counts as busy. Short connections gain nothing and
-/// are numerous: they would crowd the flow table, and conntrack would keep those that end with a
-/// RST for minutes.
+/// Number of packets after which a connection counts as busy and may take the fast path. Short
+/// connections gain nothing and are numerous: they would crowd the flow table, and conntrack would
+/// keep those that end with a RST for minutes.
 const BUSY_PACKET_THRESHOLD: u64 = 32;
 
-/// The tc priority of a packet whose flow may be learned. The `learn` program resets it. On an
-/// interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority 0.
+/// The tc priority of a packet whose flow the fast path may learn. The `learn` program resets it.
+/// On an interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority
+/// 0.
 pub(crate) const LEARN_PRIORITY: u32 = 6784 << 16;
 
-/// Conntrack label: packets may have bypassed conntrack. The agent clears this label and the
-/// following ones when it corrects the entry.
+/// Conntrack label: packets may have taken the fast path and bypassed conntrack. The agent clears
+/// this label and the following ones when it corrects the entry.
 pub(crate) const LABEL_BYPASSED: u128 = 1 << 120;
 /// Conntrack labels: the client or the server, respectively, has sent a RST.
 const LABEL_CLIENT_RESET: u128 = 1 << 121;
 const LABEL_SERVER_RESET: u128 = 1 << 122;
 pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
-/// Conntrack label: the sender of the RST has sent something else since. Either the RST was spurious,
-/// or a new connection reuses the entry.
+/// Conntrack label: the sender of a TCP RST has sent something else since. Either the RST was
+/// spurious, or a new connection reuses the entry.
 pub(crate) const LABEL_REVIVED: u128 = 1 << 123;
 
 /// Adds the rules that select connections for the fast path.
@@ -54,16 +55,16 @@ pub(super) fn add_rules(add: &mut AddRule<'_>) {
     add(CHAIN, learn_rule());
 }
 
-/// Builds the rule that marks a packet for learning. It skips connections that cannot be labeled,
-/// because the agent could not find their entries.
+/// Builds the rule that marks a packet so that the fast path learns its flow. It skips connections
+/// that cannot be labeled, because the agent could not find their entries.
 fn learn_rule() -> Rule {
     let eligible = Rule::default().unmarked_connection();
     let labeled = eligible.default_priority().add_label(LABEL_BYPASSED);
     labeled.has_label(LABEL_BYPASSED).set_priority(LEARN_PRIORITY)
 }
 
-/// Returns true if the kernel accepts these rules. Some kernels are built without conntrack marks
-/// or labels.
+/// Returns true if the kernel accepts the rules that select connections for the fast path. Some
+/// kernels are built without conntrack marks or labels.
 pub(crate) fn is_supported(nft: &mut NetlinkSocket) -> bool {
     fib::supports_rule(nft, NFPROTO_INET, learn_rule())
 }

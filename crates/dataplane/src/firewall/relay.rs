@@ -15,8 +15,9 @@ use super::ruleset::AddRule;
 /// with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
 pub(super) const RELAY_MARK: u32 = 0x68;
 
-/// Adds the relay rules. Without them, a packet on a detour is treated like any other tunnel packet
-/// and is not relayed.
+/// Adds the rules that relay tunnel packets between two other nodes whose direct tunnel is down (a
+/// detour). Without them, a packet on a detour is treated like any other tunnel packet and is not
+/// relayed.
 pub(super) fn add_rules(vxlan_port: u16, add: &mut AddRule<'_>) {
     if fib::is_missing() {
         return;

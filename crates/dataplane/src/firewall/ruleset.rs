@@ -48,7 +48,7 @@ pub(crate) type ElementKey = (&'static str, Vec<u8>);
 /// The elements of all sets and maps. The value is empty for plain sets.
 pub(crate) type Elements = BTreeMap<ElementKey, Vec<u8>>;
 
-/// The part of the table that does not depend on individual pods.
+/// The part of weft's nftables table that does not depend on individual pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Ruleset {
     /// Chains and sets.

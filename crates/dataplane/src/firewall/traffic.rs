@@ -19,12 +19,14 @@ use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
 use super::relay::RELAY_MARK;
 use super::ruleset::{AddRule, SetSpec, set};
 
-/// How long an address stays in a set.
+/// How long a remote VTEP address stays in an nftables set of recently used tunnels.
 pub(super) const ELEMENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of addresses per set. Any host on the underlay can send from spoofed addresses.
+/// Maximum number of VTEP addresses in each nftables set of recently used tunnels. Any host on the
+/// underlay can send from spoofed addresses.
 pub(super) const MAX_SET_SIZE: u32 = 16_384;
 
-/// The traffic sets, which only the kernel fills.
+/// The nftables sets of remote VTEPs that recently sent or received tunnel packets. Only the kernel
+/// fills them.
 pub(super) const SETS: &[SetSpec] = &[
     set("sent4", IPV4, &[4]),
     set("sent6", IPV6, &[16]),
@@ -43,7 +45,8 @@ fn families(underlay: &[IpAddr]) -> impl Iterator<Item = Family> {
     Family::ALL.into_iter().filter(|family| underlay.iter().any(|own| Family::of(*own) == *family))
 }
 
-/// Adds the tracking rules. They must follow the rules that drop tunnel packets.
+/// Adds the rules that record the remote VTEP of each tunnel packet. They must follow the rules
+/// that drop tunnel packets.
 pub(super) fn add_rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut AddRule<'_>) {
     for family in families(underlay) {
         let (sent, received) = set_names(family);
@@ -75,7 +78,8 @@ impl TrafficReader {
         NetlinkSocket::open(NETLINK_NETFILTER).map(Self)
     }
 
-    /// Reads the sets for the address families in `underlay`, which holds this node's addresses.
+    /// Reads the remote VTEPs of recently used tunnels, for the address families in `underlay`,
+    /// which holds this node's addresses.
     pub fn read(&mut self, underlay: &[IpAddr]) -> Result<Traffic, NetlinkError> {
         let mut traffic = Traffic::default();
         for (sent, received) in families(underlay).map(set_names) {

@@ -25,7 +25,7 @@ pub(crate) struct ObservedRules {
     pub elements: Elements,
 }
 
-/// Atomically replaces the whole table.
+/// Atomically replaces weft's whole nftables table.
 pub(crate) fn replace(
     socket: &mut NetlinkSocket,
     ruleset: &Ruleset,
@@ -70,7 +70,7 @@ pub(crate) fn replace(
     result
 }
 
-/// Changes only the elements that differ.
+/// Adds and deletes the nftables set elements that differ between `from` and `to`.
 pub(crate) fn update_elements(
     socket: &mut NetlinkSocket,
     from: &Elements,

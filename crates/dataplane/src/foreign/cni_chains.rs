@@ -14,15 +14,15 @@ use weft_netlink::codec::{Writer, attr, be32};
 use weft_netlink::nft::batch::{GETRULE, ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// The iptables tables and chains to check: the masquerading chains of flannel and Weave Net, and
-/// kube-router's policy chain.
+/// The iptables tables and chains in which other CNI plugins may affect weft's pods: the
+/// masquerading chains of flannel and Weave Net, and kube-router's policy chain.
 const CHAINS: [(&str, &str); 3] = [("nat", "FLANNEL-POSTRTG"), ("nat", "WEAVE"), KUBE_ROUTER_CHAIN];
 /// The chain in which kube-router, which k3s embeds, enforces network policy.
 const KUBE_ROUTER_CHAIN: (&str, &str) = ("filter", "KUBE-ROUTER-FORWARD");
 
-/// Returns the chains that would be a problem. `enforces_policy` says that weft enforces network
-/// policy. `migrating` says that the previous CNI plugin is still installed, and that its rules
-/// know the addresses of the migrated pods.
+/// Returns the iptables chains of other CNI plugins that would interfere with weft's pods.
+/// `enforces_policy` says that weft enforces network policy. `migrating` says that the previous CNI
+/// plugin is still installed, and that its rules know the addresses of the migrated pods.
 pub(crate) fn relevant_chains(
     enforces_policy: bool,
     migrating: bool,

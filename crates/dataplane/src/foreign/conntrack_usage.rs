@@ -8,10 +8,12 @@ use weft_netlink::sysctl;
 
 const COUNT_SYSCTL: &str = "net/netfilter/nf_conntrack_count";
 const MAX_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
-/// Usage at which the condition is raised, so that an operator knows before the table is full.
+/// Usage of the conntrack table at which a health condition is raised, so that an operator knows
+/// before the table is full.
 const WARN_THRESHOLD_PERCENT: u64 = 95;
 
-/// Returns a condition if the table is nearly full in the calling thread's network namespace.
+/// Returns a health condition if the conntrack table is nearly full in the calling thread's network
+/// namespace.
 pub(crate) fn condition() -> Option<Condition> {
     let found = sysctl::read([COUNT_SYSCTL, MAX_SYSCTL].map(str::to_owned));
     let number = |path| found.get(path)?.parse().ok();

@@ -159,8 +159,8 @@ impl ChainEffect {
     }
 }
 
-/// Returns the ranges that are allowed by a rule reachable from the chain `first`. Other rules do
-/// not count: one on the input hook lets pods reach the node itself, but does not forward their
+/// Returns the pod CIDRs that are allowed by a rule reachable from the chain `first`. Other rules
+/// do not count: one on the input hook lets pods reach the node itself, but does not forward their
 /// traffic.
 fn reachable_allowed(effects: &BTreeMap<String, ChainEffect>, first: &str) -> BTreeSet<IpNet> {
     let mut allowed = BTreeSet::new();
@@ -284,7 +284,7 @@ pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit
     out
 }
 
-/// Applies the edits in one transaction.
+/// Inserts and deletes weft's accept rules in iptables' FORWARD chain, in one transaction.
 pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), NetlinkError> {
     let desired = accept_rules();
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
@@ -383,7 +383,7 @@ pub fn drops_everything(rule: &[u8]) -> bool {
     drops
 }
 
-/// Returns the ranges that a rule mentions, or all ranges if it matches all of weft's interfaces.
+/// Returns the CIDRs that a rule mentions, or all ranges if it matches all of weft's interfaces.
 /// Unless the rule drops or rejects, it is assumed to be meant to allow them.
 pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
     let mut allowed = BTreeSet::new();

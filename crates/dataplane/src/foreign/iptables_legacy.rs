@@ -30,7 +30,8 @@ const NF_INET_FORWARD: usize = 2;
 const XT_DROP: i32 = -1;
 /// Size of `struct xt_entry_target` before its data.
 const TARGET_HEADER_LEN: usize = 32;
-/// Larger tables are not read: they are not a few hand-written rules.
+/// Maximum size of an iptables-legacy table that is read. Larger tables are not a few hand-written
+/// rules.
 const MAX_TABLE_BYTES: usize = 64 << 20;
 
 /// Returns a condition for each family whose FORWARD chain drops pod traffic.

@@ -122,8 +122,9 @@ fn table_name(payload: &[u8]) -> Option<String> {
     attr(payload.get(4..)?, 1).map(text)
 }
 
-/// Returns whether a table's rules are worth scanning. Excludes weft's own tables and those for
-/// Services, which are large, mention every pod, and only need the first packet of a connection.
+/// Returns whether a table's rules should be scanned for mentions of pods. Excludes weft's own
+/// tables and those for Services, which are large, mention every pod, and only need the first
+/// packet of a connection.
 fn may_observe(table: &str) -> bool {
     !table.starts_with(NFT_TABLE) && !["nat", "kube-proxy"].contains(&table)
 }

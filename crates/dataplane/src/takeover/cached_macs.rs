@@ -105,14 +105,16 @@ pub(crate) fn sync_ingress_chains(
     Ok(true)
 }
 
-/// Removes the table. Errors are ignored, because it usually does not exist.
+/// Removes weft's `netdev` table, which holds the ingress chains for migrated pods. Errors are
+/// ignored, because it usually does not exist.
 pub(crate) fn remove_ingress_chains(socket: &mut NetlinkSocket) {
     let mut batch = Batch::new(socket, TABLE);
     batch.add_in_family(DELTABLE, 0, NFPROTO_NETDEV, |_| {});
     let _ = batch.commit();
 }
 
-/// Returns the existing chains, and whether each is still attached to a device.
+/// Returns the ingress chains in weft's `netdev` table, and whether each is still attached to a
+/// device.
 fn read_chains(socket: &mut NetlinkSocket) -> Result<BTreeMap<String, bool>, NetlinkError> {
     let mut found = BTreeMap::new();
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_NETDEV, 0);

@@ -14,11 +14,13 @@ use crate::DataplaneError;
 use crate::cleanup::netlink_error;
 
 const ORIGINAL_COMMENT: &str = "flanneld forward";
-/// Has the same length as [`ORIGINAL_COMMENT`], and the prefix by which the final cleanup of a
-/// migration recognizes flannel's rules.
+/// The comment that weft gives flannel's FORWARD rule, to see whether flanneld restores the
+/// original. Has the same length as [`ORIGINAL_COMMENT`], and the prefix by which the final cleanup
+/// of a migration recognizes flannel's rules.
 const CANARY_COMMENT: &str = "flanneld (weft?)";
 
-/// What [`plant_canary`] found.
+/// Whether flanneld has restored the FORWARD rule that [`plant_canary`] changed, which shows that
+/// it is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Canary {
     /// flannel has no FORWARD rule in iptables-nft, so there is nothing to observe.
@@ -31,7 +33,8 @@ pub enum Canary {
     Repaired,
 }
 
-/// Changes the comment of flannel's FORWARD rule, and reports what happened since the last call.
+/// Changes the comment of flannel's FORWARD rule, and reports whether a running flanneld has
+/// restored the rule since the last call.
 pub fn plant_canary() -> Result<Canary, DataplaneError> {
     let mut all = Vec::new();
     for family in Family::ALL {

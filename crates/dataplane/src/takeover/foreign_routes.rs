@@ -18,7 +18,7 @@ use crate::model::HostRoute;
 use crate::observe;
 
 impl Predecessor {
-    /// Removes the plugin's routes to node subnets within `ranges`.
+    /// Removes the previous CNI plugin's routes to node subnets within `ranges`.
     pub fn remove_direct_routes(&self, ranges: &[IpNet]) -> Result<(), DataplaneError> {
         let is_plugin_route = |route: &HostRoute| {
             route.protocol == RTPROT_BOOT

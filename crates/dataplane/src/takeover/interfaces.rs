@@ -70,8 +70,8 @@ impl Predecessor {
         })?
     }
 
-    /// Returns the ifindex of a link's parent interface, if the link is a VXLAN tunnel of this
-    /// plugin.
+    /// Returns the ifindex of a link's parent interface, if the link is a VXLAN tunnel of the
+    /// previous CNI plugin.
     fn tunnel_parent(&self, link: &[u8]) -> Option<u32> {
         let info = attr(link, IFLA_LINKINFO)?;
         let is_tunnel = text(attr(link, IFLA_IFNAME)?).starts_with(&self.tunnel_prefix)

@@ -22,7 +22,7 @@ const TCP: u8 = 6;
 // Message types, including the subsystem ID.
 const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
 const IPCTNL_MSG_CT_DELETE: u16 = IPCTNL_MSG_CT_NEW | 2;
-/// Maximum number of entries that are recreated in one batch.
+/// Maximum number of conntrack entries that are recreated in one batch.
 const BATCH_SIZE: usize = 128;
 // Status bits of a conntrack entry.
 const IPS_SEEN_REPLY_AND_ASSURED: u32 = 1 << 1 | 1 << 2;
@@ -32,7 +32,8 @@ const IPS_DST_NAT: u32 = 1 << 5;
 /// Disables TCP window checks, because a recreated entry does not know the sequence numbers.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 1 << 3;
 
-/// Recreates the SNATed connections to these addresses without an interface. Returns their number.
+/// Recreates the conntrack entries of SNATed connections to these addresses, so that they are no
+/// longer bound to an output interface. Returns their number.
 pub(crate) fn unbind(netfilter: &mut NetlinkSocket, to: &[IpNet]) -> Result<usize, NetlinkError> {
     let has = |family: &Family| to.iter().any(|net| Family::of_net(net) == *family);
     Family::ALL.into_iter().filter(has).map(|family| unbind_family(netfilter, family, to)).sum()
@@ -86,7 +87,7 @@ fn drop_untracked_tcp() -> Option<NetlinkSocket> {
     Some(socket)
 }
 
-/// Builds a batch in which each deletion is directly followed by its creation, so that an entry is
+/// Builds a batch that deletes each conntrack entry and directly recreates it, so that an entry is
 /// missing as briefly as possible.
 fn build_replace_batch(seq: u32, family: Family, chunk: &[(EntryKey, Writer)]) -> Writer {
     let mut batch = Writer::default();
@@ -103,8 +104,8 @@ fn build_replace_batch(seq: u32, family: Family, chunk: &[(EntryKey, Writer)]) -
     batch
 }
 
-/// Builds the attributes of an equivalent entry without an interface. Returns `None` if the entry
-/// has no SNAT.
+/// Builds the attributes of a copy of this conntrack entry that is not bound to an output
+/// interface. Returns `None` if the entry has no SNAT.
 fn unbound_copy(body: &[u8]) -> Option<Writer> {
     let status = attr(body, 3).and_then(be32).filter(|status| status & IPS_SRC_NAT != 0)?;
     let (orig, reply) = (Tuple::parse(attr(body, 1)?)?, Tuple::parse(attr(body, 2)?)?);

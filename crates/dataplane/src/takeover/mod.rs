@@ -68,8 +68,9 @@ const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
 const IFLA_GROUP: u16 = 27;
 
-/// Migrates these pods to weft. The `origin` in each pod's alias describes its current veth. Stops
-/// at the first kernel error; the completed steps stay in effect, and the call can be repeated.
+/// Migrates these running pods from the previous CNI plugin to weft. The `origin` field of each
+/// pod's interface alias describes the veth that the plugin created. Stops at the first kernel
+/// error; the completed steps stay in effect, and the call can be repeated.
 pub fn adopt(
     node_name: &str,
     pods: &[Alias],
@@ -98,14 +99,15 @@ pub fn resume_portmap(running: &Containers) -> Result<Containers, DataplaneError
         .map_err(|e| netlink_error("resume portmap's rules", &e))
 }
 
-/// Returns the addresses of the pods whose host ports [`cleanup_after_undo`] kept.
+/// Returns the addresses of the pods whose host ports weft still serves after a migration was
+/// rolled back (see [`cleanup_after_undo`]).
 pub fn kept_host_ports() -> Result<BTreeSet<IpAddr>, DataplaneError> {
     host_ports_only::targets(&mut open_netfilter()?)
         .map_err(|e| netlink_error("read host ports", &e))
 }
 
-/// Removes the host ports that [`cleanup_after_undo`] kept, except those of the pods at
-/// `addresses`.
+/// Removes the host ports that [`cleanup_after_undo`] kept when a migration was rolled back, except
+/// those of the pods at `addresses`.
 pub fn retain_host_ports(addresses: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
     host_ports_only::reduce(&mut open_netfilter()?, addresses)
         .map_err(|e| netlink_error("remove host ports", &e))

@@ -18,14 +18,16 @@ use super::stored_rule::{
     NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA, StoredRule, list_rules,
 };
 
-/// With the iptables backend, this chain jumps to one chain per container.
+/// The table of `portmap`'s iptables backend, and its chain that jumps to one chain per container.
 const IPTABLES_TABLE: &str = "nat";
 const IPTABLES_CHAIN: &str = "CNI-HOSTPORT-DNAT";
 /// The comment of the RETURN rule that weft inserts at the top of a container's chain.
 const SUSPENDED: &str = "weft serves these host ports";
-/// With the nftables backend, each port is one rule whose comment is the container ID.
+/// The table of `portmap`'s nftables backend. Each host port is one rule whose comment is the
+/// container ID.
 const NFTABLES_TABLE: &str = "cni_hostport";
-/// That backend's chains, each with the unreferenced chain that holds its suspended rules.
+/// The chains of `portmap`'s nftables backend, each with the unreferenced chain that holds its
+/// suspended rules.
 const NFTABLES_CHAINS: [(&str, &str); 2] = [
     ("hostports", "weft-suspended-hostports"),
     ("hostip_hostports", "weft-suspended-hostip_hostports"),
@@ -34,8 +36,8 @@ const NFTABLES_CHAINS: [(&str, &str); 2] = [
 /// Container IDs.
 pub type Containers = BTreeSet<String>;
 
-/// Suspends the rules of `containers`, and all rules that name the CNI network `network`. The rules
-/// of other networks, such as podman's, stay in effect.
+/// Suspends the `portmap` rules of `containers`, and all rules that name the CNI network `network`.
+/// The rules of other networks, such as podman's, stay in effect.
 pub(super) fn suspend(
     socket: &mut NetlinkSocket,
     network: &str,
@@ -126,7 +128,8 @@ fn container_chains(
     Ok(chains)
 }
 
-/// Finds the container that the comments of these jumps name.
+/// Finds the container whose ID is in the comments of `jumps`, the rules that jump to one `portmap`
+/// chain.
 fn owner<'a>(jumps: &[StoredRule], containers: &'a Containers) -> Option<&'a String> {
     containers.iter().find(|id| jumps.iter().any(|jump| jump.mentions(&format!("id: \"{id}\""))))
 }

@@ -66,12 +66,12 @@ impl Predecessor {
         }
     }
 
-    /// Returns whether the bridge spans all nodes.
+    /// Returns whether the previous CNI plugin's bridge spans all nodes, as Weave Net's does.
     pub(crate) fn is_shared(&self) -> bool {
         matches!(self.wiring, Wiring::SharedBridge(_))
     }
 
-    /// Returns whether `dev` is the plugin's bridge or one of its tunnels.
+    /// Returns whether `dev` is the previous CNI plugin's bridge or one of its tunnels.
     fn owns_device(&self, dev: &str) -> bool {
         self.bridge() == Some(dev) || dev.starts_with(&self.tunnel_prefix)
     }
@@ -87,7 +87,7 @@ impl Predecessor {
         self.subnets.iter().any(|own| size(own) == size(net))
     }
 
-    /// Removes the plugin's addresses and routes from `host`.
+    /// Removes the previous CNI plugin's addresses and routes from `host`.
     pub(crate) fn exclude_from(&self, host: &mut HostFacts) {
         let is_owned = |dev: &str| self.owns_device(dev) || self.is_routed_pod_veth(dev);
         host.addrs.retain(|(dev, ..)| !is_owned(dev));
@@ -95,8 +95,8 @@ impl Predecessor {
         host.routes.retain(|route| !is_owned(&route.dev) && !self.has_subnet_size(&route.net));
     }
 
-    /// Returns the bridge, if it is among `links`, with the neighbor advertisement that it sends
-    /// for pods that are not attached to it.
+    /// Returns the previous CNI plugin's bridge, if it is among `links`, with the neighbor
+    /// advertisement that it sends for pods that are not attached to it.
     pub(crate) fn bridge_device(&self, links: &BTreeMap<String, Link>) -> Devices<'_> {
         let ipv6 = self.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         let found = self.bridge().and_then(|name| Some((name, links.get(name)?.mac)));
@@ -104,7 +104,8 @@ impl Predecessor {
         found.map(|(name, mac)| (name, advertisement(mac))).into_iter().collect_tree()
     }
 
-    /// Reads the plugin's gateways and pod veths on this node. Both are empty before its first pod.
+    /// Reads the previous CNI plugin's gateways and pod veths on this node. Both are empty before
+    /// its first pod.
     pub fn read_layout(&self) -> Result<Layout, DataplaneError> {
         run_off_runtime(|| {
             let mut kernel = open_kernel()?;
@@ -136,8 +137,8 @@ impl Predecessor {
         })?
     }
 
-    /// Derives the gateways that the bridge would have from the addresses of the tunnels. Each
-    /// gateway is the first address of this node's subnet.
+    /// Derives the gateway addresses that the previous CNI plugin's bridge would have from the
+    /// addresses of its tunnel devices. Each gateway is the first address of this node's subnet.
     pub fn gateways_from_tunnels(&self) -> Result<Vec<IpNet>, DataplaneError> {
         let read = || {
             observe::host_facts(&mut open_kernel()?).map_err(|e| netlink_error("read routes", &e))
@@ -184,7 +185,8 @@ impl Predecessor {
         })?
     }
 
-    /// Removes the plugin's rules and devices, and with the devices its addresses and routes.
+    /// Removes the previous CNI plugin's rules and devices, and with the devices its addresses and
+    /// routes.
     pub fn remove(&self) -> Result<(), DataplaneError> {
         run_off_runtime(|| {
             let mut migrator = Migrator::open()?;
@@ -201,14 +203,14 @@ impl Predecessor {
         })?
     }
 
-    /// Returns whether the plugin's bridge or any of its tunnels exists.
+    /// Returns whether the previous CNI plugin's bridge or any of its tunnels exists.
     pub fn is_present(&self) -> Result<bool, DataplaneError> {
         Ok(device_names()?.iter().any(|name| self.owns_device(name)))
     }
 }
 
-/// Deletes the datapath, which requires Open vSwitch's own netlink family. That also deletes its
-/// tunnel, and frees the port.
+/// Deletes Weave Net's Open vSwitch datapath, which requires Open vSwitch's own netlink family.
+/// That also deletes its tunnel, and frees the port.
 fn remove_datapath() -> Result<(), NetlinkError> {
     const OVS_DP_CMD_DEL: u8 = 2;
     const OVS_DATAPATH_VERSION: u8 = 2;

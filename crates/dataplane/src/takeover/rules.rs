@@ -28,14 +28,14 @@ struct RuleOwner {
     bridge: Option<&'static [u8]>,
 }
 
-/// The agents of Calico, flannel and Weave Net, in any version.
+/// How to recognize the firewall rules of Calico, flannel and Weave Net, in any version.
 const RULE_OWNERS: [RuleOwner; 3] = [
     RuleOwner { chain_prefix: "cali-", comment: b"cali:", bridge: None },
     RuleOwner { chain_prefix: "FLANNEL-", comment: b"flanneld ", bridge: None },
     RuleOwner { chain_prefix: "WEAVE", comment: b"Weave Net control port", bridge: Some(b"weave") },
 ];
 const IPTABLES_TABLES: [&str; 4] = ["filter", "nat", "mangle", "raw"];
-/// nftables tables that belong entirely to one of those agents.
+/// nftables tables that belong entirely to flannel or Calico.
 const OWNED_TABLES: [(u8, &str); 4] =
     [(IPV4, "flannel-ipv4"), (IPV6, "flannel-ipv6"), (IPV4, "calico"), (IPV6, "calico")];
 

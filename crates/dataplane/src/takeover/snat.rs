@@ -14,7 +14,8 @@ use weft_proto::Family;
 use crate::DataplaneError;
 use crate::cleanup::{netlink_error, run_off_runtime};
 
-/// The kernel allows no deeper nesting of nftables chains.
+/// Maximum depth of jumps between NAT chains that is followed. The kernel allows no deeper nesting
+/// of nftables chains.
 const MAX_JUMP_DEPTH: usize = 16;
 
 /// What the host's NAT rules do with the egress traffic of one pod.
@@ -46,12 +47,14 @@ impl EgressNat {
         IpNet::aggregate(&self.masqueraded.iter().fold(all_destinations(family), remove))
     }
 
-    /// Evaluates the base chain `start`. `load` returns the rules of a chain.
+    /// Records which of `pod`'s destinations the NAT base chain `start` masquerades. `load` returns
+    /// the rules of a chain.
     fn evaluate<C>(&mut self, pod: IpAddr, start: &C, load: &mut impl FnMut(&C) -> Vec<Rule<C>>) {
         self.traverse(pod, start, all_destinations(Family::of(pod)), 0, load);
     }
 
-    /// Sends the `pending` destinations through a chain, and returns those that come back.
+    /// Evaluates a NAT chain for the `pending` destination CIDRs, and returns those that return to
+    /// the calling chain.
     fn traverse<C>(
         &mut self,
         pod: IpAddr,

@@ -41,8 +41,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Ratio of the poll interval to the duration of a reconciliation, which limits the CPU usage.
 const POLL_INTERVAL_FACTOR: u32 = 300;
-/// Delay after a failure to create the device. Without the module, every attempt makes the kernel
-/// search for it.
+/// Delay after a failure to create the WireGuard device. Without the kernel module, every attempt
+/// makes the kernel search for it.
 const ADD_DEVICE_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// After encryption is turned off, the device stays until it has received nothing for this long.
 /// Peers may still send encrypted packets, because they have not learned of the change or their
@@ -50,7 +50,7 @@ const ADD_DEVICE_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// nodes.
 const DEVICE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The status that the thread publishes.
+/// The status of the WireGuard tunnels, which the encryption thread publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WireGuardReport {
     /// This node's public key, once it can encrypt.
@@ -81,8 +81,8 @@ pub struct Tunnel {
 /// Starts the thread that manages the encryption of traffic to other nodes.
 pub struct WireGuardDriver;
 
-/// A handle to the thread. When the last handle is dropped, the thread exits and leaves the kernel
-/// state unchanged.
+/// A handle to the thread that manages WireGuard. When the last handle is dropped, the thread exits
+/// and leaves the kernel state unchanged.
 #[derive(Clone)]
 pub struct WireGuardHandle {
     desired_tx: mpsc::Sender<DesiredTunnels>,
@@ -92,8 +92,8 @@ pub struct WireGuardHandle {
 }
 
 impl WireGuardDriver {
-    /// Starts the thread in the caller's network namespace. Unless encryption is off, the thread
-    /// changes nothing until it receives a desired state.
+    /// Starts the encryption thread in the caller's network namespace. Unless encryption is off,
+    /// the thread changes nothing until it receives a desired state.
     pub fn start(config: Config) -> Result<WireGuardHandle, DataplaneError> {
         let (desired_tx, inbox) = mpsc::channel();
         let (report_tx, report_rx) = watch::channel(Arc::default());
@@ -116,7 +116,7 @@ impl WireGuardHandle {
         thread::wake(&self.waker);
     }
 
-    /// Returns the latest status.
+    /// Returns the latest status of the WireGuard tunnels.
     pub fn report(&self) -> Arc<WireGuardReport> {
         Arc::clone(&self.report_rx.borrow())
     }

@@ -23,8 +23,9 @@ use weft_netlink::thread::{MAX_DEBOUNCE_DELAY, debounce_delay};
 /// `RTNLGRP_*`: links, IPv4 addresses, routes and rules, IPv6 routes and rules.
 const GROUPS: [u32; 6] = [1, 5, 7, 8, 11, 19];
 
-/// Builds the classic BPF filter, which checks only the first message; each datagram has just one.
-/// A starting pod changes links and routes, and must not wake this thread.
+/// Builds the classic BPF filter that passes only notifications relevant to encryption. It checks
+/// only the first message; each datagram has just one. A starting pod changes links and routes, and
+/// must not wake this thread.
 fn event_filter() -> [sock_filter; 15] {
     // Offsets in `struct nlmsghdr`, and in the `struct ifinfomsg` or `struct rtmsg` that follows
     // it.
@@ -58,14 +59,15 @@ fn event_filter() -> [sock_filter; 15] {
     ]
 }
 
-/// A socket that receives these notifications.
+/// A socket that receives rtnetlink notifications about routing rules, the encryption routing table
+/// and WireGuard-like devices.
 pub(crate) struct Events {
     socket: Socket,
     buf: Vec<u8>,
 }
 
 impl Events {
-    /// Opens the socket in the network namespace of the calling thread.
+    /// Opens the notification socket in the network namespace of the calling thread.
     pub(crate) fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;

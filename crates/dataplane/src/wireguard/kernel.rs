@@ -45,8 +45,8 @@ const IFF_UP: u32 = 1;
 
 /// The link kind (`IFLA_INFO_KIND`) of a WireGuard device.
 const KIND: &str = "wireguard";
-/// A placeholder, so that the device has an address at all. Every host already owns 127.0.0.0/8, so
-/// it makes nothing new reachable.
+/// An address for the WireGuard device, so that it has one at all. Every host already owns
+/// 127.0.0.0/8, so it makes nothing new reachable.
 const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
 
 /// An operation that the kernel rejected.

@@ -88,7 +88,8 @@ const CONFLICT_ROTATION_SECS: u64 = 32;
 /// Usable peers by key.
 type Peers<'a> = BTreeMap<Key, &'a Peer>;
 
-/// Returns the operations to apply. `now` is Unix time in seconds.
+/// Returns the operations that turn the observed WireGuard state into the desired one. `now` is
+/// Unix time in seconds.
 pub(crate) fn plan(
     config: &Config,
     desired: &DesiredTunnels,
@@ -126,12 +127,13 @@ pub(crate) fn plan(
     ops
 }
 
-/// Plans the removal of the rules, the routes and the device.
+/// Plans the removal of the WireGuard device, and of its routing rules and routes.
 pub(crate) fn plan_removal(observed: &Observed) -> Vec<Op> {
     remove_routing(observed).chain(observed.device.as_ref().map(|_| Op::DelDevice)).collect()
 }
 
-/// Removes the rules and routes. Rules go first, so that all traffic becomes unencrypted at once.
+/// Plans the removal of the routing rules and routes that lead into WireGuard. Rules go first, so
+/// that all traffic becomes unencrypted at once.
 fn remove_routing(observed: &Observed) -> impl Iterator<Item = Op> {
     let rules = observed.rules.iter().map(|rule| Op::DelRule(*rule));
     rules.chain(observed.routes.keys().map(|net| Op::DelRoute(*net)))
@@ -213,9 +215,9 @@ fn usable_peers<'a>(desired: &'a DesiredTunnels, device: &Device, now: u64) -> P
     out
 }
 
-/// Scores a peer's claim. It gets 1 if packets authenticated with its key come from its address.
-/// UDP source spoofing can achieve that, so it gets 2 if the address was already among its allowed
-/// IPs.
+/// Scores a peer's claim to a WireGuard key or address that another peer claims too. It gets 1 if
+/// packets authenticated with its key come from its address. UDP source spoofing can achieve that,
+/// so it gets 2 if the address was already among its allowed IPs.
 fn claim_score(peer: &Peer, device: &Device, now: u64) -> u8 {
     let state = device.peers.get(&peer.key).filter(|state| state.is_live(now));
     let is_from_underlay =

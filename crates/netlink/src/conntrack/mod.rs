@@ -14,12 +14,13 @@ use crate::nft::batch::nfgen_header;
 use crate::socket::{NetlinkError, NetlinkSocket};
 
 const SUBSYS_CTNETLINK: u16 = 1 << 8;
-/// Without `NLM_F_CREATE`, this message updates an existing entry.
+/// The message type that creates a conntrack entry. Without `NLM_F_CREATE`, it updates an existing
+/// entry.
 const IPCTNL_MSG_CT_NEW: u16 = SUBSYS_CTNETLINK;
 /// The message type that reads or dumps entries, including the subsystem ID.
 pub const IPCTNL_MSG_CT_GET: u16 = SUBSYS_CTNETLINK | 1;
 const IPCTNL_MSG_CT_DELETE: u16 = SUBSYS_CTNETLINK | 2;
-/// Maximum number of requests in one batch.
+/// Maximum number of conntrack requests in one batch.
 const BATCH_SIZE: usize = 256;
 
 /// The attributes that identify a conntrack entry: `CTA_TUPLE_ORIG`, `CTA_ZONE` and `CTA_ID`.
@@ -39,7 +40,7 @@ pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, Ne
     Ok(out)
 }
 
-/// Extracts the key from the attributes of an entry.
+/// Extracts the attributes that identify a conntrack entry: original tuple, zone and ID.
 pub fn entry_key(body: &[u8]) -> Option<EntryKey> {
     let mut key = vec![(CTA_TUPLE_ORIG | NLA_F_NESTED, attr(body, CTA_TUPLE_ORIG)?.to_vec())];
     for kind in [CTA_ZONE, CTA_ID] {

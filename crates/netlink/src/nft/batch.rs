@@ -103,7 +103,8 @@ pub struct ElementChunks {
 }
 
 impl ElementChunks {
-    /// `kind` is [`NEWSETELEM`] or [`DELSETELEM`].
+    /// Creates an empty list of set elements to add or delete. `kind` is [`NEWSETELEM`] or
+    /// [`DELSETELEM`].
     pub fn new(kind: u16, flags: u16) -> Self {
         Self { kind, flags, set: None, list: Writer::default() }
     }

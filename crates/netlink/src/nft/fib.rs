@@ -11,7 +11,8 @@ use super::expr::Rule;
 use crate::codec::{NLM_F_APPEND, NLM_F_CREATE};
 use crate::socket::NetlinkSocket;
 
-/// Name of the probe table, which is created and deleted within one transaction.
+/// Name of the table that tests whether the kernel supports a rule. It is created and deleted
+/// within one transaction.
 const PROBE_TABLE: &str = "weft-fib";
 
 /// Whether the running kernel lacks `fib`. That cannot change while the process runs.

@@ -39,7 +39,8 @@ pub struct Advertisement {
 }
 
 impl Rule {
-    /// Replies to a solicitation. Duplicate address detection carries no MAC, and gets no reply.
+    /// Replies to an IPv6 neighbor solicitation with an advertisement. Duplicate address detection
+    /// carries no MAC, and gets no reply.
     pub fn advertise(self, Advertisement { mac, overrides }: Advertisement) -> Self {
         let flags = ND_NA_FLAG_ROUTER
             | ND_NA_FLAG_SOLICITED

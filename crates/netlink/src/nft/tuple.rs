@@ -8,7 +8,8 @@ use super::tunnel::NFT_META_PRIORITY;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const TCP_CHECKSUM_OFFSET: u32 = 16;
-/// Distinguishes the priorities of [`source_port_priority`] from those of other sockets.
+/// Two bytes that mark an `SO_PRIORITY` as carrying a source port (see [`source_port_priority`]),
+/// unlike the priorities of other sockets.
 const PRIORITY_TAG: [u8; 2] = *b"ew";
 
 /// Returns the `SO_PRIORITY` that makes [`Rule::tcp_source_port_from_priority`] write `port`.

@@ -28,10 +28,11 @@ use crate::fastpath::layout::{
     StateField, TUNNEL_BYPASS_TTL, UDP_BIT, ethertype,
 };
 
-/// After a packet that needs the VXLAN device, the whole flow uses the device for this long.
-/// Otherwise small packets would overtake those that are queued there.
+/// Time for which a whole flow uses the VXLAN device after a packet that only the device may
+/// decapsulate. Otherwise small packets would overtake those that are queued there.
 const REORDER_HOLDOFF: Duration = Duration::from_secs(1);
-/// Maximum time since a reply of the flow was last seen leaving on the uplink.
+/// Maximum time since a reply of the flow was last seen leaving on the uplink. Beyond that, the
+/// flow's packets are not decapsulated in eBPF.
 const MAX_REPLY_AGE: Duration = Duration::from_secs(1);
 
 /// Additional stack slots: the outer source and destination; a value that is nonzero if the packet
@@ -46,7 +47,8 @@ const STACK_REPLY_KEY: i16 = STACK_SLOT - Layout::of(Family::V6).tuple_len();
 const BPF_SKB_PULL_DATA: i32 = 39;
 const TC_ACT_SHOT: i32 = 2;
 
-/// Generates the program.
+/// Generates the ingress program for the uplink, which decapsulates small VXLAN packets of known
+/// flows and redirects them to their pod.
 pub(in crate::fastpath) fn decapsulate(
     maps: Maps,
     layout: Layout,

@@ -23,7 +23,7 @@ use crate::fastpath::layout::{
     StateField, TUNNEL_BYPASS_TTL, ethertype,
 };
 
-/// The layout of the outer frame. The constants below are offsets in it.
+/// The layout of the outer IPv4 frame of a tunnel packet. The constants below are offsets in it.
 const V4: Layout = Layout::of(Family::V4);
 pub(super) const IP_TOS_OFFSET: i16 = 15;
 pub(super) const IP_LEN_OFFSET: i16 = 16;
@@ -37,27 +37,30 @@ const VXLAN_OFFSET: i16 = UDP_OFFSET + 8;
 /// The VXLAN header: the flags word and the VNI word.
 const VXLAN_HEADER: [u32; 2] = [8 << 24, VNI << 8];
 
-/// Offsets within [`Layout::outer`], after the MACs.
+/// Offsets of the learned outer header fields in a flow table entry, relative to [`Layout::outer`].
+/// They follow the MACs.
 pub(super) const OUTER_SOURCE: i16 = 12;
 const OUTER_IFINDEX: i16 = 16;
 const OUTER_PORT: i16 = 20;
 
-/// Fields of the departure record: the entry's hash and index, the frame length (0 if there is no
-/// record), and the offset and value of the TCP or UDP checksum.
+/// Field offsets in the per-CPU departure record, which describes the last packet passed to the
+/// VXLAN device: the flow entry's hash and index, the frame length (0 if there is no record), and
+/// the offset and value of the TCP or UDP checksum.
 const DEPARTURE_HASH: i16 = DEPARTURE;
 const DEPARTURE_INDEX: i16 = DEPARTURE + 8;
 const DEPARTURE_LEN: i16 = DEPARTURE + 12;
 const DEPARTURE_CSUM_OFFSET: i16 = DEPARTURE + 16;
 const DEPARTURE_CSUM: i16 = DEPARTURE + 20;
 
-/// Stack offset of the new headers, chosen so that the IP header is aligned.
+/// Stack offset of the tunnel headers that are added to a packet, chosen so that the IP header is
+/// aligned.
 const STACK_HEADERS: i16 = STACK_SCRATCH + 2;
 
 const BPF_SKB_LOAD_BYTES: i32 = 26;
 const BPF_GET_PRANDOM_U32: i32 = 7;
 
-/// Emits the part of `forward` that encapsulates and sends a packet of the entry in `R8`. Packets
-/// that it does not send continue at "device".
+/// Emits the part of the `forward` program that encapsulates and sends a packet of the flow entry
+/// in `R8`. Packets that it does not send continue at the label "device".
 pub(super) fn try_send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
     /// The ECN bits of IPv4 and IPv6, which would have to be copied to the outer header.
     const ECN_MASKS: [i32; 2] = [0x03, 0x30];
@@ -95,8 +98,8 @@ pub(super) fn try_send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u1
     record_departure(asm, maps, layout);
 }
 
-/// Copies the `outer` field of the entry in `R8` to the stack, directly after the entry's hash at
-/// stack offset `hash_offset`. Sets `R0` to the time at which `outer` was learned.
+/// Copies the tunnel state (`outer`) of the flow entry in `R8` to the stack, directly after the
+/// entry's hash at stack offset `hash_offset`. Sets `R0` to the time at which `outer` was learned.
 pub(super) fn read_outer(asm: &mut Asm, layout: Layout, hash_offset: i16) {
     copy_words(
         asm,
@@ -188,7 +191,8 @@ pub(super) fn load_length_from(asm: &mut Asm, to: Reg, first: i16) {
     asm.load(B4, to, R6, SKB_LEN).alu(Alu::Sub, to, i32::from(first)).network_order(to, 16);
 }
 
-/// Writes the departure record for the entry that was looked up last.
+/// Writes the per-CPU departure record for the flow entry that was looked up last, so that
+/// `learn_outer` can recognize the packet once the VXLAN device has encapsulated it.
 fn record_departure(asm: &mut Asm, maps: Maps, layout: Layout) {
     asm.load(B1, R2, R7, layout.protocol)
         .mov(R7, i32::from(layout.udp_checksum()))

@@ -26,11 +26,13 @@ const BPF_SKB_CHANGE_TYPE: i32 = 32;
 const BPF_REDIRECT_NEIGH: i32 = 152;
 const BPF_REDIRECT_PEER: i32 = 155;
 
-/// The NIC may have computed a checksum over everything after the Ethernet header. With IPv4,
-/// updating the header checksum keeps that sum valid. IPv6 needs this flag.
+/// Flag that makes `bpf_skb_store_bytes` update `skb->csum`. The NIC may have computed a checksum
+/// over everything after the Ethernet header. With IPv4, updating the header checksum keeps that
+/// sum valid. IPv6 needs this flag.
 const BPF_F_RECOMPUTE_CSUM: i32 = 1;
 
-/// Generates the program.
+/// Generates the ingress program for pods' veths and the VXLAN device, which forwards the packets
+/// of known flows.
 pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1);
@@ -67,8 +69,8 @@ pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) 
     asm.label("next").exit(TC_ACT_UNSPEC).build()
 }
 
-/// Copies the rest of the entry in `R8` to the stack, and saves the current time. Jumps to
-/// "slow_path" if the entry is invalid or expired.
+/// Copies the fields after the key of the flow entry in `R8` to the stack, and saves the current
+/// time. Jumps to "slow_path" if the entry is invalid or expired.
 pub(super) fn read_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
     let rest = layout.tuple_len();
     copy_words(asm, (R10, STACK_ENTRY + rest), (R8, rest), layout.outer() - rest);
@@ -165,7 +167,7 @@ fn rewrite_headers(asm: &mut Asm, layout: Layout) {
     store_bytes(asm, 0, STACK_SCRATCH, layout.source, 0);
 }
 
-/// Ends the program by redirecting the packet to the entry's next hop.
+/// Ends the program by redirecting the packet to the flow entry's next hop.
 fn send_to_next_hop(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
     asm.load(B4, R9, R10, STACK_ENTRY + layout.next_hop())
         .jump(If::Equal, R9, NextHop::Pod as i32, "pod")
@@ -181,7 +183,7 @@ fn send_to_next_hop(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) 
     deliver_to_pod(asm, layout);
 }
 
-/// Ends the program by redirecting the packet to the entry's pod.
+/// Ends the program by redirecting the packet to the flow entry's pod.
 pub(super) fn deliver_to_pod(asm: &mut Asm, layout: Layout) {
     const PACKET_HOST: i32 = 0;
     asm.mov(R1, R6).mov(R2, PACKET_HOST).call(BPF_SKB_CHANGE_TYPE);
@@ -199,7 +201,8 @@ fn redirect(asm: &mut Asm, layout: Layout, helper: i32) {
     asm.mov(R2, 0).mov(R3, 0).mov(R4, 0).call(helper).exit_with_r0();
 }
 
-/// Sets the tunnel key for the entry, whose `NextHop` is in `R9`, the same way as the routes do.
+/// Sets the tunnel key for the flow entry, whose `NextHop` is in `R9`, the same way as the routes
+/// do.
 fn set_tunnel_key(asm: &mut Asm, layout: Layout) {
     /// The size of `struct bpf_tunnel_key` up to and including `tunnel_label`.
     const KEY_SIZE: i32 = 28;

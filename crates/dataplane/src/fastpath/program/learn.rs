@@ -16,7 +16,8 @@ use crate::fastpath::layout::{
 };
 use crate::firewall::fast_path::LEARN_PRIORITY;
 
-/// Generates the program.
+/// Generates the egress program for pods' veths and the VXLAN device, which learns flows from
+/// packets on the slow path.
 pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     let egress_tuple = STACK_ENTRY + layout.tuple_len();
@@ -67,8 +68,9 @@ fn invalidate_reverse_flow(asm: &mut Asm, maps: Maps, layout: Layout) {
     asm.mov(R1, 0).store(B8, R8, layout.learned_at(), R1);
 }
 
-/// Takes the flow's key from the arrival record. Jumps to "slow_path" if the record is for another
-/// packet, as after a queue, or if a rule has changed more than `forward` would.
+/// Takes the flow's key from the per-CPU arrival record, which describes the last packet that
+/// `forward` passed to the slow path. Jumps to "slow_path" if the record is for another packet, as
+/// after a queue, or if a rule has changed more than `forward` would.
 fn read_arrival(asm: &mut Asm, maps: Maps, layout: Layout) {
     let egress_tuple = STACK_ENTRY + layout.tuple_len();
     asm.mov(R0, 0);
@@ -111,7 +113,8 @@ fn read_tunnel(asm: &mut Asm, layout: Layout) {
         .label("done");
 }
 
-/// Stores the entry, learned at the time in `R9`, in the table, unless another flow uses its slot.
+/// Stores the entry on the stack, learned at the time in `R9`, in the flow table, unless another
+/// flow uses its slot.
 fn write_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
     lookup_slot(asm, maps, layout, STACK_ENTRY);
     require_equal(asm, (R10, STACK_ENTRY), (R8, 0), layout.tuple_len(), "collision");

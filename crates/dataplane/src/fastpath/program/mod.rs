@@ -74,15 +74,17 @@ const STACK_NOW: i16 = STACK_ENTRY - 8;
 const STACK_INDEX: i16 = STACK_NOW - 8;
 const STACK_SCRATCH: i16 = STACK_INDEX - 72;
 
-/// Offset of the key in the arrival record. The key follows the first four bytes of the IP header
-/// and the four bytes after the ports, which distinguish the packet from others of its flow and
-/// show whether a rule has changed its traffic class.
+/// Offset of the flow key in the per-CPU arrival record, which describes the last packet that
+/// `forward` passed to the slow path. The key follows the first four bytes of the IP header and the
+/// four bytes after the ports, which distinguish the packet from others of its flow and show
+/// whether a rule has changed its traffic class.
 const ARRIVAL_KEY: i16 = 8;
-/// Offset of the CPU's *departure record*, which follows the arrival record. See `encapsulate`.
+/// Offset of the CPU's *departure record*, which describes the last packet that `forward` passed to
+/// the VXLAN device. It follows the arrival record. See `encapsulate`.
 const DEPARTURE: i16 = ARRIVAL_KEY + Layout::of(Family::V6).tuple_len();
 pub(super) const ARRIVAL_SIZE: u32 = DEPARTURE as u32 + 24;
 
-/// The indexes of the maps in their bundle.
+/// The indexes of the eBPF maps in the `Bundle` that is loaded with the programs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Maps {
     pub(super) flows: i32,

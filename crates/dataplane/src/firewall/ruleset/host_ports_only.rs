@@ -14,8 +14,8 @@ use super::{
 };
 use crate::firewall::transaction;
 
-/// Reduces the table to the host ports of the pods at `addresses`, in one transaction. Removes the
-/// table if these pods have none.
+/// Reduces weft's nftables table to the host ports of the pods at `addresses`, in one transaction.
+/// Removes the table if these pods have none.
 pub(crate) fn reduce(
     socket: &mut NetlinkSocket,
     addresses: &BTreeSet<IpAddr>,
@@ -28,7 +28,8 @@ pub(crate) fn reduce(
     transaction::replace(socket, &reduced_ruleset(), &elements)
 }
 
-/// Returns the addresses that a reduced table forwards to. The full table yields none.
+/// Returns the pod addresses that weft's nftables table forwards to after it was reduced to host
+/// ports. The full table yields none.
 pub(crate) fn targets(socket: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, NetlinkError> {
     let found = transaction::observe(socket)?;
     let reduced = found.table.chains.keys().eq(reduced_ruleset().table.chains.keys());

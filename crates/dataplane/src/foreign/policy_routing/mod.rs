@@ -28,7 +28,7 @@ use crate::model::Observed;
 use crate::{DataplaneError, hints};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// The result of one [`reconcile`] pass.
+/// The result of one [`reconcile`] of weft's policy routing rules.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) conditions: Vec<Condition>,
@@ -90,8 +90,8 @@ pub(crate) fn remove(kernel: &mut NetlinkSocket) -> Result<(), DataplaneError> {
     Ok(())
 }
 
-/// Returns the rules that weft should have, and a condition for a diversion that they do not fix.
-/// `find_diversion` checks whether a foreign rule diverts pod traffic.
+/// Returns the policy routing rules that weft should have, and a health condition if a foreign rule
+/// still diverts pod traffic. `find_diversion` checks whether a foreign rule diverts pod traffic.
 ///
 /// Once added, a rule stays as long as any foreign rule comes after it. Only removing it would show
 /// whether it is still needed, and packets would be lost in the meantime.

@@ -92,7 +92,8 @@ impl<'a> RouteProber<'a> {
         })
     }
 
-    /// Returns one sender of each kind that the rule applies to.
+    /// Returns sample packet sources for route lookups: one of each kind (such as a pod or this
+    /// node) that the routing rule applies to.
     fn senders(&self, rule: &Rule, to: IpAddr) -> Vec<Sender> {
         let applies = |ip: &IpAddr| rule.from.is_none_or(|net| net.contains(ip));
         let pod = self.pods.iter().find(|(ip, _)| applies(ip) && **ip != to);
@@ -111,7 +112,7 @@ impl<'a> RouteProber<'a> {
         }
     }
 
-    /// Returns a sender on the subnet of `device`.
+    /// Returns a sample packet source for route lookups: another host on the subnet of `device`.
     fn sender_on_link(&self, device: &str, applies: impl Fn(&IpAddr) -> bool) -> Option<Sender> {
         let index = self.observed.links.get(device)?.index;
         let nets = self.observed.host.addrs.iter().filter(|(dev, ..)| dev == device);

@@ -30,7 +30,8 @@ struct EntryLayout {
 const IPT_ENTRY: EntryLayout = EntryLayout { flags: 82, goto_flag: 0x02, matches: 112 };
 const IP6T_ENTRY: EntryLayout = EntryLayout { flags: 131, goto_flag: 0x04, matches: 168 };
 
-/// Evaluates POSTROUTING, if the table is in use. Chains are identified by their offset.
+/// Evaluates the POSTROUTING chain of iptables-legacy for traffic from `pod`, if the `nat` table is
+/// in use. Chains are identified by their offset.
 pub(super) fn evaluate(pod: IpAddr, found: &mut EgressNat) {
     let family = Family::of(pod);
     let Some(((start, _), table)) = read_table_for_hook(family, "nat", NF_INET_POST_ROUTING) else {
@@ -47,7 +48,8 @@ pub(super) fn evaluate(pod: IpAddr, found: &mut EgressNat) {
     });
 }
 
-/// Parses an entry. `next` is the offset of the following one, to which a rule without a target jumps.
+/// Parses an iptables-legacy entry as a NAT rule. `next` is the offset of the following one, to
+/// which a rule without a target jumps.
 fn parse_rule(entry: &[u8], family: Family, next: usize) -> Option<Rule<usize>> {
     let layout = if family.is_ipv6() { IP6T_ENTRY } else { IPT_ENTRY };
     let (flags, inverted) = (*entry.get(layout.flags)?, *entry.get(layout.flags + 1)?);
