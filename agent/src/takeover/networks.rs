@@ -27,7 +27,7 @@ pub(crate) enum NetworkKind {
 }
 
 impl NetworkKind {
-    /// Looks up the kind by the plugin's type name.
+    /// Identifies the previous CNI plugin by the `type` in its network configuration.
     pub(super) fn from_plugin(plugin: &str) -> Option<Self> {
         match plugin {
             "flannel" => Some(Self::Flannel),

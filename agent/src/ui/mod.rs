@@ -49,7 +49,7 @@ pub trait Observer: Send + Sync {
     fn network(&self, after: u64) -> BoxFuture<'_, Document>;
     /// Returns the details of one node, including its pods.
     fn node(&self, name: String) -> BoxFuture<'_, Document>;
-    /// Returns the selected flows.
+    /// Returns the flows of the nodes in `scope` that match the filters in `selection`.
     fn flows(&self, scope: Scope, selection: Selection) -> BoxFuture<'_, Document>;
     /// Returns this node's flows for Prometheus, or `None` if `FLOW_METRICS` is 0 or they cannot be
     /// listed.

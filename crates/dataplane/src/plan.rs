@@ -208,7 +208,7 @@ fn plan_sysctls(
             created && usable(dev) && path.split('/').any(|part| part == *dev)
         })
     };
-    // Set `accept_ra_path` first. Otherwise enabling `forwarding` makes the kernel drop the default
+    // Set `accept_ra` first. Otherwise enabling `forwarding` makes the kernel drop the default
     // routes that it learned from router advertisements.
     let (first, rest): (Vec<_>, Vec<_>) =
         desired.sysctls.iter().partition(|(path, _)| path.ends_with("/accept_ra"));

@@ -46,16 +46,23 @@ mod tests {
 
     #[test]
     fn start_time_resets_when_a_key_becomes_active_again() {
-        const LONG: Duration = Duration::from_secs(15);
+        const MIN_ACTIVE_TIME: Duration = Duration::from_secs(15);
         let (mut since, start) = (ActiveSince::default(), Instant::now());
         since.update([1, 2], start);
-        assert!(since.active_for(LONG, start).next().is_none() && !since.is_empty());
-        since.update([2, 3], start + LONG);
-        assert_eq!(since.active_for(LONG, start + LONG).collect::<Vec<_>>(), [2]);
-        since.update([1, 2], start + LONG);
-        assert!(
-            since.has_lasted(2, LONG, start + LONG) && !since.has_lasted(1, LONG, start + LONG)
+        assert!(since.active_for(MIN_ACTIVE_TIME, start).next().is_none() && !since.is_empty());
+        since.update([2, 3], start + MIN_ACTIVE_TIME);
+        assert_eq!(
+            since.active_for(MIN_ACTIVE_TIME, start + MIN_ACTIVE_TIME).collect::<Vec<_>>(),
+            [2]
         );
-        assert!(!since.has_lasted(3, Duration::ZERO, start + LONG), "key 3 is no longer active");
+        since.update([1, 2], start + MIN_ACTIVE_TIME);
+        assert!(
+            since.has_lasted(2, MIN_ACTIVE_TIME, start + MIN_ACTIVE_TIME)
+                && !since.has_lasted(1, MIN_ACTIVE_TIME, start + MIN_ACTIVE_TIME)
+        );
+        assert!(
+            !since.has_lasted(3, Duration::ZERO, start + MIN_ACTIVE_TIME),
+            "key 3 is no longer active"
+        );
     }
 }

@@ -193,20 +193,20 @@ mod tests {
         /// No request pattern exceeds the burst plus the long-term rate.
         #[test]
         fn the_rate_is_bounded(pauses in prop::collection::vec(0u64..9000, 1..400)) {
-            const PRICE: Duration = Duration::from_secs(6);
+            const REFILL_INTERVAL: Duration = Duration::from_secs(6);
             const BURST: u32 = 20;
             let start = Instant::now();
             let mut budget = TokenBucket::default();
             let (mut now, mut passed) = (start, 0u32);
             for pause in pauses {
                 now += Duration::from_millis(pause);
-                if let Err(wait) = budget.take(PRICE, BURST, now) {
-                    prop_assert!(wait <= PRICE);
+                if let Err(wait) = budget.take(REFILL_INTERVAL, BURST, now) {
+                    prop_assert!(wait <= REFILL_INTERVAL);
                     now += wait;
-                    prop_assert!(budget.take(PRICE, BURST, now).is_ok());
+                    prop_assert!(budget.take(REFILL_INTERVAL, BURST, now).is_ok());
                 }
                 passed += 1;
-                let limit = BURST + u32::try_from((now - start).as_secs() / PRICE.as_secs()).unwrap();
+                let limit = BURST + u32::try_from((now - start).as_secs() / REFILL_INTERVAL.as_secs()).unwrap();
                 prop_assert!(passed <= limit, "{} of {}", passed, limit);
             }
         }

@@ -153,8 +153,9 @@ pub struct SurvivorView<'a> {
     pub nodes: &'a BTreeMap<String, bool>,
 }
 
-/// Decides whether the cluster may recover without its voters. Nothing can be concluded about a
-/// voter that never had a Node; the record lists the voters only if there is no such voter.
+/// Decides whether the cluster may recover without its voters. The result is `Unknown` unless
+/// `votes` (from weft's ConfigMap) lists the voters, which it does only if each has had a Node:
+/// the loss of any other voter cannot be proven.
 pub fn assess_quorum(votes: &RecoveryRecord, view: SurvivorView<'_>) -> QuorumAssessment {
     let SurvivorView { own, has_quorum, members, alive, nodes } = view;
     if votes.voters.is_empty() || !nodes.contains_key(own) {

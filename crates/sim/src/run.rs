@@ -246,7 +246,8 @@ async fn check_cluster(world: &Arc<World>) {
     check_address_use(world, None);
 }
 
-/// Checks that every address, or just `only`, is in use only where that is allowed.
+/// Checks that no address (or just `only`) is used by pods or leases of a node that has no right to
+/// it.
 pub(super) fn check_address_use(world: &World, only: Option<IpAddr>) {
     let mut uses = Vec::new();
     for number in world.numbers() {

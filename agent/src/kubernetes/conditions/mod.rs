@@ -321,8 +321,8 @@ pub(crate) fn describe_target(theirs: Option<ClusterId>) -> String {
     )
 }
 
-/// Returns the condition for a node that must join the weft cluster of its current Kubernetes
-/// cluster, but started pods with addresses of its old one before that was known.
+/// Returns the condition for a node that was moved to another Kubernetes cluster, but cannot join
+/// that cluster's weft agents because its pods still hold addresses from the previous cluster.
 pub(crate) fn leases_block_move(
     mine: ClusterId,
     theirs: Option<ClusterId>,

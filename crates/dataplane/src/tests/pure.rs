@@ -394,7 +394,7 @@ fn pods_leave_the_bridge_one_after_another() {
     assert_eq!(reconcile(&intent, &mut kernel), expected);
 }
 
-/// The plugin leaves `accept_ra_path` to the agent, because it takes a file write per pod. systemd
+/// The plugin leaves `accept_ra` to the agent, because it takes a file write per pod. systemd
 /// enables `rp_filter` shortly after each new device appears.
 #[test]
 fn accept_ra_and_rp_filter_are_disabled_on_pod_veths() {

@@ -128,7 +128,8 @@ impl Schedule {
     }
 
     /// Records a reconciliation that took `elapsed`. Without a change, the next one is due after
-    /// `delay`. `futile` says that an earlier one could not help, so notifications are ignored.
+    /// `delay`. `futile` means that reconciling sooner would not help, so netlink notifications are
+    /// ignored until then.
     pub(crate) fn on_finished(
         &mut self,
         now: Instant,

@@ -298,7 +298,7 @@ fn silent_unauthenticated_connections_do_not_block_other_peers() {
 /// This happens when all records, or the whole ledger, are sent over a slow link.
 #[test]
 fn response_that_has_started_may_outlast_the_call_timeout() {
-    const PATIENCE: Duration = Duration::from_secs(3);
+    const SHORT_CALL_TIMEOUT: Duration = Duration::from_secs(3);
     let node = start(config("a"));
     let peer = RawPeer::new();
     let connection = peer.join(node.address());
@@ -308,12 +308,12 @@ fn response_that_has_started_may_outlast_the_call_timeout() {
             // The peer also receives anti-entropy requests.
             if read_frame(&mut receive).await.unwrap().kind == ECHO_KIND {
                 send.write_all(&response[..500]).await.unwrap();
-                tokio::time::sleep(PATIENCE + Duration::from_millis(500)).await;
+                tokio::time::sleep(SHORT_CALL_TIMEOUT + Duration::from_millis(500)).await;
                 send.write_all(&response[500..]).await.unwrap();
             }
         }
     });
-    let call = node.mesh.call(peer.identity.node(), frame(ECHO_KIND, vec![]), PATIENCE);
+    let call = node.mesh.call(peer.identity.node(), frame(ECHO_KIND, vec![]), SHORT_CALL_TIMEOUT);
     assert_eq!(node.block_on(call).unwrap().payload, [5; 1000]);
 }
 

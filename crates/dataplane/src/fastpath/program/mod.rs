@@ -67,8 +67,8 @@ const TC_ACT_UNSPEC: i32 = -1;
 const BPF_ADJ_ROOM_MAC: i32 = 1;
 const BPF_F_TUNINFO_IPV6: i32 = 1;
 
-/// Stack layout: the flow entry, the current time, a map index, and 72 scratch bytes for headers or
-/// a tunnel key.
+/// Offset of the flow entry from the eBPF frame pointer. Below it on the stack are the current
+/// time, a map index, and 72 scratch bytes for headers or a tunnel key.
 const STACK_ENTRY: i16 = -Layout::of(Family::V6).bytes();
 const STACK_NOW: i16 = STACK_ENTRY - 8;
 const STACK_INDEX: i16 = STACK_NOW - 8;
