@@ -270,7 +270,7 @@ fn a_conflist_that_takes_precedence_is_reported() -> Result {
     );
     ensure!(condition.message.contains(other.to_str().context("a path")?), "{condition:?}");
     // The command in the hint fixes the problem.
-    let command = condition.hint.split("; then ").nth(1).context("a command")?;
+    let command = condition.hint.split('`').nth(1).context("a command")?;
     node.exec(&["sh", "-c", command])?;
     ensure!(!other.exists(), "{command}");
     wait_no_condition(node, &Reason::CniNotFirst)
