@@ -36,24 +36,24 @@ fn rate(bytes: f64, scene: &ScenarioResult) -> Option<f64> {
 
 fn convergence_plots(mesh: &[MeshRow]) -> [(&'static str, Plot); 2] {
     let times = Plot {
-        title: "Until all know it",
+        title: "Convergence time",
         value: "seconds",
         curves: vec![
-            scene("a node joined", mesh, |r| r.join.as_ref(), |f| f.seconds),
-            scene("a node died", mesh, |r| r.death.as_ref(), |f| f.seconds),
-            scene("halves healed", mesh, |r| r.heal.as_ref(), |f| f.seconds),
-            scene("all started", mesh, |r| r.cold.as_ref(), |f| f.seconds),
+            scene("node join", mesh, |r| r.join.as_ref(), |f| f.seconds),
+            scene("node failure", mesh, |r| r.death.as_ref(), |f| f.seconds),
+            scene("partition heals", mesh, |r| r.heal.as_ref(), |f| f.seconds),
+            scene("cold start", mesh, |r| r.cold.as_ref(), |f| f.seconds),
         ],
         limit: Some((5.0, "join: 5 s")),
     };
     let events = Plot {
-        title: "Sent by one node until all know it",
+        title: "Traffic per node until convergence",
         value: "bytes",
         curves: vec![
-            scene("a node joined", mesh, |r| r.join.as_ref(), |f| Some(f.bytes)),
-            scene("a node died", mesh, |r| r.death.as_ref(), |f| Some(f.bytes)),
-            scene("halves healed", mesh, |r| r.heal.as_ref(), |f| Some(f.bytes)),
-            scene("all started", mesh, |r| r.cold.as_ref(), |f| Some(f.bytes)),
+            scene("node join", mesh, |r| r.join.as_ref(), |f| Some(f.bytes)),
+            scene("node failure", mesh, |r| r.death.as_ref(), |f| Some(f.bytes)),
+            scene("partition heals", mesh, |r| r.heal.as_ref(), |f| Some(f.bytes)),
+            scene("cold start", mesh, |r| r.cold.as_ref(), |f| Some(f.bytes)),
             scene("… a contact", mesh, |r| r.cold.as_ref(), |f| Some(f.most_bytes)),
         ],
         limit: None,
@@ -63,24 +63,24 @@ fn convergence_plots(mesh: &[MeshRow]) -> [(&'static str, Plot); 2] {
 
 fn traffic_plots(mesh: &[MeshRow], living: &[LivingRow]) -> [(&'static str, Plot); 2] {
     let rest = Plot {
-        title: "Sent by one node at rest",
+        title: "Traffic per idle node",
         value: "bytes per second",
         curves: vec![
             scene("simulated mesh", mesh, |r| r.rest.as_ref(), |f| Some(f.bytes)),
-            scene("… the most", mesh, |r| r.rest.as_ref(), |f| Some(f.most_bytes)),
+            scene("… maximum", mesh, |r| r.rest.as_ref(), |f| Some(f.most_bytes)),
             curve("real agents", living, |l| (l.nodes, Some(l.sent))),
             curve("… the leader", living, |l| (l.nodes, l.leader_sent)),
         ],
         limit: Some((2000.0, "2 kB/s")),
     };
     let storm = Plot {
-        title: "Sent by one node while all start at once",
+        title: "Traffic per node during a cold start",
         value: "bytes per second",
         curves: vec![
             scene("simulated mesh", mesh, |r| r.cold.as_ref(), |f| rate(f.bytes, f)),
             scene("… a contact", mesh, |r| r.cold.as_ref(), |f| rate(f.most_bytes, f)),
             curve("real agents", living, |l| (l.nodes, l.storm_sent)),
-            curve("… the most", living, |l| (l.nodes, l.storm_most_sent)),
+            curve("… maximum", living, |l| (l.nodes, l.storm_most_sent)),
         ],
         limit: None,
     };
@@ -98,15 +98,15 @@ fn resource_plots(
         title: "Memory of one agent",
         value: "MiB",
         curves: vec![
-            curve("all are real", living, |l| (l.nodes, Some(l.rss_mib))),
-            curve("nine are real", agents, |a| (a.members, Some(a.rss_mib))),
+            curve("all agents real", living, |l| (l.nodes, Some(l.rss_mib))),
+            curve("nine agents real", agents, |a| (a.members, Some(a.rss_mib))),
             curve("mesh alone", quic, |q| (q.nodes, q.rss_mib)),
         ],
         limit: Some((64.0, "64 MiB")),
     };
     let cpu = Plot {
-        title: "Processor time of one node at rest",
-        value: "percent of a processor",
+        title: "CPU use per idle node",
+        value: "percent of a CPU core",
         curves: vec![
             curve("real agents", living, |l| (l.nodes, Some(l.cpu_percent))),
             curve("… the leader", living, |l| (l.nodes, l.leader_cpu_percent)),
