@@ -167,6 +167,11 @@ pub(crate) async fn scale_down(world: &Arc<World>, survivor: usize, after: Durat
     if world.schedule.has_member_list {
         return;
     }
+    // Automatic recovery needs the list of voters, which the leader first writes a few seconds
+    // after the bootstrap. Without it, the `NoQuorum` hint sends the operator to `agent recover`.
+    if world.api.lock().unwrap().recovery_record.0.voters.is_empty() {
+        return lose_quorum_and_recover(world, survivor).await;
+    }
     let Some(lost) = lose_majority(world, survivor).await else { return };
     let world = Arc::clone(world);
     tokio::spawn(async move {
