@@ -315,7 +315,7 @@ mod tests {
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
         let reject = |rejections: &mut CloneRejections, by: u8| {
-            rejections.record(node(by), format!("by {by}"), start)
+            rejections.record(node(by), format!("by {by}"), start);
         };
         let evaluate = |rejections: &mut CloneRejections, accepting: &[u8], at: Instant| {
             let accepting: Vec<_> = accepting.iter().map(|n| (node(*n), later)).collect();
