@@ -451,7 +451,10 @@ async fn perform(world: &Arc<World>, action: Action) {
             (node.has_wrong_range, node.range_corrected) = (true, false);
         }
         Action::DeleteNode(n) if exists(n) => drop(world.api.lock().unwrap().deleted.insert(n)),
-        Action::CreateNode(n) if exists(n) => drop(world.api.lock().unwrap().deleted.remove(&n)),
+        // A lost machine has no kubelet that could register its Node again.
+        Action::CreateNode(n) if exists(n) && !world.node(n).kept_off => {
+            world.api.lock().unwrap().deleted.remove(&n);
+        }
         Action::Reseed(number) => host::reseed(number),
         Action::Api(up) => world.api.lock().unwrap().down = up == 0,
         Action::LoseLeases(n) if exists(n) => {
