@@ -17,14 +17,15 @@ use nix::libc::{
     RT_TABLE_MAIN, RTM_DELNEIGH, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE,
     RTM_SETLINK, RTN_BLACKHOLE, RTN_UNREACHABLE,
 };
-use weft_proto::Family;
 use weft_proto::names::{POD_GROUP, RELAY_VNI, RT_PROTOCOL, VNI, vxlan_gateway};
 
-use super::fastpath::add_clsact_qdisc;
-use super::model::{LinkKind, Mac, Nexthop, Op, PLACEHOLDER_ADDR, Route, RouteKey, Target, Via};
-use super::netlink::Kernel;
+use super::model::{LinkKind, Nexthop, Op, PLACEHOLDER_ADDR, Route, RouteKey, Target, Via};
+use super::netlink::neighbor::{set_neighbor, write_fdb_entry, write_neighbor};
+use super::netlink::tc::add_clsact_qdisc;
+use super::netlink::{Kernel, address_family};
+use super::tunnels::{TUNNEL_CSUM, TUNNEL_TTL};
 use weft_netlink::codec::{
-    AF_BRIDGE, AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Writer,
+    AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Writer,
 };
 use weft_netlink::{devconf, sysctl};
 
@@ -33,10 +34,6 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 pub(crate) const RTM_NEWNEXTHOP: u16 = 104;
 const RTM_DELNEXTHOP: u16 = 105;
 const RTNH_F_ONLINK: u32 = 4;
-/// TTL or hop limit of the outer header of tunnel packets.
-pub(crate) const TUNNEL_TTL: u8 = 64;
-/// Tunnel flag that enables outer UDP checksums.
-pub(crate) const TUNNEL_CSUM: u16 = 1;
 
 /// Maximum number of netlink messages per datagram. Their ACKs must fit in the receive buffer.
 pub(crate) const MAX_BATCH_SIZE: usize = 256;
@@ -275,48 +272,6 @@ fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
     }
 }
 
-pub(crate) fn address_family(ip: IpAddr) -> u8 {
-    Family::of(ip).af_number()
-}
-
-/// Writes a request that creates or replaces a permanent neighbor entry.
-pub(crate) fn set_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr, mac: &Mac) {
-    w.message(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK, seq, |w| {
-        write_neighbor(w, ip, index, NUD_PERMANENT);
-        w.attr(2, mac);
-        w.attr_u8(12, RT_PROTOCOL);
-    });
-}
-
-/// Writes a request that marks a neighbor entry incomplete, so that the kernel queues packets until
-/// the entry is set again.
-pub(crate) fn hold_neighbor(w: &mut Writer, seq: u32, index: u32, ip: IpAddr) {
-    let state = nix::libc::NUD_INCOMPLETE;
-    w.message(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK, seq, |w| {
-        write_neighbor(w, ip, index, state);
-    });
-}
-
-/// Writes the `struct ndmsg` and IP address of a neighbor entry.
-fn write_neighbor(w: &mut Writer, ip: IpAddr, index: u32, state: u16) {
-    w.raw(&[address_family(ip), 0, 0, 0]);
-    w.raw(&index.to_ne_bytes());
-    w.raw(&state.to_ne_bytes());
-    w.raw(&[0; 2]);
-    w.attr_ip(1, ip);
-}
-
-/// Writes the `struct ndmsg` and MAC of a permanent FDB entry.
-pub(crate) fn write_fdb_entry(w: &mut Writer, index: u32, mac: &Mac) {
-    /// Selects the device's own FDB instead of that of its master bridge.
-    const NTF_SELF: u8 = 2;
-    w.raw(&[AF_BRIDGE, 0, 0, 0]);
-    w.raw(&index.to_ne_bytes());
-    w.raw(&NUD_PERMANENT.to_ne_bytes());
-    w.raw(&[NTF_SELF, 0]);
-    w.attr(2, mac);
-}
-
 pub(crate) fn write_nexthop(w: &mut Writer, id: u32, index: u32, nexthop: &Nexthop) {
     w.raw(&[nexthop.family.af_number(), RT_SCOPE_UNIVERSE, RT_PROTOCOL, 0]);
     w.raw(&RTNH_F_ONLINK.to_ne_bytes());
@@ -380,6 +335,7 @@ mod tests {
 
     use super::super::observe::parse_nexthop;
     use super::*;
+    use weft_proto::Family;
 
     #[test]
     fn ipv6_tunnel_without_checksums_is_recreated() {

@@ -14,7 +14,8 @@ use std::net::IpAddr;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::Family;
 
-use crate::firewall::ruleset::{Elements, HostPort, moved_ports};
+use crate::firewall::ruleset::{HostPort, moved_ports};
+use crate::firewall::spec::Elements;
 pub(crate) use missing_snat::flush_missing_snat;
 use weft_netlink::UDP;
 use weft_netlink::codec::{Writer, attr, ip};

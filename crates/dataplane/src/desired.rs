@@ -1,5 +1,7 @@
 //! Computes the desired kernel objects from the agent's intent. Everything here is pure.
 
+pub(crate) mod peers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -10,13 +12,12 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, VXLAN, bridge_mac, vxlan_mac};
 
-use super::facts::{
+use super::intent::{Intent, PodIntent};
+use super::model::{LinkKind, LinkSpec, Mac, Nexthop, Route, RouteKey, Target};
+use super::sysctl_paths::{
     IP_FORWARD, accept_ra_path, disable_ipv6_path, ipv6_forwarding_path, medium_id_path,
     rp_filter_path,
 };
-use super::intent::{Intent, PodIntent};
-use super::model::{LinkKind, LinkSpec, Mac, Nexthop, Route, RouteKey, Target};
-use super::peers;
 use super::tunnels::{VXLAN6, tunnel_device};
 use weft_netlink::devconf::UNKNOWN_MEDIUM;
 

@@ -25,22 +25,22 @@ use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{MIN_MTU, MIN_MTU4};
 
-use super::cleanup::netlink_error;
 use super::desired::{
     Desired, DesiredPods, NodeFacts, condition, desired, desired_pods, has_host_ports, has_v6,
 };
+use super::error::{DataplaneError, netlink_error};
 use super::events::{is_relevant_nft_event, is_relevant_route_event};
 use super::facts::{Mtu, explicit_node_addresses, is_weft_device, node_facts, underlay};
 use super::fastpath::FastPath;
-use super::handle::{Applied, Command, Inbox, Shared, WiredPod};
+use super::firewall::spec::{Elements, Ruleset};
 use super::intent::Intent;
+use super::lwtunnel;
 use super::model::Observed;
 use super::netlink::Kernel;
 use super::plan::{Plan, plan, plan_pods};
-use super::{DataplaneConfig, DataplaneError, conntrack, hints, observe, tunnels};
-use crate::firewall::ruleset::{
-    Elements, Ruleset, RulesetParams, build_ruleset, elements, has_host_port,
-};
+use super::shared::{Applied, Command, Inbox, Shared, WiredPod};
+use super::{DataplaneConfig, conntrack, hints, observe};
+use crate::firewall::ruleset::{RulesetParams, build_ruleset, elements, has_host_port};
 use crate::firewall::transaction::{self, ObservedRules};
 use crate::repair_conflicts::RepairConflicts;
 use crate::rp_filter_check;
@@ -202,7 +202,7 @@ impl Driver {
             removal: VethRemoval::default(),
         };
         driver.observe(true)?;
-        if driver.config.lightweight && !tunnels::supports_lwtunnel(&mut driver.sockets.kernel.raw)
+        if driver.config.lightweight && !lwtunnel::supports_lwtunnel(&mut driver.sockets.kernel.raw)
         {
             driver.fall_back_to_fdb();
         }

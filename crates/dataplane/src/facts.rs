@@ -15,6 +15,7 @@ use weft_proto::names::{
 use super::DataplaneConfig;
 use super::desired::NodeFacts;
 use super::model::{HostFacts, Link, LinkKind, Observed};
+use super::sysctl_paths::{accept_ra_path, ipv6_forwarding_path, rp_filter_path};
 use super::tunnels::is_tunnel;
 use weft_proto::settings::EncryptionMode;
 
@@ -147,35 +148,6 @@ pub(crate) fn ra_dependent_devices<'a>(
     let dynamic = host.dynamic_ipv6.iter().map(String::as_str);
     let all = underlay.into_iter().chain(defaults).chain(dynamic).filter(|dev| *dev != "lo");
     all.chain(["default"]).collect_tree::<BTreeSet<_>>().into_iter()
-}
-
-/// Path of the global IPv4 forwarding sysctl. Changing it also changes the setting of every device.
-pub(crate) const IP_FORWARD: &str = "net/ipv4/ip_forward";
-
-/// Returns the path of the sysctl that controls whether `dev` accepts router advertisements.
-pub fn accept_ra_path(dev: &str) -> String {
-    format!("net/ipv6/conf/{dev}/accept_ra")
-}
-
-/// Returns the path of the IPv4 reverse path filter sysctl of `dev`.
-pub(crate) fn rp_filter_path(dev: &str) -> String {
-    format!("net/ipv4/conf/{dev}/rp_filter")
-}
-
-/// Returns the path of the `medium_id` sysctl, which controls whether other devices do proxy ARP
-/// for hosts behind `dev`.
-pub(crate) fn medium_id_path(dev: &str) -> String {
-    format!("net/ipv4/conf/{dev}/medium_id")
-}
-
-/// Returns the path of the sysctl that disables IPv6 on `dev`.
-pub(crate) fn disable_ipv6_path(dev: &str) -> String {
-    format!("net/ipv6/conf/{dev}/disable_ipv6")
-}
-
-/// Returns the path of the IPv6 forwarding sysctl of `dev`.
-pub(crate) fn ipv6_forwarding_path(dev: &str) -> String {
-    format!("net/ipv6/conf/{dev}/forwarding")
 }
 
 /// Returns true if packets can leave the node through `dev`, that is, it is neither `lo` nor a

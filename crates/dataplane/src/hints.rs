@@ -1,59 +1,15 @@
 //! Remediation hints for kernel errors, by operation and errno.
 
-use nix::libc::{
-    EACCES, EADDRINUSE, EAFNOSUPPORT, EEXIST, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM, EOPNOTSUPP,
-    EPERM, EPROTONOSUPPORT,
-};
+use nix::libc::{EADDRINUSE, EEXIST, EOPNOTSUPP};
 use weft_proto::api::{Condition, Health, Reason};
 
-use super::DataplaneError;
 use super::apply::OpError;
+use super::error::{DataplaneError, generic_hint, netlink_hint, nftables_hint};
 use super::model::Op;
 use super::tunnels::is_tunnel;
-use weft_netlink::socket::NetlinkError;
 
 /// Hint for an error whose message already explains the problem.
 pub const RETRY_HINT: &str = "see the error message; weft retries automatically";
-
-/// Returns advice for the operator on an errno that any kernel operation can return.
-fn generic_hint(errno: i32) -> Option<&'static str> {
-    Some(match errno {
-        EPERM | EACCES => {
-            "the agent needs root, CAP_NET_ADMIN and the host's network namespace (on Kubernetes \
-             `hostNetwork: true`)"
-        }
-        EMFILE | ENFILE => {
-            "too many open files: raise the limit of the agent (`LimitNOFILE`) or of the host \
-             (`sysctl fs.file-max`)"
-        }
-        ENOMEM | ENOBUFS => "the host is out of memory: see `free -m` and `dmesg`",
-        _ => return None,
-    })
-}
-
-/// Returns advice for the operator on a netlink error.
-pub(crate) fn netlink_hint(errno: i32) -> Option<&'static str> {
-    match errno {
-        EAFNOSUPPORT | EPROTONOSUPPORT => {
-            Some("the agent's access to netlink is blocked, by a seccomp profile or by gVisor")
-        }
-        _ => generic_hint(errno),
-    }
-}
-
-/// Returns advice for the operator on an nftables error. A missing kernel module yields ENOENT,
-/// like any missing object.
-pub(crate) fn nftables_hint(errno: i32) -> Option<&'static str> {
-    match errno {
-        ENOENT | EOPNOTSUPP | EAFNOSUPPORT | EPROTONOSUPPORT => Some(
-            "this kernel lacks an nftables module. On the host, `modprobe -a nf_tables \
-             nft_chain_nat nft_ct nft_nat nft_masq nft_fib_inet` shows which one is missing. If \
-             the kernel was just updated, reboot; otherwise install its extra modules package, \
-             or use a kernel that was built with the module",
-        ),
-        _ => generic_hint(errno),
-    }
-}
 
 /// Returns the health condition that reports a failed kernel operation.
 pub(crate) fn op_condition(error: &OpError) -> Condition {
@@ -101,11 +57,6 @@ fn kernel_refused(message: String, hint: &str) -> Condition {
     Condition::new(Health::Broken, Reason::KernelRefused, message, hint)
 }
 
-/// Formats a kernel error, followed by its hint if there is one.
-pub(crate) fn with_hint(why: &NetlinkError, hint: Option<&str>) -> String {
-    hint.map_or_else(|| why.to_string(), |hint| format!("{why}; {hint}"))
-}
-
 #[cfg(test)]
 mod tests {
     use weft_proto::Family;
@@ -116,6 +67,11 @@ mod tests {
 
     use super::super::model::{LinkKind, LinkSpec, Nexthop, Via};
     use super::*;
+    use nix::libc::EMFILE;
+    use nix::libc::ENOENT;
+    use nix::libc::ENOMEM;
+    use nix::libc::EPERM;
+    use weft_netlink::socket::NetlinkError;
 
     #[test]
     fn hint_names_the_missing_kernel_feature() {

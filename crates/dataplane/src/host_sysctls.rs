@@ -8,10 +8,11 @@ use std::path::Path;
 
 use weft_proto::names::BRIDGE;
 
-use super::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use super::error::{DataplaneError, netlink_error};
 use super::facts::is_weft_device;
 use super::model::{Link, LinkKind, Observed, Op};
-use super::{DataplaneError, observe};
+use super::netlink::{open_kernel, run_off_runtime};
+use super::observe;
 use weft_host::files;
 
 const FILE_NAME: &str = "parameters.json";

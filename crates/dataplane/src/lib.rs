@@ -17,6 +17,7 @@ pub mod cleanup;
 mod conntrack;
 pub mod desired;
 mod driver;
+mod error;
 #[doc(hidden)]
 pub mod events;
 pub mod facts;
@@ -28,6 +29,7 @@ mod handle;
 mod hints;
 pub mod host_sysctls;
 pub mod intent;
+mod lwtunnel;
 pub mod model;
 mod mtu;
 mod netlink;
@@ -38,7 +40,10 @@ pub mod plan;
 mod reaper;
 mod repair_conflicts;
 mod rp_filter_check;
+mod shared;
+pub mod sysctl_paths;
 pub mod takeover;
+mod teardown;
 #[cfg(test)]
 mod tests;
 mod tunnels;
@@ -48,18 +53,17 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 pub(crate) use apply::{MAX_BATCH_SIZE, OpError, route_header, send_batch};
-pub use cleanup::{
-    HostAddress, cleanup, global_addresses, list_attachments, netlink_error, overlaps,
-};
+pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, overlaps};
+pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, Flows};
 pub use firewall::traffic::{Traffic, TrafficReader};
-pub use handle::{Dataplane, DataplaneHandle, WiredPod};
+pub use handle::{Dataplane, DataplaneHandle};
 pub use hints::RETRY_HINT;
 use ipnet::IpNet;
 pub use observe::link_named;
-use weft_netlink::socket::NetlinkError;
+pub use shared::WiredPod;
 use weft_proto::id::NodeId;
-use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, MIN_MTU4, VXLAN_PORT};
+use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT};
 
 use weft_proto::settings::EncryptionMode;
 
@@ -139,37 +143,4 @@ impl DataplaneConfig {
     fn forwarding_marker(&self) -> Option<PathBuf> {
         self.run_dir.as_ref().map(|dir| dir.join("forwarding"))
     }
-}
-
-/// An error in programming or reading the kernel.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum DataplaneError {
-    /// A socket could not be opened or used.
-    #[error("netlink: {what}: {}", hints::with_hint(.why, hints::netlink_hint(.why.errno)))]
-    Netlink {
-        /// The operation that failed.
-        what: String,
-        /// The kernel's error.
-        why: NetlinkError,
-    },
-    /// The kernel rejected a ruleset.
-    #[error("nftables: {what}: {}", hints::with_hint(.why, hints::nftables_hint(.why.errno)))]
-    Nftables {
-        /// The operation that failed.
-        what: String,
-        /// The kernel's error.
-        why: NetlinkError,
-    },
-    /// The configured MTU is below the minimum.
-    #[error(
-        "MTU {value} is too small: the overlay needs at least {MIN_MTU4}; unset MTU to \
-         autodetect it"
-    )]
-    MtuTooSmall {
-        /// The configured MTU.
-        value: u32,
-    },
-    /// The data plane thread has exited.
-    #[error("the data plane has stopped; see the log for its last error, then restart the agent")]
-    Stopped,
 }

@@ -11,8 +11,9 @@ use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, VXLAN, format_mac, is_host_ifname};
 
-use super::facts::{IP_FORWARD, accept_ra_path, rp_filter_path};
 use weft_netlink::devconf::DevConf;
+
+use crate::sysctl_paths::{IP_FORWARD, accept_ra_path, rp_filter_path};
 
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];

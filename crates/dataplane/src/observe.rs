@@ -9,10 +9,9 @@ use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{RELAY_VNI, RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
 
-use super::apply::TUNNEL_CSUM;
 use super::model::{HostFacts, Link, LinkKind, Mac, Nexthop, Observed, Via};
 use super::netlink::Kernel;
-use super::tunnels::{TUNNEL_DEVICES, is_tunnel};
+use super::tunnels::{TUNNEL_CSUM, TUNNEL_DEVICES, is_tunnel};
 use crate::addresses;
 use weft_netlink::codec::{
     AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, be16, ip, text, u16_at, u32_at,

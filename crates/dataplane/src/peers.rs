@@ -1,4 +1,4 @@
-//! Computes the desired state for peers, both in full and incrementally.
+//! Updates the desired state incrementally when peers change.
 //!
 //! Peers share no neighbor entry, nexthop object or route, unless something is misconfigured or one
 //! peer relays for another. In those cases [`Desired::contended`] is set and the result depends on
@@ -9,16 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_host::collections::CollectTree;
-use weft_proto::Family;
-use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
-use weft_proto::names::{BRIDGE, VXLAN, vxlan_gateway, vxlan_mac};
+use weft_proto::names::BRIDGE;
 
-use super::desired::{Desired, NodeFacts, condition, default_metric};
+use super::desired::peers::add_peers;
+use super::desired::{Desired, NodeFacts};
 use super::intent::PeerIntent;
-use super::model::{Mac, Nexthop, Observed, Route, Target, Via};
+use super::model::{Mac, Observed};
 use super::plan::{Plan, plan_peers};
-use super::tunnels::{TUNNEL_DEVICES, tunnel_device};
+use super::tunnels::TUNNEL_DEVICES;
 use weft_host::merge_join::merge_join;
 
 /// Maximum number of changed peers in an incremental update. If more change at once, the whole
@@ -31,109 +30,6 @@ pub type Peers = BTreeMap<NodeId, PeerIntent>;
 /// A changed peer with its old and new state. `None` means that the peer did not exist or was
 /// removed.
 pub type Change<'a> = (&'a NodeId, Option<&'a PeerIntent>, Option<&'a PeerIntent>);
-
-/// Adds the routes, nexthops, and neighbor and FDB entries for `peers` to `out`. The peers must be
-/// sorted by node ID.
-pub(crate) fn add_peers<'a>(
-    peers: impl IntoIterator<Item = (&'a NodeId, &'a PeerIntent)>,
-    facts: &NodeFacts,
-    out: &mut Desired,
-) {
-    // Gateways and nexthop IDs of the current peer. Its blocks of one family share them.
-    let (mut gateways, mut ids) = (Vec::new(), Vec::new());
-    for (node, peer) in peers {
-        gateways.clear();
-        ids.clear();
-        if facts.underlay.iter().any(|own| own.addr() == peer.underlay) {
-            out.conditions.push(condition(
-                Reason::PeerIsSelf,
-                format!(
-                    "peer {node} advertises the address {}, which belongs to this node",
-                    peer.underlay
-                ),
-                "give every node a unique address (on Kubernetes: the kubelet's --node-ip); \
-                 remove NODE_IP from the DaemonSet, where it applies to every node",
-            ));
-            continue;
-        }
-        for block in &peer.blocks {
-            if !out.ranges.iter().any(|range| range.contains(block)) {
-                out.conditions.push(condition(
-                    Reason::BlockOutsideRange,
-                    format!("block {block} of peer {node} is outside the pod CIDR"),
-                    "set the same IPALLOC_RANGE on every node",
-                ));
-                continue;
-            }
-            let family = Family::of_net(block);
-            let mut via = select_via(peer.underlay, family, facts);
-            let mut gateway = vxlan_gateway(peer.underlay, family);
-            if let Via::Tunnel { dst } = via {
-                let (dev, mac) = (tunnel_device(facts.lightweight, dst), vxlan_mac(&node.0));
-                if !facts.lightweight {
-                    via = Via::Direct { dev: dev.to_owned(), gateway };
-                    let before = out.fdb.insert((dev, mac), dst);
-                    out.contended |= before.is_some() && gateways.is_empty();
-                }
-                if !gateways.contains(&gateway) {
-                    gateways.push(gateway);
-                    out.contended |= out.neighs.insert((dev, gateway), mac).is_some();
-                }
-            }
-            // Keep the peer's own neighbor entry, so that ending the detour takes a single kernel
-            // operation.
-            if let (Via::Tunnel { .. }, Some(relay)) = (&via, peer.relay) {
-                via = Via::Relay { dst: relay.underlay };
-                gateway = vxlan_gateway(relay.underlay, family);
-                out.neighs.insert((VXLAN, gateway), vxlan_mac(&relay.node.0));
-                out.contended = true;
-            }
-            // IPv4 blocks may go through an IPv6 gateway.
-            let nexthop = Nexthop { family: Family::of(gateway), via };
-            let first = nexthop_hash(&node.0, nexthop.family);
-            let id = nexthop_id(first, &nexthop, &out.nexthops);
-            out.contended |= id != first;
-            if !ids.contains(&id) {
-                ids.push(id);
-                out.contended |= out.nexthops.insert(id, nexthop).is_some();
-            }
-            let route = Route { to: Target::Nexthop(id), src: out.source(family) };
-            let before = out.routes.insert((block.trunc(), default_metric(block)), route);
-            out.contended |= before.is_some();
-        }
-    }
-}
-
-fn select_via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
-    let on_link = facts.underlay.iter().any(|own| own.contains(&underlay));
-    match &facts.device {
-        Some(dev) if facts.direct_routing && on_link && Family::of(underlay) == family => {
-            Via::Direct { dev: dev.clone(), gateway: underlay }
-        }
-        _ => Via::Tunnel { dst: underlay },
-    }
-}
-
-const NEXTHOP_ID_BASE: u32 = 0x4000_0000;
-
-/// Returns a stable nexthop ID in weft's ID range by hashing the node ID and the address family.
-fn nexthop_hash(node: &[u8; 16], family: Family) -> u32 {
-    let mut hash = 0x811c_9dc5_u32;
-    for byte in node.iter().chain(&[u8::from(family.is_ipv6())]) {
-        hash = (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
-    }
-    NEXTHOP_ID_BASE | (hash & 0x3fff_ffff)
-}
-
-/// Returns the ID for a nexthop object: `first`, or the next free ID after a rare hash collision.
-/// Peers are processed in node ID order, so the result is deterministic.
-fn nexthop_id(first: u32, nexthop: &Nexthop, taken: &BTreeMap<u32, Nexthop>) -> u32 {
-    let mut id = first;
-    while taken.get(&id).is_some_and(|other| other != nexthop) {
-        id = NEXTHOP_ID_BASE | (id.wrapping_add(1) & 0x3fff_ffff);
-    }
-    id
-}
 
 /// Returns the peers that differ between `old` and `new`, or `None` if there are too many for an
 /// incremental update.

@@ -18,10 +18,10 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
 use super::desired::{Desired, DesiredPods, condition, host_net};
-use super::facts::{accept_ra_path, disable_ipv6_path, rp_filter_path};
 use super::model::{
     HostVeth, Link, LinkKind, LinkSpec, Mac, Observed, Op, PodRoute, Route, Target,
 };
+use super::sysctl_paths::{accept_ra_path, disable_ipv6_path, rp_filter_path};
 use super::tunnels::{TUNNEL_DEVICES, VXLAN6, is_tunnel};
 
 /// weft's devices other than pod veths.

@@ -7,8 +7,9 @@ use weft_proto::api::{Condition, Reason};
 
 use super::DataplaneConfig;
 use super::desired::condition;
-use super::facts::{rp_filter_path, underlay, uplinks_of};
+use super::facts::{underlay, uplinks_of};
 use super::model::Observed;
+use super::sysctl_paths::rp_filter_path;
 
 const RP_FILTER_STRICT: u8 = 1;
 

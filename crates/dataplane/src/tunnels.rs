@@ -8,18 +8,17 @@
 //! The wire format (VNI, port and MACs) is the same in both modes, so a cluster can mix them.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use nix::libc::EOPNOTSUPP;
 use nix::net::if_::if_nametoindex;
-use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
-use super::apply::{OpError, RTM_NEWNEXTHOP, write_nexthop};
-use super::model::{Link, Nexthop, Op, Via};
-use weft_netlink::codec::{NLM_F_ACK, NLM_F_REPLACE, Writer};
-use weft_netlink::socket::NetlinkSocket;
+use super::model::Link;
+
+/// TTL or hop limit of the outer header of tunnel packets.
+pub(crate) const TUNNEL_TTL: u8 = 64;
+/// Tunnel flag that enables outer UDP checksums.
+pub(crate) const TUNNEL_CSUM: u16 = 1;
 
 /// Tunnel device for an IPv6 underlay on kernels without lightweight tunnels.
 pub(crate) const VXLAN6: &str = "weft-vx6";
@@ -29,8 +28,6 @@ pub(crate) const TUNNEL_DEVICES: [&str; 2] = [VXLAN, VXLAN6];
 /// eBPF programs need the packet's tunnel metadata to find the VTEP.
 pub(crate) const NO_FAST_PATH_NOTE: &str =
     "off between nodes, because this kernel has no lightweight tunnels (CONFIG_LWTUNNEL)";
-/// Environment variable that lets tests simulate a kernel without lightweight tunnels.
-const NO_LWTUNNEL_ENV: &str = "WEFT_TEST_WITHOUT_LWTUNNEL";
 
 /// Returns true if `name` is a tunnel device.
 pub(crate) fn is_tunnel(name: &str) -> bool {
@@ -48,28 +45,4 @@ pub(crate) fn are_devices_unchanged(links: &BTreeMap<String, Link>) -> bool {
     let cached_index = |name: &str| links.get(name).map(|link| link.index);
     let same = |name: &str| cached_index(name) == if_nametoindex(name).ok();
     same(BRIDGE) && TUNNEL_DEVICES.into_iter().all(same)
-}
-
-/// Returns true if the kernel supports lightweight tunnels. The probe requests a nexthop that the
-/// kernel cannot create, because its gateway is a local address, and checks the errno.
-pub(crate) fn supports_lwtunnel(route: &mut NetlinkSocket) -> bool {
-    const LOOPBACK_IFINDEX: u32 = 1;
-    if env::var_os(NO_LWTUNNEL_ENV).is_some() {
-        return false;
-    }
-    let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
-    let nexthop = Nexthop { family: Family::V4, via };
-    let mut request = Writer::default();
-    request.message(RTM_NEWNEXTHOP, NLM_F_REPLACE | NLM_F_ACK, route.next_seq(), |w| {
-        write_nexthop(w, u32::MAX, LOOPBACK_IFINDEX, &nexthop);
-    });
-    let errors = route.send(&request).unwrap_or_default();
-    errors.iter().all(|why| why.errno != EOPNOTSUPP)
-}
-
-/// Returns true if the kernel rejected a nexthop because it does not support lightweight tunnels.
-pub(crate) fn is_lwtunnel_unsupported(error: &OpError) -> bool {
-    let lightweight = |nexthop: &Nexthop| matches!(nexthop.via, Via::Tunnel { .. });
-    error.why.errno == EOPNOTSUPP
-        && matches!(&error.op, Op::SetNexthop(_, nexthop) if lightweight(nexthop))
 }

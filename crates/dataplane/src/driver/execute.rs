@@ -7,6 +7,7 @@ use weft_netlink::thread::DEBOUNCE_DELAY;
 
 use super::{Driver, RETRY_DELAY};
 use crate::apply::{Indexes, OpError, apply};
+use crate::lwtunnel;
 use crate::model::Op;
 use crate::plan::Plan;
 use crate::{hints, takeover, tunnels};
@@ -67,7 +68,7 @@ impl Driver {
             failures.clear();
             self.debounce_reconcile();
         }
-        if self.config.lightweight && failures.iter().any(tunnels::is_lwtunnel_unsupported) {
+        if self.config.lightweight && failures.iter().any(lwtunnel::is_lwtunnel_unsupported) {
             self.fall_back_to_fdb();
         }
         self.diagnostics.errors = failures.iter().take(20).map(ToString::to_string).collect();

@@ -1,11 +1,11 @@
 //! Incremental updates for peers. When a few peers join, leave, or change their address or blocks,
 //! only their objects are computed and written.
 
-use super::super::DataplaneError;
 use super::super::intent::Intent;
 use super::super::peers::{self, Change};
 use super::super::plan::{Plan, plan_pods};
 use super::Driver;
+use crate::error::DataplaneError;
 
 impl Driver {
     /// Updates the kernel for a new intent (the agent's desired state) that differs from `old` only

@@ -8,17 +8,18 @@ use std::time::Instant;
 use weft_host::collections::CollectTree;
 use weft_proto::names::{BRIDGE, VXLAN};
 
-use super::super::DataplaneError;
 use super::super::conntrack;
 use super::super::desired::{DesiredPods, desired_pod, has_host_ports, host_net};
-use super::super::handle::PodChange;
 use super::super::intent::{Intent, PodIntent};
 use super::super::model::Observed;
 use super::super::plan::plan_pods;
 use super::Driver;
 use super::reaping::REAP_DELAY;
-use crate::firewall::ruleset::{ElementKey, Elements, pod_elements};
+use crate::error::DataplaneError;
+use crate::firewall::ruleset::pod_elements;
+use crate::firewall::spec::{ElementKey, Elements};
 use crate::firewall::transaction;
+use crate::shared::PodChange;
 
 /// Adds, replaces or removes the pods in `intent`, as `changes` says.
 pub(crate) fn update_intent(intent: &mut Intent, changes: &[PodChange]) {

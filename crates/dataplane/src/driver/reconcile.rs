@@ -6,20 +6,18 @@ use std::time::Instant;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::super::DataplaneError;
-use super::super::cleanup::netlink_error;
-use super::super::facts::{
-    accept_ra_path, ipv6_forwarding_path, ra_dependent_devices, rp_filter_path, underlay,
-};
+use super::super::facts::{ra_dependent_devices, underlay};
 use super::super::model::Op;
 use super::super::{observe, takeover};
 use super::{Driver, Sockets, nftables_error};
+use crate::error::{DataplaneError, netlink_error};
 use crate::firewall::transaction;
 use crate::foreign::{
     cni_chains, conntrack_usage, forward_chains, iptables_legacy, policy_routing,
 };
 use crate::repair_conflicts::as_repair;
 use crate::rp_filter_check;
+use crate::sysctl_paths::{accept_ra_path, ipv6_forwarding_path, rp_filter_path};
 use weft_host::machine::now_ms;
 use weft_host::text::format_utc;
 use weft_netlink::socket::NetlinkError;

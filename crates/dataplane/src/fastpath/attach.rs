@@ -1,9 +1,8 @@
 //! Attaches the programs as tc filters: reads the current filters, and plans and applies changes.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
+use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
@@ -12,18 +11,14 @@ use weft_proto::settings::EncryptionMode;
 use super::layout::ethertype;
 use super::program::Side;
 use super::slow_path::{SlowPathDevices, SlowPathReason};
-use crate::apply::{hold_neighbor, set_neighbor};
 use crate::model::{Link, LinkKind, Mac, Observed};
+use crate::netlink::tc::{
+    CLSACT_EGRESS, CLSACT_INGRESS, CLSACT_KIND, TC_H_CLSACT, TC_H_ROOT, tc_header,
+};
 use crate::{DataplaneConfig, facts};
 use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, Writer, attr, text, u32_at};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-/// The tc parents of the root qdisc, of the `clsact` qdisc, and of its two filter lists.
-const TC_H_ROOT: u32 = 0xffff_ffff;
-const TC_H_CLSACT: u32 = 0xffff_fff1;
-const CLSACT_INGRESS: u32 = 0xffff_fff2;
-const CLSACT_EGRESS: u32 = 0xffff_fff3;
-const CLSACT_HANDLE: u32 = 0xffff_0000;
 /// The tc priority of weft's IPv4 filters. The IPv6 filters use the next one.
 const FILTER_PRIORITY: u32 = 6784;
 /// The family and tc parent of each of weft's four filters on a device.
@@ -33,8 +28,6 @@ const SLOTS: [(Family, u32); 4] = [
     (Family::V6, CLSACT_INGRESS),
     (Family::V6, CLSACT_EGRESS),
 ];
-/// The kind of qdisc that only holds filters, and queues nothing.
-const CLSACT_KIND: &str = "clsact";
 
 /// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
 pub(super) type Slots<T> = [Option<T>; 4];
@@ -194,12 +187,6 @@ fn parse_filter(payload: &[u8], parent: u32, tc: &mut TcState) -> Option<()> {
     Some(())
 }
 
-/// Writes `struct tcmsg`.
-fn tc_header(w: &mut Writer, device: u32, handle: u32, parent: u32, info: u32) {
-    w.raw(&[0; 4]);
-    [device, handle, parent, info].iter().for_each(|field| w.raw(&field.to_ne_bytes()));
-}
-
 /// Returns `tcm_info`: the priority and protocol of a filter.
 fn filter_info(family: Family) -> u32 {
     (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
@@ -208,29 +195,6 @@ fn filter_info(family: Family) -> u32 {
 fn write_filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
     tc_header(w, device, 1, parent, filter_info(family));
     w.attr_str(1, "bpf");
-}
-
-/// Adds the `clsact` qdisc to a device. If the device is up, the kernel stops it for up to a few
-/// milliseconds and drops its egress packets. To avoid that loss, its `neighbors` are marked
-/// unresolved in the meantime, so that packets for them are queued, up to `unres_qlen_bytes`.
-/// Everything is one system call, which completes even if the agent is killed.
-pub(crate) fn add_clsact_qdisc(
-    route: &mut NetlinkSocket,
-    device: u32,
-    neighbors: &[(IpAddr, Mac)],
-) -> Result<(), NetlinkError> {
-    let mut batch = Writer::default();
-    for (address, _) in neighbors {
-        hold_neighbor(&mut batch, route.next_seq(), device, *address);
-    }
-    batch.message(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_ACK, route.next_seq(), |w| {
-        tc_header(w, device, CLSACT_HANDLE, TC_H_CLSACT, 0);
-        w.attr_str(1, CLSACT_KIND);
-    });
-    for (address, mac) in neighbors {
-        set_neighbor(&mut batch, route.next_seq(), device, *address, mac);
-    }
-    route.send(&batch)?.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Attaches programs to a device, atomically replacing those of a previous agent run so that no

@@ -28,7 +28,6 @@ use weft_host::rate_limit::LogDedup;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::VXLAN;
 
-pub(crate) use self::attach::add_clsact_qdisc;
 use self::attach::{Change, TcState};
 use self::conntrack_timeouts::TimeoutCorrector;
 pub use self::flows::{FlowBytes, Flows};
@@ -38,6 +37,7 @@ use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
 use crate::firewall::fast_path::is_supported;
 use crate::model::Observed;
+use crate::netlink::tc::add_clsact_qdisc;
 
 /// Minimum age of a pod's veth before the agent adds a missing `clsact` qdisc. Until then, chained
 /// CNI plugins may still be running, and `bandwidth` fails if the qdisc exists.

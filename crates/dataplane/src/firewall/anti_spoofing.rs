@@ -5,7 +5,7 @@
 use weft_proto::Family;
 use weft_proto::names::POD_GROUP;
 
-use super::ruleset::{AddRule, ElementKey};
+use super::spec::{AddRule, ElementKey};
 use crate::intent::PodIntent;
 use weft_netlink::nft::expr::{DROP, REG, Rule, ifname, octets};
 
@@ -40,8 +40,8 @@ mod tests {
 
     use weft_proto::names::{host_ifname, pod_mac};
 
-    use super::super::ruleset::SETS;
     use super::*;
+    use crate::firewall::spec::SETS;
 
     #[test]
     fn every_address_of_a_pod_is_in_the_set_of_its_family() {

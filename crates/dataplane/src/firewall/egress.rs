@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
-use super::ruleset::{AddRule, net};
+use super::spec::{AddRule, net};
 use crate::DataplaneConfig;
 use weft_netlink::UDP;
 use weft_netlink::nft::expr::{DROP, JUMP, RETURN, Rule};

@@ -14,7 +14,7 @@ use weft_netlink::nft::fib;
 use weft_netlink::socket::NetlinkSocket;
 use weft_proto::names::BRIDGE;
 
-use super::ruleset::AddRule;
+use super::spec::AddRule;
 
 /// Name of the chain that holds the rules that select connections for the fast path.
 pub(super) const CHAIN: &str = "busy";

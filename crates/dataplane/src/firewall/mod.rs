@@ -9,5 +9,6 @@ mod egress;
 pub(crate) mod fast_path;
 mod relay;
 pub(crate) mod ruleset;
+pub(crate) mod spec;
 pub(crate) mod traffic;
 pub(crate) mod transaction;

@@ -9,7 +9,7 @@ use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, Rule};
 use weft_netlink::nft::fib;
 use weft_proto::names::{RELAY_VNI, VXLAN};
 
-use super::ruleset::AddRule;
+use super::spec::AddRule;
 
 /// Packet mark of relayed packets, which survives decapsulation and encapsulation. It shares no bit
 /// with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.

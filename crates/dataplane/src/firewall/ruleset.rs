@@ -2,7 +2,6 @@
 
 pub(crate) mod host_ports_only;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -11,103 +10,17 @@ use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
+use super::spec::{AddRule, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::firewall::{anti_spoofing, egress, fast_path, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::UDP;
 use weft_netlink::codec::ip;
-use weft_netlink::nft::batch;
 use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, JUMP, REG, RETURN, Rule, octets};
 use weft_netlink::nft::nat::PortSelection;
-use weft_netlink::nft::types::{Chain, Hook, IPV4, IPV6, PORT, PROTO, SetType, concat};
+use weft_netlink::nft::types::{Chain, Hook, SetType};
 use weft_proto::settings::EncryptionMode;
-
-/// An nftables rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RuleSpec {
-    /// Name of the rule's chain.
-    pub chain: &'static str,
-    /// Encoded expressions.
-    pub expressions: Vec<u8>,
-}
-
-/// The observed or desired structure of weft's table. Rules are compared by fingerprint, everything
-/// else by value.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Table {
-    /// Chains by name.
-    pub chains: BTreeMap<String, Chain>,
-    /// Sets and maps by name.
-    pub sets: BTreeMap<String, SetType>,
-}
-
-/// Identifies a set element by set name and key.
-pub(crate) type ElementKey = (&'static str, Vec<u8>);
-
-/// The elements of all sets and maps. The value is empty for plain sets.
-pub(crate) type Elements = BTreeMap<ElementKey, Vec<u8>>;
-
-/// The part of weft's nftables table that does not depend on individual pods.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Ruleset {
-    /// Chains and sets.
-    pub table: Table,
-    /// Rules, in order.
-    pub rules: Vec<RuleSpec>,
-}
-
-/// The definition of a set or map. `key_type` and `data_type` are type numbers as `nft` uses them.
-/// `fields` holds the length of each key field, and `data_len` the length of the value.
-pub(crate) struct SetSpec {
-    pub name: &'static str,
-    pub key_type: u32,
-    pub fields: &'static [u32],
-    pub data_type: u32,
-    pub data_len: u32,
-}
-
-impl SetSpec {
-    pub(crate) fn key_len(&self) -> u32 {
-        self.fields.iter().sum()
-    }
-}
-
-const TYPE_IFNAME: u32 = 41;
-
-/// The sets and maps that the agent fills. Each key field is padded to four bytes.
-pub(crate) const SETS: &[SetSpec] = &[
-    set("senders4", concat(&[TYPE_IFNAME, IPV4]), &[16, 4]),
-    set("senders6", concat(&[TYPE_IFNAME, IPV6]), &[16, 16]),
-    set("hairpin4", concat(&[IPV4, IPV4]), &[4, 4]),
-    set("hairpin6", concat(&[IPV6, IPV6]), &[16, 16]),
-    map("ports4", concat(&[PROTO, PORT]), &[4, 4], concat(&[IPV4, PORT]), 8),
-    map("ports6", concat(&[PROTO, PORT]), &[4, 4], concat(&[IPV6, PORT]), 20),
-    map("ports4_on", concat(&[IPV4, PROTO, PORT]), &[4, 4, 4], concat(&[IPV4, PORT]), 8),
-    map("ports6_on", concat(&[IPV6, PROTO, PORT]), &[16, 4, 4], concat(&[IPV6, PORT]), 20),
-];
-
-pub(super) const fn set(name: &'static str, key_type: u32, fields: &'static [u32]) -> SetSpec {
-    SetSpec { name, key_type, fields, data_type: 0, data_len: 0 }
-}
-
-const fn map(
-    name: &'static str,
-    key_type: u32,
-    fields: &'static [u32],
-    data_type: u32,
-    data: u32,
-) -> SetSpec {
-    SetSpec { name, key_type, fields, data_type, data_len: data }
-}
-
-impl RuleSpec {
-    /// Returns a fingerprint of the expressions. An edited or foreign rule has a different
-    /// fingerprint or none.
-    pub(crate) fn fingerprint(&self) -> String {
-        batch::rule_fingerprint(&self.expressions)
-    }
-}
 
 /// A chain's name and, for a base chain, its (type, hook, priority).
 type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
@@ -221,9 +134,6 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     egress::masquerade_into_tunnel(ranges, &mut add);
     out
 }
-
-/// Callback that appends a rule to a chain.
-pub(crate) type AddRule<'a> = dyn FnMut(&'static str, Rule) + 'a;
 
 /// Drops packets to the VXLAN port that a pod or a local process created, because their payload
 /// would be trusted as coming from another node. The kernel's own tunnel packets never arrive on
@@ -426,11 +336,6 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
     let loopback = Rule::default().oif_prefix(BRIDGE).was_dnat().family(Family::V4);
     let loopback = loopback.source(net([127, 0, 0, 0], 8));
     add("postrouting", snat_to_overlay(loopback, Family::V4, overlay));
-}
-
-pub(crate) fn net(octets: [u8; 4], prefix: u8) -> IpNet {
-    let ip = IpAddr::from(octets);
-    IpNet::new(ip, prefix).unwrap_or_else(|_| IpNet::from(ip))
 }
 
 /// Returns the set elements for all pods, and a condition for each host port conflict.

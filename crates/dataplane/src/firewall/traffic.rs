@@ -17,7 +17,7 @@ use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
 
 use super::relay::RELAY_MARK;
-use super::ruleset::{AddRule, SetSpec, set};
+use super::spec::{AddRule, SetSpec, set};
 
 /// How long a remote VTEP address stays in an nftables set of recently used tunnels.
 pub(super) const ELEMENT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use weft_proto::names::NFT_TABLE;
 
-use super::ruleset::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
+use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
 use super::traffic;
 use weft_netlink::codec::{AF_BRIDGE, NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{

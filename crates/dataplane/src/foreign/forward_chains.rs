@@ -17,7 +17,7 @@ use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
 use crate::desired::condition;
-use crate::firewall::ruleset::RuleSpec;
+use crate::firewall::spec::RuleSpec;
 use weft_netlink::codec::{NLM_F_CREATE, Writer, attr, attrs, be32, be64, text};
 use weft_netlink::nft::batch::{
     Batch, DELRULE, GETCHAIN, GETRULE, NEWRULE, NFPROTO_INET, encode_comment, ignore_enoent,

@@ -40,9 +40,8 @@ use tokio::time::timeout;
 use weft_host::collections::CollectTree;
 use weft_proto::names::VNI;
 
-use crate::apply::TUNNEL_TTL;
 use crate::model::{LinkKind, LinkSpec, Mac};
-use crate::tunnels::VXLAN6;
+use crate::tunnels::{TUNNEL_TTL, VXLAN6};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::{codec, dump_retry};
 

@@ -9,8 +9,8 @@ use weft_netlink::devconf::link_header;
 use weft_proto::attachment::Alias;
 
 use super::{Change, IFLA_IFNAME, veth_name};
-use crate::DataplaneError;
-use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
+use crate::netlink::{open_kernel, run_off_runtime};
 
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_SLAVE_KIND: u16 = 4;

@@ -10,8 +10,7 @@ use weft_proto::Family;
 
 use super::open_netfilter;
 use super::stored_rule::list_rules;
-use crate::DataplaneError;
-use crate::cleanup::netlink_error;
+use crate::error::{DataplaneError, netlink_error};
 
 const ORIGINAL_COMMENT: &str = "flanneld forward";
 /// The comment that weft gives flannel's FORWARD rule, to see whether flanneld restores the

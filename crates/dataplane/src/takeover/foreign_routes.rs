@@ -12,9 +12,9 @@ use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, Writer};
 use weft_proto::Family;
 
 use super::{Change, Migrator, Predecessor};
-use crate::DataplaneError;
-use crate::cleanup::{netlink_error, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
 use crate::model::HostRoute;
+use crate::netlink::run_off_runtime;
 use crate::observe;
 
 impl Predecessor {

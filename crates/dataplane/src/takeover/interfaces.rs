@@ -8,9 +8,10 @@ use weft_netlink::codec::{Writer, attr, text, u32_at};
 use weft_netlink::devconf::link_header;
 
 use super::{IFLA_IFNAME, Predecessor, read_links};
-use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
 use crate::model::{HostRoute, Observed};
-use crate::{DataplaneError, facts, observe};
+use crate::netlink::{open_kernel, run_off_runtime};
+use crate::{facts, observe};
 
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;

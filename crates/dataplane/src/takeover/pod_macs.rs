@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use nix::libc::RTM_GETLINK;
 
 use super::IFLA_IFNAME;
-use crate::DataplaneError;
-use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
 use crate::model::Mac;
+use crate::netlink::{open_kernel, run_off_runtime};
 use weft_netlink::codec::{Writer, attr, text, u32_at};
 use weft_netlink::devconf::link_header;
 

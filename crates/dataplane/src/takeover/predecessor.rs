@@ -11,9 +11,9 @@ use weft_proto::Family;
 
 use super::cached_macs::Devices;
 use super::{IFLA_IFNAME, IFLA_MASTER, Migrator, read_links, rules};
-use crate::DataplaneError;
-use crate::cleanup::{netlink_error, open_kernel, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
 use crate::model::{HostFacts, HostRoute, Link, LinkKind, Op};
+use crate::netlink::{open_kernel, run_off_runtime};
 use crate::observe;
 use weft_netlink::codec::{Writer, attr, ip, text, u16_at, u32_at};
 use weft_netlink::devconf::link_header;

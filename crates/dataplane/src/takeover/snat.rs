@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use weft_netlink::codec::{ip, u16_at, u32_at};
 use weft_proto::Family;
 
-use crate::DataplaneError;
-use crate::cleanup::{netlink_error, run_off_runtime};
+use crate::error::{DataplaneError, netlink_error};
+use crate::netlink::run_off_runtime;
 
 /// Maximum depth of jumps between NAT chains that is followed. The kernel allows no deeper nesting
 /// of nftables chains.

@@ -15,13 +15,14 @@ use super::ns::pod;
 use crate::desired::{
     Desired, DesiredPods, NodeFacts, REJECT_ROUTE_METRIC, desired, desired_pods, host_net,
 };
-use crate::facts::{accept_ra_path, overlaps, rp_filter_path};
+use crate::facts::overlaps;
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::model::{
     DhcpDefault, HostFacts, HostRoute, Link, LinkKind, Nexthop, Observed, Op, PodRoute, Route,
     Target, Via,
 };
 use crate::plan::plan;
+use crate::sysctl_paths::{accept_ra_path, rp_filter_path};
 use weft_netlink::devconf::DevConf;
 
 pub(crate) fn facts(direct: bool) -> NodeFacts {

@@ -15,13 +15,13 @@ use super::{
     STACK_INDEX, STACK_NOW, STACK_SCRATCH, TC_ACT_UNSPEC, UDP, VERSION_4_NO_OPTIONS, copy,
     copy_words, hash, jump_by_age, load_frame_bounds, lookup_value,
 };
-use crate::apply::TUNNEL_TTL;
 use crate::fastpath::asm::Size::{self, B1, B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10, Reg};
 use crate::fastpath::layout::{
     ETHERTYPE_OFFSET, IP_CSUM_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, MAX_BYPASS_LEN, OUTER_LEN,
     StateField, TUNNEL_BYPASS_TTL, ethertype,
 };
+use crate::tunnels::TUNNEL_TTL;
 
 /// The layout of the outer IPv4 frame of a tunnel packet. The constants below are offsets in it.
 const V4: Layout = Layout::of(Family::V4);

@@ -10,13 +10,13 @@ use super::{
     copy, copy_words, encapsulate, hash, jump_by_age, load_frame_bounds, lookup_slot, lookup_value,
     read_tuple, require_equal, require_valid,
 };
-use crate::apply::TUNNEL_TTL;
 use crate::fastpath::asm::Size::{B1, B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
 use crate::fastpath::layout::{
     ETHERTYPE_OFFSET, FLOW_TTL, IP_CSUM_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, NextHop,
     StateField,
 };
+use crate::tunnels::TUNNEL_TTL;
 
 /// BPF helper numbers.
 const BPF_SKB_STORE_BYTES: i32 = 9;

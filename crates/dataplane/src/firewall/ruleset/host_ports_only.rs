@@ -8,10 +8,8 @@ use weft_netlink::codec::ip;
 use weft_netlink::nft::types::{Chain, Hook};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-use super::{
-    CHAINS, ElementKey, Elements, HOST_PORT_CHAINS, RuleSpec, Ruleset, add_host_port_rules,
-    parse_host_port,
-};
+use super::{CHAINS, HOST_PORT_CHAINS, add_host_port_rules, parse_host_port};
+use crate::firewall::spec::{ElementKey, Elements, RuleSpec, Ruleset};
 use crate::firewall::transaction;
 
 /// Reduces weft's nftables table to the host ports of the pods at `addresses`, in one transaction.

@@ -22,10 +22,11 @@ use weft_proto::api::{Condition, Reason};
 
 use self::route_probe::{Diversion, RouteProber};
 use self::rule::{Rule, WeftRule};
-use crate::cleanup::netlink_error;
 use crate::desired::{Desired, condition};
+use crate::error;
+use crate::error::{DataplaneError, netlink_error};
+use crate::hints;
 use crate::model::Observed;
-use crate::{DataplaneError, hints};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 /// The result of one [`reconcile`] of weft's policy routing rules.
@@ -153,7 +154,7 @@ fn diversion_condition(rule: &Rule, found: &Diversion, ranges: &[IpNet]) -> Cond
 }
 
 fn add_failed_condition(own: WeftRule, error: &NetlinkError) -> Condition {
-    let hint = hints::netlink_hint(error.errno).unwrap_or(hints::RETRY_HINT);
+    let hint = error::netlink_hint(error.errno).unwrap_or(hints::RETRY_HINT);
     condition(
         Reason::RouteOverlap,
         format!(

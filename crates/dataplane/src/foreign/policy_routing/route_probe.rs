@@ -9,10 +9,10 @@ use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::rule::Rule;
-use crate::apply::address_family;
 use crate::desired::{Desired, host_net};
 use crate::facts::{addresses, is_weft_device};
 use crate::model::Observed;
+use crate::netlink::address_family;
 use weft_netlink::codec::{Writer, attr, u16_at, u32_at};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 

@@ -9,7 +9,7 @@ use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL};
 
 use crate::addresses::{TABLE_LOCAL, TABLE_MAIN};
-use crate::apply::address_family;
+use crate::netlink::address_family;
 use weft_netlink::codec::{
     FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL,
     Writer, attr, attrs, ip, text, u32_at,
