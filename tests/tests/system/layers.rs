@@ -43,10 +43,7 @@ fn crate_dependencies_match_the_documented_table() -> Result {
     let mut crates: Vec<String> = ["proto", "ipam", "agent", "cni-shim"].map(String::from).into();
     for entry in std::fs::read_dir(manifest::path("crates"))? {
         let name = entry?.file_name().into_string().ok().context("a name")?;
-        // This crate is a local replacement for a third-party crate.
-        if name != "jsonpath-rust" {
-            crates.push(format!("crates/{name}"));
-        }
+        crates.push(format!("crates/{name}"));
     }
     ensure!(crates.len() > 12, "{crates:?}");
     for name in crates {
