@@ -1,12 +1,13 @@
-//! A small blocking HTTP client for the local agent.
+//! A blocking client for the local agent's API.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use weft_http::Request;
 use weft_proto::api::{ApiError, TOKEN_HEADER};
 use weft_proto::names::SOCKET_FILE;
 
@@ -22,7 +23,7 @@ const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Size limit for a response from the agent. It is generous: a report for thousands of nodes is a
 /// few megabytes.
-const MAX_RESPONSE_BYTES: u64 = 256 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
 /// The reason why a request to the agent failed.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +123,7 @@ impl Client {
         }
         let timeout =
             if http_addr.ip().is_loopback() { LOOPBACK_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let stream = match TcpStream::connect_timeout(http_addr, timeout) {
+        let stream = match weft_http::connect(*http_addr, timeout, RESPONSE_TIMEOUT) {
             Ok(stream) => stream,
             // A firewall cannot block the Unix socket, which the plugin uses too.
             Err(error) => return connect_unix(run_dir).map_err(|_| error),
@@ -134,9 +135,7 @@ impl Client {
                 io::Error::other(why)
             });
         }
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
-        stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
 
@@ -148,13 +147,23 @@ impl Client {
         token: Option<&Token>,
     ) -> Result<String, ClientError> {
         let address = self.endpoint.http_addr;
-        let response = self
-            .connect(token.is_some())
-            .and_then(|stream| round_trip(stream, address, method, path, body, token))
-            .map_err(|cause| ClientError::Unreachable { address, cause })?;
-        let (code, body) =
-            parse_response(&response).map_err(|detail| self.invalid_response(detail))?;
-        if (200..300).contains(&code) {
+        let mut request = Request::new(method, &address.to_string(), path)
+            .header("accept", "application/json, */*")
+            .body(body.as_bytes())
+            .max_response_bytes(MAX_RESPONSE_BYTES);
+        if let Some(token) = token {
+            request = request.header(TOKEN_HEADER, token.reveal());
+        }
+        let unreachable = |cause| ClientError::Unreachable { address, cause };
+        let stream = self.connect(token.is_some()).map_err(unreachable)?;
+        let response = request.send_blocking(stream).map_err(|error| match error {
+            weft_http::Error::Io(cause) => unreachable(cause),
+            weft_http::Error::InvalidResponse(detail) => self.invalid_response(detail),
+        })?;
+        let (code, is_success) = (response.code, response.is_success());
+        let body = String::from_utf8(response.body)
+            .map_err(|_| self.invalid_response("not valid UTF-8"))?;
+        if is_success {
             return Ok(body);
         }
         let message = match (serde_json::from_str::<ApiError>(&body), body.trim_end()) {
@@ -178,57 +187,11 @@ fn connect_unix(run_dir: &Path) -> io::Result<Box<dyn Connection>> {
     Ok(Box::new(stream))
 }
 
-fn round_trip(
-    mut stream: Box<dyn Connection>,
-    address: SocketAddr,
-    method: &str,
-    path: &str,
-    body: &str,
-    token: Option<&Token>,
-) -> io::Result<Vec<u8>> {
-    let token = token.map(|t| format!("{TOKEN_HEADER}: {}\r\n", t.reveal())).unwrap_or_default();
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
-         Accept: application/json, */*\r\n{token}Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes())?;
-    let mut response = Vec::new();
-    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
-    if response.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
-    }
-    Ok(response)
-}
-
 /// Returns true if the error means that there is no socket file, or that its path is too long for a
 /// Unix socket.
 fn is_socket_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidInput)
-}
-
-/// Returns the status code and body of a response that was read until the connection closed.
-fn parse_response(response: &[u8]) -> Result<(u16, String), String> {
-    let text = std::str::from_utf8(response).map_err(|_| "not valid UTF-8")?;
-    let (head, body) = text.split_once("\r\n\r\n").ok_or("incomplete headers")?;
-    let mut lines = head.split("\r\n");
-    let status = lines.next().unwrap_or_default();
-    let code = status
-        .strip_prefix("HTTP/1.")
-        .and_then(|rest| rest.split(' ').nth(1))
-        .and_then(|code| code.parse().ok())
-        .ok_or("no HTTP status line")?;
-    for line in lines {
-        let Some((name, value)) = line.split_once(':') else { continue };
-        if name.eq_ignore_ascii_case("transfer-encoding") {
-            return Err("unsupported Transfer-Encoding".to_owned());
-        }
-        if name.eq_ignore_ascii_case("content-length") && value.trim().parse() != Ok(body.len()) {
-            return Err(format!("received {} of {} bytes", body.len(), value.trim()));
-        }
-    }
-    Ok((code, body.to_owned()))
 }
 
 /// Percent-encodes text for use as a path segment or a form value.
@@ -243,23 +206,6 @@ pub(super) fn url_encode(text: &str) -> String {
 mod tests {
     use super::*;
     use weft_testkit::TempDir;
-
-    #[test]
-    fn responses_are_parsed_or_rejected() {
-        let good = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-        assert_eq!(parse_response(good), Ok((200, "ok".to_owned())));
-        assert_eq!(parse_response(b"HTTP/1.0 404 x\r\n\r\n"), Ok((404, String::new())));
-        for bad in [
-            &b""[..],
-            b"SSH-2.0-x\r\n\r\n",
-            b"HTTP/1.1 200 OK\r\n",
-            b"\xff\r\n\r\n",
-            b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok",
-            b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n",
-        ] {
-            assert!(parse_response(bad).is_err(), "{}", String::from_utf8_lossy(bad));
-        }
-    }
 
     #[test]
     fn names_are_encoded() {

@@ -1,14 +1,13 @@
 //! Finds out how kube-proxy recognizes pod traffic, from the configuration that it serves on every
 //! node.
 
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use weft_http::{Request, Response};
 use weft_proto::names::VETH_PREFIX;
 
 /// kube-proxy's default metrics port.
@@ -18,7 +17,7 @@ const METRICS_PORT: u16 = 10249;
 const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of the `/configz` response in bytes, far more than kube-proxy sends. The limit is
 /// needed because any process may bind the port while kube-proxy is down.
-const MAX_RESPONSE_LEN: u64 = 256 << 10;
+const MAX_RESPONSE_LEN: usize = 256 << 10;
 /// How long kube-proxy must be unresponsive to count as stopped, and so as no longer syncing
 /// Services. An update takes it down only for seconds.
 const STOPPED_THRESHOLD: Duration = Duration::from_secs(60);
@@ -95,26 +94,24 @@ pub async fn fetch_cluster_cidrs() -> Option<Vec<IpNet>> {
 
 /// Fetches kube-proxy's settings. Returns `None` if it does not respond.
 pub async fn fetch_settings() -> Option<Settings> {
-    parse_configz(&tokio::time::timeout(CONFIGZ_TIMEOUT, get_configz()).await.ok()?.ok()?)
+    parse_configz(&tokio::time::timeout(CONFIGZ_TIMEOUT, get_configz()).await.ok()?.ok()?.body)
 }
 
-async fn get_configz() -> io::Result<Vec<u8>> {
+async fn get_configz() -> Result<Response, weft_http::Error> {
     // If the cluster's primary address family is IPv6, kube-proxy listens only on `::1`.
-    let mut stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT)).await {
+    let stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT)).await {
         Ok(stream) => stream,
         Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, METRICS_PORT)).await?,
     };
-    // With HTTP/1.0, the response is not chunked and ends when the connection closes.
-    stream.write_all(b"GET /configz HTTP/1.0\r\n\r\n").await?;
-    let mut response = Vec::new();
-    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut response).await?;
-    Ok(response)
+    Request::new("GET", "localhost", "/configz")
+        .max_response_bytes(MAX_RESPONSE_LEN)
+        .send(stream)
+        .await
 }
 
 /// Parses the `/configz` response. On k3s, it also contains the configuration of other components.
-fn parse_configz(response: &[u8]) -> Option<Settings> {
-    let (_, body) = std::str::from_utf8(response).ok()?.split_once("\r\n\r\n")?;
-    let all: Value = serde_json::from_str(body).ok()?;
+fn parse_configz(body: &[u8]) -> Option<Settings> {
+    let all: Value = serde_json::from_slice(body).ok()?;
     let config = all.get("kubeproxy.config.k8s.io")?;
     let local = field(config, "detectLocal");
     let (cluster_cidrs, detection_mismatch) = match string_field(config, "detectLocalMode") {
@@ -167,6 +164,7 @@ fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -181,7 +179,7 @@ mod tests {
                     TcpListener::bind((Ipv6Addr::LOCALHOST, METRICS_PORT)).await.unwrap();
                 tokio::spawn(async move {
                     let (mut stream, _) = listener.accept().await.unwrap();
-                    let mut request = [0; 64];
+                    let mut request = [0; 1024];
                     assert!(stream.read(&mut request).await.unwrap() > 0);
                     let config = r#"{"kubeproxy.config.k8s.io":{"clusterCIDR":"fd00:42::/56"}}"#;
                     let response = format!("HTTP/1.0 200 OK\r\n\r\n{config}");
@@ -223,8 +221,7 @@ mod tests {
 
     fn parse_config(config: &str) -> Settings {
         let text = format!(
-            "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n\
-             {{\"kubeletconfig\":{{\"ClusterCIDR\":\"10.1.0.0/16\"}},\
+            "{{\"kubeletconfig\":{{\"ClusterCIDR\":\"10.1.0.0/16\"}},\
              \"kubeproxy.config.k8s.io\":{config}}}"
         );
         parse_configz(text.as_bytes()).unwrap()
@@ -248,7 +245,7 @@ mod tests {
             );
         }
         assert_eq!(parse_config(r#"{"clusterCIDR":"","detectLocal":{}}"#), Settings::default());
-        assert_eq!(parse_configz(b"HTTP/1.0 404 Not Found\r\n\r\n404 page not found"), None);
+        assert_eq!(parse_configz(b"404 page not found"), None);
         assert_eq!(parse_configz(b"\xff"), None);
     }
 

@@ -1,13 +1,13 @@
 //! Builds workloads and inspects their pods.
 
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use weft_http::Request;
 use weft_lab::netns::{self, Netns};
 
 use super::KubeCluster;
@@ -249,16 +249,11 @@ pub fn http(from: &Netns, to: SocketAddr, path: &str) -> Result<String> {
 
 /// Like [`http`], but with a `Host` header for name-based virtual hosts.
 pub fn http_with_host(from: &Netns, to: SocketAddr, host: &str, path: &str) -> Result<String> {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, REQUEST_TIMEOUT))?;
-    let mut stream = stream.with_context(|| format!("cannot connect to {to}"))?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).with_context(|| format!("no response from {to}"))?;
-    let Some((head, body)) = response.split_once("\r\n\r\n") else {
-        bail!("{to} responded with `{response}`");
-    };
-    ensure!(head.contains(" 200 "), "{to} responded with `{head}`");
+    let stream = from.run(|| weft_http::connect(to, REQUEST_TIMEOUT, REQUEST_TIMEOUT))?;
+    let stream = stream.with_context(|| format!("cannot connect to {to}"))?;
+    let response = Request::new("GET", host, path).send_blocking(stream);
+    let response = response.with_context(|| format!("no response from {to}"))?;
+    let body = response.text();
+    ensure!(response.code == 200, "{to} responded with status {}: {body}", response.code);
     Ok(body.trim().to_owned())
 }

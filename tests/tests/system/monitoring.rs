@@ -3,13 +3,12 @@
 //! shortened.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
+use weft_lab::http;
 use weft_lab::netns::Netns;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_healthy};
 use weft_tests::{Cluster, Result, manifest, wait_until};
@@ -86,13 +85,9 @@ impl Prometheus {
     }
 
     fn get(&self, path: &str) -> Result<Value> {
-        let mut stream = self.netns.run(|| TcpStream::connect(PROMETHEUS_ADDR))??;
-        stream.set_read_timeout(Some(CONDITION_TIMEOUT))?;
-        stream.write_all(format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let mut body: Value =
-            serde_json::from_str(response.split_once("\r\n\r\n").context("no body")?.1)?;
+        let (address, path) = (PROMETHEUS_ADDR.parse()?, format!("/api/v1/{path}"));
+        let response = self.netns.run(|| http::request(address, "GET", &path, None, b""))??;
+        let mut body: Value = response.json()?;
         ensure!(body["status"] == "success", "{body}");
         Ok(body["data"].take())
     }

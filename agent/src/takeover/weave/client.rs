@@ -1,13 +1,13 @@
 //! Client for the local HTTP API of Weave Net's agent.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
 use serde::Deserialize;
+use weft_http::{Error, Request};
 
 use super::ring::Report;
 use weft_host::collections::CollectTree;
@@ -17,7 +17,7 @@ pub(super) const API_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::
 /// Timeout for a request to Weave Net's agent. It is generous, because that agent writes to disk
 /// before it responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 #[derive(Deserialize)]
 struct Owned {
@@ -55,42 +55,20 @@ pub(super) fn free(container: &str, address: Option<IpAddr>) -> Result<()> {
 }
 
 fn request(method: &str, path: &str) -> Result<Vec<u8>> {
+    let request = Request::new(method, &API_ADDRESS.to_string(), path)
+        .header("accept", "application/json")
+        .max_response_bytes(MAX_RESPONSE_BYTES);
     let send = || {
-        let mut stream = TcpStream::connect_timeout(&API_ADDRESS, REQUEST_TIMEOUT)?;
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        // With HTTP/1.0, the server closes the connection after the response. Send the request in
-        // one write: separate writes are much slower, because each waits for the previous one to be
-        // acknowledged.
-        let head = format!("{method} {path} HTTP/1.0\r\nAccept: application/json\r\n\r\n");
-        stream.write_all(head.as_bytes())?;
-        let mut response = Vec::new();
-        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
-        std::io::Result::Ok(response)
+        request.send_blocking(weft_http::connect(API_ADDRESS, REQUEST_TIMEOUT, REQUEST_TIMEOUT)?)
     };
-    let response =
-        send().with_context(|| format!("Weave Net's agent does not answer at {API_ADDRESS}"))?;
-    let (code, body) = parse(&response).context("the response is not from Weave Net's agent")?;
-    if !(200..300).contains(&code) {
-        let message = String::from_utf8_lossy(body);
+    let response = match send() {
+        Err(Error::Io(cause)) => Err(cause)
+            .with_context(|| format!("Weave Net's agent does not answer at {API_ADDRESS}")),
+        other => other.context("the response is not from Weave Net's agent"),
+    }?;
+    if !response.is_success() {
+        let (code, message) = (response.code, response.text());
         bail!("Weave Net's agent rejected {method} {path}: {code} {}", message.trim());
     }
-    Ok(body.to_vec())
-}
-
-fn parse(response: &[u8]) -> Option<(u16, &[u8])> {
-    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
-    let head = str::from_utf8(response.get(..end)?).ok()?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, response.get(end + 4..)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_response_is_split_into_status_and_body() {
-        assert_eq!(parse(b"HTTP/1.0 200 OK\r\nA: b\r\n\r\n{}"), Some((200, &b"{}"[..])));
-        assert_eq!(parse(b"HTTP/1.0 204 No Content\r\n\r\n"), Some((204, &b""[..])));
-        assert_eq!(parse(b"SSH-2.0-OpenSSH\r\n"), None);
-    }
+    Ok(response.body)
 }

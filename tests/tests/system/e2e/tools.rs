@@ -1,6 +1,6 @@
 //! Features that work with the unmodified manifest: the fast path and `kubectl weft`.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStdout, Stdio};
@@ -8,6 +8,7 @@ use std::process::{ChildStdout, Stdio};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use weft_http::{Request, Response};
 use weft_tests::kubernetes::KubeCluster;
 use weft_tests::kubernetes::weft::NodeAgent;
 use weft_tests::{Result, WAIT_TIMEOUT, stream, wait_until};
@@ -67,22 +68,19 @@ pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
     killpg(Pid::from_raw(ui.id().cast_signed()), Signal::SIGTERM)?;
     ui.wait()?;
     let page = page?;
-    ensure!(page.starts_with("HTTP/1.1 200") && page.contains("<title>"), "{page}");
+    ensure!(page.code == 200 && page.text().contains("<title>"), "{} {}", page.code, page.text());
     Ok(format!("test, flows, trace, a report of {} kB, the web UI", report.stdout.len() / 1000))
 }
 
 /// Fetches the web UI from the URL that `kubectl weft ui` prints.
-fn fetch_page(cluster: &KubeCluster, printed: &mut ChildStdout) -> Result<String> {
+fn fetch_page(cluster: &KubeCluster, printed: &mut ChildStdout) -> Result<Response> {
     let mut url = String::new();
     BufReader::new(printed).read_line(&mut url)?;
     let parts = url.trim().strip_prefix("http://").and_then(|rest| rest.split_once('/'));
     let (host, path) = parts.with_context(|| format!("no address: {url}"))?;
     let connect = || TcpStream::connect(host);
-    let mut stream =
+    let stream =
         cluster.kubectl().netns().map_or_else(|| Ok(connect()), |it| it.run(connect))??;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    write!(stream, "GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page)?;
-    Ok(page)
+    Ok(Request::new("GET", host, &format!("/{path}")).send_blocking(stream)?)
 }
