@@ -51,6 +51,15 @@ impl From<std::io::Error> for NetlinkError {
     }
 }
 
+/// Treats the errors in `errnos` as a success with an empty result.
+pub fn ignore_errnos<T: Default>(
+    result: Result<T, NetlinkError>,
+    errnos: &[i32],
+) -> Result<T, NetlinkError> {
+    result
+        .or_else(|error| if errnos.contains(&error.errno) { Ok(T::default()) } else { Err(error) })
+}
+
 /// A request socket for one netlink protocol, with its receive buffer.
 pub struct NetlinkSocket {
     socket: Socket,
@@ -180,10 +189,10 @@ impl NetlinkSocket {
             for message in messages(&self.buf).filter(|m| m.seq == seq) {
                 interrupted |= message.flags & NLM_F_DUMP_INTR != 0 && !self.accept_interrupted;
                 match message.kind {
-                    NLMSG_DONE if interrupted => return Err(NetlinkError::interrupted()),
-                    NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => {
-                        return parse_error(&message).map_or(Ok(()), Err);
+                    NLMSG_DONE | NLMSG_ERROR => {
+                        let error = parse_error(&message);
+                        let error = error.or_else(|| interrupted.then(NetlinkError::interrupted));
+                        return error.map_or(Ok(()), Err);
                     }
                     kind => each(kind, message.payload),
                 }
@@ -211,29 +220,31 @@ pub(crate) fn raise_receive_buffer(socket: &Socket, bytes: usize) {
     let _ = setsockopt(socket, sockopt::RcvBufForce, &bytes);
 }
 
+/// Returns the error in an `NLMSG_ERROR` or `NLMSG_DONE` message, if there is one. A dump that fails
+/// after it has started reports its error in the latter.
 fn parse_error(message: &codec::Message<'_>) -> Option<NetlinkError> {
-    let errno = u32_at(message.payload, 0)?.cast_signed();
-    if errno == 0 {
-        return None;
-    }
-    // The payload is the errno and the request's header, then the rest of the request unless
-    // capped.
-    let request = u32_at(message.payload, 4)? as usize;
-    let echoed = if message.flags & NLM_F_CAPPED != 0 { codec::NLMSG_HDRLEN } else { request };
+    let errno = u32_at(message.payload, 0).filter(|errno| *errno != 0)?.cast_signed();
+    // `NLMSG_ERROR` repeats the request after the errno, or only its header if capped.
+    let echoed = match message.kind {
+        NLMSG_DONE => 0,
+        _ if message.flags & NLM_F_CAPPED != 0 => codec::NLMSG_HDRLEN,
+        _ => u32_at(message.payload, 4)? as usize,
+    };
     let text = (message.flags & NLM_F_ACK_TLVS != 0)
         .then(|| message.payload.get(4 + echoed.next_multiple_of(4)..))
         .flatten()
         .and_then(|tlvs| codec::attr(tlvs, 1))
         .map(codec::text)
         .unwrap_or_default();
-    let seq = u32_at(message.payload, 12)?;
-    Some(NetlinkError { seq, errno: errno.saturating_neg(), text })
+    Some(NetlinkError { seq: message.seq, errno: errno.saturating_neg(), text })
 }
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_NETFILTER;
+    use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+    use nix::libc::{ENOENT, RTA_TABLE, RTM_GETROUTE};
     use nix::sys::socket::getsockopt;
+    use weft_testkit::Ns;
 
     use super::*;
 
@@ -243,5 +254,19 @@ mod tests {
         let buffer_size = getsockopt(&netlink.socket, sockopt::SndBuf).unwrap();
         // 150,000 pods in fifty sets, with 44 bytes for the two addresses of each.
         assert!(buffer_size >= 150_000 * 50 * 44, "{buffer_size}");
+    }
+
+    #[test]
+    fn a_dump_that_fails_after_its_start_is_an_error() {
+        Ns::new("failed-dump").run(|| {
+            let mut socket = NetlinkSocket::open(NETLINK_ROUTE).unwrap().with_strict_check();
+            let missing_table = |w: &mut Writer| {
+                w.raw(&[codec::AF_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+                w.attr_u32(RTA_TABLE, 1234);
+            };
+            let error = socket.dump(RTM_GETROUTE, missing_table, |_, _| {}).unwrap_err();
+            assert_eq!(error.errno, ENOENT);
+            assert!(error.text.contains("table does not exist"), "{error}");
+        });
     }
 }

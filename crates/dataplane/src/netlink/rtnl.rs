@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::net::Ipv6Addr;
+use std::num::NonZero;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use ipnet::IpNet;
 use rtnetlink::packet_core::{
-    NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    ErrorMessage, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeader, AddressMessage,
@@ -257,7 +258,13 @@ async fn collect_dump<T>(
         interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
         match reply.payload {
             NetlinkPayload::InnerMessage(message) => out.extend(extract(message)),
-            NetlinkPayload::Done(_) => return Ok(interrupted),
+            NetlinkPayload::Done(done) if done.code == 0 => return Ok(interrupted),
+            // The dump has failed after it started.
+            NetlinkPayload::Done(done) => {
+                let mut error = ErrorMessage::default();
+                error.code = NonZero::new(done.code);
+                return Err(Error::NetlinkError(error));
+            }
             NetlinkPayload::Error(e) => return Err(Error::NetlinkError(e)),
             _ => {}
         }

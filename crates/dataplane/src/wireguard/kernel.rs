@@ -8,10 +8,10 @@ use std::slice;
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{
-    EEXIST, ENODEV, ENOENT, EOPNOTSUPP, ESRCH, RT_SCOPE_HOST, RT_SCOPE_LINK, RT_SCOPE_NOWHERE,
-    RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC, RTA_TABLE, RTM_DELLINK,
-    RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR, RTM_NEWLINK,
-    RTM_NEWROUTE, RTM_NEWRULE, RTM_SETLINK, RTN_UNICAST,
+    EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, EOPNOTSUPP, ESRCH, RT_SCOPE_HOST, RT_SCOPE_LINK,
+    RT_SCOPE_NOWHERE, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC, RTA_TABLE,
+    RTM_DELLINK, RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR,
+    RTM_NEWLINK, RTM_NEWROUTE, RTM_NEWRULE, RTM_SETLINK, RTN_UNICAST,
 };
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};
@@ -24,7 +24,7 @@ use weft_netlink::codec::{
     NLM_F_EXCL, NLM_F_REPLACE, Writer, attr, ip, text, u16_at, u32_at,
 };
 use weft_netlink::devconf::link_header;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::{UDP, sysctl};
 
 use crate::{MAX_BATCH_SIZE, link_named, route_header, send_batch};
@@ -96,13 +96,15 @@ impl Kernel {
                 w.raw(&[family.af_number(), 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
                 w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
             };
-            self.route.dump(RTM_GETROUTE, routes, |_, payload| {
+            let found = self.route.dump(RTM_GETROUTE, routes, |_, payload| {
                 if let Some((net, src)) = parse_route(payload, index) {
                     // Other software may have added a second route to the same destination.
                     let known = out.routes.entry(net).or_default();
                     *known = known.or(src);
                 }
-            })?;
+            });
+            // The table exists only after its first route was added.
+            ignore_errnos(found, &[ENOENT])?;
             let rules =
                 |w: &mut Writer| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             let found = self.route.dump(RTM_GETRULE, rules, |_, payload| {
@@ -114,7 +116,7 @@ impl Kernel {
                 }
             });
             // A kernel without policy routing has none of weft's rules.
-            found.or_else(|error| if error.errno == EOPNOTSUPP { Ok(()) } else { Err(error) })?;
+            ignore_errnos(found, &[EOPNOTSUPP, EAFNOSUPPORT])?;
         }
         out.sysctls = sysctl::read([RP_FILTER_ALL.to_owned(), rp_filter(), disable_ipv6()]);
         Ok(out)
@@ -126,10 +128,12 @@ impl Kernel {
             w.raw(&index.to_ne_bytes());
         };
         let mut found = Vec::new();
-        self.route.dump(RTM_GETADDR, request, |_, payload| {
+        let dumped = self.route.dump(RTM_GETADDR, request, |_, payload| {
             let body = payload.get(8..).filter(|_| u32_at(payload, 4) == Some(index));
             found.extend(body.and_then(|body| attr(body, IFA_LOCAL)).and_then(ip));
-        })?;
+        });
+        // The device may have just been deleted.
+        ignore_errnos(dumped, &[ENODEV])?;
         Ok(found)
     }
 

@@ -15,7 +15,7 @@ pub mod rule;
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use nix::libc::EOPNOTSUPP;
+use nix::libc::{EAFNOSUPPORT, EOPNOTSUPP};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
@@ -81,7 +81,7 @@ pub(crate) fn remove(kernel: &mut NetlinkSocket) -> Result<(), DataplaneError> {
     for family in Family::ALL {
         let failed = |error: NetlinkError| netlink_error("remove routing rules", &error);
         let rules = match rule::read(kernel, family) {
-            Err(error) if error.errno == EOPNOTSUPP => continue,
+            Err(error) if [EOPNOTSUPP, EAFNOSUPPORT].contains(&error.errno) => continue,
             read => read.map_err(failed)?,
         };
         for own in rules.iter().filter_map(Rule::as_weft_rule) {
