@@ -18,8 +18,6 @@ use std::time::Instant;
 // For the fuzz targets.
 #[doc(hidden)]
 pub use http::{HttpError, Response, encode_segment, parse};
-#[doc(hidden)]
-pub use net::view;
 
 use verbs::{EarlySetup, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};

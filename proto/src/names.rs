@@ -66,20 +66,6 @@ pub const WIREGUARD: &str = "wg-weft";
 pub const VETH_PREFIX: &str = "weft";
 /// Device group of all host-side veths. Rules use it to match traffic from pods.
 pub const POD_GROUP: u32 = 0x7765_6601;
-/// IPv4 settings of host-side veths, as pairs of `IPV4_DEVCONF_*` index and value. The CNI plugin
-/// sets them, and the agent checks that they stay unchanged.
-pub const POD_DEVCONF: [(u16, u32); 3] = [
-    // `forwarding`: hardened nodes disable it on new links.
-    (1, 1),
-    // `rp_filter`: the agent's rules validate source addresses without a route lookup per packet.
-    (8, 0),
-    // `arp_ignore`, for all requests: the node would create a neighbor entry for every sender that
-    // it replies to, and a pod knows its gateway's MAC without ARP.
-    (19, 8),
-];
-/// Index of `route_localnet`, which is 1 only for pods with host ports, so that host ports work on
-/// 127.0.0.1.
-pub const IPV4_DEVCONF_ROUTE_LOCALNET: u16 = 26;
 /// weft's value for `rtm_protocol` and `nda_protocol`. The reconciler uses it to recognize its own
 /// entries.
 pub const RT_PROTOCOL: u8 = 117;

@@ -14,10 +14,8 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt,
 };
 use weft_lab::netns::Netns;
+use weft_netlink::uapi::{ETH_P_IP, IPPROTO_TCP, IPPROTO_UDP};
 
-/// IP protocol number of UDP.
-pub const UDP: u8 = 17;
-const TCP: u8 = 6;
 /// Socket receive buffer size, in the kernel's accounting.
 const RECV_BUFFER_BYTES: usize = 64 << 20;
 
@@ -86,11 +84,10 @@ impl Tap {
 
 /// Classifies the IPv4 packet in an Ethernet frame.
 fn kind(frame: &[u8]) -> Option<PacketKind> {
-    const ETH_P_IP: [u8; 2] = [0x08, 0x00];
-    let packet = frame.get(12..)?.strip_prefix(&ETH_P_IP)?;
+    let packet = frame.get(12..)?.strip_prefix(&ETH_P_IP.to_be_bytes())?;
     let protocol = *packet.get(9)?;
     let later_fragment = u16::from_be_bytes([packet[6], packet[7]]) & 0x1fff != 0;
-    if later_fragment || ![TCP, UDP].contains(&protocol) {
+    if later_fragment || ![IPPROTO_TCP, IPPROTO_UDP].contains(&protocol) {
         return Some((protocol, 0));
     }
     let ports = packet.get(usize::from(packet[0] & 0xf) * 4..)?.first_chunk::<4>()?;
@@ -111,11 +108,11 @@ mod tests {
             frame.extend(ports.map(u16::to_be_bytes).concat());
             frame
         };
-        assert_eq!(kind(&frame(UDP, 0, [40_000, 6784])), Some((UDP, 6784)));
-        assert_eq!(kind(&frame(TCP, 0, [443, 40_000])), Some((TCP, 443)));
-        assert_eq!(kind(&frame(UDP, 9, [1, 2])), Some((UDP, 0)));
+        assert_eq!(kind(&frame(IPPROTO_UDP, 0, [40_000, 6784])), Some((IPPROTO_UDP, 6784)));
+        assert_eq!(kind(&frame(IPPROTO_TCP, 0, [443, 40_000])), Some((IPPROTO_TCP, 443)));
+        assert_eq!(kind(&frame(IPPROTO_UDP, 9, [1, 2])), Some((IPPROTO_UDP, 0)));
         assert_eq!(kind(&frame(1, 0, [1, 2])), Some((1, 0)));
-        assert_eq!(kind(&frame(UDP, 0, [1, 2])[..30]), None, "truncated");
+        assert_eq!(kind(&frame(IPPROTO_UDP, 0, [1, 2])[..30]), None, "truncated");
         assert_eq!(kind(&[0; 60]), None, "not IPv4");
     }
 }

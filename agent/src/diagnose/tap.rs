@@ -12,12 +12,13 @@ use nix::libc::{ENOBUFS, MSG_DONTWAIT, NETLINK_NETFILTER};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Semaphore;
-use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, messages};
-use weft_netlink::nft::batch::{Batch, NEWCHAIN, NEWRULE, NEWTABLE, write_chain};
+use weft_netlink::codec::messages;
+use weft_netlink::nft::batch::{Batch, write_chain};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::poll;
+use weft_netlink::uapi::*;
 
 use crate::daemon::App;
 
@@ -51,11 +52,10 @@ pub(super) fn open_netfilter() -> io::Result<NetlinkSocket> {
 
 impl Table {
     pub(super) fn new(rules: Vec<(HookPoint, Rule)>) -> Result<Self, NetlinkError> {
-        const NFT_TABLE_F_OWNER: u32 = 2;
         let (mut socket, name) =
             (open_netfilter()?, format!("weft-tap-{:08x}", rand::random::<u32>()));
         let mut batch = Batch::new(&mut socket, &name);
-        batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
+        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
         let chain = |point| match point {
             HookPoint::Prerouting => ("arriving", 0, -1000),
             HookPoint::Output => ("made", 3, -1000),
@@ -68,11 +68,11 @@ impl Table {
             if rules.iter().any(|(at, _)| *at == point) {
                 let (name, hook, priority) = chain(point);
                 let hook = Hook { kind: "filter".to_owned(), hook, priority };
-                batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, Some(&hook)));
+                batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, Some(&hook)));
             }
         }
         for (point, rule) in rules {
-            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
                 w.attr_str(2, chain(point).0);
                 w.nest(4, |w| w.raw(&rule.build()));
             });

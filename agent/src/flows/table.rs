@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_netlink::UDP;
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_policy::nflog::protocol_name;
 use weft_proto::api::flows::{Flow, FlowEndpoint};
 use weft_proto::names::PROBE_PORT;
@@ -40,7 +40,7 @@ impl PodNetwork {
     /// Returns true for weft's own traffic: the periodic probes, and those of `agent test`.
     fn is_probe(&self, connection: &Connection) -> bool {
         let Connection { protocol, client, server: (server, port), .. } = *connection;
-        if protocol != UDP {
+        if protocol != IPPROTO_UDP {
             return port == CLOSED_PORT && self.nodes.contains(&client);
         }
         let between_nodes = || self.nodes.contains(&client) && self.nodes.contains(&server);
@@ -111,7 +111,7 @@ impl<'a> Builder<'a> {
         let Connection { open, answered, protocol, started_ms, .. } = *connection;
         let overdue =
             started_ms.is_none_or(|at| self.now_ms.saturating_sub(at) >= REPLY_TIMEOUT_MS);
-        sum.open += u32::from(open && (answered || protocol == UDP));
+        sum.open += u32::from(open && (answered || protocol == IPPROTO_UDP));
         sum.unanswered += u32::from(!answered && overdue);
         sum.answered |= answered;
         sum.latest_ms = sum.latest_ms.max(started_ms.unwrap_or(u64::MAX));
@@ -253,15 +253,19 @@ mod tests {
     fn the_hosts_own_connections_and_probes_are_left_out() {
         let outside = ([192, 0, 2, 2].into(), 22);
         let host = Connection { server: outside, ..connection(1, [192, 0, 2, 1], 22, 1) };
-        let probe = Connection { protocol: UDP, ..connection(2, [10, 32, 0, 1], PROBE_PORT, 1) };
+        let probe =
+            Connection { protocol: IPPROTO_UDP, ..connection(2, [10, 32, 0, 1], PROBE_PORT, 1) };
         assert!(build_table(None, [host, probe]).flows.is_empty());
     }
 
     #[test]
     fn probes_of_agent_test_are_left_out_but_other_traffic_of_nodes_is_not() {
         let to_pod = |port| connection(1, NODES[0], port, 1);
-        let to_node =
-            |port| Connection { protocol: UDP, server: (NODES[1].into(), port), ..to_pod(port) };
+        let to_node = |port| Connection {
+            protocol: IPPROTO_UDP,
+            server: (NODES[1].into(), port),
+            ..to_pod(port)
+        };
         assert!(build_table(None, [to_pod(CLOSED_PORT), to_node(40_000)]).flows.is_empty());
         let from_pod = connection(2, [10, 32, 0, 1], CLOSED_PORT, 1);
         assert_eq!(build_table(None, [to_pod(80), to_node(53), from_pod]).flows.len(), 3);
@@ -275,7 +279,7 @@ mod tests {
             started_ms: Some(NOW_MS - age_ms),
             ..answered(port, 60)
         };
-        let udp = |port| Connection { protocol: UDP, ..attempt(port, 5000) };
+        let udp = |port| Connection { protocol: IPPROTO_UDP, ..attempt(port, 5000) };
         let busy = [answered(80, 9000), attempt(80, 10)];
         let failing = [answered(81, 500), attempt(81, 1000), attempt(81, 3000), udp(53)];
         let table = build_table(None, busy.into_iter().chain(failing).chain([udp(8125)]));

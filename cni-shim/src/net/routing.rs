@@ -1,32 +1,22 @@
 //! Computes the routes for a container's interface. Pure.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
+use weft_netlink::route::{Neighbor, Route};
+use weft_netlink::uapi::RT_TABLE_MAIN;
 use weft_proto::Family;
 use weft_proto::cni::RouteConf;
 use weft_proto::names::{POD_GATEWAY4, POD_GATEWAY6};
 
 use super::message::PodRoute;
-use super::view::{NeighborView, RouteView};
 
-const RT_TABLE_MAIN: u32 = 254;
 /// Base ID of the route tables for secondary interfaces. The interface's index is added to it.
 const TABLE_BASE: u32 = 117 << 16;
-/// Priority of the source rules, ahead of the rule for the main table (32766).
-pub(crate) const RULE_PRIORITY: u32 = 11_700;
 
 /// Returns the gateway that every container uses for the family of `address`.
 pub(crate) fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { POD_GATEWAY4.into() } else { POD_GATEWAY6.into() }
-}
-
-fn default_prefix(address: IpAddr) -> IpNet {
-    if address.is_ipv4() {
-        Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0).into()
-    } else {
-        Ipv6Net::new_assert(Ipv6Addr::UNSPECIFIED, 0).into()
-    }
 }
 
 /// Routes and source rules of one interface.
@@ -54,21 +44,20 @@ pub(crate) fn compute_routing(
     configured: Option<&[RouteConf]>,
     link: u32,
     gateway_mac: [u8; 6],
-    others: &[RouteView],
-    neighbors: &[NeighborView],
+    others: &[Route],
+    neighbors: &[Neighbor],
 ) -> Routing {
     let mut routing = Routing::default();
     for address in addresses {
         let family = Family::of(*address);
         let gateway = gateway(*address);
-        let default_dst = default_prefix(*address);
-        let default = others.iter().find(|route| {
-            route.prefix == 0 && route.table == RT_TABLE_MAIN && route.family == family
-        });
+        let default_dst = IpNet::new_assert(family.unspecified(), 0);
+        let default =
+            others.iter().find(|route| route.dst == default_dst && route.table == RT_TABLE_MAIN);
         let first_is_ours = default.is_some_and(|route| {
             route.gateway == Some(gateway)
                 && neighbors.iter().any(|n| {
-                    n.address == gateway && Some(n.link) == route.link && n.mac == gateway_mac
+                    n.address == gateway && Some(n.link) == route.link && n.mac == Some(gateway_mac)
                 })
         });
         let pods: Vec<IpNet> =
@@ -101,24 +90,29 @@ pub(crate) fn compute_routing(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use weft_netlink::uapi::NUD_PERMANENT;
 
     const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-    fn plan(configured: Option<&[RouteConf]>, others: &[RouteView], mac: [u8; 6]) -> Routing {
+    fn plan(configured: Option<&[RouteConf]>, others: &[Route], mac: [u8; 6]) -> Routing {
         let address = "10.32.0.1".parse().unwrap();
-        let neighbor = NeighborView { link: 2, permanent: true, address: POD_GATEWAY4.into(), mac };
+        let neighbor = Neighbor {
+            link: 2,
+            state: NUD_PERMANENT,
+            address: POD_GATEWAY4.into(),
+            mac: Some(mac),
+        };
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00::/48".parse().unwrap()];
         compute_routing(&[address], &ranges, configured, 5, MAC, others, &[neighbor])
     }
 
-    fn default_via(gateway: &str) -> RouteView {
-        RouteView {
-            family: Family::from_flag(gateway.contains(':')),
-            dst: None,
-            prefix: 0,
+    fn default_via(gateway: &str) -> Route {
+        Route {
+            dst: IpNet::new_assert(Family::from_flag(gateway.contains(':')).unspecified(), 0),
             table: RT_TABLE_MAIN,
             gateway: gateway.parse().ok(),
             link: Some(2),
+            ..Route::default()
         }
     }
 
@@ -164,7 +158,7 @@ mod tests {
 
     #[test]
     fn other_tables_and_families_do_not_count() {
-        let other_table = RouteView { table: 7, ..default_via("192.0.2.1") };
+        let other_table = Route { table: 7, ..default_via("192.0.2.1") };
         let v6 = default_via("fe80::1");
         assert_eq!(main_table(&plan(None, &[other_table, v6], MAC)), ["0.0.0.0/0"]);
     }
@@ -172,7 +166,7 @@ mod tests {
     /// VPNs install such routes.
     #[test]
     fn a_default_route_without_a_gateway_only_affects_its_own_family() {
-        let vpn = RouteView { gateway: None, ..default_via("192.0.2.1") };
+        let vpn = Route { gateway: None, ..default_via("192.0.2.1") };
         let addresses = ["10.32.0.1".parse().unwrap(), "fd00::1".parse().unwrap()];
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00::/48".parse().unwrap()];
         let routing = compute_routing(&addresses, &ranges, None, 5, MAC, &[vpn], &[]);

@@ -7,19 +7,13 @@
 //! here is that a container with `CAP_NET_ADMIN` can remove its own limit. It could also change its
 //! addresses, so such containers are already trusted with the node.
 
-use nix::libc::TCA_KIND;
-use weft_netlink::codec::{NLM_F_CREATE, NLM_F_REPLACE};
+use weft_netlink::request::Request;
+use weft_netlink::route;
+use weft_netlink::uapi::*;
 
-use super::message::{Message, new_qdisc};
 use super::socket::Batch;
 
-const TC_H_ROOT: u32 = 0xffff_ffff;
 const HANDLE: u32 = 0x0001_0000;
-const TCA_OPTIONS: u16 = 2;
-const TCA_TBF_PARMS: u16 = 1;
-const TCA_TBF_RATE64: u16 = 4;
-const TCA_TBF_BURST: u16 = 6;
-const TC_LINKLAYER_ETHERNET: u8 = 1;
 /// Divides the rate limit to give the size of the `tbf` queue: 1/40 s of traffic, which limits the
 /// queuing delay to 25 ms.
 const QUEUE_RATE_DIVISOR: u64 = 40;
@@ -61,7 +55,7 @@ fn bucket(rate_bits: u64, burst_bits: u64, mtu: u32) -> Bucket {
     }
 }
 
-fn message(link: u32, bucket: Bucket) -> Message {
+fn request(link: u32, bucket: Bucket) -> Request {
     // `struct tc_ratespec`: cell_log, linklayer, overhead, cell_align, mpu, rate. With the link
     // layer given, the kernel needs no rate table.
     let mut parms = vec![0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0];
@@ -71,8 +65,7 @@ fn message(link: u32, bucket: Bucket) -> Message {
     // The rest of `struct tc_tbf_qopt`: limit, buffer (replaced by `TCA_TBF_BURST`), mtu.
     parms.extend_from_slice(&bucket.limit.to_ne_bytes());
     parms.extend_from_slice(&[0; 8]);
-    new_qdisc(link, HANDLE, TC_H_ROOT, |w| {
-        w.attr_str(TCA_KIND, "tbf");
+    route::tc(RTM_NEWQDISC, link, HANDLE, TC_H_ROOT, 0).attr(TCA_KIND, "tbf").with(|w| {
         w.nest(TCA_OPTIONS, |w| {
             w.attr(TCA_TBF_PARMS, &parms);
             w.attr_u32(TCA_TBF_BURST, bucket.burst);
@@ -95,8 +88,7 @@ pub(crate) fn add_limit(
     if rate_bits == 0 {
         return;
     }
-    let message = message(link, bucket(rate_bits, burst_bits, mtu));
-    batch.add(message, NLM_F_CREATE | NLM_F_REPLACE, what);
+    batch.add(request(link, bucket(rate_bits, burst_bits, mtu)).upsert(), what);
 }
 
 #[cfg(test)]

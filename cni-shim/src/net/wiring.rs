@@ -6,21 +6,18 @@ use std::os::fd::RawFd;
 use std::{fs, io};
 
 use nix::errno::Errno;
-use weft_netlink::codec::{AF_INET, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
+use weft_netlink::route::{self, Link, Neighbor, Route, RouteSpec};
+use weft_netlink::uapi::*;
+use weft_proto::Family;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::cni::{Bandwidth, CniError, RouteConf, code};
 use weft_proto::names;
 
 use super::message::{self, PodRoute};
 use super::routing::{Routing, compute_routing, gateway};
-use super::socket::{Batch, KernelError, Reply, Socket};
+use super::socket::{Batch, KernelError, Replies, Socket};
 use super::tbf;
-use super::view::{LinkView, NeighborView, RouteView};
 
-const UPSERT: u16 = NLM_F_CREATE | NLM_F_REPLACE;
-const CREATE_NEW: u16 = NLM_F_CREATE | NLM_F_EXCL;
-/// Index of `lo` in every namespace.
-const LO_IFINDEX: u32 = 1;
 const NOT_FOUND: &[Errno] = &[Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
 const ALREADY_EXISTS: &[Errno] = &[Errno::EEXIST];
 /// Errors from a kernel without IPv6, or a device whose MTU is too small for it.
@@ -66,17 +63,17 @@ pub(crate) struct Plan {
     /// Indexes of the host-side veths of stale pairs, which must be deleted.
     stale: Vec<u32>,
     /// This attachment's host-side veth from an earlier ADD, if it can be reused.
-    pub reuse: Option<LinkView>,
+    pub reuse: Option<Link>,
     /// The container's IPv4 routes, if the earlier dump remains valid.
-    routes: Option<Vec<RouteView>>,
+    routes: Option<Vec<Route>>,
 }
 
-fn query_links(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView>>, KernelError> {
+fn query_links(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<Link>>, KernelError> {
     let results = socket.exchange(batch)?;
     results
         .into_iter()
         .map(|result| match result {
-            Ok(replies) => Ok(replies.first().and_then(|reply| LinkView::parse(&reply.payload))),
+            Ok(replies) => Ok(replies.first().and_then(|reply| Link::parse(reply))),
             Err(error) if NOT_FOUND.contains(&error.errno) => Ok(None),
             Err(error) => Err(error),
         })
@@ -84,20 +81,20 @@ fn query_links(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView
 }
 
 /// Returns the link with this name, if it exists.
-pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<LinkView>, KernelError> {
+pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<Link>, KernelError> {
     let mut batch = Batch::default();
-    batch.add(message::get_link(name), 0, format!("query {name}"));
+    batch.add(route::get_link_named(name), format!("query {name}"));
     Ok(query_links(socket, &batch)?.into_iter().next().flatten())
 }
 
 /// The kernel state before the attachment is set up.
 #[derive(Debug)]
 pub(crate) struct ExistingState {
-    bridge: Option<LinkView>,
-    host_veth: Option<LinkView>,
-    pod_link: Option<LinkView>,
+    bridge: Option<Link>,
+    host_veth: Option<Link>,
+    pod_link: Option<Link>,
     /// IPv4 routes of the container.
-    routes: Vec<RouteView>,
+    routes: Vec<Route>,
 }
 
 impl ExistingState {
@@ -119,23 +116,23 @@ impl ExistingState {
         host_ifname: &str,
     ) -> Result<Self, KernelError> {
         let mut batch = Batch::default();
-        batch.add(message::get_link(names::BRIDGE), 0, "query the bridge");
-        batch.add(message::get_link(host_ifname), 0, "query the host-side veth");
+        batch.add(route::get_link_named(names::BRIDGE), "query the bridge");
+        batch.add(route::get_link_named(host_ifname), "query the host-side veth");
         let mut found = query_links(host, &batch)?.into_iter();
         let (bridge, host_veth) = (found.next().flatten(), found.next().flatten());
-        let routes = dump_routes(pod, AF_INET)?;
+        let routes = dump_routes(pod, Family::V4)?;
         Ok(Self { bridge, host_veth, pod_link: None, routes })
     }
 
     /// Returns the bridge if it exists and nothing is left from an earlier ADD. Only that state can
     /// be trusted before the agent has responded, because anything else may be about to be deleted.
-    pub(crate) fn bridge_if_clean(&self) -> Option<&LinkView> {
+    pub(crate) fn bridge_if_clean(&self) -> Option<&Link> {
         self.bridge.as_ref().filter(|_| self.host_veth.is_none() && self.pod_link.is_none())
     }
 
     /// Removes the veth pair that this ADD created from the observed state. Returns false if the
     /// pair is no longer as it was created, in which case whatever exists is an ordinary leftover.
-    pub(crate) fn exclude_own_pair(&mut self, own: &LinkView) -> bool {
+    pub(crate) fn exclude_own_pair(&mut self, own: &Link) -> bool {
         let (Some(end), Some(pod_link)) = (&self.host_veth, &self.pod_link) else { return false };
         let ours = end.index == own.index
             && (end.peer, pod_link.peer) == (Some(pod_link.index), Some(end.index));
@@ -169,17 +166,23 @@ impl VethPair<'_> {
         host: &mut Socket,
         stale: &[u32],
         created: &mut bool,
-    ) -> Result<LinkView, KernelError> {
+    ) -> Result<Link, KernelError> {
         let Self { host_ifname: name, ifname, mac, mtu, namespace } = *self;
         let mut batch = Batch::default();
         for index in stale {
-            batch.add_tolerant(message::del_link(*index), 0, "delete a stale veth pair", NOT_FOUND);
+            batch.add_tolerant(
+                route::link(RTM_DELLINK, *index),
+                "delete a stale veth pair",
+                NOT_FOUND,
+            );
         }
-        let pair = message::new_veth_pair(name, mac, mtu, ifname, namespace);
-        batch.add(pair, CREATE_NEW, format!("create the veth pair {name} - {ifname}"));
+        // The host-side veth gets the bridge's MAC, which pods use as their gateway's. An explicit
+        // MAC also keeps udev from assigning a different one.
+        let pair = route::new_veth_pair(name, ifname, mtu, namespace).attr(IFLA_ADDRESS, mac);
+        batch.add(pair, format!("create the veth pair {name} - {ifname}"));
         let what = format!("disable the IPv6 link-local address on {name}");
-        batch.add_tolerant(message::disable_link_local(name), 0, what, IPV6_UNAVAILABLE);
-        batch.add(message::get_link(name), 0, format!("query {name}"));
+        batch.add_tolerant(message::disable_link_local(name), what, IPV6_UNAVAILABLE);
+        batch.add(route::get_link_named(name), format!("query {name}"));
         let results = host.exchange(&batch)?;
         *created = results.get(stale.len()).is_some_and(Result::is_ok);
         parse_host_veth(results, name)
@@ -190,17 +193,17 @@ impl VethPair<'_> {
 /// entries. A missing pair is not an error.
 pub(crate) fn delete_veth(host: &mut Socket, index: u32) -> Result<(), KernelError> {
     let mut batch = Batch::default();
-    batch.add_tolerant(message::del_link(index), 0, "delete the veth pair", NOT_FOUND);
+    batch.add_tolerant(route::link(RTM_DELLINK, index), "delete the veth pair", NOT_FOUND);
     host.run(&batch).map(drop)
 }
 
 /// Extracts the host-side veth from the replies to a batch whose last request queries it.
 fn parse_host_veth(
-    results: Vec<Result<Vec<Reply>, KernelError>>,
+    results: Vec<Result<Replies, KernelError>>,
     name: &str,
-) -> Result<LinkView, KernelError> {
-    let replies: Vec<Vec<Reply>> = results.into_iter().collect::<Result<_, _>>()?;
-    let end = replies.last().and_then(|replies| LinkView::parse(&replies.first()?.payload));
+) -> Result<Link, KernelError> {
+    let replies: Vec<Replies> = results.into_iter().collect::<Result<_, _>>()?;
+    let end = replies.last().and_then(|replies| Link::parse(replies.first()?));
     end.ok_or_else(|| KernelError {
         what: format!("show {name}"),
         errno: Errno::ENODEV,
@@ -212,15 +215,12 @@ fn parse_host_veth(
 /// routes.
 pub(crate) fn bring_lo_up(pod: &mut Socket) -> Result<(), KernelError> {
     let mut batch = Batch::default();
-    batch.add(message::set_up(LO_IFINDEX), 0, "bring lo up");
+    batch.add(route::set_link_state(LOOPBACK_IFINDEX, true), "bring lo up");
     pod.run(&batch).map(drop)
 }
 
-fn dump_routes(pod: &mut Socket, family: u8) -> Result<Vec<RouteView>, KernelError> {
-    let mut batch = Batch::default();
-    batch.add(message::get_routes(family), NLM_F_DUMP, "list the container's routes");
-    let replies = pod.run(&batch)?;
-    Ok(replies.iter().flatten().filter_map(|r| RouteView::parse(&r.payload)).collect())
+fn dump_routes(pod: &mut Socket, family: Family) -> Result<Vec<Route>, KernelError> {
+    pod.query(&route::dump(RTM_GETROUTE, Some(family)), "list the container's routes", Route::parse)
 }
 
 impl Plan {
@@ -266,7 +266,7 @@ impl Plan {
                 plan.stale.push(other.index);
             }
         }
-        let is_known = |end: &LinkView| plan.reuse.is_some() || plan.stale.contains(&end.index);
+        let is_known = |end: &Link| plan.reuse.is_some() || plan.stale.contains(&end.index);
         if let Some(end) = host_veth.filter(|end| !is_known(end)) {
             let owner = Alias::parse(&end.alias).map(|alias| alias.key);
             if end.kind != "veth" || owner.is_some_and(|key| key != *wiring.key) {
@@ -292,10 +292,10 @@ fn interface_exists_error(key: &AttachmentKey, kind: &str) -> CniError {
 
 /// Returns the host-side veth that is the peer of `pod_link`, or `None` if `pod_link` is not part
 /// of a weft pair.
-fn find_host_veth(host: &mut Socket, pod_link: &LinkView) -> Result<Option<LinkView>, KernelError> {
+fn find_host_veth(host: &mut Socket, pod_link: &Link) -> Result<Option<Link>, KernelError> {
     let Some(index) = pod_link.peer.filter(|_| pod_link.kind == "veth") else { return Ok(None) };
     let mut batch = Batch::default();
-    batch.add(message::get_link_at(index), 0, "query the veth peer");
+    batch.add(route::get_link(index), "query the veth peer");
     let other = query_links(host, &batch)?.into_iter().next().flatten();
     Ok(other.filter(|other| {
         other.kind == "veth"
@@ -311,10 +311,10 @@ impl Wiring<'_> {
         &self,
         host: &mut Socket,
         plan: &Plan,
-        precreated: Option<LinkView>,
+        precreated: Option<Link>,
         namespace: RawFd,
         created: &mut bool,
-    ) -> Result<LinkView, CniError> {
+    ) -> Result<Link, CniError> {
         let mut end = match precreated.or_else(|| plan.reuse.clone()) {
             Some(end) => end,
             None => {
@@ -343,27 +343,27 @@ impl Wiring<'_> {
     }
 
     /// Builds the batch that configures an existing host-side veth.
-    fn host_batch(&self, end: &LinkView, plan: &Plan, sources: &[IpAddr]) -> Batch {
+    fn host_batch(&self, end: &Link, plan: &Plan, sources: &[IpAddr]) -> Batch {
         let name = &end.name;
         let mut batch = Batch::default();
         let mac = Some(self.gateway_mac).filter(|mac| *mac != end.mac);
         let own =
             message::configure_host_veth(end.index, &self.alias, self.mtu, mac, self.host_ports);
-        batch.add(own, 0, format!("set up {name}"));
+        batch.add(own, format!("set up {name}"));
         if self.fast_path && plan.reuse.is_none() {
             // Without the qdisc, all packets take the slow path.
-            let qdisc = message::new_clsact_qdisc(end.index);
+            let qdisc = route::new_clsact_qdisc(end.index).create();
             let what = format!("add a clsact qdisc to {name}");
-            batch.add_tolerant(qdisc, CREATE_NEW, what, CLSACT_UNAVAILABLE);
+            batch.add_tolerant(qdisc, what, CLSACT_UNAVAILABLE);
         }
-        batch.add(message::set_up(end.index), 0, format!("bring {name} up"));
+        batch.add(route::set_link_state(end.index, true), format!("bring {name} up"));
         for address in self.addresses {
-            let neighbor = message::new_neighbor(end.index, *address, self.mac);
-            batch.add(neighbor, UPSERT, format!("add neighbor {address} for {name}"));
+            let neighbor = route::set_neighbor(end.index, *address, self.mac);
+            batch.add(neighbor, format!("add neighbor {address} for {name}"));
             // Replaces any route to an earlier pod with this address, on any link.
             let source = sources.iter().find(|own| own.is_ipv4() == address.is_ipv4()).copied();
-            let route = message::new_host_route(end.index, *address, source);
-            batch.add(route, UPSERT, format!("add the route to {address} for {name}"));
+            let route = RouteSpec::new(*address).set_direct(end.index).attr(RTA_PREFSRC, source);
+            batch.add(route, format!("add the route to {address} for {name}"));
         }
         let (rate, burst) = (self.bandwidth.ingress_rate, self.bandwidth.ingress_burst);
         tbf::add_limit(
@@ -400,62 +400,52 @@ impl Wiring<'_> {
     fn set_up_pod(
         &self,
         pod: &mut Socket,
-        known: Option<&[RouteView]>,
+        known: Option<&[Route]>,
         repeat: bool,
         link: u32,
     ) -> Result<Vec<PodRoute>, KernelError> {
         let routing = self.plan_routes(pod, known, link)?;
         let ifname = &self.key.ifname;
         let mut batch = Batch::default();
-        batch.add(message::set_up(LO_IFINDEX), 0, "bring lo up");
+        batch.add(route::set_link_state(LOOPBACK_IFINDEX, true), "bring lo up");
         // Keep the kernel's link-local address, although the node forwards no packets from it. If
         // `::1` is the only IPv6 address, glibc resolves `localhost` only to 127.0.0.1, and clients
         // cannot reach a server in the same pod that listens on `::1`.
-        let up = message::set_pod_link(link, self.mac, self.mtu);
-        batch.add(up, 0, format!("bring {ifname} up"));
+        let up =
+            route::set_link_state(link, true).attr(IFLA_ADDRESS, self.mac).attr(IFLA_MTU, self.mtu);
+        batch.add(up, format!("bring {ifname} up"));
         for address in self.addresses {
             let what = format!("add {address} to {ifname}");
-            batch.add(message::new_address(link, *address), UPSERT, what);
+            batch.add(route::new_address(link, *address, RT_SCOPE_UNIVERSE).upsert(), what);
             let gateway = gateway(*address);
             let what = format!("add neighbor {gateway} on {ifname}");
-            batch.add(message::new_neighbor(link, gateway, self.gateway_mac), UPSERT, what);
+            batch.add(route::set_neighbor(link, gateway, self.gateway_mac), what);
             // The route to the gateway is for users and tools that expect it. weft's own routes do
             // not need it.
             if address.is_ipv4() {
                 let what = format!("add the route to {gateway} on {ifname}");
-                batch.add_tolerant(
-                    message::new_host_route(link, gateway, None),
-                    CREATE_NEW,
-                    what,
-                    ALREADY_EXISTS,
-                );
+                let route = RouteSpec::new(gateway).set_direct(link).create();
+                batch.add_tolerant(route, what, ALREADY_EXISTS);
             } else {
                 let what = format!("add the local route for {address} on {ifname}");
-                batch.add(message::new_local_route(link, *address), UPSERT, what);
+                batch.add(message::set_local_route(link, *address), what);
             }
         }
         for route in &routing.routes {
             let what = format!("add the route to {} on {ifname}", route.dst);
             // A new table has no routes from other plugins, so replacing is safe.
-            let (flags, tolerated) = match (route.table, repeat) {
-                (Some(_), _) => (UPSERT, [].as_slice()),
-                (None, true) => (CREATE_NEW, ALREADY_EXISTS),
-                (None, false) => (CREATE_NEW, [].as_slice()),
-            };
-            batch.add_tolerant(route.message(link), flags, what, tolerated);
+            let request = route.request(link);
+            let request = if route.table.is_some() { request } else { request.create() };
+            let tolerated = if repeat && route.table.is_none() { ALREADY_EXISTS } else { &[] };
+            batch.add_tolerant(request, what, tolerated);
         }
         for route in &routing.fallback {
             let what = format!("add the fallback route to {} on {ifname}", route.dst);
-            batch.add_tolerant(route.fallback_message(link), CREATE_NEW, what, ALREADY_EXISTS);
+            batch.add_tolerant(route.fallback_request(link), what, ALREADY_EXISTS);
         }
         for (source, table) in &routing.rules {
-            let rule = message::new_source_rule(*source, *table, super::routing::RULE_PRIORITY);
-            batch.add_tolerant(
-                rule,
-                CREATE_NEW,
-                format!("add the rule for {source}"),
-                ALREADY_EXISTS,
-            );
+            let rule = message::new_source_rule(*source, *table);
+            batch.add_tolerant(rule, format!("add the rule for {source}"), ALREADY_EXISTS);
         }
         let (rate, burst) = (self.bandwidth.egress_rate, self.bandwidth.egress_burst);
         tbf::add_limit(
@@ -473,27 +463,24 @@ impl Wiring<'_> {
     fn plan_routes(
         &self,
         pod: &mut Socket,
-        known: Option<&[RouteView]>,
+        known: Option<&[Route]>,
         link: u32,
     ) -> Result<Routing, KernelError> {
         let mut others = Vec::new();
         for address in self.addresses {
             match known.filter(|_| address.is_ipv4()) {
-                Some(routes) => others.extend(routes),
-                None => others.extend(dump_routes(pod, message::family(*address))?),
+                Some(routes) => others.extend_from_slice(routes),
+                None => others.extend(dump_routes(pod, Family::of(*address))?),
             }
         }
         others.retain(|route| route.link != Some(link));
-        let to_gateway = |route: &RouteView| {
-            route.prefix == 0 && route.gateway.is_some_and(|gw| gw == gateway(gw))
+        let to_gateway = |route: &Route| {
+            route.dst.prefix_len() == 0 && route.gateway.is_some_and(|gw| gw == gateway(gw))
         };
         let mut neighbors = Vec::new();
         if others.iter().any(to_gateway) {
-            let mut batch = Batch::default();
-            batch.add(message::get_neighbors(), NLM_F_DUMP, "list the container's neighbors");
-            neighbors.extend(
-                pod.run(&batch)?.iter().flatten().filter_map(|r| NeighborView::parse(&r.payload)),
-            );
+            let all = route::dump(RTM_GETNEIGH, None);
+            neighbors = pod.query(&all, "list the container's neighbors", Neighbor::parse)?;
         }
         Ok(compute_routing(
             self.addresses,

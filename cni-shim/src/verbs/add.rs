@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weft_netlink::route::Link;
 use weft_proto::api::{AttachRequest, Attachment};
 use weft_proto::attachment::Alias;
 use weft_proto::cni::{CniError, CniResult, Conf, Env, Interface, IpConfig, Route, code};
@@ -10,7 +11,7 @@ use weft_proto::names::{MIN_MTU, format_mac};
 use super::del;
 use super::early_setup::{EarlySetup, Prepared};
 use crate::agent::{Agent, run_dir};
-use crate::net::{LinkView, Plan, PodRoute, Wiring, enable_v6, gateway};
+use crate::net::{Plan, PodRoute, Wiring, enable_v6, gateway};
 use crate::netns::Sandbox;
 use crate::release_marker;
 
@@ -159,7 +160,7 @@ fn outcome(
     env: &Env,
     conf: &Conf,
     wiring: &Wiring<'_>,
-    host_veth: &LinkView,
+    host_veth: &Link,
     routes: &[PodRoute],
 ) -> CniResult {
     let interface = |name: &str, mac, sandbox: &str| Interface {

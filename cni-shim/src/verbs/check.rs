@@ -3,16 +3,15 @@
 use std::io::Write;
 use std::net::IpAddr;
 
-use weft_netlink::codec::NLM_F_DUMP;
+use weft_netlink::route::{self, Address, Link, Neighbor, Route};
+use weft_netlink::uapi::{RTM_F_FIB_MATCH, RTM_GETADDR, RTM_GETNEIGH, RTM_GETROUTE};
+use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::cni::{CniError, CniResult, Conf, Env, SpecVersion, code};
 use weft_proto::names::{self, format_mac};
 
 use crate::agent::Agent;
-use crate::net::{
-    AddressView, Batch, LinkView, NeighborView, RouteView, Socket, gateway, get_addresses,
-    get_neighbor, get_neighbors, get_route, get_routes, link_named,
-};
+use crate::net::{Batch, Socket, gateway, link_named};
 use crate::netns::Sandbox;
 
 fn failed(msg: String) -> CniError {
@@ -49,14 +48,14 @@ fn check_adopted(
     env: &Env,
     addresses: &[IpAddr],
     problems: &mut Vec<String>,
-) -> Result<LinkView, CniError> {
+) -> Result<Link, CniError> {
     let (mut pod, pod_link) = open_pod(env, problems)?;
     check_addresses(&mut pod, &pod_link, addresses, problems)?;
     Ok(pod_link)
 }
 
 /// Opens a socket in the pod's namespace, and returns it with the pod's interface.
-fn open_pod(env: &Env, problems: &mut Vec<String>) -> Result<(Socket, LinkView), CniError> {
+fn open_pod(env: &Env, problems: &mut Vec<String>) -> Result<(Socket, Link), CniError> {
     let mut pod = Sandbox::open(&env.netns)?.run(Socket::open)?;
     let pod_link = link_named(&mut pod, &env.key.ifname)?
         .ok_or_else(|| failed(format!("{} is gone from the container", env.key.ifname)))?;
@@ -71,7 +70,7 @@ fn check_result(
     env: &Env,
     conf: &Conf,
     problems: &mut Vec<String>,
-) -> Result<(LinkView, Vec<IpAddr>), CniError> {
+) -> Result<(Link, Vec<IpAddr>), CniError> {
     let prev = conf.prev_result.as_ref().ok_or_else(|| {
         CniError::new(code::INVALID_CONFIG, "CHECK without prevResult")
             .details("the runtime must pass what ADD returned")
@@ -137,14 +136,11 @@ fn check_lease(env: &Env, agent: &Agent, addresses: &[IpAddr]) -> Result<(), Cni
 
 fn check_addresses(
     pod: &mut Socket,
-    pod_link: &LinkView,
+    pod_link: &Link,
     addresses: &[IpAddr],
     problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
-    let mut batch = Batch::default();
-    batch.add(get_addresses(), NLM_F_DUMP, "list addresses");
-    let replies = pod.run(&batch)?.into_iter().flatten();
-    let present: Vec<_> = replies.filter_map(|reply| AddressView::parse(&reply.payload)).collect();
+    let present = pod.query(&route::dump(RTM_GETADDR, None), "list addresses", Address::parse)?;
     for address in addresses {
         if !present.iter().any(|it| it.link == pod_link.index && it.address == *address) {
             problems.push(format!("{} has lost address {address}", pod_link.name));
@@ -155,28 +151,21 @@ fn check_addresses(
 
 fn check_pod(
     pod: &mut Socket,
-    pod_link: &LinkView,
+    pod_link: &Link,
     outcome: &CniResult,
     addresses: &[IpAddr],
     problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
-    let mut dump = |message, what: &str| {
-        let mut batch = Batch::default();
-        batch.add(message, NLM_F_DUMP, what);
-        pod.run(&batch).map(|replies| replies.into_iter().flatten().collect::<Vec<_>>())
-    };
-    let neighbors: Vec<_> = dump(get_neighbors(), "list neighbors")?
-        .iter()
-        .filter_map(|r| NeighborView::parse(&r.payload))
-        .collect();
+    let neighbors =
+        pod.query(&route::dump(RTM_GETNEIGH, None), "list neighbors", Neighbor::parse)?;
     let mut routes = Vec::new();
     for address in addresses {
-        let replies = dump(get_routes(crate::net::family(*address)), "list routes")?;
-        routes.extend(replies.iter().filter_map(|r| RouteView::parse(&r.payload)));
+        let all = route::dump(RTM_GETROUTE, Some(Family::of(*address)));
+        routes.extend(pod.query(&all, "list routes", Route::parse)?);
         let gateway = gateway(*address);
         if !neighbors
             .iter()
-            .any(|n| n.link == pod_link.index && n.permanent && n.address == gateway)
+            .any(|n| n.link == pod_link.index && n.is_permanent() && n.address == gateway)
         {
             problems.push(format!(
                 "{} has lost the neighbor entry for its gateway {gateway}",
@@ -188,8 +177,7 @@ fn check_pod(
     for expected in outcome.routes.iter().filter(|r| r.gw.is_some_and(|gw| gw == gateway(gw))) {
         let found = routes.iter().any(|route| {
             route.link == Some(pod_link.index)
-                && route.prefix == expected.dst.prefix_len()
-                && route.dst.is_none_or(|dst| dst == expected.dst.network())
+                && route.dst == expected.dst.trunc()
                 && route.gateway == expected.gw
                 && expected.table.is_none_or(|table| table == route.table)
         });
@@ -205,8 +193,8 @@ fn check_pod(
 
 fn check_host(
     host: &mut Socket,
-    host_veth: &LinkView,
-    pod_link: &LinkView,
+    host_veth: &Link,
+    pod_link: &Link,
     addresses: &[IpAddr],
     problems: &mut Vec<String>,
 ) -> Result<(), CniError> {
@@ -217,26 +205,23 @@ fn check_host(
     if !host_veth.up {
         problems.push(format!("{name} is down"));
     }
-    if host_veth.has_master {
+    if host_veth.master.is_some() {
         problems.push(format!("{name} is a port of another device"));
     }
     for address in addresses {
         let mut batch = Batch::default();
-        batch.add(get_route(*address), 0, format!("look up {address}"));
-        batch.add(
-            get_neighbor(host_veth.index, *address),
-            0,
-            format!("look up neighbor {address}"),
-        );
+        let route = route::get_route(*address, None, None, RTM_F_FIB_MATCH);
+        batch.add(route, format!("look up {address}"));
+        let neighbor = route::neighbor(RTM_GETNEIGH, host_veth.index, *address, 0);
+        batch.add(neighbor, format!("look up neighbor {address}"));
         let mut results = host.exchange(&batch)?.into_iter();
-        let full = if address.is_ipv4() { 32 } else { 128 };
         let mut replies = || results.next().and_then(Result::ok).unwrap_or_default().into_iter();
-        let route = replies().find_map(|reply| RouteView::parse(&reply.payload));
-        if !route.is_some_and(|r| r.link == Some(host_veth.index) && r.prefix == full) {
+        let route = replies().find_map(|reply| Route::parse(&reply));
+        if !route.is_some_and(|r| r.link == Some(host_veth.index) && r.dst == (*address).into()) {
             problems.push(format!("the node has lost the route to {address}"));
         }
-        let neighbor = replies().find_map(|reply| NeighborView::parse(&reply.payload));
-        if !neighbor.is_some_and(|n| n.permanent && n.mac == pod_link.mac) {
+        let neighbor = replies().find_map(|reply| Neighbor::parse(&reply));
+        if !neighbor.is_some_and(|n| n.is_permanent() && n.mac == Some(pod_link.mac)) {
             problems.push(format!("the node has lost the neighbor entry for {address}"));
         }
     }

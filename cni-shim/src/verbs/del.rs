@@ -3,12 +3,13 @@
 
 use std::io::Write;
 
+use weft_netlink::route::Link;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::cni::{CniError, Conf, Env};
 use weft_proto::names;
 
 use crate::agent::{Agent, run_dir};
-use crate::net::{KernelError, LinkView, Socket, delete_veth, link_named};
+use crate::net::{KernelError, Socket, delete_veth, link_named};
 use crate::release_marker;
 
 pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError> {
@@ -41,7 +42,7 @@ pub(crate) fn clear_kernel(key: &AttachmentKey) {
 
 fn clear_with(socket: &mut Socket, key: &AttachmentKey) -> Result<(), KernelError> {
     let name = names::host_ifname(&key.container_id, &key.ifname);
-    let is_own = |link: &LinkView| {
+    let is_own = |link: &Link| {
         link.kind == "veth" && Alias::parse(&link.alias).is_none_or(|alias| alias.key == *key)
     };
     match link_named(socket, &name)?.filter(is_own) {

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use weft_netlink::route::Link;
 use weft_proto::api::Attachment;
 use weft_proto::cni::{CniError, Env, code};
 use weft_proto::names;
 
-use crate::net::{ExistingState, LinkView, Socket, VethPair, bring_lo_up, delete_veth};
+use crate::net::{ExistingState, Socket, VethPair, bring_lo_up, delete_veth};
 use crate::netns::Sandbox;
 
 /// How long kernel state that was read before the agent's response stays valid.
@@ -74,7 +75,7 @@ pub(super) struct Prepared {
     pub(super) pod: Socket,
     /// The state before the pair was created, and its host-side veth. Set only if nothing was left
     /// from an earlier ADD.
-    precreated: Option<(ExistingState, LinkView)>,
+    precreated: Option<(ExistingState, Link)>,
     opened_at: Instant,
 }
 
@@ -102,7 +103,7 @@ impl Prepared {
         host_ifname: &str,
         ifname: &str,
         sandbox: &Sandbox,
-    ) -> Option<(ExistingState, LinkView)> {
+    ) -> Option<(ExistingState, Link)> {
         let found = ExistingState::inspect_host(&mut self.host, &mut self.pod, host_ifname).ok()?;
         // Every host-side veth has the bridge's MAC, and the bridge has the network's MTU.
         // Different values are applied later with the other settings.
@@ -128,7 +129,7 @@ impl Prepared {
         &mut self,
         env: &Env,
         attachment: &Attachment,
-    ) -> Result<(ExistingState, Option<LinkView>), CniError> {
+    ) -> Result<(ExistingState, Option<Link>), CniError> {
         let name_matches = attachment.host_ifname == expected_host_ifname(env);
         let precreated = match self.precreated.take() {
             Some((found, end)) if name_matches && self.opened_at.elapsed() < MAX_SNAPSHOT_AGE => {

@@ -17,19 +17,19 @@ use weft_proto::Family;
 use crate::firewall::ruleset::{HostPort, moved_ports};
 use crate::firewall::spec::Elements;
 pub(crate) use missing_snat::flush_missing_snat;
-use weft_netlink::UDP;
 use weft_netlink::codec::{Writer, attr, ip};
 use weft_netlink::conntrack::{
     IPCTNL_MSG_CT_GET, delete_entries, entry_key, local_addresses, tuple_source,
 };
 use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::IPPROTO_UDP;
 
 /// Deletes the stale UDP conntrack entries of host ports that were added, moved or removed. Runs on
 /// its own thread because the table may hold a million entries.
 pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
     let udp = |from, to| -> Vec<HostPort> {
-        moved_ports(from, to).into_iter().filter(|port| port.protocol == UDP).collect()
+        moved_ports(from, to).into_iter().filter(|port| port.protocol == IPPROTO_UDP).collect()
     };
     let (new, old) = (udp(before, after), udp(after, before));
     if new.is_empty() && old.is_empty() {
@@ -91,7 +91,7 @@ impl UdpEntry {
         let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
         let addresses = attr(orig, 1)?;
         let proto = attr(orig, 2)?;
-        let port = attr(proto, 3).filter(|_| attr(proto, 1) == Some(&[UDP]))?;
+        let port = attr(proto, 3).filter(|_| attr(proto, 1) == Some(&[IPPROTO_UDP]))?;
         Some(Self {
             dst: attr(addresses, 2).or_else(|| attr(addresses, 4)).and_then(ip)?,
             port: u16::from_be_bytes(port.get(..2)?.try_into().ok()?),
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn entry_is_stale_only_if_it_misses_the_current_port_owner() {
         let ip = |n: u8| IpAddr::from([10, 0, 0, n]);
-        let port = HostPort { protocol: UDP, host_ip: None, port: 514, pod: ip(9) };
+        let port = HostPort { protocol: IPPROTO_UDP, host_ip: None, port: 514, pod: ip(9) };
         let entry = UdpEntry { dst: ip(1), port: 514, reply_src: ip(1) };
         let is_stale_for = |entry: UdpEntry, port: HostPort| entry.is_stale(&[port], &[]);
         assert!(is_stale_for(entry, port), "never translated");

@@ -52,7 +52,7 @@ pub mod wireguard;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-pub(crate) use apply::{MAX_BATCH_SIZE, OpError, route_header, send_batch};
+pub(crate) use apply::{MAX_BATCH_SIZE, OpError, send_batch};
 pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, overlaps};
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, Flows};

@@ -4,11 +4,11 @@ use std::env;
 use std::net::Ipv4Addr;
 
 use nix::libc::EOPNOTSUPP;
-use weft_netlink::codec::{NLM_F_ACK, NLM_F_REPLACE, Writer};
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::{LOOPBACK_IFINDEX, NLM_F_REPLACE};
 use weft_proto::Family;
 
-use crate::apply::{OpError, RTM_NEWNEXTHOP, write_nexthop};
+use crate::apply::{OpError, set_nexthop};
 use crate::model::{Nexthop, Op, Via};
 
 /// Environment variable that lets tests simulate a kernel without lightweight tunnels.
@@ -17,18 +17,13 @@ const NO_LWTUNNEL_ENV: &str = "WEFT_TEST_WITHOUT_LWTUNNEL";
 /// Returns true if the kernel supports lightweight tunnels. The probe requests a nexthop that the
 /// kernel cannot create, because its gateway is a local address, and checks the errno.
 pub(crate) fn supports_lwtunnel(route: &mut NetlinkSocket) -> bool {
-    const LOOPBACK_IFINDEX: u32 = 1;
     if env::var_os(NO_LWTUNNEL_ENV).is_some() {
         return false;
     }
     let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
     let nexthop = Nexthop { family: Family::V4, via };
-    let mut request = Writer::default();
-    request.message(RTM_NEWNEXTHOP, NLM_F_REPLACE | NLM_F_ACK, route.next_seq(), |w| {
-        write_nexthop(w, u32::MAX, LOOPBACK_IFINDEX, &nexthop);
-    });
-    let errors = route.send(&request).unwrap_or_default();
-    errors.iter().all(|why| why.errno != EOPNOTSUPP)
+    let probe = set_nexthop(u32::MAX, LOOPBACK_IFINDEX, &nexthop).flags(NLM_F_REPLACE);
+    !route.run(&probe).is_err_and(|why| why.errno == EOPNOTSUPP)
 }
 
 /// Returns true if the kernel rejected a nexthop because it does not support lightweight tunnels.

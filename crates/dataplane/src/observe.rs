@@ -1,34 +1,21 @@
-//! Reads the complete kernel state. Links, neighbors and nexthops are parsed here, addresses and
+//! Reads the complete kernel state. Links, neighbors and nexthops are read here, addresses and
 //! routes in [`crate::addresses`].
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
-use nix::libc::{NUD_PERMANENT, RTM_GETLINK, RTM_GETNEIGH};
 use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{RELAY_VNI, RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
 
-use super::model::{HostFacts, Link, LinkKind, Mac, Nexthop, Observed, Via};
+use super::model::{HostFacts, Link, LinkKind, Nexthop, Observed, Via};
 use super::netlink::Kernel;
-use super::tunnels::{TUNNEL_CSUM, TUNNEL_DEVICES, is_tunnel};
+use super::tunnels::{TUNNEL_DEVICES, is_tunnel};
 use crate::addresses;
-use weft_netlink::codec::{
-    AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, be16, ip, text, u16_at, u32_at,
-};
-use weft_netlink::devconf::{self, DevConf, IFLA_AF_SPEC};
 use weft_netlink::dump_retry::merge_interrupted;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-
-const RTM_GETNEXTHOP: u16 = 106;
-
-const IFLA_IFNAME: u16 = 3;
-const IFLA_EXT_MASK: u16 = 29;
-/// Omits the statistics, which weft does not need and which make up more than half of a link
-/// message.
-const RTEXT_FILTER_SKIP_STATS: u32 = 8;
-const IFF_UP: u32 = 1;
-const IFF_LOWER_UP: u32 = 1 << 16;
+use weft_netlink::route::{self, Neighbor, Tunnel};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::uapi::{RTM_GETNEIGH, RTM_GETNEXTHOP};
 
 /// Reads all relevant kernel state except sysctls. Calls `should_abort` between dumps and returns
 /// `None` if it returns true.
@@ -61,7 +48,7 @@ pub(crate) fn observe(
 /// Reads the host state that weft does not own.
 pub(crate) fn host_facts(kernel: &mut Kernel) -> Result<HostFacts, NetlinkError> {
     let links = all_links(&mut kernel.raw)?;
-    addresses::read_host_facts(&mut kernel.rtnl, &names_by_index(&links))
+    addresses::read_host_facts(kernel, &names_by_index(&links))
 }
 
 fn names_by_index(links: &BTreeMap<String, Link>) -> BTreeMap<u32, &str> {
@@ -71,81 +58,32 @@ fn names_by_index(links: &BTreeMap<String, Link>) -> BTreeMap<u32, &str> {
 /// Returns all links by name. Links that exist throughout the call are never missed, even if others
 /// are added or removed concurrently.
 pub(crate) fn all_links(route: &mut NetlinkSocket) -> Result<BTreeMap<String, Link>, NetlinkError> {
-    merge_interrupted(|found| dump_links(route, found), BTreeMap::extend)
+    let dump = |found: &mut BTreeMap<String, Link>| {
+        route.for_each(&route::dump_links(), |payload| found.extend(parse_link(payload)))
+    };
+    merge_interrupted(dump, BTreeMap::extend)
 }
 
 /// Returns the link with the given name, if it exists.
 pub fn link_named(route: &mut NetlinkSocket, name: &str) -> Result<Option<Link>, NetlinkError> {
-    let request = |w: &mut Writer| {
-        w.raw(&[0; 16]);
-        w.attr_str(IFLA_IFNAME, name);
-        w.attr_u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
-    };
-    let mut found = None;
-    match route.request(RTM_GETLINK, request, |_, payload| found = parse_link(payload)) {
-        Err(error) if error.errno != nix::libc::ENODEV => Err(error),
-        _ => Ok(found.map(|(_, link)| link)),
-    }
-}
-
-/// Dumps all links once.
-fn dump_links(
-    route: &mut NetlinkSocket,
-    found: &mut BTreeMap<String, Link>,
-) -> Result<(), NetlinkError> {
-    let request = |w: &mut Writer| {
-        w.raw(&[0; 16]);
-        w.attr_u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
-    };
-    route.dump(RTM_GETLINK, request, |_, payload| found.extend(parse_link(payload)))
+    let found = route.query(&route::get_link_named(name), parse_link);
+    Ok(ignore_errnos(found, &[nix::libc::ENODEV])?.pop().map(|(_, link)| link))
 }
 
 pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
-    let index = u32_at(payload, 4)?;
-    let flags = u32_at(payload, 8)?;
-    let mut name = None;
-    let mut link = Link {
-        index,
-        kind: LinkKind::Other(String::new()),
-        mac: [0; 6],
-        mtu: 0,
-        up: flags & IFF_UP != 0,
-        carrier: flags & IFF_LOWER_UP != 0,
-        alias: None,
-        has_master: false,
-        group: 0,
-        conf: DevConf::default(),
-    };
-    for (kind, value) in attrs(payload.get(16..)?) {
-        match kind {
-            1 => link.mac = value.try_into().unwrap_or_default(),
-            3 => name = Some(text(value)),
-            4 => link.mtu = u32_at(value, 0)?,
-            10 => link.has_master = true,
-            18 => {
-                let data = attr(value, 2).unwrap_or_default();
-                link.kind = match attr(value, 1).map(text).unwrap_or_default().as_str() {
-                    "bridge" => LinkKind::Bridge,
-                    "vxlan" => parse_vxlan(data),
-                    other => LinkKind::Other(other.to_owned()),
-                };
-            }
-            20 => link.alias = Alias::parse(&text(value)),
-            IFLA_AF_SPEC => link.conf = devconf::read(value),
-            27 => link.group = u32_at(value, 0)?,
-            _ => {}
+    let link = route::Link::parse(payload)?;
+    let route::Link { index, mac, mtu, up, carrier, group, conf, .. } = link;
+    let kind = match link.vxlan {
+        // A device with a foreign VNI gets port 0, so that it never matches weft's own.
+        Some(route::Vxlan { vni, port, external, .. }) => {
+            let port = port.filter(|_| external || vni == Some(VNI));
+            LinkKind::Vxlan { port: port.unwrap_or_default(), external }
         }
-    }
-    Some((name?, link))
-}
-
-/// Parses VXLAN link data. A device with a foreign VNI gets port 0, so that it never matches weft's
-/// own.
-fn parse_vxlan(data: &[u8]) -> LinkKind {
-    let external = attr(data, 25) == Some(&[1]);
-    let ours = external || attr(data, 1).and_then(|id| u32_at(id, 0)) == Some(VNI);
-    let port = attr(data, 15).and_then(be16).filter(|_| ours);
-    LinkKind::Vxlan { port: port.unwrap_or_default(), external }
+        None if link.kind == "bridge" => LinkKind::Bridge,
+        None => LinkKind::Other(link.kind),
+    };
+    let (alias, has_master) = (Alias::parse(&link.alias), link.master.is_some());
+    Some((link.name, Link { index, kind, mac, mtu, up, carrier, alias, has_master, group, conf }))
 }
 
 fn read_neighbors(
@@ -153,32 +91,16 @@ fn read_neighbors(
     names: &BTreeMap<u32, &str>,
     out: &mut Observed,
 ) -> Result<(), NetlinkError> {
-    for family in [AF_INET, AF_INET6] {
-        let mut header = [0; 12];
-        header[0] = family;
-        route.dump(
-            RTM_GETNEIGH,
-            |w| w.raw(&header),
-            |_, payload| {
-                let Some((dev, state, ip, mac)) = parse_neigh(payload, names) else { return };
-                if (is_tunnel(dev) || is_host_ifname(dev)) && state & NUD_PERMANENT != 0 {
-                    out.neighs.insert((dev.to_owned(), ip), mac);
-                }
-            },
-        )?;
+    let parse = |payload: &[u8]| {
+        let entry = Neighbor::parse(payload).filter(Neighbor::is_permanent)?;
+        let dev = names.get(&entry.link).filter(|dev| is_tunnel(dev) || is_host_ifname(dev))?;
+        Some((((*dev).to_owned(), entry.address), entry.mac?))
+    };
+    for family in Family::ALL {
+        let all = route::dump(RTM_GETNEIGH, Some(family));
+        route.for_each(&all, |payload| out.neighs.extend(parse(payload)))?;
     }
     Ok(())
-}
-
-pub fn parse_neigh<'a>(
-    payload: &[u8],
-    names: &BTreeMap<u32, &'a str>,
-) -> Option<(&'a str, u16, IpAddr, Mac)> {
-    let dev = names.get(&u32_at(payload, 4)?)?;
-    let state = u16_at(payload, 8)?;
-    let body = payload.get(12..)?;
-    let mac = attr(body, 2)?.try_into().ok()?;
-    Some((dev, state, attr(body, 1).and_then(ip)?, mac))
 }
 
 /// Reads the FDB entries of tunnel devices that are not in collect-metadata mode.
@@ -190,18 +112,11 @@ fn read_fdb(
     for name in TUNNEL_DEVICES {
         let plain = |link: &&Link| matches!(link.kind, LinkKind::Vxlan { external: false, .. });
         let Some(link) = links.get(name).filter(plain) else { continue };
-        // The header is a `struct ifinfomsg`, which restricts the dump to this device.
-        let request = |w: &mut Writer| {
-            w.raw(&[AF_BRIDGE, 0, 0, 0]);
-            w.raw(&link.index.to_ne_bytes());
-            w.raw(&[0; 8]);
+        let parse = |payload: &[u8]| {
+            let entry = Neighbor::parse(payload).filter(|entry| entry.link == link.index)?;
+            Some(((name.to_owned(), entry.mac?), entry.address))
         };
-        let names = BTreeMap::from([(link.index, name)]);
-        route.dump(RTM_GETNEIGH, request, |_, payload| {
-            if let Some((dev, _, vtep, mac)) = parse_neigh(payload, &names) {
-                out.fdb.insert((dev.to_owned(), mac), vtep);
-            }
-        })?;
+        route.for_each(&route::dump_fdb(link.index), |payload| out.fdb.extend(parse(payload)))?;
     }
     Ok(())
 }
@@ -212,21 +127,15 @@ fn read_nexthops(
     out: &mut Observed,
 ) -> Result<(), NetlinkError> {
     let read = |found: &mut Vec<(u32, Option<Nexthop>)>| {
-        route.dump(
-            RTM_GETNEXTHOP,
-            |w| w.raw(&[0; 8]),
-            |_, payload| {
-                let body = payload.get(8..).unwrap_or_default();
-                let Some(id) = attr(body, 1).and_then(|v| u32_at(v, 0)) else { return };
-                let ours = payload.get(2) == Some(&RT_PROTOCOL);
-                // A nexthop with weft's protocol number but unexpected contents gets a dummy value,
-                // so that the plan replaces it.
-                let via = || Via::Tunnel { dst: Ipv4Addr::UNSPECIFIED.into() };
-                let dummy = || Nexthop { family: Family::V4, via: via() };
-                let nexthop = ours.then(|| parse_nexthop(payload, names).unwrap_or_else(dummy));
-                found.push((id, nexthop));
-            },
-        )
+        route.for_each(&route::dump(RTM_GETNEXTHOP, None), |payload| {
+            let Some(read) = route::Nexthop::parse(payload) else { return };
+            // A nexthop with weft's protocol number but unexpected contents gets a dummy value, so
+            // that the plan replaces it.
+            let via = || Via::Tunnel { dst: Ipv4Addr::UNSPECIFIED.into() };
+            let dummy = || Nexthop { family: Family::V4, via: via() };
+            let ours = read.protocol == RT_PROTOCOL;
+            found.push((read.id, ours.then(|| own_nexthop(&read, names).unwrap_or_else(dummy))));
+        })
     };
     for (id, nexthop) in merge_interrupted(read, Vec::extend)? {
         match nexthop {
@@ -238,23 +147,19 @@ fn read_nexthops(
 }
 
 pub fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Option<Nexthop> {
-    let family = Family::from_flag(*payload.first()? == AF_INET6);
-    let body = payload.get(8..)?;
-    let dev = *names.get(&u32_at(attr(body, 5)?, 0)?)?;
-    let gateway = ip(attr(body, 6)?)?;
-    let via = match attr(body, 8) {
-        Some(encap) if dev == VXLAN => {
-            let dst = ip(attr(encap, 2)?)?;
-            // Older releases disabled checksums over IPv6 too.
-            let flags = attr(encap, 6).and_then(be16).unwrap_or_default();
-            if dst.is_ipv6() && flags & TUNNEL_CSUM == 0 {
-                return None;
-            }
-            let relayed = attr(encap, 1) == Some(&u64::from(RELAY_VNI).to_be_bytes());
-            if relayed { Via::Relay { dst } } else { Via::Tunnel { dst } }
+    own_nexthop(&route::Nexthop::parse(payload)?, names)
+}
+
+/// Converts a nexthop object, if weft could have created it.
+fn own_nexthop(found: &route::Nexthop, names: &BTreeMap<u32, &str>) -> Option<Nexthop> {
+    let (dev, gateway) = (*names.get(&found.link?)?, found.gateway?);
+    let via = match found.tunnel {
+        // Older releases disabled checksums over IPv6 too.
+        Some(Tunnel { id, dst, checksum }) if dev == VXLAN && (checksum || dst.is_ipv4()) => {
+            if id == u64::from(RELAY_VNI) { Via::Relay { dst } } else { Via::Tunnel { dst } }
         }
-        Some(_) => return None,
-        None => Via::Direct { dev: dev.to_owned(), gateway },
+        _ if found.has_encap => return None,
+        _ => Via::Direct { dev: dev.to_owned(), gateway },
     };
-    Some(Nexthop { family, via })
+    Some(Nexthop { family: found.family?, via })
 }

@@ -17,8 +17,6 @@ use super::model::Link;
 
 /// TTL or hop limit of the outer header of tunnel packets.
 pub(crate) const TUNNEL_TTL: u8 = 64;
-/// Tunnel flag that enables outer UDP checksums.
-pub(crate) const TUNNEL_CSUM: u16 = 1;
 
 /// Tunnel device for an IPv6 underlay on kernels without lightweight tunnels.
 pub(crate) const VXLAN6: &str = "weft-vx6";

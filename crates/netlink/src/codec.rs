@@ -2,33 +2,8 @@
 //! malformed input yields fewer messages and attributes.
 #![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
+use crate::uapi::{NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_REQUEST, NLMSG_HDRLEN};
 use std::net::IpAddr;
-
-/// Size of `struct nlmsghdr`.
-pub const NLMSG_HDRLEN: usize = 16;
-/// Masks out the "nested" and "network byte order" flags of an attribute's type.
-const NLA_TYPE_MASK: u16 = 0x3fff;
-
-pub(crate) const NLM_F_REQUEST: u16 = 0x1;
-pub const NLM_F_ACK: u16 = 0x4;
-pub const NLM_F_DUMP: u16 = 0x300;
-pub const NLM_F_REPLACE: u16 = 0x100;
-/// Fails if the object already exists.
-pub const NLM_F_EXCL: u16 = 0x200;
-pub const NLM_F_CREATE: u16 = 0x400;
-pub const NLM_F_APPEND: u16 = 0x800;
-pub(crate) const NLA_F_NESTED: u16 = 0x8000;
-
-// Address families, as the single byte that message headers use.
-pub const AF_INET: u8 = 2;
-pub const AF_BRIDGE: u8 = 7;
-pub const AF_INET6: u8 = 10;
-
-// Attributes of routing rules.
-pub const FRA_IIFNAME: u16 = 3;
-pub const FRA_PRIORITY: u16 = 6;
-pub const FRA_TABLE: u16 = 15;
-pub const FRA_PROTOCOL: u16 = 21;
 
 /// A buffer of netlink messages.
 #[derive(Debug, Default)]
@@ -37,6 +12,10 @@ pub struct Writer {
 }
 
 impl Writer {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self { buf: Vec::with_capacity(bytes) }
+    }
+
     pub fn bytes(&self) -> &[u8] {
         &self.buf
     }
@@ -70,6 +49,11 @@ impl Writer {
     /// Appends raw bytes, such as the protocol-specific header after `nlmsghdr`.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.buf.extend(bytes);
+    }
+
+    /// Appends native-endian 32-bit fields of a header.
+    pub fn words(&mut self, words: &[u32]) {
+        words.iter().for_each(|word| self.raw(&word.to_ne_bytes()));
     }
 
     pub fn attr(&mut self, kind: u16, value: &[u8]) {
@@ -172,6 +156,11 @@ pub fn attr(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attrs(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
+/// Returns the value of the first attribute of type `kind` as a native-endian `u32`.
+pub fn attr_u32(bytes: &[u8], kind: u16) -> Option<u32> {
+    u32_at(attr(bytes, kind)?, 0)
+}
+
 /// Reads a native-endian `u16` at offset `at`.
 pub fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
@@ -215,6 +204,7 @@ pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::uapi::NLM_F_ACK;
 
     #[test]
     fn messages_and_attributes_round_trip() {

@@ -1,21 +1,20 @@
 //! Per-device IP parameters (devconf), read and written as attributes of the link. Unlike
 //! `/proc/sys`, this needs no file access per device, which matters with thousands of devices.
 
-use weft_proto::names::{IPV4_DEVCONF_ROUTE_LOCALNET, POD_DEVCONF};
+use crate::codec::{Writer, attr, u32_at};
+use crate::uapi::*;
 
-use super::codec::{AF_INET, AF_INET6, Writer, attr, u32_at};
-
-/// The link attribute that holds the parameters of each address family.
-pub const IFLA_AF_SPEC: u16 = 26;
-const IFLA_INET_CONF: u16 = 1;
-const IFLA_INET6_CONF: u16 = 2;
-// Indexes of the parameters. IPv4 counts from one, IPv6 from zero.
-const IPV4_DEVCONF_FORWARDING: u16 = 1;
-const IPV4_DEVCONF_RP_FILTER: u16 = 8;
-const IPV4_DEVCONF_PROXY_ARP: u16 = 3;
-const IPV4_DEVCONF_MEDIUM_ID: u16 = 14;
-const IPV4_DEVCONF_ARP_IGNORE: u16 = 19;
-const DEVCONF_ACCEPT_RA: usize = 3;
+/// IPv4 parameters of host-side veths. The CNI plugin sets them, and the agent checks that they
+/// stay unchanged.
+const POD_DEVCONF: [(u16, u32); 3] = [
+    // Hardened nodes disable forwarding on new links.
+    (IPV4_DEVCONF_FORWARDING, 1),
+    // The agent's rules validate source addresses without a route lookup per packet.
+    (IPV4_DEVCONF_RP_FILTER, 0),
+    // Ignores all requests: the node would create a neighbor entry for every sender that it replies
+    // to, and a pod knows its gateway's MAC without ARP.
+    (IPV4_DEVCONF_ARP_IGNORE, 8),
+];
 
 /// The devconf parameters of a device that weft depends on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,6 +38,7 @@ pub fn read(spec: &[u8]) -> DevConf {
         numbers.and_then(|all| u32_at(all, 4 * at)).unwrap_or_default()
     };
     let inet = numbers(AF_INET, IFLA_INET_CONF);
+    // IPv4 parameters count from one, IPv6 parameters from zero.
     let ipv4 = |number: u16| value(inet, usize::from(number) - 1);
     DevConf {
         forwards: ipv4(IPV4_DEVCONF_FORWARDING) != 0,
@@ -51,7 +51,7 @@ pub fn read(spec: &[u8]) -> DevConf {
 }
 
 /// Writes the IPv4 parameters of a pod's host-side veth, the same ones that the plugin sets.
-/// `local_net` is the value of `route_localnet`.
+/// `local_net` is the value of `route_localnet`, which lets host ports work on 127.0.0.1.
 pub fn write(w: &mut Writer, local_net: bool) {
     write_all(w, POD_DEVCONF.into_iter().chain([(IPV4_DEVCONF_ROUTE_LOCALNET, local_net.into())]));
 }
@@ -100,33 +100,24 @@ fn write_all(w: &mut Writer, values: impl Iterator<Item = (u16, u32)>) {
     });
 }
 
-/// Writes `struct ifinfomsg`.
-pub fn link_header(w: &mut Writer, index: u32, flags: u32, change: u32) {
-    w.raw(&[0; 4]);
-    w.raw(&index.to_ne_bytes());
-    w.raw(&flags.to_ne_bytes());
-    w.raw(&change.to_ne_bytes());
+/// Disables a device's IPv6 link-local address.
+pub fn write_no_link_local(w: &mut Writer) {
+    let mode = |w: &mut Writer| w.attr_u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
+    w.nest(IFLA_AF_SPEC, |w| w.nest(AF_INET6.into(), mode));
 }
 
 #[cfg(test)]
 mod tests {
     use netlink_sys::protocols::NETLINK_ROUTE;
-    use nix::libc::{RTM_GETLINK, RTM_SETLINK};
-
-    use super::super::codec::NLM_F_ACK;
-    use super::super::socket::NetlinkSocket;
-    use super::*;
-    use crate::sysctl;
     use weft_testkit::Ns;
 
-    /// Reads the parameters of the first device, which is `lo`.
+    use super::*;
+    use crate::route::{self, Link};
+    use crate::socket::NetlinkSocket;
+    use crate::sysctl;
+
     fn read_loopback_conf(socket: &mut NetlinkSocket) -> Option<DevConf> {
-        let mut found = None;
-        let request = |w: &mut Writer| link_header(w, 1, 0, 0);
-        let result = socket.request(RTM_GETLINK, request, |_, payload| {
-            found = payload.get(16..).and_then(|body| attr(body, IFLA_AF_SPEC)).map(read);
-        });
-        result.ok().and(found)
+        Some(socket.query(&route::get_link(LOOPBACK_IFINDEX), Link::parse).ok()?.pop()?.conf)
     }
 
     #[test]
@@ -135,12 +126,8 @@ mod tests {
         ns.run(|| {
             let mut socket = NetlinkSocket::open(NETLINK_ROUTE).unwrap();
             for (local_net, accepts_ra) in [(true, false), (false, true), (true, true)] {
-                let mut batch = Writer::default();
-                batch.message(RTM_SETLINK, NLM_F_ACK, socket.next_seq(), |w| {
-                    link_header(w, 1, 0, 0);
-                    write(w, local_net);
-                });
-                assert!(socket.send(&batch).unwrap().is_empty());
+                let change = route::link(RTM_SETLINK, LOOPBACK_IFINDEX);
+                socket.run(&change.with(|w| write(w, local_net))).unwrap();
                 let file = |family: &str, name: &str| format!("net/{family}/conf/lo/{name}");
                 let router = u8::from(accepts_ra).to_string();
                 sysctl::write(&file("ipv6", "accept_ra"), &router).unwrap();

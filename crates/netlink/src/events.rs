@@ -3,17 +3,29 @@
 
 use std::os::fd::{AsFd, BorrowedFd};
 
-use netlink_sys::{Socket, protocols};
+use netlink_sys::Socket;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::messages;
 use crate::socket::raise_receive_buffer;
 use crate::socket_filter;
+use crate::uapi::*;
 
-/// `RTNLGRP_*` groups: links, neighbors, tc qdiscs and filters, IPv4 and IPv6 addresses, routes and
-/// routing rules, IPv4 netconf, and nexthops.
-const ROUTE_GROUPS: [u32; 11] = [1, 3, 4, 5, 7, 8, 9, 11, 19, 24, 32];
-const NFNLGRP_NFTABLES: u32 = 7;
+const RECEIVE_BUFFER_BYTES: u32 = 1 << 20;
+const ROUTE_GROUPS: [u32; 11] = [
+    RTNLGRP_LINK,
+    RTNLGRP_NEIGH,
+    RTNLGRP_TC,
+    RTNLGRP_IPV4_IFADDR,
+    RTNLGRP_IPV4_ROUTE,
+    RTNLGRP_IPV4_RULE,
+    RTNLGRP_IPV6_IFADDR,
+    RTNLGRP_IPV6_ROUTE,
+    RTNLGRP_IPV6_RULE,
+    RTNLGRP_IPV4_NETCONF,
+    RTNLGRP_NEXTHOP,
+];
 
 /// The kind of notifications to subscribe to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,22 +45,32 @@ pub struct Events {
 impl Events {
     /// Opens the socket in the network namespace of the calling thread.
     pub fn open(source: Source) -> std::io::Result<Self> {
-        let (protocol, groups) = match source {
-            Source::Route => (protocols::NETLINK_ROUTE, ROUTE_GROUPS.as_slice()),
-            Source::Nftables => (protocols::NETLINK_NETFILTER, [NFNLGRP_NFTABLES].as_slice()),
-        };
+        match source {
+            Source::Route => Self::subscribe(NETLINK_ROUTE, &ROUTE_GROUPS, |socket| {
+                // A failure only means that irrelevant notifications arrive as well.
+                let _ = socket_filter::ignore_dynamic_neighbors(socket.as_fd());
+                socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)
+            }),
+            Source::Nftables => Self::subscribe(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES], |socket| {
+                socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)?;
+                // There is a notification for each of thousands of set elements, including weft's.
+                raise_receive_buffer(socket, 16 << 20);
+                Ok(())
+            }),
+        }
+    }
+
+    /// Like [`Self::open`], for any multicast `groups`. `configure` can set a filter or a buffer
+    /// size before the first notification arrives.
+    pub fn subscribe(
+        protocol: isize,
+        groups: &[u32],
+        configure: impl FnOnce(&Socket) -> std::io::Result<()>,
+    ) -> std::io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
-        socket.set_rx_buf_sz(1_u32 << 20)?;
-        match source {
-            // A failure only means that irrelevant notifications arrive as well.
-            Source::Route => drop(socket_filter::ignore_dynamic_neighbors(socket.as_fd())),
-            // There is a notification for each of thousands of set elements, including weft's own.
-            Source::Nftables => raise_receive_buffer(&socket, 16 << 20),
-        }
-        for group in groups {
-            socket.add_membership(*group)?;
-        }
+        configure(&socket)?;
+        groups.iter().try_for_each(|group| socket.add_membership(*group))?;
         Ok(Self { socket, buf: Vec::with_capacity(1 << 16) })
     }
 

@@ -4,11 +4,7 @@ use std::io;
 
 use crate::codec::{Writer, attr, u16_at};
 use crate::socket::{NetlinkError, NetlinkSocket};
-
-const GENL_ID_CTRL: u16 = 16;
-const CTRL_CMD_GETFAMILY: u8 = 3;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
+use crate::uapi::{CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME, CTRL_CMD_GETFAMILY, GENL_ID_CTRL};
 
 /// Returns the ID of a generic netlink family. The query makes the kernel load its module.
 pub fn resolve_family(socket: &mut NetlinkSocket, name: &str) -> Result<u16, NetlinkError> {

@@ -1,16 +1,17 @@
 //! A blocking netlink socket for batched requests with acknowledgments, and for dumps.
 
+use std::slice;
+
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_DONTWAIT;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::codec::{self, NLM_F_ACK, NLM_F_DUMP, Writer, messages, u32_at};
+use crate::codec::{self, Message, Writer, messages, u32_at};
+use crate::request::Request;
+use crate::uapi::*;
 
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_CAPPED: u16 = 0x100;
-const NLM_F_ACK_TLVS: u16 = 0x200;
-const NLM_F_DUMP_INTR: u16 = 0x10;
+/// Size of the buffer for replies. Dumps come in datagrams of up to 32 KiB.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 /// The error of a request that the kernel rejected, or that could not be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,18 +74,26 @@ pub struct NetlinkSocket {
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
-        let address = socket.bind_auto()?;
+        let mut opened = Self::open_unbound(protocol)?;
+        opened.port = opened.socket.bind_auto()?.port_number();
+        opened.socket.set_rx_buf_sz(4_u32 << 20)?;
+        raise_send_buffer(&opened.socket);
+        Ok(opened)
+    }
+
+    /// Like [`Self::open`], with the fewest system calls. The socket has default buffer sizes, and
+    /// is bound by its first request, so [`Self::port`] is unknown.
+    pub fn open_unbound(protocol: isize) -> std::io::Result<Self> {
+        let socket = Socket::new(protocol)?;
         // Old kernels lack these options, which only makes their errors less detailed.
         let _ = socket.set_ext_ack(true);
         let _ = socket.set_cap_ack(true);
-        socket.set_rx_buf_sz(4_u32 << 20)?;
-        raise_send_buffer(&socket);
-        let buf = Vec::with_capacity(1 << 16);
-        Ok(Self { socket, port: address.port_number(), seq: 1, buf, accept_interrupted: false })
+        let buf = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
+        Ok(Self { socket, port: 0, seq: 1, buf, accept_interrupted: false })
     }
 
-    pub(super) fn set_accept_interrupted(&mut self, accept: bool) {
+    /// Sets whether a dump that a concurrent change has interrupted counts as a success.
+    pub fn set_accept_interrupted(&mut self, accept: bool) {
         self.accept_interrupted = accept;
     }
 
@@ -153,9 +162,9 @@ impl NetlinkSocket {
         &mut self,
         kind: u16,
         body: impl Fn(&mut Writer),
-        each: impl FnMut(u16, &[u8]),
+        mut each: impl FnMut(u16, &[u8]),
     ) -> Result<(), NetlinkError> {
-        self.exchange(NLM_F_ACK, kind, body, each)
+        self.exchange_one(&Request::new(kind, body), &mut each)
     }
 
     /// Dumps all objects of a kind. `each` gets the type and payload of every reply.
@@ -163,41 +172,88 @@ impl NetlinkSocket {
         &mut self,
         kind: u16,
         body: impl Fn(&mut Writer),
-        each: impl FnMut(u16, &[u8]),
-    ) -> Result<(), NetlinkError> {
-        self.exchange(NLM_F_DUMP, kind, body, each)
-    }
-
-    /// Sends a request and reads replies up to `NLMSG_DONE` or an ACK.
-    fn exchange(
-        &mut self,
-        flags: u16,
-        kind: u16,
-        body: impl Fn(&mut Writer),
         mut each: impl FnMut(u16, &[u8]),
     ) -> Result<(), NetlinkError> {
-        let seq = self.next_seq();
-        let mut request = Writer::default();
-        request.message(kind, flags, seq, body);
-        self.socket.send_to(request.bytes(), &SocketAddr::new(0, 0), 0)?;
-        let mut interrupted = false;
-        loop {
+        self.exchange_one(&Request::new(kind, body).dump(), &mut each)
+    }
+
+    /// Sends a request and waits until it is done.
+    pub fn run(&mut self, request: &Request) -> Result<(), NetlinkError> {
+        self.for_each(request, |_| {})
+    }
+
+    /// Like [`Self::run`]. `each` gets the payload of every reply.
+    pub fn for_each(
+        &mut self,
+        request: &Request,
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<(), NetlinkError> {
+        self.exchange_one(request, &mut |_, payload| each(payload))
+    }
+
+    /// Like [`Self::run`], and returns the replies that `parse` accepts.
+    pub fn query<T>(
+        &mut self,
+        request: &Request,
+        parse: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Vec<T>, NetlinkError> {
+        let mut found = Vec::new();
+        self.for_each(request, |payload| found.extend(parse(payload)))?;
+        Ok(found)
+    }
+
+    fn exchange_one(
+        &mut self,
+        request: &Request,
+        each: &mut dyn FnMut(u16, &[u8]),
+    ) -> Result<(), NetlinkError> {
+        let each = &mut |_, reply: Message<'_>| each(reply.kind, reply.payload);
+        self.exchange(slice::from_ref(request), each)?.into_iter().collect()
+    }
+
+    /// Sends `requests` in one system call, waits until all are done, and returns the result of
+    /// each. The kernel executes them in order and continues after an error. `each` gets every
+    /// reply, with the index of its request.
+    pub fn exchange(
+        &mut self,
+        requests: &[Request],
+        each: &mut dyn FnMut(usize, Message<'_>),
+    ) -> std::io::Result<Vec<Result<(), NetlinkError>>> {
+        // A dump ends with `NLMSG_DONE`. Of the other requests, only the last one needs an ACK,
+        // because the others are done by then, and errors are always reported.
+        let is_awaited = |index: usize| index + 1 == requests.len() || requests[index].is_dump();
+        let seqs: Vec<u32> = requests.iter().map(|_| self.next_seq()).collect();
+        let mut batch = Writer::default();
+        for (index, (request, seq)) in requests.iter().zip(&seqs).enumerate() {
+            let ack = if is_awaited(index) && !request.is_dump() { NLM_F_ACK } else { 0 };
+            batch.message(request.kind, request.flags | ack, *seq, |w| w.raw(request.payload()));
+        }
+        let mut results = vec![Ok(()); requests.len()];
+        let mut pending = (0..requests.len()).filter(|index| is_awaited(*index)).count();
+        if pending > 0 {
+            self.socket.send(batch.bytes(), 0)?;
+        }
+        while pending > 0 {
             match self.receive(0) {
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 other => other?,
             }
-            for message in messages(&self.buf).filter(|m| m.seq == seq) {
-                interrupted |= message.flags & NLM_F_DUMP_INTR != 0 && !self.accept_interrupted;
-                match message.kind {
-                    NLMSG_DONE | NLMSG_ERROR => {
-                        let error = parse_error(&message);
-                        let error = error.or_else(|| interrupted.then(NetlinkError::interrupted));
-                        return error.map_or(Ok(()), Err);
+            for message in messages(&self.buf) {
+                let Some(index) = seqs.iter().position(|seq| *seq == message.seq) else { continue };
+                if message.flags & NLM_F_DUMP_INTR != 0 && !self.accept_interrupted {
+                    results[index] = Err(NetlinkError::interrupted());
+                }
+                if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
+                    pending -= usize::from(is_awaited(index));
+                    if let Some(error) = parse_error(&message) {
+                        results[index] = Err(error);
                     }
-                    kind => each(kind, message.payload),
+                } else {
+                    each(index, message);
                 }
             }
         }
+        Ok(results)
     }
 
     fn receive(&mut self, flags: i32) -> std::io::Result<()> {
@@ -222,18 +278,18 @@ pub(crate) fn raise_receive_buffer(socket: &Socket, bytes: usize) {
 
 /// Returns the error in an `NLMSG_ERROR` or `NLMSG_DONE` message, if there is one. A dump that fails
 /// after it has started reports its error in the latter.
-fn parse_error(message: &codec::Message<'_>) -> Option<NetlinkError> {
+fn parse_error(message: &Message<'_>) -> Option<NetlinkError> {
     let errno = u32_at(message.payload, 0).filter(|errno| *errno != 0)?.cast_signed();
     // `NLMSG_ERROR` repeats the request after the errno, or only its header if capped.
     let echoed = match message.kind {
         NLMSG_DONE => 0,
-        _ if message.flags & NLM_F_CAPPED != 0 => codec::NLMSG_HDRLEN,
+        _ if message.flags & NLM_F_CAPPED != 0 => NLMSG_HDRLEN,
         _ => u32_at(message.payload, 4)? as usize,
     };
     let text = (message.flags & NLM_F_ACK_TLVS != 0)
         .then(|| message.payload.get(4 + echoed.next_multiple_of(4)..))
         .flatten()
-        .and_then(|tlvs| codec::attr(tlvs, 1))
+        .and_then(|tlvs| codec::attr(tlvs, NLMSGERR_ATTR_MSG))
         .map(codec::text)
         .unwrap_or_default();
     Some(NetlinkError { seq: message.seq, errno: errno.saturating_neg(), text })
@@ -242,11 +298,13 @@ fn parse_error(message: &codec::Message<'_>) -> Option<NetlinkError> {
 #[cfg(test)]
 mod tests {
     use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-    use nix::libc::{ENOENT, RTA_TABLE, RTM_GETROUTE};
+    use nix::libc::ENOENT;
     use nix::sys::socket::getsockopt;
+    use weft_proto::Family;
     use weft_testkit::Ns;
 
     use super::*;
+    use crate::route;
 
     #[test]
     fn the_rules_of_the_largest_cluster_fit() {
@@ -260,11 +318,8 @@ mod tests {
     fn a_dump_that_fails_after_its_start_is_an_error() {
         Ns::new("failed-dump").run(|| {
             let mut socket = NetlinkSocket::open(NETLINK_ROUTE).unwrap().with_strict_check();
-            let missing_table = |w: &mut Writer| {
-                w.raw(&[codec::AF_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-                w.attr_u32(RTA_TABLE, 1234);
-            };
-            let error = socket.dump(RTM_GETROUTE, missing_table, |_, _| {}).unwrap_err();
+            let missing_table = route::dump(RTM_GETROUTE, Some(Family::V4)).attr(RTA_TABLE, 99_u32);
+            let error = socket.run(&missing_table).unwrap_err();
             assert_eq!(error.errno, ENOENT);
             assert!(error.text.contains("table does not exist"), "{error}");
         });

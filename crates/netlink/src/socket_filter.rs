@@ -9,14 +9,14 @@
 use std::io::{Error, Result};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use crate::uapi::*;
 use nix::libc::{
-    self, BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, NUD_DELAY,
-    NUD_INCOMPLETE, NUD_NOARP, NUD_PERMANENT, NUD_PROBE, NUD_REACHABLE, NUD_STALE, RTM_DELNEIGH,
-    RTM_NEWNEIGH, sock_filter, sock_fprog,
+    self, BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, sock_filter,
+    sock_fprog,
 };
 
 /// States of neighbor entries that were configured explicitly.
-const STATIC_STATES: u16 = NUD_NOARP | NUD_PERMANENT;
+pub const STATIC_STATES: u16 = NUD_NOARP | NUD_PERMANENT;
 /// States of neighbor entries that the kernel has learned. An explicitly deleted entry ends up in
 /// none of them.
 const DYNAMIC_STATES: u16 = NUD_INCOMPLETE | NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE;
@@ -76,13 +76,13 @@ mod tests {
     use netlink_sys::Socket;
     use netlink_sys::protocols::NETLINK_ROUTE;
 
-    use super::super::codec::{attr, ip, messages};
     use super::*;
+    use crate::codec::messages;
+    use crate::route::Neighbor;
     use weft_testkit::Ns;
 
     /// Opens a filtered socket that is subscribed to neighbor notifications only.
     fn listen() -> Socket {
-        const RTNLGRP_NEIGH: u32 = 3;
         let mut socket = Socket::new(NETLINK_ROUTE).unwrap();
         socket.bind_auto().unwrap();
         ignore_dynamic_neighbors(socket.as_fd()).unwrap();
@@ -93,7 +93,7 @@ mod tests {
     /// Returns the types of the pending notifications about one neighbor.
     fn received_types(socket: &Socket, neighbor: &str) -> Vec<u16> {
         let neighbor: IpAddr = neighbor.parse().unwrap();
-        let address_of = |payload: &[u8]| attr(payload.get(12..)?, 1).and_then(ip);
+        let address_of = |payload: &[u8]| Some(Neighbor::parse(payload)?.address);
         let mut kinds = Vec::new();
         let mut bytes: Vec<u8> = Vec::with_capacity(1 << 16);
         while socket.recv(&mut bytes, libc::MSG_DONTWAIT).is_ok() {

@@ -13,13 +13,11 @@ use super::nft::LOG_GROUP;
 use super::nft::layout::{LOG_PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
-use weft_netlink::codec::{NLM_F_ACK, Writer, attr, be16, ip, messages, text};
+use weft_netlink::codec::{Writer, attr, be16, ip, messages, text};
 use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
-const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
-const NFULNL_MSG_PACKET: u16 = NFNL_SUBSYS_ULOG;
-const NFULNL_MSG_CONFIG: u16 = NFNL_SUBSYS_ULOG | 1;
 /// Maximum number of `recv` calls per `NflogReader::read`. Further messages wait in the socket, or are
 /// lost if it overflows.
 const MAX_RECVS_PER_READ: usize = 256;
@@ -131,13 +129,16 @@ impl NflogReader {
         let mut batch = Writer::default();
         let mut config = |attribute: u16, value: &[u8]| {
             let seq = requests.next_seq();
-            batch.message(NFULNL_MSG_CONFIG, NLM_F_ACK, seq, |w| {
-                nfgen_header(w, 0, LOG_GROUP);
-                w.attr(attribute, value);
-            });
+            batch.message(
+                nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG),
+                NLM_F_ACK,
+                seq,
+                |w| {
+                    nfgen_header(w, 0, LOG_GROUP);
+                    w.attr(attribute, value);
+                },
+            );
         };
-        const NFULNL_CFG_CMD_BIND: u8 = 1;
-        const NFULNL_COPY_PACKET: u8 = 2;
         config(1, &[NFULNL_CFG_CMD_BIND]);
         config(2, &[0, 0, 0, 128, NFULNL_COPY_PACKET, 0]);
         // Flush after 0.1 s, or when 32 packets are queued.
@@ -163,7 +164,8 @@ impl NflogReader {
                 Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
                 Err(_) => break,
             }
-            let packets = messages(&self.buf).filter(|message| message.kind == NFULNL_MSG_PACKET);
+            let kind = nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_PACKET);
+            let packets = messages(&self.buf).filter(|message| message.kind == kind);
             out.extend(packets.filter_map(|message| decode(message.payload)));
         }
         out

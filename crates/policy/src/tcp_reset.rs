@@ -20,12 +20,12 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
-use weft_netlink::codec::NLM_F_CREATE;
-use weft_netlink::nft::batch::{Batch, NEWTABLE};
+use weft_netlink::nft::batch::Batch;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::tuple::source_port_priority;
 use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 
 use crate::conntrack::Tuple;
@@ -37,13 +37,9 @@ use crate::state::Protocol;
 /// Name of the nftables table that exists only while denied TCP connections are being reset. The
 /// kernel deletes it when its netlink socket closes.
 const TABLE: &str = "weft-reset";
-const NFTA_TABLE_FLAGS: u16 = 2;
-const NFT_TABLE_F_OWNER: u32 = 2;
 const SET: &str = "denied";
 const REWRITE_CHAIN: &str = "rewrite";
-const NF_INET_PRE_ROUTING: u32 = 0;
-const NF_INET_LOCAL_OUT: u32 = 3;
-const PRIORITY_BEFORE_CONNTRACK: i32 = -300;
+const PRIORITY_BEFORE_CONNTRACK: i32 = NF_IP_PRI_RAW;
 /// Priority of the prerouting chain: after conntrack and before DNAT, where a packet still has the
 /// addresses that the pod wrote.
 const PRIORITY_BEFORE_DNAT: i32 = -150;
@@ -122,7 +118,7 @@ fn create_table(connections: &[Tuple]) -> Result<NetlinkSocket, NetlinkError> {
     }
     let mut owner = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let mut batch = Batch::new(&mut owner, TABLE);
-    batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
     kernel::add_edit(&mut batch, &edit, true);
     batch.commit()?;
     Ok(owner)

@@ -8,6 +8,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
 use weft_tests::cluster::Builder;
@@ -16,7 +17,7 @@ use weft_tests::pinger::Pinger;
 use weft_tests::pod::wait_all_reach;
 use weft_tests::previous_cni::{self, PreviousCni};
 use weft_tests::stream::{SteadyStream, bulk};
-use weft_tests::tap::{Tap, UDP};
+use weft_tests::tap::Tap;
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
 use crate::takeover;
@@ -84,7 +85,10 @@ fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
     ensure!(fits?, "a packet of the pod MTU must fit");
     let (kinds, marked) = tap.stop()?;
     ensure!(marked == 0, "{marked} frames in the clear");
-    ensure!(kinds == BTreeSet::from([(UDP, MESH_PORT), (UDP, ENCRYPTION_PORT)]), "{kinds:?}");
+    ensure!(
+        kinds == BTreeSet::from([(IPPROTO_UDP, MESH_PORT), (IPPROTO_UDP, ENCRYPTION_PORT)]),
+        "{kinds:?}"
+    );
     Ok(())
 }
 
@@ -132,7 +136,10 @@ fn deleted_state_is_restored_and_nothing_leaves_in_the_clear_meanwhile() -> Resu
     }
     there.stop()?;
     let (kinds, marked) = tap.stop()?;
-    ensure!(marked == 0 && !kinds.contains(&(UDP, VXLAN_PORT)), "{marked} in the clear: {kinds:?}");
+    ensure!(
+        marked == 0 && !kinds.contains(&(IPPROTO_UDP, VXLAN_PORT)),
+        "{marked} in the clear: {kinds:?}"
+    );
     Ok(())
 }
 

@@ -16,19 +16,19 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use weft_host::lock;
 use weft_host::text::hex;
-use weft_netlink::codec::{NLM_F_ACK, Writer, attr, be32, text};
+use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::nft::batch::nfgen_header;
-use weft_netlink::nft::expr::{ACCEPT, Rule};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 
 use super::tap::{self, HookPoint, Table};
 use super::{Requester, locate};
 use crate::daemon::App;
 
-/// Message types of `nfnetlink_log`, including the subsystem ID.
-const NFULNL_MSG_PACKET: u16 = 4 << 8;
-const NFULNL_MSG_CONFIG: u16 = NFULNL_MSG_PACKET | 1;
+/// The netlink message type of a captured packet.
+const LOGGED_PACKET: u16 = nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_PACKET);
 /// A capture stops if its packets are not fetched for this long.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes waiting to be fetched. Further packets are counted as lost.
@@ -171,7 +171,7 @@ fn build_rules(
                 None => rule,
             };
             let mark = (2 * end + usize::from(sent)).to_string();
-            rules.push((point, rule.log(&mark, group, FULL_SNAPLEN).verdict(ACCEPT, None)));
+            rules.push((point, rule.log(&mark, group, FULL_SNAPLEN).verdict(NF_ACCEPT, None)));
         }
     }
     rules
@@ -179,14 +179,11 @@ fn build_rules(
 
 /// Binds an unused NFLOG group with a snapshot length of `bytes`.
 fn bind_log_group(bytes: u32) -> Result<(NetlinkSocket, u16), NetlinkError> {
-    const NFULNL_CFG_CMD_BIND: u8 = 1;
-    const NFULNL_COPY_PACKET: u8 = 2;
-    const NFULNL_CFG_F_SEQ: u16 = 1;
     let (mut socket, mut tries) = (tap::open_netfilter()?, 0..4);
     loop {
         let group = rand::random::<u16>() | 0x8000;
         let (mut request, seq) = (Writer::default(), socket.next_seq());
-        request.message(NFULNL_MSG_CONFIG, NLM_F_ACK, seq, |w| {
+        request.message(nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG), NLM_F_ACK, seq, |w| {
             nfgen_header(w, 0, group);
             w.attr(1, &[NFULNL_CFG_CMD_BIND]);
             w.attr(2, &[&bytes.to_be_bytes()[..], &[NFULNL_COPY_PACKET, 0]].concat());
@@ -243,7 +240,7 @@ pub(super) async fn begin(
             tap::listen(socket, None, start, |_, message| {
                 let mut all = lock(&all);
                 let Some(capture) = all.get_mut(&id) else { return false };
-                if let Some((NFULNL_MSG_PACKET, payload)) = message {
+                if let Some((LOGGED_PACKET, payload)) = message {
                     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                     capture.add(payload, u64::try_from(now.as_micros()).unwrap_or(0));
                 }

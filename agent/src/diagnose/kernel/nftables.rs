@@ -4,8 +4,9 @@
 use nix::libc::NETLINK_NETFILTER;
 use weft_host::text::hex;
 use weft_netlink::codec::{attr, attrs, be32, be64, ip, text};
-use weft_netlink::nft::batch::{self, GETCHAIN, GETRULE, GETSET, nfgen_header, parse_comment};
+use weft_netlink::nft::batch::{self, nfgen_header, parse_comment};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET};
 use weft_proto::names::NFT_TABLE;
 
 use super::Lines;
@@ -157,12 +158,12 @@ pub(crate) fn dump(
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
     let [mut ours, mut theirs, mut sets] = [(); 3].map(|()| Lines::new(limit));
     let all = |w: &mut _| nfgen_header(w, 0, 0);
-    let chains = socket.dump(GETCHAIN, all, |_, payload| {
+    let chains = socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
         if let Some(line) = format_base_chain(payload) {
             if is_weft_table(&line) { &mut ours } else { &mut theirs }.add(format_args!("{line}"));
         }
     });
-    let rules = socket.dump(GETRULE, all, |_, payload| {
+    let rules = socket.dump_nft(NFT_MSG_GETRULE, all, |_, payload| {
         let Some((table, body)) = split_table(payload) else { return };
         let lines = if is_weft_table(&table) { &mut ours } else { &mut theirs };
         if others || is_weft_table(&table) {
@@ -171,7 +172,7 @@ pub(crate) fn dump(
         }
     });
     let mut names = Vec::new();
-    let mut elements = socket.dump(GETSET, all, |_, payload| {
+    let mut elements = socket.dump_nft(NFT_MSG_GETSET, all, |_, payload| {
         let set = split_table(payload).filter(|(table, _)| is_weft_table(table));
         names.extend(set.and_then(|(table, body)| {
             Some((table.strip_prefix("inet ")?.to_owned(), text(attr(body, 2)?)))
@@ -198,7 +199,8 @@ pub(crate) fn dump(
 #[cfg(test)]
 mod tests {
     use weft_netlink::codec::Writer;
-    use weft_netlink::nft::expr::{JUMP, Rule};
+    use weft_netlink::nft::expr::Rule;
+    use weft_netlink::uapi::NFT_JUMP;
 
     use super::*;
 
@@ -208,7 +210,7 @@ mod tests {
         let mut w = Writer::default();
         w.attr_str(2, "forward");
         w.attr(3, &7_u64.to_be_bytes());
-        w.nest(4, |w| w.raw(&built.notrack().verdict(JUMP, Some("clamp")).build()));
+        w.nest(4, |w| w.raw(&built.notrack().verdict(NFT_JUMP, Some("clamp")).build()));
         assert_eq!(
             format_rule("inet weft", w.bytes()).unwrap(),
             "inet weft forward #7: [meta iifname] [== \"weft-vx\"] [@nh,12,4] [& 255.240.0.0] \

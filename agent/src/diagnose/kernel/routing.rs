@@ -1,22 +1,17 @@
-//! Dumps links, addresses, routes, rules, nexthops and neighbors in the syntax of `ip`. Attribute
-//! numbers are from `linux/rtnetlink.h`, `if_link.h`, `fib_rules.h`, `nexthop.h` and `lwtunnel.h`.
+//! Dumps links, addresses, routes, rules, nexthops and neighbors in the syntax of `ip`.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::IpAddr;
 
-use nix::libc::{
-    IFF_LOWER_UP, IFF_UP, NETLINK_ROUTE, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETROUTE,
-    RTM_GETRULE,
-};
-use weft_netlink::codec::{AF_INET, AF_INET6, Writer, attr, be32, be64, ip, text, u16_at, u32_at};
+use nix::libc::NETLINK_ROUTE;
+use weft_netlink::codec::be32;
+use weft_netlink::route::{self, Address, Neighbor, Nexthop, Route, Rule, Tunnel};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::names::format_mac;
 
 use super::Lines;
-
-const RTM_GETNEXTHOP: u16 = 106;
-const RTN_LOCAL: u8 = 2;
 
 /// A network interface.
 #[derive(Debug, Clone, Default)]
@@ -51,23 +46,10 @@ impl fmt::Display for Link {
 }
 
 pub(crate) fn parse_link(payload: &[u8]) -> Option<(u32, Link)> {
-    let (body, up) = (payload.get(16..)?, (IFF_UP | IFF_LOWER_UP).cast_unsigned());
-    let stats = attr(body, 23).unwrap_or_default();
-    let counter = |n: usize| stats.get(8 * n..)?.first_chunk().copied().map(u64::from_ne_bytes);
-    let kind = attr(body, 18).and_then(|info| attr(info, 1));
-    let link = Link {
-        name: text(attr(body, 3)?),
-        is_up: u32_at(payload, 8)? & up == up,
-        kind: kind.map(|kind| text(kind) + " ").unwrap_or_default(),
-        mtu: u32_attr(body, 4)?,
-        alias: attr(body, 20).map(text).unwrap_or_default(),
-        counters: std::array::from_fn(|n| counter(n).unwrap_or(0)),
-    };
-    Some((u32_at(payload, 4)?, link))
-}
-
-fn u32_attr(body: &[u8], kind: u16) -> Option<u32> {
-    u32_at(attr(body, kind)?, 0)
+    let route::Link { index, name, up, carrier, mut kind, mtu, alias, counters, .. } =
+        route::Link::parse(payload)?;
+    kind.extend((!kind.is_empty()).then_some(' '));
+    Some((index, Link { name, is_up: up && carrier, kind, mtu, alias, counters }))
 }
 
 /// Appends ` word value`, if there is a value.
@@ -75,11 +57,6 @@ fn append_field(line: &mut String, word: &str, value: Option<impl fmt::Display>)
     if let Some(value) = value {
         let _ = write!(line, " {word} {value}");
     }
-}
-
-/// Parses the VNI and remote endpoint of an IPv4 or IPv6 tunnel encapsulation.
-fn parse_tunnel(encap: &[u8]) -> Option<(u64, IpAddr)> {
-    Some((be64(attr(encap, 1)?)?, ip(attr(encap, 2)?)?))
 }
 
 /// The result of a route lookup: where the kernel would send a packet.
@@ -103,29 +80,21 @@ pub(crate) struct Routing {
 /// Formats a netlink message as one line.
 type LineFormatter = fn(&BTreeMap<u32, Link>, &[u8]) -> Option<String>;
 
-/// The rtnetlink dumps of a diagnostic report, each with its name, request type, request header
-/// length and formatter.
-pub(crate) const DUMPS: [(&str, u16, usize, LineFormatter); 5] = [
-    ("addresses", RTM_GETADDR, 8, format_address),
-    ("routes", RTM_GETROUTE, 12, format_route),
-    ("rules", RTM_GETRULE, 12, format_rule),
-    ("nexthops", RTM_GETNEXTHOP, 8, format_nexthop),
-    ("neighbours", RTM_GETNEIGH, 12, format_neighbor),
+/// The rtnetlink dumps of a diagnostic report, each with its name, request type and formatter.
+pub(crate) const DUMPS: [(&str, u16, LineFormatter); 5] = [
+    ("addresses", RTM_GETADDR, format_address),
+    ("routes", RTM_GETROUTE, format_route),
+    ("rules", RTM_GETRULE, format_rule),
+    ("nexthops", RTM_GETNEXTHOP, format_nexthop),
+    ("neighbours", RTM_GETNEIGH, format_neighbor),
 ];
 
 impl Routing {
     pub(crate) fn open() -> Result<Self, NetlinkError> {
         let mut socket = NetlinkSocket::open(NETLINK_ROUTE as isize)?;
-        let links = socket.retry_or_accept(|socket| {
-            let mut links = BTreeMap::new();
-            socket.dump(
-                RTM_GETLINK,
-                |w| w.raw(&[0; 16]),
-                |_, payload| links.extend(parse_link(payload)),
-            )?;
-            Ok(links)
-        })?;
-        Ok(Self { socket, links })
+        let all = route::link(RTM_GETLINK, 0).dump();
+        let links = socket.retry_or_accept(|socket| socket.query(&all, parse_link))?;
+        Ok(Self { socket, links: links.into_iter().collect() })
     }
 
     pub(crate) fn link(&self, name: &str) -> Option<(u32, &Link)> {
@@ -146,17 +115,13 @@ impl Routing {
             links.add(format_args!("{line}"));
         }
         let mut all = vec![("links", links.finish(Ok(())))];
-        for (name, kind, header, formatter) in DUMPS {
+        for (name, kind, formatter) in DUMPS {
             let mut lines = Lines::new(limit);
-            let read = self.socket.dump(
-                kind,
-                |w| w.raw(&[0; 12][..header]),
-                |_, payload| {
-                    if let Some(line) = formatter(&self.links, payload) {
-                        lines.add(format_args!("{line}"));
-                    }
-                },
-            );
+            let read = self.socket.for_each(&route::dump(kind, None), |payload| {
+                if let Some(line) = formatter(&self.links, payload) {
+                    lines.add(format_args!("{line}"));
+                }
+            });
             all.push((name, lines.finish(read)));
         }
         all
@@ -170,32 +135,18 @@ impl Routing {
         iif: Option<u32>,
         to: IpAddr,
     ) -> Result<RouteLookup, NetlinkError> {
-        const RTM_F_LOOKUP_TABLE: u32 = 0x1000;
-        const RTM_F_FIB_MATCH: u32 = 0x2000;
-        let (family, length) = if to.is_ipv4() { (AF_INET, 32) } else { (AF_INET6, 128) };
         let mut query = |flags: u32| {
-            let request = |w: &mut Writer| {
-                w.raw(&[family, length, length, 0, 0, 0, 0, 0]);
-                w.raw(&flags.to_ne_bytes());
-                w.attr_ip(1, to);
-                w.attr_ip(2, from);
-                iif.into_iter().for_each(|device| w.attr_u32(3, device));
-            };
-            let mut response = Vec::new();
-            self.socket.request(RTM_GETROUTE, request, |_, payload| response = payload.to_vec())?;
-            Ok::<_, NetlinkError>(response)
+            let request = route::get_route(to, Some(from), iif, flags);
+            self.socket.query(&request, Route::parse).map(|mut routes| routes.pop())
         };
         // The first response has the forwarding decision; the second has the matching FIB entry.
-        let (result, matched) = (query(0)?, query(RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH)?);
-        let body = result.get(12..).unwrap_or_default();
+        let result = query(0)?.unwrap_or_default();
+        let matched = query(RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH)?;
         Ok(RouteLookup {
-            route: format_route(&self.links, &matched).unwrap_or_default(),
-            is_local: result.get(7) == Some(&RTN_LOCAL),
-            device: link_name(&self.links, u32_attr(body, 4)).unwrap_or_default().to_owned(),
-            next_hop: attr(body, 22)
-                .and_then(parse_tunnel)
-                .map(|(_, end)| end)
-                .or_else(|| gateway(body)),
+            route: matched.map(|route| describe_route(&self.links, &route)).unwrap_or_default(),
+            is_local: result.kind == RTN_LOCAL,
+            device: link_name(&self.links, result.link).unwrap_or_default().to_owned(),
+            next_hop: result.tunnel.map(|tunnel| tunnel.dst).or(result.gateway),
         })
     }
 }
@@ -204,32 +155,22 @@ fn link_name(links: &BTreeMap<u32, Link>, index: Option<u32>) -> Option<&str> {
     links.get(&index?).map(|link| link.name.as_str())
 }
 
-/// Returns a route's gateway from `RTA_GATEWAY` or from `RTA_VIA`, which starts with the address
-/// family.
-fn gateway(body: &[u8]) -> Option<IpAddr> {
-    ip(attr(body, 5).or_else(|| attr(body, 18)?.get(2..))?)
-}
-
-fn format_prefix(address: Option<&[u8]>, length: u8) -> Option<String> {
-    Some(format!("{}/{length}", ip(address?)?))
-}
-
-fn append_encap(line: &mut String, encap: Option<&[u8]>) {
-    append_field(
-        line,
-        "encap",
-        encap.and_then(parse_tunnel).map(|(id, end)| format!("id {id} dst {end}")),
-    );
+fn append_encap(line: &mut String, tunnel: Option<Tunnel>) {
+    append_field(line, "encap", tunnel.map(|Tunnel { id, dst, .. }| format!("id {id} dst {dst}")));
 }
 
 fn format_address(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
-    let body = payload.get(8..)?;
-    let mut line = format_prefix(attr(body, 2).or_else(|| attr(body, 1)), payload[1])?;
-    append_field(&mut line, "dev", link_name(links, u32_at(payload, 4)));
+    let Address { link, address, prefix_len } = Address::parse(payload)?;
+    let mut line = format!("{address}/{prefix_len}");
+    append_field(&mut line, "dev", link_name(links, Some(link)));
     Some(line)
 }
 
 fn format_route(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
+    Route::parse(payload).map(|route| describe_route(links, &route))
+}
+
+fn describe_route(links: &BTreeMap<u32, Link>, route: &Route) -> String {
     const KINDS: [&str; 10] = [
         "",
         "",
@@ -242,73 +183,61 @@ fn format_route(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
         "prohibit ",
         "throw ",
     ];
-    let body = payload.get(12..).filter(|_| [AF_INET, AF_INET6].contains(&payload[0]))?;
-    let mut line = (*KINDS.get(usize::from(payload[7])).unwrap_or(&"")).to_owned();
-    line.push_str(
-        &format_prefix(attr(body, 1), payload[1]).unwrap_or_else(|| "default".to_owned()),
-    );
-    append_field(&mut line, "nhid", u32_attr(body, 30));
-    append_encap(&mut line, attr(body, 22));
-    append_field(&mut line, "via", gateway(body));
-    append_field(&mut line, "dev", link_name(links, u32_attr(body, 4)));
-    append_field(&mut line, "with", attr(body, 9).map(|_| "several nexthops"));
-    append_field(&mut line, "table", u32_attr(body, 15).filter(|table| *table != 254));
-    append_field(&mut line, "proto", Some(payload[5]));
-    append_field(&mut line, "src", attr(body, 7).and_then(ip));
-    append_field(&mut line, "metric", u32_attr(body, 6));
-    append_field(&mut line, "mtu", attr(body, 8).and_then(|metrics| u32_attr(metrics, 2)));
-    Some(line)
+    let kind = KINDS.get(usize::from(route.kind)).unwrap_or(&"");
+    let dst =
+        if route.dst.prefix_len() == 0 { &"default" as &dyn fmt::Display } else { &route.dst };
+    let mut line = format!("{kind}{dst}");
+    append_field(&mut line, "nhid", route.nexthop);
+    append_encap(&mut line, route.tunnel);
+    append_field(&mut line, "via", route.gateway);
+    append_field(&mut line, "dev", link_name(links, route.link));
+    append_field(&mut line, "with", route.multipath.first().map(|_| "several nexthops"));
+    append_field(&mut line, "table", Some(route.table).filter(|table| *table != RT_TABLE_MAIN));
+    append_field(&mut line, "proto", Some(route.protocol));
+    append_field(&mut line, "src", route.src);
+    append_field(&mut line, "metric", route.metric);
+    append_field(&mut line, "mtu", route.mtu);
+    line
 }
 
 fn format_rule(_: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
-    let body = payload.get(12..).filter(|_| [AF_INET, AF_INET6].contains(&payload[0]))?;
-    let family = if payload[0] == AF_INET { "ipv4" } else { "ipv6" };
-    let not = if u32_at(payload, 8)? & 2 == 0 { "" } else { " not" };
-    let mut line = format!("{family} {}:{not}", u32_attr(body, 6).unwrap_or(0));
-    append_field(&mut line, "from", format_prefix(attr(body, 2), payload[2]));
-    append_field(&mut line, "to", format_prefix(attr(body, 1), payload[1]));
-    append_field(&mut line, "iif", attr(body, 3).map(text));
-    append_field(&mut line, "oif", attr(body, 17).map(text));
-    let mask = u32_attr(body, 16).unwrap_or(u32::MAX);
-    append_field(
-        &mut line,
-        "fwmark",
-        u32_attr(body, 10).map(|mark| format!("{mark:#x}/{mask:#x}")),
-    );
-    append_field(&mut line, "ipproto", attr(body, 22).and_then(<[u8]>::first));
-    append_field(&mut line, "dport", attr(body, 24).and_then(|range| u16_at(range, 0)));
-    append_field(
-        &mut line,
-        "suppress_prefixlength",
-        u32_attr(body, 14).filter(|length| *length != u32::MAX),
-    );
-    append_field(&mut line, "lookup", u32_attr(body, 15).filter(|_| payload[7] == 1));
-    append_field(&mut line, "action", Some(payload[7]).filter(|action| *action != 1));
+    let rule = Rule::parse(payload)?;
+    let not = if rule.inverted { " not" } else { "" };
+    let mut line = format!("ipv{} {}:{not}", rule.family.version(), rule.priority.unwrap_or(0));
+    append_field(&mut line, "from", rule.src);
+    append_field(&mut line, "to", rule.dst);
+    append_field(&mut line, "iif", rule.iif);
+    append_field(&mut line, "oif", rule.oif);
+    let mask = rule.fwmask.unwrap_or(u32::MAX);
+    append_field(&mut line, "fwmark", rule.fwmark.map(|mark| format!("{mark:#x}/{mask:#x}")));
+    append_field(&mut line, "ipproto", rule.ip_proto);
+    append_field(&mut line, "dport", rule.dports.map(|(first, _)| first));
+    append_field(&mut line, "suppress_prefixlength", rule.suppress_prefix_len);
+    match rule.action {
+        FR_ACT_TO_TBL => append_field(&mut line, "lookup", Some(rule.table)),
+        action => append_field(&mut line, "action", Some(action)),
+    }
     Some(line)
 }
 
 fn format_nexthop(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
-    let body = payload.get(8..)?;
-    let mut line = format!("id {}", u32_attr(body, 1)?);
-    append_encap(&mut line, attr(body, 8));
-    append_field(&mut line, "via", attr(body, 6).and_then(ip));
-    append_field(&mut line, "dev", link_name(links, u32_attr(body, 5)));
-    append_field(&mut line, "proto", Some(payload[2]));
+    let nexthop = Nexthop::parse(payload)?;
+    let mut line = format!("id {}", nexthop.id);
+    append_encap(&mut line, nexthop.tunnel);
+    append_field(&mut line, "via", nexthop.gateway);
+    append_field(&mut line, "dev", link_name(links, nexthop.link));
+    append_field(&mut line, "proto", Some(nexthop.protocol));
     Some(line)
 }
 
 fn format_neighbor(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
     const STATES: [&str; 8] =
         ["INCOMPLETE", "REACHABLE", "STALE", "DELAY", "PROBE", "FAILED", "NOARP", "PERMANENT"];
-    let body = payload.get(12..)?;
-    let mut line = ip(attr(body, 1)?)?.to_string();
-    append_field(&mut line, "dev", link_name(links, u32_at(payload, 4)));
-    append_field(
-        &mut line,
-        "lladdr",
-        attr(body, 2).and_then(|mac| mac.try_into().ok()).map(format_mac),
-    );
-    append_field(&mut line, "nud", STATES.get(u16_at(payload, 8)?.trailing_zeros() as usize));
+    let Neighbor { link, state, address, mac } = Neighbor::parse(payload)?;
+    let mut line = address.to_string();
+    append_field(&mut line, "dev", link_name(links, Some(link)));
+    append_field(&mut line, "lladdr", mac.map(format_mac));
+    append_field(&mut line, "nud", STATES.get(state.trailing_zeros() as usize));
     Some(line)
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use weft_netlink::codec::{attr, be16, be32, be64, ip, text};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::NetlinkError;
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 
 use super::{Flow, Step};
@@ -19,10 +20,6 @@ use crate::diagnose::tap::{self, HookPoint, Table};
 
 /// Maximum time to wait for a packet, in seconds.
 pub(crate) const MAX_WATCH_SECONDS: u8 = 30;
-/// The multicast group and message type of trace events.
-const NFNLGRP_NFTRACE: u32 = 9;
-const NFT_MSG_TRACE: u16 = 10 << 8 | 17;
-const NFT_TRACETYPE_POLICY: u32 = 1;
 /// How long to collect a packet's nftables trace events after the first one. A packet traverses all
 /// hooks without delay, so no events follow after this time.
 const EVENT_WINDOW: Duration = Duration::from_millis(100);
@@ -186,7 +183,8 @@ fn trace_packet(
     let (routing, mut deadline) = (Routing::open()?, Instant::now() + timeout);
     let (mut events, mut own) = (Vec::<Event>::new(), String::new());
     tap::listen(tap::open_netfilter()?, Some(NFNLGRP_NFTRACE), start, |table, message| {
-        let message = message.filter(|(kind, _)| *kind == NFT_MSG_TRACE);
+        let message =
+            message.filter(|(kind, _)| *kind == nfnl_msg_type(NFNL_SUBSYS_NFTABLES, NFT_MSG_TRACE));
         if let Some(event) =
             message.and_then(|(_, it)| decode(it, |index| netfilter_link_name(&routing, index)))
         {

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{PROBE_PORT, RELAY_VNI, VNI, vxlan_mac};
@@ -17,7 +18,6 @@ const PREFIX: [u8; 3] = *b"WP\x01";
 const KIND_REQUEST: u8 = 3;
 const KIND_REPLY: u8 = 4;
 const KIND_MESH: u8 = 5;
-const IPPROTO_UDP: u8 = 17;
 const HOP_LIMIT: u8 = 64;
 
 /// The payload of a datagram between the probe ports of two nodes.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
@@ -12,13 +11,16 @@ use super::layout::ethertype;
 use super::program::Side;
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind, Mac, Observed};
-use crate::netlink::tc::{
-    CLSACT_EGRESS, CLSACT_INGRESS, CLSACT_KIND, TC_H_CLSACT, TC_H_ROOT, tc_header,
-};
+use crate::netlink::send_all;
 use crate::{DataplaneConfig, facts};
-use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, Writer, attr, text, u32_at};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::codec::{Writer, attr_u32};
+use weft_netlink::route::{self, TcObject};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::uapi::*;
 
+/// The tc parents of the `clsact` qdisc's two filter lists.
+const CLSACT_INGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_INGRESS;
+const CLSACT_EGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_EGRESS;
 /// The tc priority of weft's IPv4 filters. The IPv6 filters use the next one.
 const FILTER_PRIORITY: u32 = 6784;
 /// The family and tc parent of each of weft's four filters on a device.
@@ -47,7 +49,7 @@ pub(super) struct TcState {
 
 impl TcState {
     fn has_clsact(&self) -> bool {
-        self.ingress_qdisc.as_deref() == Some(CLSACT_KIND)
+        self.ingress_qdisc.as_deref() == Some("clsact")
     }
 
     /// Returns the tc configuration that the fast path would bypass on this device, if any.
@@ -138,63 +140,38 @@ pub(super) fn plan_changes(
 /// Reads the qdiscs of all devices, and the filters of those that have a `clsact` qdisc.
 pub(super) fn read_tc_states(route: &mut NetlinkSocket) -> Result<TcStates, NetlinkError> {
     let mut out = TcStates::new();
-    route.dump(
-        RTM_GETQDISC,
-        |w| w.raw(&[0; 20]),
-        |_, payload| {
-            let _ = parse_qdisc(payload, &mut out);
-        },
-    )?;
+    for qdisc in route.query(&route::tc(RTM_GETQDISC, 0, 0, 0, 0).dump(), TcObject::parse)? {
+        let tc = out.entry(qdisc.link).or_default();
+        match qdisc.parent {
+            TC_H_ROOT => tc.shaped = qdisc.kind != "noqueue",
+            TC_H_CLSACT => tc.ingress_qdisc = Some(qdisc.kind),
+            _ => {}
+        }
+    }
     for (device, tc) in out.iter_mut().filter(|(_, tc)| tc.has_clsact()) {
         for parent in [CLSACT_INGRESS, CLSACT_EGRESS] {
-            route.dump(
-                RTM_GETTFILTER,
-                |w| tc_header(w, *device, 0, parent, 0),
-                |_, payload| {
-                    let _ = parse_filter(payload, parent, tc);
-                },
-            )?;
+            let filters = route::tc(RTM_GETTFILTER, *device, 0, parent, 0).dump();
+            for filter in route.query(&filters, TcObject::parse)? {
+                let is_slot =
+                    |slot: &(Family, u32)| (filter_info(slot.0), slot.1) == (filter.info, parent);
+                match (SLOTS.iter().position(is_slot), filter.options) {
+                    (None, _) => tc.filtered = true,
+                    // The first message for each priority is only a header, without options.
+                    (Some(_), None) => {}
+                    // A filter without a program ID is not weft's. ID 0 matches no desired program.
+                    (Some(at), Some(options)) => {
+                        tc.programs[at] = Some(attr_u32(&options, TCA_BPF_ID).unwrap_or(0));
+                    }
+                }
+            }
         }
     }
     Ok(out)
 }
 
-fn parse_qdisc(payload: &[u8], out: &mut TcStates) -> Option<()> {
-    let kind = attr(payload.get(20..)?, 1).map(text)?;
-    let tc = out.entry(u32_at(payload, 4)?).or_default();
-    match u32_at(payload, 12)? {
-        TC_H_ROOT => tc.shaped = kind != "noqueue",
-        TC_H_CLSACT => tc.ingress_qdisc = Some(kind),
-        _ => {}
-    }
-    Some(())
-}
-
-fn parse_filter(payload: &[u8], parent: u32, tc: &mut TcState) -> Option<()> {
-    const TCA_OPTIONS: u16 = 2;
-    const TCA_BPF_ID: u16 = 11;
-    let found = (u32_at(payload, 16)?, parent);
-    let Some(at) =
-        SLOTS.iter().position(|(family, parent)| (filter_info(*family), *parent) == found)
-    else {
-        tc.filtered = true;
-        return None;
-    };
-    // The first message for each priority is only a header, without options.
-    let options = attr(payload.get(20..)?, TCA_OPTIONS)?;
-    // A filter without a program ID is not weft's. ID 0 matches no desired program.
-    tc.programs[at] = Some(attr(options, TCA_BPF_ID).and_then(|id| u32_at(id, 0)).unwrap_or(0));
-    Some(())
-}
-
 /// Returns `tcm_info`: the priority and protocol of a filter.
 fn filter_info(family: Family) -> u32 {
     (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
-}
-
-fn write_filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
-    tc_header(w, device, 1, parent, filter_info(family));
-    w.attr_str(1, "bpf");
 }
 
 /// Attaches programs to a device, atomically replacing those of a previous agent run so that no
@@ -204,32 +181,27 @@ pub(super) fn attach(
     device: u32,
     programs: Slots<i32>,
 ) -> Result<(), NetlinkError> {
-    let (mut batch, mut removals) = (Writer::default(), Vec::new());
     let mut all: Vec<_> = SLOTS.into_iter().zip(programs).collect();
     if programs == [None; 4] {
         // The kernel waits for all CPUs if the first filter of a list changes twice.
         all.reverse();
     }
-    for (slot, program) in all {
-        let seq = route.next_seq();
-        let Some(program) = program else {
-            removals.push(seq);
-            batch.message(RTM_DELTFILTER, NLM_F_ACK, seq, |w| write_filter(w, device, slot));
-            continue;
+    let request = |&((family, parent), program): &((Family, u32), Option<i32>)| {
+        let filter =
+            |kind| route::tc(kind, device, 1, parent, filter_info(family)).attr(TCA_KIND, "bpf");
+        let Some(program) = program else { return filter(RTM_DELTFILTER) };
+        let options = |w: &mut Writer| {
+            w.attr_u32(TCA_BPF_FD, program.cast_unsigned());
+            w.attr_str(TCA_BPF_NAME, "weft");
+            w.attr_u32(TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT);
         };
-        batch.message(RTM_NEWTFILTER, NLM_F_CREATE | NLM_F_ACK, seq, |w| {
-            write_filter(w, device, slot);
-            w.nest(2, |w| {
-                w.attr_u32(6, program.cast_unsigned());
-                w.attr_str(7, "weft");
-                w.attr_u32(8, 1); // TCA_BPF_FLAG_ACT_DIRECT
-            });
-        });
-    }
+        filter(RTM_NEWTFILTER).with(|w| w.nest(TCA_OPTIONS, options)).flags(NLM_F_CREATE)
+    };
+    let results = send_all(route, &all.iter().map(request).collect::<Vec<_>>());
     let gone = [nix::libc::ENOENT, nix::libc::ENODEV, nix::libc::EINVAL];
-    let was_gone =
-        |error: &NetlinkError| removals.contains(&error.seq) && gone.contains(&error.errno);
-    route.send(&batch)?.into_iter().find(|error| !was_gone(error)).map_or(Ok(()), Err)
+    results.into_iter().zip(all).try_for_each(|(result, (_, program))| {
+        ignore_errnos(result, if program.is_none() { &gone } else { &[] })
+    })
 }
 
 /// Removes weft's filters from a device, if it has any.

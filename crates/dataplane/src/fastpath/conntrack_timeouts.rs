@@ -21,7 +21,8 @@ use weft_netlink::conntrack::{
 };
 use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::{UDP, sysctl};
+use weft_netlink::sysctl;
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::Family;
 
 use super::flows::Flows;
@@ -182,7 +183,7 @@ impl Correction {
 }
 
 fn connection_state(body: &[u8]) -> Option<ConnectionState> {
-    if attr(attr(attr(body, CTA_TUPLE_ORIG)?, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? == [UDP] {
+    if attr(attr(attr(body, CTA_TUPLE_ORIG)?, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? == [IPPROTO_UDP] {
         return Some(ConnectionState::UdpStream);
     }
     match attr(attr(attr(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE)? {
@@ -223,6 +224,7 @@ fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, NetlinkEr
 
 #[cfg(test)]
 mod tests {
+    use weft_netlink::uapi::{NLM_F_ACK, NLM_F_CREATE};
     use weft_testkit::Ns;
 
     use super::ConnectionState::{Established, HalfClosed, UdpStream};
@@ -255,7 +257,7 @@ mod tests {
             let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let mut batch = Writer::default();
             for (port, mark) in (1..).zip(marks) {
-                let flags = weft_netlink::codec::NLM_F_CREATE | weft_netlink::codec::NLM_F_ACK;
+                let flags = NLM_F_CREATE | NLM_F_ACK;
                 batch.message(IPCTNL_MSG_CT_NEW, flags, netfilter.next_seq(), |w| {
                     established_entry(w, port, mark);
                 });

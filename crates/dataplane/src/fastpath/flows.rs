@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use weft_host::lock;
+use weft_netlink::bypass;
 use weft_netlink::codec::{ip, u32_at};
-use weft_netlink::{UDP, bypass};
+use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::kernel::{self, MappedArray};
 use super::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
@@ -148,7 +149,7 @@ fn parse_byte_count(
     let (addresses, rest) = key.split_at(layout.addrs_len as usize);
     let (from, to) = addresses.split_at(addresses.len() / 2);
     let port = |at: usize| u16::from_be_bytes([rest[at], rest[at + 1]]);
-    let protocol = if u32_at(rest, 4)?.cast_signed() & UDP_BIT == 0 { 6 } else { UDP };
+    let protocol = if u32_at(rest, 4)?.cast_signed() & UDP_BIT == 0 { 6 } else { IPPROTO_UDP };
     Some(((protocol, (ip(from)?, port(0)).into(), (ip(to)?, port(2)).into()), bytes))
 }
 

@@ -37,7 +37,7 @@ use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
 use crate::firewall::fast_path::is_supported;
 use crate::model::Observed;
-use crate::netlink::tc::add_clsact_qdisc;
+use crate::netlink::add_clsact_qdisc;
 
 /// Minimum age of a pod's veth before the agent adds a missing `clsact` qdisc. Until then, chained
 /// CNI plugins may still be running, and `bandwidth` fails if the qdisc exists.

@@ -7,7 +7,8 @@ use weft_proto::names::POD_GROUP;
 
 use super::spec::{AddRule, ElementKey};
 use crate::intent::PodIntent;
-use weft_netlink::nft::expr::{DROP, REG, Rule, ifname, octets};
+use weft_netlink::nft::expr::{REG, Rule, ifname, octets};
+use weft_netlink::uapi::NF_DROP;
 
 /// Adds the anti-spoofing rules. No earlier rule in `guard` may accept packets from pods.
 pub(crate) fn add_rules(add: &mut AddRule<'_>) {
@@ -22,7 +23,7 @@ pub(crate) fn add_rules(add: &mut AddRule<'_>) {
             .load_iif(REG)
             .load_address(true, family, REG + 4)
             .not_in(set, REG);
-        add("guard", spoofed.verdict(DROP, None));
+        add("guard", spoofed.verdict(NF_DROP, None));
     }
 }
 

@@ -9,9 +9,9 @@ use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::spec::{AddRule, net};
 use crate::DataplaneConfig;
-use weft_netlink::UDP;
-use weft_netlink::nft::expr::{DROP, JUMP, RETURN, Rule};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::nat::PortSelection;
+use weft_netlink::uapi::{IPPROTO_UDP, NF_DROP, NFT_JUMP, NFT_RETURN};
 
 /// Chain that drops invalid egress packets. It exists only if some destinations are exempt from
 /// masquerading.
@@ -39,9 +39,10 @@ pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut
     let has_exemptions = !config.no_masquerade_cidrs.is_empty();
     if has_exemptions {
         return_for(config.no_masquerade_cidrs.iter().copied(), INVALID_CHAIN, add);
-        add(INVALID_CHAIN, Rule::default().verdict(DROP, None));
+        add(INVALID_CHAIN, Rule::default().verdict(NF_DROP, None));
     }
-    let (verdict, target) = if has_exemptions { (JUMP, Some(INVALID_CHAIN)) } else { (DROP, None) };
+    let (verdict, target) =
+        if has_exemptions { (NFT_JUMP, Some(INVALID_CHAIN)) } else { (NF_DROP, None) };
     for range in ranges {
         let family = Family::of_net(range);
         let inside = ranges.iter().filter(|range| Family::of_net(range) == family);
@@ -59,7 +60,7 @@ fn return_for(
 ) {
     for cidr in destinations {
         let rule = Rule::default().family(Family::of_net(&cidr)).destination(cidr);
-        add(chain, rule.verdict(RETURN, None));
+        add(chain, rule.verdict(NFT_RETURN, None));
     }
 }
 
@@ -78,14 +79,14 @@ pub(crate) fn masquerade(
     for range in ranges {
         let pod = Rule::default().family(Family::of_net(range)).source(*range);
         let rule = pod.not_oif_prefix(BRIDGE);
-        add("postrouting", rule.verdict(JUMP, Some("outside")));
+        add("postrouting", rule.verdict(NFT_JUMP, Some("outside")));
     }
     let multicast6 =
         IpNet::new(IpAddr::from([0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), 8);
     let inside = ranges.iter().copied().chain([net([224, 0, 0, 0], 4)]).chain(multicast6.ok());
     return_for(inside.chain(config.no_masquerade_cidrs.iter().copied()), "outside", add);
     reserved.sort_unstable();
-    let udp = || Rule::default().l4proto(UDP);
+    let udp = || Rule::default().l4proto(IPPROTO_UDP);
     let longest = longest_free_range(&reserved);
     if ports == PortSelection::Preserve {
         // The next rule covers the longest range, which also takes the connections that cannot keep

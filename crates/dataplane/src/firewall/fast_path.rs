@@ -8,10 +8,10 @@
 //! Connections with NAT stay on the slow path. Conntrack does not accept a RST after packets that it
 //! has not seen, so the next connection from the same port would inherit the old service endpoint.
 
-use weft_netlink::nft::batch::NFPROTO_INET;
-use weft_netlink::nft::expr::{JUMP, RETURN, Rule};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::fib;
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::{NFPROTO_INET, NFT_JUMP, NFT_RETURN};
 use weft_proto::names::BRIDGE;
 
 use super::spec::AddRule;
@@ -43,14 +43,14 @@ pub(crate) const LABEL_REVIVED: u128 = 1 << 123;
 /// Adds the rules that select connections for the fast path.
 pub(super) fn add_rules(add: &mut AddRule<'_>) {
     let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD).plain_connection();
-    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).verdict(JUMP, Some(CHAIN)));
+    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).verdict(NFT_JUMP, Some(CHAIN)));
     for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
         let sent = || Rule::default().in_direction(reply);
-        add(CHAIN, sent().tcp_reset().add_label(reset).verdict(RETURN, None));
+        add(CHAIN, sent().tcp_reset().add_label(reset).verdict(NFT_RETURN, None));
         add(CHAIN, sent().has_label(reset).add_label(LABEL_REVIVED));
     }
     for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {
-        add(CHAIN, Rule::default().has_label(reset).verdict(RETURN, None));
+        add(CHAIN, Rule::default().has_label(reset).verdict(NFT_RETURN, None));
     }
     add(CHAIN, learn_rule());
 }

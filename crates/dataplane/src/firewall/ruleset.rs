@@ -15,20 +15,18 @@ use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::firewall::{anti_spoofing, egress, fast_path, relay, traffic};
 use crate::intent::{Intent, PodIntent};
-use weft_netlink::UDP;
 use weft_netlink::codec::ip;
-use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, JUMP, REG, RETURN, Rule, octets};
+use weft_netlink::nft::expr::{REG, Rule, octets};
 use weft_netlink::nft::nat::PortSelection;
 use weft_netlink::nft::types::{Chain, Hook, SetType};
+use weft_netlink::uapi::*;
 use weft_proto::settings::EncryptionMode;
 
 /// A chain's name and, for a base chain, its (type, hook, priority).
 type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
-/// Priority that runs before conntrack.
-const PRIORITY_RAW: i32 = -300;
 /// Priority that runs before defragmentation (-400). Otherwise a pod could send fragments with
 /// another pod's address to corrupt or extend that pod's packets.
-const PRIORITY_BEFORE_DEFRAG: i32 = -450;
+const PRIORITY_BEFORE_DEFRAG: i32 = NF_IP_PRI_RAW_BEFORE_DEFRAG;
 /// Priority offset that runs weft's NAT chains after those of other software, because the first NAT
 /// decision wins. A service may use an address of this node, as with the k3s load balancer, and
 /// pods may be assigned an egress address. At equal priority, the most recently created chain would
@@ -36,8 +34,8 @@ const PRIORITY_BEFORE_DEFRAG: i32 = -450;
 const NAT_PRIORITY_OFFSET: i32 = 1;
 const CHAINS: &[ChainSpec] = &[
     ("guard", Some(("filter", 0, PRIORITY_BEFORE_DEFRAG))),
-    ("local", Some(("filter", 3, PRIORITY_RAW))),
-    ("arriving", Some(("filter", 1, PRIORITY_RAW))),
+    ("local", Some(("filter", 3, NF_IP_PRI_RAW))),
+    ("arriving", Some(("filter", 1, NF_IP_PRI_RAW))),
     ("forward", Some(("filter", 2, 0))),
     ("clamp", None),
     ("relayed", None),
@@ -146,21 +144,22 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
 /// matched before the exact port and protocol.
 fn drop_forged(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     let tunnel = Rule::default().dport(params.config.vxlan_port, params.config.vxlan_port);
-    add("arriving", tunnel.iif("lo").l4proto(UDP).verdict(DROP, None));
+    add("arriving", tunnel.iif("lo").l4proto(IPPROTO_UDP).verdict(NF_DROP, None));
     for (first, last) in protected_port_ranges(params.config.mesh_port, params.config.vxlan_port) {
         // The names of pod veths and of the tunnel devices all start with this prefix. This also
         // covers services that point to these ports, because DNAT has already happened here.
         let arriving = Rule::default().dport_prefilter(first, last).iif_prefix(BRIDGE);
-        let arriving = arriving.dport(first, last).l4proto(UDP);
-        add("arriving", arriving.verdict(DROP, None));
+        let arriving = arriving.dport(first, last).l4proto(IPPROTO_UDP);
+        add("arriving", arriving.verdict(NF_DROP, None));
         // Masquerading would make a packet to another node appear to come from this node.
-        let leaving = Rule::default().dport_prefilter(first, last).dport(first, last).l4proto(UDP);
+        let leaving =
+            Rule::default().dport_prefilter(first, last).dport(first, last).l4proto(IPPROTO_UDP);
         let leaving = leaving.iif_prefix(BRIDGE).not_oif_prefix(BRIDGE);
         // Allow replies, because a client may happen to use this source port. Do not allow them
         // with direct routing: kube-proxy's masquerading can make a node the apparent client, and
         // the reply would enter that node's tunnel.
         let forged = if params.config.direct_routing { leaving } else { leaving.not_established() };
-        add("forward", forged.verdict(DROP, None));
+        add("forward", forged.verdict(NF_DROP, None));
     }
 }
 
@@ -175,17 +174,17 @@ fn protected_port_ranges(mesh: u16, tunnels: u16) -> Vec<(u16, u16)> {
 /// could read or forge them. This also protects traffic while the routes into WireGuard are
 /// missing.
 fn drop_unencrypted(vxlan_port: u16, ranges: &[IpNet], add: &mut AddRule<'_>) {
-    let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).l4proto(UDP);
-    add("arriving", tunnel().not_iif(WIREGUARD).verdict(DROP, None));
+    let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).l4proto(IPPROTO_UDP);
+    add("arriving", tunnel().not_iif(WIREGUARD).verdict(NF_DROP, None));
     // A pod may run a server on this port.
     let leaving = tunnel().not_oif(WIREGUARD).not_oif_prefix(BRIDGE);
-    add("local", leaving.verdict(DROP, None));
+    add("local", leaving.verdict(NF_DROP, None));
     // Like any router, a node also forwards untunneled packets to its pods. Such packets never
     // legitimately have a pod's source address, because outside the tunnels pods use their node's
     // address.
     for range in ranges {
         let pod = Rule::default().ip_version(Family::of_net(range)).source(*range);
-        add("forward", pod.not_iif_prefix(BRIDGE).verdict(DROP, None));
+        add("forward", pod.not_iif_prefix(BRIDGE).verdict(NF_DROP, None));
     }
 }
 
@@ -194,8 +193,8 @@ fn drop_unencrypted(vxlan_port: u16, ranges: &[IpNet], add: &mut AddRule<'_>) {
 /// recognized by their first byte, the VXLAN flags.
 fn drop_wireguard_loop(vxlan_port: u16, add: &mut AddRule<'_>) {
     const VXLAN_FLAGS: u8 = 8;
-    let tunnel = Rule::default().dport(vxlan_port, vxlan_port).l4proto(UDP);
-    add("local", tunnel.oif(WIREGUARD).not_first_udp_byte(VXLAN_FLAGS).verdict(DROP, None));
+    let tunnel = Rule::default().dport(vxlan_port, vxlan_port).l4proto(IPPROTO_UDP);
+    add("local", tunnel.oif(WIREGUARD).not_first_udp_byte(VXLAN_FLAGS).verdict(NF_DROP, None));
 }
 
 /// Exempts tunnel packets from conntrack. Nothing needs their entries, and each inner connection
@@ -209,12 +208,12 @@ fn notrack_tunnels(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
             // only the first one has the port, and without it the kernel could not reassemble the
             // others.
             let unfragmented = to.not_iif_prefix_nor(BRIDGE, "lo").unfragmented(Family::of(*own));
-            let arrived = unfragmented.l4proto(UDP).notrack();
-            add("guard", arrived.verdict(ACCEPT, None));
+            let arrived = unfragmented.l4proto(IPPROTO_UDP).notrack();
+            add("guard", arrived.verdict(NF_ACCEPT, None));
         }
         // No accept verdict: traversing the remaining rules is cheaper, and some of them must drop
         // such packets.
-        add("local", tunnel().l4proto(UDP).notrack());
+        add("local", tunnel().l4proto(IPPROTO_UDP).notrack());
     }
     if params.config.encryption != EncryptionMode::Off {
         // Behind NAT, these packets are addressed to the node's virtual address.
@@ -222,7 +221,11 @@ fn notrack_tunnels(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
         let decrypted = Rule::default().dport(port, port).ip_version(Family::V4).iif(WIREGUARD);
         add(
             "guard",
-            decrypted.unfragmented(Family::V4).l4proto(UDP).notrack().verdict(ACCEPT, None),
+            decrypted
+                .unfragmented(Family::V4)
+                .l4proto(IPPROTO_UDP)
+                .notrack()
+                .verdict(NF_ACCEPT, None),
         );
     }
 }
@@ -231,27 +234,32 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     // `route_localnet` is enabled for host ports on 127.0.0.1. That must not expose the node's
     // loopback services to pods or peers.
     let loopback = Rule::default().destination(net([127, 0, 0, 0], 8)).family(Family::V4);
-    add("guard", loopback.iif_prefix(BRIDGE).verdict(DROP, None));
+    add("guard", loopback.iif_prefix(BRIDGE).verdict(NF_DROP, None));
     // Packets from a tunnel must not re-enter it, unless they are on a detour. Otherwise they would
     // loop while two nodes disagree about the owner of a block.
     let looping = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAY_MARK);
-    add("forward", looping.verdict(DROP, None));
+    add("forward", looping.verdict(NF_DROP, None));
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);
     if params.config.fast_path {
         fast_path::add_rules(add);
     }
     // The protocol is checked only in `clamp`, because it matters only for tunneled packets.
-    add("forward", Rule::default().syn().verdict(GOTO, Some("clamp")));
+    add("forward", Rule::default().syn().verdict(NFT_GOTO, Some("clamp")));
     for rule in [Rule::default().oif_prefix(VXLAN), Rule::default().iif_prefix(VXLAN)] {
-        add("clamp", rule.l4proto(6).clamp_mss());
+        add("clamp", rule.l4proto(IPPROTO_TCP).clamp_mss());
     }
     // Hairpin traffic from a pod to itself through a service deliberately leaves by its input
     // device, so suppress ICMP redirects.
-    let redirect = Rule::default().icmp_type(5).l4proto(1).family(Family::V4).oif_prefix(BRIDGE);
-    add("local", redirect.verdict(DROP, None));
-    let redirect = Rule::default().icmp_type(137).l4proto(58).family(Family::V6).oif_prefix(BRIDGE);
-    add("local", redirect.verdict(DROP, None));
+    let redirect =
+        Rule::default().icmp_type(5).l4proto(IPPROTO_ICMP).family(Family::V4).oif_prefix(BRIDGE);
+    add("local", redirect.verdict(NF_DROP, None));
+    let redirect = Rule::default()
+        .icmp_type(137)
+        .l4proto(IPPROTO_ICMPV6)
+        .family(Family::V6)
+        .oif_prefix(BRIDGE);
+    add("local", redirect.verdict(NF_DROP, None));
 }
 
 /// Returns rules that match packets addressed to this node.
@@ -288,14 +296,14 @@ fn snat_kube_proxy_marked(overlay: Option<Ipv4Addr>, add: &mut AddRule<'_>) {
 fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut AddRule<'_>) {
     for chain in ["prerouting", "output"] {
         for rule in match_node_addresses(own) {
-            add(chain, rule.verdict(JUMP, Some("hostports")));
+            add(chain, rule.verdict(NFT_JUMP, Some("hostports")));
         }
     }
     // The kernel does not route packets from ::1 off the node. An immediate rejection is better
     // than a timeout for clients that try ::1 before 127.0.0.1.
     let loopback =
         Rule::default().family(Family::V6).destination(IpAddr::from(Ipv6Addr::LOCALHOST).into());
-    add("hostports", loopback.verdict(RETURN, None));
+    add("hostports", loopback.verdict(NFT_RETURN, None));
     for (family, on, any, hairpin, words) in [
         (Family::V4, "ports4_on", "ports4", "hairpin4", 1),
         (Family::V6, "ports6_on", "ports6", "hairpin6", 4),
@@ -313,7 +321,7 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
             // systemd-resolved on 127.0.0.53.
             let others = Rule::default().family(Family::V4).destination(net([127, 0, 0, 0], 8));
             let others = others.not_destination(net([127, 0, 0, 1], 32));
-            add("hostports", others.verdict(RETURN, None));
+            add("hostports", others.verdict(NFT_RETURN, None));
         }
         let on_any = Rule::default()
             .family(family)
@@ -438,7 +446,7 @@ fn parse_host_port((set, key): &ElementKey, value: &[u8]) -> Option<HostPort> {
 fn port_element(mapping: &PortMapping, address: IpAddr) -> Option<(ElementKey, Vec<u8>)> {
     let proto = match mapping.protocol.to_ascii_lowercase().as_str() {
         "tcp" => 6,
-        "udp" => UDP,
+        "udp" => IPPROTO_UDP,
         "sctp" => 132,
         _ => return None,
     };

@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::UDP;
 use weft_netlink::codec::{attr, ip};
 use weft_netlink::nft::batch::for_each_element;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::types::{IPV4, IPV6};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
 
@@ -50,7 +50,8 @@ fn families(underlay: &[IpAddr]) -> impl Iterator<Item = Family> {
 pub(super) fn add_rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut AddRule<'_>) {
     for family in families(underlay) {
         let (sent, received) = set_names(family);
-        let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).family(family).l4proto(UDP);
+        let tunnel =
+            || Rule::default().dport(vxlan_port, vxlan_port).family(family).l4proto(IPPROTO_UDP);
         // Exclude probes, including relayed ones of other nodes. Otherwise probes would keep
         // triggering each other.
         let leaving = tunnel().not_priority(PROBE_PRIORITY).lacks_mark(RELAY_MARK);

@@ -4,19 +4,18 @@ use weft_proto::names::NFT_TABLE;
 
 use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
 use super::traffic;
-use weft_netlink::codec::{AF_BRIDGE, NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32, text};
+use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
-    Batch, DELSETELEM, DELTABLE, ElementChunks, GETSET, NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM,
-    NEWTABLE, attrs_for_table, encode_comment, for_each_element, ignore_enoent, read_chains,
-    write_chain, write_table_query,
+    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
+    read_chains, write_chain, write_table_query,
 };
 use weft_netlink::nft::fib;
 use weft_netlink::nft::types::SetType;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
-const NFT_SET_MAP: u32 = 8;
-/// `NFT_SET_TIMEOUT | NFT_SET_EVAL`: elements expire, and rules can add them.
-const NFT_SET_TIMEOUT_EVAL: u32 = 0x10 | 0x20;
+/// The flags of a set whose elements expire, and can be added by rules.
+const DYNAMIC_SET_FLAGS: u32 = NFT_SET_TIMEOUT | NFT_SET_EVAL;
 
 /// The contents of weft's table in the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,24 +32,24 @@ pub(crate) fn replace(
 ) -> Result<(), NetlinkError> {
     let mut batch = Batch::new(socket, NFT_TABLE);
     batch.remove_table();
-    batch.add(NEWTABLE, NLM_F_CREATE, |_| {});
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
     let mut ids = 1..;
     for (spec, id) in SETS.iter().zip(&mut ids) {
         let flags = if spec.data_len > 0 { NFT_SET_MAP } else { 0 };
-        batch.add(NEWSET, NLM_F_CREATE, |w| new_set(w, spec, id, flags));
+        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, spec, id, flags));
     }
     for (spec, id) in traffic::SETS.iter().zip(ids) {
-        batch.add(NEWSET, NLM_F_CREATE, |w| {
-            new_set(w, spec, id, NFT_SET_TIMEOUT_EVAL);
+        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| {
+            new_set(w, spec, id, DYNAMIC_SET_FLAGS);
             w.nest(9, |w| w.attr_be32(1, traffic::MAX_SET_SIZE));
             w.attr(11, &(traffic::ELEMENT_TIMEOUT.as_secs() * 1000).to_be_bytes());
         });
     }
     for (name, chain) in &ruleset.table.chains {
-        batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, chain.hook.as_ref()));
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, chain.hook.as_ref()));
     }
     for rule in &ruleset.rules {
-        batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
             w.attr_str(2, rule.chain);
             w.nest(4, |w| w.raw(&rule.expressions));
             w.attr(7, &encode_comment(&rule.fingerprint()));
@@ -58,7 +57,7 @@ pub(crate) fn replace(
     }
     put_elements(
         &mut batch,
-        NEWSETELEM,
+        NFT_MSG_NEWSETELEM,
         NLM_F_CREATE,
         elements.iter().map(|(k, v)| (k, v.as_slice())),
     );
@@ -79,8 +78,8 @@ pub(crate) fn update_elements(
     let gone = from.iter().filter(|(key, value)| to.get(*key) != Some(*value));
     let new = to.iter().filter(|(key, value)| from.get(*key) != Some(*value));
     let mut batch = Batch::new(socket, NFT_TABLE);
-    put_elements(&mut batch, DELSETELEM, 0, gone.map(|(k, _)| (k, [].as_slice())));
-    put_elements(&mut batch, NEWSETELEM, NLM_F_CREATE, new.map(|(k, v)| (k, v.as_slice())));
+    put_elements(&mut batch, NFT_MSG_DELSETELEM, 0, gone.map(|(k, _)| (k, [].as_slice())));
+    put_elements(&mut batch, NFT_MSG_NEWSETELEM, NLM_F_CREATE, new.map(|(k, v)| (k, v.as_slice())));
     batch.commit()
 }
 
@@ -96,13 +95,13 @@ pub(crate) fn remove(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
 /// release can drop this function.
 pub(crate) fn remove_legacy_bridge_table(socket: &mut NetlinkSocket) {
     let mut batch = Batch::new(socket, NFT_TABLE);
-    batch.add_in_family(DELTABLE, 0, AF_BRIDGE, |_| {});
+    batch.add_in_family(NFT_MSG_DELTABLE, 0, AF_BRIDGE, |_| {});
     let _ = batch.commit();
 }
 
 fn put_elements<'e>(
     batch: &mut Batch<'_>,
-    kind: u16,
+    kind: u8,
     flags: u16,
     elements: impl Iterator<Item = (&'e ElementKey, &'e [u8])>,
 ) {
@@ -145,7 +144,7 @@ fn observe_once(socket: &mut NetlinkSocket) -> Result<ObservedRules, NetlinkErro
         return Ok(out);
     }
     let ask = |w: &mut Writer| write_table_query(w, NFT_TABLE);
-    ignore_enoent(socket.dump(GETSET, ask, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETSET, ask, |_, payload| {
         let Some(body) = attrs_for_table(payload, NFT_TABLE) else { return };
         let number = |kind| attr(body, kind).and_then(be32).unwrap_or_default();
         if let Some(name) = attr(body, 2).map(text) {

@@ -11,8 +11,9 @@ use crate::desired::condition;
 use crate::foreign::forward_chains::{cmp_value, expressions};
 use crate::foreign::iptables_legacy;
 use weft_netlink::codec::{Writer, attr, be32};
-use weft_netlink::nft::batch::{GETRULE, ignore_enoent, nfgen_header};
+use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{NFT_MSG_GETRULE, NFT_PAYLOAD_NETWORK_HEADER};
 
 /// The iptables tables and chains in which other CNI plugins may affect weft's pods: the
 /// masquerading chains of flannel and Weave Net, and kube-router's policy chain.
@@ -81,7 +82,7 @@ fn nft_chain_mentions(
         w.attr_str(2, chain);
     };
     let mut mentioned = false;
-    ignore_enoent(nft.dump(GETRULE, request, |_, payload| {
+    ignore_enoent(nft.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
         let rule = payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default();
         mentioned |= rule_mentions(rule, family, ranges);
     }))?;
@@ -105,7 +106,6 @@ fn rule_mentions(rule: &[u8], family: Family, ranges: &[IpNet]) -> bool {
 
 /// Returns whether a `payload` expression loads an address from the IP header.
 fn loads_address(data: &[u8], family: Family) -> bool {
-    const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
     let [base, offset] = [2, 3].map(|kind| attr(data, kind).and_then(be32));
     let source = match family {
         Family::V4 => 12,

@@ -18,20 +18,12 @@ use weft_proto::names::{BRIDGE, NFT_TABLE};
 
 use crate::desired::condition;
 use crate::firewall::spec::RuleSpec;
-use weft_netlink::codec::{NLM_F_CREATE, Writer, attr, attrs, be32, be64, text};
-use weft_netlink::nft::batch::{
-    Batch, DELRULE, GETCHAIN, GETRULE, NEWRULE, NFPROTO_INET, encode_comment, ignore_enoent,
-    nfgen_header, parse_comment,
-};
-use weft_netlink::nft::expr::{ACCEPT, Rule};
+use weft_netlink::codec::{Writer, attr, attrs, be32, be64, text};
+use weft_netlink::nft::batch::{Batch, encode_comment, ignore_enoent, nfgen_header, parse_comment};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
-pub(crate) const NFPROTO_IPV4: u8 = 2;
-pub(crate) const NFPROTO_IPV6: u8 = 10;
-const NF_INET_LOCAL_IN: u32 = 1;
-const NF_INET_FORWARD: u32 = 2;
-const NF_INET_LOCAL_OUT: u32 = 3;
-const NF_DROP: u32 = 0;
 /// The table and chain in which iptables-nft stores the rules of `iptables -A FORWARD`.
 const IPTABLES_TABLE: &str = "filter";
 const IPTABLES_CHAIN: &str = "FORWARD";
@@ -94,7 +86,7 @@ pub(crate) fn observe(
 ) -> Result<ForeignChains, NetlinkError> {
     let (mut found, mut base_chains) = (ForeignChains::default(), BTreeSet::new());
     let all = |w: &mut Writer| nfgen_header(w, 0, 0);
-    socket.dump(GETCHAIN, all, |_, payload| {
+    socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
         let Some((hook, chain)) = parse_base_chain(payload) else { return };
         base_chains.insert(chain.full_name());
         match hook {
@@ -185,7 +177,7 @@ fn accept_rules() -> [RuleSpec; 2] {
     // the tunnel.
     [Rule::default().iif_prefix(BRIDGE), Rule::default().oif_prefix(BRIDGE)].map(|rule| RuleSpec {
         chain: IPTABLES_CHAIN,
-        expressions: rule.counter().verdict(ACCEPT, None).build(),
+        expressions: rule.counter().verdict(NF_ACCEPT, None).build(),
     })
 }
 
@@ -210,7 +202,7 @@ impl Chain {
                 w.attr_str(2, &self.chain);
             }
         };
-        ignore_enoent(socket.dump(GETRULE, request, |_, payload| {
+        ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
             let body = payload.get(4..).unwrap_or_default();
             each(body, attr(body, 4).unwrap_or_default());
         }))
@@ -292,14 +284,14 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
         match edit {
             Edit::Insert(family, at) => {
                 let Some(rule) = desired.get(*at) else { continue };
-                batch.add_in_family(NEWRULE, NLM_F_CREATE, *family, |w| {
+                batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE, *family, |w| {
                     w.attr_str(2, IPTABLES_CHAIN);
                     w.nest(4, |w| w.raw(&rule.expressions));
                     w.attr(7, &encode_comment(&rule.fingerprint()));
                 });
             }
             Edit::Delete(family, handle) => {
-                batch.add_in_family(DELRULE, 0, *family, |w| {
+                batch.add_in_family(NFT_MSG_DELRULE, 0, *family, |w| {
                     w.attr_str(2, IPTABLES_CHAIN);
                     w.attr(3, &handle.to_be_bytes());
                 });
@@ -319,15 +311,15 @@ pub fn blockers<'a>(chains: &'a [Chain], ranges: &'a [IpNet]) -> impl Iterator<I
 
 /// Returns whether a notification concerns a chain on the forward hook, or a rule in iptables'
 /// FORWARD chain. `kind` is the message type without the subsystem.
-pub fn is_relevant_event(kind: u16, payload: &[u8]) -> bool {
-    const NFT_MSG_NEWCHAIN: u16 = 3;
-    const NFT_MSG_DELRULE: u16 = 8;
+pub fn is_relevant_event(kind: u8, payload: &[u8]) -> bool {
     let body = payload.get(4..).unwrap_or_default();
     let is = |kind, name: &str| attr(body, kind).map(text).as_deref() == Some(name);
     let hooked = || attr(body, 4).and_then(|hook| attr(hook, 1)).and_then(be32);
     match kind {
-        NFT_MSG_NEWCHAIN..=5 => is(3, IPTABLES_CHAIN) || hooked() == Some(NF_INET_FORWARD),
-        6..=NFT_MSG_DELRULE => is(1, IPTABLES_TABLE) && is(2, IPTABLES_CHAIN),
+        NFT_MSG_NEWCHAIN..=NFT_MSG_DELCHAIN => {
+            is(3, IPTABLES_CHAIN) || hooked() == Some(NF_INET_FORWARD)
+        }
+        NFT_MSG_NEWRULE..=NFT_MSG_DELRULE => is(1, IPTABLES_TABLE) && is(2, IPTABLES_CHAIN),
         _ => false,
     }
 }
@@ -343,7 +335,7 @@ pub fn parse_base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
     if ours || ![NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&family) {
         return None;
     }
-    let policy_drop = attr(body, 5).and_then(be32) == Some(NF_DROP);
+    let policy_drop = attr(body, 5).and_then(be32) == Some(NF_DROP.cast_unsigned());
     let (rules, allowed) = (Vec::new(), BTreeSet::new());
     Some((hook, Chain { family, table, chain, policy_drop, rules, allowed }))
 }
@@ -376,7 +368,7 @@ pub fn drops_everything(rule: &[u8]) -> bool {
             "match" if is_xt_extension(data, "comment") => {}
             "reject" => drops = true,
             "target" if is_xt_extension(data, "REJECT") => drops = true,
-            "immediate" => drops |= verdict(data) == Some(NF_DROP),
+            "immediate" => drops |= verdict(data) == Some(NF_DROP.cast_unsigned()),
             _ => return false,
         }
     }
@@ -393,7 +385,9 @@ pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
                 .extend(ranges.iter().filter(|range| refers_to_range(cmp_value(data), range))),
             "reject" => return BTreeSet::new(),
             "target" if is_xt_extension(data, "REJECT") => return BTreeSet::new(),
-            "immediate" if verdict(data) == Some(NF_DROP) => return BTreeSet::new(),
+            "immediate" if verdict(data) == Some(NF_DROP.cast_unsigned()) => {
+                return BTreeSet::new();
+            }
             _ => {}
         }
     }
@@ -496,7 +490,7 @@ mod tests {
     fn a_rule_for_a_single_interface_does_not_allow_all_pods() {
         let ranges = ["10.32.0.0/12".parse().unwrap(), "fd00:32::/64".parse().unwrap()];
         let passes =
-            |rule: Rule| allowed_ranges(&rule.verdict(ACCEPT, None).build(), &ranges).len();
+            |rule: Rule| allowed_ranges(&rule.verdict(NF_ACCEPT, None).build(), &ranges).len();
         for all in [Rule::default().iif_prefix("weft"), Rule::default().oif_prefix("weft")] {
             assert_eq!(passes(all), 2);
         }

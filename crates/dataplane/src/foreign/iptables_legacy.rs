@@ -18,16 +18,17 @@ use weft_proto::names::BRIDGE;
 
 use crate::desired::condition;
 use weft_netlink::codec::{ip, text, u16_at, u32_at};
+use weft_netlink::uapi::{
+    IPT_SO_GET_ENTRIES, IPT_SO_GET_INFO, NF_ACCEPT, NF_DROP, NF_INET_FORWARD,
+};
 
-const IPT_SO_GET_INFO: libc::c_int = 64;
-const IPT_SO_GET_ENTRIES: libc::c_int = 65;
 /// Size of `struct ipt_getinfo`: name, valid hooks, offsets per hook, entry count and table size.
 const GETINFO_LEN: usize = 84;
 /// Size of `struct ipt_get_entries` before the entries.
 const GET_ENTRIES_HEADER_LEN: usize = 40;
-const NF_INET_FORWARD: usize = 2;
-/// The verdict of the standard target for DROP: `-NF_DROP - 1`.
-const XT_DROP: i32 = -1;
+// The standard target stores a verdict as a negative number.
+pub(crate) const STANDARD_ACCEPT: i32 = -NF_ACCEPT - 1;
+const STANDARD_DROP: i32 = -NF_DROP - 1;
 /// Size of `struct xt_entry_target` before its data.
 const TARGET_HEADER_LEN: usize = 32;
 /// Maximum size of an iptables-legacy table that is read. Larger tables are not a few hand-written
@@ -68,7 +69,7 @@ type ChainOffsets = (usize, usize);
 
 /// Returns the offsets of the FORWARD chain and the entries of a table, if the table is in use.
 pub(crate) fn read_table(family: Family, name: &str) -> Option<(ChainOffsets, Vec<u8>)> {
-    read_table_for_hook(family, name, NF_INET_FORWARD)
+    read_table_for_hook(family, name, NF_INET_FORWARD as usize)
 }
 
 /// Like [`read_table`], but returns the offsets of the built-in chain on `hook`.
@@ -211,7 +212,7 @@ pub fn drops_pod_traffic(table: &[u8], forward: ChainOffsets, family: Family) ->
         rest == Some(&0) && entry.get(name..).is_some_and(|n| n.starts_with(WEFT_PREFIX))
     };
     let matches_weft = |entry: &[u8]| offsets.iter().any(|name| is_ours(*name, entry));
-    table.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(XT_DROP)
+    table.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(STANDARD_DROP)
         && !reachable_entries(table, forward, family).into_iter().any(matches_weft)
 }
 
@@ -271,6 +272,7 @@ pub(crate) fn overlaps_any(net: &IpNet, ranges: &[IpNet]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use weft_netlink::uapi::XT_RETURN;
 
     const ENTRY_LEN: usize = 112 + TARGET_HEADER_LEN + 8;
 
@@ -292,20 +294,18 @@ mod tests {
     /// The first INPUT rule is the one that `docs/ports.md` recommends.
     #[test]
     fn an_accept_in_input_does_not_count_for_forward() {
-        const ACCEPT: i32 = -2;
-        const RETURN: i32 = -5;
         let table = |through: &str| {
             let user_chain = i32::try_from(6 * ENTRY_LEN).unwrap();
             [
                 // INPUT, FORWARD and OUTPUT, each with its policy, then a user-defined chain.
-                entry("weft+", "", ACCEPT),
-                entry("", "", ACCEPT),
+                entry("weft+", "", STANDARD_ACCEPT),
+                entry("", "", STANDARD_ACCEPT),
                 entry("", "", user_chain),
-                entry("", "", XT_DROP),
-                entry("", "", ACCEPT),
+                entry("", "", STANDARD_DROP),
+                entry("", "", STANDARD_ACCEPT),
                 entry("", "ERROR", 0),
-                entry(through, "", ACCEPT),
-                entry("", "", RETURN),
+                entry(through, "", STANDARD_ACCEPT),
+                entry("", "", XT_RETURN),
                 entry("", "ERROR", 0),
             ]
             .concat()

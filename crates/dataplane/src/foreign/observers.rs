@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_netlink::codec::{Writer, attr, attrs, be32, ip, text};
-use weft_netlink::nft::batch::{GETCHAIN, GETRULE, GETTABLE, ignore_enoent, nfgen_header};
+use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, is_host_ifname};
 
@@ -46,10 +47,9 @@ pub(crate) struct RuleReferences {
 
 impl RuleReferences {
     pub(crate) fn read(nft: &mut NetlinkSocket) -> Result<Self, NetlinkError> {
-        const NFPROTO_NETDEV: u8 = 5;
         let (mut refs, mut tables) = (Self::default(), Vec::new());
-        nft.dump(
-            GETTABLE,
+        nft.dump_nft(
+            NFT_MSG_GETTABLE,
             |w| nfgen_header(w, 0, 0),
             |_, payload| {
                 let table = table_name(payload).filter(|table| may_observe(table));
@@ -61,13 +61,13 @@ impl RuleReferences {
                 nfgen_header(w, *family, 0);
                 w.attr_str(1, table);
             };
-            ignore_enoent(nft.dump(GETRULE, request, |_, payload| {
+            ignore_enoent(nft.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
                 refs.add_rule(payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default());
             }))?;
         }
         if tables.iter().any(|(family, _)| *family == NFPROTO_NETDEV) {
-            nft.dump(
-                GETCHAIN,
+            nft.dump_nft(
+                NFT_MSG_GETCHAIN,
                 |w| nfgen_header(w, NFPROTO_NETDEV, 0),
                 |_, payload| {
                     if table_name(payload).is_some_and(|table| may_observe(&table)) {
@@ -92,7 +92,6 @@ impl RuleReferences {
     }
 
     fn add_rule(&mut self, rule: &[u8]) {
-        const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
         // Track what was loaded, because `cmp` is also used for marks and counters.
         let mut is_address = false;
         for (name, data) in expressions(rule) {

@@ -4,14 +4,14 @@
 use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use weft_netlink::socket::NetlinkSocket;
-use weft_proto::Family;
+use weft_netlink::request::Request;
+use weft_netlink::route::{self, Mac};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{NLM_F_CREATE, NUD_INCOMPLETE, RTM_NEWNEIGH};
 
 use crate::error::{DataplaneError, netlink_error};
 
-pub(crate) mod neighbor;
 pub(crate) mod rtnl;
-pub(crate) mod tc;
 
 /// Both netlink connections for links, addresses, neighbors, nexthops and routes.
 pub(crate) struct Kernel {
@@ -29,8 +29,29 @@ impl Kernel {
     }
 }
 
-pub(crate) fn address_family(ip: IpAddr) -> u8 {
-    Family::of(ip).af_number()
+/// Sends `requests` in one system call, and returns the result of each.
+pub(crate) fn send_all(
+    socket: &mut NetlinkSocket,
+    requests: &[Request],
+) -> Vec<Result<(), NetlinkError>> {
+    let sent = socket.exchange(requests, &mut |_, _| {});
+    sent.unwrap_or_else(|error| vec![Err(error.into()); requests.len()])
+}
+
+/// Adds the `clsact` qdisc to a device. If the device is up, the kernel stops it for up to a few
+/// milliseconds and drops its egress packets. To avoid that loss, its `neighbors` are marked
+/// unresolved in the meantime, so that packets for them are queued, up to `unres_qlen_bytes`.
+/// Everything is one system call, which completes even if the agent is killed.
+pub(crate) fn add_clsact_qdisc(
+    socket: &mut NetlinkSocket,
+    device: u32,
+    neighbors: &[(IpAddr, Mac)],
+) -> Result<(), NetlinkError> {
+    let hold = |ip| route::neighbor(RTM_NEWNEIGH, device, ip, NUD_INCOMPLETE).upsert();
+    let mut batch: Vec<Request> = neighbors.iter().map(|(ip, _)| hold(*ip)).collect();
+    batch.push(route::new_clsact_qdisc(device).flags(NLM_F_CREATE));
+    batch.extend(neighbors.iter().map(|(ip, mac)| route::set_neighbor(device, *ip, *mac)));
+    send_all(socket, &batch).into_iter().collect()
 }
 
 pub(crate) fn open_kernel() -> Result<Kernel, DataplaneError> {

@@ -1,14 +1,14 @@
-//! Manages weft's devices, addresses and routes through the rtnetlink crate.
+//! Manages weft's devices and addresses through the rtnetlink crate.
 //!
 //! The connection has its own small runtime, which runs only during a call, so the data plane
 //! thread stays in control of timing. If the connection closes or loses a reply, that call fails
 //! and the next call reconnects.
 //!
-//! The following use the raw codec in `weft_netlink` instead:
+//! The following use [`weft_netlink::route`] instead:
 //! - Nexthop objects and their tunnel attributes, for which rtnetlink has no types.
 //! - Routes and neighbors, of which there are thousands. They are written in batches of 256 per
-//!   system call, each with an ACK, and read on every reconcile, where typed messages cost three to
-//!   four times as much.
+//!   system call, and read on every reconcile, where rtnetlink's messages cost three to four times
+//!   as much.
 //! - nftables, which is a different protocol.
 //! - Link and neighbor dumps, which include foreign devices. The typed decoder skips messages that
 //!   it does not understand, and a skipped device would look deleted.
@@ -31,7 +31,6 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeader, AddressMessage,
 };
 use rtnetlink::packet_route::link::{BridgeStpState, LinkMessage};
-use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::AsyncSocket;
 use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
@@ -44,6 +43,7 @@ use weft_proto::names::VNI;
 use crate::model::{LinkKind, LinkSpec, Mac};
 use crate::tunnels::{TUNNEL_TTL, VXLAN6};
 use weft_netlink::socket::NetlinkError;
+use weft_netlink::uapi::{NLMSG_HDRLEN, NLMSGERR_ATTR_MSG};
 use weft_netlink::{codec, dump_retry};
 
 /// The kernel processes a request while it is being sent. A reply that has not arrived after this
@@ -106,45 +106,17 @@ impl Rtnl {
 
     /// Returns all addresses, grouped by device and family.
     pub(crate) fn addresses(&mut self) -> Result<Vec<AddressMessage>, NetlinkError> {
-        let read = |found: &mut Vec<AddressMessage>| {
-            let all = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-            self.dump(all, found, |found| match found {
-                RouteNetlinkMessage::NewAddress(address) => Some(address),
-                _ => None,
-            })
-        };
-        dump_retry::merge_interrupted(read, merge_addresses)
+        dump_retry::merge_interrupted(|found| self.dump_addresses(found), merge_addresses)
     }
 
-    /// Returns the routes of `family` in all tables.
-    pub(crate) fn routes(
-        &mut self,
-        family: AddressFamily,
-    ) -> Result<Vec<RouteMessage>, NetlinkError> {
-        // Any other header field would filter the dump. With the message builder's defaults, the
-        // result would be empty.
-        let mut all = RouteMessage::default();
-        all.header.address_family = family;
-        let mut out = Vec::new();
-        self.dump(RouteNetlinkMessage::GetRoute(all), &mut out, |found| match found {
-            RouteNetlinkMessage::NewRoute(route) => Some(route),
-            _ => None,
-        })?;
-        Ok(out)
-    }
-
-    /// Dumps objects into `out`. Avoids `Handle::route().get()` and similar methods, because they
-    /// discard the header with `NLM_F_DUMP_INTR`.
-    fn dump<T>(
-        &mut self,
-        what: RouteNetlinkMessage,
-        out: &mut Vec<T>,
-        extract: impl Fn(RouteNetlinkMessage) -> Option<T>,
-    ) -> Result<(), NetlinkError> {
-        let mut request = NetlinkMessage::from(what);
+    /// Dumps the addresses into `out`. Avoids `Handle::address().get()`, because it discards the
+    /// header with `NLM_F_DUMP_INTR`.
+    fn dump_addresses(&mut self, out: &mut Vec<AddressMessage>) -> Result<(), NetlinkError> {
+        let all = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let mut request = NetlinkMessage::from(all);
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
         self.reconnect_if_broken()?;
-        let found = self.runtime.block_on(collect_dump(&mut self.handle, request, out, extract));
+        let found = self.runtime.block_on(collect_dump(&mut self.handle, request, out));
         if self.check_reply(found)? { Err(NetlinkError::interrupted()) } else { Ok(()) }
     }
 
@@ -237,11 +209,10 @@ fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
 
 /// Runs a dump and appends the results to `out`. Returns true if a concurrent change interrupted
 /// the dump.
-async fn collect_dump<T>(
+async fn collect_dump(
     handle: &mut Handle,
     request: NetlinkMessage<RouteNetlinkMessage>,
-    out: &mut Vec<T>,
-    extract: impl Fn(RouteNetlinkMessage) -> Option<T>,
+    out: &mut Vec<AddressMessage>,
 ) -> Result<bool, Error> {
     let mut replies = pin!(handle.request(request)?);
     let mut interrupted = false;
@@ -257,7 +228,7 @@ async fn collect_dump<T>(
         let Some(reply) = next else { return Err(Error::RequestFailed) };
         interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
         match reply.payload {
-            NetlinkPayload::InnerMessage(message) => out.extend(extract(message)),
+            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(found)) => out.push(found),
             NetlinkPayload::Done(done) if done.code == 0 => return Ok(interrupted),
             // The dump has failed after it started.
             NetlinkPayload::Done(done) => {
@@ -314,7 +285,8 @@ fn to_kernel_error(error: &Error) -> NetlinkError {
     let Error::NetlinkError(message) = error else { return no_reply_error() };
     // With capped ACKs, the payload is the request's header followed by the extended ACK
     // attributes.
-    let text = message.header.get(codec::NLMSG_HDRLEN..).and_then(|tlvs| codec::attr(tlvs, 1));
+    let text =
+        message.header.get(NLMSG_HDRLEN..).and_then(|tlvs| codec::attr(tlvs, NLMSGERR_ATTR_MSG));
     NetlinkError {
         seq: 0,
         errno: message.raw_code().saturating_neg(),

@@ -3,41 +3,37 @@
 
 use std::collections::BTreeMap;
 
-use nix::libc::{RTM_GETLINK, RTM_NEWLINK};
-use weft_netlink::codec::{NLM_F_ACK, Writer, attr, attrs, text};
-use weft_netlink::devconf::link_header;
+use weft_netlink::codec::{Writer, attrs};
+use weft_netlink::route;
+use weft_netlink::uapi::*;
 use weft_proto::attachment::Alias;
 
-use super::{Change, IFLA_IFNAME, veth_name};
+use super::{Change, veth_name};
 use crate::error::{DataplaneError, netlink_error};
 use crate::netlink::{open_kernel, run_off_runtime};
 
-const IFLA_LINKINFO: u16 = 18;
-const IFLA_INFO_SLAVE_KIND: u16 = 4;
-const IFLA_INFO_SLAVE_DATA: u16 = 5;
-const IFLA_BRPORT_MODE: u16 = 4;
 /// The `IFLA_BRPORT_*` attributes that are configuration rather than STP state.
 const SETTINGS: [u16; 20] = [
-    2, // PRIORITY
-    3, // COST
+    IFLA_BRPORT_PRIORITY,
+    IFLA_BRPORT_COST,
     IFLA_BRPORT_MODE,
-    5,  // GUARD
-    6,  // PROTECT
-    7,  // FAST_LEAVE
-    8,  // LEARNING
-    9,  // UNICAST_FLOOD
-    10, // PROXYARP
-    12, // PROXYARP_WIFI
-    25, // MULTICAST_ROUTER
-    27, // MCAST_FLOOD
-    28, // MCAST_TO_UCAST
-    29, // VLAN_TUNNEL
-    30, // BCAST_FLOOD
-    31, // GROUP_FWD_MASK
-    32, // NEIGH_SUPPRESS
-    33, // ISOLATED
-    39, // LOCKED
-    40, // MAB
+    IFLA_BRPORT_GUARD,
+    IFLA_BRPORT_PROTECT,
+    IFLA_BRPORT_FAST_LEAVE,
+    IFLA_BRPORT_LEARNING,
+    IFLA_BRPORT_UNICAST_FLOOD,
+    IFLA_BRPORT_PROXYARP,
+    IFLA_BRPORT_PROXYARP_WIFI,
+    IFLA_BRPORT_MULTICAST_ROUTER,
+    IFLA_BRPORT_MCAST_FLOOD,
+    IFLA_BRPORT_MCAST_TO_UCAST,
+    IFLA_BRPORT_VLAN_TUNNEL,
+    IFLA_BRPORT_BCAST_FLOOD,
+    IFLA_BRPORT_GROUP_FWD_MASK,
+    IFLA_BRPORT_NEIGH_SUPPRESS,
+    IFLA_BRPORT_ISOLATED,
+    IFLA_BRPORT_LOCKED,
+    IFLA_BRPORT_MAB,
 ];
 
 /// The settings of one bridge port: netlink values by `IFLA_BRPORT_*` attribute.
@@ -47,14 +43,13 @@ pub type BridgePorts = BTreeMap<String, PortSettings>;
 
 /// Reads the settings of those `pods` whose veth is a bridge port.
 pub fn read_bridge_ports(pods: &[Alias]) -> Result<BridgePorts, DataplaneError> {
-    let mut ports = run_off_runtime(|| {
-        let mut ports = BTreeMap::new();
-        let all = |w: &mut Writer| link_header(w, 0, 0, 0);
-        let listed = open_kernel()?.raw.dump(RTM_GETLINK, all, |_, payload| {
-            ports.extend(payload.get(16..).and_then(parse_port));
-        });
-        listed.map(|()| ports).map_err(|e| netlink_error("read bridge ports", &e))
-    })??;
+    let all = || {
+        open_kernel()?
+            .raw
+            .query(&route::dump_links(), parse_port)
+            .map_err(|e| netlink_error("read bridge ports", &e))
+    };
+    let mut ports: BridgePorts = run_off_runtime(all)??.into_iter().collect();
     let settings_of = |pod: &Alias| {
         // An interrupted run may have renamed the veth already.
         let renamed = ports.remove(&veth_name(pod));
@@ -64,29 +59,21 @@ pub fn read_bridge_ports(pods: &[Alias]) -> Result<BridgePorts, DataplaneError> 
     Ok(pods.iter().filter_map(settings_of).collect())
 }
 
-fn parse_port(link: &[u8]) -> Option<(String, PortSettings)> {
-    let info = attr(link, IFLA_LINKINFO)?;
-    attr(info, IFLA_INFO_SLAVE_KIND).filter(|kind| text(kind) == "bridge")?;
-    let all = attrs(attr(info, IFLA_INFO_SLAVE_DATA)?);
-    let settings = all.filter(|(kind, _)| SETTINGS.contains(kind));
+fn parse_port(payload: &[u8]) -> Option<(String, PortSettings)> {
+    let link = route::Link::parse(payload)?;
+    let settings = attrs(link.bridge_port.as_ref()?).filter(|(kind, _)| SETTINGS.contains(kind));
     let settings = settings.map(|(kind, value)| (kind, value.to_vec())).collect();
-    Some((attr(link, IFLA_IFNAME).map(text)?, settings))
+    Some((link.name, settings))
 }
 
 /// Builds the request that restores a port's settings. Earlier versions saved none; their pods get
 /// hairpin mode, which the manifests of flannel, k3s and Weave Net all turn on.
-pub(super) fn restore(dev: &str, index: u32, saved: Option<&PortSettings>) -> Change<'static> {
+pub(super) fn restore(dev: &str, index: u32, saved: Option<&PortSettings>) -> Change {
     let settings = saved.cloned().unwrap_or_else(|| [(IFLA_BRPORT_MODE, vec![1])].into());
-    let change = move |w: &mut Writer, seq: u32| {
-        w.message(RTM_NEWLINK, NLM_F_ACK, seq, |w| {
-            link_header(w, index, 0, 0);
-            w.nest(IFLA_LINKINFO, |w| {
-                w.attr_str(IFLA_INFO_SLAVE_KIND, "bridge");
-                w.nest(IFLA_INFO_SLAVE_DATA, |w| {
-                    settings.iter().for_each(|(kind, value)| w.attr(*kind, value));
-                });
-            });
-        });
+    let info = |w: &mut Writer| {
+        w.attr_str(IFLA_INFO_SLAVE_KIND, "bridge");
+        w.nest(IFLA_INFO_SLAVE_DATA, |w| settings.iter().for_each(|(kind, it)| w.attr(*kind, it)));
     };
-    (format!("restore the bridge port settings of {dev}"), Box::new(change))
+    let request = route::link(RTM_NEWLINK, index).with(|w| w.nest(IFLA_LINKINFO, info));
+    (format!("restore the bridge port settings of {dev}"), request)
 }

@@ -16,19 +16,16 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::attachment::Alias;
 
 use crate::model::Mac;
-use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32, text};
-use weft_netlink::nft::batch::{
-    Batch, DELCHAIN, DELTABLE, GETCHAIN, NEWCHAIN, NEWRULE, NEWTABLE, attrs_for_table,
-    ignore_enoent, nfgen_header,
-};
+use weft_netlink::codec::{Writer, attr, be32, text};
+use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::fib::supports_rule;
 use weft_netlink::nft::ndp::Advertisement;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
 /// weft's table in the `netdev` family, whose chains are attached to devices.
 const TABLE: &str = "weft-adopted";
-const NFPROTO_NETDEV: u8 = 5;
 /// Chain priority that runs before all other ingress chains.
 const CHAIN_PRIORITY: i32 = -500;
 
@@ -78,12 +75,12 @@ pub(crate) fn sync_ingress_chains(
         return Ok(false);
     }
     let mut batch = Batch::new(socket, TABLE);
-    batch.add_in_family(NEWTABLE, NLM_F_CREATE, NFPROTO_NETDEV, |_| {});
+    batch.add_in_family(NFT_MSG_NEWTABLE, NLM_F_CREATE, NFPROTO_NETDEV, |_| {});
     for name in stale {
-        batch.add_in_family(DELCHAIN, 0, NFPROTO_NETDEV, |w| w.attr_str(3, name));
+        batch.add_in_family(NFT_MSG_DELCHAIN, 0, NFPROTO_NETDEV, |w| w.attr_str(3, name));
     }
     for (name, advertisement) in new {
-        batch.add_in_family(NEWCHAIN, NLM_F_CREATE, NFPROTO_NETDEV, |w| {
+        batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, NFPROTO_NETDEV, |w| {
             w.attr_str(3, name);
             w.nest(4, |w| {
                 w.attr_be32(1, 0);
@@ -95,10 +92,15 @@ pub(crate) fn sync_ingress_chains(
         let advertisement =
             advertisement.map(|advertisement| Rule::default().advertise(advertisement));
         for rule in advertisement.into_iter().chain([Rule::default().set_pkttype_host()]) {
-            batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, NFPROTO_NETDEV, |w| {
-                w.attr_str(2, name);
-                w.nest(4, |w| w.raw(&rule.build()));
-            });
+            batch.add_in_family(
+                NFT_MSG_NEWRULE,
+                NLM_F_CREATE | NLM_F_APPEND,
+                NFPROTO_NETDEV,
+                |w| {
+                    w.attr_str(2, name);
+                    w.nest(4, |w| w.raw(&rule.build()));
+                },
+            );
         }
     }
     batch.commit()?;
@@ -109,7 +111,7 @@ pub(crate) fn sync_ingress_chains(
 /// ignored, because it usually does not exist.
 pub(crate) fn remove_ingress_chains(socket: &mut NetlinkSocket) {
     let mut batch = Batch::new(socket, TABLE);
-    batch.add_in_family(DELTABLE, 0, NFPROTO_NETDEV, |_| {});
+    batch.add_in_family(NFT_MSG_DELTABLE, 0, NFPROTO_NETDEV, |_| {});
     let _ = batch.commit();
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn remove_ingress_chains(socket: &mut NetlinkSocket) {
 fn read_chains(socket: &mut NetlinkSocket) -> Result<BTreeMap<String, bool>, NetlinkError> {
     let mut found = BTreeMap::new();
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_NETDEV, 0);
-    ignore_enoent(socket.dump(GETCHAIN, all, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
         let Some(body) = attrs_for_table(payload, TABLE) else { return };
         let Some(name) = attr(body, 3).map(text) else { return };
         let hook = attr(body, 4).unwrap_or_default();

@@ -3,20 +3,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::libc::RTM_GETLINK;
-use weft_netlink::codec::{Writer, attr, text, u32_at};
-use weft_netlink::devconf::link_header;
 
-use super::{IFLA_IFNAME, Predecessor, read_links};
+use super::{Predecessor, dump_links, read_links};
 use crate::error::{DataplaneError, netlink_error};
 use crate::model::{HostRoute, Observed};
 use crate::netlink::{open_kernel, run_off_runtime};
 use crate::{facts, observe};
-
-const IFLA_LINKINFO: u16 = 18;
-const IFLA_INFO_KIND: u16 = 1;
-const IFLA_INFO_DATA: u16 = 2;
-const IFLA_VXLAN_LINK: u16 = 3;
 
 /// The addresses and routes of a node, divided between the previous CNI plugin and the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,13 +36,12 @@ impl Predecessor {
             let mut host =
                 observe::host_facts(&mut kernel).map_err(|e| netlink_error("read routes", &e))?;
             let mut found = Interfaces::default();
-            let all = |w: &mut Writer| link_header(w, 0, 0, 0);
-            let dumped = kernel.raw.dump(RTM_GETLINK, all, |_, payload| {
-                let index = self.tunnel_parent(payload.get(16..).unwrap_or_default());
-                let parent = links.iter().find(|(_, link)| Some(link.index) == index);
-                found.tunnel_uplinks.extend(parent.map(|(name, _)| name.clone()));
-            });
-            dumped.map_err(|e| netlink_error("read links", &e))?;
+            let all = dump_links(&mut kernel)?;
+            let tunnels = all.iter().filter(|link| link.name.starts_with(&self.tunnel_prefix));
+            for index in tunnels.filter_map(|tunnel| tunnel.vxlan?.parent) {
+                let parent = all.iter().find(|link| link.index == index);
+                found.tunnel_uplinks.extend(parent.map(|link| link.name.clone()));
+            }
             for (name, address, _) in host.addrs.iter().filter(|(_, _, global)| *global) {
                 if self.bridge() == Some(name.as_str()) {
                     found.bridge_addresses.push(*address);
@@ -69,14 +60,5 @@ impl Predecessor {
             found.weft_uplink = candidates.flat_map(|own| facts::underlay(&observed, own)).next();
             Ok(found)
         })?
-    }
-
-    /// Returns the ifindex of a link's parent interface, if the link is a VXLAN tunnel of the
-    /// previous CNI plugin.
-    fn tunnel_parent(&self, link: &[u8]) -> Option<u32> {
-        let info = attr(link, IFLA_LINKINFO)?;
-        let is_tunnel = text(attr(link, IFLA_IFNAME)?).starts_with(&self.tunnel_prefix)
-            && text(attr(info, IFLA_INFO_KIND)?) == "vxlan";
-        u32_at(attr(attr(info, IFLA_INFO_DATA)?, IFLA_VXLAN_LINK)?, 0).filter(|_| is_tunnel)
     }
 }

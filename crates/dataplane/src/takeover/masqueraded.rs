@@ -9,16 +9,15 @@
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::UDP;
-use weft_netlink::codec::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32};
+use weft_netlink::codec::{Writer, attr, be32};
 use weft_netlink::conntrack::{EntryKey, IPCTNL_MSG_CT_GET, entry_key, tuple_source};
-use weft_netlink::nft::batch::{Batch, NEWCHAIN, NEWRULE, NEWTABLE, nfgen_header, write_chain};
-use weft_netlink::nft::expr::{DROP, Rule};
+use weft_netlink::nft::batch::{Batch, nfgen_header, write_chain};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 
-const TCP: u8 = 6;
 // Message types, including the subsystem ID.
 const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
 const IPCTNL_MSG_CT_DELETE: u16 = IPCTNL_MSG_CT_NEW | 2;
@@ -65,20 +64,17 @@ fn unbind_family(
 /// that they are retransmitted. Otherwise they would be SNATed to another port, or not at all, and
 /// the receiver would reset the connection.
 fn drop_untracked_tcp() -> Option<NetlinkSocket> {
-    /// Ties the table to its socket, so that it is removed even if the agent is killed. Requires
-    /// Linux 5.12.
-    const NFT_TABLE_F_OWNER: u32 = 2;
-    const PRIORITY_AFTER_CONNTRACK: i32 = -199;
+    const PRIORITY_AFTER_CONNTRACK: i32 = NF_IP_PRI_CONNTRACK + 1;
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).ok()?;
     let mut batch = Batch::new(&mut socket, "weft-takeover");
-    batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
     for (chain, hook) in [("prerouting", 0), ("output", 3)] {
         let hook = Hook { kind: "filter".to_owned(), hook, priority: PRIORITY_AFTER_CONNTRACK };
-        batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, chain, Some(&hook)));
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, chain, Some(&hook)));
         for unknown in [Rule::default().ct_new(), Rule::default().invalid()] {
-            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
                 w.attr_str(2, chain);
-                w.nest(4, |w| w.raw(&unknown.tcp_not_syn().verdict(DROP, None).build()));
+                w.nest(4, |w| w.raw(&unknown.tcp_not_syn().verdict(NF_DROP, None).build()));
             });
         }
     }
@@ -118,7 +114,7 @@ fn unbound_copy(body: &[u8]) -> Option<Writer> {
     if status & IPS_DST_NAT != 0 {
         reply.source().write(&mut w, 13);
     }
-    if orig.protocol == TCP {
+    if orig.protocol == IPPROTO_TCP {
         let known = attr(attr(body, 4)?, 1)?;
         w.nest(4, |w| {
             w.nest(1, |w| {
@@ -152,7 +148,7 @@ impl<'a> Tuple<'a> {
         let (ip, proto) = (attr(tuple, 1)?, attr(tuple, 2)?);
         let protocol = *attr(proto, 1)?.first()?;
         let either = |ipv4, ipv6| attr(ip, ipv4).or_else(|| attr(ip, ipv6));
-        [TCP, UDP].contains(&protocol).then_some(Self {
+        [IPPROTO_TCP, IPPROTO_UDP].contains(&protocol).then_some(Self {
             protocol,
             addresses: [either(1, 3)?, either(2, 4)?],
             ports: [attr(proto, 2)?, attr(proto, 3)?],

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::{EBUSY, IFF_UP, RTM_DELNEIGH, RTM_NEWNEIGH, RTM_SETLINK};
+use nix::libc::EBUSY;
 use weft_host::collections::CollectTree;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
@@ -41,14 +41,15 @@ use super::desired::host_net;
 use super::error::{DataplaneError, netlink_error};
 use super::firewall::ruleset::host_ports_only;
 use super::model::{Link, Mac, Op, PodRoute};
-use super::netlink::neighbor::write_fdb_entry;
 use super::netlink::{Kernel, open_kernel, run_off_runtime};
 use super::observe::{all_links, observe};
 use super::sysctl_paths::disable_ipv6_path;
 use super::teardown::cleanup_except_pods;
-use weft_netlink::codec::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, Writer};
-use weft_netlink::devconf::{self, link_header};
+use weft_netlink::devconf;
+use weft_netlink::request::Request;
+use weft_netlink::route;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
 pub use bridge_ports::{BridgePorts, PortSettings, read_bridge_ports};
 pub use cached_macs::missing_kernel_option;
@@ -65,9 +66,6 @@ pub use snat::EgressNat;
 const CARRIER_DELAY: Duration = Duration::from_millis(1200);
 /// The MAC that Calico's plugin gives to every host-side veth.
 const CALICO_MAC: Mac = [0xee; 6];
-const IFLA_IFNAME: u16 = 3;
-const IFLA_MASTER: u16 = 10;
-const IFLA_GROUP: u16 = 27;
 
 /// Migrates these running pods from the previous CNI plugin to weft. The `origin` field of each
 /// pod's interface alias describes the veth that the plugin created. Stops at the first kernel
@@ -193,8 +191,14 @@ fn read_links(kernel: &mut Kernel) -> Result<BTreeMap<String, Link>, DataplaneEr
     all_links(&mut kernel.raw).map_err(|e| netlink_error("read links", &e))
 }
 
-/// A description for error messages, and a function that writes the netlink request.
-type Change<'a> = (String, Box<dyn Fn(&mut Writer, u32) + 'a>);
+/// Dumps all links, with the details that [`Link`] omits.
+fn dump_links(kernel: &mut Kernel) -> Result<Vec<route::Link>, DataplaneError> {
+    let links = kernel.raw.query(&route::dump_links(), route::Link::parse);
+    links.map_err(|e| netlink_error("read links", &e))
+}
+
+/// A description for error messages, and the netlink request.
+type Change = (String, Request);
 
 /// Holds the sockets and the known links while pods are migrated or restored.
 struct Migrator {
@@ -257,11 +261,10 @@ impl Migrator {
             unbind_connections(&mut self.nft, &pod_prefixes(pods));
         }
         self.apply(&ops)?;
-        let macs: Vec<Change<'_>> =
+        let macs: Vec<Change> =
             pods.iter().filter_map(|pod| self.set_pod_mac_local(pod, true)).collect();
         self.send(&macs)?;
-        let detach: Vec<Change<'_>> =
-            names.iter().map(|dev| self.detach_from_bridge(dev)).collect();
+        let detach: Vec<Change> = names.iter().map(|dev| self.detach_from_bridge(dev)).collect();
         self.send(&detach)
     }
 
@@ -277,11 +280,9 @@ impl Migrator {
         let master = self.index(bridge);
         let ports = pods.iter().flat_map(|pod| {
             let dev = veth_name(pod);
-            let attach = self.set_link_up(&dev, "attach to its bridge", move |w| {
-                w.attr_u32(IFLA_MASTER, master);
-                w.attr_u32(IFLA_GROUP, 0);
-                devconf::write_proxy_arp(w, false);
-            });
+            let (what, attach) = self.set_link_up(&dev, "attach to its bridge");
+            let attach = attach.attr(IFLA_MASTER, master).attr(IFLA_GROUP, 0_u32);
+            let attach = (what, attach.with(|w| devconf::write_proxy_arp(w, false)));
             [attach, bridge_ports::restore(&dev, self.index(&dev), saved.get(&dev))]
         });
         self.send(&ports.collect::<Vec<_>>())?;
@@ -309,10 +310,8 @@ impl Migrator {
         let mut devices = Devices::new();
         for pod in pods {
             let (Some(origin), dev) = (&pod.origin, veth_name(pod)) else { continue };
-            self.send(&[self.set_link_up(&dev, "restore", |w| {
-                w.attr(1, &CALICO_MAC);
-                w.attr_u32(IFLA_GROUP, 0);
-            })])?;
+            let (what, restore) = self.set_link_up(&dev, "restore");
+            self.send(&[(what, restore.attr(IFLA_ADDRESS, CALICO_MAC).attr(IFLA_GROUP, 0_u32))])?;
             self.rename_link(&dev, &origin.host_ifname, "")?;
             let index = self.index(&origin.host_ifname);
             let routes = pod.addresses.iter().map(|ip| foreign_routes::route_to_pod(*ip, index));
@@ -348,23 +347,17 @@ impl Migrator {
 
     fn rename_link(&mut self, old: &str, new: &str, alias: &str) -> Result<(), DataplaneError> {
         let index = self.index(old);
-        let set = |up: Option<u32>, named: bool| -> Change<'_> {
-            let change = move |w: &mut Writer, seq: u32| {
-                w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
-                    link_header(w, index, up.unwrap_or(0), u32::from(up.is_some()));
-                    if named {
-                        w.attr_str(IFLA_IFNAME, new);
-                        w.attr(20, alias.as_bytes());
-                    }
-                });
-            };
-            (format!("rename {old} to {new}"), Box::new(change))
+        let what = || format!("rename {old} to {new}");
+        let set_state = |up| (what(), route::set_link_state(index, up));
+        let rename = || {
+            let request = route::link(RTM_SETLINK, index).attr(IFLA_IFNAME, new);
+            (what(), request.attr(IFLA_IFALIAS, alias.as_bytes()))
         };
-        let renamed = match self.try_send(&[set(None, true)]) {
+        let renamed = match self.try_send(&[rename()]) {
             // Before Linux 6.2, a device cannot be renamed while it is up. Taking it down briefly
             // drops the packets in flight.
             Err((_, error)) if error.errno == EBUSY => {
-                self.send(&[set(Some(0), false), set(None, true), set(Some(1), false)])
+                self.send(&[set_state(false), rename(), set_state(true)])
             }
             other => other.map_err(|(what, error)| netlink_error(&what, &error)),
         };
@@ -374,91 +367,55 @@ impl Migrator {
         Ok(())
     }
 
-    /// Builds a change to a device's attributes. In an error, `what` precedes the device's name.
-    fn set_link(
-        &self,
-        dev: &str,
-        what: &str,
-        attributes: impl Fn(&mut Writer) + 'static,
-    ) -> Change<'static> {
-        self.set_link_flags(dev, what, 0, attributes)
+    /// Starts a change to a device's attributes. In an error, `what` precedes the device's name.
+    fn set_link(&self, dev: &str, what: &str) -> Change {
+        (format!("{what}: {dev}"), route::link(RTM_SETLINK, self.index(dev)))
     }
 
     /// Like [`Self::set_link`], but also brings the device up: an agent that was killed while
     /// renaming the device may have left it down.
-    fn set_link_up(
-        &self,
-        dev: &str,
-        what: &str,
-        attributes: impl Fn(&mut Writer) + 'static,
-    ) -> Change<'static> {
-        self.set_link_flags(dev, what, IFF_UP.cast_unsigned(), attributes)
-    }
-
-    fn set_link_flags(
-        &self,
-        dev: &str,
-        what: &str,
-        flags: u32,
-        attributes: impl Fn(&mut Writer) + 'static,
-    ) -> Change<'static> {
-        let index = self.index(dev);
-        let change = move |w: &mut Writer, seq: u32| {
-            w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
-                link_header(w, index, flags, flags);
-                attributes(w);
-            });
-        };
-        (format!("{what}: {dev}"), Box::new(change))
+    fn set_link_up(&self, dev: &str, what: &str) -> Change {
+        (format!("{what}: {dev}"), route::set_link_state(self.index(dev), true))
     }
 
     /// Configures a device like a weft veth, but leaves it on its bridge.
-    fn prepare(&self, dev: &str, mac: Mac) -> Change<'static> {
-        self.set_link_up(dev, "prepare", move |w| {
-            w.attr(1, &mac);
-            devconf::write_with_proxy_arp(w, false);
-        })
+    fn prepare(&self, dev: &str, mac: Mac) -> Change {
+        let (what, request) = self.set_link_up(dev, "prepare");
+        (what, request.attr(IFLA_ADDRESS, mac).with(|w| devconf::write_with_proxy_arp(w, false)))
     }
 
-    fn detach_from_bridge(&self, dev: &str) -> Change<'static> {
-        self.set_link(dev, "detach from its bridge", |w| {
-            w.attr_u32(IFLA_MASTER, 0);
-            w.attr_u32(IFLA_GROUP, POD_GROUP);
-        })
+    fn detach_from_bridge(&self, dev: &str) -> Change {
+        let (what, request) = self.set_link(dev, "detach from its bridge");
+        (what, request.attr(IFLA_MASTER, 0_u32).attr(IFLA_GROUP, POD_GROUP))
     }
 
     /// Pins the bridge's current MAC, which its pods have cached. Unless it is set explicitly, a
     /// bridge takes the MAC of one of its ports.
-    fn pin_bridge_mac(&self, bridge: &str) -> Change<'static> {
+    fn pin_bridge_mac(&self, bridge: &str) -> Change {
         let mac = self.links.get(bridge).map(|link| link.mac).unwrap_or_default();
-        self.set_link(bridge, "pin the MAC address", move |w| w.attr(1, &mac))
+        let (what, request) = self.set_link(bridge, "pin the MAC address");
+        (what, request.attr(IFLA_ADDRESS, mac))
     }
 
     /// Makes a bridge answer ARP requests for the pods that have left it.
-    fn enable_proxy_arp(&self, bridge: &str, shared: bool) -> Change<'static> {
-        self.set_link(bridge, "enable proxy ARP", move |w| {
-            if shared {
-                devconf::write_local_proxy_arp(w);
-            } else {
-                devconf::write_proxy_arp(w, true);
-            }
-        })
+    fn enable_proxy_arp(&self, bridge: &str, shared: bool) -> Change {
+        let (what, request) = self.set_link(bridge, "enable proxy ARP");
+        if shared {
+            return (what, request.with(devconf::write_local_proxy_arp));
+        }
+        (what, request.with(|w| devconf::write_proxy_arp(w, true)))
     }
 
     /// Adds or removes the FDB entry that makes a pod's bridge treat the pod's MAC as local.
-    fn set_pod_mac_local(&self, pod: &Alias, on: bool) -> Option<Change<'static>> {
+    fn set_pod_mac_local(&self, pod: &Alias, on: bool) -> Option<Change> {
         let origin = pod.origin.as_ref().filter(|origin| !origin.bridge.is_empty())?;
         Some(self.set_mac_local(&origin.bridge, origin.mac, on))
     }
 
-    fn set_mac_local(&self, bridge: &str, mac: Mac, on: bool) -> Change<'static> {
-        let index = self.index(bridge);
-        let change = move |w: &mut Writer, seq: u32| {
-            let (kind, flags) =
-                if on { (RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE) } else { (RTM_DELNEIGH, 0) };
-            w.message(kind, flags | NLM_F_ACK, seq, |w| write_fdb_entry(w, index, &mac));
-        };
-        (format!("update a local FDB entry of {bridge}"), Box::new(change))
+    fn set_mac_local(&self, bridge: &str, mac: Mac, on: bool) -> Change {
+        let entry = |kind| route::fdb_entry(kind, self.index(bridge), mac);
+        let request = if on { entry(RTM_NEWNEIGH).upsert() } else { entry(RTM_DELNEIGH) };
+        (format!("update a local FDB entry of {bridge}"), request)
     }
 
     fn apply(&mut self, ops: &[Op]) -> Result<(), DataplaneError> {
@@ -466,24 +423,16 @@ impl Migrator {
         errors.first().map_or(Ok(()), |e| Err(netlink_error(&e.op.to_string(), &e.why)))
     }
 
-    fn send(&mut self, changes: &[Change<'_>]) -> Result<(), DataplaneError> {
+    fn send(&mut self, changes: &[Change]) -> Result<(), DataplaneError> {
         self.try_send(changes).map_err(|(what, error)| netlink_error(&what, &error))
     }
 
     /// Sends the changes one at a time, and stops at the first error.
-    fn try_send(&mut self, changes: &[Change<'_>]) -> Result<(), (String, NetlinkError)> {
-        for (what, write) in changes {
-            let mut message = Writer::default();
-            write(&mut message, self.kernel.raw.next_seq());
-            let failure = match self.kernel.raw.send(&message) {
-                Ok(failure) => failure.into_iter().next(),
-                Err(error) => Some(error.into()),
-            };
-            if let Some(why) = failure {
-                return Err((what.clone(), why));
-            }
-        }
-        Ok(())
+    fn try_send(&mut self, changes: &[Change]) -> Result<(), (String, NetlinkError)> {
+        let send = |(what, request): &Change| {
+            self.kernel.raw.run(request).map_err(|why| (what.clone(), why))
+        };
+        changes.iter().try_for_each(send)
     }
 }
 

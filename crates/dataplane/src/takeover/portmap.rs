@@ -6,17 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_netlink::codec::NLM_F_CREATE;
-use weft_netlink::nft::batch::{
-    Batch, DELCHAIN, DELRULE, NEWCHAIN, NEWRULE, encode_comment, write_chain,
-};
-use weft_netlink::nft::expr::{RETURN, Rule};
+use weft_netlink::nft::batch::{Batch, encode_comment, write_chain};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 
-use super::stored_rule::{
-    NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA, StoredRule, list_rules,
-};
+use super::stored_rule::{StoredRule, list_rules};
 
 /// The table of `portmap`'s iptables backend, and its chain that jumps to one chain per container.
 const IPTABLES_TABLE: &str = "nat";
@@ -50,8 +46,8 @@ pub(super) fn suspend(
                 || owner(&jumps, containers).is_some();
             if ours && find_suspension(socket, family, &chain)?.is_none() {
                 let mut batch = Batch::new(socket, IPTABLES_TABLE);
-                batch.add_in_family(NEWRULE, NLM_F_CREATE, family, |w| {
-                    let rule = Rule::default().counter().verdict(RETURN, None).build();
+                batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE, family, |w| {
+                    let rule = Rule::default().counter().verdict(NFT_RETURN, None).build();
                     w.attr_str(NFTA_RULE_CHAIN, &chain);
                     w.nest(NFTA_RULE_EXPRESSIONS, |w| w.raw(&rule));
                     w.attr(NFTA_RULE_USERDATA, &encode_comment(SUSPENDED));
@@ -64,7 +60,7 @@ pub(super) fn suspend(
             rules.retain(|rule| rule.comment().is_some_and(|id| containers.contains(&id)));
             if !rules.is_empty() {
                 let mut batch = Batch::new(socket, NFTABLES_TABLE);
-                batch.add_in_family(NEWCHAIN, NLM_F_CREATE, family, |w| {
+                batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |w| {
                     write_chain(w, suspended, None);
                 });
                 rules.iter().for_each(|rule| rule.move_to(&mut batch, suspended));
@@ -145,7 +141,6 @@ fn find_suspension(
 }
 
 fn delete_chain(batch: &mut Batch<'_>, family: u8, chain: &str) {
-    const NFTA_CHAIN_NAME: u16 = 3;
-    batch.add_in_family(DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, chain));
-    batch.add_in_family(DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, chain));
+    batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, chain));
+    batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, chain));
 }

@@ -5,21 +5,20 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_XFRM};
-use nix::libc::{RTM_GETLINK, RTPROT_BOOT};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::cached_macs::Devices;
-use super::{IFLA_IFNAME, IFLA_MASTER, Migrator, read_links, rules};
+use super::{Migrator, dump_links, read_links, rules};
 use crate::error::{DataplaneError, netlink_error};
 use crate::model::{HostFacts, HostRoute, Link, LinkKind, Op};
 use crate::netlink::{open_kernel, run_off_runtime};
 use crate::observe;
-use weft_netlink::codec::{Writer, attr, ip, text, u16_at, u32_at};
-use weft_netlink::devconf::link_header;
+use weft_netlink::codec::{Writer, ip, u16_at};
 use weft_netlink::generic;
 use weft_netlink::nft::ndp::Advertisement;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
 /// The Open vSwitch datapath behind Weave Net's bridge, if its fast datapath is in use.
 const DATAPATH: &str = "datapath";
@@ -122,17 +121,10 @@ impl Predecessor {
                 .map_err(|e| netlink_error("read addresses", &e))?;
             let addresses =
                 host.addrs.into_iter().filter(|(dev, _, global)| dev == name && *global);
-            let mut devices = BTreeSet::new();
-            let all = |w: &mut Writer| link_header(w, 0, 0, 0);
-            let listed = kernel.raw.dump(RTM_GETLINK, all, |_, payload| {
-                let body = payload.get(16..).unwrap_or_default();
-                if attr(body, IFLA_MASTER).and_then(|at| u32_at(at, 0)) == Some(bridge.index) {
-                    devices.extend(
-                        attr(body, IFLA_IFNAME).map(text).filter(|dev| !self.owns_device(dev)),
-                    );
-                }
-            });
-            listed.map_err(|e| netlink_error("read links", &e))?;
+            let ports =
+                dump_links(&mut kernel)?.into_iter().filter(|it| it.master == Some(bridge.index));
+            let devices =
+                ports.map(|port| port.name).filter(|dev| !self.owns_device(dev)).collect();
             Ok(Layout { gateways: addresses.map(|(_, net, _)| net).collect(), devices })
         })?
     }
@@ -212,9 +204,6 @@ impl Predecessor {
 /// Deletes Weave Net's Open vSwitch datapath, which requires Open vSwitch's own netlink family.
 /// That also deletes its tunnel, and frees the port.
 fn remove_datapath() -> Result<(), NetlinkError> {
-    const OVS_DP_CMD_DEL: u8 = 2;
-    const OVS_DATAPATH_VERSION: u8 = 2;
-    const OVS_DP_ATTR_NAME: u16 = 1;
     let mut socket = NetlinkSocket::open(NETLINK_GENERIC)?;
     let family = generic::resolve_family(&mut socket, "ovs_datapath")?;
     let request = |w: &mut Writer| {
@@ -233,7 +222,6 @@ pub fn device_names() -> Result<BTreeSet<String>, DataplaneError> {
 
 /// Returns whether the kernel has an IPsec policy for a destination in one of `ranges`.
 pub fn has_ipsec_for(ranges: &[IpNet]) -> bool {
-    const XFRM_MSG_GETPOLICY: u16 = 0x15;
     // Offset in `struct xfrm_selector`, which starts with the destination address.
     const FAMILY_OFFSET: usize = 40;
     let destination = |policy: &[u8]| -> Option<IpAddr> {

@@ -5,15 +5,9 @@ use std::collections::BTreeSet;
 
 use crate::foreign::forward_chains::{cmp_value, expressions};
 use weft_netlink::codec::{Writer, attr, text};
-use weft_netlink::nft::batch::{
-    Batch, DELCHAIN, DELRULE, DELTABLE, GETCHAIN, GETRULE, attrs_for_table, ignore_enoent,
-    nfgen_header,
-};
+use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_proto::Family;
-
-const IPV4: u8 = Family::V4.af_number();
-const IPV6: u8 = Family::V6.af_number();
+use weft_netlink::uapi::*;
 
 /// Name prefix of the `portmap` plugin's per-pod chains.
 const POD_CHAIN_PREFIX: &str = "CNI-DN-";
@@ -36,8 +30,12 @@ const RULE_OWNERS: [RuleOwner; 3] = [
 ];
 const IPTABLES_TABLES: [&str; 4] = ["filter", "nat", "mangle", "raw"];
 /// nftables tables that belong entirely to flannel or Calico.
-const OWNED_TABLES: [(u8, &str); 4] =
-    [(IPV4, "flannel-ipv4"), (IPV6, "flannel-ipv6"), (IPV4, "calico"), (IPV6, "calico")];
+const OWNED_TABLES: [(u8, &str); 4] = [
+    (NFPROTO_IPV4, "flannel-ipv4"),
+    (NFPROTO_IPV6, "flannel-ipv6"),
+    (NFPROTO_IPV4, "calico"),
+    (NFPROTO_IPV6, "calico"),
+];
 
 /// Calls `each` with the attributes of every rule in a table. A missing table counts as empty.
 fn for_each_rule(
@@ -49,7 +47,7 @@ fn for_each_rule(
         nfgen_header(w, family, 0);
         w.attr_str(1, table);
     };
-    ignore_enoent(socket.dump(GETRULE, request, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
         attrs_for_table(payload, table).into_iter().for_each(&mut each);
     }))
 }
@@ -60,7 +58,7 @@ pub(super) fn remove_stale_host_ports(socket: &mut NetlinkSocket) -> Result<(), 
     super::portmap::resume(socket, &BTreeSet::new())?;
     let table = "nat";
     let mut chains = BTreeSet::new();
-    for family in [IPV4, IPV6] {
+    for family in [NFPROTO_IPV4, NFPROTO_IPV6] {
         for_each_rule(socket, (family, table), |rule| {
             let chain = attr(rule, 2).map(text).filter(|name| name.starts_with(POD_CHAIN_PREFIX));
             chains.extend(chain.map(|name| (family, name)));
@@ -68,8 +66,8 @@ pub(super) fn remove_stale_host_ports(socket: &mut NetlinkSocket) -> Result<(), 
     }
     for (family, chain) in chains {
         let mut batch = Batch::new(socket, table);
-        batch.add_in_family(DELRULE, 0, family, |w| w.attr_str(2, &chain));
-        batch.add_in_family(DELCHAIN, 0, family, |w| w.attr_str(3, &chain));
+        batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(2, &chain));
+        batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(3, &chain));
         let _ = batch.commit();
     }
     Ok(())
@@ -80,13 +78,13 @@ pub(super) fn remove_stale_host_ports(socket: &mut NetlinkSocket) -> Result<(), 
 pub(super) fn remove_agent_rules(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
     for owner in &RULE_OWNERS {
         for table in IPTABLES_TABLES {
-            owner.remove_from(socket, IPV4, table)?;
-            owner.remove_from(socket, IPV6, table)?;
+            owner.remove_from(socket, NFPROTO_IPV4, table)?;
+            owner.remove_from(socket, NFPROTO_IPV6, table)?;
         }
     }
     for (family, table) in OWNED_TABLES {
         let mut batch = Batch::new(socket, table);
-        batch.add_in_family(DELTABLE, 0, family, |_| {});
+        batch.add_in_family(NFT_MSG_DELTABLE, 0, family, |_| {});
         ignore_enoent(batch.commit())?;
     }
     Ok(())
@@ -104,8 +102,8 @@ pub(super) fn remove_kube_router_chains(socket: &mut NetlinkSocket) -> Result<()
     ];
     for chain_prefix in PREFIXES {
         let controller = RuleOwner { chain_prefix, comment: b"kube-router netpol", bridge: None };
-        controller.remove_from(socket, IPV4, "filter")?;
-        controller.remove_from(socket, IPV6, "filter")?;
+        controller.remove_from(socket, NFPROTO_IPV4, "filter")?;
+        controller.remove_from(socket, NFPROTO_IPV6, "filter")?;
     }
     Ok(())
 }
@@ -120,7 +118,7 @@ impl RuleOwner {
         let all = |w: &mut Writer| nfgen_header(w, family, 0);
         let own = |name: &String| name.starts_with(self.chain_prefix);
         let mut chains = BTreeSet::new();
-        ignore_enoent(socket.dump(GETCHAIN, all, |_, payload| {
+        ignore_enoent(socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
             let name = attrs_for_table(payload, table).and_then(|body| attr(body, 3)).map(text);
             chains.extend(name.filter(own));
         }))?;
@@ -136,17 +134,17 @@ impl RuleOwner {
         }
         let mut batch = Batch::new(socket, table);
         for (chain, handle) in &rules {
-            batch.add_in_family(DELRULE, 0, family, |w| {
+            batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| {
                 w.attr_str(2, chain);
                 w.attr(3, handle);
             });
         }
         // The chains jump to each other, so flush all of them before deleting any.
         for chain in &chains {
-            batch.add_in_family(DELRULE, 0, family, |w| w.attr_str(2, chain));
+            batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(2, chain));
         }
         for chain in &chains {
-            batch.add_in_family(DELCHAIN, 0, family, |w| w.attr_str(3, chain));
+            batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(3, chain));
         }
         ignore_enoent(batch.commit())
     }

@@ -1,19 +1,12 @@
 //! Reads another program's nftables rules as raw attributes, so that they can be moved or
 //! rewritten without being understood.
 
-use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, Writer, attr, text};
-use weft_netlink::nft::batch::{
-    Batch, DELRULE, GETRULE, NEWRULE, attrs_for_table, ignore_enoent, nfgen_header,
-};
+use weft_netlink::codec::{Writer, attr, text};
+use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
 use crate::foreign::forward_chains::expressions;
-
-const NFTA_RULE_TABLE: u16 = 1;
-pub(super) const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_HANDLE: u16 = 3;
-pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
-pub(super) const NFTA_RULE_USERDATA: u16 = 7;
 
 /// A rule as the kernel dumps it.
 #[derive(Debug, Clone)]
@@ -39,7 +32,7 @@ pub(super) fn list_rules(
     };
     socket.retry_or_accept(|socket| {
         let mut rules = Vec::new();
-        ignore_enoent(socket.dump(GETRULE, request, |_, payload| {
+        ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
             let Some(body) = attrs_for_table(payload, table) else { return };
             let bytes = |kind| attr(body, kind).unwrap_or_default().to_vec();
             rules.push(StoredRule {
@@ -79,7 +72,7 @@ impl StoredRule {
     }
 
     pub(super) fn delete(&self, batch: &mut Batch<'_>) {
-        batch.add_in_family(DELRULE, 0, self.family, |w| {
+        batch.add_in_family(NFT_MSG_DELRULE, 0, self.family, |w| {
             w.attr_str(NFTA_RULE_CHAIN, &self.chain);
             w.attr(NFTA_RULE_HANDLE, &self.handle);
         });
@@ -88,7 +81,7 @@ impl StoredRule {
     /// Moves the rule to the end of another chain of its table.
     pub(super) fn move_to(&self, batch: &mut Batch<'_>, chain: &str) {
         self.delete(batch);
-        batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, |w| {
+        batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, |w| {
             self.write(w, chain);
         });
     }
@@ -101,7 +94,7 @@ impl StoredRule {
                 bytes.iter_mut().skip(start).zip(to.bytes()).for_each(|(old, new)| *old = new);
             }
         }
-        batch.add_in_family(NEWRULE, NLM_F_REPLACE, self.family, |w| {
+        batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_REPLACE, self.family, |w| {
             w.attr(NFTA_RULE_HANDLE, &self.handle);
             changed.write(w, &self.chain);
         });

@@ -11,6 +11,7 @@ use super::fabric::Fabric;
 use super::node::{intent, node};
 use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::DataplaneConfig;
+use weft_netlink::uapi::IP_MF;
 use weft_proto::settings::EncryptionMode;
 use weft_testkit::{Ns, eventually};
 
@@ -34,7 +35,6 @@ fn datagram(mac: [u8; 6], from: Ipv4Addr, to: Ipv4Addr, data: &[u8]) -> Vec<u8> 
 /// Splits a frame from [`datagram`] into two fragments (RFC 791). The second one holds everything
 /// after the first 8 bytes of data.
 fn fragments(frame: &[u8]) -> [Vec<u8>; 2] {
-    const IP_MF: u16 = 0x2000;
     let (headers, content) = frame.split_at(14 + 20);
     let (first, last) = content.split_at(16);
     [(IP_MF, first), (2, last)].map(|(frag_off, part)| {

@@ -12,9 +12,9 @@ use weft_proto::names::NFT_TABLE;
 use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::intent::{Intent, PeerIntent};
 use crate::{DataplaneConfig, cleanup, overlaps};
-use weft_netlink::codec::NLM_F_CREATE;
-use weft_netlink::nft::batch::{Batch, DELTABLE, NEWTABLE};
+use weft_netlink::nft::batch::Batch;
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::{NFT_MSG_DELTABLE, NFT_MSG_NEWTABLE, NFT_TABLE_F_OWNER, NLM_F_CREATE};
 use weft_testkit::{Ns, block_on, eventually};
 
 pub(crate) fn intent() -> Intent {
@@ -306,11 +306,10 @@ fn the_tunnel_forwards_where_new_devices_do_not() {
 /// Replaces weft's table with an empty one that only the returned socket can change while it is
 /// open.
 fn lock_table() -> NetlinkSocket {
-    const NFT_TABLE_F_OWNER: u32 = 2;
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
     let mut batch = Batch::new(&mut socket, NFT_TABLE);
-    batch.add(DELTABLE, 0, |_| {});
-    batch.add(NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
+    batch.add(NFT_MSG_DELTABLE, 0, |_| {});
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
     batch.commit().unwrap();
     socket
 }

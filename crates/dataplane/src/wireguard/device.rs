@@ -6,41 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_GENERIC;
+use weft_proto::Family;
 use weft_proto::names::WIREGUARD;
 
 use super::model::{Device, Key, Op, PeerChange, PeerState};
-use weft_netlink::codec::{self, Writer, attr, attrs, ip, u16_at};
+use weft_netlink::codec::{Writer, attr, attrs, ip, u16_at};
 use weft_netlink::generic;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-
-const WG_CMD_GET_DEVICE: u8 = 0;
-const WG_CMD_SET_DEVICE: u8 = 1;
-
-const WGDEVICE_A_IFNAME: u16 = 2;
-const WGDEVICE_A_PRIVATE_KEY: u16 = 3;
-const WGDEVICE_A_PUBLIC_KEY: u16 = 4;
-const WGDEVICE_A_LISTEN_PORT: u16 = 6;
-const WGDEVICE_A_PEERS: u16 = 8;
-
-const WGPEER_A_PUBLIC_KEY: u16 = 1;
-const WGPEER_A_FLAGS: u16 = 3;
-const WGPEER_A_ENDPOINT: u16 = 4;
-const WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL: u16 = 5;
-const WGPEER_A_LAST_HANDSHAKE_TIME: u16 = 6;
-const WGPEER_A_RX_BYTES: u16 = 7;
-const WGPEER_A_TX_BYTES: u16 = 8;
-const WGPEER_A_ALLOWEDIPS: u16 = 9;
-
-const WGALLOWEDIP_A_FAMILY: u16 = 1;
-const WGALLOWEDIP_A_IPADDR: u16 = 2;
-const WGALLOWEDIP_A_CIDR_MASK: u16 = 3;
-
-const WGPEER_F_REMOVE_ME: u32 = 1;
-const WGPEER_F_REPLACE_ALLOWEDIPS: u32 = 2;
-
-/// WireGuard encodes address families in 16 bits.
-const AF_INET: u16 = codec::AF_INET as u16;
-const AF_INET6: u16 = codec::AF_INET6 as u16;
+use weft_netlink::uapi::*;
 
 /// Maximum number of peers in one message. Each takes at most 132 bytes, and the list is limited to
 /// 64 kB. The kernel also does a computation for each new peer, and blocks all other device changes
@@ -135,13 +108,12 @@ fn write_peer(w: &mut Writer, key: &Key, change: &PeerChange) {
     }
     w.attr_u16(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL, change.keepalive);
     if change.set_allowed_ips {
-        let (family, length) =
-            if change.underlay.is_ipv6() { (AF_INET6, 128) } else { (AF_INET, 32) };
+        let family = Family::of(change.underlay);
         w.nest(WGPEER_A_ALLOWEDIPS, |w| {
             w.nest(0, |w| {
-                w.attr_u16(WGALLOWEDIP_A_FAMILY, family);
+                w.attr_u16(WGALLOWEDIP_A_FAMILY, family.af_number().into());
                 w.attr_ip(WGALLOWEDIP_A_IPADDR, change.underlay);
-                w.attr_u8(WGALLOWEDIP_A_CIDR_MASK, length);
+                w.attr_u8(WGALLOWEDIP_A_CIDR_MASK, family.bits());
             });
         });
     }
@@ -151,9 +123,11 @@ fn write_peer(w: &mut Writer, key: &Key, change: &PeerChange) {
 fn socket_address(address: SocketAddr) -> Vec<u8> {
     let port = address.port().to_be_bytes();
     match address.ip() {
-        IpAddr::V4(ip) => [&AF_INET.to_ne_bytes()[..], &port, &ip.octets(), &[0; 8]].concat(),
+        IpAddr::V4(ip) => {
+            [&u16::from(AF_INET).to_ne_bytes()[..], &port, &ip.octets(), &[0; 8]].concat()
+        }
         IpAddr::V6(ip) => {
-            [&AF_INET6.to_ne_bytes()[..], &port, &[0; 4], &ip.octets(), &[0; 4]].concat()
+            [&u16::from(AF_INET6).to_ne_bytes()[..], &port, &[0; 4], &ip.octets(), &[0; 4]].concat()
         }
     }
 }
@@ -197,7 +171,7 @@ fn parse_peer(bytes: &[u8], device: &mut Device) {
 
 fn parse_endpoint(bytes: &[u8]) -> Option<SocketAddr> {
     let port = u16::from_be_bytes(bytes.get(2..4)?.try_into().ok()?);
-    let address = match u16_at(bytes, 0)? {
+    let address = match u8::try_from(u16_at(bytes, 0)?).ok()? {
         AF_INET => bytes.get(4..8)?,
         AF_INET6 => bytes.get(8..24)?,
         _ => return None,
@@ -240,8 +214,6 @@ mod tests {
         out
     }
 
-    const NESTED: u16 = 0x8000;
-
     #[test]
     fn a_peer_is_written_as_the_kernel_reads_it() {
         let change = PeerChange {
@@ -259,11 +231,11 @@ mod tests {
             tlv(3, &[2, 0, 0, 0]),
             tlv(4, &endpoint),
             tlv(5, &[25, 0]),
-            tlv(9 | NESTED, &tlv(NESTED, &allowed)),
+            tlv(9 | NLA_F_NESTED, &tlv(NLA_F_NESTED, &allowed)),
         ];
         let del = [tlv(1, &[2; 32]), tlv(3, &[1, 0, 0, 0])];
-        let peers = [tlv(NESTED, &set.concat()), tlv(NESTED, &del.concat())].concat();
-        assert_eq!(found, tlv(8 | NESTED, &peers));
+        let peers = [tlv(NLA_F_NESTED, &set.concat()), tlv(NLA_F_NESTED, &del.concat())].concat();
+        assert_eq!(found, tlv(8 | NLA_F_NESTED, &peers));
         assert_eq!(socket_address("[2001:db8::7]:1".parse().unwrap()).len(), 28);
     }
 
@@ -271,7 +243,7 @@ mod tests {
     fn a_dump_in_two_messages_is_merged_into_one_device() {
         let address = |last: u8| {
             let all = [tlv(3, &[32]), tlv(1, &[2, 0]), tlv(2, &[192, 0, 2, last])];
-            tlv(NESTED, &all.concat())
+            tlv(NLA_F_NESTED, &all.concat())
         };
         let six = [&[10_u8, 0, 0x1a, 0x82, 0, 0, 0, 0][..], &[0xfd; 16], &[0; 4]].concat();
         let time = [&1_700_000_000_u64.to_le_bytes()[..], &[9; 8]].concat();
@@ -283,18 +255,18 @@ mod tests {
             tlv(7, &800_u64.to_le_bytes()),
             tlv(5, &[25, 0]),
             tlv(4, &six),
-            tlv(9 | NESTED, &address(7)),
+            tlv(9 | NLA_F_NESTED, &address(7)),
         ];
         let first = [
             vec![0, 1, 0, 0],
             tlv(6, &[0x82, 0x1a]),
             tlv(3, &SECRET),
             tlv(4, &[8; 32]),
-            tlv(8 | NESTED, &tlv(NESTED, &peer.concat())),
+            tlv(8 | NLA_F_NESTED, &tlv(NLA_F_NESTED, &peer.concat())),
         ];
-        let rest = [tlv(1, &[1; 32]), tlv(9 | NESTED, &address(8))];
-        let more = [tlv(NESTED, &rest.concat()), tlv(NESTED, &tlv(1, &[3; 32]))];
-        let second = [vec![0, 1, 0, 0], tlv(8 | NESTED, &more.concat())];
+        let rest = [tlv(1, &[1; 32]), tlv(9 | NLA_F_NESTED, &address(8))];
+        let more = [tlv(NLA_F_NESTED, &rest.concat()), tlv(NLA_F_NESTED, &tlv(1, &[3; 32]))];
+        let second = [vec![0, 1, 0, 0], tlv(8 | NLA_F_NESTED, &more.concat())];
         let mut device = Device::default();
         parse(&first.concat(), &SECRET, &mut device);
         parse(&second.concat(), &SECRET, &mut device);

@@ -20,7 +20,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::WIREGUARD;
 
-use super::events::{Events, Schedule};
+use super::events::{self, Schedule};
 use super::handshakes::Handshakes;
 use super::kernel::{Kernel, OpError};
 use super::model::{Key, Observed, Op};
@@ -32,6 +32,7 @@ use weft_host::active_since::ActiveSince;
 use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_host::rate_limit::{LogDedup, LogSampler};
+use weft_netlink::events::Events;
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::thread;
 use weft_proto::settings::EncryptionMode;
@@ -166,7 +167,7 @@ impl Driver {
         (inbox, wakeup): (mpsc::Receiver<DesiredTunnels>, UnixStream),
         report_tx: watch::Sender<Arc<WireGuardReport>>,
     ) -> Result<Self, DataplaneError> {
-        let events = Events::open();
+        let events = events::subscribe();
         Ok(Self {
             // Subscribe before the first reconciliation, so that no change is missed.
             events: events
@@ -195,7 +196,7 @@ impl Driver {
             let start = Instant::now();
             if updated || start >= schedule.due {
                 // The reconciliation covers all notifications that arrived before it.
-                self.events.drain(self.kernel.port());
+                self.events.drain(&[self.kernel.port()], |_, _| true);
                 let (now, repairs) = (machine::now_ms() / 1000, self.repairs);
                 let result = self.reconcile(now);
                 self.publish_report(&result, now);
@@ -204,7 +205,7 @@ impl Driver {
                 let repaired = self.repairs > repairs;
                 schedule.on_finished(Instant::now(), (elapsed, repaired), (delay, no_module));
             }
-            if self.wait(&schedule) && self.events.drain(self.kernel.port()) {
+            if self.wait(&schedule) && self.events.drain(&[self.kernel.port()], |_, _| true) {
                 schedule.on_change(Instant::now());
             }
         }

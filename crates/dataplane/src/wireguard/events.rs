@@ -4,24 +4,28 @@
 //!
 //! There are no notifications about WireGuard's own settings.
 
-use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{
-    ARPHRD_NONE, BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, MSG_DONTWAIT,
-    RT_TABLE_COMPAT, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM_DELRULE, RTM_NEWLINK,
-    RTM_NEWROUTE, RTM_NEWRULE, sock_filter,
+    ARPHRD_NONE, BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, sock_filter,
 };
 
-use weft_netlink::codec::messages;
+use weft_netlink::events::Events;
 use weft_netlink::socket_filter::attach_filter;
 use weft_netlink::thread::{MAX_DEBOUNCE_DELAY, debounce_delay};
+use weft_netlink::uapi::*;
 
-/// `RTNLGRP_*`: links, IPv4 addresses, routes and rules, IPv6 routes and rules.
-const GROUPS: [u32; 6] = [1, 5, 7, 8, 11, 19];
+const GROUPS: [u32; 6] = [
+    RTNLGRP_LINK,
+    RTNLGRP_IPV4_IFADDR,
+    RTNLGRP_IPV4_ROUTE,
+    RTNLGRP_IPV4_RULE,
+    RTNLGRP_IPV6_ROUTE,
+    RTNLGRP_IPV6_RULE,
+];
 
 /// Builds the classic BPF filter that passes only notifications relevant to encryption. It checks
 /// only the first message; each datagram has just one. A starting pod changes links and routes, and
@@ -53,51 +57,16 @@ fn event_filter() -> [sock_filter; 15] {
         is(ARPHRD_NONE, [2, 3]),
         // Table IDs above 255, such as weft's, appear as `RT_TABLE_COMPAT` in the header.
         load(BPF_B, TABLE_OFFSET),
-        insn(BPF_JMP | BPF_JEQ | BPF_K, RT_TABLE_COMPAT.into(), [0, 1]),
+        insn(BPF_JMP | BPF_JEQ | BPF_K, RT_TABLE_COMPAT, [0, 1]),
         pass(u32::MAX),
         pass(0),
     ]
 }
 
-/// A socket that receives rtnetlink notifications about routing rules, the encryption routing table
-/// and WireGuard-like devices.
-pub(crate) struct Events {
-    socket: Socket,
-    buf: Vec<u8>,
-}
-
-impl Events {
-    /// Opens the notification socket in the network namespace of the calling thread.
-    pub(crate) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind_auto()?;
-        attach_filter(socket.as_fd(), &mut event_filter())?;
-        for group in GROUPS {
-            socket.add_membership(group)?;
-        }
-        Ok(Self { socket, buf: Vec::with_capacity(1 << 16) })
-    }
-
-    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
-
-    /// Reads all pending notifications. Returns true if a socket other than the one with `own_port`
-    /// has changed something.
-    pub(crate) fn drain(&mut self, own_port: u32) -> bool {
-        let mut changed = false;
-        loop {
-            self.buf.clear();
-            match self.socket.recv(&mut self.buf, MSG_DONTWAIT) {
-                Ok(_) => changed |= messages(&self.buf).any(|message| message.port != own_port),
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(e) if e.kind() == ErrorKind::WouldBlock => return changed,
-                // Notifications were lost.
-                Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => changed = true,
-                Err(_) => return true,
-            }
-        }
-    }
+/// Subscribes to notifications about routing rules, the encryption routing table and WireGuard-like
+/// devices, in the network namespace of the calling thread.
+pub(crate) fn subscribe() -> io::Result<Events> {
+    Events::subscribe(NETLINK_ROUTE, &GROUPS, |it| attach_filter(it.as_fd(), &mut event_filter()))
 }
 
 /// Computes when the next reconciliation is due. Does no I/O.
@@ -152,10 +121,10 @@ mod tests {
         ns.sh(
             "ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up",
         );
-        let mut events = ns.run(|| Events::open().unwrap());
+        let mut events = ns.run(|| subscribe().unwrap());
         let mut notified = |change: &str| {
             ns.sh(change);
-            events.drain(1)
+            events.drain(&[1], |_, _| true)
         };
         assert!(!notified(
             "ip route add 192.0.2.0/24 dev eth0 && ip route del 192.0.2.0/24 dev eth0"

@@ -7,41 +7,21 @@ use std::slice;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::libc::{
-    EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, EOPNOTSUPP, ESRCH, RT_SCOPE_HOST, RT_SCOPE_LINK,
-    RT_SCOPE_NOWHERE, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC, RTA_TABLE,
-    RTM_DELLINK, RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR,
-    RTM_NEWLINK, RTM_NEWROUTE, RTM_NEWRULE, RTM_SETLINK, RTN_UNICAST,
-};
+use nix::libc::{EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, EOPNOTSUPP, ESRCH};
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};
 
 use super::model::{Device, Observed, Op, OpGroup, RP_FILTER_ALL, Rule, disable_ipv6, rp_filter};
 use crate::model::LinkKind;
 use crate::wireguard::device::{MAX_PEERS_PER_MESSAGE, WireGuard};
-use weft_netlink::codec::{
-    AF_INET, AF_INET6, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, NLM_F_ACK, NLM_F_CREATE,
-    NLM_F_EXCL, NLM_F_REPLACE, Writer, attr, ip, text, u16_at, u32_at,
-};
-use weft_netlink::devconf::link_header;
+use weft_netlink::request::Request;
+use weft_netlink::route::{self, Address, Route, RouteSpec, RuleSpec};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
-use weft_netlink::{UDP, sysctl};
+use weft_netlink::sysctl;
 
-use crate::{MAX_BATCH_SIZE, link_named, route_header, send_batch};
+use crate::{MAX_BATCH_SIZE, link_named, send_batch};
 use weft_netlink::dump_retry::retry_interrupted;
-
-const IFLA_IFNAME: u16 = 3;
-const IFLA_MTU: u16 = 4;
-const IFLA_LINKINFO: u16 = 18;
-const IFLA_INFO_KIND: u16 = 1;
-const IFA_LOCAL: u16 = 2;
-
-const FRA_IP_PROTO: u16 = 22;
-const FRA_DPORT_RANGE: u16 = 24;
-/// The rule action that looks up a table.
-const FR_ACT_TO_TBL: u8 = 1;
-
-const IFF_UP: u32 = 1;
+use weft_netlink::uapi::*;
 
 /// The link kind (`IFLA_INFO_KIND`) of a WireGuard device.
 const KIND: &str = "wireguard";
@@ -92,49 +72,34 @@ impl Kernel {
             }
         }
         for family in Family::ALL {
-            let routes = |w: &mut Writer| {
-                w.raw(&[family.af_number(), 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
-                w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
-            };
-            let found = self.route.dump(RTM_GETROUTE, routes, |_, payload| {
-                if let Some((net, src)) = parse_route(payload, index) {
-                    // Other software may have added a second route to the same destination.
-                    let known = out.routes.entry(net).or_default();
-                    *known = known.or(src);
-                }
-            });
+            let routes = route::dump(RTM_GETROUTE, Some(family)).attr(RTA_TABLE, ENCRYPTION_TABLE);
+            let routes = self.route.query(&routes, |payload| parse_route(payload, index));
             // The table exists only after its first route was added.
-            ignore_errnos(found, &[ENOENT])?;
+            for (net, src) in ignore_errnos(routes, &[ENOENT])? {
+                // Other software may have added a second route to the same destination.
+                let known = out.routes.entry(net).or_default();
+                *known = known.or(src);
+            }
             let rules =
-                |w: &mut Writer| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-            let found = self.route.dump(RTM_GETRULE, rules, |_, payload| {
-                if let Some(rule) = parse_rule(payload) {
-                    out.rules.insert(rule);
-                } else if let Some(priority) = parse_priority(payload) {
+                self.route.query(&route::dump(RTM_GETRULE, Some(family)), route::Rule::parse);
+            // A kernel without policy routing has none of weft's rules.
+            for rule in ignore_errnos(rules, &[EOPNOTSUPP, EAFNOSUPPORT])? {
+                if let Some(own) = own_rule(&rule) {
+                    out.rules.insert(own);
+                } else if let Some(priority) = rule.priority {
                     let first = out.first_foreign_priority.entry(family).or_insert(priority);
                     *first = priority.min(*first);
                 }
-            });
-            // A kernel without policy routing has none of weft's rules.
-            ignore_errnos(found, &[EOPNOTSUPP, EAFNOSUPPORT])?;
+            }
         }
         out.sysctls = sysctl::read([RP_FILTER_ALL.to_owned(), rp_filter(), disable_ipv6()]);
         Ok(out)
     }
 
     fn addresses(&mut self, index: u32) -> Result<Vec<IpAddr>, NetlinkError> {
-        let request = |w: &mut Writer| {
-            w.raw(&[AF_INET, 0, 0, 0]);
-            w.raw(&index.to_ne_bytes());
-        };
-        let mut found = Vec::new();
-        let dumped = self.route.dump(RTM_GETADDR, request, |_, payload| {
-            let body = payload.get(8..).filter(|_| u32_at(payload, 4) == Some(index));
-            found.extend(body.and_then(|body| attr(body, IFA_LOCAL)).and_then(ip));
-        });
+        let parse = |it: &[u8]| Some(Address::parse(it).filter(|it| it.link == index)?.address);
         // The device may have just been deleted.
-        ignore_errnos(dumped, &[ENODEV])?;
-        Ok(found)
+        ignore_errnos(self.route.query(&route::dump_ipv4_addresses(index), parse), &[ENODEV])
     }
 
     /// Applies `ops` in order, and returns those that failed. Stops after a failed device
@@ -189,8 +154,8 @@ impl Kernel {
 
     fn apply_routing_ops(&mut self, ops: &[Op]) -> Vec<OpError> {
         let index = nix::net::if_::if_nametoindex(WIREGUARD).unwrap_or(0);
-        let write = |w: &mut Writer, seq: u32, op: &Op| write_op(w, seq, op, index);
-        send_batch(&mut self.route, ops, write, is_already_applied, |_, _| {})
+        let build = |op: &Op| build_request(op, index);
+        send_batch(&mut self.route, ops, build, is_already_applied, |_, _| {})
     }
 }
 
@@ -205,109 +170,63 @@ fn is_already_applied(op: &Op, errno: i32) -> bool {
     }
 }
 
-/// Writes the rtnetlink request for `op`. `index` is the ifindex of the WireGuard device.
-fn write_op(w: &mut Writer, seq: u32, op: &Op, index: u32) {
-    let (make, set) =
-        (NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK);
-    match op {
-        Op::AddDevice => w.message(RTM_NEWLINK, make, seq, |w| {
-            link_header(w, 0, 0, 0);
-            w.attr_str(IFLA_IFNAME, WIREGUARD);
-            w.nest(IFLA_LINKINFO, |w| w.attr_str(IFLA_INFO_KIND, KIND));
-        }),
-        Op::DelDevice => w.message(RTM_DELLINK, NLM_F_ACK, seq, |w| {
-            link_header(w, 0, 0, 0);
-            w.attr_str(IFLA_IFNAME, WIREGUARD);
-        }),
-        Op::SetLink(mtu) => w.message(RTM_SETLINK, NLM_F_ACK, seq, |w| {
-            link_header(w, 0, IFF_UP, IFF_UP);
-            w.attr_str(IFLA_IFNAME, WIREGUARD);
-            w.attr_u32(IFLA_MTU, *mtu);
-        }),
-        Op::AddAddress | Op::AddVirtualAddress(_) => w.message(RTM_NEWADDR, make, seq, |w| {
-            let address = if let Op::AddVirtualAddress(address) = op {
-                *address
-            } else {
-                PLACEHOLDER_ADDRESS.into()
-            };
-            w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
-            w.raw(&index.to_ne_bytes());
-            w.attr_ip(IFA_LOCAL, address);
-        }),
-        Op::DelRoute(net) => w.message(RTM_DELROUTE, NLM_F_ACK, seq, |w| {
-            route_header(w, *net, 0, RT_SCOPE_NOWHERE);
-            w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
-        }),
-        Op::SetRoute(net, src) => w.message(RTM_NEWROUTE, set, seq, |w| {
-            route_header(w, *net, RTN_UNICAST, RT_SCOPE_LINK);
-            w.attr_u32(RTA_OIF, index);
-            w.attr_ip(RTA_PREFSRC, *src);
-            w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
-        }),
-        Op::DelRule(rule) => w.message(RTM_DELRULE, NLM_F_ACK, seq, |w| write_rule(w, rule)),
-        Op::AddRule(rule) => w.message(RTM_NEWRULE, make, seq, |w| write_rule(w, rule)),
+/// Builds the rtnetlink request for `op`. `index` is the ifindex of the WireGuard device.
+fn build_request(op: &Op, index: u32) -> Option<Request> {
+    let route_to = |net: &IpNet| RouteSpec { table: ENCRYPTION_TABLE, ..RouteSpec::new(*net) };
+    Some(match op {
+        Op::AddDevice => route::link(RTM_NEWLINK, 0)
+            .attr(IFLA_IFNAME, WIREGUARD)
+            .with(|w| w.nest(IFLA_LINKINFO, |w| w.attr_str(IFLA_INFO_KIND, KIND)))
+            .create(),
+        Op::DelDevice => route::link(RTM_DELLINK, 0).attr(IFLA_IFNAME, WIREGUARD),
+        Op::SetLink(mtu) => {
+            route::set_link_state(0, true).attr(IFLA_IFNAME, WIREGUARD).attr(IFLA_MTU, *mtu)
+        }
+        Op::AddAddress => route::new_address(index, PLACEHOLDER_ADDRESS.into(), RT_SCOPE_HOST),
+        Op::AddVirtualAddress(address) => route::new_address(index, *address, RT_SCOPE_HOST),
+        Op::DelRoute(net) => route_to(net).delete(),
+        Op::SetRoute(net, src) => route_to(net).set_direct(index).attr(RTA_PREFSRC, *src),
+        Op::DelRule(rule) => rule_request(RTM_DELRULE, *rule),
+        Op::AddRule(rule) => rule_request(RTM_NEWRULE, *rule),
         // WireGuard settings and sysctls do not use rtnetlink.
-        _ => {}
-    }
-}
-
-/// Writes `struct fib_rule_hdr` and the rule's selectors.
-fn write_rule(w: &mut Writer, rule: &Rule) {
-    w.raw(&[rule.family.af_number(), 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
-    w.attr_u32(FRA_PRIORITY, rule.priority);
-    w.attr_u32(FRA_TABLE, rule.table);
-    w.attr_u8(FRA_PROTOCOL, RT_PROTOCOL);
-    if rule.port != 0 {
-        // Match only locally generated packets. If a rule matches ports of forwarded traffic, the
-        // kernel dissects every forwarded packet, which slows all of them down.
-        w.attr_str(FRA_IIFNAME, "lo");
-        w.attr_u8(FRA_IP_PROTO, UDP);
-        w.attr(FRA_DPORT_RANGE, &[rule.port.to_ne_bytes(), rule.port.to_ne_bytes()].concat());
-    }
-}
-
-/// Parses a routing rule, if it is one of weft's encryption rules.
-fn parse_rule(payload: &[u8]) -> Option<Rule> {
-    let body = payload.get(12..)?;
-    if attr(body, FRA_PROTOCOL) != Some(&[RT_PROTOCOL]) {
-        return None;
-    }
-    let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0)).unwrap_or_default();
-    if number(FRA_TABLE) == u32::from(RT_TABLE_MAIN) {
-        // This is one of weft's rules for pod traffic (see `foreign::policy_routing`).
-        return None;
-    }
-    let port = |at| attr(body, FRA_DPORT_RANGE).and_then(|range| u16_at(range, at));
-    let is_standard = payload.get(7) == Some(&FR_ACT_TO_TBL)
-        && attr(body, FRA_IIFNAME).map(text).as_deref() == Some("lo")
-        && attr(body, FRA_IP_PROTO) == Some(&[UDP])
-        && port(0) == port(2);
-    Some(Rule {
-        family: Family::from_flag(payload.first() == Some(&AF_INET6)),
-        priority: number(FRA_PRIORITY),
-        table: number(FRA_TABLE),
-        port: port(0).filter(|_| is_standard).unwrap_or_default(),
+        _ => return None,
     })
 }
 
-/// Returns the priority of a routing rule. The first rule, for table `local`, has none.
-fn parse_priority(payload: &[u8]) -> Option<u32> {
-    attr(payload.get(12..)?, FRA_PRIORITY).and_then(|value| u32_at(value, 0))
+fn rule_request(kind: u16, Rule { family, priority, table, port }: Rule) -> Request {
+    let request = RuleSpec { family, priority, table, src: None, dst: None }.request(kind);
+    if port == 0 {
+        return request;
+    }
+    // Match only locally generated packets. If a rule matches ports of forwarded traffic, the
+    // kernel dissects every forwarded packet, which slows all of them down.
+    let local_udp = request.attr(FRA_IIFNAME, "lo").attr(FRA_IP_PROTO, IPPROTO_UDP);
+    local_udp.attr(FRA_DPORT_RANGE, [port.to_ne_bytes(); 2].as_flattened())
+}
+
+/// Converts a routing rule, if it is one of weft's encryption rules. Its rules for table `main` are
+/// for pod traffic (see `foreign::policy_routing`).
+fn own_rule(rule: &route::Rule) -> Option<Rule> {
+    let is_standard = rule.action == FR_ACT_TO_TBL
+        && rule.iif.as_deref() == Some("lo")
+        && rule.ip_proto == Some(IPPROTO_UDP);
+    let ports = rule.dports.filter(|(first, last)| is_standard && first == last);
+    (rule.protocol == RT_PROTOCOL && rule.table != RT_TABLE_MAIN).then(|| Rule {
+        family: rule.family,
+        priority: rule.priority.unwrap_or(0),
+        table: rule.table,
+        port: ports.map_or(0, |(port, _)| port),
+    })
 }
 
 /// Parses a route of weft's in the encryption table. Also returns its preferred source, if the
 /// route leads to the WireGuard device.
 fn parse_route(payload: &[u8], index: u32) -> Option<(IpNet, Option<IpAddr>)> {
-    let (length, protocol, kind) = (*payload.get(1)?, *payload.get(5)?, *payload.get(7)?);
-    let body = payload.get(12..)?;
-    let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
-    if protocol != RT_PROTOCOL || number(RTA_TABLE) != Some(ENCRYPTION_TABLE) {
-        return None;
-    }
-    let net = IpNet::new(ip(attr(body, RTA_DST)?)?, length).ok()?;
+    let route = Route::parse(payload).filter(|route| route.dst.prefix_len() > 0)?;
     let is_standard =
-        kind == RTN_UNICAST && number(RTA_OIF) == Some(index) && attr(body, RTA_GATEWAY).is_none();
-    Some((net, attr(body, RTA_PREFSRC).and_then(ip).filter(|_| is_standard)))
+        route.kind == RTN_UNICAST && route.link == Some(index) && route.gateway.is_none();
+    let is_own = route.protocol == RT_PROTOCOL && route.table == ENCRYPTION_TABLE;
+    is_own.then(|| (route.dst, route.src.filter(|_| is_standard)))
 }
 
 #[cfg(test)]
@@ -318,7 +237,6 @@ mod tests {
 
     use super::*;
     use crate::wireguard::plan::plan_removal;
-    use weft_netlink::codec::messages;
     use weft_testkit::Ns;
 
     fn rule(family: Family) -> Rule {
@@ -329,11 +247,9 @@ mod tests {
     #[test]
     fn rules_are_owned_by_protocol_and_validated_by_selectors() {
         let found = |rule: Rule, change: fn(&mut Vec<u8>)| {
-            let mut w = Writer::default();
-            write_op(&mut w, 1, &Op::AddRule(rule), 0);
-            let mut payload = messages(w.bytes()).next().unwrap().payload.to_vec();
+            let mut payload = rule_request(RTM_NEWRULE, rule).payload().to_vec();
             change(&mut payload);
-            parse_rule(&payload)
+            own_rule(&route::Rule::parse(&payload)?)
         };
         for family in Family::ALL {
             assert_eq!(found(rule(family), |_| {}), Some(rule(family)));
@@ -342,7 +258,7 @@ mod tests {
         assert_eq!(found(rule(Family::V6), |payload| payload[7] = 6), Some(other), "a blackhole");
         assert_eq!(found(other, |_| {}), Some(other));
         assert_eq!(found(rule(Family::V6), |payload| payload.truncate(20)), None);
-        let main = Rule { table: RT_TABLE_MAIN.into(), ..rule(Family::V4) };
+        let main = Rule { table: RT_TABLE_MAIN, ..rule(Family::V4) };
         assert_eq!(found(main, |_| {}), None, "a policy routing rule for pods");
     }
 

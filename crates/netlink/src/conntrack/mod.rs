@@ -5,13 +5,14 @@ pub mod attributes;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use nix::libc::RTM_GETADDR;
 use weft_proto::Family;
 
 use self::attributes::{CTA_ID, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_ZONE};
-use crate::codec::{NLA_F_NESTED, NLM_F_ACK, Writer, attr, ip};
+use crate::codec::{Writer, attr, ip};
 use crate::nft::batch::nfgen_header;
+use crate::route::{self, Address};
 use crate::socket::{NetlinkError, NetlinkSocket};
+use crate::uapi::{NLA_F_NESTED, NLM_F_ACK, RTM_GETADDR};
 
 const SUBSYS_CTNETLINK: u16 = 1 << 8;
 /// The message type that creates a conntrack entry. Without `NLM_F_CREATE`, it updates an existing
@@ -28,16 +29,8 @@ pub type EntryKey = Vec<(u16, Vec<u8>)>;
 
 /// Returns the addresses of all interfaces of the host.
 pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, NetlinkError> {
-    let mut out = BTreeSet::new();
-    route.dump(
-        RTM_GETADDR,
-        |w| w.raw(&[0; 8]),
-        |_, payload| {
-            let Some(body) = payload.get(8..) else { return };
-            out.extend(attr(body, 2).or_else(|| attr(body, 1)).and_then(ip));
-        },
-    )?;
-    Ok(out)
+    let all = route.query(&route::dump(RTM_GETADDR, None), Address::parse)?;
+    Ok(all.into_iter().map(|found| found.address).collect())
 }
 
 /// Extracts the attributes that identify a conntrack entry: original tuple, zone and ID.

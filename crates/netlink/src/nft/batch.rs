@@ -5,35 +5,30 @@ use std::collections::BTreeMap;
 
 use weft_proto::names::fnv64;
 
-use crate::codec::{NLM_F_CREATE, Writer, attr, attrs, be32, text};
+use crate::codec::{Writer, attr, attrs, be32, text};
 use crate::nft::types::{Chain, Hook};
-use crate::socket::{NetlinkError, NetlinkSocket};
-
-// Message types: the kernel's `NFT_MSG_*` numbers, combined with `NFNL_SUBSYS_NFTABLES`.
-const SUBSYS_NFTABLES: u16 = 10 << 8;
-pub const NEWTABLE: u16 = SUBSYS_NFTABLES;
-pub const GETTABLE: u16 = SUBSYS_NFTABLES | 1;
-pub const DELTABLE: u16 = SUBSYS_NFTABLES | 2;
-pub const NEWCHAIN: u16 = SUBSYS_NFTABLES | 3;
-pub const GETCHAIN: u16 = SUBSYS_NFTABLES | 4;
-pub const DELCHAIN: u16 = SUBSYS_NFTABLES | 5;
-pub const NEWRULE: u16 = SUBSYS_NFTABLES | 6;
-pub const GETRULE: u16 = SUBSYS_NFTABLES | 7;
-pub const DELRULE: u16 = SUBSYS_NFTABLES | 8;
-pub const NEWSET: u16 = SUBSYS_NFTABLES | 9;
-pub const GETSET: u16 = SUBSYS_NFTABLES | 10;
-pub const DELSET: u16 = SUBSYS_NFTABLES | 11;
-pub const NEWSETELEM: u16 = SUBSYS_NFTABLES | 12;
-pub(crate) const GETSETELEM: u16 = SUBSYS_NFTABLES | 13;
-pub const DELSETELEM: u16 = SUBSYS_NFTABLES | 14;
-const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
-const NFNL_MSG_BATCH_END: u16 = 0x11;
-
-/// The `inet` family (IPv4 and IPv6), which weft's tables use.
-pub const NFPROTO_INET: u8 = 1;
+use crate::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use crate::uapi::*;
 
 /// Size at which a list of set elements is split, because an attribute holds less than 64 KiB.
 const ELEMENT_CHUNK_BYTES: usize = 32 << 10;
+
+/// Returns the netlink message type for an `NFT_MSG_*` number.
+pub const fn nft_msg_type(message: u8) -> u16 {
+    nfnl_msg_type(NFNL_SUBSYS_NFTABLES, message)
+}
+
+impl NetlinkSocket {
+    /// Like [`Self::dump`], for an `NFT_MSG_*` number.
+    pub fn dump_nft(
+        &mut self,
+        message: u8,
+        body: impl Fn(&mut Writer),
+        each: impl FnMut(u16, &[u8]),
+    ) -> Result<(), NetlinkError> {
+        self.dump(nft_msg_type(message), body, each)
+    }
+}
 
 /// Writes `struct nfgenmsg`.
 pub fn nfgen_header(w: &mut Writer, family: u8, resource: u16) {
@@ -52,26 +47,28 @@ impl<'a> Batch<'a> {
     pub fn new(socket: &'a mut NetlinkSocket, table: &'a str) -> Self {
         let mut w = Writer::default();
         let seq = socket.next_seq();
-        w.message(NFNL_MSG_BATCH_BEGIN, 0, seq, |w| nfgen_header(w, 0, 10));
+        w.message(NFNL_MSG_BATCH_BEGIN, 0, seq, |w| {
+            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into())
+        });
         Self { socket, table, w }
     }
 
     /// Adds a message for the batch's table in the `inet` family. `body` writes the attributes
     /// after the table name.
-    pub fn add(&mut self, kind: u16, flags: u16, body: impl FnOnce(&mut Writer)) {
+    pub fn add(&mut self, kind: u8, flags: u16, body: impl FnOnce(&mut Writer)) {
         self.add_in_family(kind, flags, NFPROTO_INET, body);
     }
 
     /// Like [`Self::add`], for a table of any family.
     pub fn add_in_family(
         &mut self,
-        kind: u16,
+        kind: u8,
         flags: u16,
         family: u8,
         body: impl FnOnce(&mut Writer),
     ) {
         let (seq, table) = (self.socket.next_seq(), self.table);
-        self.w.message(kind, flags, seq, |w| {
+        self.w.message(nft_msg_type(kind), flags, seq, |w| {
             nfgen_header(w, family, 0);
             w.attr_str(1, table);
             body(w);
@@ -80,13 +77,15 @@ impl<'a> Batch<'a> {
 
     /// Deletes the table. Creates it first, so that the deletion cannot fail if it is missing.
     pub fn remove_table(&mut self) {
-        self.add(NEWTABLE, NLM_F_CREATE, |_| {});
-        self.add(DELTABLE, 0, |_| {});
+        self.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
+        self.add(NFT_MSG_DELTABLE, 0, |_| {});
     }
 
     pub fn commit(mut self) -> Result<(), NetlinkError> {
         let seq = self.socket.next_seq();
-        self.w.message(NFNL_MSG_BATCH_END, 0, seq, |w| nfgen_header(w, 0, 10));
+        self.w.message(NFNL_MSG_BATCH_END, 0, seq, |w| {
+            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into())
+        });
         // Any message of the batch may return an error. No reply means that it was committed.
         let errors = self.socket.send(&self.w)?;
         errors.into_iter().next().map_or(Ok(()), Err)
@@ -96,16 +95,16 @@ impl<'a> Batch<'a> {
 /// Groups set elements into messages of bounded size for a batch. The elements of one set must be
 /// added consecutively.
 pub struct ElementChunks {
-    kind: u16,
+    kind: u8,
     flags: u16,
     set: Option<String>,
     list: Writer,
 }
 
 impl ElementChunks {
-    /// Creates an empty list of set elements to add or delete. `kind` is [`NEWSETELEM`] or
-    /// [`DELSETELEM`].
-    pub fn new(kind: u16, flags: u16) -> Self {
+    /// Creates an empty list of set elements to add or delete. `kind` is [`NFT_MSG_NEWSETELEM`] or
+    /// [`NFT_MSG_DELSETELEM`].
+    pub fn new(kind: u8, flags: u16) -> Self {
         Self { kind, flags, set: None, list: Writer::default() }
     }
 
@@ -201,7 +200,7 @@ pub fn read_chains(
 ) -> Result<BTreeMap<String, Chain>, NetlinkError> {
     let mut chains = BTreeMap::new();
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump(GETCHAIN, all, |_, payload| {
+    socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
         if let Some((name, hook)) = attrs_for_table(payload, table).and_then(parse_chain) {
             chains.insert(name, Chain { hook, rules: Vec::new() });
         }
@@ -210,7 +209,7 @@ pub fn read_chains(
         return Ok(chains);
     }
     let ask = |w: &mut Writer| write_table_query(w, table);
-    ignore_enoent(socket.dump(GETRULE, ask, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, ask, |_, payload| {
         let Some(body) = attrs_for_table(payload, table) else { return };
         let fingerprint = attr(body, 7).and_then(parse_comment).unwrap_or_default();
         if let Some(chain) = attr(body, 2).map(text).and_then(|name| chains.get_mut(&name)) {
@@ -231,7 +230,7 @@ pub fn for_each_element(
         write_table_query(w, table);
         w.attr_str(2, set);
     };
-    ignore_enoent(socket.dump(GETSETELEM, ask, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETSETELEM, ask, |_, payload| {
         let list = payload.get(4..).and_then(|body| attr(body, 3)).unwrap_or_default();
         attrs(list).for_each(|(_, element)| each(element));
     }))
@@ -239,10 +238,7 @@ pub fn for_each_element(
 
 /// Treats `ENOENT` as success, so that a missing table, chain or set counts as empty.
 pub fn ignore_enoent(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
-    match result {
-        Err(e) if e.errno == nix::libc::ENOENT => Ok(()),
-        other => other,
-    }
+    ignore_errnos(result, &[nix::libc::ENOENT])
 }
 
 /// Returns whether a notification concerns `table`. Every notification has the table name in

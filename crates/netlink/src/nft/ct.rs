@@ -1,13 +1,7 @@
 //! Expressions for a packet's conntrack entry: its packet count, status, mark and labels.
 
-use super::expr::{BASE_TRANSPORT, NFT_CMP_GTE, REG, Rule};
-
-pub(super) const NFT_CT_STATE: u32 = 0;
-const NFT_CT_DIRECTION: u32 = 1;
-pub(super) const NFT_CT_STATUS: u32 = 2;
-const NFT_CT_MARK: u32 = 3;
-const NFT_CT_LABELS: u32 = 13;
-const NFT_CT_PKTS: u32 = 14;
+use super::expr::{REG, Rule};
+use crate::uapi::*;
 
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 /// Source and destination NAT.
@@ -65,12 +59,14 @@ impl Rule {
     /// Matches a client's SYN that conntrack attributes to an established connection. That happens
     /// if the entry of an earlier connection between the same ports has outlived its RST.
     pub fn tcp_reopening(self) -> Self {
-        const SYN_RST_ACK: u8 = 0x16;
-        const SYN: u8 = 0x02;
+        const SYN_RST_ACK: u8 = TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
         const CT_STATE_ESTABLISHED: u32 = 1 << 1;
         // Four bytes around the flags, which the kernel compares without a function call.
-        let flags = self.payload(BASE_TRANSPORT, 12, 4, REG).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
-        let syn = flags.equals(REG, &[0, SYN, 0, 0]).l4proto(6).in_direction(false);
+        let flags = self
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
+            .mask(REG, &[0, SYN_RST_ACK, 0, 0]);
+        let syn =
+            flags.equals(REG, &[0, TCPHDR_SYN, 0, 0]).l4proto(IPPROTO_TCP).in_direction(false);
         syn.load_ct(NFT_CT_STATE)
             .mask(REG, &CT_STATE_ESTABLISHED.to_ne_bytes())
             .differs(REG, &[0; 4])
@@ -78,7 +74,9 @@ impl Rule {
 
     /// Matches a TCP packet with RST.
     pub fn tcp_reset(self) -> Self {
-        const RST: u8 = 0x04;
-        self.l4proto(6).payload(BASE_TRANSPORT, 13, 1, REG).mask(REG, &[RST]).differs(REG, &[0])
+        self.l4proto(IPPROTO_TCP)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1, REG)
+            .mask(REG, &[TCPHDR_RST])
+            .differs(REG, &[0])
     }
 }

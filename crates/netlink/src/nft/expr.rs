@@ -14,45 +14,17 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_proto::Family;
 
-use super::ct::NFT_CT_STATE;
 use super::fib;
-use super::tunnel::NFT_META_PRIORITY;
 use crate::codec::Writer;
+use crate::uapi::*;
 
-/// The first 4-byte register (`NFT_REG32_00`).
-pub const REG: u32 = 8;
-
-pub(super) const NFT_META_MARK: u32 = 3;
-const NFT_META_IIFNAME: u32 = 6;
-const NFT_META_OIFNAME: u32 = 7;
-const NFT_META_NFPROTO: u32 = 15;
-const NFT_META_L4PROTO: u32 = 16;
-const NFT_META_PKTTYPE: u32 = 19;
-const NFT_META_IIFGROUP: u32 = 21;
-const NFT_META_OIFGROUP: u32 = 22;
+/// The register that expressions use unless they take one as an argument.
+pub const REG: u32 = NFT_REG32_00;
 
 const CT_STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const CT_STATE_INVALID: u32 = 1;
 const CT_STATE_NEW: u32 = 1 << 3;
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
-/// `NFT_PAYLOAD_NETWORK_HEADER`.
-pub(super) const BASE_NETWORK: u32 = 1;
-/// `NFT_PAYLOAD_TRANSPORT_HEADER`.
-pub(super) const BASE_TRANSPORT: u32 = 2;
-const NFTA_FIB_F_SADDR: u32 = 1;
-pub(super) const NFTA_FIB_F_DADDR: u32 = 2;
-const RTN_LOCAL: u32 = 2;
-const NFT_CMP_EQ: u32 = 0;
-const NFT_CMP_NEQ: u32 = 1;
-const NFT_CMP_LTE: u32 = 3;
-pub(super) const NFT_CMP_GTE: u32 = 5;
-
-// Verdicts: `NF_DROP`, `NF_ACCEPT`, `NFT_JUMP`, `NFT_GOTO` and `NFT_RETURN`.
-pub const DROP: i32 = 0;
-pub const ACCEPT: i32 = 1;
-pub const JUMP: i32 = -3;
-pub const GOTO: i32 = -4;
-pub const RETURN: i32 = -5;
 
 /// A rule under construction, as a list of encoded expressions.
 #[derive(Default)]
@@ -108,7 +80,6 @@ impl Rule {
 
     /// Converts the loaded number, which is `bytes` long, from host to network byte order.
     pub(super) fn network_order(self, bytes: u32) -> Self {
-        const NFT_BYTEORDER_HTON: u32 = 1;
         self.expr("byteorder", |w| {
             w.attr_be32(1, REG);
             w.attr_be32(2, REG);
@@ -145,7 +116,7 @@ impl Rule {
             Family::V4 => 0x40,
             Family::V6 => 0x60,
         };
-        self.payload(BASE_NETWORK, 0, 4, REG)
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, 0, 4, REG)
             .mask(REG, &[0xf0, 0, 0, 0])
             .equals(REG, &[version, 0, 0, 0])
     }
@@ -246,7 +217,7 @@ impl Rule {
             (Family::V6, true) => (8, 16),
             (Family::V6, false) => (24, 16),
         };
-        self.payload(BASE_NETWORK, offset, len, reg)
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, reg)
     }
 
     pub fn load_iif(self, reg: u32) -> Self {
@@ -258,7 +229,7 @@ impl Rule {
     }
 
     pub fn load_dport(self, reg: u32) -> Self {
-        self.payload(BASE_TRANSPORT, 2, 2, reg)
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2, reg)
     }
 
     /// Matches a destination port in `first..=last`. The rule must also match the protocol.
@@ -278,7 +249,7 @@ impl Rule {
         let shared = !u16::MAX.checked_shr((first ^ last).leading_zeros()).unwrap_or(0);
         // The four loaded bytes are the source port and the destination port.
         let ports = |port: u16| u32::from(port).to_be_bytes();
-        self.payload(BASE_TRANSPORT, 0, 4, REG)
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 4, REG)
             .mask(REG, &ports(shared))
             .equals(REG, &ports(first & shared))
     }
@@ -287,31 +258,41 @@ impl Rule {
     /// header. The rule must also match the family.
     pub fn unfragmented(self, family: Family) -> Self {
         if family == Family::V6 {
-            return self.payload(BASE_NETWORK, 6, 1, REG).equals(REG, &[17]);
+            return self.payload(NFT_PAYLOAD_NETWORK_HEADER, 6, 1, REG).equals(REG, &[IPPROTO_UDP]);
         }
         const IP_MF_OR_OFFSET: [u8; 4] = [0, 0, 0x3f, 0xff];
-        self.payload(BASE_NETWORK, 4, 4, REG).mask(REG, &IP_MF_OR_OFFSET).equals(REG, &[0; 4])
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, 4, 4, REG)
+            .mask(REG, &IP_MF_OR_OFFSET)
+            .equals(REG, &[0; 4])
     }
 
     /// Matches a source port of at least `first`. The rule must also match the protocol.
     pub fn min_sport(self, first: u16) -> Self {
-        self.payload(BASE_TRANSPORT, 0, 2, REG).compare(REG, NFT_CMP_GTE, &first.to_be_bytes())
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG).compare(
+            REG,
+            NFT_CMP_GTE,
+            &first.to_be_bytes(),
+        )
     }
 
     /// Matches a source port of at most `last`. The rule must also match the protocol.
     pub fn max_sport(self, last: u16) -> Self {
-        self.payload(BASE_TRANSPORT, 0, 2, REG).compare(REG, NFT_CMP_LTE, &last.to_be_bytes())
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG).compare(
+            REG,
+            NFT_CMP_LTE,
+            &last.to_be_bytes(),
+        )
     }
 
     /// Matches if the UDP payload does not start with this byte. The rule must also match the
     /// protocol.
     pub fn not_first_udp_byte(self, first: u8) -> Self {
-        self.payload(BASE_TRANSPORT, 8, 1, REG).differs(REG, &[first])
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 1, REG).differs(REG, &[first])
     }
 
     /// Matches the ICMP type, which is the first byte after the network header.
     pub fn icmp_type(self, value: u8) -> Self {
-        self.payload(BASE_TRANSPORT, 0, 1, REG).equals(REG, &[value])
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, REG).equals(REG, &[value])
     }
 
     /// Matches if the key that starts at `reg` is in `set`. For a map, loads the value into `to`.
@@ -327,7 +308,6 @@ impl Rule {
 
     /// Matches if the key that starts at `reg` is not in `set`.
     pub fn not_in(self, set: &str, reg: u32) -> Self {
-        const NFT_LOOKUP_F_INV: u32 = 1;
         self.expr("lookup", |w| {
             w.attr_str(1, set);
             w.attr_be32(2, reg);
@@ -347,7 +327,6 @@ impl Rule {
 
     /// Matches a packet that a local process has sent, which has a socket with an owning user.
     pub(super) fn locally_generated(self) -> Self {
-        const NFT_META_SKUID: u32 = 10;
         // Any UID matches. Without a socket, evaluation of the rule stops before the comparison.
         self.meta(NFT_META_SKUID, REG).compare(REG, NFT_CMP_GTE, &[0; 4])
     }
@@ -360,10 +339,10 @@ impl Rule {
     fn local_address(self, fib_flags: u32) -> Self {
         self.expr("fib", |w| {
             w.attr_be32(1, REG);
-            w.attr_be32(2, 3); // NFT_FIB_RESULT_ADDRTYPE
+            w.attr_be32(2, NFT_FIB_RESULT_ADDRTYPE);
             w.attr_be32(3, fib_flags);
         })
-        .equals(REG, &RTN_LOCAL.to_ne_bytes())
+        .equals(REG, &u32::from(RTN_LOCAL).to_ne_bytes())
     }
 
     pub(super) fn load_immediate(self, reg: u32, value: &[u8]) -> Self {
@@ -402,8 +381,7 @@ impl Rule {
 
     /// Drops a TCP packet and replies with a reset.
     pub fn reject_with_reset(self) -> Self {
-        const NFT_REJECT_TCP_RST: u32 = 1;
-        self.l4proto(6).expr("reject", |w| w.attr_be32(1, NFT_REJECT_TCP_RST))
+        self.l4proto(IPPROTO_TCP).expr("reject", |w| w.attr_be32(1, NFT_REJECT_TCP_RST))
     }
 
     /// Matches `ct state established,related`.
@@ -459,8 +437,7 @@ impl Rule {
     /// Sets the packet type to `PACKET_HOST`, so that the frame is accepted whatever its
     /// destination MAC.
     pub fn set_pkttype_host(self) -> Self {
-        const PACKET_HOST: [u8; 1] = [0];
-        self.load_immediate(REG, &PACKET_HOST).expr("meta", |w| {
+        self.load_immediate(REG, &[PACKET_HOST]).expr("meta", |w| {
             w.attr_be32(2, NFT_META_PKTTYPE);
             w.attr_be32(3, REG);
         })
@@ -468,12 +445,11 @@ impl Rule {
 
     /// Matches any TCP packet except the initial SYN of a connection.
     pub fn tcp_not_syn(self) -> Self {
-        const FIN_SYN_RST_ACK: u8 = 0x17;
-        const SYN: u8 = 0x02;
-        self.l4proto(6)
-            .payload(BASE_TRANSPORT, 13, 1, REG)
+        const FIN_SYN_RST_ACK: u8 = TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
+        self.l4proto(IPPROTO_TCP)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1, REG)
             .mask(REG, &[FIN_SYN_RST_ACK])
-            .differs(REG, &[SYN])
+            .differs(REG, &[TCPHDR_SYN])
     }
 
     /// Matches at most `per_second` packets per second.
@@ -511,7 +487,7 @@ impl Rule {
     ) -> Self {
         self.expr("dynset", |w| {
             w.attr_str(1, set);
-            w.attr_be32(3, 1); // NFT_DYNSET_OP_UPDATE
+            w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
             w.attr_be32(4, reg);
             w.nest(7, |w| {
                 w.attr_str(1, name);
@@ -522,27 +498,25 @@ impl Rule {
 
     /// Matches TCP flags with SYN set and RST clear. Does not check that the protocol is TCP.
     pub fn syn(self) -> Self {
-        const SYN_RST: u8 = 0x06;
-        const SYN: u8 = 0x02;
         // Loads the flags together with the byte before them and the window after them.
-        self.payload(BASE_TRANSPORT, 12, 4, REG)
-            .mask(REG, &[0, SYN_RST, 0, 0])
-            .equals(REG, &[0, SYN, 0, 0])
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
+            .mask(REG, &[0, TCPHDR_SYN | TCPHDR_RST, 0, 0])
+            .equals(REG, &[0, TCPHDR_SYN, 0, 0])
     }
 
     /// Clamps the TCP MSS option to what the route allows. The rule must also match the protocol.
     pub fn clamp_mss(self) -> Self {
         self.expr("rt", |w| {
             w.attr_be32(1, REG);
-            w.attr_be32(2, 3); // NFT_RT_TCPMSS
+            w.attr_be32(2, NFT_RT_TCPMSS);
         })
         .network_order(2)
         .expr("exthdr", |w| {
             w.attr_be32(7, REG);
-            w.attr_u8(2, 2); // TCPOPT_MSS
+            w.attr_u8(2, TCPOPT_MSS);
             w.attr_be32(3, 2);
             w.attr_be32(4, 2);
-            w.attr_be32(6, 1); // NFT_EXTHDR_OP_TCPOPT
+            w.attr_be32(6, NFT_EXTHDR_OP_TCPOPT);
         })
     }
 }

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::libc::{ENOENT, EOPNOTSUPP};
 
-use super::batch::{Batch, DELTABLE, NEWCHAIN, NEWRULE, NEWTABLE, NFPROTO_INET, write_chain};
+use super::batch::{Batch, write_chain};
 use super::expr::Rule;
-use crate::codec::{NLM_F_APPEND, NLM_F_CREATE};
 use crate::socket::NetlinkSocket;
+use crate::uapi::*;
 
 /// Name of the table that tests whether the kernel supports a rule. It is created and deleted
 /// within one transaction.
@@ -39,13 +39,13 @@ pub fn detect(socket: &mut NetlinkSocket) {
 /// Returns whether the kernel supports `rule` in a table of this family.
 pub fn supports_rule(socket: &mut NetlinkSocket, family: u8, rule: Rule) -> bool {
     let mut batch = Batch::new(socket, PROBE_TABLE);
-    batch.add_in_family(NEWTABLE, NLM_F_CREATE, family, |_| {});
-    batch.add_in_family(NEWCHAIN, NLM_F_CREATE, family, |w| write_chain(w, "rules", None));
-    batch.add_in_family(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |w| {
+    batch.add_in_family(NFT_MSG_NEWTABLE, NLM_F_CREATE, family, |_| {});
+    batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |w| write_chain(w, "rules", None));
+    batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |w| {
         w.attr_str(2, "rules");
         w.nest(4, |w| w.raw(&rule.build()));
     });
-    batch.add_in_family(DELTABLE, 0, family, |_| {});
+    batch.add_in_family(NFT_MSG_DELTABLE, 0, family, |_| {});
     // `ENOENT` means an unknown expression, `EOPNOTSUPP` an unknown family.
     batch.commit().map_or_else(|error| ![ENOENT, EOPNOTSUPP].contains(&error.errno), |()| true)
 }
@@ -91,10 +91,10 @@ mod tests {
         ns.run(|| {
             let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let mut batch = Batch::new(&mut socket, "t");
-            batch.add(NEWTABLE, NLM_F_CREATE, |_| {});
+            batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
             let hook = crate::nft::types::Hook { kind: "filter".into(), hook: 4, priority: 0 };
-            batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, "c", Some(&hook)));
-            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+            batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, "c", Some(&hook)));
+            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
                 w.attr_str(2, "c");
                 w.nest(4, |w| w.raw(&rule));
             });

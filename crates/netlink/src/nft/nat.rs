@@ -4,10 +4,8 @@ use std::net::Ipv4Addr;
 
 use weft_proto::Family;
 
-use super::ct::NFT_CT_STATUS;
 use super::expr::{REG, Rule};
-
-const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
+use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED, NFT_CT_STATUS};
 
 /// How masquerading chooses the source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +54,6 @@ impl Rule {
 
     /// Like [`Self::masquerade`], with a source port in `first..=last`.
     pub fn masquerade_to(self, first: u16, last: u16, ports: PortSelection) -> Self {
-        const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
         let random =
             if ports == PortSelection::Random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
         self.load_immediate(REG, &first.to_be_bytes())

@@ -6,20 +6,9 @@
 
 use weft_proto::Family;
 
-use super::expr::{BASE_NETWORK, BASE_TRANSPORT, REG, Rule};
+use super::expr::{REG, Rule};
+use crate::uapi::*;
 
-/// `NFT_PAYLOAD_LL_HEADER`.
-const BASE_LINK: u32 = 0;
-const NFT_META_PROTOCOL: u32 = 1;
-const NFT_META_IIF: u32 = 4;
-const ETH_P_IPV6: u16 = 0x86dd;
-const IPPROTO_ICMPV6: u8 = 58;
-const ND_NEIGHBOR_SOLICIT: u8 = 135;
-const ND_NEIGHBOR_ADVERT: u8 = 136;
-// Flags of an advertisement.
-const ND_NA_FLAG_ROUTER: u8 = 1 << 7;
-const ND_NA_FLAG_SOLICITED: u8 = 1 << 6;
-const ND_NA_FLAG_OVERRIDE: u8 = 1 << 5;
 // Headers of the link-layer address options: type, and length in units of eight bytes.
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
@@ -46,16 +35,20 @@ impl Rule {
             | ND_NA_FLAG_SOLICITED
             | if overrides { ND_NA_FLAG_OVERRIDE } else { 0 };
         self.solicitation()
-            .payload(BASE_LINK, 6, 6, REG)
-            .store_payload(BASE_LINK, 0, 6)
-            .set_payload(BASE_LINK, 6, &mac)
+            .payload(NFT_PAYLOAD_LL_HEADER, 6, 6, REG)
+            .store_payload(NFT_PAYLOAD_LL_HEADER, 0, 6)
+            .set_payload(NFT_PAYLOAD_LL_HEADER, 6, &mac)
             .load_address(true, Family::V6, REG)
-            .store_payload(BASE_NETWORK, 24, 16)
-            .payload(BASE_TRANSPORT, TARGET_OFFSET, 16, REG)
-            .store_payload(BASE_NETWORK, 8, 16)
-            .set_payload(BASE_TRANSPORT, 0, &[ND_NEIGHBOR_ADVERT, 0])
-            .set_payload(BASE_TRANSPORT, FLAGS_OFFSET, &[flags, 0, 0, 0])
-            .set_payload(BASE_TRANSPORT, OPTION_OFFSET, &[&TARGET_MAC_OPTION[..], &mac].concat())
+            .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, TARGET_OFFSET, 16, REG)
+            .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
+            .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, &[ND_NEIGHBOR_ADVERT, 0])
+            .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, FLAGS_OFFSET, &[flags, 0, 0, 0])
+            .set_payload(
+                NFT_PAYLOAD_TRANSPORT_HEADER,
+                OPTION_OFFSET,
+                &[&TARGET_MAC_OPTION[..], &mac].concat(),
+            )
             .meta(NFT_META_IIF, REG)
             .expr("fwd", |w| w.attr_be32(1, REG))
     }
@@ -66,10 +59,10 @@ impl Rule {
         const HEADER: [u8; 4] = [0, 32, IPPROTO_ICMPV6, 255];
         self.meta(NFT_META_PROTOCOL, REG)
             .equals(REG, &ETH_P_IPV6.to_be_bytes())
-            .payload(BASE_NETWORK, 4, 4, REG)
+            .payload(NFT_PAYLOAD_NETWORK_HEADER, 4, 4, REG)
             .equals(REG, &HEADER)
             .icmp_type(ND_NEIGHBOR_SOLICIT)
-            .payload(BASE_TRANSPORT, OPTION_OFFSET, 2, REG)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, OPTION_OFFSET, 2, REG)
             .equals(REG, &SOURCE_MAC_OPTION)
     }
 
@@ -79,16 +72,14 @@ impl Rule {
 
     /// Writes the register into the packet, and updates the ICMPv6 checksum.
     fn store_payload(self, base: u32, offset: u32, len: u32) -> Self {
-        const NFT_PAYLOAD_CSUM_INET: u32 = 1;
-        const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
         self.expr("payload", |w| {
             w.attr_be32(2, base);
             w.attr_be32(3, offset);
             w.attr_be32(4, len);
             w.attr_be32(5, REG);
             match base {
-                BASE_NETWORK => w.attr_be32(8, NFT_PAYLOAD_L4CSUM_PSEUDOHDR),
-                BASE_TRANSPORT => {
+                NFT_PAYLOAD_NETWORK_HEADER => w.attr_be32(8, NFT_PAYLOAD_L4CSUM_PSEUDOHDR),
+                NFT_PAYLOAD_TRANSPORT_HEADER => {
                     w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
                     w.attr_be32(7, 2);
                 }

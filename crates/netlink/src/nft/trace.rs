@@ -1,8 +1,7 @@
 //! nftables tracing: the kernel reports every rule, in any table, that a traced packet matches.
 
 use super::expr::{REG, Rule};
-
-const NFT_META_NFTRACE: u32 = 12;
+use crate::uapi::NFT_META_NFTRACE;
 
 impl Rule {
     /// Enables tracing for the packet (`meta nftrace set 1`).

@@ -1,14 +1,14 @@
 //! Expressions for rules that handle tunnel packets.
 
-use super::expr::{BASE_TRANSPORT, NFT_META_MARK, NFTA_FIB_F_DADDR, REG, Rule};
-
-pub(super) const NFT_META_PRIORITY: u32 = 2;
+use super::expr::{REG, Rule};
+use crate::uapi::*;
 
 impl Rule {
     /// Matches the VNI of a VXLAN packet. The rule must also match the protocol and port.
     pub fn vni(self, vni: u32) -> Self {
         // The VNI follows the UDP header and the VXLAN flags. The last byte is reserved.
-        self.payload(BASE_TRANSPORT, 12, 4, REG).equals(REG, &(vni << 8).to_be_bytes())
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
+            .equals(REG, &(vni << 8).to_be_bytes())
     }
 
     /// Matches if the packet's mark equals `mark`.
@@ -37,7 +37,6 @@ impl Rule {
     /// Matches if the route to the destination uses an interface whose name starts with `prefix`.
     /// Requires a kernel with [`fib`](super::fib).
     pub fn routed_via(self, prefix: &str) -> Self {
-        const NFT_FIB_RESULT_OIFNAME: u32 = 2;
         self.expr("fib", |w| {
             w.attr_be32(1, REG);
             w.attr_be32(2, NFT_FIB_RESULT_OIFNAME);
@@ -49,7 +48,6 @@ impl Rule {
     /// Adds the key that starts at `reg` to a set. An existing element is only read and keeps its
     /// expiry time, so CPUs do not contend for it.
     pub fn add_to_set(self, set: &str, reg: u32) -> Self {
-        const NFT_DYNSET_OP_ADD: u32 = 0;
         self.expr("dynset", |w| {
             w.attr_str(1, set);
             w.attr_be32(3, NFT_DYNSET_OP_ADD);

@@ -2,11 +2,9 @@
 
 use weft_proto::Family;
 
-use super::expr::{BASE_TRANSPORT, REG, Rule};
-use super::tunnel::NFT_META_PRIORITY;
+use super::expr::{REG, Rule};
+use crate::uapi::*;
 
-const NFT_PAYLOAD_CSUM_INET: u32 = 1;
-const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const TCP_CHECKSUM_OFFSET: u32 = 16;
 /// Two bytes that mark an `SO_PRIORITY` as carrying a source port (see [`source_port_priority`]),
 /// unlike the priorities of other sockets.
@@ -28,7 +26,7 @@ impl Rule {
             .load_address(true, family, REG)
             .load_address(false, family, REG + words)
             .load_l4proto(protocol)
-            .payload(BASE_TRANSPORT, 0, 2, protocol + 1)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, protocol + 1)
             .load_dport(protocol + 2)
     }
 
@@ -43,25 +41,24 @@ impl Rule {
 
     /// Replaces the flags of a TCP packet with RST.
     pub fn set_tcp_rst(self) -> Self {
-        const RST: u8 = 0x04;
         const FLAGS: u32 = 13;
         const WINDOW: u32 = 14;
         // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 rejects a write to
         // the word with the flags, which also holds the data offset. So the rule writes RST into
         // the window, which a reset does not use, and then swaps that byte with the flags. Both
         // bytes are at odd offsets, so the swap does not change the checksum.
-        self.l4proto(6)
-            .load_immediate(REG, &[0, RST])
+        self.l4proto(IPPROTO_TCP)
+            .load_immediate(REG, &[0, TCPHDR_RST])
             .write_tcp_word(WINDOW)
-            .payload(BASE_TRANSPORT, FLAGS, 1, REG)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, FLAGS, 1, REG)
             .write_byte_without_checksum(WINDOW + 1)
-            .load_immediate(REG, &[RST])
+            .load_immediate(REG, &[TCPHDR_RST])
             .write_byte_without_checksum(FLAGS)
     }
 
     /// Matches TCP packets that have a [`source_port_priority`], and gives them that source port.
     pub fn tcp_source_port_from_priority(self) -> Self {
-        self.l4proto(6)
+        self.l4proto(IPPROTO_TCP)
             .meta(NFT_META_PRIORITY, REG)
             .mask(REG, &[0, 0, 0xff, 0xff])
             .equals(REG, &source_port_priority(0).to_ne_bytes())
@@ -71,7 +68,7 @@ impl Rule {
 
     fn write_byte_without_checksum(self, offset: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, BASE_TRANSPORT);
+            w.attr_be32(2, NFT_PAYLOAD_TRANSPORT_HEADER);
             w.attr_be32(3, offset);
             w.attr_be32(4, 1);
             w.attr_be32(5, REG);
@@ -81,7 +78,7 @@ impl Rule {
     /// Writes the first two bytes of [`REG`] into the TCP header, and updates the checksum.
     fn write_tcp_word(self, offset: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, BASE_TRANSPORT);
+            w.attr_be32(2, NFT_PAYLOAD_TRANSPORT_HEADER);
             w.attr_be32(3, offset);
             w.attr_be32(4, 2);
             w.attr_be32(5, REG);

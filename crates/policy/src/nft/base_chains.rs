@@ -28,15 +28,13 @@ use super::ended_flows::drop_replies;
 use super::layout::{dispatch_rule, to_node_set_name};
 use super::model::{ChainSpec, Desired};
 use crate::state::Slot;
-use weft_netlink::nft::expr::{ACCEPT, GOTO, JUMP, REG, Rule};
+use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::types::Hook;
+use weft_netlink::uapi::*;
 
 /// Names of the base chains.
 pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
 
-const NF_INET_LOCAL_IN: u32 = 1;
-const NF_INET_FORWARD: u32 = 2;
-const NF_INET_LOCAL_OUT: u32 = 3;
 /// Priority of the input chain: after IPVS (priorities 98 and 99), which redirects packets for a
 /// Service address to a pod. A packet for a server on this node has that server's address by then.
 const PRIORITY_AFTER_IPVS: i32 = 100;
@@ -85,15 +83,18 @@ fn body(hook: u32, priority: i32, rules: Vec<Rule>) -> ChainSpec {
 }
 
 fn goto_judge_chain(family: Family) -> Rule {
-    Rule::default().family(family).verdict(GOTO, Some(&name("judge", family)))
+    Rule::default().family(family).verdict(NFT_GOTO, Some(&name("judge", family)))
 }
 
 fn forward() -> ChainSpec {
     // A new connection must not inherit the verdict of a reset one whose entry it reuses.
     let reopening = Family::ALL.map(|family| {
-        Rule::default().tcp_reopening().family(family).verdict(GOTO, Some(&name("judge", family)))
+        Rule::default()
+            .tcp_reopening()
+            .family(family)
+            .verdict(NFT_GOTO, Some(&name("judge", family)))
     });
-    let established = Rule::default().established().verdict(ACCEPT, None);
+    let established = Rule::default().established().verdict(NF_ACCEPT, None);
     let own = [established, drop_replies(Family::V4), drop_replies(Family::V6)];
     body(
         NF_INET_FORWARD,
@@ -105,19 +106,19 @@ fn forward() -> ChainSpec {
 fn output() -> ChainSpec {
     let own = [
         // Tunnel packets are untracked, and make up most of what a node sends.
-        Rule::default().established_or_untracked().verdict(ACCEPT, None),
+        Rule::default().established_or_untracked().verdict(NF_ACCEPT, None),
         drop_replies(Family::V4),
         drop_replies(Family::V6),
-        Rule::default().tcp_not_syn().verdict(JUMP, Some(LOST_CHAIN)),
-        Rule::default().source_local().verdict(ACCEPT, None),
+        Rule::default().tcp_not_syn().verdict(NFT_JUMP, Some(LOST_CHAIN)),
+        Rule::default().source_local().verdict(NF_ACCEPT, None),
     ];
     body(NF_INET_LOCAL_OUT, 0, own.into_iter().chain(Family::ALL.map(goto_judge_chain)).collect())
 }
 
 fn input() -> ChainSpec {
     let own = [
-        Rule::default().established_or_untracked().verdict(ACCEPT, None),
-        Rule::default().tcp_not_syn().verdict(GOTO, Some(LOST_CHAIN)),
+        Rule::default().established_or_untracked().verdict(NF_ACCEPT, None),
+        Rule::default().tcp_not_syn().verdict(NFT_GOTO, Some(LOST_CHAIN)),
     ];
     let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
     body(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())
@@ -132,7 +133,7 @@ pub(super) fn lost_rules() -> Vec<Rule> {
             .family(family)
             .load_address(from_pod, family, REG)
             .lookup(&to_node_set_name(family), REG, None)
-            .verdict(GOTO, Some("refuse-stray"))
+            .verdict(NFT_GOTO, Some("refuse-stray"))
     };
     let ends = Family::ALL.into_iter().flat_map(|family| [(family, true), (family, false)]);
     ends.map(deny).collect()

@@ -9,11 +9,8 @@ use crate::conntrack::Tuple;
 use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind};
 use weft_netlink::nft::expr::octets;
 use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
+use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
 
-pub(crate) const NFT_SET_INTERVAL: u32 = 4;
-const NFT_SET_MAP: u32 = 8;
-pub(crate) const NFT_SET_TIMEOUT: u32 = 16;
-pub(crate) const NFT_SET_EVAL: u32 = 32;
 /// Maximum number of ports with their own counter of denied packets. The rest are counted together.
 pub(crate) const MAX_COUNTED_PORTS: u32 = 256;
 /// Timeout of a port counter: one day. Its slot is freed one to two days after the last denied

@@ -5,10 +5,11 @@
 //! goes into a set first, and packets with that tuple cannot start a flow. If policy allows the
 //! client again, its next packet creates an entry, and replies are accepted before this check.
 
-use weft_netlink::nft::expr::{DROP, REG, Rule};
+use weft_netlink::nft::expr::{REG, Rule};
+use weft_netlink::uapi::{NF_DROP, NFT_SET_EVAL, NFT_SET_TIMEOUT};
 use weft_proto::Family;
 
-use super::elements::{NFT_SET_EVAL, NFT_SET_TIMEOUT, name, tuple_key, tuple_set};
+use super::elements::{name, tuple_key, tuple_set};
 use super::model::{Edit, Shape};
 use crate::conntrack::Entry;
 use crate::state::Protocol;
@@ -43,7 +44,7 @@ pub(super) fn drop_replies(family: Family) -> Rule {
         .lookup(&set, REG, None)
         .load_tuple(family)
         .refresh_in_set(&set, REG)
-        .verdict(DROP, None)
+        .verdict(NF_DROP, None)
 }
 
 /// Returns the nftables edit that adds the UDP and SCTP flows among `denied` to the sets that block

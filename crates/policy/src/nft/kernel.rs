@@ -7,21 +7,19 @@ use super::TABLE;
 use super::layout::reset_rule;
 use super::model::{ChainSpec, Edit, Elements, Key, Observed, Set, Shape};
 use weft_host::collections::CollectTree;
-use weft_netlink::codec::{NLM_F_APPEND, NLM_F_CREATE, Writer, attr, be32, be64, text};
+use weft_netlink::codec::{Writer, attr, be32, be64, text};
 use weft_netlink::nft::batch::{
-    Batch, DELCHAIN, DELRULE, DELSET, DELSETELEM, ElementChunks, GETSET, GETTABLE, NEWCHAIN,
-    NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFPROTO_INET, attrs_for_table, encode_comment,
-    for_each_element, ignore_enoent, nfgen_header, read_chains, rule_fingerprint, write_chain,
-    write_table_query,
+    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
+    nfgen_header, read_chains, rule_fingerprint, write_chain, write_table_query,
 };
-use weft_netlink::nft::expr::{DROP, JUMP, Rule};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
-const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
-const NFT_SET_ELEM_INTERVAL_END: u32 = 1;
 /// The bits of `NFTA_SET_FLAGS` that are compared. The kernel may report others that were not
 /// requested.
-const SET_FLAGS_MASK: u32 = 4 | 8 | 16 | 32 | 128;
+const SET_FLAGS_MASK: u32 =
+    NFT_SET_INTERVAL | NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL | NFT_SET_CONCAT;
 
 /// Applies `edit` in one atomic transaction.
 pub(crate) fn write(socket: &mut NetlinkSocket, edit: &Edit) -> Result<(), NetlinkError> {
@@ -57,7 +55,7 @@ pub(crate) fn write_with(
     let mut batch = Batch::new(socket, TABLE);
     if edit.reset {
         batch.remove_table();
-        batch.add(NEWTABLE, NLM_F_CREATE, |_| {});
+        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
     }
     add_edit(&mut batch, edit, resets);
     batch.commit()
@@ -66,19 +64,19 @@ pub(crate) fn write_with(
 /// Adds the changes of sets and chains to a transaction.
 pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     for ((name, shape), id) in edit.new_sets.iter().zip(1..) {
-        batch.add(NEWSET, NLM_F_CREATE, |w| new_set(w, name, *shape, id));
+        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, name, *shape, id));
     }
     for (name, body) in &edit.new_chains {
-        batch.add(NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, body.hook.as_ref()));
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, body.hook.as_ref()));
     }
-    let mut pieces = ElementChunks::new(DELSETELEM, 0);
+    let mut pieces = ElementChunks::new(NFT_MSG_DELSETELEM, 0);
     for (set, keys) in &edit.remove {
         for key in keys {
             pieces.push(batch, set, |w| element(w, key, ""));
         }
     }
     pieces.flush(batch);
-    let mut pieces = ElementChunks::new(NEWSETELEM, NLM_F_CREATE);
+    let mut pieces = ElementChunks::new(NFT_MSG_NEWSETELEM, NLM_F_CREATE);
     for (set, elements) in &edit.add {
         for (key, value) in elements {
             pieces.push(batch, set, |w| element(w, key, value));
@@ -86,16 +84,16 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     }
     pieces.flush(batch);
     for name in edit.rewrite.keys().chain(&edit.old_chains) {
-        batch.add(DELRULE, 0, |w| w.attr_str(2, name));
+        batch.add(NFT_MSG_DELRULE, 0, |w| w.attr_str(2, name));
     }
     for (name, body) in edit.new_chains.iter().chain(&edit.rewrite) {
         put_rules(batch, name, body, resets);
     }
     for name in &edit.old_chains {
-        batch.add(DELCHAIN, 0, |w| w.attr_str(3, name));
+        batch.add(NFT_MSG_DELCHAIN, 0, |w| w.attr_str(3, name));
     }
     for name in &edit.old_sets {
-        batch.add(DELSET, 0, |w| w.attr_str(2, name));
+        batch.add(NFT_MSG_DELSET, 0, |w| w.attr_str(2, name));
     }
 }
 
@@ -103,7 +101,9 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
 pub(crate) fn exists(socket: &mut NetlinkSocket) -> Result<bool, NetlinkError> {
     let mut found = false;
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump(GETTABLE, all, |_, payload| found |= attrs_for_table(payload, TABLE).is_some())?;
+    socket.dump_nft(NFT_MSG_GETTABLE, all, |_, payload| {
+        found |= attrs_for_table(payload, TABLE).is_some()
+    })?;
     Ok(found)
 }
 
@@ -116,13 +116,13 @@ pub(crate) fn remove(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
 
 fn put_rules(batch: &mut Batch<'_>, chain: &str, body: &ChainSpec, resets: bool) {
     let instead =
-        (!resets).then(|| (reset_rule().build(), Rule::default().verdict(DROP, None).build()));
+        (!resets).then(|| (reset_rule().build(), Rule::default().verdict(NF_DROP, None).build()));
     for rule in &body.rules {
         let written = match &instead {
             Some((reset, drop)) if reset == rule => drop,
             _ => rule,
         };
-        batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
             w.attr_str(2, chain);
             w.nest(4, |w| w.raw(written));
             // The comment identifies the intended rule, not the fallback. Otherwise reconciliation
@@ -162,7 +162,7 @@ fn element(w: &mut Writer, key: &Key, chain: &str) {
     if !chain.is_empty() {
         w.nest(2, |w| {
             w.nest(2, |w| {
-                w.attr_be32(1, JUMP.cast_unsigned());
+                w.attr_be32(1, NFT_JUMP.cast_unsigned());
                 w.attr_str(2, chain);
             });
         });
@@ -180,7 +180,7 @@ pub(crate) fn read(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError>
 fn read_once(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError> {
     let mut out = Observed::default();
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump(GETTABLE, all, |_, payload| {
+    socket.dump_nft(NFT_MSG_GETTABLE, all, |_, payload| {
         if let Some(body) = attrs_for_table(payload, TABLE) {
             out.live = attr(body, 2).and_then(be32).unwrap_or(0) == 0;
         }
@@ -190,7 +190,7 @@ fn read_once(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError> {
     }
     out.chains = read_chains(socket, TABLE)?;
     let ask = |w: &mut Writer| write_table_query(w, TABLE);
-    ignore_enoent(socket.dump(GETSET, ask, |_, payload| {
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETSET, ask, |_, payload| {
         if let Some((name, shape)) = attrs_for_table(payload, TABLE).and_then(parse_set) {
             out.sets.insert(name, Set { shape, elements: Elements::new() });
         }
@@ -239,7 +239,7 @@ pub fn parse_element(element: &[u8]) -> Option<(Key, String)> {
 
 /// Returns the target chain of a jump verdict, the only kind that weft writes into maps.
 fn parse_jump_target(data: &[u8]) -> String {
-    let jumps = attr(data, 1).and_then(be32) == Some(JUMP.cast_unsigned());
+    let jumps = attr(data, 1).and_then(be32) == Some(NFT_JUMP.cast_unsigned());
     match attr(data, 2).map(text) {
         Some(chain) if jumps => chain,
         // The `?` ensures that this never equals one of weft's chain names.
@@ -266,10 +266,9 @@ pub fn parse_counter(expression: &[u8]) -> Option<u64> {
 /// Returns the nftables generation ID. It changes whenever any table in the network namespace
 /// changes.
 pub(crate) fn generation(socket: &mut NetlinkSocket) -> Result<u32, NetlinkError> {
-    const NFT_MSG_GETGEN: u16 = (10 << 8) | 16;
     let mut found = None;
     socket.request(
-        NFT_MSG_GETGEN,
+        nfnl_msg_type(NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN),
         |w| nfgen_header(w, 0, 0),
         |_, payload| {
             found = payload.get(4..).and_then(|body| attr(body, 1)).and_then(be32);

@@ -34,7 +34,8 @@ use crate::state::{
     Action, Chain, ChainId, Direction, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
     Subject,
 };
-use weft_netlink::nft::expr::{ACCEPT, DROP, GOTO, JUMP, REG, RETURN, Rule};
+use weft_netlink::nft::expr::{REG, Rule};
+use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
 
 /// Name of the set that counts denied packets by protocol and port.
 pub(crate) const DENIED_PORTS_SET: &str = "refused-by-port";
@@ -191,7 +192,7 @@ pub(crate) fn fixed_layout() -> Desired {
         let rules = rules.into_iter().map(Rule::build).collect();
         out.chains.insert(name, ChainSpec { hook: None, rules });
     };
-    chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(ACCEPT, None)]);
+    chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(NF_ACCEPT, None)]);
     chain(LOST_CHAIN.to_owned(), lost_rules());
     for family in Family::ALL {
         chain(name("judge", family), judge_rules(family));
@@ -206,7 +207,7 @@ pub(crate) fn fixed_layout() -> Desired {
                 None,
             );
             let on = Rule::default()
-                .verdict(GOTO, Some(&format!("refuse-{}", direction_name(direction))));
+                .verdict(NFT_GOTO, Some(&format!("refuse-{}", direction_name(direction))));
             chain(deny_name(direction, family), vec![count, on]);
         }
     }
@@ -224,7 +225,7 @@ pub(crate) fn fixed_layout() -> Desired {
         if what == STRAY {
             rules.push(reset_rule());
         }
-        rules.push(Rule::default().verdict(DROP, None));
+        rules.push(Rule::default().verdict(NF_DROP, None));
         chain(format!("refuse-{what}"), rules);
     }
     out
@@ -280,10 +281,10 @@ fn judge_rules(family: Family) -> Vec<Rule> {
         .load_address(true, family, REG)
         .load_address(false, family, REG + words)
         .lookup(&hairpin_set_name(family), REG, None)
-        .verdict(GOTO, Some(&name(HAIRPIN_CHAIN, family)));
+        .verdict(NFT_GOTO, Some(&name(HAIRPIN_CHAIN, family)));
     // A connection whose conntrack entry was deleted must not be recreated in reverse, as if the
     // pod had opened it.
-    let stray = Rule::default().tcp_not_syn().verdict(JUMP, Some(&name(STRAY, family)));
+    let stray = Rule::default().tcp_not_syn().verdict(NFT_JUMP, Some(&name(STRAY, family)));
     vec![same, stray, dispatch_rule(Slot::Egress, family), dispatch_rule(Slot::Ingress, family)]
 }
 
@@ -291,7 +292,7 @@ fn stray_rules(family: Family) -> Vec<Rule> {
     let deny = |direction| {
         load_pod_address(Rule::default().family(family), direction, family)
             .lookup(&denied_set_name(direction, family), REG, None)
-            .verdict(GOTO, Some("refuse-stray"))
+            .verdict(NFT_GOTO, Some("refuse-stray"))
     };
     DIRECTIONS.map(deny).into()
 }
@@ -328,7 +329,7 @@ pub(crate) fn chain_layout(
         main.push(goto_deny(Rule::default(), chain.direction, family).build());
     }
     if chain.admin.iter().any(|rule| rule.action == Action::Pass) {
-        admin.push(Rule::default().verdict(GOTO, Some(&main_name)).build());
+        admin.push(Rule::default().verdict(NFT_GOTO, Some(&main_name)).build());
         out.chains.insert(main_name, ChainSpec { hook: None, rules: main });
     } else {
         admin.append(&mut main);
@@ -366,7 +367,7 @@ fn port_matches(ports: &Ports, set: &str, sets: &mut BTreeMap<String, Set>) -> V
 }
 
 fn goto_deny(rule: Rule, direction: Direction, family: Family) -> Rule {
-    rule.verdict(GOTO, Some(&deny_name(direction, family)))
+    rule.verdict(NFT_GOTO, Some(&deny_name(direction, family)))
 }
 
 fn encode_rule(
@@ -404,9 +405,9 @@ fn encode_rule(
                 .lookup(&set_name(kinds(id)?, family, id), REG, None);
         }
         Some(match rule.action {
-            Action::Accept => out.verdict(RETURN, None),
+            Action::Accept => out.verdict(NFT_RETURN, None),
             Action::Deny => goto_deny(out, direction, family),
-            Action::Pass => out.verdict(GOTO, Some(main)),
+            Action::Pass => out.verdict(NFT_GOTO, Some(main)),
         })
     };
     ports.iter().filter_map(one).map(Rule::build).collect()

@@ -6,6 +6,7 @@ use super::base_chains::BASE_CHAINS;
 use weft_host::collections::CollectTree;
 use weft_netlink::nft::batch::rule_fingerprint;
 use weft_netlink::nft::types::{Chain, Hook};
+use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
 
 /// The type and flags of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,13 +31,13 @@ pub struct Shape {
 impl Shape {
     /// Returns true if the elements are interval boundaries.
     pub(crate) fn is_interval(self) -> bool {
-        self.flags & super::elements::NFT_SET_INTERVAL != 0
+        self.flags & NFT_SET_INTERVAL != 0
     }
 
     /// Returns true if the kernel fills the set from packets. Its elements are not part of the
     /// policy.
     pub(crate) fn is_dynamic(self) -> bool {
-        self.flags & super::elements::NFT_SET_EVAL != 0
+        self.flags & NFT_SET_EVAL != 0
     }
 
     fn is_equivalent(self, other: Self) -> bool {

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use weft_cni_shim::view::{AddressView, LinkView, NeighborView, RouteView};
+use weft_netlink::route::{Address, Link, Neighbor, Route};
 use weft_proto::attachment::{Alias, AttachmentKey, MAX_ALIAS_LEN};
 use weft_proto::cni::{CniError, CniResult, Command, Conf, Env, SpecVersion, parse_args};
 
@@ -113,12 +113,12 @@ pub(super) fn alias(bytes: &[u8]) {
 /// Fuzzes the netlink messages that the plugin parses.
 pub(super) fn view(bytes: &[u8]) {
     for payload in [bytes, bytes.get(16..).unwrap_or_default()] {
-        if let Some(link) = LinkView::parse(payload) {
+        if let Some(link) = Link::parse(payload) {
             assert!(link.name.len() <= 3 * bytes.len());
         }
-        let _ = AddressView::parse(payload);
-        let _ = RouteView::parse(payload);
-        let _ = NeighborView::parse(payload);
+        let _ = Address::parse(payload);
+        let _ = Route::parse(payload);
+        let _ = Neighbor::parse(payload);
     }
 }
 

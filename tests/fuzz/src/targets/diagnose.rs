@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 use weft_agent::diagnose::inspect;
 use weft_netlink::codec::{Writer, attr, attrs};
-use weft_netlink::nft::expr::{JUMP, Rule};
+use weft_netlink::nft::expr::Rule;
+use weft_netlink::uapi::NFT_JUMP;
 
 fn texts(values: impl IntoIterator<Item = Value>) -> Vec<Vec<u8>> {
     values.into_iter().map(|value| value.to_string().into()).collect()
@@ -192,7 +193,7 @@ pub(super) fn dump_messages() -> Vec<Vec<u8>> {
         w.attr_str(1, "other");
         w.attr_str(2, "wall");
         w.attr(3, &7_u64.to_be_bytes());
-        w.nest(4, |w| w.raw(&rule.verdict(JUMP, Some("next")).build()));
+        w.nest(4, |w| w.raw(&rule.verdict(NFT_JUMP, Some("next")).build()));
     });
     let header = [2, 24, 0, 0, 254, 117, 0, 1, 2, 0, 0, 0];
     vec![routing(&header), routing(&header[..8]), link, chain, rule]

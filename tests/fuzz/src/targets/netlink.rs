@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_dataplane::foreign::policy_routing::{route_probe, rule::Rule};
+use weft_dataplane::foreign::policy_routing::rule::Rule;
 use weft_dataplane::foreign::{forward_chains, iptables_legacy};
 use weft_dataplane::{events, observe};
-use weft_netlink::codec::{NLM_F_ACK, Writer, attrs, messages};
+use weft_netlink::codec::{Writer, attrs, messages};
 use weft_netlink::nft::batch::{encode_comment, parse_chain, parse_comment};
+use weft_netlink::route::{Neighbor, Route, TcObject};
+use weft_netlink::uapi::{NLM_F_ACK, NLMSG_HDRLEN};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
@@ -19,13 +21,13 @@ pub(super) fn netlink(bytes: &[u8]) {
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
     let mut seen = 0;
     for message in messages(bytes) {
-        seen += weft_netlink::codec::NLMSG_HDRLEN;
+        seen += NLMSG_HDRLEN;
         assert!(seen <= bytes.len(), "every message must take at least its header's length");
         let _ = observe::parse_link(message.payload);
-        let _ = observe::parse_neigh(message.payload, &names);
+        let _ = Neighbor::parse(message.payload);
         let _ = observe::parse_nexthop(message.payload, &names);
         let _ = Rule::parse(message.payload);
-        let _ = route_probe::parse(message.payload);
+        let _ = (Route::parse(message.payload), TcObject::parse(message.payload));
         let _ = events::is_relevant_route_event(message.kind, message.payload, &[2, 3], &ranges);
         let _ = events::is_relevant_nft_event(message.kind, message.payload);
         check_nested_attrs(message.payload, 0);

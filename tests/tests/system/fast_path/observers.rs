@@ -8,9 +8,10 @@ use anyhow::{Context, ensure};
 use nix::ifaddrs::getifaddrs;
 use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
-use weft_netlink::codec::{NLM_F_ACK, Writer};
+use weft_netlink::codec::Writer;
 use weft_netlink::nft::batch::nfgen_header;
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::*;
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Cluster, Result, wait_until};
 
@@ -68,15 +69,17 @@ fn an_nfqueue_reader_moves_all_pods_to_the_slow_path() -> Result {
 
 /// Binds to an NFQUEUE, as Suricata does at startup.
 fn bind_queue() -> Result<NetlinkSocket> {
-    const NFQNL_MSG_CONFIG: u16 = 3 << 8 | 2;
-    const NFQA_CFG_CMD: u16 = 1;
-    const NFQNL_CFG_CMD_BIND: [u8; 4] = [1, 0, 0, 0];
     let (mut socket, mut batch) =
         (NetlinkSocket::open(NETLINK_NETFILTER as isize)?, Writer::default());
-    batch.message(NFQNL_MSG_CONFIG, NLM_F_ACK, socket.next_seq(), |w| {
-        nfgen_header(w, 0, 0);
-        w.attr(NFQA_CFG_CMD, &NFQNL_CFG_CMD_BIND);
-    });
+    batch.message(
+        nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_CONFIG),
+        NLM_F_ACK,
+        socket.next_seq(),
+        |w| {
+            nfgen_header(w, 0, 0);
+            w.attr(NFQA_CFG_CMD, &[NFQNL_CFG_CMD_BIND, 0, 0, 0]);
+        },
+    );
     let errors = socket.send(&batch)?;
     ensure!(errors.is_empty(), "{errors:?}");
     Ok(socket)

@@ -9,7 +9,7 @@
 //! changes foreign rules, which still apply to all other traffic. Otherwise weft adds no rule,
 //! because route lookups are faster while the kernel has only its default rules.
 
-pub mod route_probe;
+mod route_probe;
 pub mod rule;
 
 use std::collections::BTreeSet;

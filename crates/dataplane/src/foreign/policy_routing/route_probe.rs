@@ -4,26 +4,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::libc::{EACCES, EHOSTUNREACH, ENETUNREACH, RTM_GETROUTE};
+use nix::libc::{EACCES, EHOSTUNREACH, ENETUNREACH};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::rule::Rule;
-use crate::desired::{Desired, host_net};
+use crate::desired::Desired;
 use crate::facts::{addresses, is_weft_device};
 use crate::model::Observed;
-use crate::netlink::address_family;
-use weft_netlink::codec::{Writer, attr, u16_at, u32_at};
+use weft_netlink::route::{self, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-
-const RTA_DST: u16 = 1;
-const RTA_SRC: u16 = 2;
-const RTA_IIF: u16 = 3;
-const RTA_OIF: u16 = 4;
-const RTA_MULTIPATH: u16 = 9;
-const RTA_TABLE: u16 = 15;
-/// `RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH`: the reply is the matching route, with its table.
-const LOOKUP_FLAGS: u32 = 0x1000 | 0x2000;
+use weft_netlink::uapi::{RTM_F_FIB_MATCH, RTM_F_LOOKUP_TABLE};
 
 /// Pod traffic that a foreign rule diverts from weft's routes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,12 +40,6 @@ pub(crate) struct RouteProber<'a> {
     pods: BTreeMap<IpAddr, u32>,
     /// The probe destinations: one local pod, and one address on another node.
     targets: Vec<IpAddr>,
-}
-
-pub struct MatchedRoute {
-    table: u32,
-    prefix_len: u8,
-    device: Option<u32>,
 }
 
 impl<'a> RouteProber<'a> {
@@ -123,7 +108,7 @@ impl<'a> RouteProber<'a> {
 
     fn classify(
         &self,
-        reply: &Result<Option<MatchedRoute>, NetlinkError>,
+        reply: &Result<Option<Route>, NetlinkError>,
         rule: &Rule,
         to: IpAddr,
         range: &IpNet,
@@ -143,10 +128,10 @@ impl<'a> RouteProber<'a> {
             let link = self.observed.links.iter().find(|(_, link)| link.index == index);
             link.map(|(name, _)| name.as_str())
         };
-        let device = route.device.and_then(name_of)?;
+        let device = route.links().next().and_then(name_of)?;
         let is_diverted = rule.table == Some(route.table) && !is_weft_device(device);
         let (outcome, deliberate) =
-            (format!("leave through {device}"), route.prefix_len > range.prefix_len());
+            (format!("leave through {device}"), route.dst.prefix_len() > range.prefix_len());
         is_diverted.then_some(Diversion { to, outcome, deliberate })
     }
 }
@@ -156,40 +141,8 @@ fn lookup_route(
     kernel: &mut NetlinkSocket,
     (from, iif): Sender,
     to: IpAddr,
-) -> Result<Option<MatchedRoute>, NetlinkError> {
-    let length = host_net(to).prefix_len();
-    let request = |w: &mut Writer| {
-        w.raw(&[
-            address_family(to),
-            length,
-            if from.is_some() { length } else { 0 },
-            0,
-            0,
-            0,
-            0,
-            0,
-        ]);
-        w.raw(&LOOKUP_FLAGS.to_ne_bytes());
-        w.attr_ip(RTA_DST, to);
-        from.into_iter().for_each(|from| w.attr_ip(RTA_SRC, from));
-        iif.into_iter().for_each(|device| w.attr_u32(RTA_IIF, device));
-    };
-    let mut found = None;
-    kernel.request(RTM_GETROUTE, request, |_, payload| found = parse(payload))?;
-    Ok(found)
-}
-
-pub fn parse(payload: &[u8]) -> Option<MatchedRoute> {
-    let body = payload.get(12..)?;
-    let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
-    // For a multipath route, use the first `struct rtnexthop`: length, flags, weight, ifindex.
-    let first = || {
-        let hops = attr(body, RTA_MULTIPATH).filter(|hops| u16_at(hops, 0) >= Some(8))?;
-        u32_at(hops, 4)
-    };
-    Some(MatchedRoute {
-        table: number(RTA_TABLE)?,
-        prefix_len: *payload.get(1)?,
-        device: number(RTA_OIF).or_else(first),
-    })
+) -> Result<Option<Route>, NetlinkError> {
+    // With these flags, the reply is the matching route, with its table.
+    let request = route::get_route(to, from, iif, RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH);
+    Ok(kernel.query(&request, Route::parse)?.pop())
 }

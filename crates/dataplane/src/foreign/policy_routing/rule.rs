@@ -1,33 +1,15 @@
 //! Reads routing rules, to the extent that they affect pods, and adds and removes weft's own.
 
 use std::fmt::{Display, Formatter};
-use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::libc::{EEXIST, ENOENT, RT_TABLE_MAIN, RTM_DELRULE, RTM_GETRULE, RTM_NEWRULE};
+use nix::libc::{EEXIST, ENOENT};
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL};
 
-use crate::addresses::{TABLE_LOCAL, TABLE_MAIN};
-use crate::netlink::address_family;
-use weft_netlink::codec::{
-    FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL,
-    Writer, attr, attrs, ip, text, u32_at,
-};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-
-const FRA_DST: u16 = 1;
-const FRA_SRC: u16 = 2;
-const FRA_FWMASK: u16 = 16;
-const FRA_L3MDEV: u16 = 19;
-/// Flag that makes a rule match everything except what it selects.
-const FIB_RULE_INVERT: u32 = 2;
-const RT_TABLE_DEFAULT: u32 = 253;
-
-// Rule actions.
-const FR_ACT_TO_TBL: u8 = 1;
-const FR_ACT_BLACKHOLE: u8 = 6;
-const FR_ACT_PROHIBIT: u8 = 8;
+use weft_netlink::route::{self, RuleSpec};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::uapi::*;
 
 /// A routing rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,6 +38,13 @@ pub(crate) struct WeftRule {
     pub(crate) range: IpNet,
 }
 
+impl WeftRule {
+    fn spec(self) -> RuleSpec {
+        let (family, dst) = (Family::of_net(&self.range), Some(self.range));
+        RuleSpec { family, priority: self.priority, table: RT_TABLE_MAIN, src: None, dst }
+    }
+}
+
 impl Display for WeftRule {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         write!(f, "to {} lookup main priority {}", self.range, self.priority)
@@ -64,41 +53,36 @@ impl Display for WeftRule {
 
 impl Rule {
     pub fn parse(payload: &[u8]) -> Option<Self> {
-        let (header, body) = payload.split_at_checked(12)?;
-        let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
-        let inverted = u32_at(header, 8)? & FIB_RULE_INVERT != 0;
-        let net = |kind, length| IpNet::new(attr(body, kind).and_then(ip)?, length).ok();
-        let table = number(FRA_TABLE).unwrap_or(header[4].into());
-        let of_vrf = attrs(body).any(|(kind, _)| kind == FRA_L3MDEV);
-        let marked = number(FRA_FWMASK).is_some_and(|mask| mask != 0);
-        let decides =
-            header[7] == FR_ACT_TO_TBL || (FR_ACT_BLACKHOLE..=FR_ACT_PROHIBIT).contains(&header[7]);
+        let rule = route::Rule::parse(payload)?;
+        let route::Rule { action, inverted, .. } = rule;
+        let marked = rule.fwmask.is_some_and(|mask| mask != 0);
+        let decides = matches!(action, FR_ACT_TO_TBL | FR_ACT_BLACKHOLE..=FR_ACT_PROHIBIT);
         Some(Self {
-            priority: number(FRA_PRIORITY).unwrap_or_default(),
-            from: net(FRA_SRC, header[2]).filter(|_| !inverted),
-            to: net(FRA_DST, header[1]).filter(|_| !inverted),
-            iif: attr(body, FRA_IIFNAME).map(text).filter(|_| !inverted),
-            special: !decides || of_vrf || marked && !inverted,
-            table: (header[7] == FR_ACT_TO_TBL).then_some(table),
-            ours: attr(body, FRA_PROTOCOL) == Some(&[RT_PROTOCOL]),
+            priority: rule.priority.unwrap_or_default(),
+            from: rule.src.filter(|_| !inverted),
+            to: rule.dst.filter(|_| !inverted),
+            iif: rule.iif.filter(|_| !inverted),
+            special: !decides || rule.l3mdev || marked && !inverted,
+            table: (action == FR_ACT_TO_TBL).then_some(rule.table),
+            ours: rule.protocol == RT_PROTOCOL,
         })
     }
 
     /// Returns whether this is the kernel's default rule for table `main`, which has weft's routes.
     pub(crate) fn is_main(&self) -> bool {
         let all = (&self.from, &self.to, &self.iif) == (&None, &None, &None);
-        all && !self.special && !self.ours && self.table == Some(TABLE_MAIN)
+        all && !self.special && !self.ours && self.table == Some(RT_TABLE_MAIN)
     }
 
     /// Returns the rule as a [`WeftRule`] if it is one. weft's encryption rules use another table.
     pub(crate) fn as_weft_rule(&self) -> Option<WeftRule> {
-        let range = self.to.filter(|_| self.ours && self.table == Some(TABLE_MAIN))?;
+        let range = self.to.filter(|_| self.ours && self.table == Some(RT_TABLE_MAIN))?;
         Some(WeftRule { priority: self.priority, range })
     }
 
     /// Returns whether this is a foreign rule that may divert pod traffic.
     pub(crate) fn may_divert(&self) -> bool {
-        let usual = [TABLE_LOCAL, TABLE_MAIN, RT_TABLE_DEFAULT, ENCRYPTION_TABLE];
+        let usual = [RT_TABLE_LOCAL, RT_TABLE_MAIN, RT_TABLE_DEFAULT, ENCRYPTION_TABLE];
         !self.ours && !self.special && self.table.is_none_or(|table| !usual.contains(&table))
     }
 
@@ -110,47 +94,14 @@ impl Rule {
 
 /// Reads all routing rules of a family.
 pub(crate) fn read(kernel: &mut NetlinkSocket, family: Family) -> Result<Vec<Rule>, NetlinkError> {
-    let request = |w: &mut Writer| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-    let mut found = Vec::new();
-    kernel.dump(RTM_GETRULE, request, |_, payload| found.extend(Rule::parse(payload)))?;
-    Ok(found)
+    kernel.query(&route::dump(RTM_GETRULE, Some(family)), Rule::parse)
 }
 
 /// Adds one of weft's rules. Succeeds if it already exists.
 pub(crate) fn add(kernel: &mut NetlinkSocket, own: WeftRule) -> Result<(), NetlinkError> {
-    write(kernel, RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, own, EEXIST)
+    ignore_errnos(kernel.run(&own.spec().request(RTM_NEWRULE)), &[EEXIST])
 }
 
 pub(crate) fn remove(kernel: &mut NetlinkSocket, own: WeftRule) -> Result<(), NetlinkError> {
-    write(kernel, RTM_DELRULE, 0, own, ENOENT)
-}
-
-/// Sends a rule change. `ignored_errno` is the error which means that nothing needed changing.
-fn write(
-    kernel: &mut NetlinkSocket,
-    kind: u16,
-    flags: u16,
-    own: WeftRule,
-    ignored_errno: i32,
-) -> Result<(), NetlinkError> {
-    let to: IpAddr = own.range.network();
-    let mut message = Writer::default();
-    message.message(kind, flags | NLM_F_ACK, kernel.next_seq(), |w| {
-        w.raw(&[
-            address_family(to),
-            own.range.prefix_len(),
-            0,
-            0,
-            RT_TABLE_MAIN,
-            0,
-            0,
-            FR_ACT_TO_TBL,
-        ]);
-        w.raw(&[0; 4]);
-        w.attr_ip(FRA_DST, to);
-        w.attr_u32(FRA_PRIORITY, own.priority);
-        w.attr_u8(FRA_PROTOCOL, RT_PROTOCOL);
-    });
-    let failure = kernel.send(&message)?.into_iter().find(|error| error.errno != ignored_errno);
-    failure.map_or(Ok(()), Err)
+    ignore_errnos(kernel.run(&own.spec().request(RTM_DELRULE)), &[ENOENT])
 }

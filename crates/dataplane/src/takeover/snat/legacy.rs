@@ -3,18 +3,14 @@
 use std::net::IpAddr;
 
 use weft_netlink::codec::{text, u16_at};
+use weft_netlink::uapi::{IPT_INV_DSTIP, IPT_INV_SRCIP, NF_INET_POST_ROUTING, XT_RETURN};
 use weft_proto::Family;
 
 use super::{Action, EgressNat, Matches, Rule, cidr};
 use crate::foreign::iptables_legacy::{
-    entries, is_chain_header, read_table_for_hook, target, target_offset, verdict,
+    STANDARD_ACCEPT, entries, is_chain_header, read_table_for_hook, target, target_offset, verdict,
 };
 
-const NF_INET_POST_ROUTING: usize = 4;
-const XT_ACCEPT: i32 = -2;
-const XT_RETURN: i32 = -5;
-const IPT_INV_SRCIP: u8 = 0x08;
-const IPT_INV_DSTIP: u8 = 0x10;
 /// Size of `struct xt_entry_match` before its data.
 const MATCH_HEADER_LEN: usize = 32;
 
@@ -34,7 +30,9 @@ const IP6T_ENTRY: EntryLayout = EntryLayout { flags: 131, goto_flag: 0x04, match
 /// in use. Chains are identified by their offset.
 pub(super) fn evaluate(pod: IpAddr, found: &mut EgressNat) {
     let family = Family::of(pod);
-    let Some(((start, _), table)) = read_table_for_hook(family, "nat", NF_INET_POST_ROUTING) else {
+    let Some(((start, _), table)) =
+        read_table_for_hook(family, "nat", NF_INET_POST_ROUTING as usize)
+    else {
         return;
     };
     found.evaluate(pod, &start, &mut |offset: &usize| {
@@ -55,7 +53,7 @@ fn parse_rule(entry: &[u8], family: Family, next: usize) -> Option<Rule<usize>> 
     let (flags, inverted) = (*entry.get(layout.flags)?, *entry.get(layout.flags + 1)?);
     let action = match verdict(entry, family) {
         None => Action::of_xt_target(&extension_name(target(entry, family)?)?)?,
-        Some(XT_ACCEPT) => Action::Stop,
+        Some(STANDARD_ACCEPT) => Action::Stop,
         Some(XT_RETURN) => Action::Return,
         Some(offset) => {
             let offset = usize::try_from(offset).ok().filter(|offset| *offset != next)?;

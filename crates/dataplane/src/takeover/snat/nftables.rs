@@ -3,24 +3,14 @@
 use std::net::IpAddr;
 
 use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::{GETCHAIN, GETRULE, NFPROTO_INET, ignore_enoent, nfgen_header};
+use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 use weft_proto::Family;
 use weft_proto::names::NFT_TABLE;
 
 use super::{Action, EgressNat, Matches, Rule, cidr};
 use crate::foreign::forward_chains::{cmp_value, expressions};
-
-const NF_INET_POST_ROUTING: u32 = 4;
-const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
-const NFT_META_MARK: u32 = 3;
-const NFT_META_NFPROTO: u32 = 15;
-const NFT_CMP_EQ: u32 = 0;
-const NFT_CMP_NEQ: u32 = 1;
-const NF_ACCEPT: i32 = 1;
-const NFT_JUMP: i32 = -3;
-const NFT_GOTO: i32 = -4;
-const NFT_RETURN: i32 = -5;
 
 /// Evaluates every NAT base chain on the postrouting hook except weft's own.
 pub(super) fn evaluate(
@@ -31,8 +21,9 @@ pub(super) fn evaluate(
     let family = Family::of(pod);
     let mut base_chains = Vec::new();
     let all = |w: &mut Writer| nfgen_header(w, 0, 0);
-    socket
-        .dump(GETCHAIN, all, |_, payload| base_chains.extend(parse_base_chain(payload, family)))?;
+    socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
+        base_chains.extend(parse_base_chain(payload, family))
+    })?;
     let mut result = Ok(());
     for (table_family, table, start) in base_chains {
         // Chains are read one by one, because the table may hold thousands of kube-proxy's.
@@ -43,7 +34,7 @@ pub(super) fn evaluate(
                 w.attr_str(2, chain);
             };
             let mut rules = Vec::new();
-            let dumped = socket.dump(GETRULE, request, |_, payload| {
+            let dumped = socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
                 let body = payload.get(4..).unwrap_or_default();
                 rules.extend(attr(body, 4).and_then(|rule| parse_rule(rule, family)));
             });

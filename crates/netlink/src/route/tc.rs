@@ -1,0 +1,45 @@
+//! Traffic control: qdiscs and filters.
+
+use crate::codec::{attr, text, u32_at};
+use crate::request::Request;
+use crate::uapi::{RTM_NEWQDISC, TC_H_CLSACT, TC_H_MAJ_MASK, TCA_KIND, TCA_OPTIONS};
+
+/// A qdisc or a filter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TcObject {
+    /// Interface index.
+    pub link: u32,
+    /// Handle of the parent.
+    pub parent: u32,
+    /// The priority and protocol of a filter.
+    pub info: u32,
+    /// The kind, such as `tbf` or `bpf`.
+    pub kind: String,
+    /// The settings, whose format depends on the kind.
+    pub options: Option<Vec<u8>>,
+}
+
+impl TcObject {
+    /// Parses the payload of an `RTM_NEWQDISC` or `RTM_NEWTFILTER` message.
+    pub fn parse(payload: &[u8]) -> Option<Self> {
+        let body = payload.get(20..)?;
+        Some(Self {
+            link: u32_at(payload, 4)?,
+            parent: u32_at(payload, 12)?,
+            info: u32_at(payload, 16)?,
+            kind: text(attr(body, TCA_KIND)?),
+            options: attr(body, TCA_OPTIONS).map(<[u8]>::to_vec),
+        })
+    }
+}
+
+/// Starts a request about a qdisc or a filter, with its `struct tcmsg`.
+pub fn tc(kind: u16, link: u32, handle: u32, parent: u32, info: u32) -> Request {
+    Request::new(kind, |w| w.words(&[0, link, handle, parent, info]))
+}
+
+/// Adds a `clsact` qdisc, which holds filters and queues nothing. If the link is up, the kernel
+/// drops its egress packets for up to a few milliseconds.
+pub fn new_clsact_qdisc(link: u32) -> Request {
+    tc(RTM_NEWQDISC, link, TC_H_CLSACT & TC_H_MAJ_MASK, TC_H_CLSACT, 0).attr(TCA_KIND, "clsact")
+}
