@@ -29,6 +29,8 @@ const NOISY_LIBRARIES: &[&str] = &[
     "rtnetlink",
     "kube",
     "kube_client",
+    // Warns if the CA file cannot be reloaded.
+    "kube_client::client::tls",
     "tower",
     "hyper",
     "hyper_util",

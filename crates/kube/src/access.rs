@@ -1,172 +1,134 @@
-//! The agent's credentials for the API server, and verification of the server's certificate.
+//! The agent's credentials for the API server.
+//!
+//! [`kube::Config`] verifies the server's certificate, reloads the CA file and sets the request
+//! headers. Token files and client certificates are handled here, because kube rejects some that
+//! kubectl accepts.
 
-use std::hash::{DefaultHasher, Hasher};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
-use hyper::http::uri::PathAndQuery;
-use hyper::{HeaderMap, Uri};
-use hyper_rustls::{ConfigBuilderExt, FixedServerNameResolver, HttpsConnector};
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::{Request, Response, Uri};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use kube::client::{Body, ClientBuilder, ConfigExt, RustlsTlsError};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme,
-};
+use rustls::{ClientConfig, InconsistentKeys};
+use secrecy::ExposeSecret;
+use tower::util::{MapRequestLayer, option_layer};
+use tower::{BoxError, Service};
 
-use super::connect::format_error_chain;
 use weft_host::lock;
 
-/// Interval for rereading token and CA files, which may be rotated.
+/// Interval for rereading a token file, which may be rotated.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(50);
 
 /// Explains why the credentials or TLS settings cannot be used.
 pub(crate) type AccessError = String;
 
-/// How the API server's certificate is verified.
-pub(crate) enum Trust {
-    /// Against these CA certificates.
-    Roots(Vec<CertificateDer<'static>>),
-    /// Against the CA certificates in a file, which may be replaced while the agent runs.
-    File(PathBuf),
-    /// Against the system trust store.
-    System,
-    /// Not at all (`insecure-skip-tls-verify`).
-    SkipVerify,
-}
-
-/// The credential that is sent with each request.
-pub(crate) enum Credential {
-    /// No header: anonymous, or authenticated by the client certificate.
-    None,
-    /// A fixed `Authorization` header.
-    Header(HeaderValue),
-    /// A bearer token in a file, which may be replaced while the agent runs.
-    File(TokenFile),
-}
+/// A client certificate chain and its key.
+pub(crate) type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Everything that is needed to send requests to the API server.
 pub(crate) struct Access {
-    /// Base URL. Request paths are appended to its path.
-    pub(crate) url: Uri,
-    pub(crate) trust: Trust,
-    /// The name to expect in the server's certificate, if it differs from the host in the URL.
-    pub(crate) server_name: Option<ServerName<'static>>,
-    /// Client certificate and its key.
-    pub(crate) identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    pub(crate) credential: Credential,
-    /// Headers to add to every request.
-    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    /// All settings except for the following two.
+    pub(crate) config: kube::Config,
+    pub(crate) identity: Option<Identity>,
+    pub(crate) token_file: Option<Arc<TokenFile>>,
 }
 
 impl Access {
     /// Creates anonymous access that uses the system trust store.
     pub(crate) fn new(url: Uri) -> Self {
-        Self {
-            url,
-            trust: Trust::System,
-            server_name: None,
-            identity: None,
-            credential: Credential::None,
-            headers: Vec::new(),
-        }
+        Self { config: kube::Config::new(url), identity: None, token_file: None }
     }
 
     /// Returns a hash of the settings that are read only once: address, certificates, key and
     /// token. The contents of files that are reloaded periodically are not included.
     pub(crate) fn settings_hash(&self) -> u64 {
+        let (config, user) = (&self.config, &self.config.auth_info);
+        let identity = self.identity.as_ref().map(|(chain, key)| (chain, key.secret_der()));
+        let secrets =
+            [&user.token, &user.password].map(|it| it.as_ref().map(ExposeSecret::expose_secret));
         let mut hasher = DefaultHasher::new();
-        hasher.write(self.url.to_string().as_bytes());
-        if let Trust::Roots(roots) = &self.trust {
-            roots.iter().for_each(|root| hasher.write(root));
-        }
-        if let Some((chain, key)) = &self.identity {
-            chain.iter().for_each(|certificate| hasher.write(certificate));
-            hasher.write(key.secret_der());
-        }
-        if let Credential::Header(value) = &self.credential {
-            hasher.write(value.as_bytes());
-        }
+        (&config.cluster_url, &config.root_cert, identity, &user.username, secrets)
+            .hash(&mut hasher);
         hasher.finish()
     }
 
     /// Wraps `connector` so that it uses TLS if the URL's scheme is `https`.
     pub(crate) fn tls<C>(&self, connector: C) -> Result<HttpsConnector<C>, AccessError> {
-        let config = if self.url.scheme_str() == Some("http") {
-            // Plain HTTP needs no CA certificates, and a scratch image has none.
-            ClientConfig::builder()
-                .with_root_certificates(RootCertStore::empty())
-                .with_no_client_auth()
-        } else {
-            self.tls_config()?
-        };
-        let builder =
-            hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
-        let builder = match &self.server_name {
-            Some(name) => {
-                builder.with_server_name_resolver(FixedServerNameResolver::new(name.clone()))
-            }
-            None => builder,
-        };
+        let mut builder =
+            HttpsConnectorBuilder::new().with_tls_config(self.tls_config()?).https_or_http();
+        if let Some(name) = &self.config.tls_server_name {
+            let resolver = FixedServerNameResolver::new(server_name(name)?);
+            builder = builder.with_server_name_resolver(resolver);
+        }
         Ok(builder.enable_http1().wrap_connector(connector))
     }
 
     fn tls_config(&self) -> Result<ClientConfig, AccessError> {
-        let builder = ClientConfig::builder();
-        let builder = match &self.trust {
-            Trust::Roots(roots) => builder.with_root_certificates(root_store(roots.clone())?),
-            Trust::File(path) => {
-                let verifier = ReloadingVerifier::new(path.clone())?;
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
-            }
-            Trust::System => builder.with_native_roots().map_err(|e| {
-                format!(
-                    "no certificate authority is configured, and the system trust store has \
-                     none: {e}"
-                )
-            })?,
-            Trust::SkipVerify => {
-                let provider = Arc::clone(builder.crypto_provider());
-                builder
-                    .dangerous()
-                    .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
-            }
-        };
-        match &self.identity {
-            None => Ok(builder.with_no_client_auth()),
-            Some((chain, key)) => {
-                let identity =
-                    certified_key(chain, key, builder.crypto_provider()).map_err(|e| {
-                        format!("the client certificate and its key cannot be used: {e}")
-                    })?;
-                Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
-            }
+        let mut config = self.config.clone();
+        let is_plain_http = config.cluster_url.scheme_str() == Some("http");
+        if is_plain_http {
+            config.root_cert_file = None;
         }
+        if is_plain_http || config.accept_invalid_certs || config.root_cert_file.is_some() {
+            // With `None`, kube would fail if there is no system trust store, as in the image.
+            config.root_cert = Some(Vec::new());
+        }
+        let mut tls = config.rustls_client_config().map_err(|error| {
+            let kube::Error::RustlsTls(RustlsTlsError::AddRootCertificate(why)) = error else {
+                return error.to_string();
+            };
+            match (&config.root_cert_file, &config.root_cert) {
+                (Some(path), _) => format!("certificate authority file {}: {why}", path.display()),
+                (None, Some(_)) => format!("a certificate authority cannot be used: {why}"),
+                (None, None) => format!(
+                    "no certificate authority is configured, and the system trust store has \
+                     none: {why}"
+                ),
+            }
+        })?;
+        if let Some((chain, key)) = self.identity.as_ref().filter(|_| !is_plain_http) {
+            let identity = certified_key(chain, key, tls.crypto_provider())
+                .map_err(|e| format!("the client certificate and its key cannot be used: {e}"))?;
+            tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+        }
+        Ok(tls)
     }
 
-    /// Resolves the request's path against the base URL, and adds the headers and credentials.
-    pub(crate) fn prepare(
-        &self,
-        uri: &mut Uri,
-        headers: &mut HeaderMap,
-    ) -> Result<(), AccessError> {
-        *uri = join_url(&self.url, uri.path_and_query()).map_err(|e| e.to_string())?;
-        for (name, value) in &self.headers {
-            headers.append(name, value.clone());
-        }
-        let authorization = match &self.credential {
-            Credential::None => return Ok(()),
-            Credential::Header(value) => value.clone(),
-            Credential::File(file) => file.header(Instant::now()),
+    /// Returns a client that adds the base URL, headers and credentials to each request, and passes
+    /// it to `sender`.
+    pub(crate) fn into_client<S>(self, sender: S) -> Result<kube::Client, AccessError>
+    where
+        S: Service<Request<Body>, Response = Response<axum::body::Body>, Error = BoxError>,
+        S: Clone + Send + 'static,
+        S::Future: Send,
+    {
+        let Self { config, token_file, .. } = self;
+        let add_token = move |mut request: Request<Body>| {
+            if let Some(file) = &token_file {
+                request.headers_mut().insert(AUTHORIZATION, file.header(Instant::now()));
+            }
+            request
         };
-        headers.insert(AUTHORIZATION, authorization);
-        Ok(())
+        Ok(ClientBuilder::new(sender, "default")
+            .with_layer(&MapRequestLayer::new(add_token))
+            .with_layer(&option_layer(config.auth_layer().map_err(|e| e.to_string())?))
+            .with_layer(&config.extra_headers_layer().map_err(|e| e.to_string())?)
+            .with_layer(&config.base_uri_layer())
+            .build())
     }
+}
+
+/// Parses the value of `tls-server-name`.
+pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, AccessError> {
+    name.to_owned().try_into().map_err(|e| format!("tls-server-name `{name}`: {e}"))
 }
 
 /// Pairs a client certificate with its key. rustls cannot parse X.509 v1 certificates, which
@@ -186,14 +148,6 @@ fn certified_key(
     }
 }
 
-fn join_url(base: &Uri, path: Option<&PathAndQuery>) -> Result<Uri, hyper::http::Error> {
-    let mut parts = base.clone().into_parts();
-    let base = base.path().trim_end_matches('/');
-    let path = format!("{base}{}", path.map_or("/", PathAndQuery::as_str));
-    parts.path_and_query = Some(path.parse()?);
-    Ok(Uri::from_parts(parts)?)
-}
-
 /// Builds the header value for `Authorization: Bearer TOKEN`.
 pub(crate) fn bearer(token: &str) -> Result<HeaderValue, AccessError> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", token.trim()))
@@ -204,6 +158,8 @@ pub(crate) fn bearer(token: &str) -> Result<HeaderValue, AccessError> {
 
 /// A token file that is reloaded about once a minute. If reloading fails, the last token stays in
 /// use, because some setups remove the file after startup.
+///
+/// kube's own reader fails on a trailing newline, and accepts an empty file as the new token.
 pub(crate) struct TokenFile {
     path: PathBuf,
     last: Mutex<(HeaderValue, Instant)>,
@@ -262,131 +218,6 @@ pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, AccessEr
         .map_err(|e| format!("the PEM data contains no usable key: {e}"))
 }
 
-fn root_store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, AccessError> {
-    let mut store = RootCertStore::empty();
-    for root in roots {
-        store.add(root).map_err(|e| format!("a certificate authority cannot be used: {e}"))?;
-    }
-    Ok(store)
-}
-
-/// Verifies against a CA file that is reloaded about once a minute. If reloading fails, the
-/// previous certificates stay in use.
-#[derive(Debug)]
-struct ReloadingVerifier {
-    path: PathBuf,
-    last: Mutex<(Arc<WebPkiServerVerifier>, Instant)>,
-}
-
-impl ReloadingVerifier {
-    fn new(path: PathBuf) -> Result<Self, AccessError> {
-        let last = Mutex::new((Self::read(&path)?, Instant::now()));
-        Ok(Self { path, last })
-    }
-
-    fn read(path: &PathBuf) -> Result<Arc<WebPkiServerVerifier>, AccessError> {
-        let describe = |why: &dyn std::fmt::Display| {
-            format!("certificate authority file {}: {why}", path.display())
-        };
-        let pem = std::fs::read(path).map_err(|e| describe(&e))?;
-        let roots = certificates(&pem).and_then(root_store).map_err(|e| describe(&e))?;
-        WebPkiServerVerifier::builder(Arc::new(roots))
-            .build()
-            .map_err(|e| describe(&format_error_chain(&e)))
-    }
-
-    fn current(&self) -> Arc<WebPkiServerVerifier> {
-        let mut last = lock(&self.last);
-        if last.1.elapsed() >= RELOAD_INTERVAL {
-            match Self::read(&self.path) {
-                Ok(verifier) => last.0 = verifier,
-                Err(why) => tracing::warn!(
-                    "cannot reload the CA certificates, keeping the previous ones: {why}"
-                ),
-            }
-            last.1 = Instant::now();
-        }
-        Arc::clone(&last.0)
-    }
-}
-
-impl ServerCertVerifier for ReloadingVerifier {
-    fn verify_server_cert(
-        &self,
-        end: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.current().verify_server_cert(end, intermediates, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.current().verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.current().verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.current().supported_verify_schemes()
-    }
-}
-
-/// Implements `insecure-skip-tls-verify`: accepts any certificate, and only checks the handshake
-/// signatures.
-#[derive(Debug)]
-struct InsecureVerifier(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for InsecureVerifier {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 #[path = "access_tests.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use super::*;
-use crate::connect::build_client;
+use crate::connect::{build_client, format_error_chain};
 use crate::fallback::Connectivity;
 use weft_testkit::TempDir;
 
@@ -85,9 +85,36 @@ fn serve(connections: usize) -> (SocketAddr, std::thread::JoinHandle<Vec<String>
     (address, std::thread::spawn(serve))
 }
 
-fn access(address: SocketAddr, trust: Trust) -> Access {
+/// Returns access that trusts the certificates in `pem`.
+fn trusting(address: SocketAddr, pem: &str, server_name: Option<&str>) -> Access {
+    let mut access = access(address);
+    let roots = certificates(pem.as_bytes()).unwrap();
+    access.config.root_cert = Some(roots.iter().map(|root| root.to_vec()).collect());
+    access.config.tls_server_name = server_name.map(str::to_owned);
+    access
+}
+
+fn skipping_verification(address: SocketAddr) -> Access {
+    let mut access = access(address);
+    access.config.accept_invalid_certs = true;
+    access
+}
+
+fn access(address: SocketAddr) -> Access {
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
-    Access { trust, ..Access::new(format!("https://{address}").parse().unwrap()) }
+    Access::new(format!("https://{address}").parse().unwrap())
+}
+
+/// Returns the URL and the headers with which a request for `path` would be sent.
+pub(crate) fn prepared_request(access: Access, path: &str) -> (String, Vec<(String, String)>) {
+    let echo = tower::service_fn(|request: Request<Body>| async move {
+        let headers = request.headers().iter().map(|(k, v)| (k.as_str(), v.to_str().unwrap()));
+        let seen = (request.uri().to_string(), headers.collect::<Vec<_>>());
+        Ok(Response::new(serde_json::to_string(&seen)?.into()))
+    });
+    let request = Request::get(path).body(Vec::new()).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(async { access.into_client(echo).unwrap().request(request).await.unwrap() })
 }
 
 async fn fetch_version(access: Access) -> Result<String, String> {
@@ -108,23 +135,20 @@ fn file(dir: &TempDir, name: &str, text: &str) -> PathBuf {
 #[tokio::test]
 async fn the_server_certificate_must_match_the_ca_and_the_name() {
     let (address, server) = serve(5);
-    let roots = certificates(AUTHORITY.as_bytes()).unwrap();
-    let wrong = certificates(SERVER.as_bytes()).unwrap();
     let dir = TempDir::new();
     let token = file(&dir, "token", "first\n");
     let authority = file(&dir, "authority", AUTHORITY);
 
-    let mut pod = access(address, Trust::File(authority.clone()));
-    pod.credential = Credential::File(TokenFile::new(token.clone()).unwrap());
+    let mut pod = access(address);
+    pod.config.root_cert_file = Some(authority);
+    pod.token_file = Some(Arc::new(TokenFile::new(token).unwrap()));
     assert_eq!(fetch_version(pod).await, Ok("v1.30.0".to_owned()));
-    let named = ServerName::try_from("kubernetes").unwrap();
-    let named = Access { server_name: Some(named), ..access(address, Trust::Roots(roots.clone())) };
+    let named = trusting(address, AUTHORITY, Some("kubernetes"));
     assert_eq!(fetch_version(named).await, Ok("v1.30.0".to_owned()));
-    assert_eq!(fetch_version(access(address, Trust::SkipVerify)).await, Ok("v1.30.0".to_owned()));
-    let untrusted = fetch_version(access(address, Trust::Roots(wrong))).await.unwrap_err();
+    assert_eq!(fetch_version(skipping_verification(address)).await, Ok("v1.30.0".to_owned()));
+    let untrusted = fetch_version(trusting(address, SERVER, None)).await.unwrap_err();
     assert!(untrusted.contains("invalid peer certificate"), "{untrusted}");
-    let other = ServerName::try_from("other").unwrap();
-    let other = Access { server_name: Some(other), ..access(address, Trust::Roots(roots)) };
+    let other = trusting(address, AUTHORITY, Some("other"));
     let other = fetch_version(other).await.unwrap_err();
     assert!(other.contains("invalid peer certificate"), "{other}");
 
@@ -153,9 +177,7 @@ fn a_rotated_token_is_reloaded_and_a_missing_one_is_kept() {
 
 #[test]
 fn request_paths_are_appended_to_the_server_path() {
-    let at = |base: &str, path: &str| {
-        join_url(&base.parse().unwrap(), path.parse::<Uri>().unwrap().path_and_query()).unwrap()
-    };
+    let at = |base: &str, path| prepared_request(Access::new(base.parse().unwrap()), path).0;
     assert_eq!(at("https://a:1", "/api?x=1"), "https://a:1/api?x=1");
     assert_eq!(at("https://a:1/", "/api"), "https://a:1/api");
     assert_eq!(at("http://[fd00::1]:8/k8s/c/", "/api"), "http://[fd00::1]:8/k8s/c/api");
@@ -163,7 +185,9 @@ fn request_paths_are_appended_to_the_server_path() {
 
 #[test]
 fn invalid_credential_files_produce_specific_errors() {
-    let why = ReloadingVerifier::new("/none".into()).err().unwrap();
+    let mut pod = access(([127, 0, 0, 1], 1).into());
+    pod.config.root_cert_file = Some("/none".into());
+    let why = pod.tls_config().unwrap_err();
     assert!(why.starts_with("certificate authority file /none: No such file"), "{why}");
     assert!(certificates(b"x").unwrap_err().contains("contains no certificate"));
     assert!(private_key(AUTHORITY.as_bytes()).unwrap_err().contains("no usable key"));
@@ -190,7 +214,7 @@ async fn a_version_1_client_certificate_is_accepted_but_a_wrong_key_is_not() {
     let with = |certificate: &str| {
         let chain = certificates(certificate.as_bytes()).unwrap();
         let identity = Some((chain, private_key(SERVER_KEY.as_bytes()).unwrap()));
-        Access { identity, ..access(address, Trust::SkipVerify) }
+        Access { identity, ..skipping_verification(address) }
     };
     assert!(with(VERSION_1).tls_config().unwrap().client_auth_cert_resolver.has_certs());
     assert_eq!(fetch_version(with(VERSION_1)).await, Ok("v1.30.0".to_owned()));
@@ -214,9 +238,23 @@ fn a_list_of_kubeconfig_files_is_merged_as_kubectl_does() {
         crate::kubeconfig::read(std::path::Path::new(&std::env::join_paths(paths).unwrap()))
     };
     let merged = read(&paths).unwrap();
-    assert_eq!(merged.url.host(), Some("first"));
-    let Credential::File(token) = merged.credential else { panic!("no token file") };
-    assert_eq!(token.header(Instant::now()), "Bearer sesame");
+    assert_eq!(merged.config.cluster_url.host(), Some("first"));
+    assert_eq!(merged.token_file.unwrap().header(Instant::now()), "Bearer sesame");
     let missing = read(&[first.join("a"), first.join("b")]);
     assert_eq!(missing.err().as_deref(), Some("none of these files exists"));
+}
+
+/// kube reads both from the process's environment, so two other tests run again in a child process.
+#[test]
+fn a_missing_trust_store_and_a_malformed_proxy_variable_are_harmless() {
+    let empty = TempDir::new();
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["the_server_certificate_must_match", "plain_http_needs_no_certificates"])
+        .env("SSL_CERT_FILE", file(&empty, "none", ""))
+        .env("SSL_CERT_DIR", empty.as_os_str())
+        .env("HTTPS_PROXY", "not a URL")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains(" 2 passed"), "{report}");
 }

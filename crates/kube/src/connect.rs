@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
-use kube::client::ClientBuilder;
 
-use super::access::{Access, AccessError, Credential, TokenFile, Trust};
+use super::access::{Access, AccessError, TokenFile};
 use super::fallback::{Connectivity, Connector, Sender};
 use super::kubeconfig;
 use weft_config::Kubernetes;
@@ -96,9 +95,9 @@ pub(crate) fn client(
     // Hash the settings from the file, before `KUBE_APISERVER` overrides the address.
     let hash = access.settings_hash();
     if let Some(server) = &config.server {
-        access.url = parse_url(server)?;
+        access.config.cluster_url = parse_url(server)?;
     }
-    let server = access.url.to_string().trim_end_matches('/').to_owned();
+    let server = access.config.cluster_url.to_string().trim_end_matches('/').to_owned();
     let connectivity = Connectivity::new(&server);
     let client = build_client(access, &connectivity)
         .map_err(|why| ConnectError::Client { server: server.clone(), why })?;
@@ -114,14 +113,15 @@ pub(crate) fn has_kubeconfig_changed(path: &Path, hash: u64) -> bool {
 
 /// Returns access through the pod's service account, whose files are rotated while the pod runs.
 fn service_account_access(url: hyper::Uri) -> Result<Access, AccessError> {
-    let trust = Trust::File(CA_PATH.into());
-    let credential = Credential::File(TokenFile::new(TOKEN_PATH.into())?);
-    Ok(Access { trust, credential, ..Access::new(url) })
+    let mut access = Access::new(url);
+    access.config.root_cert_file = Some(CA_PATH.into());
+    access.token_file = Some(Arc::new(TokenFile::new(TOKEN_PATH.into())?));
+    Ok(access)
 }
 
 /// Builds a client that connects through [`Connectivity`]. It does not retry, because callers have
-/// their own backoff and need to see the status code. kube's default client is not used because it
-/// supports every login method of command-line tools, which doubles its size.
+/// their own backoff and need to see the status code. It ignores the proxy environment
+/// variables.
 pub(crate) fn build_client(
     access: Access,
     connectivity: &Connectivity,
@@ -131,8 +131,7 @@ pub(crate) fn build_client(
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
     connector.set_write_timeout(Some(WRITE_TIMEOUT));
     let client = legacy::Client::builder(TokioExecutor::new()).build(connector);
-    let sender = Sender { client, connectivity: connectivity.clone(), access: Arc::new(access) };
-    Ok(ClientBuilder::new(sender, "default").build())
+    access.into_client(Sender { client, connectivity: connectivity.clone() })
 }
 
 fn parse_url<T: std::str::FromStr>(text: &str) -> Result<T, ConnectError>

@@ -24,9 +24,8 @@ use hyper_util::rt::TokioIo;
 use kube::client::Body;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tower_service::Service;
+use tower::{BoxError, Service};
 
-use super::access::Access;
 use super::outage::{OutageEndSignal, Outages};
 use super::{connect, retry_after, timing};
 use weft_host::lock;
@@ -59,8 +58,6 @@ const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 /// Identifies the agent in the API server's logs and metrics.
 const WEFT_USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("weft/", env!("CARGO_PKG_VERSION")));
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An address of the API server to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -348,7 +345,6 @@ impl Service<Uri> for Connector {
 pub(crate) struct Sender<C> {
     pub(crate) client: legacy::Client<C, Body>,
     pub(crate) connectivity: Connectivity,
-    pub(crate) access: Arc<Access>,
 }
 
 impl<C> Service<hyper::Request<Body>> for Sender<C>
@@ -363,13 +359,8 @@ where
         self.client.poll_ready(cx).map_err(Into::into)
     }
 
-    fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
-        let (mut parts, body) = request.into_parts();
-        if let Err(why) = self.access.prepare(&mut parts.uri, &mut parts.headers) {
-            return Box::pin(std::future::ready(Err(why.into())));
-        }
-        parts.headers.insert(USER_AGENT, WEFT_USER_AGENT);
-        let mut request = hyper::Request::from_parts(parts, body);
+    fn call(&mut self, mut request: hyper::Request<Body>) -> Self::Future {
+        request.headers_mut().insert(USER_AGENT, WEFT_USER_AGENT);
         if self.connectivity.selector().is_failback_due(Instant::now()) {
             request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
