@@ -110,7 +110,7 @@ fn dispatch(
         if as_loopback { loopback::run(env, &conf) } else { verbs::run(env, &conf, get, early) };
     // Load the fast path for an agent that is not permitted to. If this fails, the agent requests
     // it again.
-    let _ = weft_netlink::bpf::serve(&agent::run_dir(&conf));
+    let _ = weft_bpf::delegation::serve(&agent::run_dir(&conf));
     if let Some(path) = &conf.log_file {
         let outcome = match &result {
             Ok(_) => "ok".to_owned(),

@@ -1,10 +1,8 @@
 //! The kernel's netlink interface: constants ([`uapi`]), messages ([`codec`]), requests
 //! ([`request`], [`socket`], [`dump_retry`]), notifications ([`events`]), links, routes and related
 //! objects ([`route`]), nftables ([`nft`]), conntrack entries ([`conntrack`]), kernel parameters
-//! ([`devconf`], [`sysctl`]), and helpers for threads that own netlink sockets ([`thread`]). The
-//! crate also loads eBPF programs ([`bpf`]).
+//! ([`devconf`], [`sysctl`]), and helpers for threads that own netlink sockets ([`thread`]).
 
-pub mod bpf;
 pub mod bypass;
 pub mod codec;
 pub mod conntrack;

@@ -7,8 +7,7 @@ use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 use weft_proto::settings::EncryptionMode;
 
-use super::layout::ethertype;
-use super::program::Side;
+use super::loading::Side;
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind, Mac, Observed};
 use crate::netlink::send_all;
@@ -171,7 +170,8 @@ pub(super) fn read_tc_states(route: &mut NetlinkSocket) -> Result<TcStates, Netl
 
 /// Returns `tcm_info`: the priority and protocol of a filter.
 fn filter_info(family: Family) -> u32 {
-    (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
+    let protocol = if family.is_ipv6() { nix::libc::ETH_P_IPV6 } else { nix::libc::ETH_P_IP };
+    (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from((protocol as u16).to_be())
 }
 
 /// Attaches programs to a device, atomically replacing those of a previous agent run so that no

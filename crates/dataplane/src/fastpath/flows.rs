@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use weft_bpf::MappedArray;
+use weft_bpf::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
 use weft_host::lock;
 use weft_netlink::bypass;
 use weft_netlink::codec::{ip, u32_at};
 use weft_netlink::uapi::IPPROTO_UDP;
-
-use super::kernel::{self, MappedArray};
-use super::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
 
 /// Time after a configuration change during which the fast path learns no flows, because packets
 /// that are in flight in the kernel were handled under the old configuration.
@@ -57,7 +56,7 @@ impl Inner {
 
     fn invalidate(&mut self) {
         self.valid_from =
-            if self.pauses > 0 { u64::MAX } else { nanoseconds(kernel::now() + LEARN_HOLDOFF) };
+            if self.pauses > 0 { u64::MAX } else { nanoseconds(weft_bpf::now() + LEARN_HOLDOFF) };
         self.set(StateField::ValidFrom, self.valid_from);
     }
 }
@@ -89,7 +88,7 @@ impl Flows {
         if std::mem::replace(&mut inner.mtu, mtu) != mtu {
             inner.invalidate();
         }
-        inner.set(StateField::ValidUntil, nanoseconds(kernel::now() + HEARTBEAT_TIMEOUT));
+        inner.set(StateField::ValidUntil, nanoseconds(weft_bpf::now() + HEARTBEAT_TIMEOUT));
     }
 
     /// Sets the ifindex of the VXLAN device that small packets may bypass. `None` disables the
@@ -102,12 +101,12 @@ impl Flows {
     pub(super) fn learned_within(&self, time: Duration) -> bool {
         let last =
             lock(&self.inner).field(StateField::LastLearned).map(|at| at.load(Ordering::Relaxed));
-        last.is_some_and(|at| at > 0 && Duration::from_nanos(at) + time >= kernel::now())
+        last.is_some_and(|at| at > 0 && Duration::from_nanos(at) + time >= weft_bpf::now())
     }
 
     /// Returns whether the current programs have ever learned a flow.
     pub(super) fn has_learned(&self) -> bool {
-        self.learned_within(kernel::now())
+        self.learned_within(weft_bpf::now())
     }
 
     /// Disables fast forwarding and learning until the returned guard is dropped.

@@ -1,5 +1,5 @@
 //! Loads the programs: in the agent if it has the capability, otherwise through the CNI plugin (see
-//! [`weft_netlink::bpf`] for why).
+//! [`weft_bpf::delegation`] for why).
 
 use std::fs::Permissions;
 use std::io;
@@ -9,57 +9,21 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 use nix::libc::{EACCES, EINVAL, ENOSYS, EPERM};
-use weft_host::files;
-use weft_netlink::bpf::{self, ArrayKind, Bundle, TcxHook};
-use weft_proto::Family;
+use weft_bpf::layout::{Layout, STATE_SIZE};
+use weft_bpf::{Config, LoadOutcome, MappedArray, Program, build_bundle, delegation};
+use weft_host::{files, linux};
 use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 
 use super::attach::Slots;
 use super::flows::Flows;
-use super::kernel::{MappedArray, Program};
-use super::layout::{Layout, STATE_SIZE, TABLE_BITS};
-use super::program::{self, ARRIVAL_SIZE, Maps, Side};
 
-/// The parameters for which the fast path's eBPF programs are generated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ProgramConfig {
-    pub(super) ipv6: bool,
-    pub(super) vxlan_port: u16,
-    /// The ifindex of the uplink, if programs should be attached to it.
-    pub(super) uplink: Option<u32>,
-}
-
-fn layouts(ipv6: bool) -> impl Iterator<Item = Layout> {
-    Family::ALL.into_iter().filter(move |family| ipv6 || !family.is_ipv6()).map(Layout::of)
-}
-
-/// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: the shared
-/// state, two maps and three programs for each family, then the programs for the uplink.
-fn build_bundle(ProgramConfig { ipv6, vxlan_port, uplink }: ProgramConfig) -> Bundle {
-    let (mut bundle, mut families) = (Bundle::default(), Vec::new());
-    let state = bundle.add_array("weft_state", ArrayKind::Mappable, STATE_SIZE, 1);
-    for layout in layouts(ipv6) {
-        let flows = bundle.add_array(
-            "weft_flows",
-            ArrayKind::Mappable,
-            layout.entry_len() as u32,
-            1 << TABLE_BITS,
-        );
-        let arrival = bundle.add_array("weft_arrival", ArrayKind::PerCpu, ARRIVAL_SIZE, 1);
-        let maps = Maps { flows, state, arrival };
-        bundle.add_program("weft_take", &program::forward(maps, layout, vxlan_port));
-        for side in [Side::Pod, Side::Tunnel] {
-            bundle.add_program("weft_learn", &program::learn(maps, layout, side));
-        }
-        families.extend(uplink.map(|device| (maps, layout, device)));
-    }
-    for (maps, layout, device) in families {
-        let code = program::learn_outer(maps, layout, vxlan_port);
-        bundle.add_tcx_program("weft_outer", &code, device, TcxHook::Egress);
-        let code = program::decapsulate(maps, layout, vxlan_port);
-        bundle.add_tcx_program("weft_decap", &code, device, TcxHook::Ingress);
-    }
-    bundle
+/// The kind of egress device on which a flow is learned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Side {
+    /// A pod's host-side veth.
+    Pod,
+    /// The VXLAN device.
+    Tunnel,
 }
 
 /// The loaded eBPF programs of the fast path.
@@ -74,7 +38,7 @@ pub(super) struct Programs {
 impl Programs {
     /// Takes the descriptors of the loaded eBPF maps and programs, in the order of
     /// [`build_bundle`], and passes the maps to `flows`.
-    fn new(loaded: Vec<OwnedFd>, ipv6: bool, flows: &Flows) -> io::Result<Self> {
+    fn new(loaded: Vec<OwnedFd>, config: Config, flows: &Flows) -> io::Result<Self> {
         let mut loaded = loaded.into_iter();
         let mut next = || {
             loaded
@@ -83,7 +47,7 @@ impl Programs {
         };
         let state = MappedArray::new(&next()?, STATE_SIZE as usize)?;
         let (mut tables, mut programs) = (Vec::new(), Vec::new());
-        for layout in layouts(ipv6) {
+        for layout in config.families().map(Layout::of) {
             tables.push((layout, next()?));
             let _arrival = next()?;
             programs.push([
@@ -120,27 +84,40 @@ pub(super) enum LoadState {
 impl LoadState {
     /// Loads the eBPF programs or, if that is not permitted, leaves a request in `run_dir` for the
     /// CNI plugin to load them.
-    pub(super) fn start(config: ProgramConfig, run_dir: Option<&Path>, flows: &Flows) -> Self {
-        let (bundle, ipv6) = (build_bundle(config), config.ipv6);
+    pub(super) fn start(config: Config, run_dir: Option<&Path>, flows: &Flows) -> Self {
+        let bundle = build_bundle(config);
         let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
         // Do not even try without the capability, because a seccomp profile may kill the process.
         let loaded = if has_bpf_capability(&status) {
-            bpf::load(bundle.bytes())
+            weft_bpf::load(&bundle)
         } else {
-            Err(io::Error::from_raw_os_error(EPERM))
+            io::Error::from_raw_os_error(EPERM).into()
         };
-        let errno = loaded.as_ref().err().and_then(io::Error::raw_os_error);
+        let errno = loaded.fds.as_ref().err().and_then(io::Error::raw_os_error);
         match run_dir.filter(|_| matches!(errno, Some(EPERM | EACCES | ENOSYS))) {
             Some(dir) => {
-                Self::Requested(LoadRequest { dir: dir.to_owned(), bundle, ipv6, socket: None })
+                // Without `CAP_PERFMON`, some verifiers reject programs that the plugin can load.
+                let verifier_log = loaded.verifier_log;
+                tracing::debug!(verifier_log, "fast path: the CNI plugin will load the programs");
+                Self::Requested(LoadRequest { dir: dir.to_owned(), bundle, config, socket: None })
             }
-            None => Self::finish(loaded, ipv6, flows),
+            None => Self::finish(loaded, config, flows),
         }
     }
 
-    fn finish(loaded: io::Result<Vec<OwnedFd>>, ipv6: bool, flows: &Flows) -> Self {
-        let programs = loaded.and_then(|loaded| Programs::new(loaded, ipv6, flows));
-        programs.map_or_else(|error| Self::Off(describe_load_error(&error)), Self::Loaded)
+    fn finish(
+        LoadOutcome { fds, verifier_log }: LoadOutcome,
+        config: Config,
+        flows: &Flows,
+    ) -> Self {
+        let kernel = linux::version();
+        if !verifier_log.is_empty() && !is_kernel_too_old(&verifier_log, kernel) {
+            tracing::warn!(verifier_log, "fast path: the kernel rejected an eBPF program");
+        }
+        match fds.and_then(|fds| Programs::new(fds, config, flows)) {
+            Ok(programs) => Self::Loaded(programs),
+            Err(error) => Self::Off(describe_load_error(&error, &verifier_log, kernel)),
+        }
     }
 
     /// Receives the CNI plugin's reply to the request to load the eBPF programs, or else keeps the
@@ -148,8 +125,8 @@ impl LoadState {
     pub(super) fn poll(&mut self, flows: &Flows) -> bool {
         let Self::Requested(request) = self else { return false };
         let socket = request.socket.as_ref();
-        if let Some(loaded) = socket.and_then(|it| bpf::receive(it, request.bundle.bytes())) {
-            *self = Self::finish(loaded, request.ipv6, flows);
+        if let Some(loaded) = socket.and_then(|it| delegation::receive(it, &request.bundle)) {
+            *self = Self::finish(loaded, request.config, flows);
             return true;
         }
         // Debug level is enough, because a full `RUN_DIR` raises its own condition.
@@ -163,8 +140,8 @@ impl LoadState {
 /// A pending request that the CNI plugin load the eBPF maps and programs for the agent.
 pub(super) struct LoadRequest {
     dir: PathBuf,
-    bundle: Bundle,
-    ipv6: bool,
+    bundle: Vec<u8>,
+    config: Config,
     socket: Option<UnixDatagram>,
 }
 
@@ -181,7 +158,7 @@ impl LoadRequest {
             std::fs::set_permissions(&socket, Permissions::from_mode(files::PRIVATE_MODE))?;
         }
         if is_first || !request.exists() {
-            files::replace(&request, self.bundle.bytes(), files::PRIVATE_MODE)?;
+            files::replace(&request, &self.bundle, files::PRIVATE_MODE)?;
         }
         Ok(())
     }
@@ -204,11 +181,30 @@ pub(super) fn has_bpf_capability(status: &str) -> bool {
     capabilities.is_some_and(|all| all & (CAP_SYS_ADMIN_BIT | CAP_BPF_BIT) != 0)
 }
 
-fn describe_load_error(error: &io::Error) -> String {
-    match error.raw_os_error() {
-        Some(EPERM) => "this host forbids bpf(2)".to_owned(),
-        Some(ENOSYS) => "this kernel has no eBPF".to_owned(),
-        Some(EINVAL) => "this kernel's eBPF is older than Linux 5.12".to_owned(),
+/// Returns whether a load failed because the kernel predates the fast path. Linux 5.11 added the
+/// helper `bpf_ktime_get_coarse_ns`, and much older kernels already reject the maps. The version
+/// alone proves nothing, because distributions backport eBPF features.
+fn is_kernel_too_old(verifier_log: &str, kernel: [u32; 3]) -> bool {
+    kernel < [5, 11, 0] && (verifier_log.is_empty() || verifier_log.contains("invalid func"))
+}
+
+/// Explains in one line why the eBPF programs did not load on this `kernel` version.
+pub(super) fn describe_load_error(
+    error: &io::Error,
+    verifier_log: &str,
+    kernel: [u32; 3],
+) -> String {
+    // The log ends with the cause and a line of statistics.
+    let mut lines = verifier_log.lines().filter(|line| !line.starts_with("processed "));
+    match (error.raw_os_error(), lines.next().zip(lines.next_back())) {
+        (Some(EINVAL), _) if is_kernel_too_old(verifier_log, kernel) => {
+            "this kernel's eBPF is older than Linux 5.11".to_owned()
+        }
+        (_, Some((program, cause))) => {
+            format!("the kernel's verifier rejected the eBPF program {program}: {cause}")
+        }
+        (Some(EPERM), _) => "this host forbids bpf(2)".to_owned(),
+        (Some(ENOSYS), _) => "this kernel has no eBPF".to_owned(),
         _ => format!("failed to load the eBPF programs: {error}"),
     }
 }

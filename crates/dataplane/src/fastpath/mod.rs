@@ -2,17 +2,13 @@
 //!
 //! The slow path consists of routing, nftables rules and conntrack. An egress program learns their
 //! outcome for a flow. An ingress program applies that outcome to the flow's next packets, and
-//! redirects them to the destination pod or into the tunnel (see [`program`]). A flow table that is
+//! redirects them to the destination pod or into the tunnel (see [`weft_bpf`]). A flow table that is
 //! missing, full or invalidated slows packets down, but never misroutes them.
 
-mod asm;
 mod attach;
 mod conntrack_timeouts;
 mod flows;
-mod kernel;
-mod layout;
 mod loading;
-mod program;
 mod slow_path;
 #[cfg(test)]
 mod tests;
@@ -23,7 +19,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_bpf::layout;
 use weft_host::collections::CollectTree;
+use weft_host::linux;
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::VXLAN;
@@ -31,13 +29,13 @@ use weft_proto::names::VXLAN;
 use self::attach::{Change, TcState};
 use self::conntrack_timeouts::TimeoutCorrector;
 pub use self::flows::{FlowBytes, Flows};
-use self::loading::{LoadState, ProgramConfig, Programs};
-use self::program::Side;
+use self::loading::{LoadState, Programs, Side};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
-use crate::firewall::fast_path::is_supported;
+use crate::firewall::fast_path::{LEARN_PRIORITY, is_supported};
 use crate::model::Observed;
 use crate::netlink::add_clsact_qdisc;
+use crate::tunnels::TUNNEL_TTL;
 
 /// Minimum age of a pod's veth before the agent adds a missing `clsact` qdisc. Until then, chained
 /// CNI plugins may still be running, and `bandwidth` fails if the qdisc exists.
@@ -52,7 +50,10 @@ pub(crate) struct FastPath {
     /// Whether the fast path is enabled and the kernel supports its nftables rules.
     enabled: bool,
     /// The configuration of the programs in `load_state`.
-    program_config: Option<ProgramConfig>,
+    program_config: Option<weft_bpf::Config>,
+    /// Whether the programs use `bpf_redirect_peer`. Before Linux 6.7, a pod's interface does not
+    /// count such packets, so the kubelet's metrics would show no traffic.
+    redirect_peer: bool,
     run_dir: Option<PathBuf>,
     observers: ObserverDetector,
     /// The latest result of `observers`.
@@ -110,6 +111,7 @@ impl FastPath {
             load_state: LoadState::Off(reason.to_owned()),
             enabled,
             program_config: None,
+            redirect_peer: linux::version() >= [6, 7, 0],
             run_dir,
             observers: ObserverDetector::default(),
             observed_devices: SlowPathDevices::new(),
@@ -133,11 +135,14 @@ impl FastPath {
     /// pods have IPv6.
     pub(crate) fn load(&mut self, config: &DataplaneConfig, observed: &Observed, ipv6: bool) {
         // Keep IPv6 and the last known uplink, because a reload may have to wait for the plugin.
-        let desired = ProgramConfig {
+        let desired = weft_bpf::Config {
             ipv6: ipv6 || self.program_config.is_some_and(|current| current.ipv6),
             vxlan_port: config.vxlan_port,
             uplink: attach::eligible_uplink(config, observed)
                 .or_else(|| self.program_config?.uplink),
+            tunnel_ttl: TUNNEL_TTL,
+            learn_priority: LEARN_PRIORITY,
+            redirect_peer: self.redirect_peer,
         };
         if self.enabled && self.program_config.replace(desired) != Some(desired) {
             self.flows.replace(None, Vec::new());

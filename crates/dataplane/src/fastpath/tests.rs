@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use nix::libc::{EACCES, EINVAL, EPERM};
 use proptest::prelude::*;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::{POD_GROUP, VXLAN, host_ifname};
 
 use super::FilterStatus;
 use super::attach::{Change, Slots, TcState, TcStates, candidates, plan_changes};
-use super::loading::has_bpf_capability;
-use super::program::Side;
+use super::loading::{Side, describe_load_error, has_bpf_capability};
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind};
 use crate::tests::pure;
@@ -114,4 +114,25 @@ fn loading_requires_cap_bpf_or_cap_sys_admin() {
     };
     assert!(may("0000008000003000") && may("0000000000200000"));
     assert!(!may("0000000000003000") && !has_bpf_capability(""));
+}
+
+#[test]
+fn a_load_error_blames_the_kernel_version_only_if_that_is_the_cause() {
+    const UNKNOWN_HELPER: &str = "weft_take\ninvalid func unknown#160\nprocessed 90 insns\n";
+    const BAD_ACCESS: &str = "weft_take\n0: (95) exit\nR0 !read_ok\nprocessed 1 insns\n";
+    let describe = |errno, log, kernel| {
+        describe_load_error(&std::io::Error::from_raw_os_error(errno), log, kernel)
+    };
+    let (old, new) = ([5, 10, 0], [5, 11, 0]);
+    for log in ["", UNKNOWN_HELPER] {
+        assert_eq!(describe(EINVAL, log, old), "this kernel's eBPF is older than Linux 5.11");
+    }
+    for (errno, kernel) in [(EINVAL, old), (EINVAL, new), (EACCES, new), (EPERM, new)] {
+        assert_eq!(
+            describe(errno, BAD_ACCESS, kernel),
+            "the kernel's verifier rejected the eBPF program weft_take: R0 !read_ok"
+        );
+    }
+    assert!(describe(EINVAL, "", new).starts_with("failed to load the eBPF programs: Invalid arg"));
+    assert_eq!(describe(EPERM, "", old), "this host forbids bpf(2)");
 }

@@ -11,7 +11,7 @@ use nix::libc;
 
 /// A memory-mapped eBPF array, which the programs read and write concurrently.
 #[derive(Debug)]
-pub(super) struct MappedArray(NonNull<[AtomicU64]>);
+pub struct MappedArray(NonNull<[AtomicU64]>);
 
 // SAFETY: the memory is not tied to a thread, and is only accessed through atomics.
 unsafe impl Send for MappedArray {}
@@ -19,7 +19,7 @@ unsafe impl Send for MappedArray {}
 impl MappedArray {
     /// Maps an array whose values total `bytes`. The kernel rejects a length beyond the array's
     /// size.
-    pub(super) fn new(array: &OwnedFd, bytes: usize) -> Result<Self> {
+    pub fn new(array: &OwnedFd, bytes: usize) -> Result<Self> {
         let (protection, fd) = (libc::PROT_READ | libc::PROT_WRITE, array.as_raw_fd());
         // SAFETY: with a null address, the kernel chooses an unused range.
         let at =
@@ -29,7 +29,8 @@ impl MappedArray {
         Ok(Self(NonNull::slice_from_raw_parts(at.cast(), bytes / 8)))
     }
 
-    pub(super) fn words(&self) -> &[AtomicU64] {
+    /// Returns the values of the array as 64-bit words.
+    pub fn words(&self) -> &[AtomicU64] {
         // SAFETY: the mapping is page-aligned, and stays valid until `self` is dropped.
         unsafe { self.0.as_ref() }
     }
@@ -44,13 +45,16 @@ impl Drop for MappedArray {
 
 /// A loaded eBPF program and its kernel ID.
 #[derive(Debug)]
-pub(super) struct Program {
-    pub(super) fd: OwnedFd,
-    pub(super) id: u32,
+pub struct Program {
+    /// The descriptor, which keeps the program loaded.
+    pub fd: OwnedFd,
+    /// The ID by which tc filters refer to the program.
+    pub id: u32,
 }
 
 impl Program {
-    pub(super) fn from_fd(fd: OwnedFd) -> Result<Self> {
+    /// Reads the ID of the program from procfs.
+    pub fn from_fd(fd: OwnedFd) -> Result<Self> {
         let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))?;
         let id = fdinfo.lines().find_map(|line| line.strip_prefix("prog_id:")?.trim().parse().ok());
         let id = id.ok_or_else(|| Error::other("no eBPF program ID in /proc/self/fdinfo"))?;
@@ -59,7 +63,7 @@ impl Program {
 }
 
 /// Returns the time on the clock that the programs use (`bpf_ktime_get_coarse_ns`).
-pub(super) fn now() -> Duration {
+pub fn now() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for writing.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) };

@@ -21,9 +21,10 @@ use super::{
     copy, copy_reversed, copy_words, jump_by_age, load_frame_bounds, lookup_slot, read_tuple,
     require_equal,
 };
-use crate::fastpath::asm::Size::{B1, B2, B4, B8};
-use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
-use crate::fastpath::layout::{
+use crate::Config;
+use crate::asm::Size::{B1, B2, B4, B8};
+use crate::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
+use crate::layout::{
     ETHERTYPE_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, MAX_BYPASS_LEN, NextHop, OUTER_LEN,
     StateField, TUNNEL_BYPASS_TTL, UDP_BIT, ethertype,
 };
@@ -49,15 +50,11 @@ const TC_ACT_SHOT: i32 = 2;
 
 /// Generates the ingress program for the uplink, which decapsulates small VXLAN packets of known
 /// flows and redirects them to their pod.
-pub(in crate::fastpath) fn decapsulate(
-    maps: Maps,
-    layout: Layout,
-    vxlan_port: u16,
-) -> Vec<[u8; 8]> {
+pub(crate) fn decapsulate(maps: Maps, layout: Layout, config: Config) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1).map_value(R1, maps.state).load(B8, R1, R1, StateField::TunnelIfindex as i16);
     asm.jump(If::Equal, R1, 0, "slow_path").store(B4, R10, STACK_TUNNEL, R1);
-    require_tunnel_packet(asm, layout, vxlan_port);
+    require_tunnel_packet(asm, layout, config);
     inspect_outer(asm);
     asm.alu(Alu::Add, R7, i32::from(OUTER_LEN));
     read_tuple(asm, layout, STACK_ENTRY, (R10, STACK_TUNNEL));
@@ -82,7 +79,7 @@ pub(in crate::fastpath) fn decapsulate(
     remove_outer(asm, layout);
     asm.load(B8, R8, R10, STACK_SLOT);
     count_and_rewrite(asm, layout);
-    deliver_to_pod(asm, layout);
+    deliver_to_pod(asm, layout, config);
     asm.label("hold").load(B8, R1, R10, STACK_NOW).store(B8, R8, layout.outer(), R1);
     asm.label("unsupported").label("slow_path").exit(TC_ACT_UNSPEC);
     asm.label("drop").exit(TC_ACT_SHOT).build()
@@ -91,9 +88,9 @@ pub(in crate::fastpath) fn decapsulate(
 /// Sets `R7` and `R8` to the bounds of a packet of weft's tunnel, including its inner headers. All
 /// other packets jump to "slow_path", most within a few instructions, because this runs for
 /// everything that the host receives.
-fn require_tunnel_packet(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
+fn require_tunnel_packet(asm: &mut Asm, layout: Layout, config: Config) {
     let inner = (OUTER_LEN + ETHERTYPE_OFFSET, B2, ethertype(layout.family).to_be().into());
-    let fields = || tunnel_fields(vxlan_port).into_iter().chain([inner]);
+    let fields = || tunnel_fields(config).into_iter().chain([inner]);
     let [min_len, max_len] =
         [layout.ports() + UDP_HLEN, layout.tcp_flags() + 1].map(|at| OUTER_LEN + at);
     asm.load(B4, R9, R6, SKB_LEN).jump(If::Less, R9, i32::from(min_len), "slow_path");

@@ -15,13 +15,13 @@ use super::{
     STACK_INDEX, STACK_NOW, STACK_SCRATCH, TC_ACT_UNSPEC, UDP, VERSION_4_NO_OPTIONS, copy,
     copy_words, hash, jump_by_age, load_frame_bounds, lookup_value,
 };
-use crate::fastpath::asm::Size::{self, B1, B2, B4, B8};
-use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10, Reg};
-use crate::fastpath::layout::{
+use crate::Config;
+use crate::asm::Size::{self, B1, B2, B4, B8};
+use crate::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10, Reg};
+use crate::layout::{
     ETHERTYPE_OFFSET, IP_CSUM_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, MAX_BYPASS_LEN, OUTER_LEN,
     StateField, TUNNEL_BYPASS_TTL, ethertype,
 };
-use crate::tunnels::TUNNEL_TTL;
 
 /// The layout of the outer IPv4 frame of a tunnel packet. The constants below are offsets in it.
 const V4: Layout = Layout::of(Family::V4);
@@ -61,7 +61,7 @@ const BPF_GET_PRANDOM_U32: i32 = 7;
 
 /// Emits the part of the `forward` program that encapsulates and sends a packet of the flow entry
 /// in `R8`. Packets that it does not send continue at the label "device".
-pub(super) fn try_send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
+pub(super) fn try_send(asm: &mut Asm, maps: Maps, layout: Layout, config: Config) {
     /// The ECN bits of IPv4 and IPv6, which would have to be copied to the outer header.
     const ECN_MASKS: [i32; 2] = [0x03, 0x30];
     /// `BPF_F_ADJ_ROOM_ENCAP_*` flags that describe the packet to the NIC as the VXLAN device does:
@@ -88,7 +88,7 @@ pub(super) fn try_send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u1
         .load_imm64(R4, ENCAP_FLAGS)
         .call(BPF_SKB_ADJUST_ROOM);
     asm.jump(If::NotEqual, R0, 0, "device");
-    write_headers(asm, layout, vxlan_port);
+    write_headers(asm, layout, config);
     store_bytes(asm, 0, STACK_HEADERS, OUTER_LEN + IP_OFFSET, 0);
     asm.load(B4, R1, R10, STACK_ENTRY + layout.outer() + OUTER_IFINDEX)
         .mov(R2, 0)
@@ -112,7 +112,7 @@ pub(super) fn read_outer(asm: &mut Asm, layout: Layout, hash_offset: i16) {
 }
 
 /// Builds the outer headers and the inner Ethernet header on the stack.
-fn write_headers(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
+fn write_headers(asm: &mut Asm, layout: Layout, config: Config) {
     let outer = STACK_ENTRY + layout.outer();
     for (frame, macs, family) in
         [(0, outer, Family::V4), (OUTER_LEN, STACK_ENTRY + layout.macs(), layout.family)]
@@ -129,7 +129,7 @@ fn write_headers(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
     }
     // The packet needs a random IP ID, because a router may have to fragment it.
     asm.call(BPF_GET_PRANDOM_U32).store(B2, R10, STACK_HEADERS + IP_ID_OFFSET, R0);
-    for (at, size, number) in constant_fields(vxlan_port) {
+    for (at, size, number) in constant_fields(config) {
         asm.store_imm(size, R10, STACK_HEADERS + at, number);
     }
     for (at, before) in [(IP_LEN_OFFSET, IP_OFFSET), (UDP_LEN_OFFSET, UDP_OFFSET)] {
@@ -155,10 +155,10 @@ fn write_headers(asm: &mut Asm, layout: Layout, vxlan_port: u16) {
 pub(super) type Field = (i16, Size, i32);
 
 /// Returns the fields that identify a packet of weft's tunnel.
-pub(super) fn tunnel_fields(vxlan_port: u16) -> [Field; 6] {
+pub(super) fn tunnel_fields(config: Config) -> [Field; 6] {
     [
         (V4.protocol, B1, UDP),
-        (UDP_OFFSET + 2, B2, vxlan_port.to_be().into()),
+        (UDP_OFFSET + 2, B2, config.vxlan_port.to_be().into()),
         (ETHERTYPE_OFFSET, B2, ethertype(Family::V4).to_be().into()),
         (IP_OFFSET, B1, VERSION_4_NO_OPTIONS),
         (VXLAN_OFFSET, B4, VXLAN_HEADER[0].to_be().cast_signed()),
@@ -167,10 +167,10 @@ pub(super) fn tunnel_fields(vxlan_port: u16) -> [Field; 6] {
 }
 
 /// Returns the fields that are the same in all outer headers that the program writes.
-fn constant_fields(vxlan_port: u16) -> impl Iterator<Item = Field> {
-    let hops = (V4.hop_limit, B1, TUNNEL_TTL.into());
+fn constant_fields(config: Config) -> impl Iterator<Item = Field> {
+    let hops = (V4.hop_limit, B1, config.tunnel_ttl.into());
     let more = [(IP_TOS_OFFSET, B1, 0), (IP_FRAG_OFFSET, B2, 0), hops, (UDP_CSUM_OFFSET, B2, 0)];
-    tunnel_fields(vxlan_port).into_iter().chain(more)
+    tunnel_fields(config).into_iter().chain(more)
 }
 
 /// Jumps unless the frame at `R7` has these field values. Clobbers `R1` and `R2`.
@@ -225,11 +225,7 @@ fn load_checksum(asm: &mut Asm, offset: Reg, missing: &'static str) {
 }
 
 /// Generates the egress program for the uplink, which learns the outer headers.
-pub(in crate::fastpath) fn learn_outer(
-    maps: Maps,
-    layout: Layout,
-    vxlan_port: u16,
-) -> Vec<[u8; 8]> {
+pub(crate) fn learn_outer(maps: Maps, layout: Layout, config: Config) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     let outer = STACK_ENTRY + layout.outer();
     asm.mov(R6, R1).mov(R0, 0);
@@ -256,7 +252,7 @@ pub(in crate::fastpath) fn learn_outer(
         asm.load(B4, R1, R6, field).jump(If::NotEqual, R1, 0, "next");
     }
     load_frame_bounds(asm, OUTER_LEN, "next");
-    require_fields(asm, constant_fields(vxlan_port), "next");
+    require_fields(asm, constant_fields(config), "next");
     asm.mov(R0, R9);
     lookup_value(asm, maps.flows, "next");
     require_remote(asm, layout, (R7, DADDR_OFFSET), "next");

@@ -9,19 +9,19 @@ use super::{
     UDP_HLEN, copy, copy_reversed, copy_words, hash, load_frame_bounds, lookup_slot, lookup_value,
     read_tuple, require_equal, require_valid,
 };
-use crate::fastpath::asm::Size::{B4, B8};
-use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
-use crate::fastpath::layout::{
+use crate::Config;
+use crate::asm::Size::{B4, B8};
+use crate::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
+use crate::layout::{
     ETHERTYPE_OFFSET, FLOW_TTL, IP_OFFSET, Layout, NextHop, StateField, nanoseconds,
 };
-use crate::firewall::fast_path::LEARN_PRIORITY;
 
 /// Generates the egress program for pods' veths and the VXLAN device, which learns flows from
 /// packets on the slow path.
-pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<[u8; 8]> {
+pub(crate) fn learn(maps: Maps, layout: Layout, side: Side, config: Config) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     let egress_tuple = STACK_ENTRY + layout.tuple_len();
-    let signal = LEARN_PRIORITY.cast_signed();
+    let signal = config.learn_priority.cast_signed();
     asm.mov(R6, R1)
         .load(B4, R0, R6, SKB_PRIORITY)
         .jump(If::NotEqual, R0, signal, "parse")

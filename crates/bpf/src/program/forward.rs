@@ -1,6 +1,5 @@
 //! The ingress program on pods' veths and on the VXLAN device, which forwards known flows.
 
-use weft_host::linux;
 use weft_proto::Family;
 use weft_proto::names::VNI;
 
@@ -10,13 +9,13 @@ use super::{
     copy, copy_words, encapsulate, hash, jump_by_age, load_frame_bounds, lookup_slot, lookup_value,
     read_tuple, require_equal, require_valid,
 };
-use crate::fastpath::asm::Size::{B1, B2, B4, B8};
-use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
-use crate::fastpath::layout::{
+use crate::Config;
+use crate::asm::Size::{B1, B2, B4, B8};
+use crate::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
+use crate::layout::{
     ETHERTYPE_OFFSET, FLOW_TTL, IP_CSUM_OFFSET, IP_FRAG_OFFSET, IP_OFFSET, Layout, NextHop,
     StateField,
 };
-use crate::tunnels::TUNNEL_TTL;
 
 /// BPF helper numbers.
 const BPF_SKB_STORE_BYTES: i32 = 9;
@@ -33,7 +32,7 @@ const BPF_F_RECOMPUTE_CSUM: i32 = 1;
 
 /// Generates the ingress program for pods' veths and the VXLAN device, which forwards the packets
 /// of known flows.
-pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) -> Vec<[u8; 8]> {
+pub(crate) fn forward(maps: Maps, layout: Layout, config: Config) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1);
     load_frame_bounds(asm, layout.ports() + UDP_HLEN, "unsupported");
@@ -46,7 +45,7 @@ pub(in crate::fastpath) fn forward(maps: Maps, layout: Layout, vxlan_port: u16) 
     require_within_mtu(asm, maps, layout);
     asm.label("fits");
     count_and_rewrite(asm, layout);
-    send_to_next_hop(asm, maps, layout, vxlan_port);
+    send_to_next_hop(asm, maps, layout, config);
     // On SYN, FIN or RST, invalidate the entry: the next connection with these ports may have
     // another destination, or be denied.
     asm.label("state_change")
@@ -168,32 +167,28 @@ fn rewrite_headers(asm: &mut Asm, layout: Layout) {
 }
 
 /// Ends the program by redirecting the packet to the flow entry's next hop.
-fn send_to_next_hop(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
+fn send_to_next_hop(asm: &mut Asm, maps: Maps, layout: Layout, config: Config) {
     asm.load(B4, R9, R10, STACK_ENTRY + layout.next_hop())
         .jump(If::Equal, R9, NextHop::Pod as i32, "pod")
         .jump(If::Equal, R9, NextHop::Routed as i32, "routed")
         .jump(If::Equal, R9, NextHop::Tunnel6 as i32, "device");
-    encapsulate::try_send(asm, maps, layout, vxlan_port);
+    encapsulate::try_send(asm, maps, layout, config);
     asm.label("device");
-    set_tunnel_key(asm, layout);
+    set_tunnel_key(asm, layout, config);
     redirect(asm, layout, BPF_REDIRECT);
     asm.label("routed");
     redirect(asm, layout, BPF_REDIRECT_NEIGH);
     asm.label("pod").load(B8, R1, R10, STACK_NOW).store(B8, R8, layout.vxlan_seen_at(), R1);
-    deliver_to_pod(asm, layout);
+    deliver_to_pod(asm, layout, config);
 }
 
 /// Ends the program by redirecting the packet to the flow entry's pod.
-pub(super) fn deliver_to_pod(asm: &mut Asm, layout: Layout) {
+pub(super) fn deliver_to_pod(asm: &mut Asm, layout: Layout, config: Config) {
     const PACKET_HOST: i32 = 0;
     asm.mov(R1, R6).mov(R2, PACKET_HOST).call(BPF_SKB_CHANGE_TYPE);
     // Before Linux 6.7, a pod's interface does not count packets from `bpf_redirect_peer`, so the
     // kubelet's metrics would show no traffic.
-    redirect(
-        asm,
-        layout,
-        if linux::version() >= [6, 7, 0] { BPF_REDIRECT_PEER } else { BPF_REDIRECT },
-    );
+    redirect(asm, layout, if config.redirect_peer { BPF_REDIRECT_PEER } else { BPF_REDIRECT });
 }
 
 fn redirect(asm: &mut Asm, layout: Layout, helper: i32) {
@@ -203,14 +198,14 @@ fn redirect(asm: &mut Asm, layout: Layout, helper: i32) {
 
 /// Sets the tunnel key for the flow entry, whose `NextHop` is in `R9`, the same way as the routes
 /// do.
-fn set_tunnel_key(asm: &mut Asm, layout: Layout) {
+fn set_tunnel_key(asm: &mut Asm, layout: Layout, config: Config) {
     /// The size of `struct bpf_tunnel_key` up to and including `tunnel_label`.
     const KEY_SIZE: i32 = 28;
     const BPF_F_ZERO_CSUM_TX: i32 = 2;
     copy(asm, (R10, STACK_SCRATCH + 4), (R10, STACK_ENTRY + layout.remote()), 16);
     asm.mov(R1, VNI.cast_signed()).store(B4, R10, STACK_SCRATCH, R1);
     asm.mov(R1, 0).store(B4, R10, STACK_SCRATCH + 20, R1).store(B4, R10, STACK_SCRATCH + 24, R1);
-    asm.mov(R1, i32::from(TUNNEL_TTL))
+    asm.mov(R1, i32::from(config.tunnel_ttl))
         .store(B1, R10, STACK_SCRATCH + 21, R1)
         .mov(R4, BPF_F_ZERO_CSUM_TX)
         .jump(If::Equal, R9, NextHop::Tunnel4 as i32, "keyed")

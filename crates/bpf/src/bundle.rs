@@ -1,0 +1,117 @@
+//! The *bundle*: a serialized set of maps, programs and links, each encoded as a netlink attribute.
+//!
+//! During an upgrade or rollback, the CNI plugin of one release may load the bundle of another. A
+//! loader stops without an error at an optional part that it does not know, so new part types must
+//! be optional and come last.
+
+use weft_netlink::codec::Writer;
+use weft_netlink::nft::expr::ifname;
+
+/// A map: `union bpf_attr` up to and including `map_name`.
+pub(crate) const PART_MAP: u16 = 1;
+/// A program: its name and instructions. These refer to a map by the index of its part.
+pub(crate) const PART_PROGRAM: u16 = 2;
+/// A tcx link: the index of the program's part, the ifindex and the [`TcxHook`].
+pub(crate) const PART_LINK: u16 = 3;
+/// The BTF of all maps and programs.
+pub(crate) const PART_BTF: u16 = 4;
+/// The index of another part, followed by its references into the BTF: a map's key and value types,
+/// or a program's function type and line info.
+pub(crate) const PART_BTF_REFERENCES: u16 = 5;
+/// Flag in the type of a part: if the part fails to load, loading stops there without an error.
+pub(crate) const PART_OPTIONAL: u16 = 1 << 8;
+
+/// Maximum number of maps, programs and links in a bundle.
+pub(crate) const MAX_DESCRIPTORS: usize = 24;
+pub(crate) const MAX_BUNDLE_BYTES: usize = 64 << 10;
+
+/// The definition of an array map.
+pub(crate) struct MapSpec {
+    pub(crate) map_type: u32,
+    pub(crate) value_size: u32,
+    pub(crate) max_entries: u32,
+    pub(crate) flags: u32,
+    /// The BTF type IDs of the key and the value.
+    pub(crate) btf_types: [u32; 2],
+}
+
+/// A tc program.
+pub(crate) struct ProgramSpec<'a> {
+    pub(crate) code: &'a [[u8; 8]],
+    /// The BTF type ID of the program's function.
+    pub(crate) btf_type: u32,
+    /// An array of `struct bpf_line_info`.
+    pub(crate) line_info: &'a [u8],
+}
+
+/// The tcx attach point of a program on a device. Requires Linux 6.6.
+#[derive(Debug, Clone, Copy)]
+#[repr(u32)]
+pub(crate) enum TcxHook {
+    /// `BPF_TCX_INGRESS`.
+    Ingress = 46,
+    /// `BPF_TCX_EGRESS`.
+    Egress = 47,
+}
+
+/// A bundle under construction.
+#[derive(Default)]
+pub(crate) struct Bundle {
+    parts: Writer,
+    btf_references: Writer,
+    count: u32,
+}
+
+impl Bundle {
+    /// Adds a map. Returns its index in the bundle, which programs use in place of the map's file
+    /// descriptor.
+    pub(crate) fn add_map(&mut self, name: &str, map: &MapSpec) -> u32 {
+        let fields = [map.map_type, 4, map.value_size, map.max_entries, map.flags, 0, 0];
+        self.add_btf_references(map.btf_types.map(u32::to_ne_bytes).as_flattened(), &[]);
+        self.add(PART_MAP, &[fields.map(u32::to_ne_bytes).as_flattened(), &ifname(name)].concat())
+    }
+
+    /// Adds a program. The maps that it uses must have been added first.
+    pub(crate) fn add_program(&mut self, name: &str, program: &ProgramSpec<'_>) {
+        self.add_code(PART_PROGRAM, name, program);
+    }
+
+    /// Adds a program that is attached to a device with tcx, after any programs of other software.
+    /// tcx needs no qdisc, whose creation would stall the device. The program is detached when the
+    /// link's last descriptor is closed. If the kernel rejects the program or the link, the bundle
+    /// is loaded without that part and all later ones.
+    pub(crate) fn add_tcx_program(
+        &mut self,
+        name: &str,
+        program: &ProgramSpec<'_>,
+        device: u32,
+        hook: TcxHook,
+    ) {
+        let program = self.add_code(PART_PROGRAM | PART_OPTIONAL, name, program);
+        let fields = [program, device, hook as u32].map(u32::to_ne_bytes);
+        self.add(PART_LINK | PART_OPTIONAL, fields.as_flattened());
+    }
+
+    /// Returns the encoded bundle. `btf` has the types that the maps and programs refer to.
+    pub(crate) fn finish(mut self, btf: &[u8]) -> Vec<u8> {
+        self.parts.attr(PART_BTF | PART_OPTIONAL, btf);
+        [self.parts.bytes(), self.btf_references.bytes()].concat()
+    }
+
+    fn add_code(&mut self, kind: u16, name: &str, program: &ProgramSpec<'_>) -> u32 {
+        self.add_btf_references(&program.btf_type.to_ne_bytes(), program.line_info);
+        self.add(kind, &[&ifname(name), program.code.as_flattened()].concat())
+    }
+
+    /// Records the BTF references of the next part.
+    fn add_btf_references(&mut self, types: &[u8], line_info: &[u8]) {
+        let references = [&self.count.to_ne_bytes(), types, line_info].concat();
+        self.btf_references.attr(PART_BTF_REFERENCES | PART_OPTIONAL, &references);
+    }
+
+    fn add(&mut self, kind: u16, part: &[u8]) -> u32 {
+        self.parts.attr(kind, part);
+        self.count += 1;
+        self.count - 1
+    }
+}

@@ -1,0 +1,20 @@
+//! The eBPF programs of the fast path, and their loader.
+//!
+//! [`build_bundle`] configures the programs and serializes them with their maps. The agent passes
+//! that bundle to [`load`] or, if it may not call bpf(2), to the CNI plugin ([`delegation`]). It
+//! then accesses the maps as [`MappedArray`]s, according to their [`layout`].
+
+mod asm;
+mod bundle;
+pub mod delegation;
+mod kernel;
+pub mod layout;
+mod loader;
+mod program;
+mod programs;
+#[cfg(test)]
+mod tests;
+
+pub use kernel::{MappedArray, Program, now};
+pub use loader::{LoadOutcome, load};
+pub use programs::{Config, build_bundle};
