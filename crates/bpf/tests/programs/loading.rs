@@ -1,0 +1,79 @@
+//! The unmodified bundle: its kernel objects, and whether the verifier accepts its programs.
+
+use weft_bpf::{Config, build_bundle, load};
+use weft_netlink::codec::{attrs, text, u32_at};
+
+use crate::harness::{CONFIG, PART_LINK, PART_MAP, PART_OPTIONAL, PART_PROGRAM, in_namespace};
+
+/// Returns the major and minor version of the running kernel.
+fn kernel_version() -> [u32; 2] {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
+    [(); 2].map(|()| numbers.next().unwrap().parse().unwrap())
+}
+
+/// Describes the parts of a bundle as the CNI plugin of any release reads them.
+fn describe(bundle: &[u8]) -> Vec<String> {
+    let describe = |(kind, part): (u16, &[u8])| {
+        let numbers =
+            |count| (0..count).map(|at| u32_at(part, 4 * at).unwrap()).collect::<Vec<_>>();
+        let optional = if kind & PART_OPTIONAL == 0 { "" } else { "optional " };
+        match kind & !PART_OPTIONAL {
+            PART_MAP => Some(format!("{optional}{} {:?}", text(&part[28..]), numbers(5))),
+            PART_PROGRAM => Some(format!("{optional}{}", text(part))),
+            PART_LINK => Some(format!("{optional}link {:?}", numbers(3))),
+            _ if optional.is_empty() => panic!("earlier plugins reject the part type {kind}"),
+            _ => None,
+        }
+    };
+    attrs(bundle).map_while(describe).collect()
+}
+
+#[test]
+fn the_kernel_objects_are_those_of_earlier_releases() {
+    let expected = [
+        "weft_state [2, 4, 48, 1, 1024]",
+        "weft_flows [2, 4, 120, 32768, 1024]",
+        "weft_arrival [6, 4, 72, 1, 0]",
+        "weft_take",
+        "weft_learn",
+        "weft_learn",
+        "weft_flows [2, 4, 168, 32768, 1024]",
+        "weft_arrival [6, 4, 72, 1, 0]",
+        "weft_take",
+        "weft_learn",
+        "weft_learn",
+        "optional weft_outer",
+        "optional link [11, 1, 47]",
+        "optional weft_decap",
+        "optional link [13, 1, 46]",
+        "optional weft_outer",
+        "optional link [15, 1, 47]",
+        "optional weft_decap",
+        "optional link [17, 1, 46]",
+    ];
+    let bundle = build_bundle(CONFIG);
+    assert_eq!(describe(&bundle), expected);
+    assert!(bundle.len() <= 64 << 10, "a plugin reads only 64 KiB of {} bytes", bundle.len());
+    let smallest = Config { ipv6: false, uplink: None, ..CONFIG };
+    assert_eq!(describe(&build_bundle(smallest)), expected[..6]);
+}
+
+#[test]
+fn the_programs_load_on_linux_5_11_and_later() {
+    in_namespace(|| {
+        for redirect_peer in [false, true] {
+            let outcome = load(&build_bundle(Config { redirect_peer, ..CONFIG }));
+            let (kernel, log) = (kernel_version(), outcome.verifier_log);
+            match outcome.fds {
+                // Before Linux 6.6, loading stops at the first tcx link.
+                Ok(fds) => assert!(fds.len() == 19 || fds.len() == 12 && kernel < [6, 6], "{log}"),
+                Err(error) => {
+                    assert!(kernel < [5, 11], "{error}: {log}");
+                    assert_eq!(error.raw_os_error(), Some(nix::libc::EINVAL));
+                    assert!(log.contains("invalid func unknown#160"), "{log}");
+                }
+            }
+        }
+    });
+}
