@@ -17,11 +17,7 @@ use weft_proto::Family;
 use crate::firewall::ruleset::{HostPort, moved_ports};
 use crate::firewall::spec::Elements;
 pub(crate) use missing_snat::flush_missing_snat;
-use weft_netlink::codec::{Writer, attr, ip};
-use weft_netlink::conntrack::{
-    IPCTNL_MSG_CT_GET, delete_entries, entry_key, local_addresses, tuple_source,
-};
-use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::IPPROTO_UDP;
 
@@ -64,16 +60,14 @@ fn delete_stale_entries(new: &[HostPort], old: &[HostPort]) -> Result<u64, Netli
         if !new.iter().chain(old).any(|port| Family::of(port.pod) == family) {
             continue;
         }
-        let request = |w: &mut Writer| nfgen_header(w, family.af_number(), 0);
-        netfilter.dump(IPCTNL_MSG_CT_GET, request, |_, payload| {
-            let Some(body) = payload.get(4..) else { return };
-            let entry = UdpEntry::parse(body).filter(|entry| own.contains(&entry.dst));
-            if entry.is_some_and(|entry| entry.is_stale(new, old)) {
-                stale.extend(entry_key(body).map(|name| (family, name)));
+        conntrack::dump(&mut netfilter, Filter::Family(family), |entry| {
+            let udp = UdpEntry::of(entry).filter(|udp| own.contains(&udp.dst));
+            if udp.is_some_and(|udp| udp.is_stale(new, old)) {
+                stale.push(entry.key());
             }
         })?;
     }
-    Ok(delete_entries(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
+    Ok(conntrack::delete(&mut netfilter, stale)?.done)
 }
 
 /// The conntrack entry of a UDP connection.
@@ -87,15 +81,12 @@ struct UdpEntry {
 }
 
 impl UdpEntry {
-    fn parse(body: &[u8]) -> Option<Self> {
-        let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
-        let addresses = attr(orig, 1)?;
-        let proto = attr(orig, 2)?;
-        let port = attr(proto, 3).filter(|_| attr(proto, 1) == Some(&[IPPROTO_UDP]))?;
-        Some(Self {
-            dst: attr(addresses, 2).or_else(|| attr(addresses, 4)).and_then(ip)?,
-            port: u16::from_be_bytes(port.get(..2)?.try_into().ok()?),
-            reply_src: tuple_source(reply)?,
+    fn of(Entry { original, reply, .. }: &Entry) -> Option<Self> {
+        let (dst, port) = (original.destination.ip(), original.destination.port());
+        (original.protocol == IPPROTO_UDP).then_some(Self {
+            dst,
+            port,
+            reply_src: reply.source.ip(),
         })
     }
 

@@ -4,7 +4,7 @@
 //! must not wait for the dump.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -12,22 +12,12 @@ use std::time::{Duration, Instant};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::Family;
 
-use crate::state::Protocol;
+use crate::connection::Connection;
 use crate::tcp_reset::{PendingReset, reset_peers};
-use crate::verdict::Flow;
 use weft_host::linux;
 use weft_host::rate_limit::LogSampler;
 use weft_netlink::bypass::Bypass;
-use weft_netlink::codec::{Writer, attr, be16, ip};
-use weft_netlink::conntrack::attributes::{
-    CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT, CTA_PROTO_SRC_PORT, CTA_PROTOINFO,
-    CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_TUPLE_IP, CTA_TUPLE_PROTO,
-};
-use weft_netlink::conntrack::{
-    self, EntryKey, IPCTNL_MSG_CT_GET, entry_key, local_addresses, tuple_source,
-};
-use weft_netlink::nft::batch::nfgen_header;
-use weft_netlink::nft::expr::octets;
+use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 /// Number of conntrack entries that the policy thread is asked to evaluate in one request. The
@@ -48,56 +38,6 @@ const MAX_SCAN_ATTEMPTS: u32 = 5;
 /// most 20% of the time.
 const SCAN_COOLDOWN_FACTOR: u32 = 4;
 const MAX_SCAN_COOLDOWN: Duration = Duration::from_secs(2);
-/// The conntrack states of an open TCP connection: `TCP_CONNTRACK_ESTABLISHED`,
-/// `TCP_CONNTRACK_FIN_WAIT` and `TCP_CONNTRACK_CLOSE_WAIT`.
-const OPEN_TCP_STATES: [u8; 3] = [3, 4, 5];
-
-/// The addresses and ports of one direction of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tuple {
-    pub source: SocketAddr,
-    pub destination: SocketAddr,
-}
-
-impl Tuple {
-    /// Parses `CTA_TUPLE_ORIG` or `CTA_TUPLE_REPLY`. Protocols without ports get port 0.
-    fn parse(tuple: &[u8]) -> Option<Self> {
-        let (addresses, ports) = (attr(tuple, CTA_TUPLE_IP)?, attr(tuple, CTA_TUPLE_PROTO)?);
-        let to = attr(addresses, CTA_IP_V4_DST).or_else(|| attr(addresses, CTA_IP_V6_DST));
-        let port = |kind| attr(ports, kind).and_then(be16).unwrap_or(0);
-        Some(Self {
-            source: SocketAddr::new(tuple_source(tuple)?, port(CTA_PROTO_SRC_PORT)),
-            destination: SocketAddr::new(ip(to?)?, port(CTA_PROTO_DST_PORT)),
-        })
-    }
-
-    pub(crate) fn family(&self) -> Family {
-        Family::of(self.source.ip())
-    }
-}
-
-/// A conntrack entry, seen in the original direction and after DNAT.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    pub from: IpAddr,
-    pub to: IpAddr,
-    pub flow: Flow,
-    /// The server is a process of this node, not a pod.
-    pub to_node: bool,
-    /// The server's ingress rules deny the connection, so the server is a pod of this node.
-    pub(crate) denied_on_ingress: bool,
-    original: Tuple,
-    pub(crate) reply: Tuple,
-    is_open_tcp: bool,
-    name: EntryKey,
-}
-
-impl Entry {
-    /// Returns the tuple of the packets that the local pod of a denied connection sends.
-    fn local_tuple(&self) -> Tuple {
-        if self.denied_on_ingress { self.reply } else { self.original }
-    }
-}
 
 /// The addresses whose conntrack entries a scan must check.
 #[derive(Debug, Default)]
@@ -175,7 +115,7 @@ pub(crate) struct ScanOutcome {
 }
 
 /// Callback that returns those of the given connections that the current policy denies.
-pub(crate) type DeniedFilter = Box<dyn Fn(Vec<Entry>) -> Vec<Entry> + Send>;
+pub(crate) type DeniedFilter = Box<dyn Fn(Vec<Connection>) -> Vec<Connection> + Send>;
 
 /// Starts the scan thread in the caller's network namespace. The thread exits when the sender is
 /// dropped.
@@ -282,11 +222,12 @@ fn scan_and_delete(
         }
     }
     let complete = to_delete.len() < MAX_DELETES_PER_SCAN;
-    let is_denied = |e: &&Entry| !request.gone.contains(&e.from) && !request.gone.contains(&e.to);
+    let is_denied =
+        |e: &&Connection| !request.gone.contains(&e.from) && !request.gone.contains(&e.to);
     let open_tcp = to_delete.iter().filter(is_denied).filter(|entry| entry.is_open_tcp);
-    *pending_reset = reset_peers(open_tcp.map(Entry::local_tuple).collect());
-    let names = to_delete.iter().map(|entry| (Family::of(entry.from), &entry.name));
-    (outcome.dropped, outcome.failed) = conntrack::delete_entries(&mut netfilter, names)?;
+    *pending_reset = reset_peers(open_tcp.map(Connection::local_tuple).collect());
+    let deleted = conntrack::delete(&mut netfilter, to_delete.iter().map(|entry| entry.key))?;
+    (outcome.dropped, outcome.failed) = (deleted.done, deleted.failed);
     if outcome.dropped > 0 {
         outcome.denied = to_delete.iter().filter(is_denied).count();
     }
@@ -303,22 +244,6 @@ fn has_reply_filter(version: [u32; 3]) -> bool {
     version >= [5, 15, 6]
 }
 
-/// Writes a dump request for the conntrack entries of `family`. `only` restricts the dump to one
-/// source address: of the original tuple or, if its flag is true, of the reply tuple.
-fn write_dump_request(w: &mut Writer, family: Family, only: Option<(IpAddr, bool)>) {
-    const CTA_FILTER: u16 = 25;
-    const CTA_FILTER_FLAG_CTA_IP_SRC: u32 = 1;
-    nfgen_header(w, family.af_number(), 0);
-    let Some((address, reply)) = only else { return };
-    let tuple_attr = if reply { 2 } else { 1 };
-    let kind = match family {
-        Family::V4 => 1,
-        Family::V6 => 3,
-    };
-    w.nest(tuple_attr, |w| w.nest(1, |w| w.attr(kind, &octets(address))));
-    w.nest(CTA_FILTER, |w| w.attr(tuple_attr, &CTA_FILTER_FLAG_CTA_IP_SRC.to_ne_bytes()));
-}
-
 /// Appends the entries of `family` that must be deleted to `to_delete`.
 fn find_entries(
     netfilter: &mut NetlinkSocket,
@@ -326,21 +251,21 @@ fn find_entries(
     request: &ScanRequest,
     node_addresses: &BTreeSet<IpAddr>,
     filter_denied: &DeniedFilter,
-    to_delete: &mut Vec<Entry>,
+    to_delete: &mut Vec<Connection>,
     outcome: &mut ScanOutcome,
 ) -> Result<(), NetlinkError> {
     let mut candidates = Vec::new();
     let both = request.changed.union(&request.gone).filter(|ip| Family::of(**ip) == family);
     let mut filters: Vec<_> = both
         .take(MAX_FILTERED_ADDRESSES + 1)
-        .flat_map(|ip| [Some((*ip, false)), Some((*ip, true))])
+        .flat_map(|ip| [Filter::OriginalSource(*ip), Filter::ReplySource(*ip)])
         .collect();
     if filters.len() > 2 * MAX_FILTERED_ADDRESSES || !*HAS_REPLY_FILTER {
-        filters = vec![None];
+        filters = vec![Filter::Family(family)];
     }
-    let mut each = |_, payload: &[u8]| {
+    let mut each = |entry: &Entry| {
         outcome.scanned += 1;
-        let Some(mut entry) = payload.get(4..).and_then(parse) else { return };
+        let mut entry = Connection::from(entry);
         let either = |set: &BTreeSet<IpAddr>| set.contains(&entry.from) || set.contains(&entry.to);
         if to_delete.len() >= MAX_DELETES_PER_SCAN {
             return;
@@ -356,8 +281,8 @@ fn find_entries(
             to_delete.extend(filter_denied(std::mem::take(&mut candidates)));
         }
     };
-    for only in filters {
-        netfilter.dump(IPCTNL_MSG_CT_GET, |w| write_dump_request(w, family, only), &mut each)?;
+    for filter in filters {
+        conntrack::dump(netfilter, filter, &mut each)?;
     }
     if !candidates.is_empty() {
         to_delete.extend(filter_denied(candidates));
@@ -365,68 +290,9 @@ fn find_entries(
     Ok(())
 }
 
-/// Parses the attributes of a conntrack message. Returns `None` if they are malformed.
-pub fn parse(body: &[u8]) -> Option<Entry> {
-    let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
-    let name = entry_key(body)?;
-    let proto = attr(reply, 2)?;
-    let number = *attr(proto, 1)?.first()?;
-    let protocol = match number {
-        6 => Some(Protocol::Tcp),
-        17 => Some(Protocol::Udp),
-        132 => Some(Protocol::Sctp),
-        _ => None,
-    };
-    let (original, reply) = (Tuple::parse(orig)?, Tuple::parse(reply)?);
-    let tcp = attr(body, CTA_PROTOINFO).and_then(|info| attr(info, CTA_PROTOINFO_TCP));
-    let state = tcp.and_then(|tcp| attr(tcp, CTA_PROTOINFO_TCP_STATE)?.first());
-    Some(Entry {
-        from: original.source.ip(),
-        // Replies come from the destination after DNAT.
-        to: reply.source.ip(),
-        flow: Flow { protocol, port: reply.source.port() },
-        to_node: false,
-        denied_on_ingress: false,
-        original,
-        reply,
-        is_open_tcp: state.is_some_and(|state| OPEN_TCP_STATES.contains(state)),
-        name,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    fn tuple(w: &mut Writer, kind: u16, from: [u8; 4], to: [u8; 4], ports: (u16, u16)) {
-        w.nest(kind, |w| {
-            w.nest(1, |w| {
-                w.attr(1, &from);
-                w.attr(2, &to);
-            });
-            w.nest(2, |w| {
-                w.attr_u8(1, 6);
-                w.attr(2, &ports.0.to_be_bytes());
-                w.attr(3, &ports.1.to_be_bytes());
-            });
-        });
-    }
-
-    #[test]
-    fn parse_uses_the_destination_after_dnat() {
-        // A hostPort connection: port 8080 of the node is translated to port 80 of the pod.
-        let mut w = Writer::default();
-        tuple(&mut w, 1, [192, 0, 2, 9], [192, 0, 2, 1], (4000, 8080));
-        tuple(&mut w, 2, [10, 32, 0, 2], [192, 0, 2, 9], (80, 4000));
-        w.attr_be32(12, 7);
-        let entry = parse(w.bytes()).unwrap();
-        assert_eq!(entry.from, IpAddr::from([192, 0, 2, 9]));
-        assert_eq!(entry.to, IpAddr::from([10, 32, 0, 2]));
-        assert_eq!(entry.flow, Flow { protocol: Some(Protocol::Tcp), port: 80 });
-        assert_eq!(entry.name.len(), 2);
-    }
 
     #[test]
     fn changes_are_batched_and_released_addresses_are_scanned_at_once() {
@@ -465,13 +331,6 @@ mod tests {
         }
         for old in ["5.15.0-91-generic", "5.15.5", "5.15", "5.14.0-427.el9", "", "?", "x-6.1"] {
             assert!(!has_reply_filter(linux::parse(old)), "{old}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = parse(&bytes);
         }
     }
 }

@@ -8,7 +8,8 @@
 //! programs nftables.
 
 #[doc(hidden)]
-pub mod conntrack;
+pub mod connection;
+mod conntrack;
 pub mod engine;
 pub mod explain;
 pub mod feed;

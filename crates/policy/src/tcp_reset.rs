@@ -20,6 +20,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
+use weft_netlink::conntrack::Tuple;
 use weft_netlink::nft::batch::Batch;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::tuple::source_port_priority;
@@ -28,7 +29,6 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_proto::Family;
 
-use crate::conntrack::Tuple;
 use crate::nft::elements::{name, tuple_key, tuple_set};
 use crate::nft::kernel;
 use crate::nft::model::{ChainSpec, Edit};
@@ -135,7 +135,7 @@ fn probe_all(connections: &[Tuple]) {
 ///
 /// The peer's port may be privileged or in use on this node, so the socket does not bind it. The
 /// port travels in the packet's priority instead, and the chain `probe` writes it into the header.
-fn send_syn(&Tuple { source: pod, destination: peer }: &Tuple) -> nix::Result<()> {
+fn send_syn(&Tuple { source: pod, destination: peer, .. }: &Tuple) -> nix::Result<()> {
     let family = if pod.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let probe = socket(family, SockType::Stream, flags, None)?;

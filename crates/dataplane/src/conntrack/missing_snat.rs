@@ -14,20 +14,13 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use weft_proto::Family;
 
 use crate::intent::Intent;
-use weft_netlink::codec::{Writer, attr, be32, ip};
-use weft_netlink::conntrack::{
-    IPCTNL_MSG_CT_GET, delete_entries, entry_key, local_addresses, tuple_source,
-};
-use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::conntrack::uapi::{IPS_SEEN_REPLY, IPS_SRC_NAT};
+use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-const CTA_STATUS: u16 = 3;
-const CTA_STATUS_MASK: u16 = 26;
-/// Status bits `IPS_SEEN_REPLY` and `IPS_SRC_NAT`.
-const REPLIED_OR_SNAT: u32 = 1 << 1 | 1 << 4;
+const REPLIED_OR_SNAT: u32 = IPS_SEEN_REPLY | IPS_SRC_NAT;
 
 /// Deletes the conntrack entries of connections that lack SNAT because they started without weft's
 /// nftables rules. Called after the whole ruleset is installed. Runs on its own thread.
@@ -66,15 +59,13 @@ impl PodNetwork {
         let own = local_addresses(&mut NetlinkSocket::open(NETLINK_ROUTE)?)?;
         let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let mut stale = Vec::new();
-        netfilter.dump(IPCTNL_MSG_CT_GET, write_dump_request, |_, payload| {
-            let Some(body) = payload.get(4..) else { return };
-            if let Some(entry) =
-                UnrepliedEntry::parse(body).filter(|entry| self.needs_snat(*entry, &own))
-            {
-                stale.extend(entry_key(body).map(|name| (Family::of(entry.from), name)));
+        let filter = Filter::Status { mask: REPLIED_OR_SNAT, value: 0 };
+        conntrack::dump(&mut netfilter, filter, |entry| {
+            if UnrepliedEntry::of(entry).is_some_and(|it| self.needs_snat(it, &own)) {
+                stale.push(entry.key());
             }
         })?;
-        Ok(delete_entries(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
+        Ok(conntrack::delete(&mut netfilter, stale)?.done)
     }
 
     /// Returns true if weft's rules would SNAT this connection. They masquerade egress traffic from
@@ -91,14 +82,6 @@ impl PodNetwork {
     }
 }
 
-/// Writes a dump request for entries of both families that have neither a reply nor SNAT. Linux
-/// before 5.15 ignores the filter and returns all entries.
-fn write_dump_request(w: &mut Writer) {
-    nfgen_header(w, 0, 0);
-    w.attr_be32(CTA_STATUS, 0);
-    w.attr_be32(CTA_STATUS_MASK, REPLIED_OR_SNAT);
-}
-
 /// A conntrack entry that has neither a reply nor SNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct UnrepliedEntry {
@@ -108,19 +91,18 @@ struct UnrepliedEntry {
 }
 
 impl UnrepliedEntry {
-    fn parse(body: &[u8]) -> Option<Self> {
-        let status = attr(body, CTA_STATUS).and_then(be32)?;
-        let reply = attr(body, 2)?;
-        let from = tuple_source(attr(body, 1)?)?;
-        let addresses = attr(reply, 1)?;
-        let reply_dst = attr(addresses, 2).or_else(|| attr(addresses, 4)).and_then(ip)?;
-        (status & REPLIED_OR_SNAT == 0 && reply_dst == from)
-            .then_some(Self { from, to: tuple_source(reply)? })
+    fn of(Entry { original, reply, status, .. }: &Entry) -> Option<Self> {
+        let (from, to) = (original.source.ip(), reply.source.ip());
+        (status & REPLIED_OR_SNAT == 0 && reply.destination.ip() == from)
+            .then_some(Self { from, to })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use weft_netlink::conntrack::Tuple;
+    use weft_netlink::conntrack::uapi::IPS_CONFIRMED;
+
     use super::*;
 
     #[test]
@@ -153,37 +135,17 @@ mod tests {
 
     #[test]
     fn replied_or_translated_entries_are_kept() {
-        let body = |status: u32, reply_dst: [u8; 4]| {
-            let mut w = Writer::default();
-            let tuple = |w: &mut Writer, kind, from: [u8; 4], to: [u8; 4]| {
-                w.nest(kind, |w| {
-                    w.nest(1, |w| {
-                        w.attr(1, &from);
-                        w.attr(2, &to);
-                    });
-                });
-            };
-            tuple(&mut w, 1, [10, 32, 0, 2], [10, 96, 0, 1]);
-            tuple(&mut w, 2, [198, 51, 100, 1], reply_dst);
-            w.attr_be32(CTA_STATUS, status);
-            w.bytes().to_vec()
+        let [from, to, service, node]: [IpAddr; 4] =
+            ["10.32.0.2", "198.51.100.1", "10.96.0.1", "192.0.2.1"].map(|ip| ip.parse().unwrap());
+        let unreplied = |status: u32, reply_dst: IpAddr| {
+            UnrepliedEntry::of(&Entry {
+                reply: Tuple::new(6, (to, 80).into(), (reply_dst, 4000).into()),
+                status: IPS_CONFIRMED | status,
+                ..Entry::new(6, (from, 4000).into(), (service, 80).into())
+            })
         };
-        const IPS_CONFIRMED: u32 = 1 << 3;
-        let [from, to] = ["10.32.0.2", "198.51.100.1"].map(|ip| ip.parse().unwrap());
-        assert_eq!(
-            UnrepliedEntry::parse(&body(IPS_CONFIRMED, [10, 32, 0, 2])),
-            Some(UnrepliedEntry { from, to })
-        );
-        assert_eq!(
-            UnrepliedEntry::parse(&body(IPS_CONFIRMED | 2, [10, 32, 0, 2])),
-            None,
-            "answered"
-        );
-        assert_eq!(
-            UnrepliedEntry::parse(&body(IPS_CONFIRMED | 16, [192, 0, 2, 1])),
-            None,
-            "translated"
-        );
-        assert_eq!(UnrepliedEntry::parse(&[]), None);
+        assert_eq!(unreplied(0, from), Some(UnrepliedEntry { from, to }));
+        assert_eq!(unreplied(IPS_SEEN_REPLY, from), None, "answered");
+        assert_eq!(unreplied(IPS_SRC_NAT, node), None, "translated");
     }
 }

@@ -10,31 +10,22 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::codec::{Writer, attr, be32};
-use weft_netlink::conntrack::attributes::{
-    CTA_LABELS, CTA_LABELS_MASK, CTA_MARK, CTA_PROTO_NUM, CTA_PROTOINFO, CTA_PROTOINFO_TCP,
-    CTA_PROTOINFO_TCP_FLAGS, CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_STATUS_MASK, CTA_TIMEOUT,
-    CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
+use weft_netlink::conntrack::uapi::{
+    IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED, IP_CT_TCP_FLAG_MAXACK_SET, IPS_NAT_MASK, IPS_SEEN_REPLY,
+    TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED,
 };
-use weft_netlink::conntrack::{
-    EntryKey, IPCTNL_MSG_CT_GET, entry_key, tuple_source, update_entries,
-};
-use weft_netlink::nft::batch::nfgen_header;
+use weft_netlink::conntrack::{self, Entry, EntryKey, Filter, Update};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::sysctl;
 use weft_netlink::uapi::IPPROTO_UDP;
-use weft_proto::Family;
 
 use super::flows::Flows;
 use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
 
-const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
-const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
-/// TCP flags to clear in a conntrack entry whose packets bypassed conntrack:
-/// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`, and `MAXACK_SET`, by which conntrack validates a RST.
-const STALE_FLAGS: u8 = 0x10 | 0x20;
-const IPS_SEEN_REPLY: u32 = 1 << 1;
-const IPS_NAT_MASK: u32 = 1 << 4 | 1 << 5;
+/// TCP flags to clear in a conntrack entry whose packets bypassed conntrack. Conntrack validates a
+/// RST by the second one. They mostly stay cleared, because later packets are beyond the window that
+/// conntrack knows.
+const STALE_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
 const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED;
 /// The connection marks that earlier versions set on fast path connections, and the conntrack
 /// labels that replace them.
@@ -138,57 +129,29 @@ impl TimeoutCorrector {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Correction {
-    timeout: u32,
-    /// Whether the entry has a legacy mark to clear, instead of labels.
-    is_legacy: bool,
+/// Returns the timeout correction that `entry` needs, if any. It also clears the labels or the
+/// legacy mark, so that an idle entry is extended only once.
+fn correction_for(entry: &Entry, timeouts: Timeouts) -> Option<Update> {
+    let legacy = LEGACY_MARKS.into_iter().find(|(mark, _)| entry.mark == Some(*mark));
+    let labels = legacy.map_or(entry.labels, |(_, labels)| labels);
+    if labels & ALL_LABELS == 0 {
+        return None;
+    }
+    Some(Update {
+        timeout: timeouts.corrected(connection_state(entry)?, labels),
+        mark: legacy.map(|_| 0),
+        clear_labels: if legacy.is_some() { 0 } else { ALL_LABELS },
+        clear_tcp_flags: STALE_FLAGS,
+    })
 }
 
-impl Correction {
-    /// Returns the timeout correction that the conntrack entry with these netlink attributes needs,
-    /// if any.
-    fn for_entry(body: &[u8], timeouts: Timeouts) -> Option<Self> {
-        let mark = attr(body, CTA_MARK).and_then(be32);
-        let legacy = LEGACY_MARKS.into_iter().find(|(legacy, _)| mark == Some(*legacy));
-        let labels = match legacy {
-            Some((_, labels)) => labels,
-            None => u128::from_ne_bytes(attr(body, CTA_LABELS)?.try_into().ok()?),
-        };
-        if labels & ALL_LABELS == 0 {
-            return None;
-        }
-        let timeout = timeouts.corrected(connection_state(body)?, labels);
-        Some(Self { timeout, is_legacy: legacy.is_some() })
-    }
-
-    /// Writes the attributes that update a conntrack entry's timeout. Also clears the labels, so
-    /// that an idle entry is extended only once.
-    fn write(self, w: &mut Writer) {
-        w.attr_be32(CTA_TIMEOUT, self.timeout);
-        // These flags mostly stay cleared, because later packets are beyond the window that conntrack
-        // knows. The kernel ignores them for UDP.
-        w.nest(CTA_PROTOINFO, |w| {
-            w.nest(CTA_PROTOINFO_TCP, |w| {
-                CTA_PROTOINFO_TCP_FLAGS.iter().for_each(|kind| w.attr(*kind, &[0, STALE_FLAGS]));
-            });
-        });
-        if self.is_legacy {
-            w.attr_be32(CTA_MARK, 0);
-        } else {
-            w.attr(CTA_LABELS, &[0; 16]);
-            w.attr(CTA_LABELS_MASK, &ALL_LABELS.to_ne_bytes());
-        }
-    }
-}
-
-fn connection_state(body: &[u8]) -> Option<ConnectionState> {
-    if attr(attr(attr(body, CTA_TUPLE_ORIG)?, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? == [IPPROTO_UDP] {
+fn connection_state(entry: &Entry) -> Option<ConnectionState> {
+    if entry.original.protocol == IPPROTO_UDP {
         return Some(ConnectionState::UdpStream);
     }
-    match attr(attr(attr(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE)? {
-        [TCP_CONNTRACK_ESTABLISHED] => Some(ConnectionState::Established),
-        [TCP_CONNTRACK_CLOSE_WAIT] => Some(ConnectionState::HalfClosed),
+    match entry.tcp?.state {
+        TCP_CONNTRACK_ESTABLISHED => Some(ConnectionState::Established),
+        TCP_CONNTRACK_CLOSE_WAIT => Some(ConnectionState::HalfClosed),
         _ => None,
     }
 }
@@ -197,34 +160,22 @@ fn connection_state(body: &[u8]) -> Option<ConnectionState> {
 /// the connection marks of earlier versions; only those can have NAT.
 fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    let request = |w: &mut Writer| {
-        nfgen_header(w, 0, 0);
-        // Linux before 5.15 ignores this filter.
-        if skip_nat {
-            w.attr_be32(CTA_STATUS, IPS_SEEN_REPLY);
-            w.attr_be32(CTA_STATUS_MASK, IPS_SEEN_REPLY | IPS_NAT_MASK);
+    let without_nat = Filter::Status { mask: IPS_SEEN_REPLY | IPS_NAT_MASK, value: IPS_SEEN_REPLY };
+    let mut due = BTreeMap::<Update, Vec<EntryKey>>::new();
+    conntrack::dump(&mut netfilter, if skip_nat { without_nat } else { Filter::All }, |entry| {
+        if let Some(correction) = correction_for(entry, timeouts) {
+            due.entry(correction).or_default().push(entry.key());
         }
-    };
-    let mut due = BTreeMap::<Correction, Vec<(Family, EntryKey)>>::new();
-    let mut collect = |body: &[u8]| {
-        let correction = Correction::for_entry(body, timeouts)?;
-        let family = Family::of(tuple_source(attr(body, CTA_TUPLE_ORIG)?)?);
-        due.entry(correction).or_default().push((family, entry_key(body)?));
-        Some(())
-    };
-    netfilter.dump(IPCTNL_MSG_CT_GET, request, |_, payload| {
-        payload.get(4..).and_then(&mut collect);
     })?;
-    for (correction, entries) in &due {
-        let keys = entries.iter().map(|(family, name)| (*family, name));
-        update_entries(&mut netfilter, keys, |w| correction.write(w))?;
+    for (correction, keys) in &due {
+        conntrack::update(&mut netfilter, keys.iter().copied(), correction)?;
     }
-    Ok(due.keys().any(|correction| correction.is_legacy))
+    Ok(due.keys().any(|correction| correction.mark.is_some()))
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_netlink::uapi::{NLM_F_ACK, NLM_F_CREATE};
+    use weft_netlink::conntrack::TcpInfo;
     use weft_testkit::Ns;
 
     use super::ConnectionState::{Established, HalfClosed, UdpStream};
@@ -250,19 +201,16 @@ mod tests {
 
     #[test]
     fn entries_with_legacy_marks_are_corrected_once_and_others_never() {
-        const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
         let ns = Ns::new("legacy");
-        let marks = [6784, 6785, 7];
+        let established = [(1, 6784), (2, 6785), (3, 7)].map(|(port, mark)| Entry {
+            timeout: Some(300),
+            mark: Some(mark),
+            tcp: Some(TcpInfo { state: TCP_CONNTRACK_ESTABLISHED, ..TcpInfo::default() }),
+            ..Entry::new(6, ([10, 32, 0, 2], port).into(), ([10, 32, 0, 3], 80).into())
+        });
         let entries = ns.run(|| {
             let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
-            let mut batch = Writer::default();
-            for (port, mark) in (1..).zip(marks) {
-                let flags = NLM_F_CREATE | NLM_F_ACK;
-                batch.message(IPCTNL_MSG_CT_NEW, flags, netfilter.next_seq(), |w| {
-                    established_entry(w, port, mark);
-                });
-            }
-            assert!(netfilter.send(&batch).unwrap().is_empty());
+            assert_eq!(conntrack::create(&mut netfilter, &established).unwrap().done, 3);
             assert!(correct_entries(TIMEOUTS, false).unwrap());
             assert!(!correct_entries(TIMEOUTS, false).unwrap());
             std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap()
@@ -273,31 +221,5 @@ mod tests {
             let left: u32 = entry.split_whitespace().nth(4).unwrap().parse().unwrap();
             assert!(timeout.contains(&left) && entry.contains(&format!("mark={mark} ")), "{entry}");
         }
-    }
-
-    fn established_entry(w: &mut Writer, port: u16, mark: u32) {
-        use weft_netlink::conntrack::attributes::{CTA_TUPLE_IP, CTA_TUPLE_REPLY};
-        nfgen_header(w, Family::V4.af_number(), 0);
-        let (client, server) = (([10, 32, 0, 2], port), ([10, 32, 0, 3], 80_u16));
-        for (tuple, ends) in
-            [(CTA_TUPLE_ORIG, [client, server]), (CTA_TUPLE_REPLY, [server, client])]
-        {
-            w.nest(tuple, |w| {
-                w.nest(CTA_TUPLE_IP, |w| {
-                    (1..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.0));
-                });
-                w.nest(CTA_TUPLE_PROTO, |w| {
-                    w.attr_u8(CTA_PROTO_NUM, 6);
-                    (2..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.1.to_be_bytes()));
-                });
-            });
-        }
-        w.attr_be32(CTA_TIMEOUT, 300);
-        w.attr_be32(CTA_MARK, mark);
-        w.nest(CTA_PROTOINFO, |w| {
-            w.nest(CTA_PROTOINFO_TCP, |w| {
-                w.attr_u8(CTA_PROTOINFO_TCP_STATE, TCP_CONNTRACK_ESTABLISHED);
-            });
-        });
     }
 }

@@ -9,55 +9,59 @@
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::codec::{Writer, attr, be32};
-use weft_netlink::conntrack::{EntryKey, IPCTNL_MSG_CT_GET, entry_key, tuple_source};
-use weft_netlink::nft::batch::{Batch, nfgen_header, write_chain};
+use weft_netlink::conntrack::uapi::{IP_CT_TCP_FLAG_BE_LIBERAL, IPS_SRC_NAT};
+use weft_netlink::conntrack::{self, Entry, Filter};
+use weft_netlink::nft::batch::{Batch, write_chain};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_proto::Family;
 
-// Message types, including the subsystem ID.
-const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
-const IPCTNL_MSG_CT_DELETE: u16 = IPCTNL_MSG_CT_NEW | 2;
-/// Maximum number of conntrack entries that are recreated in one batch.
-const BATCH_SIZE: usize = 128;
-// Status bits of a conntrack entry.
-const IPS_SEEN_REPLY_AND_ASSURED: u32 = 1 << 1 | 1 << 2;
-const IPS_CONFIRMED: u32 = 1 << 3;
-const IPS_SRC_NAT: u32 = 1 << 4;
-const IPS_DST_NAT: u32 = 1 << 5;
-/// Disables TCP window checks, because a recreated entry does not know the sequence numbers.
-const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 1 << 3;
-
 /// Recreates the conntrack entries of SNATed connections to these addresses, so that they are no
-/// longer bound to an output interface. Returns their number.
-pub(crate) fn unbind(netfilter: &mut NetlinkSocket, to: &[IpNet]) -> Result<usize, NetlinkError> {
+/// longer bound to an output interface. Returns their number. If the kernel rejects some entries,
+/// the others are still recreated, and the error has the counts.
+pub(crate) fn unbind(netfilter: &mut NetlinkSocket, to: &[IpNet]) -> Result<u64, NetlinkError> {
     let has = |family: &Family| to.iter().any(|net| Family::of_net(net) == *family);
-    Family::ALL.into_iter().filter(has).map(|family| unbind_family(netfilter, family, to)).sum()
+    let mut count = Ok(0);
+    // Each family is recreated right after its dump, so that the copied state is recent.
+    for family in Family::ALL.into_iter().filter(has) {
+        let recreated = find_copies(netfilter, family, to).and_then(|it| recreate(netfilter, &it));
+        count = count.and_then(|count| Ok(count + recreated?));
+    }
+    count
 }
 
-fn unbind_family(
+/// Returns copies of the entries of SNATed TCP and UDP connections to these addresses.
+fn find_copies(
     netfilter: &mut NetlinkSocket,
     family: Family,
     to: &[IpNet],
-) -> Result<usize, NetlinkError> {
-    let mut found = Vec::new();
-    let all = |w: &mut Writer| nfgen_header(w, family.af_number(), 0);
-    netfilter.dump(IPCTNL_MSG_CT_GET, all, |_, payload| {
-        let body = payload.get(4..).unwrap_or_default();
-        let reply_source = attr(body, 2).and_then(tuple_source);
-        if reply_source.is_some_and(|ip| to.iter().any(|net| net.contains(&ip))) {
-            found.extend(entry_key(body).zip(unbound_copy(body)));
+) -> Result<Vec<Entry>, NetlinkError> {
+    let mut copies = Vec::new();
+    conntrack::dump(netfilter, Filter::Family(family), |entry| {
+        if entry.status & IPS_SRC_NAT != 0
+            && (entry.tcp.is_some() || entry.original.protocol == IPPROTO_UDP)
+            && to.iter().any(|net| net.contains(&entry.reply.source.ip()))
+        {
+            let mut copy = *entry;
+            if let Some(tcp) = &mut copy.tcp {
+                // Disable window checks, because the copy does not know the sequence numbers.
+                tcp.flags = tcp.flags.map(|flags| flags | IP_CT_TCP_FLAG_BE_LIBERAL);
+            }
+            copies.push(copy);
         }
     })?;
-    let _guard = if found.is_empty() { None } else { drop_untracked_tcp() };
-    for chunk in found.chunks(BATCH_SIZE) {
-        let batch = build_replace_batch(netfilter.next_seq(), family, chunk);
-        netfilter.send(&batch)?;
-    }
-    Ok(found.len())
+    Ok(copies)
+}
+
+fn recreate(netfilter: &mut NetlinkSocket, copies: &[Entry]) -> Result<u64, NetlinkError> {
+    let _guard = if copies.is_empty() { None } else { drop_untracked_tcp() };
+    let outcome = conntrack::recreate(netfilter, copies)?;
+    let Some(mut error) = outcome.first_error else { return Ok(outcome.done) };
+    let counts = format!("the kernel rejected {} of {} entries", outcome.failed, copies.len());
+    error.text = if error.text.is_empty() { counts } else { format!("{}; {counts}", error.text) };
+    Err(error)
 }
 
 /// Drops mid-stream TCP packets without a conntrack entry until the returned socket is closed, so
@@ -83,119 +87,34 @@ fn drop_untracked_tcp() -> Option<NetlinkSocket> {
     Some(socket)
 }
 
-/// Builds a batch that deletes each conntrack entry and directly recreates it, so that an entry is
-/// missing as briefly as possible.
-fn build_replace_batch(seq: u32, family: Family, chunk: &[(EntryKey, Writer)]) -> Writer {
-    let mut batch = Writer::default();
-    for (old, new) in chunk {
-        batch.message(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, seq, |w| {
-            nfgen_header(w, family.af_number(), 0);
-            old.iter().for_each(|(kind, value)| w.attr(*kind, value));
+#[cfg(test)]
+mod tests {
+    use weft_testkit::Ns;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_that_cannot_be_recreated_is_reported() {
+        let masqueraded = [1, 2, 3].map(|port| {
+            let mut entry = Entry::new(
+                IPPROTO_UDP,
+                ([192, 0, 2, 2], port).into(),
+                ([10, 244, 1, 10], 53).into(),
+            );
+            entry.reply.destination = ([10, 244, 1, 1], 4000 + port).into();
+            Entry { status: IPS_SRC_NAT, timeout: Some(300), ..entry }
         });
-        batch.message(IPCTNL_MSG_CT_NEW, NLM_F_ACK | NLM_F_CREATE, seq, |w| {
-            nfgen_header(w, family.af_number(), 0);
-            w.raw(new.bytes());
-        });
-    }
-    batch
-}
-
-/// Builds the attributes of a copy of this conntrack entry that is not bound to an output
-/// interface. Returns `None` if the entry has no SNAT.
-fn unbound_copy(body: &[u8]) -> Option<Writer> {
-    let status = attr(body, 3).and_then(be32).filter(|status| status & IPS_SRC_NAT != 0)?;
-    let (orig, reply) = (Tuple::parse(attr(body, 1)?)?, Tuple::parse(attr(body, 2)?)?);
-    let mut w = Writer::default();
-    orig.write(&mut w, 1);
-    // The reply tuple is given without NAT, because the kernel applies the NAT attributes to it.
-    orig.reversed().write(&mut w, 2);
-    w.attr_be32(3, status & IPS_SEEN_REPLY_AND_ASSURED | IPS_CONFIRMED);
-    reply.destination().write(&mut w, 6);
-    if status & IPS_DST_NAT != 0 {
-        reply.source().write(&mut w, 13);
-    }
-    if orig.protocol == IPPROTO_TCP {
-        let known = attr(attr(body, 4)?, 1)?;
-        w.nest(4, |w| {
-            w.nest(1, |w| {
-                for kind in 1..=3 {
-                    attr(known, kind).into_iter().for_each(|value| w.attr(kind, value));
-                }
-                for kind in 4..=5 {
-                    let flags = attr(known, kind).and_then(|flags| flags.first());
-                    w.attr(kind, &[flags.unwrap_or(&0) | IP_CT_TCP_FLAG_BE_LIBERAL, u8::MAX]);
-                }
-            });
-        });
-    }
-    // `CTA_TIMEOUT`, `CTA_MARK` and `CTA_ZONE`.
-    for kind in [7, 8, 18] {
-        attr(body, kind).into_iter().for_each(|value| w.attr(kind, value));
-    }
-    Some(w)
-}
-
-/// A conntrack tuple. Each array holds the source, then the destination.
-#[derive(Debug, Clone, Copy)]
-struct Tuple<'a> {
-    protocol: u8,
-    addresses: [&'a [u8]; 2],
-    ports: [&'a [u8]; 2],
-}
-
-impl<'a> Tuple<'a> {
-    fn parse(tuple: &'a [u8]) -> Option<Self> {
-        let (ip, proto) = (attr(tuple, 1)?, attr(tuple, 2)?);
-        let protocol = *attr(proto, 1)?.first()?;
-        let either = |ipv4, ipv6| attr(ip, ipv4).or_else(|| attr(ip, ipv6));
-        [IPPROTO_TCP, IPPROTO_UDP].contains(&protocol).then_some(Self {
-            protocol,
-            addresses: [either(1, 3)?, either(2, 4)?],
-            ports: [attr(proto, 2)?, attr(proto, 3)?],
-        })
-    }
-
-    fn reversed(self) -> Self {
-        let Self { addresses: [a, b], ports: [c, d], .. } = self;
-        Self { addresses: [b, a], ports: [d, c], ..self }
-    }
-
-    fn write(self, w: &mut Writer, kind: u16) {
-        w.nest(kind, |w| {
-            let first = if is_ipv6(self.addresses[0]) { 3 } else { 1 };
-            w.nest(1, |w| (first..).zip(self.addresses).for_each(|(kind, ip)| w.attr(kind, ip)));
-            w.nest(2, |w| {
-                w.attr_u8(1, self.protocol);
-                (2..).zip(self.ports).for_each(|(kind, port)| w.attr(kind, port));
-            });
-        });
-    }
-
-    fn source(self) -> NatEndpoint<'a> {
-        NatEndpoint { address: self.addresses[0], port: self.ports[0] }
-    }
-
-    fn destination(self) -> NatEndpoint<'a> {
-        self.reversed().source()
-    }
-}
-
-/// Returns whether the address is IPv6, for which the kernel uses different attributes.
-fn is_ipv6(address: &[u8]) -> bool {
-    address.len() == Family::V6.address_len()
-}
-
-/// The address and port that NAT translates to.
-struct NatEndpoint<'a> {
-    address: &'a [u8],
-    port: &'a [u8],
-}
-
-impl NatEndpoint<'_> {
-    fn write(&self, w: &mut Writer, kind: u16) {
-        w.nest(kind, |w| {
-            w.attr(if is_ipv6(self.address) { 4 } else { 1 }, self.address);
-            w.nest(3, |w| [1, 2].iter().for_each(|kind| w.attr(*kind, self.port)));
+        Ns::new("reject").run(|| {
+            let netfilter = &mut NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
+            let to = ["10.244.1.0/24".parse().unwrap()];
+            conntrack::create(netfilter, &masqueraded).unwrap();
+            assert_eq!(unbind(netfilter, &to), Ok(3));
+            // Another connection has the SNAT port of the first entry.
+            let mut copies = find_copies(netfilter, Family::V4, &to).unwrap();
+            copies[0].reply = copies[1].reply;
+            let error = recreate(netfilter, &copies).unwrap_err();
+            assert!(error.to_string().ends_with("the kernel rejected 1 of 3 entries"), "{error}");
+            assert_eq!(unbind(netfilter, &to), Ok(2));
         });
     }
 }

@@ -1,31 +1,26 @@
-//! Identifies, updates and deletes conntrack entries.
+//! Dumps, creates, updates and deletes conntrack entries through a `NETLINK_NETFILTER` socket.
 
-pub mod attributes;
+mod entry;
+#[cfg(test)]
+mod tests;
+pub mod uapi;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use nix::libc::ENOENT;
 use weft_proto::Family;
 
-use self::attributes::{CTA_ID, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_ZONE};
-use crate::codec::{Writer, attr, ip};
-use crate::nft::batch::nfgen_header;
+pub use self::entry::{Entry, EntryKey, TcpInfo, Tuple};
+use self::entry::{write_source, write_tcp_flags};
+use self::uapi::*;
+use crate::codec::Writer;
 use crate::route::{self, Address};
 use crate::socket::{NetlinkError, NetlinkSocket};
-use crate::uapi::{NLA_F_NESTED, NLM_F_ACK, RTM_GETADDR};
+use crate::uapi::{AF_UNSPEC, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, RTM_GETADDR};
 
-const SUBSYS_CTNETLINK: u16 = 1 << 8;
-/// The message type that creates a conntrack entry. Without `NLM_F_CREATE`, it updates an existing
-/// entry.
-const IPCTNL_MSG_CT_NEW: u16 = SUBSYS_CTNETLINK;
-/// The message type that reads or dumps entries, including the subsystem ID.
-pub const IPCTNL_MSG_CT_GET: u16 = SUBSYS_CTNETLINK | 1;
-const IPCTNL_MSG_CT_DELETE: u16 = SUBSYS_CTNETLINK | 2;
-/// Maximum number of conntrack requests in one batch.
-const BATCH_SIZE: usize = 256;
-
-/// The attributes that identify a conntrack entry: `CTA_TUPLE_ORIG`, `CTA_ZONE` and `CTA_ID`.
-pub type EntryKey = Vec<(u16, Vec<u8>)>;
+/// Maximum number of requests in one batch.
+const MAX_BATCH_SIZE: usize = 256;
 
 /// Returns the addresses of all interfaces of the host.
 pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, NetlinkError> {
@@ -33,60 +28,185 @@ pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, Ne
     Ok(all.into_iter().map(|found| found.address).collect())
 }
 
-/// Extracts the attributes that identify a conntrack entry: original tuple, zone and ID.
-pub fn entry_key(body: &[u8]) -> Option<EntryKey> {
-    let mut key = vec![(CTA_TUPLE_ORIG | NLA_F_NESTED, attr(body, CTA_TUPLE_ORIG)?.to_vec())];
-    for kind in [CTA_ZONE, CTA_ID] {
-        key.extend(attr(body, kind).map(|value| (kind, value.to_vec())));
-    }
-    Some(key)
+/// Selects the entries of a dump. The kernel skips the others in a fraction of the time that it
+/// needs to serialize them.
+#[derive(Debug, Clone, Copy)]
+pub enum Filter {
+    /// All entries of both families.
+    All,
+    /// The entries of one family.
+    Family(Family),
+    /// The entries of both families with this status. Linux before 5.15 returns all entries.
+    Status {
+        /// The `IPS_*` bits to compare.
+        mask: u32,
+        /// Their required value.
+        value: u32,
+    },
+    /// The entries whose original tuple has this source address.
+    OriginalSource(IpAddr),
+    /// The entries whose reply tuple has this source address. Linux before 5.15.6 returns nothing.
+    ReplySource(IpAddr),
 }
 
-/// Deletes entries. Returns how many were deleted, and how many could not be.
-pub fn delete_entries<'a>(
-    netfilter: &mut NetlinkSocket,
-    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
-) -> Result<(u64, u64), NetlinkError> {
-    request_each(netfilter, IPCTNL_MSG_CT_DELETE, keys, |_| {})
-}
-
-/// Sets `attributes` on entries. Returns how many were updated, and how many could not be.
-pub fn update_entries<'a>(
-    netfilter: &mut NetlinkSocket,
-    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
-    attributes: impl Fn(&mut Writer),
-) -> Result<(u64, u64), NetlinkError> {
-    request_each(netfilter, IPCTNL_MSG_CT_NEW, keys, attributes)
-}
-
-fn request_each<'a>(
-    netfilter: &mut NetlinkSocket,
-    request: u16,
-    keys: impl IntoIterator<Item = (Family, &'a EntryKey)>,
-    attributes: impl Fn(&mut Writer),
-) -> Result<(u64, u64), NetlinkError> {
-    let keys: Vec<_> = keys.into_iter().collect();
-    let (mut done, mut failed) = (0, 0);
-    for chunk in keys.chunks(BATCH_SIZE) {
-        let mut batch = Writer::default();
-        for (family, key) in chunk {
-            let seq = netfilter.next_seq();
-            batch.message(request, NLM_F_ACK, seq, |w| {
-                nfgen_header(w, family.af_number(), 0);
-                key.iter().for_each(|(kind, value)| w.attr(*kind, value));
-                attributes(w);
-            });
+impl Filter {
+    fn write(self, w: &mut Writer) {
+        let by_source = |w: &mut Writer, address, tuple, flags| {
+            write_header(w, Some(Family::of(address)));
+            w.nest(tuple, |w| w.nest(CTA_TUPLE_IP, |w| write_source(w, address)));
+            w.nest(CTA_FILTER, |w| w.attr_u32(flags, CTA_FILTER_FLAG_CTA_IP_SRC));
+        };
+        match self {
+            Self::All => write_header(w, None),
+            Self::Family(family) => write_header(w, Some(family)),
+            Self::Status { mask, value } => {
+                write_header(w, None);
+                w.attr_be32(CTA_STATUS, value);
+                w.attr_be32(CTA_STATUS_MASK, mask);
+            }
+            Self::OriginalSource(ip) => by_source(w, ip, CTA_TUPLE_ORIG, CTA_FILTER_ORIG_FLAGS),
+            Self::ReplySource(ip) => by_source(w, ip, CTA_TUPLE_REPLY, CTA_FILTER_REPLY_FLAGS),
         }
-        let errors = netfilter.send(&batch)?;
-        // An entry that has already expired is not a failure.
-        failed += errors.iter().filter(|e| e.errno != nix::libc::ENOENT).count() as u64;
-        done += (chunk.len() - errors.len().min(chunk.len())) as u64;
     }
-    Ok((done, failed))
 }
 
-/// Returns the source address of a tuple.
-pub fn tuple_source(tuple: &[u8]) -> Option<IpAddr> {
-    let addresses = attr(tuple, CTA_TUPLE_IP)?;
-    attr(addresses, 1).or_else(|| attr(addresses, 3)).and_then(ip)
+/// Writes a `struct nfgenmsg`.
+fn write_header(w: &mut Writer, family: Option<Family>) {
+    w.raw(&[family.map_or(AF_UNSPEC, Family::af_number), 0, 0, 0]);
+}
+
+/// Calls `each` for the entries that match `filter` as they arrive, because the table may hold a
+/// million of them.
+pub fn dump(
+    netfilter: &mut NetlinkSocket,
+    filter: Filter,
+    mut each: impl FnMut(&Entry),
+) -> Result<(), NetlinkError> {
+    netfilter.dump(
+        IPCTNL_MSG_CT_GET,
+        |w| filter.write(w),
+        |_, payload| payload.get(4..).and_then(Entry::parse).iter().for_each(&mut each),
+    )
+}
+
+/// A change to existing entries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Update {
+    /// The new timeout in seconds.
+    pub timeout: u32,
+    /// The new connection mark, if it changes.
+    pub mark: Option<u32>,
+    /// The labels to clear.
+    pub clear_labels: u128,
+    /// The `IP_CT_TCP_FLAG_*` bits to clear in both directions. Other protocols ignore them.
+    pub clear_tcp_flags: u8,
+}
+
+impl Update {
+    fn write(&self, w: &mut Writer) {
+        w.attr_be32(CTA_TIMEOUT, self.timeout);
+        w.nest(CTA_PROTOINFO, |w| {
+            w.nest(CTA_PROTOINFO_TCP, |w| write_tcp_flags(w, [0; 2], self.clear_tcp_flags));
+        });
+        if let Some(mark) = self.mark {
+            w.attr_be32(CTA_MARK, mark);
+        }
+        if self.clear_labels != 0 {
+            w.attr(CTA_LABELS, &[0; 16]);
+            w.attr(CTA_LABELS_MASK, &self.clear_labels.to_ne_bytes());
+        }
+    }
+}
+
+/// The result of changing many entries. An entry that has expired is neither done nor failed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// The number of entries that were changed.
+    pub done: u64,
+    /// The number of entries for which the kernel rejected a request.
+    pub failed: u64,
+    /// The kernel's error for the first of those entries.
+    pub first_error: Option<NetlinkError>,
+}
+
+/// Deletes entries.
+pub fn delete(
+    netfilter: &mut NetlinkSocket,
+    keys: impl IntoIterator<Item = EntryKey>,
+) -> Result<Outcome, NetlinkError> {
+    send_all(netfilter, keys.into_iter().map(|key| [Request::Delete(key)]))
+}
+
+/// Applies `change` to entries.
+pub fn update(
+    netfilter: &mut NetlinkSocket,
+    keys: impl IntoIterator<Item = EntryKey>,
+    change: &Update,
+) -> Result<Outcome, NetlinkError> {
+    send_all(netfilter, keys.into_iter().map(|key| [Request::Update(key, change)]))
+}
+
+/// Creates entries, each of which needs a timeout. The kernel assigns the ID. Labels, counters and
+/// the start time are not set.
+pub fn create(netfilter: &mut NetlinkSocket, entries: &[Entry]) -> Result<Outcome, NetlinkError> {
+    send_all(netfilter, entries.iter().map(|entry| [Request::Create(entry)]))
+}
+
+/// Deletes each entry and [creates](create) it with the next request, so that it is missing as
+/// briefly as possible.
+pub fn recreate(netfilter: &mut NetlinkSocket, entries: &[Entry]) -> Result<Outcome, NetlinkError> {
+    let requests = entries.iter().map(|it| [Request::Delete(it.key()), Request::Create(it)]);
+    send_all(netfilter, requests)
+}
+
+enum Request<'a> {
+    Create(&'a Entry),
+    Update(EntryKey, &'a Update),
+    Delete(EntryKey),
+}
+
+impl Request<'_> {
+    fn write(&self, batch: &mut Writer, seq: u32) {
+        let (kind, flags, tuple) = match self {
+            Self::Create(entry) => (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, &entry.original),
+            Self::Update(key, _) => (IPCTNL_MSG_CT_NEW, 0, &key.original),
+            Self::Delete(key) => (IPCTNL_MSG_CT_DELETE, 0, &key.original),
+        };
+        batch.message(kind, flags | NLM_F_ACK, seq, |w| {
+            write_header(w, Some(tuple.family()));
+            match self {
+                Self::Create(entry) => entry.write(w),
+                Self::Update(key, change) => {
+                    key.write(w);
+                    change.write(w);
+                }
+                Self::Delete(key) => key.write(w),
+            }
+        });
+    }
+}
+
+/// Sends `N` requests per entry in batches, and continues after a rejected request. The first error
+/// among an entry's requests decides how the entry is counted.
+fn send_all<'a, const N: usize>(
+    netfilter: &mut NetlinkSocket,
+    entries: impl Iterator<Item = [Request<'a>; N]>,
+) -> Result<Outcome, NetlinkError> {
+    let (mut entries, mut outcome) = (entries.peekable(), Outcome::default());
+    while entries.peek().is_some() {
+        let mut batch = Writer::default();
+        for requests in entries.by_ref().take(MAX_BATCH_SIZE / N) {
+            let seq = netfilter.next_seq();
+            requests.iter().for_each(|request| request.write(&mut batch, seq));
+            outcome.done += 1;
+        }
+        let mut errors = netfilter.send(&batch)?;
+        errors.dedup_by_key(|error| error.seq);
+        outcome.done = outcome.done.saturating_sub(errors.len() as u64);
+        for error in errors.into_iter().filter(|error| error.errno != ENOENT) {
+            outcome.failed += 1;
+            outcome.first_error.get_or_insert(error);
+        }
+    }
+    Ok(outcome)
 }

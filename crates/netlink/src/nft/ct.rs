@@ -1,14 +1,17 @@
 //! Expressions for a packet's conntrack entry: its packet count, status, mark and labels.
 
 use super::expr::{REG, Rule};
+use crate::conntrack::uapi::*;
 use crate::uapi::*;
 
-const IPS_SEEN_REPLY: u32 = 1 << 1;
-/// Source and destination NAT.
-const IPS_NAT_MASK: u32 = 1 << 4 | 1 << 5;
-/// The `IPS_*` bits `SEQ_ADJUST`, `DYING`, `TEMPLATE`, `NAT_CLASH`, `HELPER`, `OFFLOAD` and
-/// `HW_OFFLOAD`.
-const SPECIAL_STATUS_BITS: u32 = 1 << 6 | 1 << 9 | 1 << 11 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 15;
+/// The status bits of connections that need more than plain tracking.
+const SPECIAL_STATUS_BITS: u32 = IPS_SEQ_ADJUST
+    | IPS_DYING
+    | IPS_TEMPLATE
+    | IPS_NAT_CLASH
+    | IPS_HELPER
+    | IPS_OFFLOAD
+    | IPS_HW_OFFLOAD;
 
 impl Rule {
     /// Loads the conntrack field `key`.

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use weft_proto::Family;
 
 use super::expr::{REG, Rule};
+use crate::conntrack::uapi::IPS_DST_NAT;
 use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED, NFT_CT_STATUS};
 
 /// How masquerading chooses the source port.
@@ -19,7 +20,6 @@ pub enum PortSelection {
 impl Rule {
     /// Matches a connection that has been DNATed.
     pub fn was_dnat(self) -> Self {
-        const IPS_DST_NAT: u32 = 1 << 5;
         self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_DST_NAT.to_ne_bytes()).differs(REG, &[0; 4])
     }
 

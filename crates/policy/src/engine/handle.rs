@@ -15,7 +15,7 @@ use super::driver::Driver;
 use super::lookup_queue::LookupQueue;
 use super::report::PolicyReport;
 use super::{AdmitError, PolicyConfig, PolicyError};
-use crate::conntrack::Entry;
+use crate::connection::Connection;
 use crate::explain::{ExplainError, ExplainQuery, Explanation};
 use crate::nft::layout::Families;
 use crate::objects::{LocalPod, PodRef, Text};
@@ -43,7 +43,7 @@ pub trait PodLookup: Send + Sync {
 pub(super) enum Command {
     Explain(Box<ExplainQuery>, oneshot::Sender<Result<Explanation, ExplainError>>),
     /// Replies with those of the given connections that policy denies.
-    FilterDenied(Vec<Entry>, std::sync::mpsc::Sender<Vec<Entry>>),
+    FilterDenied(Vec<Connection>, std::sync::mpsc::Sender<Vec<Connection>>),
     RecentDenials(oneshot::Sender<Vec<Flow>>),
     Stop,
 }

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
+use weft_netlink::conntrack::Tuple;
 use weft_proto::Family;
 
 use super::model::{Key, Shape};
-use crate::conntrack::Tuple;
 use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind};
 use weft_netlink::nft::expr::octets;
 use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
@@ -156,7 +156,7 @@ pub(crate) fn pair_key(ip: IpAddr) -> Key {
 }
 
 /// Returns the key of a 5-tuple. Each field is padded to whole 4-byte registers.
-pub(crate) fn tuple_key(protocol: Protocol, Tuple { source, destination }: &Tuple) -> Key {
+pub(crate) fn tuple_key(protocol: Protocol, Tuple { source, destination, .. }: &Tuple) -> Key {
     let mut bytes = [octets(source.ip()), octets(destination.ip())].concat();
     bytes.extend([protocol as u8, 0, 0, 0]);
     for port in [source.port(), destination.port()] {

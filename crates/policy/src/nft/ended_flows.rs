@@ -11,7 +11,7 @@ use weft_proto::Family;
 
 use super::elements::{name, tuple_key, tuple_set};
 use super::model::{Edit, Shape};
-use crate::conntrack::Entry;
+use crate::connection::Connection;
 use crate::state::Protocol;
 
 /// Capacity of the set that blocks the replies of UDP and SCTP flows that policy has ended, per
@@ -49,9 +49,9 @@ pub(super) fn drop_replies(family: Family) -> Rule {
 
 /// Returns the nftables edit that adds the UDP and SCTP flows among `denied` to the sets that block
 /// their replies.
-pub(crate) fn block_replies(denied: &[Entry]) -> Edit {
+pub(crate) fn block_replies(denied: &[Connection]) -> Edit {
     let mut edit = Edit::default();
-    for Entry { flow, reply, .. } in denied {
+    for Connection { flow, reply, .. } in denied {
         if let Some(protocol @ (Protocol::Udp | Protocol::Sctp)) = flow.protocol {
             edit.add(&set_name(reply.family()), tuple_key(protocol, reply), String::new());
         }

@@ -2,9 +2,11 @@
 //! about packets, connections and sets.
 
 use serde_json::Value;
+use weft_netlink::conntrack::Entry;
+use weft_policy::connection::Connection;
 use weft_policy::objects::{ClusterPolicy, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef};
 use weft_policy::world::{Change, Settings, World};
-use weft_policy::{conntrack, nflog, nft};
+use weft_policy::{nflog, nft};
 use weft_proto::settings::UnknownPods;
 
 /// Maximum number of problems that are reported for one policy.
@@ -23,7 +25,7 @@ pub(super) fn logged_packet(bytes: &[u8]) {
 
 /// Fuzzes a conntrack entry.
 pub(super) fn connection(bytes: &[u8]) {
-    if let Some(entry) = conntrack::parse(bytes) {
+    if let Some(entry) = Entry::parse(bytes).as_ref().map(Connection::from) {
         assert!(entry.flow.protocol.is_some() || !format!("{entry:?}").is_empty());
     }
 }

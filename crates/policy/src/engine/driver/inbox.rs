@@ -8,7 +8,8 @@ use std::time::Instant;
 use super::super::PolicyError;
 use super::super::handle::{Applied, Command};
 use super::{Driver, Stage};
-use crate::conntrack::{Entry, ScanRequest};
+use crate::connection::Connection;
+use crate::conntrack::ScanRequest;
 use crate::nft::ended_flows::block_replies;
 use crate::nft::layout::Families;
 use crate::nft::model::Observed;
@@ -71,7 +72,7 @@ impl Driver {
     }
 
     /// Returns the connections that policy now denies, after blocking the replies of their flows.
-    fn deny_established(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+    fn deny_established(&mut self, mut entries: Vec<Connection>) -> Vec<Connection> {
         if !matches!(self.rules.stage, Stage::Synced(_)) {
             return Vec::new();
         }
